@@ -22,7 +22,7 @@ def add(job: str) -> None:
 @db.transactional
 def take(tx: plinth.Transaction) -> bytes | None:
     for key, job in tx.list("python-jobs/", limit=1):
-        tx.delete(key)  # whoever has taken it too is run again, and takes the next one
+        tx.delete(key)  # another worker that took it too retries, and takes the next one
         return job
     return None
 

@@ -71,7 +71,7 @@ class Cluster:
             connection.close()
 
     def rows(self, start: str, end: str) -> dict[str, str]:
-        """All rows of a range to which nobody writes, so its pages may be of different versions."""
+        """All rows of a range to which nobody writes, so its pages may come from different versions."""
         rows: dict[str, str] = {}
         deadline = time.monotonic() + READ_WITHIN
         while True:

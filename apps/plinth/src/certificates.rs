@@ -1,4 +1,4 @@
-//! The certificates of a cluster that has an authority of its own, and whom commands trust.
+//! The certificates of a cluster that has an authority of its own, and the authorities that commands trust.
 //!
 //! | path | what |
 //! |---|---|

@@ -173,7 +173,7 @@ pub struct ClusterArgs {
     #[arg(long)]
     pub insecure: bool,
     /// Who may read the cluster's state (status, configuration, layout …) without the
-    /// administrator's token: by default whoever comes over loopback
+    /// administrator's token: by default any caller on loopback
     #[arg(long, value_enum, default_value_t, value_name = "WHO", env = "PLINTH_STATE_READS")]
     pub state_reads: StateReadsArg,
 }
@@ -186,7 +186,8 @@ pub enum PlaintextArg {
     Refused,
     /// Callers without it are served, such as users on the same machine
     Accepted,
-    /// So they are, and whoever has no TLS is called without: while the nodes of a cluster are changed over
+    /// Callers without it are served, and services without it are called without it: for switching a
+    /// cluster's nodes over
     Both,
 }
 
@@ -203,10 +204,10 @@ impl From<PlaintextArg> for Plaintext {
 /// The values of `--state-reads`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum StateReadsArg {
-    /// Whoever reaches a service that listens on loopback
+    /// Any caller that reaches a service that listens on loopback
     #[default]
     Loopback,
-    /// Whoever reaches the service
+    /// Any caller that reaches the service
     Anyone,
     /// The administrator alone
     Administrator,
@@ -459,7 +460,7 @@ pub struct AskArgs {
 /// The flags of `plinth shell`.
 #[derive(Args, Clone, Debug)]
 pub struct ShellArgs {
-    /// Whom to ask
+    /// Which cluster to ask
     #[command(flatten)]
     pub ask: AskArgs,
 }
@@ -474,7 +475,7 @@ pub struct CompletionsArgs {
 /// The flags of `plinth recover`.
 #[derive(Args, Clone, Debug)]
 pub struct RecoverArgs {
-    /// Whom to ask, and how to print
+    /// Which cluster to ask, and how to print
     #[command(flatten)]
     pub ask: AskArgs,
     /// Only show what would be done, and what may be lost by it, as without --plan

@@ -86,7 +86,7 @@ pub(crate) fn running(data_dir: &Path) -> Option<String> {
     ))
 }
 
-/// Whom to ask about the cluster of a directory, as its administrator: the coordinators keep their ports.
+/// Where to ask about the cluster of a directory, as its administrator: the coordinators keep their ports.
 pub(crate) fn coordinators(data_dir: &Path) -> anyhow::Result<AskArgs> {
     let file = ClusterFile::read(&file_path(data_dir))?;
     let ca = authority(data_dir);

@@ -106,7 +106,7 @@ async fn run(
     let deadline = Instant::now() + STOP;
     if result.is_ok() {
         for node in &mut nodes {
-            // Whoever is late ends with the process.
+            // A node that is late ends with the process.
             let _ = timeout_at(deadline, node.exit()).await;
         }
     }

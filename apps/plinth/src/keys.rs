@@ -57,7 +57,7 @@ impl From<io::Error> for Stop {
 pub(crate) fn end(result: Result<(), Stop>) -> ExitCode {
     let (status, message) = match result {
         Ok(()) => return ExitCode::SUCCESS,
-        // Whoever reads it has enough, as `head` has.
+        // The reader has closed the pipe, as `head` does.
         Err(Stop::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
             return ExitCode::SUCCESS;
         }
@@ -323,8 +323,8 @@ pub(crate) fn list(args: &ListArgs) -> Result<(), Stop> {
     output.finish()
 }
 
-/// Reads what begins with a prefix, a page at a time. All pages are of one version as long as that is kept; where the
-/// reader takes longer, the rest is of a later one.
+/// Reads what begins with a prefix, a page at a time. All pages are read at one version as long as that is kept;
+/// where the reader takes longer, the rest is read at a later one.
 pub(crate) fn pages(
     ask: &AskArgs,
     prefix: &Key,

@@ -1,8 +1,8 @@
 //! The executable as a library: the roster of services, the ways to run them (a process each, or
 //! tasks of one), and the operator's commands. The only crate that sees all services.
 //!
-//! It knows no storage engine: the executable brings one, under the feature `rocksdb`. Whoever needs
-//! the roster alone, as the simulation does, builds without it and without a C++ compiler.
+//! It knows no storage engine: the executable brings one, under the feature `rocksdb`. A crate that
+//! needs the roster alone, as the simulation does, builds without it and without a C++ compiler.
 
 mod bench;
 mod certificates;

@@ -139,7 +139,7 @@ async fn bind_where_it_was(world: &World, launch: &Launch) -> Result<Host, Exit>
         if let Err(error) = world.disk.write_file(&file, address.as_bytes()) {
             let shown = launch.directory.display();
             let reason = format!("--data-dir {shown} can't be written: {error}");
-            // There may be room again, and whoever starts foremen again need not give up.
+            // There may be room again, and the supervisor that restarts foremen need not give up.
             let is_full = matches!(error, StoreError::Full { .. });
             return Err(if is_full { Exit::failure(reason) } else { Exit::usage(reason) });
         }

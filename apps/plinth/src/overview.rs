@@ -108,7 +108,7 @@ impl Seen {
         rows
     }
 
-    /// How many there are, who is silent, and how many more may be lost.
+    /// How many there are, which are silent, and how many more may be lost.
     fn nodes(&self) -> String {
         let reporting: BTreeSet<&NodeId> =
             self.nodes.iter().flat_map(|nodes| &nodes.nodes).map(|report| &report.node).collect();

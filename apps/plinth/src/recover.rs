@@ -15,7 +15,7 @@ const PLANNING: Duration = Duration::from_secs(20);
 /// How long it may take to be carried out.
 const CARRYING_OUT: Duration = Duration::from_secs(60);
 
-/// Shows the plan, or has the one carried out that was shown before: nobody decides about what he has not seen.
+/// Shows the plan, or carries out the one shown before: operators only approve a plan that they have seen.
 pub(crate) fn recover(args: &RecoverArgs) -> ExitCode {
     match try_to_recover(args) {
         Ok(()) => ExitCode::SUCCESS,

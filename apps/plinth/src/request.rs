@@ -206,7 +206,7 @@ pub(crate) fn insist(args: &AskArgs, path: &str, sent: &Sent<'_>) -> Result<Answ
         match exchange(args, path, sent, ANSWER) {
             Err(refused) if Instant::now() < deadline => {
                 was_there |= refused.silence != Some(Silence::Unreached);
-                // Whoever was never there is not waited for.
+                // Don't wait for a service that was never reached.
                 if !refused.may_pass() || !was_there {
                     return Err(refused);
                 }
@@ -262,7 +262,7 @@ pub(crate) enum Streamed {
     Cut,
 }
 
-/// Who is asked, and as whom.
+/// The services to ask, and the credentials to use.
 struct Asked<'a> {
     args: &'a AskArgs,
     bases: Vec<String>,
@@ -316,8 +316,8 @@ impl Asked<'_> {
         }
     }
 
-    /// Asks one service; again as the administrator where that is needed, no token is named, and the cluster is of
-    /// this machine.
+    /// Asks one service; again as the administrator where that is needed, no token is named, and the cluster runs
+    /// on this machine.
     fn one(&self, base: &str, path: &str, sent: &Sent<'_>) -> Result<Answer, Refused> {
         let url = self.url(base, path)?;
         let answer = self.send(base, self.with_token(self.request(url.clone(), sent)), path, sent);
@@ -386,7 +386,7 @@ fn refusal(args: &AskArgs, status: StatusCode, document: Value) -> Refused {
 }
 
 fn unreachable(base: &str, changes: bool, error: reqwest::Error) -> Refused {
-    // Whoever can't be connected to has been asked for nothing.
+    // If the connection failed, the request was never sent.
     let silence = if error.is_connect() { Silence::Unreached } else { Silence::Cut };
     let advice = if changes && silence == Silence::Cut {
         "what was asked for may have been done: look before you ask again"

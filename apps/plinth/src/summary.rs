@@ -1,5 +1,5 @@
-//! What the cluster says of itself, short and for people. Whoever wants all of it asks for `--json`.
-//! Pure: documents go in, text comes out.
+//! What the cluster says of itself, short and for people. `--json` prints all of it. Pure: documents
+//! go in, text comes out.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -117,7 +117,7 @@ fn worker(worker: &Worker) -> String {
     }
 }
 
-/// Who does what in the latest epoch, and where. Logs and storages with the tags that they have.
+/// The services of the latest epoch, and their nodes. Logs and storages with the tags that they have.
 pub(crate) fn layout(document: &Value) -> Option<String> {
     let live = LiveLayout::deserialize(document).ok()?;
     let layout = &live.recorded.config.layout;
@@ -174,7 +174,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// The words of each line, so that columns may be of any width.
+    /// The words of each line, so that columns may have any width.
     fn words(text: &str) -> Vec<String> {
         text.lines()
             .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))

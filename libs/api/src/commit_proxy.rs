@@ -11,7 +11,7 @@ use crate::{Endpoint, Nothing};
 /// A peer of the epoch: who, and which process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Peer {
-    /// Who.
+    /// The service.
     pub service: ServiceRef,
     /// Which process.
     pub pid: Pid,

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Endpoint, Nothing};
 
-/// Who a process is.
+/// The identity of a process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Info {
     /// Which service.

@@ -49,7 +49,7 @@ pub struct Bootstrap {
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[schema(as = CoordinatorStatus)]
 pub struct Status {
-    /// Who answers.
+    /// The coordinator that answers.
     pub service: ServiceRef,
     /// The cluster.
     pub cluster: ClusterId,
@@ -148,7 +148,7 @@ pub struct ReadyRequest {
 pub struct Recovery {
     /// The epoch.
     pub epoch: Epoch,
-    /// Who.
+    /// Its director.
     pub director: ServiceRef,
     /// Why it began.
     pub cause: String,
@@ -303,7 +303,7 @@ pub struct Processes {
 /// What a coordinator tells its peers while they decide what to start from.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct BootstrapReport {
-    /// Who.
+    /// The coordinator.
     pub service: ServiceRef,
     /// Its identity in Raft, made with its store.
     pub raft_id: u64,
@@ -377,7 +377,7 @@ pub struct FoundingMember {
 pub struct PromiseRequest {
     /// The ballot.
     pub ballot: u64,
-    /// Groups that are lost for good: who belongs to one renounces it, durably.
+    /// Groups that are lost for good: a coordinator that belongs to one renounces it, durably.
     #[serde(default)]
     pub renounce: Vec<GroupId>,
 }
@@ -448,7 +448,7 @@ pub struct CoordinatorContact {
 pub struct JoinRequest {
     /// The group.
     pub group: GroupId,
-    /// Who joins.
+    /// The coordinator that joins.
     pub member: FoundingMember,
 }
 

@@ -77,7 +77,7 @@ pub struct RateStatus {
     /// Transactions a second; absent where nothing limits them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub per_second: Option<u64>,
-    /// Who limits them.
+    /// The service that limits them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limited_by: Option<ServiceRef>,
     /// Why, in words.
@@ -156,7 +156,7 @@ pub struct LiveLayout {
     pub config: SystemConfig<Service>,
     /// As it is recorded: the same with references.
     pub recorded: Recorded,
-    /// Who is who: every Pid in `config`.
+    /// The service behind every Pid in `config`.
     pub directory: Vec<Placed>,
 }
 

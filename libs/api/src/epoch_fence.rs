@@ -21,7 +21,7 @@ pub enum Acceptance {
     Again,
 }
 
-/// A request that is not of the epoch served.
+/// A request that does not belong to the epoch served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FenceError {
     /// Its epoch is over.
@@ -45,9 +45,9 @@ pub enum FenceError {
     OtherDirector {
         /// The epoch.
         epoch: Epoch,
-        /// Who asks.
+        /// The director that asks.
         asked: Incarnation,
-        /// Who holds it.
+        /// The director that holds it.
         holder: Incarnation,
     },
 }
@@ -91,10 +91,10 @@ impl EpochFence {
         }
     }
 
-    /// Checks that a request is of the epoch served.
+    /// Checks that a request belongs to the epoch served.
     ///
     /// # Errors
-    /// It is of another epoch.
+    /// It belongs to another epoch.
     pub fn serves(&self, epoch: Epoch) -> Result<(), FenceError> {
         match epoch.cmp(&self.epoch) {
             std::cmp::Ordering::Less => Err(FenceError::Over { asked: epoch, serving: self.epoch }),
@@ -105,10 +105,10 @@ impl EpochFence {
         }
     }
 
-    /// Checks that an order is of the epoch served and of its director.
+    /// Checks that an order belongs to the epoch served and comes from its director.
     ///
     /// # Errors
-    /// It is of another epoch, or another director's.
+    /// It belongs to another epoch, or comes from another director.
     pub fn holds(&self, epoch: Epoch, director: Incarnation) -> Result<(), FenceError> {
         self.serves(epoch)?;
         match self.director {

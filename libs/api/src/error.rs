@@ -71,7 +71,7 @@ macro_rules! codes {
 }
 
 codes! {
-    /// The request is not of the form that the endpoint takes.
+    /// The request does not have the form that the endpoint takes.
     InvalidRequest => "invalid_request", BAD_REQUEST, false, NotCommitted;
     /// No proof of who calls, or a wrong one.
     Unauthenticated => "unauthenticated", UNAUTHORIZED, false, NotCommitted;
@@ -91,7 +91,7 @@ codes! {
     WrongCluster => "wrong_cluster", CONFLICT, false, NotCommitted;
     /// The request is for another founding of the coordinators' group.
     WrongGroup => "wrong_group", CONFLICT, false, NotCommitted;
-    /// The request is of an epoch that is over.
+    /// The request belongs to an epoch that is over.
     StaleEpoch => "stale_epoch", CONFLICT, true, NotCommitted;
     /// The appointment or configuration it builds on is no longer the latest.
     Superseded => "superseded", CONFLICT, false, NotCommitted;
@@ -258,7 +258,7 @@ impl Problem {
         self.with(LATEST_EPOCH, epoch.0)
     }
 
-    /// The latest epoch that is known to whoever refuses, where it says so.
+    /// The latest epoch that the refusing service knows, if it says so.
     #[must_use]
     pub fn latest_epoch(&self) -> Option<Epoch> {
         self.facts.get(LATEST_EPOCH)?.parse().ok().map(Epoch)

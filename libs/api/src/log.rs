@@ -44,7 +44,7 @@ pub struct LockAnswer {
     pub tags: Vec<TagExtent>,
     /// The newest configuration that it durably keeps.
     pub config: Option<Recorded>,
-    /// Whether it keeps one that can't be read. That one is not of a later epoch than `generation`.
+    /// Whether it keeps one that can't be read. That one's epoch is no later than `generation`.
     #[serde(default)]
     pub config_damaged: bool,
     /// Whether it dropped a damaged end when it opened its store, of which nothing shows that it had been
@@ -74,7 +74,7 @@ pub fn bytes_of(tags: &[TagExtent]) -> u64 {
 /// A copy of a generation's data for a log that lacks it.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CopySource {
-    /// Who has it.
+    /// The log that has it.
     pub pid: Pid,
     /// Which tags to take from there.
     pub tags: Vec<Tag>,
@@ -130,7 +130,7 @@ pub struct Entry {
     pub known_committed: Version,
     /// Mutations by tag; empty for a batch that only carries `known_committed`.
     pub messages: Vec<TagMutations>,
-    /// The W3C trace context of the commit, where it is sampled: whoever applies it joins its trace.
+    /// The W3C trace context of the commit, where it is sampled: the storage that applies it joins its trace.
     #[serde(default)]
     pub traceparent: Option<String>,
 }

@@ -36,7 +36,7 @@ pub struct Joining {
 pub struct CopySource {
     /// Its directory.
     pub store: StoreId,
-    /// Who it is, and its process.
+    /// The storage and its process.
     pub peer: Peer,
 }
 
@@ -49,7 +49,8 @@ pub struct Assignment {
     pub director: Incarnation,
     /// The generation that begins.
     pub generation: Generation,
-    /// The configuration that this is of. One of an earlier configuration of the epoch comes late, and is refused.
+    /// The configuration that this comes from. One from an earlier configuration of the epoch comes late, and is
+    /// refused.
     #[serde(default)]
     pub config_version: ConfigVersion,
     /// What it holds.

@@ -12,7 +12,7 @@ use crate::{Endpoint, ErrorCode, Problem};
 /// Has a user be otherwise: what gateways and coordinators pass on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ChangeUser {
-    /// Who.
+    /// The user.
     pub name: UserName,
     /// How.
     pub change: UserChange,
@@ -50,7 +50,7 @@ crate::config::outcome!(UserChanged);
 /// A user, without what proves it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ListedUser {
-    /// Who.
+    /// The user's name.
     pub name: UserName,
     /// What it may do.
     pub grants: BTreeSet<Grant>,
@@ -99,7 +99,7 @@ pub struct Users {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewUser {
-    /// Who. `anonymous` stands for callers without a token.
+    /// The user. `anonymous` stands for callers without a token.
     pub name: UserName,
     /// What it may do.
     #[serde(default)]

@@ -161,7 +161,7 @@ impl Simulation {
         SimulatedDisk::new(machine, random, delays, Some(Arc::new(hook)))
     }
 
-    /// The stream of random numbers of this name. It goes on where it was, for whoever asks: a host
+    /// The stream of random numbers of this name. It goes on where it was, for every caller: a host
     /// that is started again does not draw its old identities once more. What a test draws from one
     /// stream changes nothing in another.
     #[must_use]

@@ -224,7 +224,7 @@ pub fn decode_stored<T: Stored>(bytes: &[u8]) -> Result<T, DecodeError> {
 /// The same, or what is wrong with bytes that are damaged.
 ///
 /// # Errors
-/// The bytes are of another format or of a newer level.
+/// The bytes have another format or a newer level.
 pub fn decode_or_damage<T: Stored>(bytes: &[u8]) -> Result<Result<T, String>, DecodeError> {
     match decode_stored(bytes) {
         Ok(value) => Ok(Ok(value)),

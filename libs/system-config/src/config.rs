@@ -59,7 +59,7 @@ pub struct SystemConfig<S = Service> {
     /// Whose signed tokens prove users too, by what they say in `iss`. Left out where there are none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub issuers: BTreeMap<String, Issuer>,
-    /// Who does what.
+    /// Which service has which role.
     pub layout: Layout<S>,
     /// Number and checksum of the shards, which are written apart.
     pub shards: ShardSummary,
@@ -173,7 +173,7 @@ impl Default for Parameters {
     }
 }
 
-/// The transaction system of an epoch and its storages: who does what.
+/// The transaction system of an epoch and its storages: which service has which role.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Layout<S = Service> {
     /// The epoch.
@@ -182,7 +182,7 @@ pub struct Layout<S = Service> {
     pub recovery_version: Version,
     /// The epoch's first batch is (prev = RV, version = this).
     pub first_version: Version,
-    /// Who recovered it.
+    /// The director that recovered it.
     pub director: S,
     /// Hands out versions.
     pub sequencer: S,
@@ -199,7 +199,7 @@ pub struct Layout<S = Service> {
 /// A resolver and its keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ResolverEntry<S = Service> {
-    /// Who.
+    /// The resolver.
     pub service: S,
     /// Which keys.
     pub range: KeyRange,
@@ -210,7 +210,7 @@ pub struct ResolverEntry<S = Service> {
 pub struct LogEntry<S = Service> {
     /// Which directory.
     pub store: StoreId,
-    /// Who.
+    /// The log.
     pub service: S,
     /// The tags whose mutations it holds.
     pub tags: Vec<Tag>,
@@ -235,7 +235,7 @@ pub struct StorageTeam<S = Service> {
 pub struct JoiningMember<S = Service> {
     /// Which directory.
     pub store: StoreId,
-    /// Who.
+    /// The storage.
     pub service: S,
     /// The member that leaves once it has one; none where the team grows.
     #[serde(default = "Option::default", skip_serializing_if = "Option::is_none")]
@@ -247,7 +247,7 @@ pub struct JoiningMember<S = Service> {
 pub struct StorageMember<S = Service> {
     /// Which directory.
     pub store: StoreId,
-    /// Who.
+    /// The storage.
     pub service: S,
 }
 

@@ -1,4 +1,4 @@
-//! What a recovery leaves behind for whoever asks later.
+//! What a recovery leaves behind for later status requests.
 
 use plinth_types::{Epoch, ServiceRef, Version};
 use serde::{Deserialize, Serialize};

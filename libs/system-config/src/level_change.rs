@@ -27,7 +27,7 @@ pub enum NotReading {
     /// It says so.
     #[error("reads up to level {0}")]
     UpTo(u32),
-    /// One of its processes is of a release that does not say, or has not announced itself yet.
+    /// One of its processes runs a release that does not say, or has not announced itself yet.
     #[error(
         "has a process that does not say what it reads, which counts as level {UNSAID_LEVEL}: run the same release everywhere"
     )]

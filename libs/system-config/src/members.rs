@@ -2,8 +2,8 @@
 //! leave, and what the configuration is meanwhile. Pure.
 //!
 //! The configuration goes ahead of Raft. Before Raft may take up another membership, the configuration
-//! names both, and it does so until Raft has taken it up. So whoever finds the configuration alone finds
-//! the members that Raft has, whatever was under way; which of the two, it need not know.
+//! names both, and it does so until Raft has taken it up. So a coordinator that finds only the configuration
+//! finds the members that Raft has, whatever was under way; which of the two, it need not know.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -93,7 +93,7 @@ pub enum MembersError {
         members: usize,
         /// How many must answer.
         needed: usize,
-        /// Who does not.
+        /// The members that don't answer.
         silent: String,
     },
     /// Releases of before could not read it.
@@ -282,7 +282,7 @@ impl Recorded {
     }
 }
 
-/// Whether members of whom these answer could agree on anything.
+/// Whether the members could agree on anything if only these answer.
 ///
 /// # Errors
 /// They could not.

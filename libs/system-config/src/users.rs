@@ -1,7 +1,7 @@
 //! Users: by which tokens they are known, and what they may do with which keys. Pure.
 //!
-//! A cluster without users lets everybody read and write all keys. From the first one on, whoever has no token may do
-//! what the user [`ANONYMOUS`] may, and nothing where there is none.
+//! A cluster without users lets everybody read and write all keys. Once there is a user, a caller without a token may
+//! do what the user [`ANONYMOUS`] may, and nothing where there is none.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

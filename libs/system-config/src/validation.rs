@@ -66,7 +66,7 @@ pub enum Problem {
         /// Its node.
         node: NodeId,
     },
-    /// The layout is of a later epoch than its configuration.
+    /// The layout has a later epoch than its configuration.
     #[error("the layout is of epoch {layout}, after the configuration's epoch {config}")]
     LayoutAhead {
         /// The layout's epoch.
@@ -119,7 +119,7 @@ pub enum Problem {
         /// The storage.
         service: ServiceRef,
     },
-    /// A newcomer is to replace who is no member, or whom another one replaces.
+    /// A newcomer is to replace a storage that is not a member, or that another newcomer replaces.
     #[error(
         "{service} is to replace store {replaces} in the storage team of tag {tag}, which is no member of it that nobody else replaces"
     )]
@@ -128,7 +128,7 @@ pub enum Problem {
         tag: Tag,
         /// The newcomer.
         service: ServiceRef,
-        /// Whom it is to replace.
+        /// The storage that it is to replace.
         replaces: StoreId,
     },
     /// Nobody records a tag's mutations.

@@ -1,4 +1,4 @@
-//! What a node proves itself with, and whom it trusts: three files, read again when they change.
+//! What a node proves itself with, and which authorities it trusts: three files, read again when they change.
 
 use std::io;
 use std::path::{Path, PathBuf};

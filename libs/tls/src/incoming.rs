@@ -15,7 +15,7 @@ const HANDSHAKE: u8 = 0x16;
 /// Bytes that are read to tell what a caller speaks.
 const FIRST: usize = 1 << 10;
 
-/// What whoever speaks plain HTTP is told.
+/// The answer to a client that speaks plain HTTP.
 const REFUSAL: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\ncontent-length: 42\r\nconnection: close\r\n\r\n\
 this port takes TLS: begin with https://\r\n";
 

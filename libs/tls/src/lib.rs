@@ -1,9 +1,9 @@
 //! TLS under every connection of a cluster.
 //!
-//! [`TlsNetwork`] stands in place of the runtime's plain network, so no service knows of it: whoever connects proves
-//! itself by the node's certificate, and so does whoever is connected to. A directory holds what a node needs
-//! ([`Credentials`]), and is read again when it changes. [`Authority`] issues certificates for clusters whose operator
-//! has no authority of his own.
+//! [`TlsNetwork`] stands in place of the runtime's plain network, so no service knows of it: both ends of a connection
+//! authenticate with their node's certificate. A directory holds what a node needs ([`Credentials`]), and is read
+//! again when it changes. [`Authority`] issues certificates for clusters whose operators have no authority of their
+//! own.
 //!
 //! Services are not told apart by their names: any certificate of the cluster's authority may stand for any address, as
 //! addresses change and containers have several. People's programs check names as usual.

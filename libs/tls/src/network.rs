@@ -19,7 +19,7 @@ use crate::incoming::Incoming;
 pub enum Callers {
     /// Anyone: users and operators, who prove themselves by what they send.
     Anyone,
-    /// Whoever has a certificate of the authorities.
+    /// Any caller with a certificate from one of the authorities.
     Services,
 }
 

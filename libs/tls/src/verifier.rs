@@ -1,4 +1,4 @@
-//! Whom a connecting side trusts.
+//! Which certificates a connecting side trusts.
 
 use std::sync::Arc;
 
@@ -34,7 +34,7 @@ pub(crate) fn roots(pem: &[u8]) -> Result<RootCertStore, CredentialsError> {
     Ok(roots)
 }
 
-/// Whom a program from outside trusts that connects by HTTPS. Names are checked as browsers do.
+/// Which authorities an external HTTPS client trusts. Names are checked as browsers do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trust<'a> {
     /// Nobody: for programs that only use HTTP.

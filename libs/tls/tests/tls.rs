@@ -38,7 +38,7 @@ async fn listen(runtime: &Runtime) -> (Listener, String) {
     (listener, address)
 }
 
-/// Says a word to whoever is connected to, and takes the answer.
+/// Sends a word to the peer, and reads the answer.
 async fn exchange(mut stream: Stream) -> std::io::Result<String> {
     stream.write_all(b"hello").await?;
     stream.flush().await?;

@@ -99,7 +99,7 @@ pub(crate) async fn choose(node: &Arc<Node>, request: AcceptRequest) -> Result<b
 }
 
 /// Takes up the founding that was accepted here, after somebody was seen to belong to its group: that it was
-/// chosen is told only once, and whoever tells it may be lost meanwhile.
+/// chosen is told only once, and the sender may be lost meanwhile.
 ///
 /// # Errors
 /// The disk's refusal, or Raft does not start.
@@ -221,7 +221,7 @@ async fn enter(
     records.enter(part).await.map_err(|error| node.disk_failure(&error))?;
     node.activate(records).await.map_err(|error| broken(node, error))?;
     if let Some(bootstrap) = bootstrap {
-        // What it could not use itself, whoever has proposed.
+        // What this coordinator could not use, no matter which one proposed.
         let rejected = node.bootstrap.borrow().rejected.clone();
         node.decide(Bootstrap { rejected, ..bootstrap }, None);
     }
@@ -269,7 +269,7 @@ pub(crate) async fn report(node: &Arc<Node>) -> Result<BootstrapReport, Failure>
     let peek = raft::peek(records.store()).map_err(|error| node.disk_failure(&error))?;
     let Part { acceptor, is_joining, founding } = records.part();
     let state = founded_state(node, peek.state, founding.as_ref());
-    // Whoever is to be a member under another identity has to join.
+    // A coordinator that is to be a member under another identity has to join.
     let is_me = |founding: &&Founding| names(founding, node.context.service(), records.raft_id());
     let accepted = acceptor.accepted.as_ref().map(|(_, founding)| founding).filter(is_me);
     let mut memberships = peek.voters.iter();
@@ -283,7 +283,7 @@ pub(crate) async fn report(node: &Arc<Node>) -> Result<BootstrapReport, Failure>
             node.contacts.learn(service, &member.address);
         }
     }
-    // Who has been let in and has not noted it yet may have voted.
+    // A coordinator that has been let in and has not noted it yet may have voted.
     let mut voters = peek.voters.iter().flatten();
     let is_waiting = *is_joining && !voters.any(|(raft_id, _)| *raft_id == records.raft_id());
     let nodes = node.registry().nodes(Instant::now()).cloned().collect();

@@ -24,7 +24,7 @@ use crate::state::Command;
 /// majority that has.
 const STRAGGLERS: std::time::Duration = std::time::Duration::from_secs(2);
 
-/// How long it waits before it tells that an operator may decide without whoever is missing.
+/// How long it waits before it tells that an operator may decide without the missing services.
 const OPERATORS_TURN: std::time::Duration = std::time::Duration::from_secs(10);
 
 /// Decides, whenever there is something to decide. Never returns.
@@ -76,7 +76,7 @@ impl Round<'_> {
             Err(failure) => return self.wait(&failure.0.detail, &[]),
         };
         if node.is_decided() {
-            // A founding was taken up while others were asked: what was learnt is of before it.
+            // A founding was taken up while others were asked: what was learnt is out of date.
             return;
         }
         let outcome = decide(&inputs);

@@ -35,7 +35,7 @@ pub(crate) const CHANGE_LIMIT: Duration = Duration::from_secs(12);
 pub(crate) const CHANGE_FORWARD_LIMIT: Duration = Duration::from_secs(17);
 /// How long the leader may take for a change of the membership, before it answers that it goes on.
 pub(crate) const MEMBERS_LIMIT: Duration = Duration::from_secs(15);
-/// The same for whoever has passed the order on; the director may take long once more.
+/// The same for the service that forwarded the order; the director may take long once more.
 pub(crate) const MEMBERS_FORWARD_LIMIT: Duration = Duration::from_secs(40);
 /// Between two looks at a change of the membership.
 pub(crate) const MEMBERS_LOOK: Duration = Duration::from_millis(100);

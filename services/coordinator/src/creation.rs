@@ -5,10 +5,10 @@
 //! accepted, it takes the founding up as its **group**. One that belongs to a group promises
 //! nothing, unless the group is lost and it is asked to renounce it.
 //!
-//! Who must: at a cold start every coordinator of the cluster file; at a re-founding a majority of
-//! those that the configuration names. Where it names two memberships, because one was being changed
-//! into the other, a majority of each: one of the two is the one without which nothing could have been
-//! agreed upon. The group's members are the next ones then.
+//! Which coordinators must: at a cold start every coordinator of the cluster file; at a re-founding a
+//! majority of those that the configuration names. Where it names two memberships, because one was
+//! being changed into the other, a majority of each: one of the two is the one without which nothing
+//! could have been agreed upon. The group's members are the next ones then.
 //!
 //! What keeps two foundings from both coming to life is plain: each names *all* coordinators
 //! concerned as members, so that it takes a majority of them to elect a leader, and each of them
@@ -34,8 +34,8 @@ pub(crate) struct Acceptor {
     pub(crate) group: Option<GroupId>,
     /// Whether the group is lost, and it will never act in it again.
     pub(crate) renounced: bool,
-    /// Every group that it was told is lost for good. Whoever has not heard of that may propose its founding
-    /// once more, and the votes that were given in it are forgotten.
+    /// Every group that it was told is lost for good. A coordinator that has not heard of that may propose
+    /// its founding once more, and the votes that were given in it are forgotten.
     #[serde(default)]
     pub(crate) void: BTreeSet<GroupId>,
 }
@@ -120,7 +120,7 @@ impl Acceptor {
     }
 }
 
-/// Who must take part.
+/// The coordinators that must take part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Quorum {
     /// Everyone: a cold start.

@@ -45,8 +45,8 @@ impl Group {
         Arc::clone(&self.states.borrow())
     }
 
-    /// Who leads and who the members are, for those who wait for a change of it. Raft tells it before the same
-    /// in [`openraft::RaftMetrics`]: whoever is woken here and looks there may see what was before, and wait
+    /// The leader and the members, for tasks that wait for them to change. Raft tells it before the same in
+    /// [`openraft::RaftMetrics`]: a task that is woken here and looks there may see what was before, and wait
     /// for ever. So whatever is asked for after such a change is read here too.
     #[must_use]
     pub(crate) fn metrics(&self) -> watch::Receiver<RaftServerMetrics<u64, Member>> {

@@ -62,7 +62,7 @@ impl Seen<'_> {
         })
     }
 
-    /// A group of named services. Who is missing becomes a reason.
+    /// A group of named services. Each missing one becomes a reason.
     fn group<'s>(
         &self,
         name: String,
@@ -140,7 +140,7 @@ pub(crate) fn assess(seen: &Seen<'_>) -> ClusterHealth {
             reasons,
         };
     };
-    // Who is drained may be switched off.
+    // A drained node may be switched off.
     let wanted = |(node, entry): &(&NodeId, &NodeEntry)| {
         entry.standing.is_in_use() || !config.remaining_on(node).is_empty()
     };

@@ -1,5 +1,5 @@
 //! Gathers what a starting coordinator can learn. Everybody is asked at once, each within a limit;
-//! who does not answer is unknown, never none.
+//! a missing answer means unknown, never none.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -100,7 +100,7 @@ pub(crate) async fn gather(node: &Arc<Node>, since: Instant) -> Result<Inputs, F
     Ok(if unknown_is_none { ignorant(inputs) } else { inputs })
 }
 
-/// A deliberate fault: whoever was not asked yet has nothing, and nobody was asked but coordinators.
+/// A deliberate fault: a service that was not asked yet has nothing, and nobody was asked but coordinators.
 fn ignorant(inputs: Inputs) -> Inputs {
     let none =
         |node: &NodeId| (node.clone(), ForemanReport { cluster_id: None, workers: Vec::new() });
@@ -129,7 +129,7 @@ fn raft_state(report: &BootstrapReport) -> Known<RaftState> {
     }
 }
 
-/// Asks everybody of the cluster file and of Raft's membership, and then whom they have named.
+/// Asks every coordinator in the cluster file and in Raft's membership, and then the ones that they name.
 async fn ask_peers(
     node: &Arc<Node>,
     own: &BootstrapReport,

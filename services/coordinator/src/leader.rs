@@ -316,8 +316,8 @@ impl Leader<'_> {
         self.end(appointed, cause, suspects);
     }
 
-    /// Appoints the next director, once there is one and it is time. Whoever asks for a new epoch
-    /// does not wait for the time.
+    /// Appoints the next director, once there is one and it is time. A request for a new epoch does
+    /// not wait for the time.
     async fn appoint(
         &mut self,
         state: &ClusterState,
@@ -386,7 +386,7 @@ impl Leader<'_> {
             tracing::info!(epoch = %appointed.epoch, director = %appointed.service, cause = appointed.cause, "appointed");
             (self.is_first, self.is_asked) = (false, false);
             node.meters.count_appointment();
-            // So that whoever could not be reached stands by again before anybody needs it.
+            // So that a director that could not be reached stands by again before anybody needs it.
             drop(node.context.scope().spawn("dismissing", self.dismiss(state)));
         }
         node.meters.show_backoff(Duration::ZERO);
@@ -397,7 +397,7 @@ impl Leader<'_> {
     /// could not be reached or no later epoch has begun. Each such one makes way for another. Answers whether
     /// any has heard of it.
     fn dismiss(&self, state: &ClusterState) -> impl Future<Output = bool> + Send + use<> {
-        // Whoever the state names here is spent, perhaps since this coordinator last led.
+        // The director that the state names here is spent, perhaps since this coordinator last led.
         let last = state.appointed.as_ref().or(self.over.as_ref()).map(|last| &last.pid);
         let registry = self.node.registry();
         let known = registry.directors(Instant::now()).map(|(_, _, pid)| pid);

@@ -4,7 +4,7 @@
 //! - Every appointment is a fresh epoch, durable in a majority before the director hears of it.
 //! - A layout is recorded only by the latest appointed director, on top of the one it has read.
 //! - A configuration is never replaced by an older one, and defaults never replace any.
-//! - A vote, an entry, a promise is durable before it is answered; who has lost its votes never
+//! - A vote, an entry, a promise is durable before it is answered; a member that lost its votes never
 //!   votes again under the same identity.
 //!
 //! What it starts from is decided by [`plinth_system_config::bootstrap`], from what this crate

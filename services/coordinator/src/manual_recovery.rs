@@ -82,7 +82,7 @@ pub(crate) async fn carry_out(node: &Arc<Node>, id: &str) -> Result<CarriedOut, 
 }
 
 async fn draw_up(node: &Arc<Node>) -> Result<(RecoveryPlan, Act), Failure> {
-    // The request is not passed on from here: whoever leads was asked first.
+    // The request is not passed on from here: the leader was asked first.
     if let Ok(Place::Here(group)) = node.place(true) {
         let state = node.read(&group).await?;
         let lacking = without_logs::lacking(node, &state).await;
@@ -200,7 +200,7 @@ struct Change {
     lost: Vec<StorageMember<ServiceRef>>,
 }
 
-/// Why the config team can't go on with whoever is there.
+/// Why the config team can't go on with the storages that are left.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 enum NoChange {
     /// Nobody waits for it.
@@ -223,7 +223,7 @@ struct Forced {
 
 /// The recorded configuration without the storages of its config team that are not there, if the
 /// system transaction waits for them: a majority of this team, or of that of the last ready epoch, is
-/// not there. Whoever stays has everything, or it is in the logs.
+/// not there. Each storage that stays has everything, or it is in the logs.
 fn without_lost(state: &ClusterState, living: &BTreeSet<StoreId>) -> Result<Change, NoChange> {
     let nothing = |why: &str| Err(NoChange::Nothing(why.to_owned()));
     let Some(recorded) = &state.recorded else {

@@ -91,7 +91,7 @@ async fn take(
             }
             tracing::info!(?voters, "the coordinators' group takes up other members");
             node.context.runtime().mark("coordinator.members.vote");
-            // Whoever leaves goes on hearing for a while, and so hears that it has left.
+            // A member that leaves still gets entries for a while, and so learns that it has left.
             change(node, group, ChangeMembers::ReplaceAllVoters(voters)).await
         }
         Step::Move { to, newcomers } => {
@@ -378,7 +378,7 @@ fn is_done(recorded: Result<(), Failure>) -> Result<bool, Failure> {
     }
 }
 
-/// Who of these answers. The one that asks does.
+/// The members that answer. This coordinator counts as answering.
 async fn who_answers(node: &Node, group: &Group, members: &[Coordinator]) -> BTreeSet<ServiceRef> {
     let me = node.context.service();
     let seats = group.seats().everybody();
@@ -469,8 +469,8 @@ async fn until_whole(group: &Group, raft_id: u64) {
     }
 }
 
-/// Notes where somebody answers. Who is not there yet becomes a learner; whatever else is left there under its
-/// name without a vote is taken out, for it never answers again.
+/// Notes a coordinator's address. One that is not in the group yet becomes a learner; whatever else is left
+/// there under its name without a vote is taken out, for it never answers again.
 async fn set_node(node: &Node, group: &Group, member: &FoundingMember) -> Result<(), Failure> {
     let seats = group.seats();
     let is_left = |seat: &&Seat| seat.service == member.service && seat.raft_id != member.raft_id;
@@ -496,7 +496,7 @@ pub(crate) async fn admit(
     let JoinRequest { member, .. } = request;
     let state = node.read(&group).await?;
     if state.group.is_none() {
-        // Whoever joins has no founding, and could not enter it if it came to lead.
+        // A coordinator that joins has no founding, and could not enter it if it came to lead.
         let detail = "what the group was founded with is not entered yet";
         return Err(Failure::new(ErrorCode::NotReady, detail));
     }

@@ -1,5 +1,5 @@
 //! What is due in a change of the group's membership: a pure function of what the coordinators agree on and
-//! of Raft's membership. Nothing else remembers how far a change has come, so whoever leads goes on with it.
+//! of Raft's membership. Nothing else remembers how far a change has come, so any leader can continue it.
 //!
 //! | configuration | Raft | due |
 //! |---|---|---|
@@ -196,8 +196,8 @@ pub(crate) fn next(state: &ClusterState, seats: &Seats, wanted: Option<u64>) -> 
     if now != names_of(&config.coordinators) {
         return Step::Rest;
     }
-    // Whoever has lost its disk meanwhile has another identity than the configuration says. One that was a
-    // member before may still be there under the identity that it had, and never answers to it again.
+    // A coordinator that has lost its disk meanwhile has another identity than the configuration says. One that
+    // was a member before may still be there under the identity that it had, and never answers to it again.
     let find = |member: &Coordinator| {
         let is_it = |seat: &&Seat| seat.service == member.service;
         let is_named = |seat: &&Seat| is_it(seat) && seat.raft_id == member.raft_id;

@@ -100,7 +100,7 @@ async fn watch_over(node: Arc<Node>, group: Group) {
             }
             (Place::Outside, false) => {
                 sleep(LEAVE_AFTER).await;
-                // Whoever votes by now must keep its votes.
+                // A coordinator that votes by now must keep its votes.
                 if self::place(&group).0 != Place::Outside {
                     continue;
                 }

@@ -36,8 +36,8 @@ pub(crate) enum RecordError {
 }
 
 impl RecordError {
-    /// Whether the disk does not give back what was written. A record that is whole and makes no sense may be
-    /// of a later release.
+    /// Whether the disk does not give back what was written. A record that is whole and makes no sense may
+    /// come from a later release.
     pub(crate) const fn is_damage(&self) -> bool {
         matches!(self, RecordError::Store(StoreError::Corrupt { .. }))
     }

@@ -1,5 +1,5 @@
-//! Who has a node's name, where two foremen claim it: a second machine that was given the name by mistake, or a
-//! copy of the node's directory that was started beside the original.
+//! Which foreman gets a node's name when two claim it: a second machine that was given the name by mistake, or
+//! a copy of the node's directory that was started beside the original.
 //!
 //! A foreman that reports in place of one that has ended is the ordinary case, so the other one is asked whether
 //! it lives. If it does, the leader decides: the node whose directories the recorded layout names is the right one,

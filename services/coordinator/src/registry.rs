@@ -47,7 +47,7 @@ impl Registry {
         })
     }
 
-    /// Notes that a foreman is refused its node's name. Answers whether that is news.
+    /// Notes that a foreman is refused its node's name. Answers whether the refusal is new.
     pub(crate) fn refuse(&mut self, report: &NodeReport) -> bool {
         let foreman = report.foreman.incarnation;
         self.refused.insert(report.node.clone(), foreman) != Some(foreman)

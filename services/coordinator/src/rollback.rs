@@ -35,7 +35,7 @@ pub(crate) async fn activate(node: &Arc<Node>, records: &mut Records) -> Result<
     }
     let stored = StoredProgress::read(records.store()).await.map_err(|error| error.to_string())?;
     if stored.is_blank() && part.is_joining {
-        // It knows nobody whom it could ask, and has nothing to lose by another identity.
+        // It knows no peer to ask, and has nothing to lose by another identity.
         let raft_id = node.context.runtime().random_u64();
         records.enter_as(raft_id, part).await.map_err(|error| error.to_string())?;
         return node.activate(records).await;
@@ -124,7 +124,7 @@ async fn gather(
             answers.push(answer);
         }
     };
-    // Whoever does not answer by now may be gone for good.
+    // A peer that does not answer by now may be gone for good.
     let _ = timeout(ADMISSION_GRACE, more).await;
     answers
 }
@@ -148,7 +148,7 @@ async fn ask_voter(
             let peers = node.context.peers();
             match peers.call(&target, &PROGRESS, &request, None, ASK_LIMIT).await {
                 Ok(answer) => return answer,
-                // It is of a release that knows no such question.
+                // It runs a release that does not know this request.
                 Err(CallError::Problem(problem)) if problem.code == ErrorCode::NotFound => {
                     return ProgressAnswer::default();
                 }

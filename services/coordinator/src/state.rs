@@ -117,7 +117,7 @@ pub(crate) enum Command {
         what: String,
     },
     /// Raises the format level while no epoch is ready. Only once every coordinator is known to know this
-    /// command: whoever does not can't read the log any more.
+    /// command: one that does not can't read the log any more.
     Raise {
         /// The number of the configuration that is changed.
         expected: ConfigVersion,
@@ -134,7 +134,7 @@ pub(crate) enum Command {
         to: BTreeSet<ServiceRef>,
     },
     /// An operator has a configuration put in the place of the recorded one while no epoch can become
-    /// ready, and does without the confirmation of those whom only the one before names.
+    /// ready, and does without the confirmation of the storages that only the previous one names.
     Force {
         /// The number of the configuration that it replaces.
         expected: ConfigVersion,
@@ -273,8 +273,8 @@ impl ClusterState {
             group: Some(founding.group),
             epoch: founding.epoch_floor,
             epoch_floor: founding.epoch_floor,
-            // Whoever founds from a configuration has it from a majority of its team, so its team
-            // is the one that must confirm the next.
+            // A coordinator that founds from a configuration has it from a majority of its team, so
+            // its team is the one that must confirm the next.
             ready: founding.recorded.clone(),
             recorded: founding.recorded,
             version_floor: founding.version_floor,
@@ -327,7 +327,7 @@ impl ClusterState {
         }
         self.ready = Some(forced.clone());
         self.recorded = Some(forced);
-        // Whoever has read the one before can't record on top of it any more.
+        // A director that has read the one before can't record on top of it any more.
         self.appointed = None;
         self.voided = Some("an operator has decided how to go on".to_owned());
         Ok(Applied::Done)
@@ -427,8 +427,8 @@ impl ClusterState {
         }
     }
 
-    /// A membership that Raft has or is about to have, and that a configuration does not name. Whoever finds
-    /// such a configuration alone would take a living group for lost.
+    /// A membership that Raft has or is about to have, and that a configuration does not name. A coordinator
+    /// that finds only such a configuration would take a living group for lost.
     fn unnamed<'a>(
         &'a self,
         recorded: &Recorded,

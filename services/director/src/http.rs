@@ -191,7 +191,7 @@ async fn make(
     Ok(changed(None, handle.changes.make(request.into()).await?))
 }
 
-/// Changes parameters, in the way that every change of the configuration goes. Only while commits are
+/// Changes parameters, by the same steps as any other configuration change. Only while commits are
 /// accepted; before, the coordinators' leader does it.
 #[utoipa::path(
     patch,

@@ -22,14 +22,14 @@
 //! |---|---|
 //! | `epoch` | the appointment, what all parts of an epoch share, and what is told of it |
 //! | `config_commit` | a change of the configuration while the epoch lasts, each whole and durable before the next |
-//! | `distributor` | storage teams: who is given a copy, who joins and who leaves, and what each storage is told |
+//! | `distributor` | storage teams: which storage gets a copy, joins or leaves, and what each one is told |
 //! | `ratekeeper` | how many transactions may begin, and whether they may add data |
 //!
 //! Decisions are pure and apart from I/O: which logs count and when they are enough
-//! (`recovery::locking::machine`), the versions (`recovery::choosing_version`), who sits where
-//! (`recovery::recruiting::placement`), what everybody is told (`epoch::plan`), when the system transaction is
-//! proved (`config_commit::proof`), who joins and who leaves a storage team (`distributor::teams`),
-//! how many transactions may begin (`ratekeeper::controller`).
+//! (`recovery::locking::machine`), the versions (`recovery::choosing_version`), where each service runs
+//! (`recovery::recruiting::placement`), what each service is told (`epoch::plan`), when the system transaction
+//! is proved (`config_commit::proof`), which storages join and leave a team (`distributor::teams`), how many
+//! transactions may begin (`ratekeeper::controller`).
 //!
 //! While the epoch lasts, storages are no cause to end it. One that is gone for good is replaced meanwhile.
 //! Where a change of parameters asks for other components, the epoch ends once the change is durable.

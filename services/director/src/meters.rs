@@ -1,13 +1,13 @@
-//! What a director shows at `/metrics`. It serves one epoch in its life, so a count above 1 is of the
-//! changes within that epoch.
+//! What a director shows at `/metrics`. It serves one epoch in its life, so a count above 1 comes
+//! from the changes within that epoch.
 
 use std::time::Duration;
 
 use plinth_system_config::RecoveryPhase;
 use plinth_telemetry::{CounterVec, HistogramVec, MetricError, Metrics};
 
-/// Upper bounds of phases' times, in seconds. The first ones are usual; whoever waits for somebody who
-/// lacks is in the last ones.
+/// Upper bounds of phases' times, in seconds. The first ones are usual; a phase that waits for a
+/// missing service is in the last ones.
 const SECONDS: [f64; 10] = [0.001, 0.005, 0.02, 0.1, 0.25, 0.5, 1.0, 5.0, 30.0, 300.0];
 
 /// How far a system transaction has come.

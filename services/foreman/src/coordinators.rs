@@ -7,7 +7,7 @@ use plinth_system_config::Stamp;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-/// Whom the coordinators have named, by the newest configuration that was heard of.
+/// The members that the coordinators have named, by the newest configuration that was heard of.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Heard {
     /// The configuration.
@@ -30,8 +30,8 @@ impl Heard {
         are_others
     }
 
-    /// Where to report, and to ask, each once: who was named, and then the cluster file, since all may have
-    /// moved at once.
+    /// Where to report, and to ask, each once: the named coordinators, and then the cluster file, since all
+    /// may have moved at once.
     pub(crate) fn targets(&self, file: &[Target]) -> Vec<Target> {
         let mut targets: Vec<Target> = Vec::new();
         let named = self.coordinators.iter().map(|contact| Target::address(&contact.address));

@@ -64,7 +64,7 @@ pub(crate) enum Message {
 pub(crate) struct Snapshot {
     /// What the coordinators are told.
     pub(crate) report: NodeReport,
-    /// Who is missing.
+    /// The workers that are missing.
     pub(crate) missing: Vec<ServiceName>,
 }
 
@@ -167,7 +167,7 @@ impl Driver {
     }
 
     /// Takes up what the foreman before knew, and answers whose directories are gone. Their old stores
-    /// are told until the new ones are there: who asks must not take it that there was nothing.
+    /// are told until the new ones are there: a caller must not conclude that there was nothing.
     fn recall(
         &mut self,
         disk: &dyn Disk,
@@ -240,7 +240,7 @@ impl Driver {
 
     fn take(&mut self, disk: &dyn Disk, message: Message) -> Result<(), DirectoryError> {
         let now = self.epoch.elapsed();
-        // Whoever asked may have gone: nobody waits for the answer then.
+        // The caller may have gone: nobody waits for the answer then.
         match message {
             Message::Announce(announcement, answer) => {
                 let response = self.machine.announce(now, &announcement);
@@ -334,7 +334,7 @@ impl Driver {
         }
     }
 
-    /// Says what is ordered about the node, when it is news.
+    /// Says what is ordered about the node, when it has changed.
     fn heed(&mut self, stamp: Stamp, standing: NodeState) {
         let (heard, before) = self.standing;
         if stamp < heard {

@@ -147,7 +147,7 @@ async fn create(State(handle): State<Handle>, Json(request): Json<CreateWorker>)
     let limit = Duration::from_millis(request.wait_ms.min(MAX_WAIT_MS));
     let exits = handle.worker(name).map_or(0, |worker| worker.exits);
     handle.ask(|answer| Message::Create(request, answer)).await?;
-    // One that has ended meanwhile, or ends each time it is started, is not waited for: whoever asks has others.
+    // One that has ended meanwhile, or ends each time it is started, is not waited for: the caller has others.
     let is_settled = |worker: &Worker| match worker.state {
         WorkerState::Up => true,
         WorkerState::Starting => false,

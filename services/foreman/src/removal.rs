@@ -3,8 +3,8 @@
 //! A director orders it, but the foreman obeys only what it has itself read at the coordinators,
 //! linearizably: that the director's epoch is the latest, and that the recorded layout does not name
 //! the directory. It looks twice: before it ends the worker, and when the worker's process has ended.
-//! Who does not run can't be taken into a team as a whole copy, so between the second look and the
-//! renaming nothing can come to depend on the directory. It is renamed, and deleted an hour later.
+//! A storage that does not run can't be taken into a team as a whole copy, so between the second look and
+//! the renaming nothing can come to depend on the directory. It is renamed, and deleted an hour later.
 //!
 //! A storage renames its directory itself where it is damaged. That may be the last copy there is, so it is
 //! deleted only once the layout names it no more: somebody else then has a whole one.
@@ -40,7 +40,7 @@ const REMOVED: &str = "removed-";
 /// What stands between a worker's name and that time, where the worker found its store damaged.
 const DAMAGED: &str = ".damaged-";
 
-/// Carries out an order to its end, even where whoever gave it has gone.
+/// Carries out an order to its end, even if the caller has gone.
 pub(crate) async fn retire(
     context: &Context,
     coordinators: Targets,
@@ -52,7 +52,7 @@ pub(crate) async fn retire(
         let context = context.clone();
         async move {
             let retired = retire_now(&context, &coordinators, &handle, &request).await;
-            // Whoever asked may have gone.
+            // The caller may have gone.
             let _ = done.send(retired);
         }
     };
@@ -90,7 +90,7 @@ async fn check(
     request: &RetireWorker,
 ) -> Result<(), Failure> {
     let RetireWorker { name, store, epoch } = *request;
-    // A deliberate fault: whoever orders is believed.
+    // A deliberate fault: the order is obeyed without a check.
     if context.runtime().fault("foreman.retire_unread") {
         return Ok(());
     }

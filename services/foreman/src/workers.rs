@@ -1,6 +1,6 @@
-//! The node's workers: who should run, who does, who has announced itself, and when to start again
-//! what ended. Pure: every call takes the time as a duration since the foreman started, and what is
-//! to be done is left in [`Workers::take_commands`].
+//! The node's workers: which should run, which do, which have announced themselves, and when to
+//! start again what ended. Pure: every call takes the time as a duration since the foreman started,
+//! and what is to be done is left in [`Workers::take_commands`].
 //!
 //! A worker is *ours* while a process runs that this foreman or the one before it started; the
 //! process' end is then told by the operating system. It is *foreign* when something else started

@@ -12,7 +12,7 @@ use crate::Limits;
 /// Why a request is refused; nothing has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// It is not of the epoch served.
+    /// It does not belong to the epoch served.
     #[error(transparent)]
     EpochFence(#[from] FenceError),
     /// The assignment's versions are not above everything handed out before.
@@ -150,7 +150,7 @@ impl Sequencer {
     /// monotonic, from any origin.
     ///
     /// # Errors
-    /// The request is of another epoch or beyond a limit.
+    /// The request belongs to another epoch or is beyond a limit.
     pub fn commit_version(
         &mut self,
         now: Duration,
@@ -199,7 +199,7 @@ impl Sequencer {
     /// Notes a batch as committed, and answers with the latest committed version.
     ///
     /// # Errors
-    /// The report is of another epoch or of a version that was never handed out.
+    /// The report belongs to another epoch or names a version that was never handed out.
     pub fn report(&mut self, epoch: Epoch, version: Version) -> Result<Version, Refusal> {
         self.fence.serves(epoch)?;
         if version > self.handed_out {
@@ -213,7 +213,7 @@ impl Sequencer {
     /// The latest committed version.
     ///
     /// # Errors
-    /// The request is of another epoch.
+    /// The request belongs to another epoch.
     pub fn committed(&self, epoch: Epoch) -> Result<Version, Refusal> {
         self.fence.serves(epoch)?;
         Ok(self.committed)

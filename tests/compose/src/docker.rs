@@ -69,7 +69,7 @@ pub struct Health {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Config {
-    /// Whom its process runs as.
+    /// The user that its process runs as.
     pub user: String,
     /// Among them those of Compose.
     pub labels: BTreeMap<String, String>,

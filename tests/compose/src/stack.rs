@@ -261,7 +261,7 @@ impl Stack {
         })
     }
 
-    /// What the containers do and say, for whoever has to find out why a test failed.
+    /// What the containers do and say, for finding out why a test failed.
     #[must_use]
     pub fn report(&self) -> String {
         let containers = self.containers().unwrap_or_default();

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, ensure};
 use plinth_test_processes::otlp::{Trace, decode};
 
-/// What there is of a trace in what the recorder gave back.
+/// The part of a trace in what the recorder gave back.
 ///
 /// # Errors
 /// Something is not OTLP, or a span came twice.

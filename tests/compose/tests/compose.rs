@@ -96,7 +96,7 @@ fn containers_are_confined(stack: &Stack) -> Outcome {
         let expected = [format!("{PROJECT}_backbone"), format!("{PROJECT}_{}", node(service))];
         ensure!(networks == expected.into(), "{service} is on {networks:?}");
     }
-    // Who owns what is on the volumes, and may read the secrets.
+    // Which user owns what is on the volumes, and may read the secrets.
     for (service, path, expected) in [
         ("storage-1", "/data/storage", "10001:10001"),
         ("foreman-2", "/data/foreman", "10001:10001"),
@@ -224,7 +224,7 @@ fn the_active_director_is_killed(stack: &Stack) -> Outcome {
     println!("  epoch {before} → {}", status.epoch);
     let successor = container_of(&with_role(stack, "director-", "active")?);
     ensure!(successor != active, "{active} was dead and directs");
-    // Docker takes a kill for a wish: nothing but a person starts the container again.
+    // Docker treats a kill as intended, and does not restart the container by itself.
     docker(["start", &id])?;
     stack.wait_until_well()?;
     eventually("the director stands by again", || {

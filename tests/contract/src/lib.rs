@@ -81,7 +81,7 @@ impl Operation {
 /// The operations of a document, in its order.
 ///
 /// # Errors
-/// The document is not of the form that documents have.
+/// The document does not have the expected form.
 pub fn operations(document: &OpenApi) -> anyhow::Result<Vec<Operation>> {
     let json = serde_json::to_value(document)?;
     let paths = json["paths"].as_object().context("no paths")?;

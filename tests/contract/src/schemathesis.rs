@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::{ADMIN_TOKEN, CLUSTER_SECRET};
 
-/// Who makes the requests.
+/// The caller that makes the requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Caller {
     /// Nobody in particular.
@@ -44,7 +44,7 @@ pub struct Schemathesis {
     pub kind: ServiceKind,
     /// Where it answers.
     pub url: String,
-    /// Who asks.
+    /// The caller.
     pub caller: Caller,
     /// Further arguments, such as filters of operations.
     pub arguments: Vec<String>,

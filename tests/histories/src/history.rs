@@ -155,9 +155,9 @@ impl Journal {
     }
 }
 
-/// Settles what became of every transaction by the marks that were there when all was over: whoever
-/// changed something has left one with its versionstamp, and nobody else has. Answers where that is
-/// not what users were told.
+/// Settles what became of every transaction by the marks that were there when all was over: each
+/// transaction that changed something has left one with its versionstamp, and no other has. Answers
+/// where that is not what users were told.
 pub fn settle(
     transactions: &mut [Transaction],
     marks: &BTreeMap<String, Versionstamp>,

@@ -464,7 +464,7 @@ pub fn reference(row: &ProcessRow) -> String {
     format!("{}@{}", row.service, row.node)
 }
 
-/// Whether a process is of a kind, such as `log`.
+/// Whether a process has this kind, such as `log`.
 #[must_use]
 pub fn is_of_kind(row: &ProcessRow, kind: &str) -> bool {
     row.service.rsplit_once('-').is_some_and(|(of, _)| of == kind)

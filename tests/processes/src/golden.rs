@@ -115,7 +115,7 @@ pub fn make(archive: &Path) -> anyhow::Result<()> {
     cluster.http().put(leased).body("for a day").send()?.error_for_status()?;
     values.insert("leased".to_owned(), Some("for a day".to_owned()));
     let token = std::fs::read_to_string(directory.join("admin-token"))?;
-    // Everybody may do what he could before.
+    // Every caller keeps the permissions that it had.
     let all = ["read", "write", "watch"].map(|permission| json!({ "permission": permission }));
     for user in [json!({"name": "anonymous", "grants": all}), json!({"name": "worker"})] {
         let add = cluster.http().post(format!("{}/v1/users", cluster.gateway()?));

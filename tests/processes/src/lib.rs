@@ -34,7 +34,7 @@ pub fn client() -> anyhow::Result<reqwest::blocking::Client> {
     client_trusting(Trust::Nobody)
 }
 
-/// The same, for clusters whose certificates are of these authorities.
+/// The same, for clusters whose certificates come from these authorities.
 ///
 /// # Errors
 /// There is none.
@@ -116,7 +116,7 @@ pub fn processes_of(directory: &Path) -> anyhow::Result<Vec<u32>> {
         let Some(pid) = entry?.file_name().to_str().and_then(|name| name.parse().ok()) else {
             continue;
         };
-        // Whoever has ended meanwhile, or is a zombie, has no command line.
+        // A process that has ended meanwhile, or is a zombie, has no command line.
         let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         if line.windows(named.len()).any(|part| part == named) {
             found.push(pid);

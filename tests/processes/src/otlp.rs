@@ -50,7 +50,7 @@ impl Span {
         self.attributes.get(name).map(String::as_str)
     }
 
-    /// Whether it is of a kind of service, such as `log`.
+    /// Whether it comes from this kind of service, such as `log`.
     #[must_use]
     pub fn is_at(&self, kind: &str) -> bool {
         let name = self.instance.split('@').next().unwrap_or_default();
@@ -63,7 +63,7 @@ impl Span {
 pub struct Trace(BTreeMap<String, Span>);
 
 impl Trace {
-    /// What there is of a trace among these spans.
+    /// The part of a trace among these spans.
     ///
     /// # Errors
     /// A span id comes twice.

@@ -38,7 +38,7 @@ impl Shared {
 }
 
 /// How long a soak lasts, and the seed of what happens in it: `PLINTH_SOAK_SECONDS` (20), and
-/// `PLINTH_SOAK_SEED` (any). The seed gives what is done to whom; not when a process hears of it.
+/// `PLINTH_SOAK_SEED` (any). The seed gives what is done to which process; not when a process hears of it.
 ///
 /// # Errors
 /// A variable is not a number.

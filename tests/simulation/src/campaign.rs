@@ -40,7 +40,7 @@ impl Outcome {
         matches!(self, Outcome::Ran(report) if report.violations.is_empty())
     }
 
-    /// Which seed it is of.
+    /// Its seed.
     #[must_use]
     pub fn seed(&self) -> u64 {
         match self {

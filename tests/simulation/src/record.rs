@@ -1,9 +1,9 @@
 //! The record of a campaign: which seeds have been run and what came of each, so that a campaign that
 //! was ended goes on where it was.
 //!
-//! A file of lines of JSON. The first one says what was run: a record is of one build and one set of
-//! arguments, and another campaign does not go on with it. Each further line is a seed's outcome. A
-//! last line that was cut off, as by `kill -9`, is dropped, and its seed run again.
+//! A file of lines of JSON. The first one says what was run: a record belongs to one build and one
+//! set of arguments, and another campaign does not go on with it. Each further line is a seed's
+//! outcome. A last line that was cut off, as by `kill -9`, is dropped, and its seed run again.
 
 use std::fs::{self, File, OpenOptions};
 use std::hash::{DefaultHasher, Hasher as _};
@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::campaign::Outcome;
 
-/// What a record is of.
+/// What was run to make a record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Heading {
     /// The build, as [`build`] tells it.

@@ -121,7 +121,7 @@ impl Setup {
                 chaos: Duration::from_secs(12)..=Duration::from_secs(18),
                 ..setup(&["kill", "power loss", "rolled-back coordinators"])
             },
-            // Whoever is found to have lost something takes a copy again, and may lose of that, too.
+            // A storage that is found to have lost something takes a copy again, and may lose part of that, too.
             _ => {
                 let Setup { shape, chaos, controls, .. } = Setup::losing_a_node();
                 let shape = Shape { nodes: 3, ..shape };
@@ -462,7 +462,7 @@ fn between(world: &Simulation, range: &RangeInclusive<Duration>) -> Duration {
     *range.start() + Duration::from_millis(world.random("chaos").next_u64() % width)
 }
 
-/// A panic anywhere is a broken promise, whoever catches it.
+/// A panic anywhere is a broken promise, even if it is caught.
 fn catch_panics(findings: Findings) {
     let before = panic::take_hook();
     panic::set_hook(Box::new(move |info| {

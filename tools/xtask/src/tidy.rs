@@ -1,5 +1,5 @@
 //! House rules that no compiler checks. The longest file and the longest function are a ratchet:
-//! whoever writes a longer one splits it, whoever shortens the longest lowers the number.
+//! if you write a longer one, split it; if you shorten the longest, lower the number.
 
 use std::path::{Path, PathBuf};
 

@@ -11,7 +11,7 @@ use super::AskArgs;
 /// The flags that all of them have.
 #[derive(Args, Clone, Debug)]
 pub struct KeyArgs {
-    /// Whom to ask, and how to print
+    /// Which cluster to ask, and how to print
     #[command(flatten)]
     pub ask: AskArgs,
     /// Take and print \xNN for a byte that is no text, \n, \t and \\, as fdbcli does
@@ -119,7 +119,7 @@ pub struct AddArgs {
 /// The flags of `plinth transaction`.
 #[derive(Args, Clone, Debug)]
 pub struct TransactionArgs {
-    /// Whom to ask
+    /// Which cluster to ask
     #[command(flatten)]
     pub ask: AskArgs,
     /// File with the transaction; - reads standard input

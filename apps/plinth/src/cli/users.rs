@@ -22,8 +22,8 @@ pub struct UsersArgs {
 /// What `plinth users` does beside showing.
 #[derive(Clone, Debug, Subcommand)]
 pub enum UserAction {
-    /// Adds a user and prints its token, this once. From the first one on whoever has no token may only do what the user
-    /// anonymous may
+    /// Adds a user and prints its token, this once. Once there is a user, a caller without a token may only do what the
+    /// user anonymous may
     Add {
         /// The user, such as billing; anonymous stands for callers without a token
         name: UserName,

@@ -36,7 +36,7 @@ impl Default for Limits {
     }
 }
 
-/// Who sent spans.
+/// The process that sent spans.
 #[derive(Debug)]
 pub(super) struct Process {
     /// `service.name`.

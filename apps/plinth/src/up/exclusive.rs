@@ -51,7 +51,7 @@ pub(crate) async fn check(cluster: &Cluster) -> anyhow::Result<()> {
     for coordinator in &cluster.file.coordinators {
         let base = cluster.url(&coordinator.address());
         let asked = client.get(format!("{base}/v1/info")).send().await;
-        // Whoever has the port and is not of this cluster refuses, or says something else.
+        // If a process outside this cluster has the port, it refuses or answers something else.
         let Ok(answer) = asked.and_then(reqwest::Response::error_for_status) else { continue };
         let Ok(info) = answer.json::<Info>().await else { continue };
         let directory = cluster.node_directory(&coordinator.service.node);

@@ -93,7 +93,7 @@ impl Cluster {
         format!("{scheme}://{address}")
     }
 
-    /// Asks its services, and nobody of another cluster: whoever has taken one's port meanwhile refuses.
+    /// Asks its services, and never another cluster's: a process that has taken one of their ports meanwhile refuses.
     ///
     /// # Errors
     /// Its authority can't be read.

@@ -1,5 +1,5 @@
-//! What `plinth up` says, and to whom: to a person at a terminal, or to the process that waits until
-//! the cluster is ready and then returns (`--detach`).
+//! What `plinth up` reports to a person at a terminal, or to the process that waits until the
+//! cluster is ready and then returns (`--detach`).
 
 use super::prepare::Cluster;
 use super::ready::Report;

@@ -127,7 +127,7 @@ class Database:
 
         The keys are those with the prefix, or those from `start` up to and without `end`. All are
         read at one version, which stays readable for 5 s: after that, `AbortedError`. Without
-        `one_version` each page may be of a newer version, and the range of any size.
+        `one_version` each page may come from a newer version, and the range may be any size.
         """
         listing = Listing(prefix, start=start, end=end, limit=limit, reverse=reverse, one_version=one_version)
         return self._items(listing)

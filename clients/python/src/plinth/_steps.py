@@ -85,7 +85,7 @@ def proof(token: str | None) -> dict[str, str]:
 
 
 def trusted(ca: str | None) -> ssl.SSLContext | bool:
-    """Returns whom a client trusts: the authorities of a file, or the system's."""
+    """Returns the authorities that a client trusts: those in a file, or the system's."""
     return ssl.create_default_context(cafile=ca) if ca else True
 
 

@@ -4,8 +4,8 @@
 //! watches the key. Where it goes, or does not change for a lease's time, the follower stands for
 //! the next term. No clock decides who leads: every act of a leader is a transaction that also reads
 //! the key, so one that was deposed while it slept acts no more. Leaders here resign, or fall silent
-//! and are deposed. At the end the acts, in the order of their commits, must be of one leader at a
-//! time.
+//! and are deposed. At the end the acts, in the order of their commits, must come from one leader at
+//! a time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -45,7 +45,7 @@ impl Term {
     }
 }
 
-/// Stands for the next term, against nobody but whom it has seen. None where another was quicker.
+/// Stands for the next term, only if the leader's key is still as it was seen. None where another was quicker.
 async fn stand(database: &Database, name: &str, seen: &Read) -> anyhow::Result<Option<Term>> {
     let won = database.run(PATIENCE, async |transaction: Transaction| {
         if transaction.get(&key()).await? != seen.value {
@@ -141,7 +141,7 @@ async fn candidate(
     Ok(())
 }
 
-/// The number of acts. They must be of one leader at a time.
+/// The number of acts. They must come from one leader at a time.
 async fn check(database: &Database) -> anyhow::Result<usize> {
     let acts = database.run(PATIENCE, async |transaction: Transaction| {
         Ok::<_, Failed>(list(&transaction, &below("election/acts/")).await?)

@@ -43,7 +43,7 @@ pub enum Decision {
         group_id: GroupId,
         /// The higher configuration.
         recorded: Arc<Recorded>,
-        /// Who keeps it.
+        /// The service that keeps it.
         from: Keeper,
         /// Where the new epoch and its versions start.
         floor: Floor,
@@ -66,7 +66,7 @@ pub enum Decision {
         from: Option<Keeper>,
         /// The members of the new group. A majority of them must promise.
         members: BTreeSet<ServiceRef>,
-        /// The members of before, of whom a majority must promise as well. Empty but where the
+        /// The former members, a majority of which must promise as well. Empty unless the
         /// configuration names both.
         former: BTreeSet<ServiceRef>,
         /// The survivors, who durably renounce these groups first.
@@ -88,7 +88,7 @@ pub enum Decision {
         from: Option<Keeper>,
         /// The members of the new group. A majority of them must promise.
         members: BTreeSet<ServiceRef>,
-        /// The members of before, of whom a majority must promise as well. Empty but where the
+        /// The former members, a majority of which must promise as well. Empty unless the
         /// configuration names both.
         former: BTreeSet<ServiceRef>,
         /// The survivors, who durably renounce these groups first.

@@ -77,7 +77,7 @@ pub(super) fn rebuild(
         },
     ));
     let epoch = logs.iter().chain(&storages).map(|(_, held)| held.epoch).fold(newest, Epoch::max);
-    // Whoever decides, it is the same.
+    // Every coordinator picks the same node.
     let node = coordinators.first().map_or(&inputs.me.node, |first| &first.node);
     let layout = layout(node, newest, &logs, &storages, &tags);
     let config = SystemConfig {

@@ -231,7 +231,7 @@ fn uncounted(inputs: &Inputs) -> Option<Doubt> {
 
 /// Whether nothing is left indeed, where nobody has said that there is anything.
 fn check_empty(inputs: &Inputs, doubts: &[Doubt]) -> Result<(), NoOption> {
-    // Silence is never taken for none, whoever says so.
+    // No answer never counts as "has nothing", even on an operator's order.
     let silent = doubts.iter().find(|doubt| !matches!(doubt, Doubt::GivenUp(_)));
     if let Some(silent) = silent {
         return Err(NoOption::NothingLeft(silent.to_string()));

@@ -74,7 +74,7 @@ fn with_every_disk_lost_the_new_members_found_and_those_of_before_promise() {
             if *members == names(&[2, 3]) && *former == names(&[1, 2, 3])),
         "{decision:?}"
     );
-    // Whoever leaves founds nothing.
+    // A coordinator that leaves founds nothing.
     let decision = decide(&wiped(stored(1, &shrinking), &[2, 3])).decision;
     assert_eq!(decision, Decision::Wait { missing: vec![Missing::Founding] });
 }

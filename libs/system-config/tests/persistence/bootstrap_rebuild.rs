@@ -106,7 +106,7 @@ fn row_6_every_log_of_a_tag_is_needed() {
         inputs.workers.get_mut(&log_store(lost)).unwrap().kept = corrupt();
         assert!(matches!(obstacle(&inputs), Obstacle::ConfigTeamLost { .. }));
 
-        // It keeps it, but does not say by whom it was locked.
+        // It keeps it, but does not say which epoch locked it.
         let mut inputs = whole;
         let workers = &mut inputs.foremen.get_mut(&node(lost)).unwrap().workers;
         workers.iter_mut().for_each(|manifest| manifest.held = None);
@@ -232,7 +232,7 @@ fn workers_that_never_served_are_for_the_operator() {
     let mut served = inputs.clone();
     held(&mut served, ServiceKind::Storage, 1).epoch = Epoch(3);
     assert_eq!(obstacle(&served), Obstacle::NothingReadable { workers: 1 });
-    // Whoever does not say may have served.
+    // A worker that does not say may have served.
     served.foremen.get_mut(&node(1)).unwrap().workers[0].held = None;
     assert_eq!(obstacle(&served), Obstacle::NothingReadable { workers: 1 });
     assert!(matches!(recovery_option(&served), Err(NoOption::NothingLeft(_))));

@@ -1,6 +1,6 @@
-//! However messages are lost and delayed, whoever proposes and whoever loses its store: two
-//! foundings never both have enough members to elect a leader, and at a cold start no two are even
-//! taken up.
+//! However messages are lost and delayed, and whichever coordinators propose or lose their stores:
+//! two foundings never both have enough members to elect a leader, and at a cold start no two are
+//! even taken up.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -227,7 +227,7 @@ impl World {
     }
 }
 
-/// Coordinators 0 to 3, while 0 to 2 were becoming 0 to 3, or the other way round. Whoever proposes may have
+/// Coordinators 0 to 3, while 0 to 2 were becoming 0 to 3, or the other way round. The proposer may have
 /// heard of both memberships, or only of the one before.
 fn plan_between(grows: bool, has_heard: bool, group: u128) -> Plan {
     let (small, large) = (hosts(0..COORDINATORS), hosts(0..=COORDINATORS));
@@ -358,7 +358,7 @@ fn a_member_of_a_group_promises_nothing_until_it_renounces_it() {
     assert_eq!(acceptor.active_group(), Some(GroupId(8)));
 }
 
-/// Its log and the votes given in it are gone with whoever has lost its store, and what a renouncer had of them.
+/// Its log and the votes given in it are gone with the lost stores, and so is what a renouncer had of them.
 #[test]
 fn the_founding_of_a_group_that_was_renounced_is_never_taken_up_again() {
     // Two belong to group 7; the third has accepted it, and never heard that it was chosen.
@@ -410,7 +410,7 @@ fn between_two_memberships_a_majority_of_each_takes_part() {
     ] {
         assert_eq!(granted(of), is_enough, "{of:?}");
     }
-    // Whoever leaves promises, and is no member.
+    // A coordinator that leaves promises, but is not a member.
     let mut acceptors = vec![Acceptor::default(); 4];
     let promises = acceptors
         .iter_mut()

@@ -43,7 +43,7 @@ pub(super) async fn members(
     }
 }
 
-/// Read linearizably: whoever is not among them has been removed.
+/// Read linearizably: a coordinator that is not among them has been removed.
 async fn read(node: &Node, group: &Group) -> Result<Members, Failure> {
     let state = node.read(group).await?;
     let recorded = state.recorded.as_ref();

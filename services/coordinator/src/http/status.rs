@@ -113,7 +113,7 @@ pub(super) async fn status(
             ..told
         },
         Ok(_) => own,
-        // Who does not answer can't vouch for anything.
+        // A service that does not answer can't vouch for anything.
         Err(error) => Status { ready: false, problem: Some(error.to_string()), ..own },
     })
 }

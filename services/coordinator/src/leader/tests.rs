@@ -11,7 +11,7 @@ use crate::node::tests::{STORE, lead_alone, node};
 const SPINS: u32 = 2_000;
 
 /// Once Raft has stopped over its disk, what it shows never changes again, and says so at once to
-/// whoever waits for a change.
+/// any task that waits for a change.
 #[tokio::test]
 async fn a_leader_whose_raft_has_stopped_does_not_spin() {
     let (_host, disk, node) = node().await;

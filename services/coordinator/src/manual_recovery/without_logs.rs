@@ -84,7 +84,7 @@ struct Going {
     version: Version,
 }
 
-/// Who of a team has the most. None where nobody says that it has anything.
+/// The members of a team that have the most. None if no member says that it has anything.
 fn going(team: &StorageTeam<ServiceRef>, told: &Told) -> Result<Option<Going>, String> {
     let mut found = Vec::new();
     for member in &team.members {

@@ -1,4 +1,4 @@
-//! Whatever Raft has and the configuration says, whoever leads does the next step, and only that.
+//! Whatever Raft has and the configuration says, the leader does the next step, and only that.
 
 use plinth_api::coordinator::Appointed;
 use plinth_system_config::{FORMAT_LEVEL, Layout, Policies, ResolverEntry, ShardMap, SystemConfig};
@@ -174,7 +174,7 @@ fn once_raft_has_the_next_members_the_director_records_them_alone() {
     let mut state = ready(THREE, FOUR);
     assert_eq!(next(&state, &raft(&[FOUR], &[]), None), record(FOUR));
     let shrinking = ready(THREE, &[1, 2]);
-    // Who has left still hears of it.
+    // A member that has left still hears of it.
     assert_eq!(next(&shrinking, &raft(&[&[1, 2]], &[3]), None), record(&[1, 2]));
     let over = raft(&[&[1, 2]], &[3]);
     assert_eq!(next(&ready(&[1, 2], &[]), &over, None), Step::Forget(ids(&[3])));

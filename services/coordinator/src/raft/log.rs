@@ -145,7 +145,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote<u64>) -> Result<(), Failure> {
-        // A deliberate fault: a vote that is given is forgotten by whoever starts again.
+        // A deliberate fault: a vote that is given is forgotten on restart.
         if self.runtime.as_ref().is_some_and(|it| it.fault("coordinator.vote_not_persisted")) {
             return Ok(());
         }

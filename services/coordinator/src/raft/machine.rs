@@ -222,7 +222,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         I::IntoIter: OptionalSend,
     {
         let answers = entries.into_iter().map(|entry| self.image.apply(entry)).collect();
-        // Told before the answers are, so that whoever has an answer sees at least that state.
+        // Published before the answers are sent, so that a caller with an answer sees at least that state.
         self.publish.send_replace(Arc::clone(&self.image.state));
         Ok(answers)
     }

@@ -54,7 +54,7 @@ pub(crate) type SnapshotAnswer =
 /// Asks what a member has shown, before that one takes part again.
 pub(crate) type ProgressMessage = Grouped<ProgressQuery>;
 
-/// Who asks what it has shown.
+/// The member that asks what it has shown.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ProgressQuery {
     /// Which service.

@@ -1,7 +1,7 @@
 //! What members have shown to have on their disks, and whether a store still has it.
 //!
 //! Raft takes for granted that a member never forgets a vote or an entry that it has acknowledged. A disk that was put
-//! back to an earlier time has forgotten both, and nothing on it says so. But others have seen them: whoever leads knows
+//! back to an earlier time has forgotten both, and nothing on it says so. But others have seen them: the leader knows
 //! what each member has acknowledged, and each member knows what the leaders and candidates have sent. So a coordinator
 //! that was started on what its disk holds takes part in Raft only once they have told what they know of it
 //! ([`crate::rollback`]).
@@ -75,7 +75,7 @@ impl StoredProgress {
 pub(crate) struct ProgressTable(Arc<Mutex<BTreeMap<u64, Progress>>>);
 
 impl ProgressTable {
-    /// What a store tells of others: whom it has voted for, and who has sent its last entry.
+    /// What a store tells of others: the candidate it voted for, and the leader that sent its last entry.
     #[must_use]
     pub(crate) fn of_store(stored: &StoredProgress) -> ProgressTable {
         let table = ProgressTable::default();

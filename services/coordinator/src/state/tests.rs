@@ -244,7 +244,7 @@ fn only_the_latest_appointed_records_and_only_on_what_it_has_read() {
         Refusal::Changed { .. }
     ));
     assert_eq!(record(&mut state, 1, 1, None, recorded(1, 1)), Applied::Done);
-    // Whoever has not heard the answer asks once more.
+    // A director that got no answer asks again.
     assert_eq!(record(&mut state, 1, 1, None, recorded(1, 1)), Applied::Done);
     assert!(matches!(
         refusal(record(&mut state, 1, 1, None, recorded(1, 2))),
@@ -480,7 +480,7 @@ fn an_order_about_a_node_is_taken_while_no_epoch_is_ready_and_voids_the_appointm
     let standing = state.recorded.as_ref().map(|recorded| recorded.config.node_state(&node(4)));
     assert_eq!((standing, state.appointed.as_ref()), (Some(NodeState::Draining), None));
     assert_eq!(state.voided.as_deref(), Some("node-4 is being drained"));
-    // Who has read the configuration of before can't record what it has recruited by it.
+    // A director that read the previous configuration can't record what it has recruited by it.
     let late = record(&mut state, 1, 1, Some(1), recorded(1, 2));
     assert!(matches!(refusal(late), Refusal::Superseded { .. }));
     appoint(&mut state, 2);

@@ -55,7 +55,7 @@ fn founding() -> Founding {
     }
 }
 
-/// Whoever proposed has died after the first had heard that the founding was chosen.
+/// The proposer died after the first had heard that the founding was chosen.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_founding_that_only_one_has_heard_of_is_taken_up_by_all() {
     within_limit(async {

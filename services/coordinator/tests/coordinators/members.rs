@@ -191,7 +191,7 @@ impl Scene {
         peers.call(&target, &ORDER_MEMBER, order, None, CALL).await
     }
 
-    /// Gives an order until it is carried out: whoever is asked may just have lost its leader.
+    /// Gives an order until it is carried out: the coordinator that is asked may just have lost its leader.
     async fn insist(&self, asked: &[usize], order: &OrderMember) -> MemberOrdered {
         for turn in 0.. {
             match self.give(asked[turn % asked.len()], order).await {

@@ -284,8 +284,8 @@ async fn a_lone_director_is_dismissed_when_its_epoch_is_over() {
     .await;
 }
 
-/// One that could not be appointed is never tried again, nor is whoever served before: both may live, and
-/// nobody else stands by.
+/// One that could not be appointed is never tried again, nor is the director that served before: both may
+/// live, and nobody else stands by.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_director_that_is_not_appointed_again_is_dismissed() {
     within_limit(async {

@@ -52,7 +52,7 @@ type Reads = Arc<Mutex<BTreeMap<NodeId, Option<u32>>>>;
 pub(crate) struct World {
     pub(crate) file: ClusterFile,
     pub(crate) client: Played,
-    /// Where each coordinator answers; a fourth one is not of the cluster file.
+    /// Where each coordinator answers; a fourth one is not in the cluster file.
     addresses: Vec<String>,
     disks: Vec<SimulatedDisk>,
     running: Vec<Option<Life>>,
@@ -462,7 +462,7 @@ pub(crate) fn configuration(holding: &CoordinatedState, epoch: Epoch) -> Recorde
         config_version: before.unwrap_or(ConfigVersion(0)).next(),
         coordinators: holding.coordinators.clone(),
         next_coordinators: holding.next_coordinators.clone(),
-        // Whoever is killed here breaks off; a busy machine makes nobody silent.
+        // A killed service closes its connections; a busy machine must not cause timeouts.
         parameters: Parameters { failure_timeout_ms: 60_000, ..Parameters::default() },
         policies: Policies::default(),
         users: BTreeMap::new(),

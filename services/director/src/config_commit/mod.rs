@@ -7,7 +7,7 @@
 //!    have dropped by a configuration, they know the configuration of, and a re-founding finds it;
 //! 3. it is public: storages are told what it is to them ([`crate::distributor::assignments`]), clients route by it;
 //! 4. one transaction rewrites it in `\xff/system`, as the epoch's first one wrote it. It is proved in
-//!    the same way: durable in a majority of its own config team and of the one before. Who has just left
+//!    the same way: durable in a majority of its own config team and of the one before. A storage that just left
 //!    that one need only keep the configuration;
 //! 5. the coordinators hear of it: the next recovery must be confirmed by *its* config team.
 //!

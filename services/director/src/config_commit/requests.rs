@@ -22,7 +22,7 @@ pub(crate) async fn carry_out(
     WaitingChange { request, reply }: WaitingChange,
 ) -> Result<(), Fatal> {
     let recorded = current.borrow().recorded.clone();
-    // Whoever has gone away hears nothing, here and below.
+    // A caller that has gone gets no answer, here and below.
     let mut judged = match request.judge(&recorded, &ctx.nodes().nodes().collect()) {
         Ok(judged) => judged,
         Err(failure) => {

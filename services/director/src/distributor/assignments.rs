@@ -105,7 +105,7 @@ fn wanted(plan: &Plan, nodes: &Registry) -> BTreeMap<StoreId, Told> {
 }
 
 /// Assigns the storages until the epoch ends. `assigned` are those that have taken it up already, `told_by` is the
-/// registry that their part was told by: whoever has come since may be a source for a newcomer.
+/// registry that their part was told by: a storage that has come since may be a source for a newcomer.
 pub(crate) fn start(
     ctx: &EpochContext,
     current: &CurrentPlan,

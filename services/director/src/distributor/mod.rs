@@ -490,7 +490,7 @@ mod tests {
     use super::*;
     use crate::samples::service;
 
-    /// It answers nearly always, and is of no use.
+    /// It answers nearly always, but is unusable.
     #[test]
     fn a_storage_that_ends_again_and_again_has_been_gone_since_it_ended_first() {
         let (store, mut history, began) = (StoreId(1), ReplicaHistory::default(), Instant::now());

@@ -1,14 +1,14 @@
-//! The storage teams within an epoch: who is given a copy, who leaves, who is ordered away; and whether
-//! the logs could be spread better ([`View::better_log`]). Pure: what is seen of the storages goes in,
-//! one step comes out.
+//! The storage teams within an epoch: which storage gets a copy, which leaves, which is ordered away;
+//! and whether the logs could be spread better ([`View::better_log`]). Pure: what is seen of the
+//! storages goes in, one step comes out.
 //!
 //! # The argument for safety
 //!
 //! A team's *members* are the storages that have everything of a tag, or find what they lack in the
 //! logs. Everything depends on that: reads go to members, the logs drop what all of them have, and a
-//! newcomer's copy comes from one of them. So whoever becomes a member must have a whole copy, and the
-//! logs must have kept the tag for it since. A change takes two steps, each a compare-and-set at the
-//! coordinators ([`crate::config_commit`]):
+//! newcomer's copy comes from one of them. So a storage that becomes a member must have a whole copy,
+//! and the logs must have kept the tag for it since. A change takes two steps, each a compare-and-set
+//! at the coordinators ([`crate::config_commit`]):
 //!
 //! 1. [`Change::Join`]: the layout names the newcomer as *joining*. Every log of the epoch keeps that
 //!    layout durably, and with it the tag's data for the newcomer, before the newcomer is told to take
@@ -18,23 +18,23 @@
 //!    member, and the one that it replaces leaves. Only when every log keeps that layout do they stop
 //!    to keep data for the one that has left.
 //!
-//! Nothing here is remembered but in the layout. A director may end at any point, and whoever comes
-//! after it finds one of three states: the step was not recorded, and it is as if it had never been
-//! thought of; the newcomer is joining, and the new epoch's logs keep the tag for it from their
-//! assignment on, as those before did or would have done; or it is a member. A newcomer says itself how
-//! far its copy is. Where the logs have dropped what it lacks, because it was not in the layout for a
-//! while, it begins again.
+//! Nothing here is remembered but in the layout. A director may end at any point, and the next one
+//! finds one of three states: the step was not recorded, and it is as if it had never been thought of;
+//! the newcomer is joining, and the new epoch's logs keep the tag for it from their assignment on, as
+//! those before did or would have done; or it is a member. A newcomer says itself how far its copy is.
+//! Where the logs have dropped what it lacks, because it was not in the layout for a while, it begins
+//! again.
 //!
 //! A team is never left without a whole copy that runs: a member is taken out only for another one that
 //! is whole, or while another member is here and not behind; one that is too many, only while as many
 //! others are as there should be copies. And a change is begun only while a
-//! majority of the config team confirms it, before and after, without whoever leaves: it would end the
-//! epoch otherwise, and each one after it.
+//! majority of the config team confirms it, before and after, without the member that leaves: it would
+//! end the epoch otherwise, and each one after it.
 //!
 //! An order to remove a directory goes to a storage that no layout names and that *has data*: it was a
-//! member or a newcomer once, and is never recruited again. Who is recruited is blank. So no directory
-//! is ordered away while it is being taken in, not even by a director that is no longer the latest. And
-//! none is while a copy is lacking.
+//! member or a newcomer once, and is never recruited again. Only blank storages are recruited. So no
+//! directory is ordered away while it is being taken in, not even by a director that is no longer the
+//! latest. And none is while a copy is lacking.
 
 mod copy_progress;
 mod drain;
@@ -62,7 +62,7 @@ const LEVEL: u32 = 2;
 pub(crate) enum Change {
     /// A storage begins to take a copy of these tags, each in place of a member or of nobody.
     Join { store: StoreId, service: ServiceRef, places: Vec<(Tag, Option<StoreId>)>, why: String },
-    /// A newcomer has a whole copy. Whom it replaces leaves, unless it is taken in beside the others.
+    /// A newcomer has a whole copy. The member that it replaces leaves, unless it is taken in beside the others.
     Complete { store: StoreId, service: ServiceRef, beside: bool },
     /// A newcomer is not wanted any more.
     Cancel { store: StoreId, service: ServiceRef, why: String },
@@ -199,8 +199,8 @@ fn of_newcomer(view: &View<'_>, store: StoreId, service: &ServiceRef) -> Vec<Cha
     if !view.is_stuck(store) {
         return vec![complete(false)];
     }
-    // Those who stay can't confirm that a member leaves, but all of them with the newcomer may: then there
-    // is one more, and whoever is of the least use can leave after it.
+    // The members that stay can't confirm that a member leaves, but all of them with the newcomer may:
+    // then there is one more, and the least useful one can leave after it.
     let beside = cancel.is_none().then(|| complete(true));
     [complete(false)].into_iter().chain(cancel).chain(beside).collect()
 }

@@ -13,7 +13,7 @@ use plinth_types::{Epoch, ServiceRef};
 #[error("{reason}")]
 pub(crate) struct Fatal {
     pub(crate) reason: String,
-    /// Who did not answer.
+    /// The services that did not answer.
     pub(crate) suspects: Vec<ServiceRef>,
     /// Nothing is wrong, but a later epoch or another director has taken over.
     pub(crate) superseded: bool,
@@ -51,7 +51,8 @@ impl Fatal {
         Fatal { suspects, ..Fatal::new(format!("{service} {what}")) }
     }
 
-    /// A component of the epoch ended itself. Who had not answered it is suspected with it: either end may be cut off.
+    /// A component of the epoch ended itself. The peers that had not answered it are suspected with it: either end may
+    /// be cut off.
     pub(crate) fn exited(service: &ServiceRef, reason: &str, suspects: Vec<ServiceRef>) -> Fatal {
         let mut fatal = Fatal::of(service, format_args!("exited: {reason}"));
         fatal.suspects.extend(suspects);

@@ -5,7 +5,7 @@ use plinth_system_config::{Directory, Recorded};
 use plinth_types::{Pid, ServiceRef};
 use tokio::sync::watch;
 
-/// The live layout, for whoever polls for it; none before the layout is recorded.
+/// The live layout, for callers that poll for it; none before the layout is recorded.
 #[derive(Clone)]
 pub(crate) struct Live(watch::Sender<Option<LiveLayout>>);
 

@@ -40,7 +40,7 @@ pub(crate) struct LockedLog {
     pub(crate) answer: LockAnswer,
 }
 
-/// Who begins the epoch, and where.
+/// The director that begins the epoch, and where.
 #[derive(Clone, Debug)]
 pub(crate) struct Frame {
     pub(crate) cluster: ClusterId,
@@ -95,7 +95,7 @@ pub(crate) struct Plan {
     pub(crate) versions: Versions,
     pub(crate) recruits: Recruits,
     incarnation: Incarnation,
-    /// What each log copies and from whom.
+    /// What each log copies and from which logs.
     copies: BTreeMap<StoreId, Vec<log::CopySource>>,
     given_up: Vec<log::TagExtent>,
 }

@@ -51,7 +51,7 @@ impl Progress {
         }
     }
 
-    /// Why the phase waits, or that it goes on. Answers the phase where that is news.
+    /// Why the phase waits, or that it goes on. Answers the phase if the reason has changed.
     pub(crate) fn stall(&self, reason: Option<String>) -> Option<RecoveryPhase> {
         let mut timeline = self.timeline();
         let news = timeline.stalled != reason;

@@ -14,7 +14,7 @@
 //! A storage counts from when it has caught up first until it is lost or its disk is full: one that was away, or never
 //! catches up, is a matter for the team and not for the rate. Of a tag that no storage keeps up
 //! with, the one that lags least counts, since it is the best copy that there is. One that does not
-//! answer does not count: who is gone must hold up nobody.
+//! answer does not count: a lost storage must not hold up commits.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -60,7 +60,7 @@ pub(crate) struct LogSeen {
     pub(crate) queue_limit_bytes: u64,
 }
 
-/// What was seen at a time. Who did not answer is missing.
+/// What was seen at a time. A service that did not answer is missing.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Look {
     /// Since some moment.
@@ -85,7 +85,7 @@ pub(crate) struct StorageLoad {
 pub(crate) struct Verdict {
     /// Transactions a second; none where nothing is limited.
     pub(crate) per_second: Option<u64>,
-    /// Who limits them, and why.
+    /// The service that limits them, and why.
     pub(crate) by: Option<(ServiceRef, String)>,
     pub(crate) loads: BTreeMap<ServiceRef, StorageLoad>,
 }
@@ -202,7 +202,7 @@ impl Controller {
         first.map_or(Duration::ZERO, |past| now.saturating_sub(past.at))
     }
 
-    /// Who is near a limit: how near, what it gets done in transactions a second, and in words.
+    /// Each service that is near a limit: how near, what it gets done in transactions a second, and in words.
     fn limits(
         &self,
         look: &Look,

@@ -38,7 +38,7 @@ fn reserve(disk: &DiskSpace) -> u64 {
 
 impl DiskLimits {
     /// Judges by the disks of the epoch's logs and storages. `copies` is how many there are of each key.
-    /// Who does not answer is missing.
+    /// A service that does not answer is missing.
     pub(crate) fn next(&self, disks: &BTreeMap<ServiceRef, DiskSpace>, copies: u32) -> DiskLimits {
         let mut next = DiskLimits::default();
         let mut worst: BTreeMap<&NodeId, (&ServiceRef, &DiskSpace)> = BTreeMap::new();

@@ -27,7 +27,7 @@ use crate::epoch::registry::WorkerStatus;
 const CALM: Duration = Duration::from_secs(1);
 /// The same while somebody lags.
 const BUSY: Duration = Duration::from_millis(200);
-/// How long one may take to tell how it stands. Who takes longer is not heeded.
+/// How long a service may take to report its status. A slower one is ignored.
 const LOOK_LIMIT: Duration = Duration::from_millis(500);
 
 /// Governs the rate until the epoch ends.
@@ -43,7 +43,7 @@ async fn govern(ctx: EpochContext, current: CurrentPlan) {
     let mut room = DiskLimits::default();
     loop {
         sleep(if controller.is_calm() && !room.is_close { CALM } else { BUSY }).await;
-        // Who only joins a team is not read, and holds up nobody.
+        // A storage that is still joining a team serves no reads, and does not limit the rate.
         let plan = Arc::clone(&current.borrow());
         let (storages, logs, disks, begun) = tokio::join!(
             look_at_storages(&ctx, &plan),

@@ -1,4 +1,4 @@
-//! `monitoring`: whoever fails from here on ends the epoch, before the first transaction of it.
+//! `monitoring`: a component that fails from here on ends the epoch, before its first transaction.
 //!
 //! A watch is held on every component of the transaction system: sequencer, commit proxies,
 //! resolvers, logs. The phase ends when each of them has been heard. Storages are no cause for

@@ -21,8 +21,8 @@ use crate::epoch::plan::Plan;
 use crate::epoch::registry::{Registry, WorkerStatus};
 use crate::epoch::storages::{Assigned, assign_storage, patiently};
 
-/// Has everybody take up the epoch. Answers which storages have, and by which registry they were told whom a
-/// newcomer may copy from.
+/// Has every service take up the epoch. Answers which storages have, and by which registry they were told
+/// which sources a newcomer may copy from.
 pub(crate) async fn run(
     ctx: &EpochContext,
     plan: &Plan,

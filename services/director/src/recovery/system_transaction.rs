@@ -1,7 +1,7 @@
 //! `system_transaction`: the configuration goes into the cluster's own storage, and with it the
 //! whole pipeline is proved before a client may use it.
 //!
-//! First the readiness check: every component is there, answers, and is of this epoch. Then the
+//! First the readiness check: every component is there, answers, and is in this epoch. Then the
 //! transaction, through a commit proxy like any other commit: sequencer → commit proxy → resolver →
 //! every log → storage. It is the first of its epoch and alone in its version. It has succeeded when
 //! the commit is acknowledged *and* its proof is complete ([`crate::config_commit::persist`]). A failure or

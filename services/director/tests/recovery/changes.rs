@@ -213,7 +213,7 @@ async fn a_change_of_components_ends_the_epoch_and_the_next_recruits_by_it() {
     assert_eq!((layout.logs.len(), layout.commit_proxies.len()), (2, 2));
 }
 
-/// Whoever has asked is not told that it was done, nor that it was not.
+/// The caller is not told that it was done, nor that it was not.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_that_is_not_proved_ends_the_director_and_its_outcome_is_unknown() {
     let neighbours = one_epoch().await;

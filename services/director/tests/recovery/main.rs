@@ -54,7 +54,7 @@ impl Director {
         let config = Config {
             coordinators: neighbours.coordinators(),
             foreman: None,
-            // Whoever is killed here breaks off; a busy machine makes nobody silent.
+            // A killed service closes its connections; a busy machine must not cause timeouts.
             parameters: Parameters { failure_timeout_ms: 60_000, ..Parameters::default() },
             shards: ShardMap::initial(),
         };
@@ -559,7 +559,7 @@ async fn a_foreman_that_does_not_answer_holds_no_recovery_up() {
     assert!(logs.iter().all(|log| log.service.node.as_str() != "node-3"), "{logs:?}");
 }
 
-/// Nobody else may stand by: whoever is not appointed any more makes way, and only for its own epoch.
+/// There may be no other standby: a director that is no longer appointed makes way, and only for its own epoch.
 #[tokio::test]
 async fn a_director_that_is_dismissed_exits_with_the_reason() {
     let neighbours = one_epoch().await;

@@ -86,7 +86,7 @@ pub(crate) struct World {
     system: BTreeMap<Key, Value>,
     committed: Version,
     first_version: Version,
-    /// Who was asked for what, in order: `log-1@node-1 PUT /v1/assignment`.
+    /// Each request and its target, in order: `log-1@node-1 PUT /v1/assignment`.
     pub(crate) journal: Vec<String>,
     pub(crate) farewells: Vec<EpochEnded>,
     /// What these nodes' foremen read, where it is not what this release does.

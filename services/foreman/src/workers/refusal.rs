@@ -11,7 +11,7 @@ pub enum Refusal {
         "{name} announces itself on {node}, and this foreman is {here}'s; point --foreman to the foreman of {node}"
     )]
     OtherNode {
-        /// Who.
+        /// The worker.
         name: ServiceName,
         /// The node it is on.
         node: NodeId,

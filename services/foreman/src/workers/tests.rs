@@ -83,7 +83,7 @@ fn what_a_worker_reads_is_what_the_living_process_says() {
     assert_eq!(reads(&workers), None);
     workers.announce(at(1), &announcement("log-1", 5, 10, Some(3))).unwrap();
     assert_eq!(reads(&workers), Some(FORMAT_LEVEL));
-    // The one after it is of an older release, and says nothing until it has announced itself.
+    // The one after it runs an older release, and says nothing until it has announced itself.
     workers.ended(at(9), name("log-1"), number, "killed".to_owned());
     to_start(&mut workers);
     assert_eq!(reads(&workers), None);

@@ -10,7 +10,7 @@ use plinth_types::{Epoch, StoreId};
 
 use crate::world::{LATEST, NAMED, World};
 
-/// A foreman that believes whoever orders.
+/// A foreman that obeys orders without checking them.
 struct Believing;
 
 impl Faults for Believing {
@@ -32,7 +32,7 @@ async fn a_directory_is_removed_only_when_the_coordinators_say_that_no_layout_na
     world.make(name, NAMED).await;
     // The layout names it, if only as a newcomer.
     assert_eq!(world.retire(name, NAMED, LATEST).await.unwrap_err(), ErrorCode::Forbidden);
-    // Whoever orders takes it for another directory.
+    // The caller mistakes it for another directory.
     assert_eq!(world.retire(name, other, LATEST).await.unwrap_err(), ErrorCode::DuplicateName);
     // Nothing is recorded, which says nothing.
     let recorded = world.told.borrow().recorded.clone();

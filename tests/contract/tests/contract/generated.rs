@@ -1,10 +1,10 @@
 //! Requests that schemathesis makes of the documents, right and wrong ones: no answer is a server
 //! error or undocumented, and every operation is reached.
 //!
-//! The services are alone, as in the other tests here, and whoever is let in may tell them anything:
-//! a director's assignment that makes no sense ends a service, as it should, and then the next one
-//! takes its place. A panic is never an answer. A gateway alone would say no more than that it is
-//! alone, so it has a cluster.
+//! The services are alone, as in the other tests here, and an admitted caller may tell them
+//! anything: a director's assignment that makes no sense ends a service, as it should, and then the
+//! next one takes its place. A panic is never an answer. A gateway alone would say no more than that
+//! it is alone, so it has a cluster.
 
 use std::process::{Command, Stdio};
 
@@ -69,8 +69,8 @@ async fn storage() {
     holds(ServiceKind::Storage).await;
 }
 
-/// The operations that end the epoch under all others, and again before the next one is ready, and the one that leaves
-/// nothing to whoever has no token: they come last. Whatever parameters are made of it, the cluster serves.
+/// The operations that end the epoch under all others, and again before the next one is ready, and the one that locks
+/// out callers without a token: they come last. Whatever parameters are made of it, the cluster serves.
 const ENDING: [&str; 3] = ["patch_config", "begin_recovery", "add_user"];
 
 #[test]

@@ -2,7 +2,7 @@
 
 use crate::Anomaly;
 
-/// Answers the first snapshot with another total. Each is of all accounts, and says who took it.
+/// Answers the first snapshot with another total. Each covers all accounts, and says who took it.
 #[must_use]
 pub fn check(total: i64, snapshots: &[(String, Vec<i64>)]) -> Vec<Anomaly> {
     let other = snapshots.iter().find(|(_, balances)| balances.iter().sum::<i64>() != total);

@@ -1,5 +1,5 @@
-//! The order of versions is that of real time: whoever begins when somebody has been told a version
-//! reads at no lower one, and commits at a higher one.
+//! The order of versions is that of real time: a transaction that begins after any client has been
+//! told a version reads at no lower one, and commits at a higher one.
 
 use std::collections::BTreeMap;
 

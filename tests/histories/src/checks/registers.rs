@@ -83,7 +83,7 @@ pub fn check<V: Ord + std::fmt::Debug>(
             Action::Write(value) => {
                 let cluster = clusters.entry(Some(value)).or_default();
                 cluster.written = Some(Written { began: *began, outcome: *outcome });
-                // What is of unknown fate may take effect at any time after its beginning.
+                // An operation with an unknown outcome may take effect at any time after its beginning.
                 let end = if *outcome == Outcome::Acknowledged { *ended } else { Moment::MAX };
                 cluster.add(*began, end);
             }

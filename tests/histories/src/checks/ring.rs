@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::Anomaly;
 
-/// Answers the first snapshot that is no ring. Each is of all keys, and says who took it.
+/// Answers the first snapshot that is no ring. Each covers all keys, and says who took it.
 #[must_use]
 pub fn check(snapshots: &[(String, BTreeMap<u64, u64>)]) -> Vec<Anomaly> {
     let broken = snapshots.iter().find(|(_, nexts)| !is_ring(nexts));

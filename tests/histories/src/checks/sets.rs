@@ -1,5 +1,5 @@
-//! A set that elements are added to and never taken from: whoever begins to read when an addition is
-//! acknowledged, or when somebody has seen the element, sees it; nobody sees one that was refused.
+//! A set that elements are added to and never taken from: a read that begins after an addition is
+//! acknowledged, or after another read has seen the element, sees it; no read sees one that was refused.
 
 use std::collections::{BTreeMap, BTreeSet};
 

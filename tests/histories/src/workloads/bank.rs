@@ -64,8 +64,8 @@ async fn open(user: &User) -> Option<()> {
     transaction.commit().await.reads().map(drop)
 }
 
-/// Reads one account after the other; the check takes them for one sight only if they are read at
-/// once, the replay looks at each.
+/// Reads one account after the other; the check takes them for one snapshot only if they are read
+/// at once, the replay looks at each.
 async fn audit(user: &User) -> Option<()> {
     let mut transaction = user.begin().await?;
     for number in 0..COUNT {

@@ -248,7 +248,7 @@ fn history(transactions: &[Transaction]) -> Vec<lists::Transaction> {
     let mut history = Vec::new();
     for transaction in transactions {
         let mut operations = Vec::new();
-        // What a transaction has read before it changed anything is a sight of its own, whatever
+        // What a transaction has read before it changed anything is a snapshot of its own, whatever
         // becomes of it.
         let mut sight = Vec::new();
         let mut has_changed = false;

@@ -22,7 +22,7 @@ use crate::users::User;
 pub struct Workload {
     /// Its name.
     pub name: &'static str,
-    /// Its users, each of whom works until there is no more work.
+    /// Its users, each of which works until there is no more work.
     pub start: fn(User) -> Vec<BoxFuture<'static, ()>>,
     /// What is wrong with a history, of which the workload looks at its own transactions.
     pub check: fn(&[Transaction]) -> Vec<Anomaly>,

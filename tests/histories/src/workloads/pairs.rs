@@ -1,5 +1,5 @@
-//! Write skew: of each pair of guards one may leave as long as the other one is there. Who has left
-//! has a row, so whoever looks whether both are there reads a range in which there is nothing.
+//! Write skew: of each pair of guards one may leave as long as the other one is there. A guard that has left
+//! has a row, so a transaction that checks whether both are there reads a range in which there is nothing.
 
 use futures::future::{BoxFuture, FutureExt as _};
 use plinth_api::gateway::ReadResult;

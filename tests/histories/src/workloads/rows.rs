@@ -78,9 +78,9 @@ pub(super) fn rows<'a>(
     Some(inside.map(|Item { key, value }| (key.as_bytes(), value.as_bytes())).collect())
 }
 
-/// Every sight of all keys that begin with `prefix`, with who had it. Those of transactions that were
-/// refused count as well: what a transaction reads is of one version, whatever becomes of it. What it
-/// reads after it has changed something is not everybody's.
+/// Every snapshot of all keys that begin with `prefix`, with the transaction that read it. Those of
+/// transactions that were refused count as well: what a transaction reads comes from one version,
+/// whatever becomes of it. What it reads after it has changed something is visible only to itself.
 pub(super) fn sights<'a>(
     transactions: &'a [Transaction],
     prefix: &str,

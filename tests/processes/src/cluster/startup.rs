@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::{Cluster, kill_everything, up};
 use crate::{PATIENCE, signal};
 
-/// A cluster that may not be ready yet. Dropping it kills what there is of it.
+/// A cluster that may not be ready yet. Dropping it kills the processes started so far.
 pub struct Starting {
     directory: PathBuf,
     up: Option<Child>,

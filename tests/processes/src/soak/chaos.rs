@@ -79,7 +79,7 @@ impl<'a> Chaos<'a> {
         let time = Duration::from_millis(self.random.random_range(100..=FROZEN_MS));
         let frozen = signal(victim.os_pid, Signal::STOP);
         std::thread::park_timeout(time);
-        // Whoever exited meanwhile was told to by somebody else.
+        // A process that exited meanwhile was told to by somebody else.
         let _ = signal(victim.os_pid, Signal::CONT);
         self.did(format!("froze {} for {} ms", reference(&victim), time.as_millis()), &frozen);
         Ok(())

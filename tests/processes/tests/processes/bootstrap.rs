@@ -47,7 +47,7 @@ fn a_coordinator_that_loses_its_disk_rejoins_with_a_new_identity() -> Outcome {
     cluster.put(cluster.gateway()?, "kept", "by the others")?;
     let epoch = cluster.epoch()?;
     let before: Members = cluster.get_json("/v1/members")?;
-    // The leader first, then whoever is a follower by then.
+    // The leader first, then a coordinator that is a follower by then.
     for role in ["leader", "follower"].into_iter().cycle().take(2 * rounds()? as usize) {
         let victim =
             cluster.process(|row| row.role == role && row.service.starts_with("coordinator"))?;

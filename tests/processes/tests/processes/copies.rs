@@ -1,5 +1,5 @@
 //! Two of the same name: a copy of a directory beside the original, and a second node that was given a name by mistake.
-//! Whoever runs goes on, and the other one is refused with the reason.
+//! The running one goes on, and the other one is refused with the reason.
 
 use std::io::Read as _;
 use std::path::Path;

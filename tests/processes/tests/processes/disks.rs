@@ -1,5 +1,5 @@
-//! Disks that are damaged, full or read-only: whoever has one says so and stops, the others go on, and
-//! nothing is lost.
+//! Disks that are damaged, full or read-only: a service with one says so and stops, the others go on,
+//! and nothing is lost.
 
 use std::fs::{self, File};
 use std::io::Write as _;

@@ -58,7 +58,7 @@ impl Example {
 
     /// What it has done up to now.
     fn done(&mut self) -> anyhow::Result<u64> {
-        // The lines so far are of the past.
+        // The lines so far are stale.
         while self.lines.try_recv().is_ok() {}
         self.done_more_than(0)
     }
@@ -162,7 +162,7 @@ fn small_programs_in_python() -> Outcome {
     for (name, said) in [
         ("jobs.py", "20 jobs done, 20 different ones\n"),
         ("limiter.py", "5 of 8 calls allowed\n"),
-        // Whoever is first, the other one follows.
+        // Whichever is first, the other one follows.
         ("election.py", "leads\n"),
     ] {
         let mut command = Command::new(python()?);

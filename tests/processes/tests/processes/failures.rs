@@ -59,7 +59,7 @@ fn each_monitored_component_killed_ends_the_epoch_and_loses_nothing() -> Outcome
         epoch = cluster.ready_above(epoch).with_context(|| format!("{kind} killed"))?;
         ensure!(cluster.get(cluster.gateway()?, kind)?.as_deref() == Some(value.as_str()));
         caused_by(&cluster, &victim.service)?;
-        // Whoever was killed is started again, for this or a later epoch.
+        // The killed process is started again, for this or a later epoch.
         eventually("the process is back", || {
             let now = cluster.process(|row| reference(row) == who)?;
             ensure!(now.os_pid != victim.pid.os_pid);

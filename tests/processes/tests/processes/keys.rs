@@ -18,7 +18,7 @@ fn run<S: AsRef<OsStr>>(cluster: &Cluster, line: &[S], input: &[u8]) -> anyhow::
     command.args(line).env("PLINTH_URL", cluster.gateway()?.trim_start_matches("http://"));
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn()?;
-    // Whoever does not read it has ended.
+    // A command that does not read it has ended.
     let _ = child.stdin.take().context("no standard input")?.write_all(input);
     Ok(child.wait_with_output()?)
 }

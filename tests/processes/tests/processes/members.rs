@@ -190,7 +190,7 @@ fn a_node_with_a_coordinator_leaves_for_another_one_while_puts_go_on() -> Outcom
     cluster.stop()
 }
 
-/// `kill -9` of whoever has a role, once somebody has it.
+/// `kill -9` of the process with a role, once there is one.
 fn kill(cluster: &Cluster, role: &str) -> Outcome {
     eventually("somebody with the role", || {
         let row = cluster.process(|row| row.role == role)?;

@@ -304,7 +304,7 @@ fn a_cluster_without_any_storage_keeps_its_configuration_if_the_operator_says_so
     }
     let stuck = Stuck::start(directory.path())?;
     stuck.until_it_says("plinth recover")?;
-    // The next epoch records its layout first, and then waits for the storages: the plan is of that layout.
+    // The next epoch records its layout first, and then waits for the storages: the plan is for that layout.
     let plan = eventually("a plan", || {
         let plan = stuck.plan()?;
         let epoch = plan.recorded.as_ref().map(|recorded| recorded.config.epoch);

@@ -200,7 +200,7 @@ fn a_node_that_never_returns_is_replaced_while_puts_go_on_and_is_used_again_when
     keys.extend(written);
     is_everywhere(&cluster, &keys)?;
 
-    // The configuration says so: on disk, and to whoever asks.
+    // The configuration says so: on disk, and in the API.
     let config = replaced.recorded.config.config_version;
     ensure!(config > first.recorded.config.config_version);
     eventually("the change is told", || {

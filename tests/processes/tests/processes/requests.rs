@@ -108,7 +108,7 @@ fn bodies(cluster: &Cluster) -> Outcome {
     refused(wrong, ErrorCode::Unauthenticated, &["token"])
 }
 
-/// Each is in the log of whoever was asked, done or refused, with who asked; secrets are in none.
+/// Each is in the log of the service that was asked, done or refused, with the caller; secrets are in none.
 fn administrative_acts(cluster: &Cluster) -> Outcome {
     let leader = cluster.process(|row| row.role == "leader")?;
     let kept = |name: &str| std::fs::read_to_string(cluster.directory().join(name));

@@ -206,7 +206,7 @@ fn cluster_files_that_can_not_be_used() -> Outcome {
     refused(&line, &["coordinator-1@node-9", text(&file)?])
 }
 
-/// It runs on, since they may come; meanwhile its log says whom it can't reach, and what to do.
+/// It runs on, since they may come; meanwhile its log says which coordinators it can't reach, and what to do.
 #[test]
 fn a_node_that_can_not_reach_its_coordinators_says_so() -> Outcome {
     let directory = tempfile::tempdir()?;

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::Outcome;
 use crate::bootstrap::wipe_coordinators;
 
-/// Asks a gateway as whoever has this token, and gives the status and the answer.
+/// Asks a gateway with this token, and gives the status and the answer.
 fn ask(
     cluster: &Cluster,
     gateway: usize,

@@ -28,7 +28,7 @@ pub fn check(
         let version = first.entry(stamp.epoch).or_insert(stamp.config_version);
         *version = (*version).min(stamp.config_version);
     }
-    // By the moment of the answer: what was known then binds whoever asks later.
+    // By the moment of the answer: what was known then binds every later request.
     let binds = |told: &Told| match accepted {
         None => Some((told.ended, told.stamp)),
         Some(accepted) => {

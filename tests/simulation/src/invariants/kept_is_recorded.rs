@@ -31,7 +31,7 @@ mod tests {
         assert_eq!(check(&kept, stamp(3, 4)), None);
         assert_eq!(check(&kept, stamp(3, 5)), None);
         assert!(check(&kept, stamp(3, 3)).is_some());
-        // A change that the coordinators have made themselves is not of a later epoch.
+        // A change that the coordinators have made themselves does not belong to a later epoch.
         assert!(check(&kept, stamp(2, 4)).is_some());
     }
 }

@@ -1,7 +1,7 @@
-//! A layout is recorded by the director that was appointed last, and by nobody whom a later appointment
-//! has superseded (invariants 1 and 11). What it begins from is never below what the one before it began
-//! from, and its first version is a gap above that one's, so that no number belongs to two epochs
-//! (invariants 5 and 7).
+//! A layout is recorded by the director that was appointed last, and never by one that a later
+//! appointment has superseded (invariants 1 and 11). What it begins from is never below what the one
+//! before it began from, and its first version is a gap above that one's, so that no number belongs to
+//! two epochs (invariants 5 and 7).
 
 use plinth_types::{Epoch, VERSION_GAP, Version};
 

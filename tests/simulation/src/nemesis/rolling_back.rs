@@ -114,7 +114,7 @@ impl Nemesis {
         self.note(now, "all nodes lost power, and the coordinators' disks are put back");
     }
 
-    /// Whoever asks the foremen what they have waits in vain until then.
+    /// Until then the foremen don't answer when asked what they have.
     fn mute_foremen(&mut self, cluster: &Cluster, until: Duration) {
         for node in names(cluster) {
             let foreman = ServiceRef::new(ServiceName::new(ServiceKind::Foreman, 1), node);

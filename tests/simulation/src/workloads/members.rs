@@ -34,7 +34,7 @@ const ASK: Duration = Duration::from_secs(3);
 
 /// What is broken where the members are not those that they should be.
 const NAME: &str = "members_are_as_ordered";
-/// Why no order is ever refused here: all are of coordinators that run, each at its one address.
+/// Why no order is ever refused here: all name coordinators that run, each at its one address.
 const IMPOSSIBLE: [&str; 5] = [
     "is a member already, and answers at",
     "where this one is to be",
@@ -246,7 +246,7 @@ impl Orders {
         named == told.members && config.next_coordinators.is_empty() && told.next_members.is_empty()
     }
 
-    /// Who is no member has heard it, and waits to be let in.
+    /// A coordinator that is not a member has heard it, and waits to be let in.
     async fn wait(&self, members: &BTreeSet<ServiceRef>, group: GroupId) -> bool {
         for (service, target) in &self.scene.coordinators {
             let is_well = !self.scene.weather.is_damaged(&service.node);

@@ -1,4 +1,4 @@
-//! Sideband: who is told of a commit by another way sees it.
+//! Sideband: a client that hears of a commit through another channel sees it.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::user::Fate;
 pub(crate) const KEY: &str = "sideband";
 /// The longest pause between two writes.
 const PAUSE: Duration = Duration::from_millis(30);
-/// How long the reader waits for news before it looks whether the run goes on.
+/// How long the reader waits for a message before it looks whether the run goes on.
 const LOOK: Duration = Duration::from_millis(200);
 
 pub(crate) async fn run(scene: Scene) {

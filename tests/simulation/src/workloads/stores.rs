@@ -58,8 +58,8 @@ pub(crate) async fn run(scene: Scene) {
                 *most = (*most).max(extent.popped);
             }
             let mut durable = BTreeMap::new();
-            // Who has left since the logs were asked is no matter of theirs. A gateway that is cut off would
-            // tell an old layout; the coordinators tell none.
+            // A storage that has left since the logs were asked does not count. A gateway that is cut off
+            // would tell an old layout; the coordinators tell none.
             let now = gateway.ask(&CONFIG).await.ok();
             let now = now.filter(|now| now.epoch == layout.recorded.config.epoch);
             for team in now.iter().flat_map(|now| &now.layout.storage_teams) {
@@ -119,7 +119,7 @@ fn urls(scene: &Scene, found: &Processes, kind: &str) -> Vec<String> {
     rows.filter(|row| !rolled_back.contains(&row.node)).map(|row| row.url.clone()).collect()
 }
 
-/// Who answers, and what.
+/// The services that answer, and their answers.
 async fn ask_all<T: DeserializeOwned>(
     peers: &Client<Transport>,
     urls: &[String],

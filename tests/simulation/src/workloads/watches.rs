@@ -1,6 +1,6 @@
-//! Watches: who watches a key is told of a value that is another one than it has seen, and that is
-//! committed. What was told goes into the history, where it must be what the key had at that version
-//! ([`crate::invariants::watches_tell_what_is`]).
+//! Watches: a client that watches a key is told of a value that differs from the one it has seen,
+//! and that is committed. What was told goes into the history, where it must be what the key had at
+//! that version ([`crate::invariants::watches_tell_what_is`]).
 
 use std::time::Duration;
 
@@ -103,7 +103,7 @@ async fn watch(scene: Scene) {
                     value: value.clone(),
                     version: told.version,
                 });
-                // What was told is committed: whoever reads after that sees it.
+                // What was told is committed: any later read sees it.
                 if let Ok((version, _)) = scene.any_gateway().get(KEY).await
                     && version < told.version
                 {

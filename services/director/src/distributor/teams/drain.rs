@@ -2,8 +2,8 @@
 //!
 //! Storages move while the epoch lasts ([`super::next`]). The other components are the epoch's until it
 //! ends, so there has to be another one. It is begun only once everything that would be lacking stands by
-//! on other nodes and answers: a recovery takes whoever runs there before it takes anybody on a node that
-//! is being drained ([`crate::recovery::recruiting`]), and a foreman that can't make a worker costs no
+//! on other nodes and answers: a recovery takes the workers that run there before any on a node that is
+//! being drained ([`crate::recovery::recruiting`]), and a foreman that can't make a worker costs no
 //! epoch. A copy that is under way would have to be taken up again, so copies come first.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,7 +29,7 @@ impl View<'_> {
         self.recorded.config.node_state(node).is_in_use()
     }
 
-    /// Whether a node was removed: nothing that is on it is of any use.
+    /// Whether a node was removed: nothing on it can be used.
     pub(super) fn is_removed(&self, node: &NodeId) -> bool {
         self.recorded.config.node_state(node) == NodeState::Removed
     }

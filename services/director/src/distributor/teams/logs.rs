@@ -2,7 +2,7 @@
 //!
 //! The logs of an epoch are its logs until it ends: which log has which tag never changes within one.
 //! Where a zone was away when they were recruited, two of them share another zone, and a zone that
-//! returns is of no use until the next recovery. So there has to be one. It is begun only once a log
+//! returns stays unused until the next recovery. So there has to be one. It is begun only once a log
 //! runs in that zone and answers: a recovery takes that one first ([`crate::recovery::recruiting`]), and
 //! a foreman that can't make one costs no epoch.
 

@@ -421,7 +421,7 @@ fn logs_that_share_a_zone_are_told_and_a_zone_that_is_back_gets_one_of_its_own()
     scene.reports[2].workers.push(log(3, 33));
     let standby = LogSite::Standby(service("log-3@node-3"), pid("node", 3));
     assert_eq!(scene.look(|view| view.better_log()), Some(standby));
-    // A damaged one stands by for ever, and is of no use.
+    // A damaged one stands by for ever, and is unusable.
     scene.damaged.insert(pid("node", 3).incarnation);
     let made = Some(LogSite::Make(service("log-2@node-3")));
     assert_eq!(scene.look(|view| view.better_log()), made);
@@ -480,7 +480,7 @@ fn a_copy_too_many_leaves_its_team_alone() {
     assert_eq!(scene.next(), None);
 }
 
-/// Who leaves follows the logs no more when the change is proved, so it can't be counted on.
+/// A leaving member no longer follows the logs when the change is proved, so it can't be counted on.
 #[test]
 fn a_change_is_confirmed_by_those_who_stay() {
     let mut scene = Scene::new();

@@ -130,7 +130,7 @@ impl View<'_> {
             .all(|team| self.is_current(store, team.tag))
     }
 
-    /// Whether a newcomer has been whole for so long that whoever must confirm it is not only slow.
+    /// Whether a newcomer has been whole for so long that the storages that must confirm it are not just slow.
     pub(super) fn is_stuck(&self, store: StoreId) -> bool {
         self.whole.get(&store).is_some_and(|whole| *whole >= self.patience())
     }
@@ -168,7 +168,7 @@ impl View<'_> {
         let Some(status) = self.statuses.get(&store) else { return false };
         let is_of_epoch = status.epoch == self.recorded.config.epoch;
         // A member had a whole copy once. One that has a part of it found its disk as it was before
-        // that, and takes up no epoch as a member, so it is asked whatever epoch it is of.
+        // that, and takes up no epoch as a member, so it is asked whatever epoch it is in.
         let is_half = |team: &StorageTeam<ServiceRef>| {
             status.tags.iter().any(|held| held.tag == team.tag && held.copying.is_some())
         };
@@ -317,8 +317,8 @@ impl View<'_> {
     }
 
     /// Whether a majority of the config team is here that confirms a change, of the team before it and
-    /// of the one after. Who leaves is not counted on: it follows the logs no more once the change is
-    /// public, which is before it is proved, and it may be gone. So a team of two stays one of two.
+    /// of the one after. A leaving member is not counted on: it stops following the logs once the change
+    /// is public, which is before it is proved, and it may be gone. So a team of two stays one of two.
     pub(super) fn is_provable(&self, change: &Change) -> bool {
         let next = change.apply(self.recorded, &BTreeMap::new());
         let staying = next.config.layout.config_team();

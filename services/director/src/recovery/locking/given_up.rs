@@ -1,10 +1,10 @@
 //! A layout without logs: an operator has given them up (`plinth recover`), since no undamaged one of them
 //! can be had that holds some tag. What the storages have on disk is then all that there is.
 //!
-//! The layout names the storages that go on, and they have the same: whoever is behind was left out, and is
-//! given a copy. The configuration's own tag is rewritten as a whole by the system transaction, so there it
-//! does not matter how far each of them is. Logs that still run are locked all the same, so that nobody
-//! commits in an earlier epoch any more.
+//! The layout names the storages that go on, and they have the same: a storage that is behind was left out,
+//! and is given a copy. The configuration's own tag is rewritten as a whole by the system transaction, so
+//! there it does not matter how far each of them is. Logs that still run are locked all the same, so that
+//! nobody commits in an earlier epoch any more.
 
 use std::collections::BTreeMap;
 

@@ -193,7 +193,7 @@ fn miscount(ctx: &EpochContext) -> Miscount {
     }
 }
 
-/// Where a log is. Where it is its name, it is whoever has that.
+/// Where a log is. If logs are identified by name, this is the worker with that name.
 fn worker_status<'a>(
     set: &LockSet<'_>,
     nodes: &'a Registry,

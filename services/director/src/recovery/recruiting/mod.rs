@@ -1,4 +1,4 @@
-//! `recruiting`: who does what in the new epoch.
+//! `recruiting`: which service gets which role in the new epoch.
 //!
 //! Healthy logs and storages are kept; vacancies are filled from workers that stand by, else foremen
 //! make them, spread over zones ([`placement`] decides). A storage of the layout keeps its place
@@ -94,8 +94,8 @@ pub(crate) async fn run(
                     return Ok(recruits);
                 }
             }
-            // A log that can't open its store ends, and is started again and again: who recruits it
-            // before it is open recruits in vain.
+            // A log that can't open its store ends, and is started again and again: there is no
+            // point in recruiting it before the store is open.
             ref lacking if lacks_a_log(lacking) && is_opening(ctx, locked, &probes) => {
                 sleep(OPENING_LOOK).await;
                 continue;
@@ -469,7 +469,7 @@ fn peers(placement: &Placement, kind: ServiceKind) -> Vec<Peer> {
     placement.taken(kind).map(peer).collect()
 }
 
-/// Who was recruited, once nothing is left to be made.
+/// The recruited services, once nothing is left to be made.
 fn recruits(
     nodes: &Registry,
     locked: &Locked,

@@ -1,4 +1,4 @@
-//! Who does what in the new epoch. Pure: what is wanted and what there is in, seats out.
+//! Which service gets which role in the new epoch. Pure: what is wanted and what there is in, seats out.
 //!
 //! What is healthy is kept; a vacancy goes to a worker that stands by, else to one that a foreman
 //! makes. Copies are spread over zones before anything else, but a lack of zones is never a reason
@@ -55,7 +55,7 @@ pub(crate) struct Wanted {
     pub(crate) keeps_logs: bool,
 }
 
-/// Who takes a place.
+/// The worker that takes a place.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Seat {
     /// A worker that runs.

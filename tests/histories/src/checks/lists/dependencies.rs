@@ -94,7 +94,7 @@ fn build<'a>(history: &[Transaction], orders: &BTreeMap<&'a str, Order>) -> Grap
     };
     for (list, order) in orders {
         let Order { elements, writers, reads, unseen } = order;
-        // Whoever comes next after the first so many elements: those unseen, after the last one.
+        // The writers that come next after the first so many elements: those unseen, after the last one.
         let next_after = |count: usize| match elements.get(count) {
             Some(next) => std::slice::from_ref(next),
             None => unseen.as_slice(),
@@ -284,8 +284,8 @@ fn describe(history: &[Transaction], graph: &Graph<'_>, cycle: &[Step<'_, '_>]) 
     (kind, text)
 }
 
-/// Whether a cycle is of one list alone, which a transaction has read before another one's append and
-/// appended to itself.
+/// Whether a cycle involves only one list, which a transaction has read before another one's append
+/// and appended to itself.
 fn is_lost_update(history: &[Transaction], steps: &[(usize, &Why<'_>)]) -> bool {
     let anti = steps.iter().find_map(|(reader, why)| match why {
         Why::ReadBefore { list, .. } => Some((*reader, *list)),

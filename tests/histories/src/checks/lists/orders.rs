@@ -9,7 +9,7 @@ use super::{Kind, Operation, Outcome, Transaction};
 pub(super) struct Order {
     /// The longest read.
     pub(super) elements: Vec<u64>,
-    /// Who appended each element, by the number of the transaction.
+    /// The number of the transaction that appended each element.
     pub(super) writers: BTreeMap<u64, usize>,
     /// The reads that fit, without what the reader had appended itself: who, and how many elements.
     pub(super) reads: Vec<(usize, usize)>,

@@ -148,7 +148,7 @@ fn the_epoch_leaves_a_node_once_others_stand_by_for_all_that_is_there() {
     scene.unable.insert("node-4".parse().unwrap());
     assert_eq!(scene.leaving("director-1@node-1"), None);
     scene.unable.clear();
-    // A damaged one stands by for ever, and is of no use.
+    // A damaged one stands by for ever, and is unusable.
     scene.add("node-4", log(1, 43));
     scene.damaged.insert(pid("node", 1).incarnation);
     assert_eq!(scene.leaving("director-1@node-1"), make("log-2@node-4"));
