@@ -101,7 +101,7 @@ def test_a_range_is_listed_over_many_pages(db: Any) -> None:
     assert len(rows()) == 1202
 
 
-def test_a_range_is_of_one_version(db: Any) -> None:
+def test_a_range_is_read_at_one_version(db: Any) -> None:
     batch = plinth.Batch()
     for number in range(1500):
         batch.put(f"n/{number:04}", "old")

@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn marks_are_counted_whoever_passes_them() {
+    fn marks_are_counted_whichever_host_passes_them() {
         let world = Simulation::new(1, Options::default());
         world.runtime("a").mark("x");
         world.runtime("b").mark(format_args!("{}", "x"));

@@ -102,7 +102,7 @@ async fn plain_text_is_refused_with_a_word_unless_it_is_allowed() {
 }
 
 #[tokio::test]
-async fn while_a_cluster_is_changed_over_who_has_no_tls_is_called_without() {
+async fn while_a_cluster_switches_over_a_service_without_tls_is_called_in_plaintext() {
     let directory = tempfile::tempdir().unwrap();
     equip(directory.path(), &authority());
     let new = network(directory.path(), Callers::Services, Plaintext::Both);

@@ -339,7 +339,7 @@ impl Leader<'_> {
         node.meters.show_backoff(delay);
         let due = Instant::now() + delay;
         let candidate = loop {
-            let news = node.reported.notified();
+            let next_report = node.reported.notified();
             // As it is now: an order may have taken a node back into use meanwhile.
             let wait = match self.next_candidate(&self.group.state()) {
                 Ok(candidate) => match due.checked_duration_since(Instant::now()) {
@@ -369,7 +369,7 @@ impl Leader<'_> {
                     Some(Event::Begin { .. } | Event::EpochEnded(_)) => {}
                     None => return Ok(()),
                 },
-                _ = timeout(wait, news) => {}
+                _ = timeout(wait, next_report) => {}
             }
         };
         self.problem(None);

@@ -316,7 +316,7 @@ async fn prepare(
         Some(address) => Some(find(node, group, &order.service, address).await?),
         None => None,
     };
-    let mut answering = who_answers(node, group, after).await;
+    let mut answering = answering_members(node, group, after).await;
     answering.extend(newcomer.iter().map(|newcomer| newcomer.service.clone()));
     check_majority(after, &answering).map_err(|error| Failure::from(refused(&error)))?;
     Ok(newcomer)
@@ -379,7 +379,11 @@ fn is_done(recorded: Result<(), Failure>) -> Result<bool, Failure> {
 }
 
 /// The members that answer. This coordinator counts as answering.
-async fn who_answers(node: &Node, group: &Group, members: &[Coordinator]) -> BTreeSet<ServiceRef> {
+async fn answering_members(
+    node: &Node,
+    group: &Group,
+    members: &[Coordinator],
+) -> BTreeSet<ServiceRef> {
     let me = node.context.service();
     let seats = group.seats().everybody();
     let seats: BTreeMap<&ServiceRef, &str> =

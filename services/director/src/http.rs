@@ -168,11 +168,11 @@ async fn layout(
 ) -> Answer<LiveLayout> {
     let mut live = handle.live.subscribe();
     let wait = Duration::from_millis(query.wait_ms).min(LAYOUT_WAIT_MAX);
-    let is_news = |live: &Option<LiveLayout>| {
+    let has_changed = |live: &Option<LiveLayout>| {
         live.as_ref().is_some_and(|live| query.index != Some(live.index))
     };
     // Nothing new in time is answered with what there is.
-    let _ = timeout(wait, live.wait_for(is_news)).await;
+    let _ = timeout(wait, live.wait_for(has_changed)).await;
     let current = live.borrow().clone();
     current.map(Json).ok_or_else(|| {
         let phase = handle.progress.status().phase;

@@ -114,7 +114,7 @@ impl Spawner for ChildProcesses {
         if process_id(process.os_pid) != Some(process) {
             return None;
         }
-        if !is_of_directory(process.os_pid, log.parent()?) {
+        if !belongs_to_directory(process.os_pid, log.parent()?) {
             tracing::warn!(
                 os_pid = process.os_pid,
                 "a living worker is left alone: this node's directory is a copy, and the worker belongs to the original"
@@ -208,7 +208,7 @@ pub fn process_id(os_pid: u32) -> Option<ProcessId> {
 /// Whether a worker's process belongs to a node's directory, by the directory that it was started with. Records of
 /// processes are copied with a directory, and the processes are not. One that was renamed meanwhile is still theirs.
 #[must_use]
-pub fn is_of_directory(os_pid: u32, node: &Path) -> bool {
+pub fn belongs_to_directory(os_pid: u32, node: &Path) -> bool {
     let process = PathBuf::from(format!("/proc/{os_pid}"));
     let Ok(line) = std::fs::read(process.join("cmdline")) else { return true };
     let Some(given) = data_directory(&line) else { return true };

@@ -29,7 +29,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 /// A foreign worker that has been silent for this long is down. Workers announce every second.
 const SILENCE: Duration = Duration::from_secs(3);
 /// A process taken over from the foreman before must have announced itself within this time.
-const MUTE: Duration = Duration::from_secs(3);
+const ANNOUNCE_LIMIT: Duration = Duration::from_secs(3);
 
 /// What the driver is to do. `number` tells the processes of a worker apart.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -344,7 +344,7 @@ impl Workers {
                     }
                 }
                 Life::Ours(ours) => {
-                    if ours.is_mute() && ours.since + MUTE <= now {
+                    if ours.is_unannounced() && ours.since + ANNOUNCE_LIMIT <= now {
                         ours.ending = true;
                         self.commands.push(Command::End { name: *name, number: ours.number });
                     }
@@ -376,7 +376,7 @@ impl Workers {
             .filter_map(|entry| match &entry.life {
                 Life::Down => None,
                 Life::Waiting { until } => Some(*until),
-                Life::Ours(ours) => ours.is_mute().then(|| ours.since + MUTE),
+                Life::Ours(ours) => ours.is_unannounced().then(|| ours.since + ANNOUNCE_LIMIT),
                 Life::Foreign { heard, .. } => Some(*heard + SILENCE),
             })
             .min()

@@ -74,7 +74,7 @@ fn node(service: &str) -> String {
     format!("node-{number}")
 }
 
-fn is_of_cluster(service: &str) -> bool {
+fn belongs_to_cluster(service: &str) -> bool {
     !matches!(service, "secret" | "jaeger")
 }
 
@@ -87,7 +87,7 @@ fn containers_are_confined(stack: &Stack) -> Outcome {
         let published = container.network_settings.ports.values().flatten().flatten();
         let hosts: BTreeSet<&str> = published.map(|port| port.host_ip.as_str()).collect();
         ensure!(hosts.iter().all(|host| *host == "127.0.0.1"), "{service} lets in {hosts:?}");
-        if !is_of_cluster(service) {
+        if !belongs_to_cluster(service) {
             continue;
         }
         ensure!(container.config.user == "10001:10001", "{service}: {}", container.config.user);
@@ -268,7 +268,7 @@ fn cuts_in_turn(stack: &Stack) -> Outcome {
             let mut others = gateways.iter().filter(|(other, _)| *other != cut);
             let (_, elsewhere) = others.next().context("no other")?;
             let all = stack.containers()?.into_values();
-            let theirs = all.filter(|one| is_of_cluster(one.service()));
+            let theirs = all.filter(|one| belongs_to_cluster(one.service()));
             let theirs: Vec<Container> = theirs.filter(|one| node(one.service()) == *cut).collect();
             ensure!(theirs.len() >= 4, "{cut} has {} containers", theirs.len());
             cut_off(stack, journal, &[(theirs, "backbone")], elsewhere)

@@ -325,7 +325,7 @@ impl Cluster {
     /// When no gateway says.
     pub fn of_kind(&self, kind: &str) -> anyhow::Result<Vec<ProcessRow>> {
         let mut rows = self.processes()?;
-        rows.retain(|row| is_of_kind(row, kind));
+        rows.retain(|row| has_kind(row, kind));
         Ok(rows)
     }
 
@@ -466,7 +466,7 @@ pub fn reference(row: &ProcessRow) -> String {
 
 /// Whether a process has this kind, such as `log`.
 #[must_use]
-pub fn is_of_kind(row: &ProcessRow, kind: &str) -> bool {
+pub fn has_kind(row: &ProcessRow, kind: &str) -> bool {
     row.service.rsplit_once('-').is_some_and(|(of, _)| of == kind)
 }
 

@@ -21,7 +21,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::Instant;
 
 pub use added::Added;
-pub use cluster::{Cluster, Ready, is_of_kind};
+pub use cluster::{Cluster, Ready, has_kind};
 
 /// How long any state may take to come. Generous: machines are slow, and no test is about time.
 pub const PATIENCE: Duration = Duration::from_secs(60);

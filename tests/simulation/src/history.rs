@@ -96,7 +96,7 @@ pub(crate) struct Record {
     moment: Moment,
     pub(crate) writes: Vec<Write>,
     pub(crate) reads: Vec<Read>,
-    pub(crate) sights: Vec<Observation>,
+    pub(crate) observations: Vec<Observation>,
     pub(crate) configs: Vec<Told>,
     pub(crate) changes: Vec<Change>,
     /// The epochs that are known to have accepted commits, since when.

@@ -84,13 +84,13 @@ fn check_row(root: &Path, row: &Row, controls: &str) -> anyhow::Result<Vec<Strin
         wrong.push(format!("failure {number}: a fault point without a control, or the reverse"));
     }
     for control in &row.controls {
-        let is_of_row = |entry: &str| {
+        let belongs_to_row = |entry: &str| {
             let mut faults = row.faults.iter();
             faults.any(|fault| {
                 entry.contains(&format!("\"{fault}\"")) || entry.contains(&format!("\"{fault}="))
             })
         };
-        if !control_of(controls, control).is_some_and(is_of_row) {
+        if !control_of(controls, control).is_some_and(belongs_to_row) {
             wrong.push(format!("failure {number}: no control {control} of its fault points"));
         }
     }

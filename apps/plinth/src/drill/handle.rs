@@ -34,7 +34,7 @@ impl Handle {
         let directory = node_directory(data_dir, &row.node);
         let is_node = is_whole_node(&line, &row, &directory);
         ensure!(
-            is_node || is_of(&line, &row, &directory),
+            is_node || belongs_to(&line, &row, &directory),
             "{shown} is no process of its own that was started in {}: nothing was done",
             data_dir.display()
         );
@@ -52,11 +52,11 @@ impl Handle {
 fn is_whole_node(line: &[u8], row: &ProcessRow, node_directory: &Path) -> bool {
     let foreman = ProcessRow { service: "foreman-1".to_owned(), ..row.clone() };
     let has_all = line.split(|byte| *byte == 0).any(|part| part == b"--one-process");
-    has_all && is_of(line, &foreman, node_directory)
+    has_all && belongs_to(line, &foreman, node_directory)
 }
 
 /// Whether a command line is that of this service in a node's directory.
-fn is_of(line: &[u8], row: &ProcessRow, node_directory: &Path) -> bool {
+fn belongs_to(line: &[u8], row: &ProcessRow, node_directory: &Path) -> bool {
     let parts: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
     let after = |flag: &str| {
         let at = parts.iter().position(|part| *part == flag.as_bytes())?;
@@ -98,7 +98,8 @@ mod tests {
             role: String::new(),
         };
         let line = |words: &str| words.replace("NODE", node.to_str().unwrap()).replace(' ', "\0");
-        let is = |words: &str, service: &str| is_of(line(words).as_bytes(), &row(service), &node);
+        let is =
+            |words: &str, service: &str| belongs_to(line(words).as_bytes(), &row(service), &node);
         let log = "plinth log --node node-1 --name log-1 --data-dir NODE/log-1";
         assert!(is(log, "log-1"));
         assert!(is("plinth node --node node-1 --data-dir NODE", "foreman-1"));

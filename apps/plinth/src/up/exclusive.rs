@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use plinth_api::common::Info;
-use plinth_foreman::spawner::is_of_directory;
+use plinth_foreman::spawner::belongs_to_directory;
 use plinth_types::ClusterId;
 use rustix::net::sockopt::socket_peercred;
 
@@ -55,7 +55,7 @@ pub(crate) async fn check(cluster: &Cluster) -> anyhow::Result<()> {
         let Ok(answer) = asked.and_then(reqwest::Response::error_for_status) else { continue };
         let Ok(info) = answer.json::<Info>().await else { continue };
         let directory = cluster.node_directory(&coordinator.service.node);
-        if !is_of_directory(info.pid.os_pid, &directory) {
+        if !belongs_to_directory(info.pid.os_pid, &directory) {
             let who = format!("{} is process {}", info.service, info.pid.os_pid);
             bail!(refusal(id, &who, &cluster.data_dir));
         }

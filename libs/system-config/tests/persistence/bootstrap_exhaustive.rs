@@ -99,7 +99,7 @@ fn check(inputs: &Inputs, decision: &Decision) {
     let newest: Option<Stamp> = stored().chain(recorded()).max();
     let corrupt = inputs.workers.values().any(|w| matches!(w.kept, Known::Has(Kept::Corrupt(_))));
     let every_node_heard = inputs.foremen.len() == 3;
-    let mute = inputs.workers.values().any(|worker| worker.kept == Known::Unknown);
+    let unanswered = inputs.workers.values().any(|worker| worker.kept == Known::Unknown);
     let never_goes_back = |to: Stamp| assert!(newest.is_none_or(|newest| to >= newest));
     let above_everything = |epoch: Epoch| {
         assert!(reports().all(|report| report.epoch < epoch));
@@ -123,14 +123,14 @@ fn check(inputs: &Inputs, decision: &Decision) {
         }
         Decision::RebuildFromManifests { recorded, renounce, floor, .. } => {
             starts_above(recorded.stamp(), floor.epoch, renounce.len());
-            assert!(every_node_heard && !mute && corrupt);
+            assert!(every_node_heard && !unanswered && corrupt);
             let logs = stored_by(inputs, ServiceKind::Log);
             assert_eq!(logs, [recorded.stamp(); 3], "every log, and each the same");
             assert!(stored_by(inputs, ServiceKind::Storage).len() < 2, "no majority of storages");
         }
         Decision::GoOnFounding { group_id, .. } => {
             assert_eq!(newest, None);
-            assert!(every_node_heard && !mute && !corrupt);
+            assert!(every_node_heard && !unanswered && !corrupt);
             assert!(is_mine(inputs, *group_id));
         }
         Decision::GoOn { group_id, stamp } => {

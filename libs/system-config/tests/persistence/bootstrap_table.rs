@@ -220,9 +220,9 @@ fn row_2_nothing_is_discarded_while_anything_is_unknown() {
     let missing = vec![Missing::Foreman(node(3))];
     assert_eq!(decide(&unheard).decision, Decision::Wait { missing });
 
-    let mute = whole().worker(1, Known::Unknown);
+    let unanswered = whole().worker(1, Known::Unknown);
     let missing = vec![Missing::Worker(keeper(1))];
-    assert_eq!(decide(&mute).decision, Decision::Wait { missing });
+    assert_eq!(decide(&unanswered).decision, Decision::Wait { missing });
 
     let mut alone = whole();
     alone.peers.clear();
@@ -398,9 +398,9 @@ fn row_4_a_minority_of_the_config_team_proves_nothing() {
     let missing = vec![Missing::Worker(keeper(2)), Missing::Worker(keeper(3))];
     assert_eq!(decide(&one).decision, Decision::Wait { missing });
 
-    let mute = one.clone().worker(2, Known::Unknown).empty_node(3);
+    let unanswered = one.clone().worker(2, Known::Unknown).empty_node(3);
     let missing = vec![Missing::Worker(keeper(2))];
-    assert_eq!(decide(&mute).decision, Decision::Wait { missing });
+    assert_eq!(decide(&unanswered).decision, Decision::Wait { missing });
 
     let lost = one.worker(2, corrupt()).empty_node(3);
     let outcome = decide(&lost);

@@ -57,7 +57,7 @@ fn every_level_is_raised_to_every_higher_one_and_written_at_it() {
 }
 
 #[test]
-fn what_is_so_already_is_no_change_whoever_reports() {
+fn the_current_level_is_no_change_whichever_nodes_report() {
     for level in 0..=FORMAT_LEVEL {
         assert_eq!(at_level(level).raised(level, &readers(&[]), &nobody()), Ok(None));
     }

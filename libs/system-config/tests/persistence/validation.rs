@@ -184,7 +184,7 @@ fn the_shards_are_those_that_are_summed_up() {
 }
 
 #[test]
-fn the_layout_is_of_its_epoch() {
+fn the_layout_belongs_to_its_epoch() {
     let first = Version(VERSION_GAP);
     assert_eq!(
         broken(|recorded| {

@@ -75,7 +75,7 @@ pub(super) fn stalled() -> ClusterState {
 }
 
 #[test]
-fn the_config_team_goes_on_with_whoever_is_there() {
+fn the_config_team_goes_on_with_the_storages_that_are_left() {
     let state = stalled();
     let change = without_lost(&state, &living(&[2, 9])).unwrap();
     assert_eq!(change.expected, ConfigVersion(12));

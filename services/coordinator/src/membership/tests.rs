@@ -149,7 +149,7 @@ fn once_it_moves_raft_takes_up_the_next_voters() {
 /// One that was removed goes on hearing for a while under the identity that it had, and comes back under
 /// another one.
 #[test]
-fn who_comes_back_votes_under_the_identity_that_the_configuration_names() {
+fn a_returning_member_votes_under_the_identity_that_the_configuration_names() {
     let mut state = ready(THREE, FOUR);
     let mut here = raft(&[THREE], &[]);
     here.learners = vec![Seat { raft_id: 14, ..seat(4) }, seat(4)];

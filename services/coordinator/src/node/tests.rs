@@ -94,7 +94,7 @@ async fn a_round_decides_where_nothing_is_decided_and_a_founding_has_the_last_wo
 /// What is waited for in one place and read in another may be read too early, and is then waited for for ever:
 /// an address that nobody records, a leader that does not know that it leads no more.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_hears_that_the_members_have_changed_sees_how() {
+async fn a_task_woken_by_a_membership_change_sees_the_new_members() {
     let (_host, _disk, node) = node().await;
     let group = lead_alone(&node).await;
     let me = node.as_member(group.raft_id);

@@ -328,7 +328,7 @@ async fn the_next_leader_goes_on_from_a_configuration_that_names_both() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_has_no_room_to_note_that_it_left_does_so_later() {
+async fn a_member_with_a_full_disk_records_later_that_it_left() {
     let test = async {
         let scene = Scene::set().await;
         let leader = scene.leader(1).await;

@@ -191,23 +191,23 @@ async fn appointments_are_immediate_at_first_and_back_off_only_while_epochs_fail
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_farewell_names_the_cause_and_whom_to_avoid() {
+async fn an_ended_epoch_names_the_cause_and_the_suspects() {
     within_limit(async {
         let (world, first, _told, _) = ready_world().await;
         let (second, told) = with_director(&world, 2).await;
-        let farewell = EpochEnded {
+        let epoch_end = EpochEnded {
             epoch: Epoch(1),
             director: first.pid().incarnation,
             reason: "log-1@node-2 is gone".to_owned(),
             suspects: vec![service(ServiceKind::Log, 2)],
             later: None,
         };
-        world.ask(3, &EPOCH_ENDED, &farewell).await.unwrap();
+        world.ask(3, &EPOCH_ENDED, &epoch_end).await.unwrap();
         world.until(1, "followed", |status| is_appointed(status, &second)).await;
         world.until(1, "told", |_| told.last().is_some()).await;
         let told = told.last().unwrap();
         assert!(told.cause.contains("log-1@node-2 is gone"), "{}", told.cause);
-        assert_eq!(told.suspects, farewell.suspects);
+        assert_eq!(told.suspects, epoch_end.suspects);
     })
     .await;
 }
@@ -218,14 +218,14 @@ async fn the_next_epoch_is_above_what_a_director_was_told_of() {
     within_limit(async {
         let (world, first, _told, _) = ready_world().await;
         let (second, _) = with_director(&world, 2).await;
-        let farewell = EpochEnded {
+        let epoch_end = EpochEnded {
             epoch: Epoch(1),
             director: first.pid().incarnation,
             reason: "a log is locked by a later epoch".to_owned(),
             suspects: Vec::new(),
             later: Some(Epoch(1_000_000_000)),
         };
-        world.ask(3, &EPOCH_ENDED, &farewell).await.unwrap();
+        world.ask(3, &EPOCH_ENDED, &epoch_end).await.unwrap();
         let status = world.until(1, "followed", |status| is_appointed(status, &second)).await;
         assert!(status.epoch > Epoch(1_000_000_000), "{}", status.epoch);
         let delayed = "plinth_coordinator_delayed_appointments_total";

@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_left_confirms_by_keeping_the_configuration_and_nobody_else_does() {
+    fn only_a_storage_that_left_confirms_by_keeping_the_configuration() {
         // One of three was replaced, and another one is gone.
         let mut ready = recorded();
         ready.config.layout.storage_teams[0].members[2].store = StoreId(21);

@@ -436,17 +436,17 @@ async fn leave(
         return None;
     };
     let since = *history.leaving.get_or_insert_with(Instant::now);
-    let standing = match leaving {
+    let standbys = match leaving {
         Leaving::Make(service) => {
             make(ctx, &observed.nodes, service, history).await;
             return None;
         }
-        Leaving::Ready(standing) => standing,
+        Leaving::Ready(standbys) => standbys,
     };
     if since.elapsed() < SPREAD_AFTER {
         return None;
     }
-    for (service, pid) in standing {
+    for (service, pid) in standbys {
         if !stands_by(ctx, &service, &pid, history).await {
             return None;
         }

@@ -104,7 +104,7 @@ mod tests {
     use plinth_api::Problem;
 
     #[test]
-    fn who_did_not_answer_a_component_that_exits_is_suspected_too() {
+    fn a_peer_that_did_not_answer_an_exiting_component_is_suspected_too() {
         let (proxy, log) = (service("commit-proxy-1@node-2"), service("log-1@node-3"));
         let fatal = Fatal::exited(&proxy, "no answer", vec![log.clone()]);
         assert_eq!(fatal.suspects, [proxy, log]);

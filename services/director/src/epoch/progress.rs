@@ -54,9 +54,9 @@ impl Progress {
     /// Why the phase waits, or that it goes on. Answers the phase if the reason has changed.
     pub(crate) fn stall(&self, reason: Option<String>) -> Option<RecoveryPhase> {
         let mut timeline = self.timeline();
-        let news = timeline.stalled != reason;
+        let has_changed = timeline.stalled != reason;
         timeline.stalled = reason;
-        timeline.phases.last().filter(|_| news).map(|(phase, ..)| *phase)
+        timeline.phases.last().filter(|_| has_changed).map(|(phase, ..)| *phase)
     }
 
     /// How many transactions may begin.

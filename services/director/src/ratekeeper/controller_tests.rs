@@ -159,7 +159,7 @@ fn what_was_held_back_does_not_come_in_one_burst() {
 }
 
 #[test]
-fn who_is_silent_or_has_never_caught_up_holds_up_nobody() {
+fn a_storage_that_is_silent_or_never_caught_up_does_not_limit_the_rate() {
     let mut play = Play::new(1_000.0, &[(A, 2_000.0), (B, 2_000.0)]);
     play.run(5, |_| {});
     play.silent.insert(service(B));

@@ -55,10 +55,10 @@ async fn govern(ctx: EpochContext, current: CurrentPlan) {
         let verdict = controller.look(&Look { at, begun, storages, logs });
         show(&ctx, &verdict, &disks);
         let next = room.next(&disks, plan.parameters().replication);
-        let is_news = next.refusal.is_some() != room.refusal.is_some();
+        let has_changed = next.refusal.is_some() != room.refusal.is_some();
         room = next;
         ctx.progress.show_disks(room.short.clone());
-        if is_news {
+        if has_changed {
             match &room.refusal {
                 Some(why) => tracing::error!(why, "commits that add data are refused"),
                 None => tracing::info!("there is room for data again"),

@@ -206,8 +206,8 @@ async fn a_change_of_components_ends_the_epoch_and_the_next_recruits_by_it() {
     let exit = director.exit().await;
     let words = "parameters were changed: replication from 3 to 2, logs from 3 to 2, commit_proxies from 1 to 2";
     assert!(exit.status == 1 && exit.reason.ends_with(words), "{}", exit.reason);
-    let farewell = neighbours.world().farewells.pop().unwrap();
-    assert_eq!((farewell.reason, farewell.suspects.len()), (exit.reason, 0));
+    let epoch_end = neighbours.world().epoch_ends.pop().unwrap();
+    assert_eq!((epoch_end.reason, epoch_end.suspects.len()), (exit.reason, 0));
     let director = Director::appointed(&neighbours, &[]).await;
     let layout = director.until_ready().await.recorded.config.layout;
     assert_eq!((layout.logs.len(), layout.commit_proxies.len()), (2, 2));

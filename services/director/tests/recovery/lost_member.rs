@@ -30,7 +30,7 @@ async fn replaced() -> Neighbours {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_has_left_stands_in_for_a_lost_member_of_the_last_ready_team() {
+async fn a_storage_that_left_stands_in_for_a_lost_member_of_the_last_ready_team() {
     let neighbours = replaced().await;
     neighbours.kill(&service(LOST));
     let director = Director::appointed(&neighbours, &[]).await;
@@ -44,7 +44,7 @@ async fn who_has_left_stands_in_for_a_lost_member_of_the_last_ready_team() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_it_the_recovery_waits_and_says_for_whom() {
+async fn without_it_the_recovery_waits_and_names_the_missing_storage() {
     let neighbours = replaced().await;
     neighbours.kill(&service(LOST));
     neighbours.kill(&service(LEAVER));

@@ -149,7 +149,7 @@ async fn one_epoch() -> Neighbours {
     director.context.request_stop();
     assert_eq!(director.exit().await, Exit::clean());
     neighbours.world().journal.clear();
-    neighbours.world().farewells.clear();
+    neighbours.world().epoch_ends.clear();
     neighbours
 }
 
@@ -231,9 +231,9 @@ async fn from_nothing_to_fully_recovered() {
     neighbours.kill(&service("log-1@node-2"));
     let exit = director.exit().await;
     assert_eq!((exit.status, exit.reason.as_str()), (1, "log-1@node-2 died"));
-    let farewells = &neighbours.world().farewells;
-    assert_eq!(farewells[0].reason, "log-1@node-2 died");
-    assert_eq!(farewells[0].suspects, names(&["log-1@node-2"]));
+    let epoch_ends = &neighbours.world().epoch_ends;
+    assert_eq!(epoch_ends[0].reason, "log-1@node-2 died");
+    assert_eq!(epoch_ends[0].suspects, names(&["log-1@node-2"]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

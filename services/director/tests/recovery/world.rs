@@ -88,7 +88,7 @@ pub(crate) struct World {
     first_version: Version,
     /// Each request and its target, in order: `log-1@node-1 PUT /v1/assignment`.
     pub(crate) journal: Vec<String>,
-    pub(crate) farewells: Vec<EpochEnded>,
+    pub(crate) epoch_ends: Vec<EpochEnded>,
     /// What these nodes' foremen read, where it is not what this release does.
     pub(crate) reads: BTreeMap<String, Option<u32>>,
     next: u64,

@@ -23,7 +23,7 @@ pub(super) struct Ours {
 
 impl Ours {
     /// Taken over, it has neither announced itself nor been asked to end.
-    pub(super) const fn is_mute(&self) -> bool {
+    pub(super) const fn is_unannounced(&self) -> bool {
         self.adopted && self.pid.is_none() && !self.ending
     }
 }

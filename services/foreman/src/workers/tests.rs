@@ -199,18 +199,21 @@ fn a_foreign_worker_is_believed_while_it_announces_itself() {
 }
 
 #[test]
-fn an_adopted_process_is_kept_when_it_speaks_and_ended_when_it_is_mute() {
+fn an_adopted_process_is_kept_if_it_announces_itself_and_ended_if_not() {
     let mut workers = workers();
     workers.adopt(at(0), name("sequencer-1"), process(10), Some(Incarnation(5)));
-    let mute = workers.adopt(at(0), name("log-1"), process(11), None);
+    let unannounced = workers.adopt(at(0), name("log-1"), process(11), None);
     workers.want(at(0), name("log-1"));
     assert_eq!(workers.take_commands(), []);
     assert!(workers.announce(at(1), &announcement("sequencer-1", 6, 10, None)).is_err());
     workers.announce(at(1), &announcement("sequencer-1", 5, 10, None)).unwrap();
-    workers.tick(MUTE);
-    assert_eq!(workers.take_commands(), [Command::End { name: name("log-1"), number: mute }]);
+    workers.tick(ANNOUNCE_LIMIT);
+    assert_eq!(
+        workers.take_commands(),
+        [Command::End { name: name("log-1"), number: unannounced }]
+    );
     assert_eq!(workers.next_tick(), None);
-    workers.ended(MUTE, name("log-1"), mute, "ended".to_owned());
+    workers.ended(ANNOUNCE_LIMIT, name("log-1"), unannounced, "ended".to_owned());
     to_start(&mut workers);
 }
 

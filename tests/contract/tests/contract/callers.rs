@@ -9,7 +9,7 @@ use plinth_test_contract::{Operation, Services, documents, operations};
 use crate::{Caller, callers, client, request};
 
 #[tokio::test]
-async fn every_route_lets_in_whom_the_table_says() {
+async fn every_route_admits_the_callers_that_the_table_lists() {
     let services = Services::start().await.expect("services");
     // As away from loopback: the state is the administrator's to read.
     let closed = Services::start_with(StateReads::Administrator).await.expect("services");

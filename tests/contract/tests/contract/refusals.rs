@@ -70,7 +70,7 @@ async fn every_service_refuses_alike() {
 }
 
 #[tokio::test]
-async fn who_asks_by_name_is_answered_with_it() {
+async fn a_request_id_comes_back_in_the_answer() {
     let services = Services::start().await.expect("services");
     let client = client();
     let trace = "0123456789abcdef0123456789abcdef";

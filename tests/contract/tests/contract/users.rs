@@ -50,7 +50,7 @@ async fn answer(url: &str, operation: &Operation, caller: &Caller) -> String {
 }
 
 #[test]
-fn every_route_of_a_gateway_lets_in_whom_the_table_says() {
+fn every_route_of_a_gateway_admits_the_callers_that_the_table_lists() {
     let directory = tempfile::tempdir().expect("a directory");
     let cluster = Cluster::start_with(directory.path(), &["--no-jaeger"]).expect("a cluster");
     let gateway = cluster.gateway().expect("a gateway").to_owned();

@@ -36,7 +36,7 @@ pub struct SetRead {
 
 /// Answers what is wrong, each element once.
 #[must_use]
-pub fn check(additions: &[Addition], sights: &[SetRead]) -> Vec<Anomaly> {
+pub fn check(additions: &[Addition], snapshots: &[SetRead]) -> Vec<Anomaly> {
     let by_element: BTreeMap<u64, &Addition> =
         additions.iter().map(|addition| (addition.element, addition)).collect();
     let mut wrong: BTreeMap<u64, String> = BTreeMap::new();
@@ -46,8 +46,8 @@ pub fn check(additions: &[Addition], sights: &[SetRead]) -> Vec<Anomaly> {
         .filter(|addition| addition.outcome == Outcome::Acknowledged)
         .map(|addition| (addition.element, addition.ended))
         .collect();
-    for sight in sights {
-        let SetRead { began, ended, elements } = sight;
+    for snapshot in snapshots {
+        let SetRead { began, ended, elements } = snapshot;
         for element in elements {
             let what = match by_element.get(element) {
                 None => "which nobody added",
@@ -65,7 +65,7 @@ pub fn check(additions: &[Addition], sights: &[SetRead]) -> Vec<Anomaly> {
             wrong.entry(*element).or_insert(seen);
         }
     }
-    for SetRead { began, ended, elements } in sights {
+    for SetRead { began, ended, elements } in snapshots {
         for (element, since) in &known {
             if since < began && !elements.contains(element) {
                 let seen = format!(

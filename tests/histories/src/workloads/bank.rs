@@ -4,7 +4,7 @@
 use futures::future::{BoxFuture, FutureExt as _};
 use plinth_api::gateway::{Change, ReadResult};
 
-use super::rows::{key, operating, prefix, set, sights};
+use super::rows::{key, operating, prefix, set, snapshots};
 use crate::Anomaly;
 use crate::checks::bank;
 use crate::history::Transaction;
@@ -95,7 +95,7 @@ async fn transfer(user: &User, from: usize, to: usize, amount: i64) -> Option<()
 
 pub(super) fn check(transactions: &[Transaction]) -> Vec<Anomaly> {
     let total = BALANCE * i64::try_from(COUNT).unwrap_or(0);
-    let snapshots: Vec<(String, Vec<i64>)> = sights(transactions, ACCOUNTS)
+    let snapshots: Vec<(String, Vec<i64>)> = snapshots(transactions, ACCOUNTS)
         .into_iter()
         .filter(|(_, rows)| !rows.is_empty())
         .map(|(who, rows)| (who.to_string(), rows.into_values().map(balance).collect()))

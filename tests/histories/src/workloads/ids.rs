@@ -4,7 +4,7 @@
 use futures::future::{BoxFuture, FutureExt as _};
 use plinth_api::gateway::{Change, Operand, Operating};
 
-use super::rows::{operating, sights, text};
+use super::rows::{operating, snapshots, text};
 use crate::Anomaly;
 use crate::history::Transaction;
 use crate::users::User;
@@ -34,7 +34,7 @@ async fn run(user: User) {
 }
 
 pub(super) fn check(transactions: &[Transaction]) -> Vec<Anomaly> {
-    let Some((who, rows)) = sights(transactions, KEYS).pop() else { return Vec::new() };
+    let Some((who, rows)) = snapshots(transactions, KEYS).pop() else { return Vec::new() };
     let log = rows.get(LOG.as_bytes()).map(|log| text(log)).unwrap_or_default();
     let mut entries: Vec<&str> = log.split_terminator(',').collect();
     entries.sort_unstable();

@@ -250,7 +250,7 @@ fn history(transactions: &[Transaction]) -> Vec<lists::Transaction> {
         let mut operations = Vec::new();
         // What a transaction has read before it changed anything is a snapshot of its own, whatever
         // becomes of it.
-        let mut sight = Vec::new();
+        let mut snapshot = Vec::new();
         let mut has_changed = false;
         for step in &transaction.steps {
             for (_, result) in &step.reads {
@@ -258,7 +258,7 @@ fn history(transactions: &[Transaction]) -> Vec<lists::Transaction> {
                     if let Some(elements) = elements(name, result) {
                         let read = Operation::Read { list: name.clone(), elements };
                         if !has_changed {
-                            sight.push(read.clone());
+                            snapshot.push(read.clone());
                         }
                         operations.push(read);
                     }
@@ -271,9 +271,9 @@ fn history(transactions: &[Transaction]) -> Vec<lists::Transaction> {
         }
         let (id, began, ended) = (transaction.id, transaction.began, transaction.ended);
         let outcome = outcome(transaction);
-        if outcome != Outcome::Acknowledged && !sight.is_empty() {
+        if outcome != Outcome::Acknowledged && !snapshot.is_empty() {
             let outcome = Outcome::Acknowledged;
-            history.push(lists::Transaction { id, began, ended, outcome, operations: sight });
+            history.push(lists::Transaction { id, began, ended, outcome, operations: snapshot });
         }
         if outcome == Outcome::Refused {
             operations.retain(|operation| matches!(operation, Operation::Append { .. }));

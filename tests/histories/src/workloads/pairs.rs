@@ -4,7 +4,7 @@
 use futures::future::{BoxFuture, FutureExt as _};
 use plinth_api::gateway::ReadResult;
 
-use super::rows::{clear, key, prefix, set, sights};
+use super::rows::{clear, key, prefix, set, snapshots};
 use crate::Anomaly;
 use crate::history::Transaction;
 use crate::users::User;
@@ -60,8 +60,8 @@ async fn change(user: &User, pair: &str) -> Option<()> {
 
 pub(super) fn check(transactions: &[Transaction]) -> Vec<Anomaly> {
     let left = (0..PAIRS).find_map(|number| {
-        let sights = sights(transactions, &pair(number));
-        let (who, _) = sights.into_iter().find(|(_, rows)| rows.len() > 1)?;
+        let snapshots = snapshots(transactions, &pair(number));
+        let (who, _) = snapshots.into_iter().find(|(_, rows)| rows.len() > 1)?;
         Some(Anomaly::new(NAME, format!("{who} saw that both of pair {number} had left")))
     });
     left.into_iter().collect()

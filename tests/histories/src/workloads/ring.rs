@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use futures::future::{BoxFuture, FutureExt as _};
 use plinth_api::gateway::ReadResult;
 
-use super::rows::{key, prefix, set, sights, text};
+use super::rows::{key, prefix, set, snapshots, text};
 use crate::Anomaly;
 use crate::checks::ring;
 use crate::history::Transaction;
@@ -74,7 +74,7 @@ async fn swap(user: &User) -> Option<()> {
 
 pub(super) fn check(transactions: &[Transaction]) -> Vec<Anomaly> {
     let number = |bytes: &[u8]| text(bytes).parse::<u64>().unwrap_or(u64::MAX);
-    let snapshots: Vec<(String, BTreeMap<u64, u64>)> = sights(transactions, KEYS)
+    let snapshots: Vec<(String, BTreeMap<u64, u64>)> = snapshots(transactions, KEYS)
         .into_iter()
         .filter(|(_, rows)| !rows.is_empty())
         .map(|(who, rows)| {

@@ -81,19 +81,19 @@ pub(super) fn rows<'a>(
 /// Every snapshot of all keys that begin with `prefix`, with the transaction that read it. Those of
 /// transactions that were refused count as well: what a transaction reads comes from one version,
 /// whatever becomes of it. What it reads after it has changed something is visible only to itself.
-pub(super) fn sights<'a>(
+pub(super) fn snapshots<'a>(
     transactions: &'a [Transaction],
     prefix: &str,
 ) -> Vec<(&'a Transaction, Rows<'a>)> {
-    let mut sights = Vec::new();
+    let mut snapshots = Vec::new();
     for transaction in transactions {
         for step in &transaction.steps {
             let seen = step.reads.iter().filter_map(|read| rows(read, prefix));
-            sights.extend(seen.map(|rows| (transaction, rows)));
+            snapshots.extend(seen.map(|rows| (transaction, rows)));
             if !step.changes.is_empty() {
                 break;
             }
         }
     }
-    sights
+    snapshots
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use futures::future::{BoxFuture, FutureExt as _};
 
-use super::rows::{prefix, set, sights, text};
+use super::rows::{prefix, set, snapshots, text};
 use crate::Anomaly;
 use crate::checks::sets::{self, Addition, Outcome, SetRead};
 use crate::history::{Fate, Transaction};
@@ -54,7 +54,7 @@ pub(super) fn check(transactions: &[Transaction]) -> Vec<Anomaly> {
             })
         })
         .collect();
-    let sights: Vec<SetRead> = sights(transactions, ELEMENTS)
+    let snapshots: Vec<SetRead> = snapshots(transactions, ELEMENTS)
         .into_iter()
         .map(|(transaction, rows)| SetRead {
             began: transaction.began,
@@ -62,7 +62,7 @@ pub(super) fn check(transactions: &[Transaction]) -> Vec<Anomaly> {
             elements: rows.into_keys().map(element).collect::<BTreeSet<u64>>(),
         })
         .collect();
-    sets::check(&additions, &sights)
+    sets::check(&additions, &snapshots)
 }
 
 /// What became of a transaction. One whose fate was only found out later may have taken effect after

@@ -5,7 +5,7 @@ use futures::future::{BoxFuture, FutureExt as _};
 use plinth_api::gateway::{Change, Stamping};
 use plinth_types::Versionstamp;
 
-use super::rows::{prefix, sights, stamped_key};
+use super::rows::{prefix, snapshots, stamped_key};
 use crate::Anomaly;
 use crate::history::{Fate, Transaction};
 use crate::users::User;
@@ -39,7 +39,7 @@ async fn run(user: User) {
 
 /// What was in the queue at one version is the beginning of what is in it at every later one.
 pub(super) fn check(transactions: &[Transaction]) -> Vec<Anomaly> {
-    let mut queues: Vec<_> = sights(transactions, QUEUE)
+    let mut queues: Vec<_> = snapshots(transactions, QUEUE)
         .into_iter()
         .filter_map(|(who, rows)| match who.fate {
             Fate::Committed { version, .. } => Some((version, who, rows)),

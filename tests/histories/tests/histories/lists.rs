@@ -90,7 +90,7 @@ fn two_appends_after_the_same_read_lose_an_update() {
 }
 
 #[test]
-fn a_sight_of_half_a_transaction_is_a_read_skew() {
+fn seeing_half_a_transaction_is_a_read_skew() {
     assert_eq!(kinds(&at_once(&["a1 b2", "a=1 b=", "b=2"])), [Kind::GSingle]);
     // Over a third one.
     assert_eq!(kinds(&at_once(&["a1", "a=1 b2", "a= b=2"])), [Kind::GSingle]);
@@ -174,7 +174,7 @@ fn misses_that_real_time_closes_are_told() {
 }
 
 #[test]
-fn what_is_of_unknown_fate_binds_once_it_is_seen() {
+fn a_transaction_with_an_unknown_outcome_counts_once_it_is_seen() {
     let unknown = |words| transaction(1, (1, 2), Outcome::Unknown, words);
     let reader = |words| transaction(2, (10, 11), Outcome::Acknowledged, words);
     let later = |words| transaction(3, (20, 21), Outcome::Acknowledged, words);
@@ -187,7 +187,7 @@ fn what_is_of_unknown_fate_binds_once_it_is_seen() {
 }
 
 #[test]
-fn a_cycle_says_who_and_why() {
+fn a_cycle_names_its_transactions_and_their_dependencies() {
     let (_, seen) = find(&at_once(&["a= b1", "b= a2"])).pop().expect("a skew");
     assert!(seen.contains("T1") && seen.contains("T2"), "{seen}");
     assert!(seen.contains("which read a without the 2 of"), "{seen}");

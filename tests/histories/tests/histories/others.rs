@@ -31,7 +31,7 @@ fn a_ring_is_one() {
     }
 }
 
-fn sight(began: u64, ended: u64, elements: &[u64]) -> SetRead {
+fn set_read(began: u64, ended: u64, elements: &[u64]) -> SetRead {
     SetRead { began, ended, elements: elements.iter().copied().collect() }
 }
 
@@ -45,21 +45,21 @@ fn a_set_loses_nothing_and_shows_nothing_refused() {
         add(4, 3, 4, Outcome::Unknown),
     ];
     let good = [
-        sight(1, 3, &[]),
-        sight(3, 4, &[1]),
-        sight(6, 7, &[1]),
-        sight(10, 11, &[1, 2]),
-        sight(12, 13, &[1, 2, 4]),
+        set_read(1, 3, &[]),
+        set_read(3, 4, &[1]),
+        set_read(6, 7, &[1]),
+        set_read(10, 11, &[1, 2]),
+        set_read(12, 13, &[1, 2, 4]),
     ];
     assert_eq!(sets::check(&additions, &good), []);
     for (bad, what) in [
-        (&[sight(3, 4, &[])][..], "an acknowledged one is not there"),
-        (&[sight(3, 4, &[1, 3])], "a refused one is there"),
-        (&[sight(3, 4, &[1, 2])], "one is there too early"),
-        (&[sight(3, 4, &[1, 7])], "one is there that nobody added"),
-        (&[sight(3, 4, &[1, 4]), sight(5, 6, &[1])], "one is gone again"),
+        (&[set_read(3, 4, &[])][..], "an acknowledged one is not there"),
+        (&[set_read(3, 4, &[1, 3])], "a refused one is there"),
+        (&[set_read(3, 4, &[1, 2])], "one is there too early"),
+        (&[set_read(3, 4, &[1, 7])], "one is there that nobody added"),
+        (&[set_read(3, 4, &[1, 4]), set_read(5, 6, &[1])], "one is gone again"),
         (
-            &[sight(6, 7, &[1, 2]), sight(8, 10, &[1])],
+            &[set_read(6, 7, &[1, 2]), set_read(8, 10, &[1])],
             "one is gone again that is acknowledged later",
         ),
     ] {

@@ -11,7 +11,7 @@ use rand::{Rng as _, SeedableRng as _};
 use rustix::process::Signal;
 
 use super::Shared;
-use crate::cluster::{Cluster, is_of_kind, reference};
+use crate::cluster::{Cluster, has_kind, reference};
 use crate::{eventually, processes_of, signal};
 
 /// How long a frozen process stays so at most, in milliseconds: longer than peers wait for it.
@@ -89,7 +89,7 @@ impl<'a> Chaos<'a> {
     fn wipe(&mut self) -> anyhow::Result<()> {
         self.wait_until_healthy()?;
         let kind = *["log", "coordinator"].choose(&mut self.random).context("a kind")?;
-        let who = reference(&self.victim(|row| is_of_kind(row, kind))?);
+        let who = reference(&self.victim(|row| has_kind(row, kind))?);
         let cluster = self.cluster()?;
         // What the act before has killed may still be listed.
         let (victim, directory) = eventually("the victim", || {
@@ -100,7 +100,7 @@ impl<'a> Chaos<'a> {
         ensure!(directory.starts_with(cluster.directory()), "{}", directory.display());
         // Nobody starts it again before its directory is gone.
         let foreman = eventually("its foreman", || {
-            let is_it = |row: &ProcessRow| is_of_kind(row, "foreman") && row.node == victim.node;
+            let is_it = |row: &ProcessRow| has_kind(row, "foreman") && row.node == victim.node;
             let foreman = cluster.process(is_it)?;
             signal(foreman.os_pid, Signal::STOP)?;
             Ok(foreman)

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use plinth_api::ErrorCode;
 use plinth_api::gateway::RangeChanges;
-use plinth_test_processes::cluster::is_of_kind;
+use plinth_test_processes::cluster::has_kind;
 use plinth_test_processes::{Cluster, eventually, signal};
 use reqwest::StatusCode;
 use rustix::process::Signal;
@@ -34,11 +34,11 @@ fn every_change_is_told_once_and_in_order_whatever_is_killed() -> Outcome {
                 match number {
                     100 => cluster.begin_recovery("a watch goes on")?,
                     200 => {
-                        let storage = cluster.process(|row| is_of_kind(row, "storage"))?;
+                        let storage = cluster.process(|row| has_kind(row, "storage"))?;
                         signal(storage.os_pid, Signal::KILL)?;
                     }
                     300 => {
-                        let log = cluster.process(|row| is_of_kind(row, "log"))?;
+                        let log = cluster.process(|row| has_kind(row, "log"))?;
                         signal(log.os_pid, Signal::KILL)?;
                     }
                     _ => {}

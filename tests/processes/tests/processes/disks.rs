@@ -103,7 +103,7 @@ const DAMAGED: [(&str, &str); 3] =
     [("log-1", "node-1"), ("storage-1", "node-2"), ("coordinator-1", "node-3")];
 
 #[test]
-fn whoever_finds_a_bit_turned_says_so_and_stops_and_the_others_go_on() -> Outcome {
+fn a_service_that_finds_a_flipped_bit_says_so_and_stops_and_the_others_go_on() -> Outcome {
     let directory = tempfile::tempdir()?;
     // Far from the end: what is cut off there was never acknowledged. The first page of a journal is its header.
     let damaged = |path: &Path| {

@@ -7,7 +7,7 @@ use anyhow::{Context as _, ensure};
 use plinth_api::coordinator::Recoveries;
 use plinth_api::director::{LiveLayout, Placed};
 use plinth_api::{ErrorCode, Problem};
-use plinth_test_processes::cluster::{Cluster, free_port, is_of_kind, reference};
+use plinth_test_processes::cluster::{Cluster, free_port, has_kind, reference};
 use plinth_test_processes::{eventually, executable, signal};
 use plinth_types::ServiceRef;
 use rustix::process::Signal;
@@ -87,7 +87,7 @@ fn a_lone_director_makes_way() -> Outcome {
         cluster.begin_recovery(&format!("drill {round}"))?;
         epoch = cluster.ready_above(epoch).with_context(|| format!("drill {round}"))?;
     }
-    let director = cluster.process(|row| is_of_kind(row, "director"))?;
+    let director = cluster.process(|row| has_kind(row, "director"))?;
     signal(director.os_pid, Signal::STOP)?;
     let noticed = eventually("its silence is noticed", || {
         ensure!(!cluster.status()?.ready);
@@ -189,7 +189,7 @@ fn other_processes_are_started_again_within_the_epoch() -> Outcome {
     let before = cluster.processes()?;
     let find = |kind: &str, role: Option<&str>| {
         let is_it = |row: &&plinth_api::coordinator::ProcessRow| {
-            is_of_kind(row, kind) && role.is_none_or(|role| row.role == role)
+            has_kind(row, kind) && role.is_none_or(|role| row.role == role)
         };
         before.iter().find(is_it).cloned().with_context(|| format!("no {kind} in {before:?}"))
     };
@@ -220,7 +220,7 @@ fn other_processes_are_started_again_within_the_epoch() -> Outcome {
     }
     // The workers of the foreman that was killed have lived on.
     let foreman = find("foreman", None)?;
-    let others = before.iter().filter(|row| row.node == foreman.node && is_of_kind(row, "log"));
+    let others = before.iter().filter(|row| row.node == foreman.node && has_kind(row, "log"));
     for log in others {
         let again = || cluster.process(|row| reference(row) == reference(log));
         let now = eventually("the log announces itself again", again)?;

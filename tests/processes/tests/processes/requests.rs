@@ -5,7 +5,7 @@ use anyhow::{Context as _, bail, ensure};
 use plinth_api::director::LiveLayout;
 use plinth_api::{ErrorCode, HEADER_CLUSTER, HEADER_INCARNATION, HEADER_SECRET, Problem};
 use plinth_test_processes::Cluster;
-use plinth_test_processes::cluster::is_of_kind;
+use plinth_test_processes::cluster::has_kind;
 use plinth_types::{KEY_LIMIT, ServiceKind, VALUE_LIMIT};
 use reqwest::blocking::RequestBuilder;
 use serde_json::json;
@@ -146,7 +146,7 @@ fn administrative_acts(cluster: &Cluster) -> Outcome {
 
 fn workers(cluster: &Cluster) -> Outcome {
     let http = cluster.http();
-    let foreman = cluster.process(|row| is_of_kind(row, "foreman"))?;
+    let foreman = cluster.process(|row| has_kind(row, "foreman"))?;
     let workers = format!("{}/v1/workers", foreman.url);
     let unknown = http.get(format!("{workers}/storage-9"));
     refused(unknown, ErrorCode::NotFound, &["storage-9", foreman.node.as_str()])?;

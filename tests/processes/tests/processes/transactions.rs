@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use plinth_test_processes::{Cluster, PATIENCE, is_of_kind, signal};
+use plinth_test_processes::{Cluster, PATIENCE, has_kind, signal};
 use reqwest::blocking::{Client, RequestBuilder};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -133,7 +133,7 @@ fn only_where_the_tag_is_known(api: &Api) -> Outcome {
     Ok(())
 }
 
-fn ranges_are_of_one_version(api: &Api) -> Outcome {
+fn ranges_are_read_at_one_version(api: &Api) -> Outcome {
     for number in 0..25 {
         api.put(&format!("/v1/keys/range/{number:02}"), "v")?;
     }
@@ -293,7 +293,7 @@ fn the_public_api() -> Outcome {
     let cluster = Cluster::start(directory.path())?;
     let api = Api::new(&cluster)?;
     one_shot_transactions(&api).context("one-shot transactions")?;
-    ranges_are_of_one_version(&api).context("ranges")?;
+    ranges_are_read_at_one_version(&api).context("ranges")?;
     within_their_time(|| interactive_transactions_conflict(&api))
         .context("interactive transactions")?;
     an_id_stands_for_one_transaction(&api).context("idempotency")?;
@@ -334,7 +334,7 @@ fn a_killed_process_is_only_latency_and_nothing_is_done_twice() -> Outcome {
             add()?;
         }
         let victim =
-            cluster.process(|row| is_of_kind(row, kind) && row.role != "standby").context(kind)?;
+            cluster.process(|row| has_kind(row, kind) && row.role != "standby").context(kind)?;
         let killer = std::thread::spawn({
             let os_pid = victim.os_pid;
             move || {

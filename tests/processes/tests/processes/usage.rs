@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, ensure};
 use plinth_test_processes::added::done;
-use plinth_test_processes::cluster::{Cluster, free_port, is_of_kind, up};
+use plinth_test_processes::cluster::{Cluster, free_port, has_kind, up};
 use plinth_test_processes::{eventually, executable, processes_of, signal};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -246,7 +246,7 @@ fn a_node_that_can_not_reach_its_coordinators_says_so() -> Outcome {
 fn a_cluster_that_does_not_become_ready_says_what_is_missing() -> Outcome {
     let directory = tempfile::tempdir()?;
     let cluster = Cluster::start(directory.path())?;
-    let log = cluster.process(|row| is_of_kind(row, "coordinator"))?;
+    let log = cluster.process(|row| has_kind(row, "coordinator"))?;
     ensure!(log.role != "serving", "{log:?}");
     cluster.stop()?;
     // Two of the three coordinators have lost their ports to somebody else.

@@ -288,7 +288,7 @@ fn a_user_stores_no_more_than_it_may_until_it_removes_something() -> Outcome {
 }
 
 #[test]
-fn whoever_sends_too_much_is_told_so_and_others_are_not_held_up() -> Outcome {
+fn a_user_that_sends_too_much_is_told_so_and_others_are_not_held_up() -> Outcome {
     let directory = tempfile::tempdir()?;
     let cluster = Cluster::start(directory.path())?;
     cluster.put(cluster.gateway()?, "a", "1")?;

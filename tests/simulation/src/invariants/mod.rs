@@ -37,7 +37,7 @@ pub fn check_history(history: &History, first: &Parameters, findings: &Findings)
     );
     findings.report_all(
         watches_tell_what_is::NAME,
-        watches_tell_what_is::check(writes, &record.sights),
+        watches_tell_what_is::check(writes, &record.observations),
     );
     let told = record.told();
     let accepted = record.is_wiped.then_some(&record.accepted);

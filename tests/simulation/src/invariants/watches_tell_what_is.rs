@@ -7,12 +7,12 @@ pub(crate) const NAME: &str = "watches_tell_what_is";
 
 /// Answers what watches told that can't have been. Keys are written, and never cleared.
 #[must_use]
-pub fn check(writes: &[Write], sights: &[Observation]) -> Vec<String> {
-    sights.iter().filter_map(|sight| difference(writes, sight)).collect()
+pub fn check(writes: &[Write], observations: &[Observation]) -> Vec<String> {
+    observations.iter().filter_map(|observation| difference(writes, observation)).collect()
 }
 
-fn difference(writes: &[Write], sight: &Observation) -> Option<String> {
-    let Observation { key, value, version } = sight;
+fn difference(writes: &[Write], observation: &Observation) -> Option<String> {
+    let Observation { key, value, version } = observation;
     let of_key = || writes.iter().filter(|write| write.key == *key);
     let committed = of_key().filter_map(|write| match write.fate {
         Fate::Committed(at) if at <= *version => Some(at),
@@ -57,8 +57,8 @@ mod tests {
             write("d", Fate::Committed(Version(20))),
         ];
         let value = value.map(|value| Bytes::from_static(value.as_bytes()));
-        let sight = Observation { key: "k".to_owned(), value, version: Version(version) };
-        check(&writes, &[sight]).is_empty()
+        let observation = Observation { key: "k".to_owned(), value, version: Version(version) };
+        check(&writes, &[observation]).is_empty()
     }
 
     #[test]

@@ -33,15 +33,15 @@ pub(crate) async fn run(scene: Scene) {
     let mut last = None;
     while scene.is_working() {
         let before = ask(&scene, &peers, &COORDINATED_STATE).await;
-        let sight = look(&scene, &peers).await;
+        let observation = look(&scene, &peers).await;
         let after = ask(&scene, &peers, &COORDINATED_STATE).await;
         if scene.history.record().is_wiped {
             // What was recorded may be gone, and what is in storage is gone on from.
             return;
         }
-        if let Some(sight) = &sight {
-            before.iter().for_each(|before| judge_before(&scene, before, sight));
-            after.iter().for_each(|after| judge_after(&scene, after, sight));
+        if let Some(observation) = &observation {
+            before.iter().for_each(|before| judge_before(&scene, before, observation));
+            after.iter().for_each(|after| judge_after(&scene, after, observation));
         }
         for held in [before, after].iter().flatten().filter_map(held) {
             if let Some(last) = last.replace(held) {
@@ -54,11 +54,11 @@ pub(crate) async fn run(scene: Scene) {
 }
 
 /// What was so before logs and storages were asked.
-fn judge_before(scene: &Scene, coordinated: &CoordinatedState, sight: &Observation) {
+fn judge_before(scene: &Scene, coordinated: &CoordinatedState, observation: &Observation) {
     let Some(ready) = &coordinated.ready else { return };
     let layout = &ready.config.layout;
     let team: Vec<StoreId> = layout.config_team().iter().map(|member| member.store).collect();
-    let durable = sight.storages.iter().filter_map(|storage| {
+    let durable = observation.storages.iter().filter_map(|storage| {
         let held = storage.tags.iter().find(|held| held.tag == Tag::SYSTEM)?;
         Some((storage.store, held.durable))
     });
@@ -68,9 +68,9 @@ fn judge_before(scene: &Scene, coordinated: &CoordinatedState, sight: &Observati
 }
 
 /// What was so after they were.
-fn judge_after(scene: &Scene, coordinated: &CoordinatedState, sight: &Observation) {
+fn judge_after(scene: &Scene, coordinated: &CoordinatedState, observation: &Observation) {
     let Some(recorded) = &coordinated.recorded else { return };
-    let kept: BTreeMap<StoreId, Stamp> = sight
+    let kept: BTreeMap<StoreId, Stamp> = observation
         .logs
         .iter()
         .filter_map(|log| {

@@ -18,8 +18,8 @@ const PAUSE: Duration = Duration::from_millis(30);
 const LOOK: Duration = Duration::from_millis(200);
 
 pub(crate) async fn run(scene: Scene) {
-    let (told, news) = mpsc::channel(1);
-    tokio::join!(write(scene.clone(), told), read(scene, news));
+    let (told, messages) = mpsc::channel(1);
+    tokio::join!(write(scene.clone(), told), read(scene, messages));
 }
 
 async fn write(scene: Scene, told: mpsc::Sender<u64>) {
@@ -37,9 +37,9 @@ async fn write(scene: Scene, told: mpsc::Sender<u64>) {
     }
 }
 
-async fn read(scene: Scene, mut news: mpsc::Receiver<u64>) {
+async fn read(scene: Scene, mut messages: mpsc::Receiver<u64>) {
     while scene.is_working() {
-        let Ok(Some(number)) = timeout(LOOK, news.recv()).await else { continue };
+        let Ok(Some(number)) = timeout(LOOK, messages.recv()).await else { continue };
         let Some(value) = scene.history.get(&scene.any_gateway(), KEY).await else { continue };
         let missed = missed(&scene.history.record().writes, number, value.as_ref());
         if let Some(seen) = missed {

@@ -71,7 +71,7 @@ async fn follow(scene: Scene) {
             }
             // Only the last change of a version is what the key has there.
             if versions.get(next) != Some(&change.version) {
-                scene.history.record().sights.push(Observation {
+                scene.history.record().observations.push(Observation {
                     key: KEY.to_owned(),
                     value: value.clone(),
                     version: change.version,
@@ -98,7 +98,7 @@ async fn watch(scene: Scene) {
                     scene.findings.report("watches", seen);
                     return;
                 }
-                scene.history.record().sights.push(Observation {
+                scene.history.record().observations.push(Observation {
                     key: KEY.to_owned(),
                     value: value.clone(),
                     version: told.version,

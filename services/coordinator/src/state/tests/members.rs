@@ -119,7 +119,7 @@ fn a_move_outlives_the_epoch_that_it_began_in() {
 }
 
 #[test]
-fn a_configuration_of_an_earlier_level_may_name_whom_it_can() {
+fn a_configuration_of_an_earlier_level_need_not_name_every_member() {
     let mut state = ready();
     let mut old = naming(2, &[1], &[]);
     old.config.format_level = MEMBERS_LEVEL - 1;

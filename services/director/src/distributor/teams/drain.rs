@@ -44,28 +44,28 @@ impl View<'_> {
         }
         let mut displaced: BTreeMap<ServiceKind, usize> = BTreeMap::new();
         for (kind, service) in self.recorded.config.layout.services() {
-            let is_of_epoch = !matches!(kind, ServiceKind::Storage | ServiceKind::Director);
-            if is_of_epoch && !self.is_usable(&service.node) {
+            let is_in_epoch = !matches!(kind, ServiceKind::Storage | ServiceKind::Director);
+            if is_in_epoch && !self.is_usable(&service.node) {
                 *displaced.entry(kind).or_default() += 1;
             }
         }
         if displaced.contains_key(&ServiceKind::Log) && !self.has_nodes_for_logs() {
             return None;
         }
-        let mut standing = Vec::new();
+        let mut standbys = Vec::new();
         for (kind, count) in &displaced {
             let here = self.standing_by(*kind);
             if here.len() < *count {
                 return self.site_for(*kind).map(Leaving::Make);
             }
-            standing.extend(here.into_iter().take(*count));
+            standbys.extend(here.into_iter().take(*count));
         }
         if !self.is_usable(&director.node) {
             // Where there is no other one, the next would be on such a node again.
             let other = self.standing_by(ServiceKind::Director).into_iter().next();
-            standing.extend(other);
+            standbys.extend(other);
         }
-        (!standing.is_empty()).then_some(Leaving::Ready(standing))
+        (!standbys.is_empty()).then_some(Leaving::Ready(standbys))
     }
 
     /// The workers of a kind that run on nodes in use and that the layout does not name, those on the

@@ -482,7 +482,7 @@ fn a_copy_too_many_leaves_its_team_alone() {
 
 /// A leaving member no longer follows the logs when the change is proved, so it can't be counted on.
 #[test]
-fn a_change_is_confirmed_by_those_who_stay() {
+fn a_change_is_confirmed_by_the_members_that_stay() {
     let mut scene = Scene::new();
     scene.lose();
     scene.made(blank(21));
@@ -497,7 +497,7 @@ fn a_change_is_confirmed_by_those_who_stay() {
 }
 
 #[test]
-fn who_has_not_everything_leaves_first_and_never_the_last_that_are_wanted() {
+fn incomplete_members_leave_first_and_the_wanted_copies_stay() {
     let mut scene = Scene::new();
     fewer_copies(&mut scene, 2, 3);
     scene.statuses.remove(&StoreId(11));
@@ -520,7 +520,7 @@ fn who_has_not_everything_leaves_first_and_never_the_last_that_are_wanted() {
 }
 
 #[test]
-fn who_shares_a_zone_leaves_before_others() {
+fn a_member_that_shares_a_zone_leaves_first() {
     let mut scene = Scene::new();
     fewer_copies(&mut scene, 2, 3);
     for report in &mut scene.reports {

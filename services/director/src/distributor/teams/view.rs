@@ -96,8 +96,8 @@ impl View<'_> {
     /// What a storage has just said of a tag, in this epoch.
     pub(super) fn status(&self, store: StoreId, tag: Tag) -> Option<&TagStatus> {
         let status = self.statuses.get(&store)?;
-        let is_of_epoch = status.epoch == self.recorded.config.epoch;
-        status.tags.iter().find(|status| status.tag == tag).filter(|_| is_of_epoch)
+        let is_in_epoch = status.epoch == self.recorded.config.epoch;
+        status.tags.iter().find(|status| status.tag == tag).filter(|_| is_in_epoch)
     }
 
     /// The members of a team that are here and have taken up the epoch.
@@ -166,13 +166,13 @@ impl View<'_> {
     /// Whether a storage has lost what it had, and the logs have dropped it since.
     pub(super) fn lacks_data(&self, store: StoreId) -> bool {
         let Some(status) = self.statuses.get(&store) else { return false };
-        let is_of_epoch = status.epoch == self.recorded.config.epoch;
+        let is_in_epoch = status.epoch == self.recorded.config.epoch;
         // A member had a whole copy once. One that has a part of it found its disk as it was before
         // that, and takes up no epoch as a member, so it is asked whatever epoch it is in.
         let is_half = |team: &StorageTeam<ServiceRef>| {
             status.tags.iter().any(|held| held.tag == team.tag && held.copying.is_some())
         };
-        (is_of_epoch && !status.lacks.is_empty()) || self.teams_of(store).any(is_half)
+        (is_in_epoch && !status.lacks.is_empty()) || self.teams_of(store).any(is_half)
     }
 
     pub(super) fn zone(&self, node: &NodeId) -> Zone {

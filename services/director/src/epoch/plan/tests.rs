@@ -71,7 +71,7 @@ fn copies(plan: &Plan) -> Vec<Vec<(u64, Vec<u32>)>> {
 }
 
 #[test]
-fn a_kept_log_copies_nothing_and_a_new_one_each_tag_from_who_holds_it() {
+fn a_kept_log_copies_nothing_and_a_new_one_each_tag_from_a_log_that_holds_it() {
     let previous = recorded();
     let logs = vec![
         log(1, "log-1@node-1", "a", &[0]),

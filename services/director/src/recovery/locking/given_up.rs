@@ -33,7 +33,7 @@ pub(crate) struct Remains {
 
 /// Finds out what the storages have, and waits for as long as some tag is nowhere.
 pub(super) async fn run(ctx: &EpochContext, recorded: Recorded) -> Result<Locked, Fatal> {
-    lock_whoever_runs(ctx).await?;
+    lock_running_logs(ctx).await?;
     loop {
         match remains(&recorded, &ask(ctx, &recorded).await) {
             Ok(remains) => {
@@ -49,7 +49,7 @@ pub(super) async fn run(ctx: &EpochContext, recorded: Recorded) -> Result<Locked
     }
 }
 
-async fn lock_whoever_runs(ctx: &EpochContext) -> Result<(), Fatal> {
+async fn lock_running_logs(ctx: &EpochContext) -> Result<(), Fatal> {
     let request = LockRequest { epoch: ctx.epoch, director: ctx.service.pid().incarnation };
     let nodes = ctx.nodes();
     let workers = nodes.nodes().flat_map(|node| &node.workers);

@@ -267,7 +267,7 @@ async fn candidates(
     let is_named = |store: StoreId| {
         locked.recorded.as_ref().is_some_and(|recorded| recorded.config.layout.names_store(store))
     };
-    let is_of_use = |service: &ServiceRef, worker: &Worker| match service.kind() {
+    let is_usable = |service: &ServiceRef, worker: &Worker| match service.kind() {
         ServiceKind::Log => worker.store.is_some_and(|store| !damaged.contains(&store)),
         ServiceKind::Storage => {
             wanted.storages > 0 && worker.store.is_some_and(|store| !is_named(store))
@@ -283,7 +283,7 @@ async fn candidates(
     };
     let requests = running
         .into_iter()
-        .filter(|(service, worker)| is_of_use(service, worker) && !is_unresponsive(worker))
+        .filter(|(service, worker)| is_usable(service, worker) && !is_unresponsive(worker))
         .map(|(service, worker)| probe(ctx, locked, service, worker));
     let requests: Vec<_> = requests.collect();
     let answers: Vec<Probed> = stream::iter(requests).buffered(PROBES).collect().await;

@@ -218,7 +218,7 @@ impl<'a> Seating<'a> {
 
     fn seat_one(&mut self) -> Option<()> {
         let sites = self.sites;
-        let standing = self.candidates.iter().filter_map(|candidate| {
+        let standbys = self.candidates.iter().filter_map(|candidate| {
             let site = sites.iter().find(|site| site.node == candidate.service.node)?;
             let choice = if !candidate.holds.is_empty() {
                 Choice::Kept
@@ -234,7 +234,7 @@ impl<'a> Seating<'a> {
             let service = self.free_name(site);
             (self.rank(site, Choice::Made, service.clone()), site, Seat::Make { service })
         });
-        let (_, site, seat) = standing.chain(made).min_by(|(a, ..), (b, ..)| a.cmp(b))?;
+        let (_, site, seat) = standbys.chain(made).min_by(|(a, ..), (b, ..)| a.cmp(b))?;
         self.candidates.retain(|candidate| candidate.service != *seat.service());
         *self.by_zone.entry(&site.zone).or_default() += 1;
         *self.by_node.entry(&site.node).or_default() += 1;
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn the_healthy_are_kept_and_vacancies_go_to_who_stands_by_in_another_zone() {
+    fn healthy_workers_are_kept_and_vacancies_go_to_standbys_in_another_zone() {
         let here = [
             candidate("log-1@node-1", &[0, 1]),
             candidate("log-1@node-2", &[0, 1]),

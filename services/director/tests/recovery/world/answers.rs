@@ -120,7 +120,7 @@ impl World {
                 nothing()
             }
             ("PUT", "/v1/farewell") => {
-                self.farewells.push(read(body));
+                self.epoch_ends.push(read(body));
                 nothing()
             }
             ("GET", "/v1/status") => Ok(json(&CoordinatorStatus {

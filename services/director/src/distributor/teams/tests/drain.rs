@@ -88,7 +88,7 @@ fn a_drain_that_is_taken_back_or_meets_another_goes_no_further() {
 
 /// Of those who stay, one is away: they can't confirm that another one leaves.
 #[test]
-fn who_can_not_leave_is_joined_and_whoever_is_away_leaves() {
+fn if_a_member_can_not_leave_the_newcomer_joins_and_the_absent_member_leaves() {
     let mut scene = Scene::new();
     scene.stand("node-2", NodeState::Draining);
     scene.made(blank(21));

@@ -167,7 +167,7 @@ fn a_log_that_dropped_a_tag_is_no_holder_of_it() {
 }
 
 #[test]
-fn the_grace_is_for_those_who_may_still_come() {
+fn the_grace_is_for_logs_that_may_still_answer() {
     let recorded = recorded();
     let suspects = BTreeSet::from(["log-1@node-3".parse().unwrap()]);
     let mut set = LockSet::new(&recorded, &suspects, SOON);
