@@ -6,7 +6,7 @@ SHELL := /bin/bash
 
 help:
 	@echo 'make up      set up, build, start a three-node cluster in data/, print what to curl; make down stops it'
-	@echo 'make test    set up, build, run every test'
+	@echo 'make test    set up, build, run every test; CRATE=log only those of one service or library'
 	@echo 'make test-compose   run compose.yaml on the local Docker engine and test it; make test does not'
 	@echo 'make test-power     cut the power of a real ext4 or xfs ROUNDS=20 times and start on what is left: FILESYSTEM=ext4;'
 	@echo '             SEED=n; LIMIT=s begins no round after so many seconds; needs root, loop devices and FUSE'
@@ -18,7 +18,7 @@ help:
 	@echo 'make deny    licences, sources and bans of dependencies, by cargo-deny, which it installs once'
 	@echo 'make fix     format, and apply what lints suggest'
 	@echo 'make package build for release: .tar.gz, .deb and an image; see docs/packages.md'
-	@echo 'make bench   compare with etcd on this machine; BENCH_QUICK=1 for a short run; see docs/performance.md'
+	@echo 'make bench   compare with etcd and ZooKeeper on this machine; BENCH_QUICK=1 for a short run; see docs/performance.md'
 	@echo 'make profile where the processor time of a loaded cluster goes'
 
 setup:
@@ -35,8 +35,12 @@ down:
 	target/debug/plinth down --data-dir data
 
 test: setup-test
+ifdef CRATE
+	cargo nextest run --package plinth-features --package plinth-$(CRATE) --no-fail-fast
+else
 	cargo build --workspace --all-targets
 	cargo nextest run --workspace --no-fail-fast
+endif
 
 # Of the same build as `make test`: a narrower one would choose other features and build anew.
 test-compose: setup-test

@@ -82,12 +82,17 @@ fn allowed(krate: &str) -> Option<&'static [&'static str]> {
             "plinth-service",
             "plinth-telemetry",
         ],
-        "plinth-load" => &["plinth-runtime"],
+        "plinth-load" => &["plinth-types", "plinth-api", "plinth-runtime", "plinth-client"],
         "plinth-examples" => &["plinth-client"],
-        "plinth-bench" => {
-            &["plinth-types", "plinth-api", "plinth-runtime", "plinth-load", "plinth-tls"]
-        }
-        "plinth" | "xtask" => return None,
+        "plinth-bench" => &[
+            "plinth-types",
+            "plinth-api",
+            "plinth-runtime",
+            "plinth-client",
+            "plinth-load",
+            "plinth-tls",
+        ],
+        "plinth" | "plinth-features" | "xtask" => return None,
         test if test.starts_with("plinth-test-") => return None,
         _service => ALL_LIBRARIES,
     })
@@ -109,6 +114,16 @@ fn dependencies() -> anyhow::Result<()> {
             if dependency.name == "rocksdb" && *name != "plinth-store-rocksdb" {
                 wrong.push(format!("{name} may not depend on rocksdb: libs/store is the seam"));
             }
+        }
+    }
+    let features = members.get("plinth-features").map_or(&[][..], |it| &it.dependencies);
+    for used in members.values().flat_map(|package| &package.dependencies) {
+        let is_named = features.iter().any(|named| {
+            named.name == used.name && used.features.iter().all(|it| named.features.contains(it))
+        });
+        // RocksDB comes with the one crate that may name it.
+        if !is_named && used.path.is_none() && !used.optional && used.name != "rocksdb" {
+            wrong.push(format!("tools/features lacks {} {:?}", used.name, used.features));
         }
     }
     anyhow::ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
