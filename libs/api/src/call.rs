@@ -4,6 +4,7 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt as _;
 use http::{HeaderValue, Method, Request, Response, header};
 use plinth_types::{Epoch, Incarnation, Pid};
 use serde::de::DeserializeOwned;
@@ -275,7 +276,12 @@ pub struct Client<S> {
 
 impl<S> Client<S>
 where
-    S: Service<Request<Bytes>, Response = Response<Bytes>, Error = TransportError> + Links + Clone,
+    S: Service<Request<Bytes>, Response = Response<Bytes>, Error = TransportError>
+        + Links
+        + Clone
+        + Send
+        + Sync,
+    S::Future: Send,
 {
     /// A client over this transport.
     pub const fn new(transport: S) -> Self {
@@ -371,7 +377,7 @@ where
         };
         let body = encoded.map_err(CallError::Request)?;
         let call = HttpCall { target, method, path, route, condition, body, epoch, limit };
-        let Answered { body, served_by } = self.by_http(call).await?;
+        let Answered { body, served_by } = self.by_http(call).boxed().await?;
         let bytes: &[u8] = if body.is_empty() { b"{}" } else { &body };
         let body = serde_json::from_slice(bytes).map_err(|error| unexpected(error.to_string()))?;
         Ok(Answered { body, served_by })

@@ -3,10 +3,10 @@
 //! What services say to each other most travels so. Every operation can be called by HTTP and JSON all the same, and
 //! is where the other side takes no links or is of a release with other types.
 
-use std::future::Future;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::Method;
 use plinth_types::Epoch;
 
@@ -51,8 +51,8 @@ pub enum LinkedAnswer {
 /// A transport that has links.
 pub trait Links {
     /// Calls on a link. None where there is none to the target: then the call has not been made.
-    fn linked(
-        &self,
-        call: LinkedCall<'_>,
-    ) -> impl Future<Output = Option<Result<LinkedAnswer, TransportError>>> + Send;
+    fn linked<'a>(
+        &'a self,
+        call: LinkedCall<'a>,
+    ) -> BoxFuture<'a, Option<Result<LinkedAnswer, TransportError>>>;
 }

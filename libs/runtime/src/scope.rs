@@ -6,6 +6,7 @@ use std::future::Future;
 use std::panic::AssertUnwindSafe;
 
 use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -49,7 +50,6 @@ impl Scope {
     }
 
     /// Starts a task. It is dropped, wherever it stands, when the scope ends.
-    #[expect(clippy::disallowed_methods, reason = "this is what the others shall use")]
     pub fn spawn<F>(
         &self,
         name: &'static str,
@@ -59,6 +59,16 @@ impl Scope {
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
+        self.spawn_boxed(name, task.boxed())
+    }
+
+    /// Tokio's code for a task is large. This way it is compiled for each type of output, not for each task.
+    #[expect(clippy::disallowed_methods, reason = "this is what the others shall use")]
+    fn spawn_boxed<T: Send + 'static>(
+        &self,
+        name: &'static str,
+        task: BoxFuture<'static, T>,
+    ) -> tokio::task::JoinHandle<Option<T>> {
         let scope = self.clone();
         tokio::spawn(CURRENT.scope(self.clone(), async move {
             tokio::select! {

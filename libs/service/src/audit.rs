@@ -4,42 +4,39 @@ use std::net::SocketAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use axum::extract::Request;
-use axum::response::Response;
-use http::{Method, StatusCode, Uri};
+use http::{Method, Request, StatusCode, Uri};
 use plinth_api::HEADER_FROM;
 use tokio::time::Instant;
 
-use crate::caller::{Caller, KnownUser};
+use crate::caller::{Access, Caller, KnownUser};
 
 /// Refusals that are noted within [`WINDOW`]: whoever guesses tokens must not fill the disk.
 const REFUSALS: u32 = 100;
 const WINDOW: Duration = Duration::from_secs(10);
-
-/// From where a request came; among its extensions.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct PeerAddress(pub(crate) SocketAddr);
-
-/// Marks an answer to what only the administrator may do, and what changes something.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct AdministrativeAct;
 
 /// A request, as far as the audit log tells of it.
 pub(crate) struct Asked {
     method: Method,
     uri: Uri,
     from: String,
-    address: Option<SocketAddr>,
+    address: SocketAddr,
+    /// Whether only the administrator may make it, and it changes something.
+    is_act: bool,
 }
 
 impl Asked {
-    pub(crate) fn new(request: &Request) -> Asked {
+    pub(crate) fn new<B>(
+        request: &Request<B>,
+        address: SocketAddr,
+        access: Option<Access>,
+    ) -> Asked {
         let from = request.headers().get(HEADER_FROM).and_then(|from| from.to_str().ok());
         Asked {
             method: request.method().clone(),
             uri: request.uri().clone(),
             from: from.unwrap_or_default().to_owned(),
-            address: request.extensions().get::<PeerAddress>().map(|address| address.0),
+            address,
+            is_act: access == Some(Access::Administrator) && !request.method().is_safe(),
         }
     }
 }
@@ -64,11 +61,10 @@ impl Audit {
         asked: &Asked,
         caller: Option<Caller>,
         user: Option<&KnownUser>,
-        response: &Response,
+        status: StatusCode,
         request_id: &str,
     ) {
-        let status = response.status();
-        let is_act = response.extensions().get::<AdministrativeAct>().is_some();
+        let is_act = asked.is_act && caller.is_some();
         let is_refused = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
         if !is_act && !is_refused {
             return;
@@ -79,10 +75,10 @@ impl Audit {
         } else {
             0
         };
-        let Asked { method, uri, from, address } = asked;
+        let Asked { method, uri, from, address, .. } = asked;
         let (path, status) = (uri.path(), status.as_u16());
         let user = user.map(|user| user.name.as_str()).unwrap_or_default();
-        let address = address.map(|address| address.ip().to_string()).unwrap_or_default();
+        let address = address.ip().to_string();
         let what = if is_refused { "refused" } else { "administrative act" };
         tracing::info!(
             target: "plinth_audit",

@@ -4,16 +4,14 @@ use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use axum::extract::{FromRequestParts, Request, State};
-use axum::middleware::Next;
-use axum::response::{IntoResponse as _, Response};
+use axum::extract::FromRequestParts;
 use http::request::Parts;
-use http::{HeaderMap, header};
+use http::{Extensions, HeaderMap, header};
 use plinth_api::{ErrorCode, HEADER_FROM, HEADER_SECRET};
 use plinth_system_config::User;
 use plinth_types::UserName;
 
-use crate::audit::AdministrativeAct;
+use crate::shell::RequestInfo;
 use crate::{Failure, Secrets};
 
 /// Who made a request, as far as it proved itself. An extractor.
@@ -29,7 +27,7 @@ pub enum Caller {
     Anonymous,
 }
 
-/// A user that a service knows by its token; among a request's extensions where that was sent.
+/// A user that a service knows by its token.
 #[derive(Clone, Debug)]
 pub struct KnownUser {
     /// Its name.
@@ -65,7 +63,7 @@ impl StateReads {
     }
 }
 
-/// Whether a service shows the cluster's state to whoever asks; among a request's extensions.
+/// Whether a service shows the cluster's state to any caller.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StateIsOpen(pub(crate) bool);
 
@@ -89,6 +87,19 @@ impl Access {
             Access::Observer => "observer",
             Access::Administrator => "administrator",
             Access::Service => "service",
+        }
+    }
+
+    /// What a caller is told who may not call.
+    pub(crate) const fn refusal(self) -> &'static str {
+        match self {
+            Access::Service => "only services of the cluster may do this",
+            Access::Observer => {
+                "the cluster's state is for the administrator here: send the administrator's token as `Authorization: Bearer …`, or start the service with --state-reads=anyone"
+            }
+            _ => {
+                "only the administrator may do this: send the administrator's token as `Authorization: Bearer …`"
+            }
         }
     }
 
@@ -162,36 +173,26 @@ fn bearer(value: &[u8]) -> Option<&[u8]> {
     scheme.eq_ignore_ascii_case(b"bearer ").then(|| token.trim_ascii())
 }
 
-/// Stands before every handler of a route.
-pub(crate) async fn gate(State(access): State<Access>, request: Request, next: Next) -> Response {
-    let caller = request.extensions().get::<Caller>().copied().unwrap_or(Caller::Anonymous);
-    let state = request.extensions().get::<StateIsOpen>().copied().unwrap_or(StateIsOpen(false));
-    let is_act = access == Access::Administrator && !request.method().is_safe();
-    let mut response = match access.admit(caller, state) {
-        Ok(()) => next.run(request).await,
-        Err(code) => {
-            let detail = match access {
-                Access::Service => "only services of the cluster may do this",
-                Access::Observer => {
-                    "the cluster's state is for the administrator here: send the administrator's token as `Authorization: Bearer …`, or start the service with --state-reads=anyone"
-                }
-                _ => {
-                    "only the administrator may do this: send the administrator's token as `Authorization: Bearer …`"
-                }
-            };
-            Failure::new(code, detail).into_response()
-        }
-    };
-    if is_act {
-        response.extensions_mut().insert(AdministrativeAct);
+impl Caller {
+    /// Who made the request that has these extensions.
+    #[must_use]
+    pub fn of(extensions: &Extensions) -> Caller {
+        extensions.get::<RequestInfo>().map_or(Caller::Anonymous, |info| info.caller)
     }
-    response
+}
+
+impl KnownUser {
+    /// The user whose token the request with these extensions has.
+    #[must_use]
+    pub fn of(extensions: &Extensions) -> Option<KnownUser> {
+        extensions.get::<RequestInfo>()?.user.clone()
+    }
 }
 
 impl<S: Sync> FromRequestParts<S> for Caller {
     type Rejection = Infallible;
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
-        Ok(parts.extensions.get::<Caller>().copied().unwrap_or(Caller::Anonymous))
+        Ok(Caller::of(&parts.extensions))
     }
 }
 

@@ -1,16 +1,16 @@
 //! The page at `/docs`, which shows a service's OpenAPI document to people. Everything it needs is in
 //! the executable.
 
+use std::io::Read as _;
 use std::sync::{Arc, LazyLock};
 
-use axum::extract::Path;
 use axum::response::{IntoResponse as _, Redirect, Response};
 use http::{HeaderValue, header};
 use plinth_api::ErrorCode;
 use utoipa_axum::routes;
 use utoipa_swagger_ui::Config;
 
-use crate::{Fails as _, Failure, Routes, SharedRoutes};
+use crate::{Fails as _, Failure, Path, Routes, SharedRoutes};
 
 /// Only what this page brings along may run in it.
 const POLICY: HeaderValue = HeaderValue::from_static(
@@ -46,11 +46,19 @@ async fn file(Path(name): Path<String>) -> Result<Response, Failure> {
         let detail = format!("there is no {name:?}: the page is /docs/index.html");
         return Err(Failure::new(ErrorCode::NotFound, detail));
     };
-    let mut response = file.bytes.into_owned().into_response();
+    let bytes = if file.gzpipped { unpacked(&file.bytes)? } else { file.bytes.into_owned() };
+    let mut response = bytes.into_response();
     let headers = response.headers_mut();
     if let Ok(kind) = HeaderValue::try_from(file.content_type) {
         headers.insert(header::CONTENT_TYPE, kind);
     }
     headers.insert(header::CONTENT_SECURITY_POLICY, POLICY);
     Ok(response)
+}
+
+/// The files are kept compressed, which makes the executable 3 MB smaller.
+fn unpacked(packed: &[u8]) -> Result<Vec<u8>, Failure> {
+    let mut bytes = Vec::new();
+    let read = flate2::read::GzDecoder::new(packed).read_to_end(&mut bytes);
+    read.map(|_| bytes).map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))
 }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
-use http::StatusCode;
+use http::{Method, StatusCode};
 use plinth_api::{ErrorCode, HEADER_SECRET, Problem};
 use utoipa::PartialSchema as _;
 use utoipa::ToSchema as _;
@@ -14,7 +14,9 @@ use utoipa::openapi::schema::{AdditionalProperties, Object, SchemaType};
 use utoipa::openapi::security::{
     ApiKey, ApiKeyValue, HttpAuthScheme, HttpBuilder, SecurityRequirement, SecurityScheme,
 };
-use utoipa::openapi::{ContentBuilder, OpenApi, PathItem, Ref, RefOr, Response, Schema, Type};
+use utoipa::openapi::{
+    ContentBuilder, OpenApi, PathItem, Paths, Ref, RefOr, Response, Schema, Type,
+};
 use utoipa_axum::router::UtoipaMethodRouter;
 
 use crate::caller::Access;
@@ -71,6 +73,19 @@ pub(crate) fn operations(item: &mut PathItem) -> impl Iterator<Item = &mut Opera
     [get, put, post, delete, options, head, patch, trace].into_iter().flatten()
 }
 
+/// The operations of a path, with their methods.
+pub(crate) fn by_method(item: &PathItem) -> impl Iterator<Item = (Method, &Operation)> {
+    let PathItem { get, put, post, delete, patch, .. } = item;
+    let all = [
+        (Method::GET, get),
+        (Method::PUT, put),
+        (Method::POST, post),
+        (Method::DELETE, delete),
+        (Method::PATCH, patch),
+    ];
+    all.into_iter().filter_map(|(method, operation)| Some((method, operation.as_ref()?)))
+}
+
 /// Adds problem codes to an operation's responses.
 fn declare(operation: &mut Operation, codes: &[ErrorCode]) {
     for code in codes {
@@ -106,8 +121,37 @@ fn declare(operation: &mut Operation, codes: &[ErrorCode]) {
     }
 }
 
+/// A document, to be changed. The code that copies one is large, and is compiled here alone.
+pub(crate) fn edit(document: &mut Arc<OpenApi>) -> &mut OpenApi {
+    Arc::make_mut(document)
+}
+
+/// Adds what another document has.
+pub(crate) fn merge(document: &mut Arc<OpenApi>, other: Arc<OpenApi>) {
+    edit(document).merge(Arc::unwrap_or_clone(other));
+}
+
+/// Adds operations with their schemas, and answers the path and the method of each.
+pub(crate) fn add(
+    document: &mut Arc<OpenApi>,
+    schemas: Vec<(String, RefOr<Schema>)>,
+    mut paths: Paths,
+    access: Access,
+) -> Vec<(String, Method)> {
+    let mut added = Vec::new();
+    for (path, item) in &mut paths.paths {
+        operations(item).for_each(|operation| complete(operation, access));
+        added.extend(by_method(item).map(|(method, _)| (path.clone(), method)));
+    }
+    let mut other = OpenApi::default();
+    other.paths = paths;
+    other.components.get_or_insert_default().schemas.extend(schemas);
+    edit(document).merge(other);
+    added
+}
+
 /// Adds to an operation what follows from who may call it and from what it takes.
-pub(crate) fn complete(operation: &mut Operation, access: Access) {
+fn complete(operation: &mut Operation, access: Access) {
     operation.extensions.get_or_insert_default().insert(CALLER.to_owned(), access.as_str().into());
     declare(operation, SHELL);
     let by = |scheme: &str| SecurityRequirement::new(scheme, Vec::<String>::new());
@@ -250,21 +294,18 @@ impl LazyDocument {
 }
 
 /// The statuses that a document names for an operation, by router's path and method.
-pub(crate) struct Statuses(BTreeMap<String, BTreeMap<&'static str, BTreeSet<String>>>);
+pub(crate) struct Statuses(BTreeMap<String, BTreeMap<String, BTreeSet<String>>>);
 
 impl Statuses {
     pub(crate) fn of(parts: &[Arc<OpenApi>]) -> Statuses {
         let mut all: BTreeMap<String, BTreeMap<_, _>> = BTreeMap::new();
         for (path, item) in parts.iter().flat_map(|part| &part.paths.paths) {
             let methods = all.entry(path.replace("{*", "{")).or_default();
-            let PathItem { get, put, post, delete, patch, .. } = item;
-            for (method, operation) in
-                [("GET", get), ("PUT", put), ("POST", post), ("DELETE", delete), ("PATCH", patch)]
-            {
-                if let Some(operation) = operation {
-                    let statuses = operation.responses.responses.keys().cloned().collect();
-                    methods.insert(method, statuses);
-                }
+            for (method, operation) in by_method(item) {
+                methods.insert(
+                    method.to_string(),
+                    operation.responses.responses.keys().cloned().collect(),
+                );
             }
         }
         Statuses(all)

@@ -1,10 +1,14 @@
 //! Extractors that answer bad input with a problem naming the field.
 
+use std::fmt::Display;
+use std::str::FromStr;
 use std::time::Duration;
 
 use axum::extract::{FromRequest, FromRequestParts, OptionalFromRequest, Request};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, header};
 use http_body::Body as _;
@@ -17,6 +21,7 @@ use tokio::time::timeout;
 
 use crate::budget::Share;
 use crate::fields::field_names;
+use crate::shell::RequestInfo;
 use crate::{BODY_LIMIT, Caller, Failure, SERVICE_BODY_LIMIT, decode_text};
 
 /// The time a body may take to arrive.
@@ -25,12 +30,15 @@ const BODY_TIME: Duration = Duration::from_secs(20);
 /// How much of a refused body is read to its end, in bytes.
 const DISCARD_LIMIT: usize = 2 * BODY_LIMIT;
 
+/// Headers that an answer has in the end.
+const USUAL_HEADERS: usize = 8;
+
 /// A JSON body, in a request or an answer. Fields that it does not know are refused, unless a service
 /// sends them: a person's typing error must not pass for a default.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Json<T>(pub T);
 
-/// A body as it came, of at most [`BODY_LIMIT`] bytes, of services [`SERVICE_BODY_LIMIT`].
+/// A body of any bytes. A request has at most [`BODY_LIMIT`] bytes, of services [`SERVICE_BODY_LIMIT`].
 #[derive(Clone, Debug, Default)]
 pub struct Body(pub Bytes);
 
@@ -38,6 +46,10 @@ pub struct Body(pub Bytes);
 /// of two releases understand each other.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Query<T>(pub T);
+
+/// The first parameter of the path.
+#[derive(Clone, Copy, Debug)]
+pub struct Path<T>(pub T);
 
 /// The sender's epoch, where it acts in one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,12 +61,23 @@ fn invalid(detail: impl Into<String>) -> Failure {
 
 impl<S: Sync> FromRequest<S> for Body {
     type Rejection = Failure;
-    async fn from_request(request: Request, _: &S) -> Result<Self, Failure> {
+    fn from_request(request: Request, _: &S) -> impl Future<Output = Result<Self, Failure>> {
+        Body::read(request)
+    }
+}
+
+impl Body {
+    /// Boxed, so that it is compiled here and not into every handler.
+    fn read(request: Request) -> BoxFuture<'static, Result<Body, Failure>> {
+        Body::read_in_time(request).boxed()
+    }
+
+    async fn read_in_time(request: Request) -> Result<Body, Failure> {
         let (head, mut body) = request.into_parts();
         // Who asks before it sends is told at once; nothing is on its way.
         let asks_first = head.headers.contains_key(header::EXPECT);
-        let share = head.extensions.get::<Share>();
-        let is_service = head.extensions.get::<Caller>() == Some(&Caller::Service);
+        let share = RequestInfo::of(&head)?.share.as_ref();
+        let is_service = Caller::of(&head.extensions) == Caller::Service;
         let limit = if is_service { SERVICE_BODY_LIMIT } else { BODY_LIMIT };
         let reading = async {
             let announced = body.size_hint().lower();
@@ -159,7 +182,7 @@ impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Json<T> {
                 "the body must be JSON: send `Content-Type: application/json`",
             ));
         }
-        let is_service = request.extensions().get::<Caller>() == Some(&Caller::Service);
+        let is_service = Caller::of(request.extensions()) == Caller::Service;
         let Body(body) = Body::from_request(request, state).await?;
         let body = unmarked(body)?;
         // A list would be taken for the fields of a structure in their order, and an empty one for
@@ -245,39 +268,67 @@ fn is_json(headers: &HeaderMap) -> bool {
 
 impl<T: Serialize> IntoResponse for Json<T> {
     fn into_response(self) -> Response {
-        match serde_json::to_vec(&self.0) {
-            Ok(body) => {
-                let json = HeaderValue::from_static("application/json");
-                ([(header::CONTENT_TYPE, json)], body).into_response()
-            }
-            Err(error) => {
-                tracing::error!(%error, "an answer can't be written as JSON");
-                Failure::new(ErrorCode::Internal, "the answer can't be written").into_response()
-            }
+        json_response(serde_json::to_vec(&self.0))
+    }
+}
+
+fn json_response(body: serde_json::Result<Vec<u8>>) -> Response {
+    match body {
+        Ok(body) => typed(const { HeaderValue::from_static("application/json") }, body.into()),
+        Err(error) => {
+            tracing::error!(%error, "an answer can't be written as JSON");
+            Failure::new(ErrorCode::Internal, "the answer can't be written").into_response()
         }
     }
+}
+
+impl IntoResponse for Body {
+    fn into_response(self) -> Response {
+        typed(const { HeaderValue::from_static("application/octet-stream") }, self.0)
+    }
+}
+
+fn typed(content_type: HeaderValue, body: Bytes) -> Response {
+    let mut response = Response::new(body.into());
+    *response.headers_mut() = HeaderMap::with_capacity(USUAL_HEADERS);
+    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
+    response
 }
 
 impl<S: Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
     type Rejection = Failure;
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Failure> {
         let query = parts.uri.query().unwrap_or_default();
-        if parts.extensions.get::<Caller>() != Some(&Caller::Service)
+        if !query.is_empty()
+            && Caller::of(&parts.extensions) != Caller::Service
             && let Some(known) = field_names::<T>()
         {
-            let pairs = serde_urlencoded::from_str::<Vec<(String, String)>>(query)
-                .map_err(|error| invalid(format!("the query is not valid: {error}")))?;
-            if let Some((name, _)) = pairs.iter().find(|(name, _)| !known.contains(&name.as_str()))
-            {
-                let detail = format!("unknown parameter {name:?}; known: {}", known.join(", "));
-                return Err(invalid(detail).with("field", name));
-            }
+            only_known(query, known)?;
         }
         let pairs = serde_urlencoded::Deserializer::new(form_urlencoded::parse(query.as_bytes()));
         serde_path_to_error::deserialize(pairs).map(Query).map_err(|error| {
             let field = error.path().to_string();
             invalid(format!("query parameter {field}: {}", error.inner())).with("field", field)
         })
+    }
+}
+
+fn only_known(query: &str, known: &[&str]) -> Result<(), Failure> {
+    let mut names = form_urlencoded::parse(query.as_bytes()).map(|(name, _)| name);
+    let Some(name) = names.find(|name| !known.contains(&name.as_ref())) else { return Ok(()) };
+    let detail = format!("unknown parameter {name:?}; known: {}", known.join(", "));
+    Err(invalid(detail).with("field", name))
+}
+
+impl<S: Sync, T: FromStr<Err: Display>> FromRequestParts<S> for Path<T> {
+    type Rejection = Failure;
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Failure> {
+        let raw =
+            parts.uri.path().get(RequestInfo::of(parts)?.parameter.clone()).unwrap_or_default();
+        let refused =
+            |error: &dyn Display| invalid(format!("{raw} in the path is not valid: {error}"));
+        let text = percent_encoding::percent_decode_str(raw).decode_utf8();
+        text.map_err(|error| refused(&error))?.parse().map(Path).map_err(|error| refused(&error))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use axum::extract::{FromRef, Path, State};
+use axum::extract::{FromRef, State};
 use axum::response::{IntoResponse as _, Response};
 use http::{HeaderValue, header};
 use plinth_api::common::{Check, Info, Readiness};
@@ -14,7 +14,8 @@ use crate::document::LazyDocument;
 use crate::failure::document;
 use crate::link::{LinkServer, server};
 use crate::{
-    Answer, Context, Fails as _, Failure, Json, Query, RequestId, Routes, SharedRoutes, monitor,
+    Answer, Context, Fails as _, Failure, Json, Path, Query, RequestId, Routes, SharedRoutes,
+    monitor,
 };
 
 /// Which release it is.

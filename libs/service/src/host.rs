@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use plinth_api::Target;
 use plinth_runtime::{Listener, Runtime, Scope, ScopeGuard};
 use plinth_telemetry::{MetricError, Metrics};
@@ -24,6 +25,10 @@ use crate::{Context, Peers, Routes, Secrets, Sender, Transport, announce};
 pub const STOP_GRACE: Duration = Duration::from_secs(5);
 /// The time for open requests and the monitors' last lines to get out at the end.
 const DRAIN: Duration = Duration::from_millis(250);
+
+/// A service that runs. It is boxed in its own crate: an `async fn` is compiled again in every crate that awaits it, and
+/// with that crate's optimisation.
+pub type Serving = BoxFuture<'static, Exit>;
 
 /// Who a service is and where it answers.
 #[derive(Clone, Debug)]
@@ -211,16 +216,16 @@ impl Host {
         let Host { listener, context, guard, state_reads } = self;
         let open = listener.local_addr().is_ok_and(|address| state_reads.open(address.ip()));
         let exit = match routes.serve(context.clone(), StateIsOpen(open)) {
-            Ok((router, links)) => {
+            Ok((shell, links)) => {
                 let incarnation = context.pid().incarnation.0;
                 let _listed = context.runtime().neighbours().list(incarnation, links);
-                let server = serve(&context, listener, router);
+                let server = serve(&context, listener, shell);
                 let exit = until_exit(&context, main).await;
                 context.set_exit(&exit);
                 server.drain(DRAIN).await;
                 exit
             }
-            Err(error) => Exit::failure(format!("the metrics can't be set up: {error}")),
+            Err(error) => Exit::failure(format!("the routes can't be set up: {error}")),
         };
         drop(guard);
         if exit.status == 0 {

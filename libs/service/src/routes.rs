@@ -2,32 +2,28 @@
 
 use std::sync::{Arc, LazyLock};
 
-use axum::Router;
-use axum::extract::DefaultBodyLimit;
-use axum::middleware::from_fn_with_state;
-use axum::response::{IntoResponse as _, Response};
-use http::Uri;
-use plinth_api::{Endpoint, ErrorCode};
-use plinth_telemetry::MetricError;
+use plinth_api::Endpoint;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use utoipa::openapi::{InfoBuilder, OpenApi, OpenApiBuilder};
-use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
+use utoipa_axum::router::UtoipaMethodRouter;
 
-use crate::caller::{Access, StateIsOpen, gate};
+use crate::caller::{Access, StateIsOpen};
 use crate::document::{self, LazyDocument, Statuses};
 use crate::link::{LinkRoutes, LinkServer};
-use crate::shell::{Shell, surround};
-use crate::{Answer, BODY_LIMIT, Context, Failure, docs, health};
+use crate::request_metrics::RequestMetrics;
+use crate::router::{Handler, Router};
+use crate::shell::Shell;
+use crate::{Answer, Context, docs, health};
 
 /// Routes that are made once a process, without their state. To declare them takes longer than all else
 /// that a service does at its start, and in a process of many services each starts again and again.
 pub type SharedRoutes<S> = LazyLock<Routes<S>>;
 
-/// Routes with their document. `S` is the state that their handlers still lack. A clone is cheap.
+/// Routes with their document. `S` is the state that their handlers still lack.
 #[derive(Clone)]
 pub struct Routes<S = ()> {
-    router: Router<S>,
+    handlers: Vec<Handler<S>>,
     document: Arc<OpenApi>,
     links: LinkRoutes<S>,
     browsable: bool,
@@ -45,7 +41,7 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
     pub fn new() -> Self {
         let info = InfoBuilder::new().title("Plinth").version(env!("CARGO_PKG_VERSION")).build();
         let document = Arc::new(OpenApiBuilder::new().info(info).build());
-        Routes { router: Router::new(), document, links: LinkRoutes::default(), browsable: false }
+        Routes { handlers: Vec::new(), document, links: LinkRoutes::default(), browsable: false }
     }
 
     /// Adds a page at `/docs` that shows the document to people.
@@ -58,7 +54,7 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
     /// Gives the OpenAPI document a title and a description.
     #[must_use]
     pub fn describe(mut self, title: &str, description: &str) -> Self {
-        let info = &mut Arc::make_mut(&mut self.document).info;
+        let info = &mut document::edit(&mut self.document).info;
         title.clone_into(&mut info.title);
         info.description = Some(description.to_owned());
         self
@@ -67,7 +63,7 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
     /// Changes the document where it can't be told from the routes.
     #[must_use]
     pub fn document(mut self, change: impl FnOnce(&mut OpenApi)) -> Self {
-        change(Arc::make_mut(&mut self.document));
+        change(document::edit(&mut self.document));
         self
     }
 
@@ -77,7 +73,7 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
         self.add(Access::Anyone, routes)
     }
 
-    /// Adds routes for users. Anonymous ones are let in: nothing issues users' tokens yet.
+    /// Adds routes for users. Anonymous callers are let in: the handler decides what they may do.
     #[must_use]
     pub fn user(self, routes: UtoipaMethodRouter<S>) -> Self {
         self.add(Access::User, routes)
@@ -117,33 +113,33 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
         self
     }
 
-    fn add(self, access: Access, routes: UtoipaMethodRouter<S>) -> Self {
-        let (schemas, mut paths, methods) = routes;
-        for operation in paths.paths.values_mut().flat_map(document::operations) {
-            document::complete(operation, access);
+    fn add(mut self, access: Access, routes: UtoipaMethodRouter<S>) -> Self {
+        let (schemas, paths, service) = routes;
+        for (path, method) in document::add(&mut self.document, schemas, paths, access) {
+            self.handlers.push(Handler { path, method, access, service: service.clone() });
         }
-        let methods = methods.route_layer(from_fn_with_state(access, gate));
-        let added = OpenApiRouter::new().routes((schemas, paths, methods));
-        let (router, document) = added.split_for_parts();
-        self.merge(Routes { router, document: Arc::new(document), ..Routes::new() })
+        self
     }
 
     /// Adds all routes of another set.
     #[must_use]
     pub fn merge(mut self, other: Routes<S>) -> Self {
-        let document = Arc::unwrap_or_clone(other.document);
-        Arc::make_mut(&mut self.document).merge(document);
+        document::merge(&mut self.document, other.document);
         self.links.merge(other.links);
         self.browsable |= other.browsable;
-        Routes { router: self.router.merge(other.router), ..self }
+        self.handlers.extend(other.handlers);
+        self
     }
 
     /// Gives the handlers their state.
     #[must_use]
     pub fn with_state(self, state: S) -> Routes<()> {
-        let Routes { router, document, links, browsable } = self;
+        let Routes { handlers, document, links, browsable } = self;
         let links = links.with_state(&state);
-        Routes { router: router.with_state(state), document, links, browsable }
+        let handlers = handlers.into_iter().map(|Handler { path, method, access, service }| {
+            Handler { path, method, access, service: service.with_state(state.clone()) }
+        });
+        Routes { handlers: handlers.collect(), document, links, browsable }
     }
 
     /// The OpenAPI document of these routes and of those that every service has.
@@ -161,44 +157,27 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
 }
 
 impl Routes<()> {
-    /// The router that serves: these routes, every service's, and the shell around them.
+    /// What serves these routes and every service's, by HTTP and on links.
     pub(crate) fn serve(
         self,
         context: Context,
         state: StateIsOpen,
-    ) -> Result<(Router, Arc<LinkServer>), MetricError> {
+    ) -> Result<(Arc<Shell>, Arc<LinkServer>), String> {
         let parts = self.parts();
-        let shell = Shell::new(context.clone(), Statuses::of(&parts), state)?;
+        let metrics = RequestMetrics::new(context.metrics(), Statuses::of(&parts));
+        let metrics = Arc::new(metrics.map_err(|error| error.to_string())?);
         let links = Arc::new(LinkServer {
             context: context.clone(),
             routes: self.links,
-            shell: Arc::clone(&shell),
+            metrics: Arc::clone(&metrics),
         });
-        let common = health::Common::new(context, LazyDocument::new(parts), Arc::clone(&links));
-        let mut router = self.router.merge(health::ROUTES.router.clone().with_state(common));
+        let common =
+            health::Common::new(context.clone(), LazyDocument::new(parts), Arc::clone(&links));
+        let mut handlers = self.handlers;
+        handlers.extend(health::ROUTES.clone().with_state(common).handlers);
         if self.browsable {
-            router = router.merge(docs::ROUTES.router.clone());
+            handlers.extend_from_slice(&docs::ROUTES.handlers);
         }
-        let router = router
-            .fallback(not_found)
-            .method_not_allowed_fallback(method_not_allowed)
-            .layer(DefaultBodyLimit::max(BODY_LIMIT))
-            .layer(from_fn_with_state(shell, surround));
-        Ok((router, links))
+        Ok((Arc::new(Shell::new(context, Router::new(handlers)?, metrics, state)), links))
     }
-}
-
-async fn not_found(uri: Uri) -> Failure {
-    let detail = format!("there is no {}: /openapi.json lists what there is", uri.path());
-    Failure::new(ErrorCode::NotFound, detail)
-}
-
-async fn method_not_allowed(method: http::Method, uri: Uri) -> Response {
-    if method == http::Method::OPTIONS {
-        // The router adds what is allowed.
-        return http::StatusCode::NO_CONTENT.into_response();
-    }
-    let detail =
-        format!("{} does not take {method}: the Allow header lists what it takes", uri.path());
-    Failure::new(ErrorCode::MethodNotAllowed, detail).into_response()
 }

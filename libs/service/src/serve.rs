@@ -1,23 +1,22 @@
 //! Connections: accepted from the runtime's network, bounded, each a task of the scope.
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
-use hyper::body::Incoming;
+use futures::FutureExt as _;
 use hyper::server::conn::http1;
+use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::service::TowerToHyperService;
 use plinth_runtime::{Listener, Stream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use tower::ServiceExt as _;
 
 use crate::Context;
-use crate::audit::PeerAddress;
+use crate::shell::Shell;
 use crate::write_timeout::WriteTimeout;
 
 /// Connections served at a time; more wait in the system's queue.
@@ -64,9 +63,9 @@ pub(crate) struct Server {
 }
 
 /// Serves what the listener accepts, in the service's scope.
-pub(crate) fn serve(context: &Context, listener: Listener, router: Router) -> Server {
+pub(crate) fn serve(context: &Context, listener: Listener, shell: Arc<Shell>) -> Server {
     let connections = context.connections().clone();
-    let accepting = accept(context.clone(), listener, router, connections.clone());
+    let accepting = accept(context.clone(), listener, shell, connections.clone());
     let accepting = context.scope().spawn("accepting connections", accepting);
     Server { accepting, connections }
 }
@@ -90,7 +89,7 @@ impl Server {
 async fn accept(
     context: Context,
     mut listener: Listener,
-    router: Router,
+    shell: Arc<Shell>,
     Connections { closing, slots }: Connections,
 ) {
     let mut failing = false;
@@ -108,8 +107,8 @@ async fn accept(
         match accepted {
             (Ok(slot), Ok((stream, from))) => {
                 failing = false;
-                let (context, router) = (context.clone(), router.clone());
-                let task = connection(context, (stream, from), router, closing.clone(), slot);
+                let (context, shell) = (context.clone(), shell.clone());
+                let task = connection(context, (stream, from), shell, closing.clone(), slot);
                 drop(scope.spawn("connection", task));
             }
             (Err(_), _) => return,
@@ -126,24 +125,18 @@ async fn accept(
 async fn connection(
     context: Context,
     (stream, from): (Stream, SocketAddr),
-    router: Router,
+    shell: Arc<Shell>,
     closing: CancellationToken,
     _slot: OwnedSemaphorePermit,
 ) {
-    let router = router.map_request(move |mut request: http::Request<Incoming>| {
-        request.extensions_mut().insert(PeerAddress(from));
-        request
-    });
+    let service = service_fn(|request| shell.answer(request, from).map(Ok::<_, Infallible>));
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIME)
         .max_buf_size(HEAD_LIMIT)
         // Simulations want the same bytes each time.
         .auto_date_header(context.runtime().is_real())
-        .serve_connection(
-            TokioIo::new(WriteTimeout::new(stream, STALL_LIMIT)),
-            TowerToHyperService::new(router),
-        )
+        .serve_connection(TokioIo::new(WriteTimeout::new(stream, STALL_LIMIT)), service)
         .with_upgrades();
     let mut connection = std::pin::pin!(connection);
     let result = tokio::select! {

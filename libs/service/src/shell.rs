@@ -1,32 +1,34 @@
 //! What happens around every handler: request id, span, identity checks, caller, time limit,
 //! problem documents, metrics.
 
+use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::{FromRequestParts, MatchedPath, Request, State};
-use axum::middleware::Next;
+use axum::extract::FromRequestParts;
 use axum::response::{IntoResponse as _, Response};
 use http::request::Parts;
-use http::{HeaderMap, HeaderValue, StatusCode, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, header};
+use http_body::Body as _;
 use http_body_util::{BodyExt as _, Limited};
+use hyper::body::Incoming;
 use plinth_api::{
     ErrorCode, HEADER_CLUSTER, HEADER_EPOCH, HEADER_INCARNATION, HEADER_REQUEST_ID,
     HEADER_SERVED_BY, Problem,
 };
-use plinth_telemetry::{
-    CounterVec, HistogramVec, LATENCY_SECONDS, MetricError, Metrics, ServerCall,
-};
+use plinth_telemetry::ServerCall;
 use plinth_types::{ClusterId, Incarnation};
 use tokio::time::{Instant, timeout};
 use tracing::{Instrument as _, Span};
 
 use crate::audit::{Asked, Audit};
-use crate::budget::Budget;
+use crate::budget::{Budget, Share};
 use crate::caller::{Identity, StateIsOpen, identify};
-use crate::document::Statuses;
 use crate::failure::{PROBLEM_JSON, code_of_status, document};
-use crate::{Context, Failure};
+use crate::request_metrics::RequestMetrics;
+use crate::router::{Operation, Router, unhandled};
+use crate::{Caller, Context, Failure, KnownUser, SMALL_BODY};
 
 /// The time a handler may take until its answer begins: more than any long poll waits.
 const HANDLER_LIMIT: Duration = Duration::from_secs(60);
@@ -63,27 +65,44 @@ impl RequestId {
                 && value.as_bytes().iter().all(u8::is_ascii_graphic)
         });
         let made = || {
-            HeaderValue::try_from(format!("{:016x}", context.runtime().random_u64()))
-                .unwrap_or(HeaderValue::from_static("0"))
+            HeaderValue::from_maybe_shared(bytes::Bytes::from_owner(hex(context
+                .runtime()
+                .random_u64())))
+            .unwrap_or(HeaderValue::from_static("0"))
         };
         RequestId(given.cloned().unwrap_or_else(made))
     }
 }
 
+fn hex(number: u64) -> [u8; 16] {
+    std::array::from_fn(|place| b"0123456789abcdef"[(number >> (60 - 4 * place)) as usize & 0xf])
+}
+
 impl<S: Sync> FromRequestParts<S> for RequestId {
     type Rejection = Failure;
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Failure> {
-        parts.extensions.get::<RequestId>().cloned().ok_or_else(|| {
-            Failure::new(ErrorCode::Internal, "the request came without passing the shell")
-        })
+        Ok(RequestInfo::of(parts)?.id.clone())
     }
 }
 
-/// Requests, by route.
-struct HttpMetrics {
-    requests: CounterVec,
-    seconds: HistogramVec,
-    undocumented: CounterVec,
+/// What the shell has found out about a request; among its extensions.
+#[derive(Clone)]
+pub(crate) struct RequestInfo {
+    id: RequestId,
+    pub(crate) caller: Caller,
+    pub(crate) user: Option<KnownUser>,
+    /// What its body holds of the budget, if that counts.
+    pub(crate) share: Option<Share>,
+    /// Where in the path its first parameter stands.
+    pub(crate) parameter: Range<usize>,
+}
+
+impl RequestInfo {
+    pub(crate) fn of(parts: &Parts) -> Result<&RequestInfo, Failure> {
+        parts.extensions.get().ok_or_else(|| {
+            Failure::new(ErrorCode::Internal, "the request came without passing the shell")
+        })
+    }
 }
 
 /// What the shell knows while it serves.
@@ -91,8 +110,8 @@ pub(crate) struct Shell {
     context: Context,
     service: String,
     served_by: Option<HeaderValue>,
-    metrics: HttpMetrics,
-    statuses: Statuses,
+    router: Router,
+    metrics: Arc<RequestMetrics>,
     state: StateIsOpen,
     /// What users' bodies may hold.
     budget: Budget,
@@ -102,18 +121,18 @@ pub(crate) struct Shell {
 impl Shell {
     pub(crate) fn new(
         context: Context,
-        statuses: Statuses,
+        router: Router,
+        metrics: Arc<RequestMetrics>,
         state: StateIsOpen,
-    ) -> Result<Arc<Shell>, MetricError> {
-        let metrics = HttpMetrics::new(context.metrics())?;
+    ) -> Shell {
         let service = context.service().to_string();
         let served_by = HeaderValue::try_from(&service).ok();
         let (budget, audit) = (Budget::new(), Audit::new());
-        Ok(Arc::new(Shell { context, service, served_by, metrics, statuses, state, budget, audit }))
+        Shell { context, service, served_by, router, metrics, state, budget, audit }
     }
 
     /// The span of a request that belongs to a trace or begins one.
-    fn span(&self, request: &Request, route: &str, request_id: &str) -> Span {
+    fn span(&self, request: &Request<Incoming>, route: &str, request_id: &str) -> Span {
         let (method, service) = (request.method(), self.service.as_str());
         let span = plinth_telemetry::server_span(ServerCall { method, route, service, request_id });
         plinth_telemetry::set_parent(&span, request.headers());
@@ -127,130 +146,99 @@ impl Shell {
         span
     }
 
-    pub(crate) fn service(&self) -> &str {
-        &self.service
+    /// Answers a request.
+    pub(crate) async fn answer(&self, request: Request<Incoming>, from: SocketAddr) -> Response {
+        let (started, context) = (Instant::now(), &self.context);
+        let id = RequestId::of(request.headers(), context);
+        let method = request.method().clone();
+        let (route, parameter) = self.router.find(request.uri().path()).unzip();
+        let operation = route.and_then(|route| route.operation(&method));
+        // Routes are few; paths are as many as callers like to make up.
+        let name = route.map_or("unknown", |route| &route.path);
+        let random = || context.runtime().random_u64();
+        let span = if plinth_telemetry::is_traced(request.headers(), name, random) {
+            self.span(&request, name, id.as_str())
+        } else {
+            Span::none()
+        };
+        let asked = Asked::new(&request, from, operation.map(|operation| operation.access));
+        let identity = admit(context, request.headers());
+        let (caller, user) = identity.as_ref().ok().cloned().unzip();
+        let mut response = match (identity, operation) {
+            (Err(failure), _) => failure.into_response(),
+            (Ok(_), None) => unhandled(route, &method, request.uri().path()),
+            (Ok((caller, user)), Some(operation)) => {
+                let (share, parameter) =
+                    (self.share(&request, caller), parameter.unwrap_or_default());
+                let info = RequestInfo { id: id.clone(), caller, user, share, parameter };
+                self.handle(operation, request, info, &span).await
+            }
+        };
+        self.audit.note(&asked, caller, user.flatten().as_ref(), response.status(), id.as_str());
+        if response.status().is_client_error() || response.status().is_server_error() {
+            response = with_problem(context, response, &id, &span).await;
+        }
+        self.add_headers(&mut response, id, &span);
+        // HEAD is answered by GET's operation, and counted apart.
+        let successes = operation.filter(|it| it.method == method).map(|it| &it.successes);
+        self.metrics.observe(&method, name, successes, response.status(), started.elapsed());
+        response
     }
 
-    /// Counts an answer, and those that the service's document does not name.
-    pub(crate) fn observe(&self, method: &str, route: &str, status: StatusCode, took: Duration) {
-        self.metrics.observe(method, route, status, took);
-        if self.statuses.lack(method, route, status) {
-            tracing::error!(method, route, %status, "the OpenAPI document does not name this status");
-            self.metrics.undocumented.with_label_values(&[method, route, status.as_str()]).inc();
+    /// Services bound what they send by themselves, and must not wait for users.
+    fn share(&self, request: &Request<Incoming>, caller: Caller) -> Option<Share> {
+        let is_small =
+            request.body().size_hint().upper().is_some_and(|size| size <= SMALL_BODY as u64);
+        (caller != Caller::Service && !is_small).then(|| self.budget.share())
+    }
+
+    /// Runs the handler, if this caller may call it.
+    async fn handle(
+        &self,
+        operation: &Operation,
+        mut request: Request<Incoming>,
+        info: RequestInfo,
+        span: &Span,
+    ) -> Response {
+        if let Err(code) = operation.access.admit(info.caller, self.state) {
+            return Failure::new(code, operation.access.refusal()).into_response();
+        }
+        // Held until the answer: what a body was parsed into is as large as the body.
+        let _share = info.share.clone();
+        let id = info.id.0.clone();
+        request.extensions_mut().insert(info);
+        let handling = REQUEST_ID.scope(id, operation.call(request)).instrument(span.clone());
+        match timeout(HANDLER_LIMIT, handling).await {
+            Ok(Ok(response)) => response,
+            Err(_) => {
+                let detail = format!("no answer within {} s", HANDLER_LIMIT.as_secs());
+                Failure::new(ErrorCode::DeadlineExceeded, detail).into_response()
+            }
         }
     }
-}
 
-impl HttpMetrics {
-    fn new(metrics: &Metrics) -> Result<HttpMetrics, MetricError> {
-        Ok(HttpMetrics {
-            requests: metrics.counter_vec(
-                "http_requests_total",
-                "Requests answered, by route and status.",
-                &["method", "route", "status"],
-            )?,
-            seconds: metrics.histogram_vec(
-                "http_request_seconds",
-                "Time from a request's head to the head of its answer, by route.",
-                &LATENCY_SECONDS,
-                &["method", "route"],
-            )?,
-            undocumented: metrics.counter_vec(
-                "http_undocumented_answers_total",
-                "Answers with a status that the OpenAPI document does not name. Each is a bug.",
-                &["method", "route", "status"],
-            )?,
-        })
-    }
-
-    fn observe(&self, method: &str, route: &str, status: StatusCode, took: Duration) {
-        self.requests.with_label_values(&[method, route, status.as_str()]).inc();
-        self.seconds.with_label_values(&[method, route]).observe(took.as_secs_f64());
-    }
-}
-
-/// The layer itself.
-pub(crate) async fn surround(
-    State(shell): State<Arc<Shell>>,
-    mut request: Request,
-    next: Next,
-) -> Response {
-    let started = Instant::now();
-    let context = &shell.context;
-    let id = RequestId::of(request.headers(), context);
-    // Routes are few; paths are as many as callers like to make up.
-    let route = request.extensions().get::<MatchedPath>().cloned();
-    let route = route.as_ref().map_or("unknown", MatchedPath::as_str);
-    let method = request.method().clone();
-    let method_label = method_label(&method);
-    let random = || context.runtime().random_u64();
-    let span = if plinth_telemetry::is_traced(request.headers(), route, random) {
-        shell.span(&request, route, id.as_str())
-    } else {
-        Span::none()
-    };
-    // Held until the answer: what a body was parsed into is as large as the body.
-    let share = shell.budget.share();
-    let asked = Asked::new(&request);
-    let identity = admit(context, request.headers());
-    let (caller, user) = match &identity {
-        Ok((caller, user)) => (Some(*caller), user.clone()),
-        Err(_) => (None, None),
-    };
-    let response = match identity {
-        Ok((caller, known)) => {
-            // What services send is bounded by themselves, and must not wait for users.
-            if caller != crate::Caller::Service {
-                request.extensions_mut().insert(share.clone());
-            }
-            request.extensions_mut().insert(caller);
-            if let Some(known) = known {
-                request.extensions_mut().insert(known);
-            }
-            request.extensions_mut().insert(shell.state);
-            request.extensions_mut().insert(id.clone());
-            let handling = REQUEST_ID.scope(id.0.clone(), next.run(request));
-            match timeout(HANDLER_LIMIT, handling.instrument(span.clone())).await {
-                Ok(response) => response,
-                Err(_) => Failure::new(
-                    ErrorCode::DeadlineExceeded,
-                    format!("no answer within {} s", HANDLER_LIMIT.as_secs()),
-                )
-                .into_response(),
-            }
+    fn add_headers(&self, response: &mut Response, id: RequestId, span: &Span) {
+        let status = response.status();
+        let headers = response.headers_mut();
+        headers.insert(const { HeaderName::from_static(HEADER_REQUEST_ID) }, id.0);
+        // The answer may be different in a moment.
+        headers
+            .entry(header::CACHE_CONTROL)
+            .or_insert(const { HeaderValue::from_static("no-store") });
+        if let Some(service) = &self.served_by {
+            // A handler that has passed the request on says who has served it.
+            headers
+                .entry(const { HeaderName::from_static(HEADER_SERVED_BY) })
+                .or_insert_with(|| service.clone());
         }
-        Err(failure) => failure.into_response(),
-    };
-    drop(share);
-    shell.audit.note(&asked, caller, user.as_ref(), &response, id.as_str());
-    let mut response = with_problem(context, response, &id, &span).await;
-    let headers = response.headers_mut();
-    headers.insert(HEADER_REQUEST_ID, id.0);
-    let traceparent = plinth_telemetry::traceparent(&span);
-    if let Some(value) = traceparent.and_then(|text| HeaderValue::try_from(text).ok()) {
-        headers.insert("traceparent", value);
-    }
-    // What it says may be otherwise in a moment.
-    headers.entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
-    if let Some(service) = &shell.served_by {
-        // A handler that has passed the request on says who has served it.
-        headers.entry(HEADER_SERVED_BY).or_insert_with(|| service.clone());
-    }
-    plinth_telemetry::record_status(&span, response.status(), false);
-    shell.observe(method_label, route, response.status(), started.elapsed());
-    response
-}
-
-/// Methods are the caller's to make up, too.
-fn method_label(method: &http::Method) -> &'static str {
-    match method.as_str() {
-        "GET" => "GET",
-        "PUT" => "PUT",
-        "POST" => "POST",
-        "PATCH" => "PATCH",
-        "DELETE" => "DELETE",
-        "HEAD" => "HEAD",
-        _ => "other",
+        if span.is_none() {
+            return;
+        }
+        let traceparent = plinth_telemetry::traceparent(span);
+        if let Some(value) = traceparent.and_then(|text| HeaderValue::try_from(text).ok()) {
+            headers.insert("traceparent", value);
+        }
+        plinth_telemetry::record_status(span, status, false);
     }
 }
 
@@ -301,9 +289,6 @@ async fn with_problem(
     span: &Span,
 ) -> Response {
     let status = response.status();
-    if !(status.is_client_error() || status.is_server_error()) {
-        return response;
-    }
     let mut problem = match response.extensions_mut().remove::<Failure>() {
         Some(failure) => *failure.0,
         None if is_problem(&response) => return response,

@@ -1,16 +1,17 @@
 //! Entity tags: who has read something already is told that it is still the same.
 
-use std::fmt::Display;
+use std::fmt::{Display, Write as _};
 
 use axum::response::{IntoResponse, Response};
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 
-/// Headers that are still to come, which the map would grow twice for.
-const USUAL_HEADERS: usize = 8;
-
 /// The entity tag of what is told apart by this.
 pub(crate) fn entity_tag(tag: &dyn Display) -> String {
-    format!("\"{tag}\"")
+    // `format!` would grow its string twice.
+    let mut text = String::with_capacity(40);
+    // Writing to a string never fails.
+    let _ = write!(text, "\"{tag}\"");
+    text
 }
 
 /// An answer with the tag of what it shows; 304 without a body where `If-None-Match` names the tag.
@@ -22,7 +23,6 @@ pub fn tagged(asked: &HeaderMap, tag: &dyn Display, answer: impl IntoResponse) -
         .map(str::trim)
         .any(|known| known == "*" || known.strip_prefix("W/").unwrap_or(known) == tag);
     let mut response = answer.into_response();
-    response.headers_mut().reserve(USUAL_HEADERS);
     if is_known {
         *response.status_mut() = StatusCode::NOT_MODIFIED;
         *response.body_mut() = axum::body::Body::empty();

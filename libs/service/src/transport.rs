@@ -260,14 +260,27 @@ enum Way {
 }
 
 impl Links for Transport {
-    async fn linked(&self, call: LinkedCall<'_>) -> Option<Result<LinkedAnswer, TransportError>> {
+    fn linked<'a>(
+        &'a self,
+        call: LinkedCall<'a>,
+    ) -> BoxFuture<'a, Option<Result<LinkedAnswer, TransportError>>> {
+        self.call_on_link(call).boxed()
+    }
+}
+
+impl Transport {
+    async fn call_on_link(
+        &self,
+        call: LinkedCall<'_>,
+    ) -> Option<Result<LinkedAnswer, TransportError>> {
         let LinkedCall { target, method, path, body, epoch, limit } = call;
         let Target { address: peer, incarnation } = target;
         let process = (*incarnation).filter(|_| body.len() <= REQUEST_LIMIT)?;
         let limit = Limit::new(limit);
         let route = [method.as_str(), path];
         let neighbour = self.runtime.neighbours().find::<LinkServer>(process.0);
-        let connect = || self.open_link(peer, process, epoch, limit);
+        // Rare and large: boxed, it is no part of every call.
+        let connect = || self.open_link(peer, process, epoch, limit).boxed();
         let way = match neighbour {
             Some(server) => Way::Neighbour(server),
             None => match timeout_at(limit.deadline, self.links.link(peer, process, connect)).await

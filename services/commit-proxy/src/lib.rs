@@ -42,7 +42,7 @@ mod transaction;
 pub use command::{Command, PeerFailure, Ticket, Work};
 pub use config::{Config, Limits};
 pub use machine::CommitProxy;
-use plinth_service::{Exit, Host, Mailbox};
+use plinth_service::{Exit, Host, Mailbox, Serving};
 pub use refusal::Refusal;
 pub use transaction::{Transaction, TransactionError};
 
@@ -56,7 +56,12 @@ pub fn openapi() -> utoipa::openapi::OpenApi {
 }
 
 /// Serves until a peer of its epoch fails or it is asked to stop.
-pub async fn serve(host: Host, config: Config) -> Exit {
+#[must_use]
+pub fn serve(host: Host, config: Config) -> Serving {
+    Box::pin(run(host, config))
+}
+
+async fn run(host: Host, config: Config) -> Exit {
     let context = host.context();
     let meters = match Meters::new(context.metrics()) {
         Ok(meters) => meters,

@@ -36,7 +36,7 @@ mod state;
 
 use std::sync::Arc;
 
-use plinth_service::{Context, DirectoryError, Exit, Host, WorkerDirectory, announce};
+use plinth_service::{Context, DirectoryError, Exit, Host, Serving, WorkerDirectory, announce};
 use plinth_store::{Disk, StoreError};
 use tokio::sync::mpsc;
 
@@ -55,7 +55,12 @@ pub fn openapi() -> utoipa::openapi::OpenApi {
 }
 
 /// Runs a coordinator until it is asked to stop or something ends it.
-pub async fn serve(host: Host, config: Config, disk: Arc<dyn Disk>) -> Exit {
+#[must_use]
+pub fn serve(host: Host, config: Config, disk: Arc<dyn Disk>) -> Serving {
+    Box::pin(start(host, config, disk))
+}
+
+async fn start(host: Host, config: Config, disk: Arc<dyn Disk>) -> Exit {
     let context = host.context();
     if let Err(fault) = config.cluster.check(context.service()) {
         return Exit::usage(fault);

@@ -54,7 +54,7 @@ mod samples;
 use std::sync::Arc;
 
 use plinth_api::coordinator::{EPOCH_ENDED, EpochEnded};
-use plinth_service::{Context, Exit, Host, KnownCoordinators, announce};
+use plinth_service::{Context, Exit, Host, KnownCoordinators, Serving, announce};
 use tokio::time::timeout;
 
 pub use config::Config;
@@ -71,7 +71,12 @@ pub fn openapi() -> utoipa::openapi::OpenApi {
 }
 
 /// Stands by, and then serves one epoch. The exit says why it ended.
-pub async fn serve(host: Host, config: Config) -> Exit {
+#[must_use]
+pub fn serve(host: Host, config: Config) -> Serving {
+    Box::pin(run(host, config))
+}
+
+async fn run(host: Host, config: Config) -> Exit {
     let context = host.context();
     let handle = DirectorHandle::new(context.clone());
     let routes = http::ROUTES.clone().with_state(handle.clone());

@@ -3,14 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::{Path, State};
+use axum::extract::State;
 use plinth_api::common::INFO;
 use plinth_api::foreman::{
     AnnounceResponse, Announcement, CreateWorker, Deleted, Health, HealthQuery, RetireWorker,
     Worker, WorkerState, Workers, WorkersQuery,
 };
 use plinth_api::{ErrorCode, Nothing, Problem, Target};
-use plinth_service::{Answer, Context, Fails as _, Failure, Json, Query, Routes, SharedRoutes};
+use plinth_service::{
+    Answer, Context, Fails as _, Failure, Json, Path, Query, Routes, SharedRoutes,
+};
 use plinth_types::{Pid, ServiceKind, ServiceName};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;

@@ -24,7 +24,7 @@ pub mod workers;
 
 use std::sync::Arc;
 
-use plinth_service::{Exit, Host};
+use plinth_service::{Exit, Host, Serving};
 use plinth_store::Disk;
 use tokio::sync::mpsc;
 
@@ -37,12 +37,17 @@ pub use workers::ProcessId;
 use driver::Driver;
 
 /// Runs the foreman until a stop is asked for; then ends its workers and returns.
-pub async fn serve(
+#[must_use]
+pub fn serve(
     host: Host,
     config: Config,
     disk: Arc<dyn Disk>,
     spawner: Arc<dyn Spawner>,
-) -> Exit {
+) -> Serving {
+    Box::pin(run(host, config, disk, spawner))
+}
+
+async fn run(host: Host, config: Config, disk: Arc<dyn Disk>, spawner: Arc<dyn Spawner>) -> Exit {
     let context = host.context();
     let opened = directory::NodeDirectory::open(
         &*disk,

@@ -31,8 +31,8 @@ impl FromRequestParts<Gateway> for Admitted {
             );
             return Err(if is_named { untold(failure) } else { failure });
         };
-        let caller = parts.extensions.get::<Caller>().copied().unwrap_or(Caller::Anonymous);
-        let user = parts.extensions.get::<KnownUser>().cloned();
+        let caller = Caller::of(&parts.extensions);
+        let user = KnownUser::of(&parts.extensions);
         Ok(Admitted { _place: place, caller, user, is_named })
     }
 }

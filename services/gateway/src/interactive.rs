@@ -6,17 +6,17 @@
 //!
 //! Whoever knows the id may commit it or give it up: nobody guesses one, and what is done in it is checked each time.
 
-use axum::extract::{OriginalUri, Path, State};
+use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
-use http::{HeaderMap, Method, header};
+use http::{HeaderMap, Method, Uri, header};
 use plinth_api::gateway::{
     Action, Begun, CommitTransaction, DeletionInTransaction, KeyAnswer, Page, ReadResult, Steps,
     StepsAnswer, TransactionAnswer,
 };
 use plinth_api::{ErrorCode, Nothing, Outcome};
 use plinth_client::Transaction;
-use plinth_service::{Answer, Body, Fails as _, Failure, Json, Query, Routes};
+use plinth_service::{Answer, Body, Fails as _, Failure, Json, Path, Query, Routes};
 use plinth_types::{Key, KeyRange, Value};
 use serde::Deserialize;
 use utoipa_axum::routes;
@@ -159,7 +159,7 @@ fn key_in(path: &str, key_b64: Option<&str>) -> Result<(String, Key), Failure> {
 async fn get_in(
     State(gateway): State<Gateway>,
     admitted: Admitted,
-    OriginalUri(uri): OriginalUri,
+    uri: Uri,
     headers: HeaderMap,
     Query(query): Query<KeyQuery>,
 ) -> Result<Response, Failure> {
@@ -199,7 +199,7 @@ async fn get_in(
 async fn put_in(
     State(gateway): State<Gateway>,
     admitted: Admitted,
-    OriginalUri(uri): OriginalUri,
+    uri: Uri,
     headers: HeaderMap,
     Query(query): Query<KeyQuery>,
     Body(body): Body,
@@ -230,7 +230,7 @@ async fn put_in(
 async fn delete_in(
     State(gateway): State<Gateway>,
     admitted: Admitted,
-    OriginalUri(uri): OriginalUri,
+    uri: Uri,
     headers: HeaderMap,
     Query(query): Query<KeyQuery>,
 ) -> Result<Response, Failure> {
@@ -283,13 +283,13 @@ async fn get_keys_in(
     State(gateway): State<Gateway>,
     admitted: Admitted,
     Path(id): Path<String>,
-    OriginalUri(uri): OriginalUri,
+    uri: Uri,
     headers: HeaderMap,
     Query(query): Query<ListInQuery>,
 ) -> Result<Response, Failure> {
     let ListInQuery { key_b64, prefix, from, to, limit, reverse, cursor } = query;
     if key_b64.is_some() {
-        let (state, uri) = (State(gateway), OriginalUri(uri));
+        let state = State(gateway);
         return get_in(state, admitted, uri, headers, Query(KeyQuery { key_b64 })).await;
     }
     let given = Given { prefix: prefix.is_some(), from: from.is_some(), to: to.is_some() };
@@ -325,7 +325,7 @@ async fn get_keys_in(
 async fn put_key_b64_in(
     state: State<Gateway>,
     admitted: Admitted,
-    uri: OriginalUri,
+    uri: Uri,
     headers: HeaderMap,
     query: Query<KeyQuery>,
     body: Body,
@@ -343,7 +343,7 @@ async fn delete_keys_in(
     State(gateway): State<Gateway>,
     admitted: Admitted,
     Path(id): Path<String>,
-    OriginalUri(uri): OriginalUri,
+    uri: Uri,
     headers: HeaderMap,
     Query(query): Query<DeleteQuery>,
 ) -> Result<Response, Failure> {
@@ -375,7 +375,7 @@ async fn operate(
     State(gateway): State<Gateway>,
     admitted: Admitted,
     Path(id): Path<String>,
-    OriginalUri(uri): OriginalUri,
+    uri: Uri,
     headers: HeaderMap,
     Json(steps): Json<Steps>,
 ) -> Result<Response, Failure> {
@@ -416,7 +416,7 @@ async fn commit(
     State(gateway): State<Gateway>,
     _admitted: Admitted,
     Path(id): Path<String>,
-    OriginalUri(uri): OriginalUri,
+    uri: Uri,
     headers: HeaderMap,
     request: Option<Json<CommitTransaction>>,
 ) -> Result<Response, Failure> {
@@ -536,7 +536,7 @@ async fn abort(
     State(gateway): State<Gateway>,
     _admitted: Admitted,
     Path(id): Path<String>,
-    OriginalUri(uri): OriginalUri,
+    uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
     match gateway.place_of(&id).await? {

@@ -1,10 +1,10 @@
 //! Issuers of signed tokens, as the administrator sees and changes them.
 
-use axum::extract::{Path, State};
+use axum::extract::State;
 use plinth_api::Nothing;
 use plinth_api::issuers::{CHANGE_ISSUER, ChangeIssuer, Issuers};
 use plinth_api::users::REFUSALS;
-use plinth_service::{Answer, Fails as _, Failure, Json, LED, Routes};
+use plinth_service::{Answer, Fails as _, Failure, Json, LED, Path, Routes};
 use plinth_system_config::Issuer;
 use utoipa_axum::routes;
 

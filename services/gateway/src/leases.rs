@@ -1,11 +1,11 @@
 //! Leases: keys that go after a time, unless somebody renews it.
 
-use axum::extract::{Path, State};
+use axum::extract::State;
 use plinth_api::gateway::Action;
 use plinth_api::leases::{KeyLease, LeaseAnswer, LeaseId, LeaseRequest, LeaseStatus, Ttl};
 use plinth_api::{ErrorCode, Nothing};
 use plinth_client::Transaction;
-use plinth_service::{Answer, Fails as _, Failure, Json, Routes};
+use plinth_service::{Answer, Fails as _, Failure, Json, Path, Routes};
 use plinth_system_config::{LEASES_LEVEL, Permission};
 use utoipa_axum::routes;
 
@@ -51,7 +51,7 @@ impl Gateway {
             let Action::SetLeased(_, _, lease) = action else { continue };
             self.has_leases()?;
             if let KeyLease::Granted(id) = lease
-                && transaction.lease(*id).await?.is_none()
+                && Box::pin(transaction.lease(*id)).await?.is_none()
             {
                 return Err(ended(*id).into());
             }

@@ -46,10 +46,15 @@ pub use config::Config;
 pub use http::openapi;
 
 use plinth_client::{Database, expire_leases, forget_outcomes};
-use plinth_service::{Exit, Host, announce};
+use plinth_service::{Exit, Host, Serving, announce};
 
 /// Serves until it is asked to stop.
-pub async fn serve(host: Host, mut config: Config) -> Exit {
+#[must_use]
+pub fn serve(host: Host, config: Config) -> Serving {
+    Box::pin(run(host, config))
+}
+
+async fn run(host: Host, mut config: Config) -> Exit {
     let context = host.context();
     if let Some(foreman) = config.foreman.clone() {
         config.coordinators = config.coordinators.with_news(announce(&context, foreman, None));

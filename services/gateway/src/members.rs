@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use axum::extract::{Path, State};
+use axum::extract::State;
 use axum::response::Response;
 use plinth_api::config::PatchQuery;
 use plinth_api::coordinator::{self, Members};
 use plinth_api::members::{AddMember, MemberOrdered, ORDER_MEMBER, OrderMember};
 use plinth_api::{ErrorCode, Target};
-use plinth_service::{Fails as _, Failure, Json, LED, Query, Routes};
+use plinth_service::{Fails as _, Failure, Json, LED, Path, Query, Routes};
 use plinth_types::ServiceRef;
 use utoipa_axum::routes;
 

@@ -1,12 +1,12 @@
 //! The nodes of the cluster, and orders about them: asked of the coordinators, and passed on.
 
-use axum::extract::{Path, State};
+use axum::extract::State;
 use axum::response::Response;
 use plinth_api::ErrorCode;
 use plinth_api::config::PatchQuery;
 use plinth_api::coordinator::{self, Nodes};
 use plinth_api::nodes::{NodeOrdered, ORDER_NODE, OrderNode};
-use plinth_service::{Fails as _, Failure, LED, Query, Routes, changed};
+use plinth_service::{Fails as _, Failure, LED, Path, Query, Routes, changed};
 use plinth_system_config::NodeState;
 use plinth_types::NodeId;
 use utoipa_axum::routes;

@@ -1,11 +1,11 @@
 //! The page of the cluster at `/`. Everything that it needs is in the executable; what it shows it asks the gateway
 //! for, as any other caller.
 
-use axum::extract::{Path, State};
+use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use http::{HeaderValue, header};
 use plinth_api::ErrorCode;
-use plinth_service::{Fails as _, Failure, Json, Routes};
+use plinth_service::{Fails as _, Failure, Json, Path, Routes};
 use serde::Serialize;
 use utoipa_axum::routes;
 

@@ -1,8 +1,8 @@
 //! Deletions of ranges, and what they would delete.
 
-use axum::extract::{OriginalUri, State};
+use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
-use http::HeaderMap;
+use http::{HeaderMap, Uri};
 use plinth_api::gateway::{Action, DeletePreview, Deletion};
 use plinth_client::{Isolation, RangeOptions, Transaction};
 use plinth_service::{Failure, Json, Query};
@@ -75,7 +75,7 @@ impl DeleteQuery {
 pub(crate) async fn delete_keys(
     State(gateway): State<Gateway>,
     admitted: Admitted,
-    OriginalUri(uri): OriginalUri,
+    uri: Uri,
     headers: HeaderMap,
     Query(query): Query<DeleteQuery>,
 ) -> Result<Response, Failure> {

@@ -21,7 +21,7 @@ pub(crate) struct ResponseBudget(ByteBudget);
 /// A part of the budget.
 #[derive(Debug, Default)]
 pub(crate) struct Reservation {
-    _bytes: Option<HeldBytes>,
+    bytes: Option<HeldBytes>,
 }
 
 impl ResponseBudget {
@@ -49,13 +49,16 @@ impl ResponseBudget {
             );
             return Err(Failure::new(ErrorCode::Overloaded, detail));
         };
-        Ok(Reservation { _bytes: Some(held) })
+        Ok(Reservation { bytes: Some(held) })
     }
 }
 
 impl Reservation {
     /// The same answer, which keeps its room until it is sent or given up.
     pub(crate) fn until_sent(self, response: Response) -> Response {
+        if self.bytes.is_none() {
+            return response;
+        }
         response.map(|body| Body::new(Held { body, rest: Bytes::new(), _taken: self }))
     }
 }

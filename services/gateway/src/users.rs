@@ -5,14 +5,16 @@ use std::fmt::Write as _;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use axum::extract::{Path, State};
+use axum::extract::State;
 use plinth_api::users::{
     AmendUser, CHANGE_USER, ChangeUser, ListedUser, NewUser, REFUSALS, UserToken,
     Users as ListedUsers,
 };
 use plinth_api::{ErrorCode, Nothing};
 use plinth_client::{Database, Topology};
-use plinth_service::{Answer, Caller, Fails as _, Failure, Json, KnownUser, LED, Query, Routes};
+use plinth_service::{
+    Answer, Caller, Fails as _, Failure, Json, KnownUser, LED, Path, Query, Routes,
+};
 use plinth_system_config::{ANONYMOUS, Stamp, TokenHash, User, UserChange, by_token};
 use plinth_types::{KeyRange, UserName};
 use serde::Deserialize;

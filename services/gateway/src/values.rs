@@ -1,8 +1,8 @@
 //! Single keys, and ranges of them.
 
-use axum::extract::{OriginalUri, State};
+use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
-use http::{HeaderMap, HeaderValue, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Uri, header};
 use plinth_api::gateway::{
     Action, AtomicName, AtomicRequest, KeyAnswer, Operand, ReadVersionAnswer, Written,
 };
@@ -119,14 +119,16 @@ pub(crate) struct PutQuery {
 async fn get_key(
     State(gateway): State<Gateway>,
     admitted: Admitted,
-    OriginalUri(uri): OriginalUri,
+    uri: Uri,
     headers: HeaderMap,
     Query(query): Query<GetQuery>,
 ) -> Result<Response, Failure> {
     let GetQuery { key_b64, consistency, wait, value, value_b64, absent } = query;
     if let Some(key) = suffixed(uri.path(), key_b64.as_deref(), "watch")? {
         let seen = watches::Seen { value, value_b64, absent };
-        return watches::watch(gateway, &admitted, key, seen, wait.as_deref(), &headers).await;
+        // Boxed, or every read would move a future that has room for a watch.
+        return Box::pin(watches::watch(gateway, &admitted, key, seen, wait.as_deref(), &headers))
+            .await;
     }
     let unasked = [
         ("wait", wait.is_some()),
@@ -173,8 +175,7 @@ pub(crate) fn value_answer(answer: KeyAnswer, headers: &HeaderMap) -> Response {
     let response = if accepts(headers, "application/json") {
         tagged(headers, &tag, Json(answer))
     } else {
-        let kind = [(header::CONTENT_TYPE, "application/octet-stream")];
-        tagged(headers, &tag, (kind, answer.value.0))
+        tagged(headers, &tag, Body(answer.value.0))
     };
     with_version(response, version)
 }
@@ -199,7 +200,7 @@ pub(crate) fn accepts(headers: &HeaderMap, kind: &str) -> bool {
 async fn put_key(
     State(gateway): State<Gateway>,
     admitted: Admitted,
-    OriginalUri(uri): OriginalUri,
+    uri: Uri,
     headers: HeaderMap,
     Query(query): Query<PutQuery>,
     Body(body): Body,
@@ -247,7 +248,7 @@ async fn put_key(
 async fn delete_key(
     State(gateway): State<Gateway>,
     admitted: Admitted,
-    OriginalUri(uri): OriginalUri,
+    uri: Uri,
     headers: HeaderMap,
     Query(query): Query<KeyQuery>,
 ) -> Result<Response, Failure> {
@@ -272,7 +273,7 @@ async fn delete_key(
 async fn atomic(
     State(gateway): State<Gateway>,
     admitted: Admitted,
-    OriginalUri(uri): OriginalUri,
+    uri: Uri,
     headers: HeaderMap,
     Query(query): Query<KeyQuery>,
     request: Result<Json<AtomicRequest>, Failure>,
@@ -353,7 +354,7 @@ pub(crate) struct ListQuery {
 async fn get_keys(
     State(gateway): State<Gateway>,
     admitted: Admitted,
-    OriginalUri(uri): OriginalUri,
+    uri: Uri,
     headers: HeaderMap,
     Query(query): Query<ListQuery>,
 ) -> Result<Response, Failure> {
@@ -412,7 +413,7 @@ async fn get_keys(
 async fn put_key_b64(
     state: State<Gateway>,
     admitted: Admitted,
-    uri: OriginalUri,
+    uri: Uri,
     headers: HeaderMap,
     query: Query<PutQuery>,
     body: Body,
@@ -476,6 +477,8 @@ impl Gateway {
 }
 
 pub(crate) fn with_version(mut response: Response, version: Version) -> Response {
-    response.headers_mut().insert(HEADER_VERSION, HeaderValue::from(version.0));
+    response
+        .headers_mut()
+        .insert(const { HeaderName::from_static(HEADER_VERSION) }, HeaderValue::from(version.0));
     response
 }

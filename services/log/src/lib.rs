@@ -42,7 +42,7 @@ mod startup;
 
 use std::sync::Arc;
 
-use plinth_service::{Exit, Host, Mailbox};
+use plinth_service::{Exit, Host, Mailbox, Serving};
 use plinth_store::Disk;
 
 pub use config::{Config, LONGEST_WAIT, Limits};
@@ -55,7 +55,12 @@ pub fn openapi() -> utoipa::openapi::OpenApi {
 }
 
 /// Serves until it is asked to stop or the disk fails.
-pub async fn serve(host: Host, config: Config, disk: Arc<dyn Disk>) -> Exit {
+#[must_use]
+pub fn serve(host: Host, config: Config, disk: Arc<dyn Disk>) -> Serving {
+    Box::pin(start(host, config, disk))
+}
+
+async fn start(host: Host, config: Config, disk: Arc<dyn Disk>) -> Exit {
     let context = host.context();
     context.set_directory(&config.directory);
     let (handle, mut commands) = Mailbox::new("the log", config.limits.commands);

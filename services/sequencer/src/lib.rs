@@ -20,7 +20,7 @@ mod machine;
 
 pub use config::{Config, Limits};
 pub use machine::{Refusal, Sequencer};
-use plinth_service::{Exit, Host, Mailbox};
+use plinth_service::{Exit, Host, Mailbox, Serving};
 
 use crate::driver::{QUEUE, drive};
 
@@ -31,7 +31,12 @@ pub fn openapi() -> utoipa::openapi::OpenApi {
 }
 
 /// Serves until it is asked to stop.
-pub async fn serve(host: Host, config: Config) -> Exit {
+#[must_use]
+pub fn serve(host: Host, config: Config) -> Serving {
+    Box::pin(run(host, config))
+}
+
+async fn run(host: Host, config: Config) -> Exit {
     let context = host.context();
     let (handle, events) = Mailbox::new("the sequencer", QUEUE);
     let routes = http::ROUTES.clone().with_state(handle);

@@ -53,7 +53,7 @@ pub mod window;
 use std::sync::Arc;
 
 pub use config::{Config, Limits};
-use plinth_service::{Exit, Host, Mailbox};
+use plinth_service::{Exit, Host, Mailbox, Serving};
 use plinth_store::Disk;
 pub use refusal::{Breach, Refusal};
 
@@ -64,7 +64,12 @@ pub fn openapi() -> utoipa::openapi::OpenApi {
 }
 
 /// Serves until it is asked to stop, or until its disk fails.
-pub async fn serve(host: Host, config: Config, disk: Arc<dyn Disk>) -> Exit {
+#[must_use]
+pub fn serve(host: Host, config: Config, disk: Arc<dyn Disk>) -> Serving {
+    Box::pin(start(host, config, disk))
+}
+
+async fn start(host: Host, config: Config, disk: Arc<dyn Disk>) -> Exit {
     let context = host.context();
     context.set_directory(&config.directory);
     let (handle, mut commands) = Mailbox::new("the storage", config.limits.commands);

@@ -23,7 +23,7 @@ use tracing::Instrument as _;
 use super::frame::{self, Call, Frame, Kind};
 use super::outbox::Outbox;
 use super::{REQUEST_LIMIT, make_room};
-use crate::shell::Shell;
+use crate::request_metrics::{RequestMetrics, SuccessSeries};
 use crate::{Answer, Context, Failure, Json};
 
 /// The most calls of a link that are worked on at a time. The rest waits in the connection.
@@ -42,12 +42,18 @@ struct LinkRoute<S> {
     method: Method,
     path: &'static str,
     handler: Handler<S>,
+    successes: SuccessSeries,
+}
+
+impl<S> LinkRoute<S> {
+    fn new(method: Method, path: &'static str, handler: Handler<S>) -> Self {
+        LinkRoute { method, path, handler, successes: SuccessSeries::default() }
+    }
 }
 
 impl<S> Clone for LinkRoute<S> {
     fn clone(&self) -> Self {
-        let LinkRoute { method, path, handler } = self;
-        LinkRoute { method: method.clone(), path, handler: Arc::clone(handler) }
+        LinkRoute::new(self.method.clone(), self.path, Arc::clone(&self.handler))
     }
 }
 
@@ -86,7 +92,7 @@ impl<S: Clone + Send + Sync + 'static> LinkRoutes<S> {
             }
             .boxed()
         });
-        self.0.insert(format!("{method} {path}"), LinkRoute { method, path, handler });
+        self.0.insert(format!("{method} {path}"), LinkRoute::new(method, path, handler));
     }
 
     /// Adds those of another set.
@@ -99,7 +105,7 @@ impl<S: Clone + Send + Sync + 'static> LinkRoutes<S> {
         let routes = self.0.into_iter().map(|(name, route)| {
             let (state, inner) = (state.clone(), route.handler);
             let handler: Handler<()> = Arc::new(move |(), request| inner(state.clone(), request));
-            (name, LinkRoute { method: route.method, path: route.path, handler })
+            (name, LinkRoute::new(route.method, route.path, handler))
         });
         LinkRoutes(routes.collect())
     }
@@ -109,7 +115,7 @@ impl<S: Clone + Send + Sync + 'static> LinkRoutes<S> {
 pub(crate) struct LinkServer {
     pub(crate) context: Context,
     pub(crate) routes: LinkRoutes<()>,
-    pub(crate) shell: Arc<Shell>,
+    pub(crate) metrics: Arc<RequestMetrics>,
 }
 
 /// `GET /v1/link`.
@@ -169,6 +175,7 @@ async fn answer(
     let mut running = FuturesUnordered::new();
     let mut aborts: BTreeMap<u64, AbortHandle> = BTreeMap::new();
     let mut buffer = BytesMut::new();
+    let mut closing = std::pin::pin!(server.context.connections().closing());
     let mut is_closing = false;
     loop {
         let takes_more = !is_closing && running.len() < CALLS;
@@ -213,7 +220,7 @@ async fn answer(
                 }
                 make_room(&mut buffer);
             }
-            () = server.context.connections().closing(), if !is_closing => is_closing = true,
+            () = &mut closing, if !is_closing => is_closing = true,
             else => {
                 outbox.is_sent().await;
                 return io::ErrorKind::ConnectionAborted.into();
@@ -255,13 +262,13 @@ pub(super) async fn handle(
     traceparent: &str,
     request: Bytes,
 ) -> Option<Result<Vec<u8>, Failure>> {
-    let LinkRoute { method, path, handler } = server.routes.0.get(name)?;
+    let LinkRoute { method, path, handler, successes } = server.routes.0.get(name)?;
     let began = Instant::now();
     let handling = handler((), request);
     let answer = if traceparent.is_empty() {
         handling.await
     } else {
-        let service = server.shell.service();
+        let service = &server.context.service().to_string();
         let call = ServerCall { method, route: path, service, request_id: "" };
         let span = plinth_telemetry::server_span(call);
         plinth_telemetry::set_parent_from_traceparent(&span, traceparent);
@@ -275,7 +282,7 @@ pub(super) async fn handle(
             problem.code.status()
         }
     };
-    server.shell.observe(method.as_str(), path, status, began.elapsed());
+    server.metrics.observe(method, path, Some(successes), status, began.elapsed());
     Some(answer)
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use axum::extract::{Path, State};
+use axum::extract::State;
 use bytes::Bytes;
 use http::{Request, Response};
 use plinth_api::{
@@ -12,8 +12,8 @@ use plinth_api::{
 };
 use plinth_runtime::{Runtime, Scope, ScopeGuard};
 use plinth_service::{
-    Answer, Caller, Context, Exit, Fails as _, Failure, Host, HostOptions, Json, Query, Routes,
-    Secret, Secrets, Sender, SenderEpoch, Transport,
+    Answer, Caller, Context, Exit, Fails as _, Failure, Host, HostOptions, Json, Path, Query,
+    Routes, Secret, Secrets, Sender, SenderEpoch, Transport,
 };
 use plinth_types::ClusterId;
 use serde::de::DeserializeOwned;

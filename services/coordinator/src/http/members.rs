@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use axum::extract::{Path, State};
+use axum::extract::State;
 use http::HeaderMap;
 use plinth_api::config::PatchQuery;
 use plinth_api::coordinator::{JOIN, JoinRequest, MEMBERS, Members};
 use plinth_api::members::{AddMember, MemberOrdered, ORDER_MEMBER, OrderMember, as_member};
 use plinth_api::{CallError, ErrorCode, Nothing, Outcome, Problem, Target};
-use plinth_service::{Failure, Json, Query};
+use plinth_service::{Failure, Json, Path, Query};
 use plinth_types::ServiceRef;
 use tokio::time::{Instant, sleep};
 

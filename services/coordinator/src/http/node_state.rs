@@ -1,11 +1,11 @@
 //! Orders about nodes: to drain one, to take that back, to remove it.
 
-use axum::extract::{Path, State};
+use axum::extract::State;
 use axum::response::Response;
 use plinth_api::ErrorCode;
 use plinth_api::config::PatchQuery;
 use plinth_api::nodes::{NodeOrdered, OrderNode};
-use plinth_service::{Failure, Json, Query};
+use plinth_service::{Failure, Json, Path, Query};
 use plinth_system_config::NodeState;
 use plinth_types::NodeId;
 
