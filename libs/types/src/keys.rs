@@ -1,6 +1,7 @@
 //! Keys, values and ranges: any bytes.
 
 use std::fmt;
+use std::ops::Bound;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -285,7 +286,25 @@ impl KeyRange {
     /// Whether every key of `other` is in it.
     #[must_use]
     pub fn covers(&self, other: &KeyRange) -> bool {
-        other.is_empty() || self.intersection(other).as_ref() == Some(other)
+        let ends_within = match (&self.to, &other.to) {
+            (None, _) => true,
+            (Some(_), None) => false,
+            (Some(own), Some(other)) => other <= own,
+        };
+        (ends_within && self.from <= other.from) || other.is_empty()
+    }
+
+    /// The key, if the range has exactly one.
+    #[must_use]
+    pub fn as_single(&self) -> Option<&Key> {
+        let before_end = self.to.as_ref()?.as_bytes().strip_suffix(&[0])?;
+        (before_end == self.from.as_bytes()).then_some(&self.from)
+    }
+
+    /// Its bounds, as ordered collections take them.
+    #[must_use]
+    pub fn bounds(&self) -> (Bound<&Key>, Bound<&Key>) {
+        (Bound::Included(&self.from), self.to.as_ref().map_or(Bound::Unbounded, Bound::Excluded))
     }
 
     /// Whether no key is in it.
@@ -303,10 +322,10 @@ impl KeyRange {
     /// The keys in both.
     #[must_use]
     pub fn intersection(&self, other: &KeyRange) -> Option<KeyRange> {
-        let from = self.from.clone().max(other.from.clone());
+        let from = (&self.from).max(&other.from).clone();
         let to = match (&self.to, &other.to) {
             (None, to) | (to, None) => to.clone(),
-            (Some(a), Some(b)) => Some(a.clone().min(b.clone())),
+            (Some(a), Some(b)) => Some(a.min(b).clone()),
         };
         let both = KeyRange { from, to };
         (!both.is_empty()).then_some(both)

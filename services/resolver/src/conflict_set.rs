@@ -1,9 +1,9 @@
-//! Which version wrote each key last: a step function over the key space.
+//! Which version wrote each key last.
 //!
-//! A boundary says: from this key up to the next boundary, this version was the last to write. So
-//! a point costs a lookup, a range what lies in it, and memory grows with the distinct ranges
-//! written within the window, not with keys or commits. What lies before the window is forgotten
-//! step by step: each insertion looks at a few boundaries, so no batch pays for all.
+//! Most writes change a single key, and cost one entry in a map of points. Writes of ranges make a step function over
+//! the key space: a boundary says that from its key up to the next boundary, its version was the last to write. A read
+//! looks at both. Memory grows with the distinct keys and ranges written within the window. What lies before the
+//! window is forgotten step by step, so no batch pays for all.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -14,9 +14,18 @@ use plinth_types::{Key, KeyRange, RangeSet, Version};
 /// three keep the sweep ahead of the growth.
 const SWEEP: usize = 3;
 
+/// Points are swept once in so many insertions: to find the place costs more than to look at a point.
+const POINTS_PER_SWEEP: usize = 64;
+
 /// The last write of each key.
 #[derive(Clone, Debug)]
 pub struct ConflictSet {
+    /// Keys that were written one by one.
+    points: BTreeMap<Key, Version>,
+    /// Where the sweep of points goes on.
+    points_from: Key,
+    /// Insertions since that sweep.
+    insertions: usize,
     /// The version from each key on. Nothing before the first boundary counts as written.
     boundaries: BTreeMap<Key, Version>,
     /// Reads below it can't be judged.
@@ -29,7 +38,14 @@ impl ConflictSet {
     /// Nothing is known of what was written before `oldest`.
     #[must_use]
     pub fn new(oldest: Version) -> ConflictSet {
-        ConflictSet { boundaries: BTreeMap::new(), oldest, sweep_from: Key::default() }
+        ConflictSet {
+            points: BTreeMap::new(),
+            points_from: Key::default(),
+            insertions: 0,
+            boundaries: BTreeMap::new(),
+            oldest,
+            sweep_from: Key::default(),
+        }
     }
 
     /// Reads below this version can't be judged.
@@ -38,10 +54,10 @@ impl ConflictSet {
         self.oldest
     }
 
-    /// How many boundaries there are.
+    /// How many boundaries and points there are.
     #[must_use]
     pub fn boundaries(&self) -> usize {
-        self.boundaries.len()
+        self.boundaries.len() + self.points.len()
     }
 
     /// Forgets, in time, what was written at or before `version`.
@@ -50,7 +66,7 @@ impl ConflictSet {
     }
 
     /// Whether a key of `ranges` was written after `version`, which must not be below the oldest. Each boundary
-    /// that it looks at is one of `budget`. Without any left it says yes: a conflict that is none costs another
+    /// or point that it looks at is one of `budget`. Without any left it says yes: a conflict that is none costs another
     /// try, one that is missed would cost the transaction's isolation.
     #[must_use]
     pub fn written_since(&self, ranges: &[KeyRange], version: Version, budget: &mut usize) -> bool {
@@ -63,22 +79,38 @@ impl ConflictSet {
 
     /// The versions that wrote the keys of `ranges` last. No part of the key space is walked twice,
     /// however often a transaction has read it.
-    fn steps<'a>(&'a self, ranges: &[KeyRange]) -> impl Iterator<Item = Version> + use<'a> {
-        let ranges: RangeSet = ranges.iter().collect();
-        ranges.into_iter().flat_map(move |range| {
+    fn steps(&self, ranges: &[KeyRange]) -> impl Iterator<Item = Version> {
+        let single = ranges.iter().filter_map(KeyRange::as_single);
+        let single =
+            single.map(|key| self.at(key).max(self.points.get(key).copied().unwrap_or_default()));
+        let wide: RangeSet = ranges.iter().filter(|range| range.as_single().is_none()).collect();
+        let wide = wide.into_iter().flat_map(move |range| {
             // The step that the range begins in, then every step that begins inside it.
             let first = self.boundaries.range::<Key, _>(..=&range.from).next_back();
             let end = range.to.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
             let inside = self.boundaries.range::<Key, _>((Bound::Excluded(&range.from), end));
-            first.into_iter().chain(inside).map(|(_, written)| *written)
-        })
+            let points = self.points.range::<Key, _>(range.bounds());
+            first.into_iter().chain(inside).chain(points).map(|(_, written)| *written)
+        });
+        single.chain(wide)
     }
 
     /// Notes that `range` was written at `version`, which must not be below an earlier one.
     pub fn insert(&mut self, range: &KeyRange, version: Version) {
-        if range.is_empty() {
-            return;
+        if let Some(key) = range.as_single() {
+            self.points.insert(key.clone(), version);
+        } else if !range.is_empty() {
+            self.insert_range(range, version);
         }
+        self.insertions += 1;
+        if self.insertions >= POINTS_PER_SWEEP {
+            self.sweep_points();
+            // Old boundaries must also go when no range is written any more.
+            self.sweep();
+        }
+    }
+
+    fn insert_range(&mut self, range: &KeyRange, version: Version) {
         let after = range.to.as_ref().map(|to| (to.clone(), self.at(to)));
         match &range.to {
             Some(to) => {
@@ -96,7 +128,17 @@ impl ConflictSet {
         self.sweep();
     }
 
-    /// The version that wrote `key` last.
+    /// Looks at the next points, and drops those that are too old to matter.
+    fn sweep_points(&mut self) {
+        let from = std::mem::take(&mut self.points_from);
+        let count = SWEEP * std::mem::take(&mut self.insertions);
+        let next = self.points.range::<Key, _>(&from..).nth(count).map(|(key, _)| key.clone());
+        let swept = (Bound::Included(from), next.clone().map_or(Bound::Unbounded, Bound::Excluded));
+        self.points.extract_if(swept, |_, written| *written <= self.oldest).for_each(drop);
+        self.points_from = next.unwrap_or_default();
+    }
+
+    /// The version that last wrote a range with `key` in it.
     fn at(&self, key: &Key) -> Version {
         let step = self.boundaries.range::<Key, _>(..=key).next_back();
         step.map_or(Version::ZERO, |(_, version)| *version)
@@ -188,7 +230,7 @@ mod tests {
             let key = Key::from(format!("k{number:02}").as_str());
             set.insert(&KeyRange::single(&key), Version(1));
         }
-        let mut budget = 1_000;
+        let mut budget = 500;
         let mut is_written = || set.written_since(&[KeyRange::all()], Version(1), &mut budget);
         let answers: Vec<bool> = (0..10).map(|_| is_written()).collect();
         let (looked, refused) = answers.split_at(answers.iter().position(|yes| *yes).unwrap());
@@ -255,7 +297,7 @@ mod tests {
         fn agrees_with_a_naive_model(
             steps in proptest::collection::vec(
                 (ranges(), proptest::collection::vec(ranges(), 0..5), 0u64..12, 0u64..3),
-                1..60,
+                1..200,
             ),
             window in 1u64..20,
         ) {
