@@ -46,6 +46,10 @@ pub struct Limits {
     pub clear_bytes: usize,
     /// How long a log may wait before it answers that there is nothing new.
     pub pull_wait: Duration,
+    /// The pause between two pulls of a tag that no request reads or watches.
+    pub pull_pause: Duration,
+    /// The pause between two pops of the system tag at a log. Each costs the log a write, and that tag holds next to nothing.
+    pub pop_pause: Duration,
     /// Bytes that a log is asked for at a time, about.
     pub pull_bytes: u64,
     /// How long a log may take, beyond what it was asked to wait.
@@ -73,6 +77,8 @@ impl Default for Limits {
             window_bytes: 512 << 20,
             clear_bytes: 1 << 20,
             pull_wait: Duration::from_secs(1),
+            pull_pause: Duration::from_millis(25),
+            pop_pause: Duration::from_millis(400),
             pull_bytes: 4 << 20,
             peer_timeout: Duration::from_secs(1),
             page_bytes: 1 << 20,

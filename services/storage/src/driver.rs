@@ -6,6 +6,7 @@ mod copies;
 mod followers;
 mod log_stream;
 mod persistence;
+mod pull_pauses;
 mod requests;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +32,7 @@ use tokio::time::Instant;
 
 use self::copies::{PageWrite, WaitingPage};
 use self::followers::Follower;
+use self::pull_pauses::Pause;
 use crate::config::Limits;
 use crate::copy_client::Fetched;
 use crate::log_client::{Next, Pulled, Task};
@@ -145,6 +147,10 @@ pub(crate) struct Driver {
     behind: BTreeSet<Tag>,
     /// Pullers that wait until the disk has taken some of what they brought.
     held: BTreeMap<Tag, oneshot::Sender<Next>>,
+    /// Pullers that wait because no request needs what they bring.
+    pauses: BTreeMap<Tag, Pause>,
+    /// When each tag was last read.
+    last_reads: BTreeMap<Tag, Instant>,
     /// Tags that no log brings, each with the reason.
     stuck: BTreeMap<Tag, String>,
     /// Tags of which it has lost what it had made durable.
@@ -210,6 +216,8 @@ impl Driver {
             session: 0,
             behind: BTreeSet::new(),
             held: BTreeMap::new(),
+            pauses: BTreeMap::new(),
+            last_reads: BTreeMap::new(),
             stuck: BTreeMap::new(),
             lacks: BTreeSet::new(),
             lost,
@@ -229,6 +237,7 @@ impl Driver {
     /// Works until the disk fails, or an invariant is found broken.
     pub(crate) async fn run(mut self, commands: &mut mpsc::Receiver<Command>) -> Exit {
         loop {
+            self.resume_pulls();
             // Questions for the configuration are not answered while it is being written.
             let writing = self.streams.get(&Tag::SYSTEM).is_some_and(Stream::is_writing);
             let deadlines = [
@@ -239,6 +248,7 @@ impl Driver {
                 self.followers_due(),
                 self.configs.deadline().filter(|_| !writing),
                 self.pages_due(),
+                self.pauses.values().map(|pause| pause.until).min(),
             ];
             let deadline = deadlines.into_iter().flatten().min();
             let step = tokio::select! {
@@ -266,8 +276,9 @@ impl Driver {
                 let _ = reply.send(result.map(|()| Nothing {}).map_err(Failure::from));
             }
             Command::Read(request, reply) => {
-                let deadline = Instant::now() + self.limits.read_wait;
-                self.read(request, reply, deadline);
+                let now = Instant::now();
+                self.note_read(&request, now);
+                self.read(request, reply, now + self.limits.read_wait);
             }
             Command::Size(request, reply) => {
                 let _ = reply.send(self.size(request).map_err(Failure::from));

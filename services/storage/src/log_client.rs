@@ -170,7 +170,12 @@ async fn pop_on(context: Context, limits: Limits, pop: Pop) {
         let version = *durable.borrow();
         let request = PopRequest { epoch, tag, store, version };
         match context.peers().call(&log, &POP, &request, Some(epoch), limits.peer_timeout).await {
-            Ok(_) => (popped, round) = (version, 0),
+            Ok(_) => {
+                (popped, round) = (version, 0);
+                if tag == Tag::SYSTEM {
+                    sleep(limits.pop_pause).await;
+                }
+            }
             Err(error) => {
                 tracing::debug!(log = log.address, %tag, %error, "the log can't be popped");
                 round += 1;

@@ -167,6 +167,10 @@ impl Stream {
         self.term.as_ref().is_some_and(|term| term.joining)
     }
 
+    pub(crate) fn tag(&self) -> Tag {
+        self.tag
+    }
+
     /// Everything up to here is applied.
     #[must_use]
     pub fn version(&self) -> Version {
@@ -470,14 +474,17 @@ impl Stream {
         for range in &changes.cleared {
             records::delete_keys(&mut batch, self.tag, range);
         }
-        for (key, (changed, value)) in changes.values {
-            if let Some(changed) = self.window.kept_version(changed).filter(|_| !key.is_system()) {
+        // Two ascending runs: RocksDB inserts a key fastest right after the one before.
+        for (key, (changed, value)) in &changes.values {
+            if let Some(changed) = self.window.kept_version(*changed).filter(|_| !key.is_system()) {
                 let row = key.version_row().0;
                 match value {
                     Some(_) => batch.put(table, row, changed.to_value().0),
                     None => batch.delete(table, row),
                 };
             }
+        }
+        for (key, (_, value)) in changes.values {
             match value {
                 Some(value) => batch.put(table, key.0, value.0),
                 None => batch.delete(table, key.0),

@@ -11,16 +11,17 @@
 //! Each user's key has a row with the version of its last change. The window has no chains for these rows: it finds
 //! them in the keys' chains.
 
+mod chains;
 mod reads;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::Bound;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use plinth_api::storage::KeyChange;
 use plinth_store::{Direction, Rows, StoreError};
 use plinth_types::{Epoch, Key, KeyRange, Mutation, Value, Version};
 
+use self::chains::Chains;
 pub use self::reads::Cut;
 use self::reads::split;
 use crate::cleared::Cleared;
@@ -106,8 +107,8 @@ impl Change {
 struct Step {
     version: Version,
     epoch: Epoch,
-    /// Those whose chains it is in.
-    keys: BTreeSet<Key>,
+    /// Those whose chains it is in, each once.
+    keys: Vec<Key>,
     /// Ranges that it cleared as a whole.
     cleared: Vec<KeyRange>,
     /// Whether some of what it replaced was left on disk.
@@ -133,10 +134,7 @@ pub struct Changes {
 /// The window of one tag.
 #[derive(Clone, Debug, Default)]
 pub struct Window {
-    /// The first item of a chain holds from before everything in the window.
-    chains: BTreeMap<Key, Vec<Change>>,
-    /// Those whose newest value there is: all that a clear has to look at.
-    set: BTreeSet<Key>,
+    chains: Chains,
     cleared: Cleared,
     steps: VecDeque<Step>,
     bytes: usize,
@@ -233,7 +231,7 @@ impl Window {
         key: &Key,
         room: &mut ValueBudget,
     ) -> Result<bool, StoreError> {
-        if self.chains.contains_key(key) {
+        if self.chains.get(key).is_some() {
             return Ok(true);
         }
         if room.keys == 0 {
@@ -286,7 +284,7 @@ impl Window {
     fn begin_chain(&mut self, key: &Key, changed: Version, before: Content) {
         let first = Change { version: changed, content: before };
         self.bytes += first.bytes() + key.0.len();
-        self.chains.insert(key.clone(), vec![first]);
+        self.chains.begin(key, first);
         // What hid the disk until now must be in the chain, as if it had been a clear of this key.
         if let Some(cleared) = self.cleared.at(key.as_bytes()) {
             self.change(key, cleared, None);
@@ -295,19 +293,22 @@ impl Window {
 
     /// Puts the newest value into a key's chain.
     fn change(&mut self, key: &Key, version: Version, value: Option<Value>) {
-        let step = self.steps.binary_search_by_key(&version, |step| step.version);
-        let step = step.ok().and_then(|step| self.steps.get_mut(step));
-        let (Some(step), Some(chain)) = (step, self.chains.get_mut(key)) else { return };
-        step.keys.insert(key.clone());
-        match &value {
-            Some(_) => self.set.insert(key.clone()),
-            None => self.set.remove(key),
+        let step = match self.steps.back() {
+            Some(last) if last.version == version => Ok(self.steps.len() - 1),
+            _ => self.steps.binary_search_by_key(&version, |step| step.version),
         };
-        let replaced = chain.pop_if(|last| last.version == version);
-        let change = Change { version, content: Content::Value(value) };
-        self.bytes += change.bytes();
-        self.bytes -= replaced.map_or(0, |replaced| replaced.bytes());
-        chain.push(change);
+        let Some(step) = step.ok().and_then(|step| self.steps.get_mut(step)) else { return };
+        self.chains.update(key, |chain| {
+            let replaced = chain.pop_if(|last| last.version == version);
+            // No step names the key for the first item, which came from the disk.
+            if replaced.is_none() || chain.is_empty() {
+                step.keys.push(key.clone());
+            }
+            let change = Change { version, content: Content::Value(value) };
+            self.bytes += change.bytes();
+            self.bytes -= replaced.map_or(0, |replaced| replaced.bytes());
+            chain.push(change);
+        });
     }
 
     /// Notes what a user's key is about to become.
@@ -342,7 +343,7 @@ impl Window {
         version: Version,
         room: &mut usize,
     ) -> Result<(), StoreError> {
-        let set: Vec<Key> = self.set.range::<Key, _>(bounds(range)).cloned().collect();
+        let set: Vec<Key> = self.chains.present(range).cloned().collect();
         for key in set {
             self.tell(&key, None);
             self.change(&key, version, None);
@@ -350,7 +351,7 @@ impl Window {
         if let Some(rows) = self.few_rows(base, range, version, room)? {
             for (key, value) in rows {
                 let key = Key(key);
-                if !self.chains.contains_key(&key) {
+                if self.chains.get(&key).is_none() {
                     let changed = self.version_on_disk(base, &key)?;
                     self.begin_chain(&key, changed, Content::Value(Some(Value(value))));
                     self.tell(&key, None);
@@ -414,7 +415,7 @@ impl Window {
     #[must_use]
     pub fn changes(&self, from: Version, to: Version, limit: usize) -> Changes {
         let mut changes = Changes { version: to, ..Changes::default() };
-        let mut bytes = 0;
+        let (mut values, mut bytes) = (Vec::new(), 0);
         for step in self.between(from, to) {
             for key in &step.keys {
                 let value = self
@@ -423,7 +424,7 @@ impl Window {
                     .and_then(|chain| Window::at(chain, step.version))
                     .flatten();
                 bytes += key.0.len() + value.map_or(0, |value| value.0.len());
-                changes.values.insert(key.clone(), (step.version, value.cloned()));
+                values.push((key.clone(), (step.version, value.cloned())));
             }
             changes.cleared.extend_from_slice(&step.cleared);
             if step.leaves_old || !step.cleared.is_empty() {
@@ -434,7 +435,11 @@ impl Window {
                 break;
             }
         }
-        changes
+        // Sorted once, which is faster than key by key. The sort is stable, so a key's newest value comes first.
+        values.reverse();
+        values.sort_by(|(a, _), (b, _)| a.cmp(b));
+        values.dedup_by(|(a, _), (b, _)| a == b);
+        Changes { values: values.into_iter().collect(), ..changes }
     }
 
     /// Whether anything changed after `from`, up to `to`.
@@ -488,29 +493,18 @@ impl Window {
 
     /// Shortens a chain by what `shorten` drops from it. A chain of one value is what the disk has.
     fn trim(&mut self, key: &Key, shorten: impl FnOnce(&mut Vec<Change>) -> usize) {
-        let Some(chain) = self.chains.get_mut(key) else {
-            return;
-        };
-        let mut freed = shorten(chain);
-        let is_set = chain.last().and_then(Change::value).is_some();
-        if let [only] = chain.as_slice() {
-            freed += only.bytes() + key.0.len();
-            self.chains.remove(key);
-            self.set.remove(key);
-        } else if is_set {
-            self.set.insert(key.clone());
-        } else {
-            self.set.remove(key);
-        }
-        self.bytes = self.bytes.saturating_sub(freed);
+        self.chains.update(key, |chain| {
+            let mut freed = shorten(chain);
+            if let [only] = chain.as_slice() {
+                freed += only.bytes() + key.0.len();
+                chain.clear();
+            }
+            self.bytes = self.bytes.saturating_sub(freed);
+        });
     }
 }
 
 /// What a range in memory costs.
 fn cost(range: &KeyRange) -> usize {
     range.from.0.len() + range.to.as_ref().map_or(0, |to| to.0.len()) + OVERHEAD
-}
-
-fn bounds(range: &KeyRange) -> (Bound<&Key>, Bound<&Key>) {
-    (Bound::Included(&range.from), range.to.as_ref().map_or(Bound::Unbounded, Bound::Excluded))
 }

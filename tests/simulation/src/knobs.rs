@@ -89,6 +89,8 @@ fn limits(draw: &mut Draw<'_>, shape: &mut Shape) {
     draw.knob("window_bytes", &mut storage.window_bytes, &[2_000, 20_000, 100_000]);
     draw.knob("read_bytes", &mut storage.read_bytes, &[200, 2_000]);
     draw.knob("read_wait", &mut storage.read_wait, &[ms(50), ms(300)]);
+    draw.knob("pull_pause", &mut storage.pull_pause, &[ms(0), ms(100)]);
+    draw.knob("pop_pause", &mut storage.pop_pause, &[ms(0), ms(20)]);
     draw.knob("pull_wait", &mut storage.pull_wait, &[ms(20), ms(200), ms(5_000)]);
     draw.knob("storage pull_bytes", &mut storage.pull_bytes, &[1, 2_000]);
     draw.knob("retry_delay", &mut storage.retry_delay, &[ms(5), ms(200)]);
@@ -117,7 +119,7 @@ mod tests {
                 turn(&*Simulation::new(seed, Options::default()).random("knobs"), &mut shape);
             assert_eq!(turned, again);
         }
-        assert_eq!(names.len(), 32, "{names:?}");
+        assert_eq!(names.len(), 34, "{names:?}");
         assert!((100..250).contains(&untouched), "{untouched}");
     }
 }

@@ -83,6 +83,7 @@ impl Driver {
         self.tasks.clear();
         self.behind.clear();
         self.held.clear();
+        self.pauses.clear();
         self.stuck.clear();
         self.lacks.clear();
         self.due.clear();

@@ -198,6 +198,7 @@ impl Driver {
         let ranges = stream.ranges().to_vec();
         stream.begin_copy(ranges);
         self.held.remove(&tag);
+        self.pauses.remove(&tag);
         self.due.remove(&tag);
         self.fetch(tag, self.fence.epoch(), &joining);
         self.show_streams();

@@ -8,6 +8,7 @@ use plinth_types::{Epoch, Tag, Version};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::pull_pauses::Pause;
 use super::{CHECK, Driver, Watch, disk_failed};
 use crate::log_client::{self, Next, Place, Pop, Pull, Pulled};
 use crate::stream::{Accepted, Stream, Unusable};
@@ -117,6 +118,9 @@ impl Driver {
         }
         if stream.is_congested(self.limits.window_bytes) {
             self.held.insert(tag, next);
+        } else if end > known_committed && committed > before {
+            // It has caught up, and commits go on.
+            self.pauses.insert(tag, Pause { until: Instant::now() + self.limits.pull_pause, next });
         } else {
             let _ = next.send(Next::Go(place(stream)));
         }

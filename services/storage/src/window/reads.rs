@@ -6,7 +6,7 @@ use plinth_api::storage::{KeyValue, RangeAnswer};
 use plinth_store::{Direction, Rows, StoreError};
 use plinth_types::{Key, KeyRange, Value, Version};
 
-use super::{Base, Change, Content, SCAN, Window, bounds};
+use super::{Base, Change, Content, SCAN, Window};
 
 /// How much of a range to read.
 #[derive(Clone, Copy, Debug)]
@@ -120,7 +120,7 @@ impl Window {
         let mut merged: BTreeMap<Key, Value> =
             rows.into_iter().map(|(key, value)| (Key(key), Value(value))).collect();
         if !part.is_empty() {
-            for (key, chain) in self.chains.range::<Key, _>(bounds(part)) {
+            for (key, chain) in self.chains.within(part) {
                 match Window::at(chain, version) {
                     Some(Some(value)) => drop(merged.insert(key.clone(), value.clone())),
                     Some(None) => drop(merged.remove(key)),
@@ -129,7 +129,7 @@ impl Window {
             }
         }
         if let Some(of) = part.of_version_rows().filter(|of| !of.is_empty()) {
-            for (key, chain) in self.chains.range::<Key, _>(bounds(&of)) {
+            for (key, chain) in self.chains.within(&of) {
                 match self.changed_at(chain, version) {
                     Some(Some(changed)) => {
                         drop(merged.insert(key.version_row(), changed.to_value()));

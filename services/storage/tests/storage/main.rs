@@ -9,4 +9,5 @@ mod damage;
 mod fixture;
 mod model;
 mod newcomers;
+mod pull_pauses;
 mod service;
