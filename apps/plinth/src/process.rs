@@ -22,6 +22,9 @@ use crate::roster::{self, World};
 /// How long an ending process tries to send the spans it still has.
 const FLUSH: Duration = Duration::from_millis(300);
 
+/// A log in a process of its own may block its thread for syncs that are shorter than this.
+const INLINE_SYNC: Duration = Duration::from_millis(3);
+
 /// The exit status of a request that the cluster refuses or of a failure.
 pub(crate) const FAILURE: u8 = 1;
 /// The exit status of a wrong use.
@@ -109,7 +112,10 @@ impl Threads {
 
 /// Runs a service, but a foreman, as this process.
 pub(crate) fn run(disk: MakeDisk, kind: ServiceKind, args: &ServiceArgs) -> ExitCode {
-    run_with(disk, kind, args, Threads::One, roster::run)
+    run_with(disk, kind, args, Threads::One, |mut world, launch| {
+        world.tuning.log.inline_sync = INLINE_SYNC;
+        roster::run(world, launch)
+    })
 }
 
 /// Runs whatever is made of a launch as this process.

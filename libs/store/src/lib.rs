@@ -185,6 +185,15 @@ pub trait Store: Send + Sync {
         batch: Batch,
         durability: Durability,
     ) -> BoxFuture<'static, Result<(), StoreError>>;
+
+    /// The same, but the call itself may write and sync, and so block, if no other write is under way.
+    fn write_inline(
+        &self,
+        batch: Batch,
+        durability: Durability,
+    ) -> BoxFuture<'static, Result<(), StoreError>> {
+        self.write(batch, durability)
+    }
 }
 
 /// The refusal of a table that was not named when the store was opened.

@@ -1,9 +1,10 @@
-//! The task that owns the machine, and how requests reach it. Calls to peers run in tasks of their
-//! own; what they bring comes back here as an event.
+//! The task that owns the machine, and how requests reach it. Calls to peers run side by side in this
+//! task; what they bring comes back here as an event.
 
 use std::collections::BTreeMap;
 
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use plinth_api::commit_proxy::{
     Assignment, Committed, Opening, Rate, RateAnswer, ReadVersion, ReadVersionRequest, Status,
@@ -11,7 +12,6 @@ use plinth_api::commit_proxy::{
 use plinth_service::{Context, Exit, Mailbox};
 use plinth_types::Epoch;
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 use tracing::{Instrument as _, Span};
 
@@ -78,12 +78,7 @@ pub(crate) async fn drive(
         let tick = driver.machine.next_tick().map(|at| driver.started + at);
         tokio::select! {
             biased;
-            Some(done) = driver.calls.next() => {
-                // Neither a panic nor the end of the scope is answered here: both end the service.
-                if let Ok(Some(done)) = done {
-                    driver.done(done);
-                }
-            }
+            Some(done) = driver.calls.next() => driver.done(done),
             () = sleep_until(tick.unwrap_or(driver.started)), if tick.is_some() => driver.tick(),
             event = events.recv() => match event {
                 Some(event) => driver.event(event),
@@ -109,7 +104,7 @@ struct Driver {
     /// The trace of the newest batch with transactions: the empty batch that follows joins it. Not
     /// its span, which must end with the batch to be exported.
     last_batch: Option<String>,
-    calls: FuturesUnordered<JoinHandle<Option<Done>>>,
+    calls: FuturesUnordered<BoxFuture<'static, Done>>,
     /// The moment that the machine counts from.
     started: Instant,
     exit: Option<Exit>,
@@ -224,7 +219,7 @@ impl Driver {
                     let span = self.begin_span(batch, &tickets, members.epoch);
                     if let Some(request) = request {
                         let call = calls::ask_version(self.peers(), members, batch, request);
-                        self.spawn("version", call.instrument(span));
+                        self.start(call.instrument(span));
                     }
                 }
                 Command::Resolve { batch, members, requests } => {
@@ -233,7 +228,7 @@ impl Driver {
                         plinth_telemetry::record_version(&span, request.version.0);
                     }
                     let call = calls::resolve(self.peers(), members, batch, requests);
-                    self.spawn("resolution", call.instrument(span));
+                    self.start(call.instrument(span));
                 }
                 Command::Push { batch, members, mut entries } => {
                     let span = self.span_of(batch);
@@ -247,9 +242,9 @@ impl Driver {
                     let call = calls::push(self.peers(), members, batch, entries, skipped);
                     if rash {
                         drop(self.context.scope().spawn("push", call));
-                        self.spawn("no push", std::future::ready(Done::Logged(batch)));
+                        self.start(std::future::ready(Done::Logged(batch)));
                     } else {
-                        self.spawn("push", call.instrument(span));
+                        self.start(call.instrument(span));
                     }
                 }
                 Command::Report { batch, members, request } => {
@@ -257,9 +252,9 @@ impl Driver {
                     let call = calls::report(self.peers(), members, batch, request);
                     if self.context.runtime().fault("commit_proxy.answer_before_reported") {
                         drop(self.context.scope().spawn("report", faults::late(call)));
-                        self.spawn("no report", std::future::ready(Done::Reported(batch)));
+                        self.start(std::future::ready(Done::Reported(batch)));
                     } else {
-                        self.spawn("report", call.instrument(span));
+                        self.start(call.instrument(span));
                     }
                 }
                 Command::AskReadVersion { round, tickets, members } => {
@@ -267,7 +262,7 @@ impl Driver {
                     let span = parent(spans.map(|waiting| &waiting.span));
                     let confirm = !self.context.runtime().fault("commit_proxy.skip_confirmation");
                     let call = calls::read_version(self.peers(), members, round, confirm);
-                    self.spawn("read version", call.instrument(span));
+                    self.start(call.instrument(span));
                 }
                 Command::AnswerCommit { ticket, result } => {
                     self.meters.answer(result.as_ref().err());
@@ -297,8 +292,8 @@ impl Driver {
         self.context.peers().clone()
     }
 
-    fn spawn(&mut self, name: &'static str, call: impl Future<Output = Done> + Send + 'static) {
-        self.calls.push(self.context.scope().spawn(name, call));
+    fn start(&mut self, call: impl Future<Output = Done> + Send + 'static) {
+        self.calls.push(Box::pin(call));
     }
 
     /// The span that a batch has until it ends.
@@ -309,19 +304,23 @@ impl Driver {
         span
     }
 
-    /// The batch's own span, in the trace of its first sampled transaction.
+    /// The batch's own span, in the trace of its first sampled transaction. None if no transaction is traced.
     fn batch_span(&mut self, tickets: &[Ticket], epoch: Epoch) -> Span {
-        let service = self.context.service().to_string();
-        let span = || plinth_telemetry::step_span("commit_batch", &service);
+        let span =
+            || plinth_telemetry::step_span("commit_batch", &self.context.service().to_string());
+        let last = self.last_batch.take();
         let span = if tickets.is_empty() {
+            let Some(last) = last else { return Span::none() };
             let span = span();
-            if let Some(last) = self.last_batch.take() {
-                plinth_telemetry::set_parent_from_traceparent(&span, &last);
-            }
+            plinth_telemetry::set_parent_from_traceparent(&span, &last);
             span
         } else {
             let spans = tickets.iter().filter_map(|ticket| self.commits.get(ticket));
-            let span = parent(spans.map(|waiting| &waiting.span)).in_scope(span);
+            let parent = parent(spans.map(|waiting| &waiting.span));
+            if parent.is_none() {
+                return parent;
+            }
+            let span = parent.in_scope(span);
             self.last_batch = plinth_telemetry::traceparent(&span);
             span
         };

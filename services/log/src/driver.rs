@@ -123,6 +123,10 @@ pub(crate) struct Driver {
     write: Option<Write>,
     copying: Option<Copying>,
     full: bool,
+    /// How long the last synced write took.
+    last_sync: Duration,
+    /// Whether a read has asked for a confirmation since the last write began.
+    is_read: bool,
     /// What of the store can't be read back.
     damage: Option<String>,
     /// Why the store takes nothing more.
@@ -158,6 +162,8 @@ impl Driver {
             write: None,
             copying: None,
             full: false,
+            last_sync: Duration::MAX,
+            is_read: false,
             damage: None,
             refused: None,
             fsync_seconds,
@@ -223,6 +229,7 @@ impl Driver {
                 answer(reply, result.map(|()| Nothing {}));
             }
             Command::Confirm(epoch, reply) => {
+                self.is_read = true;
                 let result = match self.context.runtime().fault("log.confirm_stale") {
                     true => Ok(()),
                     false => self.machine.confirm(epoch),
@@ -464,8 +471,10 @@ impl Driver {
             rows.retain(|row| !matches!(row, Row::Entry(_)));
         }
         let spans = self.fsync_spans(&rows);
+        let began = Instant::now();
         let done = self.store_write(&rows, mark)?;
-        self.write = Some(Write { rows, mark, began: Instant::now(), spans, done });
+        self.is_read = false;
+        self.write = Some(Write { rows, mark, began, spans, done });
         Ok(())
     }
 
@@ -479,7 +488,13 @@ impl Driver {
         let careless = self.context.runtime().fault("log.ack_before_sync");
         let durability =
             if mark.urgent() && !careless { Durability::Synced } else { Durability::Buffered };
-        Ok(self.store.write(batch, durability))
+        // Writing on this thread saves two switches of threads, but holds up whatever comes meanwhile.
+        let may_block = self.last_sync < self.limits.inline_sync && !self.is_read;
+        Ok(if may_block {
+            self.store.write_inline(batch, durability)
+        } else {
+            self.store.write(batch, durability)
+        })
     }
 
     fn fsync_spans(&self, rows: &[Row]) -> Vec<Span> {
@@ -490,6 +505,7 @@ impl Driver {
         versions
             .filter_map(|version| self.pushes.get(&version).map(|pushes| (version, pushes)))
             .flat_map(|(version, pushes)| pushes.iter().map(move |push| (version, push)))
+            .filter(|(_, push)| !push.span.is_none())
             .map(|(version, push)| {
                 let span = push.span.in_scope(|| step_span("fsync", &self.service));
                 record_epoch(&span, push.epoch.0);
@@ -515,8 +531,11 @@ impl Driver {
         if std::mem::take(&mut self.full) {
             self.context.set_check("disk", Ok(()));
         }
-        if let Some(seconds) = self.fsync_seconds.as_ref().filter(|_| write.mark.urgent()) {
-            seconds.observe(write.began.elapsed().as_secs_f64());
+        if write.mark.urgent() {
+            self.last_sync = write.began.elapsed();
+            self.fsync_seconds
+                .iter()
+                .for_each(|seconds| seconds.observe(self.last_sync.as_secs_f64()));
         }
         drop(write.spans);
         self.machine.synced(write.mark);

@@ -82,4 +82,17 @@ impl Store for JournalStore {
         }
         self.writer.write(batch, durability)
     }
+
+    fn write_inline(
+        &self,
+        batch: Batch,
+        durability: Durability,
+    ) -> BoxFuture<'static, Result<(), StoreError>> {
+        if self.engine.undeclared(&batch).is_none()
+            && let Some(outcome) = self.writer.try_inline(&batch, durability)
+        {
+            return futures::future::ready(outcome).boxed();
+        }
+        self.write(batch, durability)
+    }
 }
