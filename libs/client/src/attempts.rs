@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -37,24 +38,18 @@ pub(crate) enum Attempt<T> {
 }
 
 /// Attempts until a deadline.
-pub(crate) struct Attempts {
+pub(crate) struct Attempts<'a> {
     topology: watch::Receiver<Option<Arc<Topology>>>,
-    followed: Followed,
+    followed: &'a Followed,
     deadline: Deadline,
     /// How long to wait before the next attempt; none before the first.
     pause: Option<Duration>,
-    last: String,
+    last: Option<String>,
 }
 
-impl Attempts {
-    pub(crate) fn new(followed: &Followed, deadline: Deadline) -> Attempts {
-        Attempts {
-            topology: followed.watch(),
-            followed: followed.clone(),
-            deadline,
-            pause: None,
-            last: "no director tells the layout".to_owned(),
-        }
+impl<'a> Attempts<'a> {
+    pub(crate) fn new(followed: &'a Followed, deadline: Deadline) -> Attempts<'a> {
+        Attempts { topology: followed.watch(), followed, deadline, pause: None, last: None }
     }
 
     /// What to make the next attempt on, and the time that is left for it: an epoch that accepts
@@ -72,7 +67,21 @@ impl Attempts {
 
     async fn next_where(
         &mut self,
-        usable: impl Fn(&Topology) -> bool,
+        usable: fn(&Topology) -> bool,
+    ) -> Result<(Arc<Topology>, Duration), ClientError> {
+        if self.pause.is_none() {
+            let current = self.topology.borrow_and_update().clone();
+            let left = self.deadline.left();
+            if let Some(topology) = current.filter(|topology| usable(topology) && !left.is_zero()) {
+                return Ok((topology, left));
+            }
+        }
+        self.wait_for(usable).boxed().await
+    }
+
+    async fn wait_for(
+        &mut self,
+        usable: fn(&Topology) -> bool,
     ) -> Result<(Arc<Topology>, Duration), ClientError> {
         if let Some(pause) = self.pause {
             // A new layout is worth an attempt at once; else the same peers get a moment.
@@ -94,14 +103,17 @@ impl Attempts {
             Some(topology) if !left.is_zero() => Ok((topology, left)),
             _ => Err(ClientError::Unavailable {
                 within_ms: u64::try_from(self.deadline.within.as_millis()).unwrap_or(u64::MAX),
-                detail: std::mem::take(&mut self.last),
+                detail: self
+                    .last
+                    .take()
+                    .unwrap_or_else(|| "no director tells the layout".to_owned()),
             }),
         }
     }
 
     pub(crate) fn failed(&mut self, why: String) {
         self.followed.doubt();
-        self.last = why;
+        self.last = Some(why);
         self.pause = Some(self.pause.map_or(PAUSE, |pause| (pause * 2).min(MAX_PAUSE)));
     }
 }

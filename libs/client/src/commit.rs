@@ -47,12 +47,15 @@ pub(crate) struct Commit {
     pub(crate) stamps: Vec<StampPlace>,
     /// It writes and reads a key of its own already, or does no harm when it is done twice.
     pub(crate) is_marked: bool,
+    /// It has asked for no read version, so the rate limit has not counted it yet.
+    pub(crate) begins: bool,
 }
 
 impl From<Commit> for CommitRequest {
     /// Of no epoch yet.
     fn from(commit: Commit) -> CommitRequest {
-        let Commit { read_version, reads, writes, mutations, stamps, is_marked: _ } = commit;
+        let Commit { read_version, reads, writes, mutations, stamps, begins, is_marked: _ } =
+            commit;
         CommitRequest {
             epoch: Epoch::ZERO,
             read_version,
@@ -61,7 +64,7 @@ impl From<Commit> for CommitRequest {
             mutations,
             stamps,
             system: false,
-            begins: false,
+            begins,
             has_attempt: false,
         }
     }
@@ -135,7 +138,7 @@ impl Database {
             let doubt = unknown.take();
             if doubt.is_some()
                 && let Some(marker) = &marker
-                && let Some(committed) = self.marked(marker, deadline).await?
+                && let Some(committed) = Box::pin(self.marked(marker, deadline)).await?
             {
                 return Ok(committed);
             }

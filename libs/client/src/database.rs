@@ -1,8 +1,11 @@
 //! A cluster, as a client sees it.
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::maybe_done;
 use plinth_api::commit_proxy::Committed;
 use plinth_api::{CallError, ErrorCode};
 use plinth_runtime::{Runtime, Scope, ScopeGuard};
@@ -25,6 +28,20 @@ const BACKOFF: Duration = Duration::from_millis(4);
 const MAX_BACKOFF: Duration = Duration::from_millis(500);
 /// How old a version may be that a snapshot is read at.
 const SNAPSHOT_AGE: Duration = Duration::from_secs(1);
+
+/// How old a version may be for [`FirstRead::Cached`]. The older it is, the likelier is a conflict.
+const CACHED_AGE: Duration = Duration::from_millis(20);
+
+/// At which version the first attempt of [`Database::run_from`] reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FirstRead {
+    /// One that it asks for.
+    Latest,
+    /// One that this client has just learnt, if there is one: that saves two round trips. The attempt counts only if it
+    /// commits, which proves that what it read was still current. Otherwise it is run again at the latest version. Not
+    /// for a body that reads with [`Isolation::Snapshot`](crate::Isolation::Snapshot), which no commit checks.
+    Cached,
+}
 
 /// What was read, and when in the order of commits.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -145,7 +162,25 @@ impl Database {
     /// What `body` answers, or the last [`ClientError`] at the deadline;
     /// [`ClientError::CommitUnknownResult`] where an earlier attempt may have taken effect, and
     /// `body` has not looked its idempotency id up since.
-    pub async fn run<T, E, F, Fut>(&self, within: Duration, mut body: F) -> Result<T, E>
+    pub async fn run<T, E, F, Fut>(&self, within: Duration, body: F) -> Result<T, E>
+    where
+        E: TransactionError,
+        F: FnMut(Transaction) -> Fut,
+        Fut: Future<Output = Result<T, E>>,
+    {
+        self.run_from(FirstRead::Latest, within, body).await
+    }
+
+    /// The same, with a choice of the first attempt's read version.
+    ///
+    /// # Errors
+    /// As [`Database::run`].
+    pub async fn run_from<T, E, F, Fut>(
+        &self,
+        first_read: FirstRead,
+        within: Duration,
+        mut body: F,
+    ) -> Result<T, E>
     where
         E: TransactionError,
         F: FnMut(Transaction) -> Fut,
@@ -154,13 +189,23 @@ impl Database {
         let deadline = Deadline::after(within);
         let mut backoff = BACKOFF;
         let mut doubt: Option<String> = None;
+        let mut cached = match first_read {
+            FirstRead::Latest => None,
+            FirstRead::Cached => self.topology().and_then(|topology| {
+                self.shared.read_versions.recent(topology.epoch(), CACHED_AGE)
+            }),
+        };
         loop {
             let transaction = Transaction::new(self.clone(), deadline);
+            let is_cached = cached.take().map(|version| transaction.use_cached(version)).is_some();
             let error = match body(transaction.clone()).await {
                 Ok(value) => match transaction.commit().await {
-                    Ok(_) => return Ok(value),
+                    // Without a commit nothing proves that it read what is current (invariant 8, reads follow real time).
+                    Ok(()) if is_cached && transaction.versionstamp().is_none() => continue,
+                    Ok(()) => return Ok(value),
                     Err(error) => E::from(error),
                 },
+                Err(_) if is_cached => continue,
                 Err(error) => error,
             };
             // Who looks the id up learns what became of the rounds before.
@@ -240,20 +285,42 @@ impl Database {
         let mut attempts = Attempts::new(&self.shared.followed, Deadline::after(within));
         loop {
             let (topology, left) = attempts.next().await?;
-            let version = match self.try_read_version(&topology, left).await? {
-                Attempt::Done(version) => version,
-                Attempt::Again(why) => {
-                    attempts.failed(why);
-                    continue;
-                }
-            };
-            match self.try_get(&topology, key, versioned, version, left).await {
+            match self.try_read_strict(&topology, key, versioned, left).await {
                 Ok(Attempt::Done(read)) => return Ok(read),
                 Ok(Attempt::Again(why)) => attempts.failed(why),
                 Err(ClientError::TooOld) => attempts.failed(ClientError::TooOld.to_string()),
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// While nothing is committed, the key is read at the expected version while the version is asked for. That read
+    /// counts only if the answer is that very version.
+    async fn try_read_strict(
+        &self,
+        topology: &Arc<Topology>,
+        key: &Key,
+        versioned: bool,
+        left: Duration,
+    ) -> Result<Attempt<VersionedRead>, ClientError> {
+        let read_at = |version| maybe_done(self.try_get(topology, key, versioned, version, left));
+        let expected = self.shared.read_versions.expected(topology.epoch());
+        let mut read = pin!(read_at(expected.unwrap_or_default()));
+        let mut asked = pin!(self.try_read_version(topology, left));
+        let answer = poll_fn(|task| {
+            let answer = asked.as_mut().poll(task);
+            if answer.is_pending() && expected.is_some() {
+                let _ = read.as_mut().poll(task);
+            }
+            answer
+        });
+        match answer.await? {
+            Attempt::Done(version) if expected == Some(version) => {}
+            Attempt::Done(version) => read.set(read_at(version)),
+            Attempt::Again(why) => return Ok(Attempt::Again(why)),
+        }
+        read.as_mut().await;
+        read.take_output().unwrap_or(Err(ClientError::Ended))
     }
 
     async fn read_snapshot(

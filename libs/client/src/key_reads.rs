@@ -94,13 +94,14 @@ impl KeyReads {
 
     fn queue(&self, storage: &Target) -> mpsc::Sender<Request> {
         let mut queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
-        let queue = queues.entry(storage.clone()).or_insert_with(|| {
-            let (sender, receiver) = mpsc::channel(QUEUE);
-            let serving = serve(self.peers.clone(), storage.clone(), receiver);
-            drop(self.scope.spawn("reads of a storage", serving));
-            sender
-        });
-        queue.clone()
+        if let Some(queue) = queues.get(storage) {
+            return queue.clone();
+        }
+        let (queue, receiver) = mpsc::channel(QUEUE);
+        let serving = serve(self.peers.clone(), storage.clone(), receiver);
+        drop(self.scope.spawn("reads of a storage", serving));
+        queues.insert(storage.clone(), queue.clone());
+        queue
     }
 }
 
@@ -181,7 +182,8 @@ impl Batch {
         let mut answers = answers.into_iter();
         for requests in self.groups.into_values() {
             let mut answer = answers.next();
-            let mut values = answer.as_mut().map(|answer| std::mem::take(&mut answer.values));
+            let mut values =
+                answer.as_mut().map(|answer| std::mem::take(&mut answer.values).into_iter());
             for request in requests {
                 let count = request.read.keys.len();
                 let part = match (&answer, &mut values) {
@@ -189,7 +191,7 @@ impl Batch {
                         Err(CallError::Problem(Box::new(problem.clone())))
                     }
                     (Some(KeysAnswer { version, .. }), Some(values)) if values.len() >= count => {
-                        Ok((*version, values.drain(..count).collect()))
+                        Ok((*version, values.take(count).collect()))
                     }
                     _ => Err(CallError::Answer {
                         peer: peer.to_owned(),

@@ -32,7 +32,7 @@ mod transaction;
 mod watches;
 
 pub use connection::ConnectError;
-pub use database::{Database, Freshness, Read, VersionedRead};
+pub use database::{Database, FirstRead, Freshness, Read, VersionedRead};
 pub use error::{ClientError, TransactionError};
 pub use expiry::{ATTEMPT_AGE, Ages, Forgetting, ID_AGE, forget_outcomes};
 pub use idempotency::{ID_LIMIT, IdempotencyId, Outcome};

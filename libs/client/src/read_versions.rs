@@ -35,6 +35,8 @@ struct Learnt {
     epoch: Epoch,
     version: Version,
     at: Instant,
+    /// Whether the last request for a version brought nothing new.
+    is_steady: bool,
 }
 
 /// Asks for read versions on behalf of many.
@@ -60,7 +62,7 @@ impl ReadVersions {
                     waiting.push(request);
                 }
                 if let Some((epoch, version)) = serve(&peers, &followed, lot, &mut waiting).await {
-                    learn(&learning, epoch, version);
+                    learn(&learning, epoch, version, true);
                 }
             }
         }));
@@ -69,14 +71,20 @@ impl ReadVersions {
 
     /// Notes a version that a commit was answered with.
     pub(crate) fn learn(&self, epoch: Epoch, version: Version) {
-        learn(&self.newest, epoch, version);
+        learn(&self.newest, epoch, version, false);
     }
 
     /// The newest version of an epoch that is known to be committed, if it was learnt so recently.
     pub(crate) fn recent(&self, epoch: Epoch, age: Duration) -> Option<Version> {
         let newest = *self.newest.lock().unwrap_or_else(PoisonError::into_inner);
-        let Learnt { epoch: of, version, at } = newest?;
+        let Learnt { epoch: of, version, at, .. } = newest?;
         (of == epoch && at.elapsed() <= age).then_some(version)
+    }
+
+    /// The version that the next request is likely to bring, if nothing was committed lately.
+    pub(crate) fn expected(&self, epoch: Epoch) -> Option<Version> {
+        let newest = *self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        newest.filter(|it| it.epoch == epoch && it.is_steady).map(|it| it.version)
     }
 
     /// A version to read at, in the epoch of `topology`. None where no proxy of it runs or the
@@ -91,11 +99,12 @@ impl ReadVersions {
     }
 }
 
-fn learn(newest: &Mutex<Option<Learnt>>, epoch: Epoch, version: Version) {
+fn learn(newest: &Mutex<Option<Learnt>>, epoch: Epoch, version: Version, was_asked: bool) {
     let mut newest = newest.lock().unwrap_or_else(PoisonError::into_inner);
     let known = newest.map(|known| (known.epoch, known.version));
     if known.is_none_or(|known| known <= (epoch, version)) {
-        *newest = Some(Learnt { epoch, version, at: Instant::now() });
+        let is_steady = was_asked && known == Some((epoch, version));
+        *newest = Some(Learnt { epoch, version, at: Instant::now(), is_steady });
     }
 }
 

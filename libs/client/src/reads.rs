@@ -5,6 +5,7 @@ use std::future::ready;
 use std::pin::pin;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use plinth_api::storage::{KeyValue, READ, READ_BATCH_KEYS, RangeRead, ReadAnswer, ReadRequest};
@@ -294,12 +295,22 @@ impl Database {
         let answer = if request.ranges.is_empty() {
             self.ask_for_keys(&target, request, limit).await
         } else {
-            self.shared.peers.call(&target, &READ, request, Some(request.epoch), limit).await
+            self.ask_alone(&target, request, limit).await
         };
         answer.map_err(|error| match error.code() {
             Some(ErrorCode::TransactionTooOld) => Failure::TooOld,
             _ => Failure::Other(error.to_string()),
         })
+    }
+
+    /// Boxed, so that reads of keys, which seldom come here, have small futures.
+    fn ask_alone<'a>(
+        &'a self,
+        storage: &'a Target,
+        request: &'a ReadRequest,
+        limit: Duration,
+    ) -> BoxFuture<'a, Result<ReadAnswer, CallError>> {
+        async move { self.shared.peers.call(storage, &READ, request, Some(request.epoch), limit).await }.boxed()
     }
 
     /// Asks together with whoever asks the same storage. Who must wait for a version longer than
@@ -317,7 +328,7 @@ impl Database {
             Ok((version, values)) => Ok(ReadAnswer { version, values, ranges: Vec::new() }),
             Err(error) if error.code() == Some(ErrorCode::FutureVersion) => {
                 let left = limit.saturating_sub(started.elapsed());
-                self.shared.peers.call(storage, &READ, request, Some(epoch), left).await
+                self.ask_alone(storage, request, left).await
             }
             Err(error) => Err(error),
         }

@@ -44,6 +44,8 @@ pub struct Transaction {
 #[derive(Default)]
 struct State {
     read_version: Option<Version>,
+    /// Whether that version was not asked for.
+    is_cached: bool,
     overlay: Overlay,
     /// What it conflicts with, however often it was read.
     reads: RangeSet,
@@ -89,6 +91,10 @@ impl Transaction {
     /// Reads at this version, and not at one asked for at the first read.
     pub fn set_read_version(&self, version: Version) {
         self.state(|state| state.read_version = Some(version));
+    }
+
+    pub(crate) fn use_cached(&self, version: Version) {
+        self.state(|state| (state.read_version, state.is_cached) = (Some(version), true));
     }
 
     /// The version that it reads at, asked for when it is first needed.
@@ -431,6 +437,7 @@ impl Transaction {
                 mutations: std::mem::take(&mut state.mutations),
                 stamps: std::mem::take(&mut state.stamps),
                 is_marked: state.is_marked,
+                begins: state.is_cached,
             };
             Ok::<_, ClientError>(commit)
         })?;

@@ -10,7 +10,9 @@ use plinth_api::gateway::{
 use plinth_api::leases::KeyLease;
 use plinth_api::storage::READ_BATCH_KEYS;
 use plinth_api::{ErrorCode, Problem, Retry};
-use plinth_client::{ClientError, Isolation, RangeOptions, Transaction, TransactionError};
+use plinth_client::{
+    ClientError, FirstRead, Isolation, RangeOptions, Transaction, TransactionError,
+};
 use plinth_service::{Caller, Failure};
 use plinth_types::{Key, KeyRange, VALUE_LIMIT, Value, Version};
 
@@ -209,6 +211,15 @@ impl Plan {
         of_keys(self.checks.len()).max(of_keys(keys) + ranges)
     }
 
+    /// It may read at a cached version if its commit checks all that the answer depends on.
+    fn first_read(&self) -> FirstRead {
+        let has_lease = self.actions.iter().any(|action| matches!(action, Action::SetLeased(..)));
+        let reads_keys = self.checks.len() + self.reads.len() > 0
+            && self.reads.iter().all(|wanted| wanted.key().is_some());
+        let is_checked = reads_keys && !self.actions.is_empty() && !has_lease;
+        if is_checked { FirstRead::Cached } else { FirstRead::Latest }
+    }
+
     /// A transaction that changes something and reads nothing.
     pub(crate) fn blind(action: Action) -> Plan {
         Plan { checks: Vec::new(), reads: Vec::new(), actions: vec![action] }
@@ -228,7 +239,6 @@ impl Plan {
                 .with("actual", parts));
         }
         let checks = checks.into_iter().enumerate().map(|(index, check)| {
-            let field = format!("checks[{index}]");
             let expected = match (check.value, check.mod_version, check.absent, check.op) {
                 (Some(value), None, None, None) => Expected::Value(value.into_value()),
                 (Some(value), None, None, Some(comparison)) => {
@@ -240,6 +250,7 @@ impl Plan {
                 (None, None, Some(true), None) => Expected::Absent,
                 (None, None, Some(false), None) => Expected::Present,
                 _ => {
+                    let field = format!("checks[{index}]");
                     let detail = format!(
                         "{field}: give either value or mod_version, with or without op, or absent"
                     );
@@ -372,6 +383,9 @@ pub(crate) async fn read(
 
 /// Values of keys, in order, as many at a time as one storage is asked for.
 async fn read_keys(transaction: &Transaction, keys: &[Key]) -> Result<Vec<Option<Value>>, Stop> {
+    if let [key] = keys {
+        return Ok(vec![transaction.get(key).await?]);
+    }
     let (mut values, mut bytes) = (Vec::with_capacity(keys.len()), 0);
     for keys in keys.chunks(READ_BATCH_KEYS) {
         let found = transaction.get_many(keys, Isolation::Serializable).await?;
@@ -421,8 +435,8 @@ pub(crate) async fn check(
     transaction: &Transaction,
     checks: &[(Key, Expected)],
 ) -> Result<(), Stop> {
-    let wanted: Vec<Wanted> = checks.iter().map(|(key, _)| Wanted::Key(key.clone())).collect();
-    let found = read(transaction, &wanted).await?;
+    let keys: Vec<Key> = checks.iter().map(|(key, _)| key.clone()).collect();
+    let found = read_keys(transaction, &keys).await?;
     let about_version = checks.iter().filter(|(_, expected)| expected.is_about_version());
     let about_version: Vec<Key> = about_version.map(|(key, _)| key.clone()).collect();
     let versions = match about_version.is_empty() {
@@ -430,8 +444,7 @@ pub(crate) async fn check(
         false => transaction.mod_versions(&about_version).await?,
     };
     let mut versions = versions.into_iter();
-    for (index, ((key, expected), found)) in checks.iter().zip(found).enumerate() {
-        let ReadResult::Key { value, .. } = found else { continue };
+    for (index, ((key, expected), value)) in checks.iter().zip(found).enumerate() {
         let version = if expected.is_about_version() { versions.next().flatten() } else { None };
         if !expected.holds(value.as_ref(), version) {
             let there = match (expected, &value) {
@@ -467,20 +480,28 @@ impl Gateway {
         let (database, within) = (self.database(), self.deadline());
         // Before that, nobody can say that nothing was committed under the name.
         let is_looked_up = AtomicBool::new(false);
-        let committed = database.run(within, async |transaction: Transaction| {
+        let first_read = if named.is_some() { FirstRead::Latest } else { plan.first_read() };
+        // What a blind write does not need is boxed: every request moves this future several times.
+        let committed = database.run_from(first_read, within, async |transaction: Transaction| {
             is_looked_up.store(false, Ordering::Relaxed);
             if requester.reads_system_keys() {
                 transaction.read_system_keys();
             }
             if let Some(named) = named {
-                if let Some(earlier) = named.earlier(&transaction).await? {
+                if let Some(earlier) = Box::pin(named.earlier(&transaction)).await? {
                     self.context().runtime().mark("gateway.outcome_given_again");
                     return Ok((None, earlier));
                 }
                 is_looked_up.store(true, Ordering::Relaxed);
             }
-            check(&transaction, &plan.checks).await?;
-            let reads = read(&transaction, &plan.reads).await?;
+            if !plan.checks.is_empty() {
+                Box::pin(check(&transaction, &plan.checks)).await?;
+            }
+            let reads = if plan.reads.is_empty() {
+                Vec::new()
+            } else {
+                Box::pin(read(&transaction, &plan.reads)).await?
+            };
             self.check_leases(&transaction, &plan.actions).await?;
             change(&transaction, &plan.actions)?;
             if is_unknown {

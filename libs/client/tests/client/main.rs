@@ -1,6 +1,7 @@
 //! The client against a cluster that is played over HTTP.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
+mod cached_versions;
 mod connection;
 mod database;
 mod exactly_once;
