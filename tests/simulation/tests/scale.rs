@@ -4,7 +4,7 @@
 #![expect(clippy::expect_used, reason = "a failed expectation fails the test")]
 
 use plinth_simulation::child;
-use plinth_test_simulation::scale::{Cost, Size, beside, measure, pipeline};
+use plinth_test_simulation::scale::{Cost, Requests, Size, beside, measure, pipeline};
 
 const SMALL: Size =
     Size { nodes: 5, coordinators: 3, logs: 3, commit_proxies: 1, resolvers: 1, shards: 1 };
@@ -15,6 +15,13 @@ fn cost(test: &str, number: u64) -> Cost {
     assert!(outcome.status.success(), "{}", outcome.output);
     let line = outcome.output.lines().find_map(|line| line.strip_prefix("cost: "));
     serde_json::from_str(line.expect("it tells its cost")).expect("a cost")
+}
+
+/// Heartbeats and reports are left out: in so short a time they don't average out.
+fn for_data(requests: &Requests) -> f64 {
+    let paths = ["/keys", "/read", "/confirmation", "/commit", "/resolutions", "/entries", "/pops"];
+    let is_for_data = |kind: &str| paths.iter().any(|path| kind.contains(path));
+    requests.iter().filter(|(kind, _)| is_for_data(kind)).map(|(_, count)| count).sum()
 }
 
 fn recovery(cost: &Cost) -> f64 {
@@ -36,6 +43,13 @@ fn what_a_commit_waits_for_grows_with_no_storage_and_no_node() {
     // From the user, to the proxy; then, for the commit's batch and the empty one that follows, verdicts and three logs;
     // and a report at the end.
     assert_eq!(pipeline(&small).round(), 11.0, "{:?}", small.commit);
+    // The user's own request is one of each. A lone read asks the proxy, three logs and a storage.
+    for (requests, most) in [(&small.read, 6.5), (&small.busy_read, 2.0), (&small.busy_commit, 3.0)]
+    {
+        let count = for_data(requests);
+        println!("{count:.2} requests, of at most {most}");
+        assert!((1.0..most).contains(&count), "{count} requests: {requests:?}");
+    }
     for (larger, times) in [(&storages, 5.0), (&nodes, 2.0)] {
         assert_eq!(pipeline(larger).round(), 11.0, "{:?}", larger.commit);
         assert!(beside(larger) < beside(&small) * times, "{:?}", larger.commit);

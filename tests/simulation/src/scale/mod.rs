@@ -1,5 +1,5 @@
 //! What a cluster costs as it grows: how long it takes to start and to recover, in simulated time, and
-//! how many messages a commit and a recovery take. A message is a request; its answer is not counted.
+//! how many messages a commit, a read and a recovery take. A message is a request; its answer is not counted.
 
 mod tables;
 
@@ -31,7 +31,9 @@ const CALM: Duration = Duration::from_secs(5);
 const IDLE: Duration = Duration::from_secs(5);
 /// How many commits are counted, one after the other.
 const COMMITS: u32 = 40;
-/// Between two of them, so that each has batches of its own.
+/// Users that send at the same time in a busy cluster.
+const USERS: u32 = 16;
+/// Between two commits, so that each has batches of its own.
 const PAUSE: Duration = Duration::from_millis(50);
 /// How long after commits are accepted again messages still count as the recovery's.
 const AFTER: Duration = Duration::from_secs(3);
@@ -80,6 +82,12 @@ pub struct Cost {
     pub commit: Requests,
     /// Requests a recovery takes, likewise.
     pub recovery: Requests,
+    /// Requests a read takes, likewise.
+    pub read: Requests,
+    /// Requests a read takes while many users read.
+    pub busy_read: Requests,
+    /// Requests a commit takes while many users write.
+    pub busy_commit: Requests,
 }
 
 /// The shards of a new cluster: users' keys cut at `01/`, `02/` …
@@ -233,7 +241,12 @@ impl Meter {
         let teams = &layout.recorded.config.layout.storage_teams;
         let storages: BTreeSet<_> =
             teams.iter().flat_map(|team| &team.members).map(|member| member.store).collect();
+        let get = async |_| self.gateway.get(&format!("{}0", prefix(0))).await.map(drop);
+        let put = async |user| self.commit(0, user).await;
         Ok(Cost {
+            read: self.closed_loop(1, &idle, get).await?,
+            busy_read: self.closed_loop(USERS, &idle, get).await?,
+            busy_commit: self.closed_loop(USERS, &idle, put).await?,
             storages: storages.len(),
             start_ms,
             recovery_ms: last.duration_ms,
@@ -246,6 +259,24 @@ impl Meter {
             commit,
             recovery,
         })
+    }
+
+    /// The requests that one operation takes while so many users each send one after the other.
+    async fn closed_loop(
+        &self,
+        users: u32,
+        idle: &Requests,
+        operation: impl AsyncFn(u32) -> anyhow::Result<()>,
+    ) -> anyhow::Result<Requests> {
+        let mark = self.mark();
+        let user = async |user| {
+            for _ in 0..COMMITS {
+                operation(user).await?;
+            }
+            anyhow::Ok(())
+        };
+        futures::future::try_join_all((0..users).map(&user)).await?;
+        Ok(scaled(self.since(&mark, idle), f64::from(users * COMMITS)))
     }
 
     async fn commit(&self, shard: u32, number: u32) -> anyhow::Result<()> {
