@@ -1,13 +1,12 @@
-//! `plinth bench`: loads a cluster, or etcd for comparison, and says how it did.
+//! `plinth bench`: loads a cluster, or another store for comparison, and says how it did.
 
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use comfy_table::{CellAlignment, Table, presets};
-use plinth_load::{
-    Amount, Keys, Load, LoadError, Mix, OperationReport, Pace, Protocol, Report, drive,
-};
+use plinth_client::{Database, Secret};
+use plinth_load::{Amount, Keys, Load, Mix, OperationReport, Pace, Protocol, Report, drive};
 use plinth_runtime::Runtime;
 use plinth_tls::Plaintext;
 use plinth_types::ServiceKind;
@@ -37,7 +36,7 @@ pub(crate) fn bench(args: &BenchArgs) -> ExitCode {
             process::say(&text);
             if report.succeeded > 0 { ExitCode::SUCCESS } else { ExitCode::from(FAILURE) }
         }
-        Err(error) => process::usage(&error.into()),
+        Err(error) => process::usage(&error),
     }
 }
 
@@ -49,6 +48,14 @@ fn prepare(args: &BenchArgs) -> anyhow::Result<(Runtime, Load)> {
         let token = std::fs::read_to_string(file);
         let token = token.with_context(|| format!("--token-file {shown} can't be read"))?;
         load.token = Some(token.trim().to_owned());
+    }
+    if load.protocol == Protocol::RustClient {
+        let file = args
+            .secret_file
+            .clone()
+            .unwrap_or_else(|| data_dir::secret_path(&data_dir::meant(None)));
+        load.secret =
+            Some(Secret::from_file(&file).context("the Rust client needs --secret-file")?);
     }
     let world = Runtime::real();
     if !load.urls.iter().any(|url| url.starts_with("https://")) {
@@ -65,7 +72,11 @@ fn prepare(args: &BenchArgs) -> anyhow::Result<(Runtime, Load)> {
     Ok((tls.encrypt(world, ServiceKind::Gateway)?, load))
 }
 
-async fn run(world: &Runtime, load: Load, fill: bool) -> Result<Report, LoadError> {
+async fn run(world: &Runtime, load: Load, fill: bool) -> anyhow::Result<Report> {
+    if load.protocol == Protocol::RustClient {
+        // The report would only count a wrong secret as lost connections.
+        Database::connect(world, &load.urls, load.secret.clone(), load.timeout).await?;
+    }
     if fill {
         let report = drive(world, load.filling()).await?;
         if report.failed > 0 {
@@ -76,12 +87,14 @@ async fn run(world: &Runtime, load: Load, fill: bool) -> Result<Report, LoadErro
             );
         }
     }
-    drive(world, load).await
+    Ok(drive(world, load).await?)
 }
 
 fn load(args: &BenchArgs) -> Load {
     let protocol = match args.target {
         BenchTarget::Plinth => Protocol::Plinth,
+        BenchTarget::RustClient => Protocol::RustClient,
+        BenchTarget::Zookeeper => Protocol::Zookeeper,
         BenchTarget::Etcd => Protocol::Etcd,
     };
     let BenchArgs { get, put, transaction, range, update, .. } = *args;

@@ -41,6 +41,11 @@ pub(crate) fn file_path(data_dir: &Path) -> PathBuf {
     data_dir.join("cluster.json")
 }
 
+/// The path of the cluster secret.
+pub(crate) fn secret_path(data_dir: &Path) -> PathBuf {
+    data_dir.join("secret")
+}
+
 /// The path of the administrator's token.
 pub(crate) fn token_path(data_dir: &Path) -> PathBuf {
     data_dir.join("admin-token")

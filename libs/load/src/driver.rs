@@ -4,22 +4,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
-use http::{HeaderValue, header};
-use http_body_util::{BodyExt as _, Full};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
 use plinth_runtime::{Runtime, Scope, ScopeGuard};
 use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, OnceCell};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::cpu::CpuMeter;
-use crate::protocol::Payload;
 use crate::recorder::Recorder;
+use crate::session::{Disconnected, Payload, Session, Setup, Verdict};
 use crate::workload::Workload;
-use crate::{Amount, Load, LoadError, Pace, Protocol, Report, Request, Verdict};
+use crate::{Amount, Load, LoadError, Pace, Report};
 
 /// The pause before a connection that was lost or refused is tried again.
 const RECONNECT: Duration = Duration::from_millis(5);
@@ -31,8 +26,6 @@ const TIMEOUT: &str = "timeout";
 /// What all connections share.
 struct Shared {
     load: Load,
-    runtime: Runtime,
-    payload: Payload,
     recorder: Mutex<Recorder>,
     begun: Instant,
     /// The number of the next request.
@@ -91,24 +84,18 @@ pub fn start(runtime: &Runtime, load: Load) -> Result<Driving, LoadError> {
     let now = Instant::now();
     let servers = CpuMeter::start(&load.server_processes);
     let shared = Arc::new(Shared {
-        load,
-        runtime: runtime.clone(),
-        payload,
+        load: load.clone(),
         recorder: Mutex::new(Recorder::new(now)),
         begun: now,
         next: AtomicU64::new(0),
         finished: Notify::new(),
     });
     let (scope, guard) = Scope::new();
+    let (runtime, database) = (runtime.clone(), OnceCell::new());
+    let setup = Arc::new(Setup { load, runtime, scope: scope.clone(), payload, database });
     for (address, workload) in addresses.iter().cycle().zip(workloads) {
-        let sender = Sender {
-            shared: Arc::clone(&shared),
-            scope: scope.clone(),
-            address: address.clone(),
-            host: HeaderValue::try_from(address).ok(),
-            connection: None,
-        };
-        drop(scope.spawn("sending", sender.run(workload)));
+        let session = Session::new(Arc::clone(&setup), address.clone());
+        drop(scope.spawn("sending", Sender { shared: Arc::clone(&shared), session }.run(workload)));
     }
     let generator = CpuMeter::start(&[std::process::id()]);
     Ok(Driving { shared, servers, generator, _guard: guard })
@@ -160,15 +147,10 @@ impl Driving {
     }
 }
 
-type Connection = http1::SendRequest<Full<Bytes>>;
-
 /// One connection's work.
 struct Sender {
     shared: Arc<Shared>,
-    scope: Scope,
-    address: String,
-    host: Option<HeaderValue>,
-    connection: Option<Connection>,
+    session: Session,
 }
 
 impl Sender {
@@ -178,14 +160,11 @@ impl Sender {
                 sleep_until(due).await;
             }
             let (operation, key) = workload.next();
-            let Shared { load, payload, .. } = &*self.shared;
-            let protocol = load.protocol;
-            let request = protocol.request(operation, key, payload);
             self.shared.recorder().sent();
             let verdict =
-                match timeout(load.timeout, self.exchange(protocol, operation, request)).await {
+                match timeout(self.shared.load.timeout, self.session.send(operation, key)).await {
                     Ok(Ok(verdict)) => verdict,
-                    Ok(Err(())) => Verdict::Failed(CONNECTION.to_owned()),
+                    Ok(Err(Disconnected)) => Verdict::Failed(CONNECTION.to_owned()),
                     Err(_) => Verdict::Failed(TIMEOUT.to_owned()),
                 };
             let now = Instant::now();
@@ -204,58 +183,8 @@ impl Sender {
                 self.shared.finished.notify_one();
             }
             if lost {
-                self.connection = None;
                 sleep(RECONNECT).await;
             }
         }
-    }
-
-    /// One request on this connection, made where there is none.
-    async fn exchange(
-        &mut self,
-        protocol: Protocol,
-        operation: crate::Operation,
-        request: Request,
-    ) -> Result<Verdict, ()> {
-        let mut connection = match self.connection.take() {
-            Some(connection) => connection,
-            None => self.connect().await?,
-        };
-        connection.ready().await.map_err(drop)?;
-        let answer = connection.send_request(self.message(request)?).await.map_err(drop)?;
-        let status = answer.status();
-        let body = answer.into_body().collect().await.map_err(drop)?.to_bytes();
-        self.connection = Some(connection);
-        Ok(protocol.verdict(operation, status, &body))
-    }
-
-    fn message(&self, request: Request) -> Result<http::Request<Full<Bytes>>, ()> {
-        let mut message = http::Request::new(Full::new(request.body));
-        *message.method_mut() = request.method;
-        *message.uri_mut() = request.path.parse().map_err(drop)?;
-        let headers = message.headers_mut();
-        if let Some(host) = &self.host {
-            headers.insert(header::HOST, host.clone());
-        }
-        if let Some(token) = &self.shared.load.token {
-            let proof = HeaderValue::try_from(format!("Bearer {token}")).map_err(drop)?;
-            headers.insert(header::AUTHORIZATION, proof);
-        }
-        if let Some(kind) = request.content_type {
-            headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
-        }
-        Ok(message)
-    }
-
-    async fn connect(&self) -> Result<Connection, ()> {
-        let network = self.shared.runtime.network();
-        let stream = network.connect(&self.address).await.map_err(drop)?;
-        let (connection, driver) = http1::handshake(TokioIo::new(stream)).await.map_err(drop)?;
-        let driver = async move {
-            // Whoever waits for the answer hears of the error.
-            let _ = driver.await;
-        };
-        drop(self.scope.spawn("connection", driver));
-        Ok(connection)
     }
 }

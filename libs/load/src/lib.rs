@@ -1,5 +1,5 @@
-//! A load generator for key-value stores over HTTP/1.1: the same requests, paced and measured alike,
-//! for Plinth's gateway and for etcd's HTTP/JSON gateway.
+//! A load generator for key-value stores: the same operations, paced and measured alike, for Plinth's gateway, its Rust
+//! client, etcd and ZooKeeper.
 //!
 //! [`Load`] says what to send and [`drive`] sends it. In a *closed* loop every connection sends its
 //! next request once the last one is answered. In an *open* loop requests have times at which they
@@ -12,13 +12,13 @@
 mod cpu;
 mod driver;
 mod load;
-mod protocol;
 mod recorder;
 mod report;
+mod session;
 mod workload;
 
 pub use cpu::CpuMeter;
 pub use driver::{Driving, drive, start};
 pub use load::{Amount, Keys, Load, LoadError, Mix, Operation, Pace, RANGE, UPDATE};
-pub use protocol::{Protocol, Request, Verdict};
 pub use report::{Distribution, OperationReport, Report};
+pub use session::Protocol;

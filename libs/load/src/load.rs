@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use plinth_client::Secret;
 use serde::Serialize;
 
 use crate::Protocol;
@@ -147,6 +148,9 @@ pub struct Load {
     /// Whose requests they are; none where nobody asks.
     #[serde(skip)]
     pub token: Option<String>,
+    /// The cluster's secret, which [`Protocol::RustClient`] needs.
+    #[serde(skip)]
+    pub secret: Option<Secret>,
     /// Processes of the servers, whose processor time is measured; empty where they run elsewhere.
     pub server_processes: Vec<u32>,
 }
@@ -196,6 +200,7 @@ impl Load {
             timeout: Duration::from_secs(10),
             seed: 1,
             token: None,
+            secret: None,
             server_processes: Vec::new(),
         }
     }

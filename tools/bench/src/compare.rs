@@ -1,13 +1,14 @@
-//! The same load on both systems, and the ratios.
+//! The same load on every system, and the ratios.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use plinth_load::{Amount, Load, Mix, Operation, Report, drive};
+use plinth_load::{Amount, Load, Mix, Operation, Protocol, Report, drive};
 use serde_json::{Value, json};
 
-use crate::system::{Kind, System, kinds};
+use crate::system::{System, kinds};
 use crate::table::{Table, median};
 use crate::{Bench, processes};
 
@@ -57,63 +58,89 @@ const NOT_THERE: [&str; 5] =
 type Figures = BTreeMap<(Case, usize), Vec<Report>>;
 
 struct Measured {
-    kind: Kind,
+    kind: Protocol,
+    system: System,
+    directory: PathBuf,
     figures: Figures,
     missing: Vec<&'static str>,
     resident_mib: u64,
 }
 
+/// How long ZooKeeper is loaded before a case is measured: Java compiles what runs often.
+const JAVA_WARM_UP: Duration = Duration::from_secs(10);
+
+/// All systems run at once and take turns under load, so that a machine whose speed drifts treats them alike.
 pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
+    let zookeeper = bench.zookeeper.as_ref().map(|_| Protocol::Zookeeper);
     let mut all = Vec::new();
-    for kind in kinds(bench) {
-        let directory = bench.fresh(&format!("compare-{}", kind.name()))?;
-        let measured = measure(bench, *kind, &directory).await;
-        all.push(measured.with_context(|| kind.name())?);
-        std::fs::remove_dir_all(directory).ok();
+    for kind in kinds(bench).iter().copied().chain([Protocol::RustClient]).chain(zookeeper) {
+        all.push(Measured::start(bench, kind).await.context(kind.as_str())?);
+    }
+    for case in CASES {
+        for measured in &mut all {
+            measured.prepare(bench, case).await.context(measured.kind.as_str())?;
+        }
+        for connections in case.connections.iter().copied() {
+            eprintln!("bench: {} with {connections}", case.name);
+            for _ in 0..bench.extent.runs {
+                for measured in all.iter_mut().filter(|it| !it.missing.contains(&case.name)) {
+                    let load =
+                        load(bench, measured.kind, &measured.system, case, connections).await?;
+                    let report = drive(&bench.world, load).await?;
+                    measured.figures.entry((case, connections)).or_default().push(report);
+                }
+            }
+        }
+    }
+    for measured in &mut all {
+        measured.system.stop().await?;
+        std::fs::remove_dir_all(&measured.directory).ok();
     }
     println!("## The same load\n\n{}", show(&all));
     Ok(json!({ "figures": all.iter().flat_map(figures).collect::<Vec<_>>() }))
 }
 
-async fn measure(bench: &Bench, kind: Kind, directory: &Path) -> anyhow::Result<Measured> {
-    eprintln!("bench: {}: filling {} keys", kind.name(), bench.extent.keys);
-    let mut system = System::start(bench, kind, directory)?;
-    system.settled().await?;
-    let filling = load(bench, kind, &system, CASES[0], 64).await?.filling();
-    let filled = drive(&bench.world, filling).await?;
-    ensure!(filled.failed == 0, "filling: {:?}", filled.errors());
-    let mut figures = Figures::new();
-    let mut missing = Vec::new();
-    let mut resident_mib = 0;
-    for case in CASES {
-        let operation = case.operation;
-        // Reads and transactions are measured on a system that was just started.
-        if operation != Operation::Put {
-            system.stop().await?;
-            system = System::start(bench, kind, directory)?;
-            system.settled().await?;
-            resident_mib = processes::resident(&system.processes()?) >> 20;
-        }
-        if !is_there(bench, kind, &system, case).await? {
-            missing.push(case.name);
-            continue;
-        }
-        for connections in case.connections.iter().copied() {
-            eprintln!("bench: {}: {} with {connections}", kind.name(), case.name);
-            for _ in 0..bench.extent.runs {
-                let load = load(bench, kind, &system, case, connections).await?;
-                let report = drive(&bench.world, load).await?;
-                figures.entry((case, connections)).or_default().push(report);
-            }
-        }
+impl Measured {
+    /// Starts a system, fills it, and starts it again.
+    async fn start(bench: &Bench, kind: Protocol) -> anyhow::Result<Measured> {
+        eprintln!("bench: {}: filling {} keys", kind.as_str(), bench.extent.keys);
+        let directory = bench.fresh(&format!("compare-{}", kind.as_str()))?;
+        let mut system = System::start(bench, kind, &directory)?;
+        system.settled().await?;
+        let filling = load(bench, kind, &system, CASES[0], 64).await?.filling();
+        let filled = drive(&bench.world, filling).await?;
+        ensure!(filled.failed == 0, "filling: {:?}", filled.errors());
+        let (figures, missing) = Default::default();
+        let mut measured = Measured { kind, system, directory, figures, missing, resident_mib: 0 };
+        measured.restart(bench).await?;
+        measured.resident_mib = processes::resident(&measured.system.processes()?) >> 20;
+        Ok(measured)
     }
-    system.stop().await?;
-    Ok(Measured { kind, figures, missing, resident_mib })
+
+    async fn restart(&mut self, bench: &Bench) -> anyhow::Result<()> {
+        self.system.stop().await?;
+        self.system = System::start(bench, self.kind, &self.directory)?;
+        self.system.settled().await
+    }
+
+    async fn prepare(&mut self, bench: &Bench, case: Case) -> anyhow::Result<()> {
+        if !is_there(bench, self.kind, &self.system, case).await? {
+            self.missing.push(case.name);
+        } else if self.kind == Protocol::Zookeeper {
+            let load =
+                load(bench, self.kind, &self.system, Case { value_size: 100, ..case }, 64).await?;
+            drive(&bench.world, Load { amount: Amount::Time(JAVA_WARM_UP), ..load }).await?;
+        } else if case.operation == Operation::Update {
+            // It reads, and follows a case that writes.
+            self.restart(bench).await?;
+        }
+        Ok(())
+    }
 }
 
 async fn load(
     bench: &Bench,
-    kind: Kind,
+    kind: Protocol,
     system: &System,
     case: Case,
     connections: usize,
@@ -125,16 +152,25 @@ async fn load(
         warm_up: bench.extent.warm_up,
         keys: bench.extent.keys,
         value_size: case.value_size,
+        secret: match system {
+            System::Plinth(plinth) => Some(plinth.secret()?),
+            System::Etcd(_) | System::Zookeeper(_) => None,
+        },
         server_processes: system.processes()?,
-        ..Load::new(kind.protocol(), vec![url], Mix::only(case.operation))
+        ..Load::new(kind, vec![url], Mix::only(case.operation))
     })
 }
 
 /// Whether the system knows the operation at all.
-async fn is_there(bench: &Bench, kind: Kind, system: &System, case: Case) -> anyhow::Result<bool> {
+async fn is_there(
+    bench: &Bench,
+    kind: Protocol,
+    system: &System,
+    case: Case,
+) -> anyhow::Result<bool> {
     let one = Load {
         amount: Amount::Requests(1),
-        warm_up: std::time::Duration::ZERO,
+        warm_up: Duration::ZERO,
         ..load(bench, kind, system, case, 1).await?
     };
     let report = drive(&bench.world, one).await?;
@@ -181,7 +217,7 @@ fn figures(measured: &Measured) -> Vec<Value> {
     let cells = measured.figures.iter().filter_map(|((case, connections), reports)| {
         let cell = Cell::of(reports, case.operation)?;
         Some(json!({
-            "system": measured.kind.name(), "operation": case.name,
+            "system": measured.kind.as_str(), "operation": case.name,
             "connections": connections, "per_second": cell.per_second, "p50_ms": cell.p50_ms,
             "p99_ms": cell.p99_ms, "server_cpu_us": cell.server_us,
         }))
@@ -190,8 +226,8 @@ fn figures(measured: &Measured) -> Vec<Value> {
 }
 
 fn show(all: &[Measured]) -> String {
-    let find = |kind: Kind| all.iter().find(|measured| measured.kind == kind);
-    let (etcd, plinth) = (find(Kind::Etcd), find(Kind::Plinth));
+    let find = |kind: Protocol| all.iter().find(|measured| measured.kind == kind);
+    let (etcd, plinth) = (find(Protocol::Etcd), find(Protocol::Plinth));
     let mut table = Table::new([
         "operation",
         "connections",
@@ -202,6 +238,8 @@ fn show(all: &[Measured]) -> String {
         "etcd, µs CPU",
         "plinth, µs CPU",
         "generator, µs CPU",
+        "rust client",
+        "zookeeper",
     ]);
     let absent = || "–".to_owned();
     let number = |number: Option<f64>| number.map_or_else(absent, |number| format!("{number:.0}"));
@@ -232,22 +270,24 @@ fn show(all: &[Measured]) -> String {
                 server(&etcd),
                 server(&plinth),
                 number(plinth.as_ref().and_then(|cell| cell.generator_us)),
+                show(&cell(find(Protocol::RustClient))),
+                show(&cell(find(Protocol::Zookeeper))),
             ]);
         }
     }
     let mut text = format!(
-        "{table}\nRequests a second (p50 / p99 in ms), a closed loop on one server: etcd's leader, \
+        "{table}\nRequests a second (p50 / p99 in ms), a closed loop on one server: the leader, or \
          Plinth's first gateway. Processor time is a request's, over all servers. Reads are \
-         linearizable; they and transactions (compare, put) are measured after a restart.\n"
+         linearizable, but for ZooKeeper's, which follow a sync; they and transactions (compare, put) are measured after a restart.\n"
     );
     for measured in all {
-        let name = measured.kind.name();
+        let name = measured.kind.as_str();
         text.push_str(&format!(
             "\n- {name}: {} MiB resident after the restart, shared pages counted once",
             measured.resident_mib
         ));
         for case in &measured.missing {
-            text.push_str(&format!("\n- {name} has no {case} yet; it was left out"));
+            text.push_str(&format!("\n- {name} has no {case}; it was left out"));
         }
         for ((case, connections), reports) in &measured.figures {
             let errors: Vec<_> = reports.iter().flat_map(Report::errors).collect();

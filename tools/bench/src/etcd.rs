@@ -1,6 +1,5 @@
 //! Three nodes of etcd with its defaults.
 
-use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -9,6 +8,7 @@ use anyhow::{Context as _, bail};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
+use crate::ports::kept_ports;
 use crate::processes::{Owned, kill_all};
 
 /// How long an election may take.
@@ -28,19 +28,9 @@ struct Node {
 }
 
 impl Etcd {
-    /// Starts three nodes. The ports are kept in the directory: a cluster's members are known by
-    /// them when it starts again.
+    /// Starts three nodes.
     pub(crate) fn start(executable: &Path, directory: &Path) -> anyhow::Result<Etcd> {
-        let kept = directory.join("ports");
-        let ports: Vec<u16> = match std::fs::read_to_string(&kept) {
-            Ok(text) => text.lines().map(str::parse).collect::<Result<_, _>>()?,
-            Err(_) => {
-                let ports = free_ports(6)?;
-                let lines: String = ports.iter().map(|port| format!("{port}\n")).collect();
-                std::fs::write(&kept, lines)?;
-                ports
-            }
-        };
+        let ports = kept_ports(directory, 6)?;
         let (clients, peers) = ports.split_at(ports.len() / 2);
         let url = |port: &u16| format!("http://127.0.0.1:{port}");
         let members: Vec<String> =
@@ -145,13 +135,4 @@ impl Etcd {
         }
         Ok(())
     }
-}
-
-/// Free ports on loopback, all different.
-pub(crate) fn free_ports(count: usize) -> anyhow::Result<Vec<u16>> {
-    // Asked for a free port and let go: nothing is served.
-    let held: Vec<TcpListener> = (0..count)
-        .map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))
-        .collect::<Result<_, _>>()?;
-    held.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
 }

@@ -1,4 +1,4 @@
-//! `make bench`: three nodes of Plinth and three of etcd on loopback, one after the other in one
+//! `make bench`: three nodes of Plinth, of etcd and of ZooKeeper on loopback, one after the other in one
 //! run, under the same load, and what comes of it as Markdown tables.
 //!
 //! - [`compare`]: throughput, latency and processor time by operation and connections.
@@ -14,10 +14,12 @@ mod etcd;
 mod failures;
 mod machine;
 mod plinth;
+mod ports;
 mod processes;
 mod starts;
 mod system;
 mod table;
+mod zookeeper;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -27,7 +29,7 @@ use anyhow::Context as _;
 use clap::{Parser, ValueEnum};
 use plinth_runtime::Runtime;
 
-/// Compares Plinth with etcd on this machine.
+/// Compares Plinth with etcd and ZooKeeper on this machine.
 #[derive(Debug, Parser)]
 struct Cli {
     /// The executable of Plinth
@@ -36,6 +38,9 @@ struct Cli {
     /// The executable of etcd; without it only Plinth is measured
     #[arg(long, value_name = "FILE")]
     etcd: Option<PathBuf>,
+    /// The class path of ZooKeeper, for `compare`
+    #[arg(long, value_name = "JARS")]
+    zookeeper: Option<PathBuf>,
     /// Another executable of Plinth, such as an earlier release's, for `costs`
     #[arg(long, value_name = "FILE", env = "BENCH_BEFORE")]
     before: Option<PathBuf>,
@@ -57,7 +62,7 @@ struct Cli {
 /// A part of the benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Part {
-    /// The same load on both
+    /// The same load on all
     Compare,
     /// TLS, users, another build
     Costs,
@@ -108,6 +113,7 @@ struct Bench {
     world: Runtime,
     plinth: PathBuf,
     etcd: Option<PathBuf>,
+    zookeeper: Option<PathBuf>,
     before: Option<PathBuf>,
     data_dir: PathBuf,
     extent: Extent,
@@ -151,6 +157,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         world: Runtime::real(),
         plinth: cli.plinth,
         etcd: cli.etcd,
+        zookeeper: cli.zookeeper,
         before: cli.before,
         data_dir: cli.data_dir,
         extent: if cli.quick { Extent::QUICK } else { Extent::FULL },

@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use plinth_api::coordinator::{ProcessRow, Processes, Recoveries, Recovery};
 use plinth_api::gateway::ClusterStatus;
+use plinth_client::Secret;
 use plinth_runtime::Runtime;
 use tokio::time::{Instant, sleep};
 
@@ -25,6 +26,7 @@ pub(crate) struct Plinth {
     up: Owned,
     urls: Vec<String>,
     log: PathBuf,
+    directory: PathBuf,
     client: reqwest::Client,
     /// How many processes of services it had when it was complete; none before.
     complete: Option<usize>,
@@ -48,11 +50,15 @@ impl Plinth {
         let up = Owned::spawn(&mut command, &log)?;
         let urls = (first..first + 3).map(|port| format!("http://127.0.0.1:{port}")).collect();
         let client = crate::system::client(Duration::from_secs(5))?;
-        Ok(Plinth { up, urls, log, client, complete: None })
+        Ok(Plinth { up, urls, log, directory: directory.to_owned(), client, complete: None })
     }
 
     pub(crate) fn urls(&self) -> &[String] {
         &self.urls
+    }
+
+    pub(crate) fn secret(&self) -> anyhow::Result<Secret> {
+        Ok(Secret::from_file(&self.directory.join("secret"))?)
     }
 
     pub(crate) fn root(&self) -> u32 {

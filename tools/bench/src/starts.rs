@@ -3,11 +3,12 @@
 use std::path::Path;
 
 use anyhow::Context as _;
+use plinth_load::Protocol;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::Bench;
-use crate::system::{Kind, System, kinds};
+use crate::system::{System, kinds};
 use crate::table::{Goal, Table, median_and_worst};
 
 /// What a start after `kill -9` of everything is to stay under, in milliseconds.
@@ -17,7 +18,7 @@ pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
     let head = ["from the start of processes to the first commit", "median ms", "worst ms", "goal"];
     let (mut table, mut all) = (Table::new(head), Vec::new());
     for kind in kinds(bench) {
-        let name = kind.name();
+        let name = kind.as_str();
         eprintln!("bench: {name}: {} starts from nothing and from kill -9", bench.extent.starts);
         let (mut cold, mut killed) = (Vec::new(), Vec::new());
         for _ in 0..bench.extent.starts {
@@ -51,7 +52,7 @@ pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
 }
 
 /// Starts a system, waits for its first commit, lets it settle, and kills everything.
-async fn start(bench: &Bench, kind: Kind, directory: &Path) -> anyhow::Result<f64> {
+async fn start(bench: &Bench, kind: Protocol, directory: &Path) -> anyhow::Result<f64> {
     let started = Instant::now();
     let mut system = System::start(bench, kind, directory)?;
     system.first_write(kind).await?;

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::etcd::Etcd;
 use crate::plinth::Plinth;
+use crate::zookeeper::Zookeeper;
 use crate::{Bench, processes};
 
 /// How long a system may take to serve its first write.
@@ -28,43 +29,30 @@ pub(crate) fn client(limit: Duration) -> anyhow::Result<reqwest::Client> {
     Ok(reqwest::Client::builder().tls_backend_preconfigured(trusted).timeout(limit).build()?)
 }
 
-/// Which system.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
-    Plinth,
-    Etcd,
-}
-
-impl Kind {
-    pub(crate) fn name(self) -> &'static str {
-        self.protocol().as_str()
-    }
-
-    pub(crate) fn protocol(self) -> Protocol {
-        match self {
-            Kind::Plinth => Protocol::Plinth,
-            Kind::Etcd => Protocol::Etcd,
-        }
-    }
-}
-
-/// Both, or Plinth alone where there is no etcd.
-pub(crate) fn kinds(bench: &Bench) -> &'static [Kind] {
-    if bench.etcd.is_some() { &[Kind::Etcd, Kind::Plinth] } else { &[Kind::Plinth] }
+/// Plinth, after etcd if that is there.
+pub(crate) fn kinds(bench: &Bench) -> &'static [Protocol] {
+    if bench.etcd.is_some() { &[Protocol::Etcd, Protocol::Plinth] } else { &[Protocol::Plinth] }
 }
 
 /// A running system.
 pub(crate) enum System {
     Plinth(Plinth),
     Etcd(Etcd),
+    Zookeeper(Zookeeper),
 }
 
 impl System {
     /// Starts it in a directory, which may hold its data, and returns at once.
-    pub(crate) fn start(bench: &Bench, kind: Kind, directory: &Path) -> anyhow::Result<System> {
+    pub(crate) fn start(bench: &Bench, kind: Protocol, directory: &Path) -> anyhow::Result<System> {
         Ok(match kind {
-            Kind::Plinth => System::Plinth(Plinth::start(&bench.world, &bench.plinth, directory)?),
-            Kind::Etcd => {
+            Protocol::Zookeeper => {
+                let class_path = bench.zookeeper.as_deref().context("there is no ZooKeeper")?;
+                System::Zookeeper(Zookeeper::start(&bench.world, class_path, directory)?)
+            }
+            Protocol::Plinth | Protocol::RustClient => {
+                System::Plinth(Plinth::start(&bench.world, &bench.plinth, directory)?)
+            }
+            Protocol::Etcd => {
                 let executable = bench.etcd.as_deref().context("there is no etcd")?;
                 System::Etcd(Etcd::start(executable, directory)?)
             }
@@ -76,6 +64,7 @@ impl System {
         match self {
             System::Plinth(plinth) => plinth.urls(),
             System::Etcd(etcd) => etcd.urls(),
+            System::Zookeeper(zookeeper) => zookeeper.urls(),
         }
     }
 
@@ -84,6 +73,7 @@ impl System {
         match self {
             System::Plinth(plinth) => plinth.urls().first().cloned().context("no node"),
             System::Etcd(etcd) => etcd.leader().await,
+            System::Zookeeper(zookeeper) => zookeeper.leader().await,
         }
     }
 
@@ -92,6 +82,7 @@ impl System {
         match self {
             System::Plinth(plinth) => processes::tree(plinth.root()),
             System::Etcd(etcd) => Ok(etcd.processes()),
+            System::Zookeeper(zookeeper) => Ok(zookeeper.processes()),
         }
     }
 
@@ -100,6 +91,7 @@ impl System {
         match self {
             System::Plinth(plinth) => plinth.settled().await.map(drop),
             System::Etcd(etcd) => etcd.leader().await.map(drop),
+            System::Zookeeper(zookeeper) => zookeeper.leader().await.map(drop),
         }
     }
 
@@ -108,6 +100,7 @@ impl System {
         match self {
             System::Plinth(plinth) => plinth.stop().await,
             System::Etcd(etcd) => etcd.stop().await,
+            System::Zookeeper(zookeeper) => zookeeper.stop().await,
         }
     }
 
@@ -122,9 +115,9 @@ impl System {
         processes::kill_all(&all).await
     }
 
-    /// Waits for the first write that any node acknowledges: every node is asked, and again as soon
+    /// Waits for the first write by HTTP that any node acknowledges: every node is asked, and again as soon
     /// as it refuses or stays silent.
-    pub(crate) async fn first_write(&self, kind: Kind) -> anyhow::Result<()> {
+    pub(crate) async fn first_write(&self, kind: Protocol) -> anyhow::Result<()> {
         let client = client(ATTEMPT)?;
         let deadline = Instant::now() + FIRST_WRITE;
         let done = AtomicBool::new(false);
@@ -132,11 +125,12 @@ impl System {
             let (client, done, url) = (client.clone(), &done, url.clone());
             async move {
                 while !done.load(Ordering::Relaxed) && Instant::now() < deadline {
-                    let request = match kind {
-                        Kind::Plinth => client.put(format!("{url}/v1/keys/first")).body("x"),
-                        Kind::Etcd => client
+                    let request = if kind == Protocol::Etcd {
+                        client
                             .post(format!("{url}/v3/kv/put"))
-                            .body(r#"{"key":"Zmlyc3Q=","value":"eA=="}"#),
+                            .body(r#"{"key":"Zmlyc3Q=","value":"eA=="}"#)
+                    } else {
+                        client.put(format!("{url}/v1/keys/first")).body("x")
                     };
                     match request.send().await {
                         Ok(answer) if answer.status().is_success() => return true,
@@ -153,6 +147,6 @@ impl System {
                 return Ok(());
             }
         }
-        bail!("{} served no write within {} s", kind.name(), FIRST_WRITE.as_secs())
+        bail!("{} served no write within {} s", kind.as_str(), FIRST_WRITE.as_secs())
     }
 }

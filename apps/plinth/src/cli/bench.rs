@@ -22,6 +22,9 @@ pub struct BenchArgs {
     /// File with a user's token
     #[arg(long, value_name = "FILE", env = "PLINTH_TOKEN_FILE")]
     pub token_file: Option<PathBuf>,
+    /// File with the cluster secret, for `--target rust-client`; for a cluster on this machine it is found there
+    #[arg(long, value_name = "FILE", env = "PLINTH_SECRET_FILE")]
+    pub secret_file: Option<PathBuf>,
     /// What answers there
     #[arg(long, value_enum, default_value_t)]
     pub target: BenchTarget,
@@ -85,6 +88,10 @@ pub enum BenchTarget {
     /// A gateway of Plinth's
     #[default]
     Plinth,
+    /// Plinth through its Rust client, past the gateway; each connection is a task of one client
+    RustClient,
+    /// ZooKeeper's client port
+    Zookeeper,
     /// etcd's HTTP/JSON gateway, version 3
     Etcd,
 }

@@ -65,7 +65,7 @@ impl Cluster {
     /// The path of the cluster secret.
     #[must_use]
     pub fn secret_path(&self) -> PathBuf {
-        self.data_dir.join("secret")
+        crate::data_dir::secret_path(&self.data_dir)
     }
 
     /// The path of the administrator's token.

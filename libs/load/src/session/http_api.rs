@@ -1,17 +1,17 @@
-//! The same operations as requests of each server's, and what its answers mean.
+//! The same operations as requests of each HTTP API, and what its answers mean.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::{Method, StatusCode};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
+use super::{END, Payload, Verdict, key_name};
 use crate::{Operation, RANGE, UPDATE};
 
 /// What a server speaks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Protocol {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum HttpApi {
     /// Plinth's gateway.
     Plinth,
     /// etcd's HTTP/JSON gateway, version 3.
@@ -20,35 +20,18 @@ pub enum Protocol {
 
 /// A request without its headers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Request {
+pub(super) struct Request {
     /// The method.
-    pub method: Method,
+    pub(super) method: Method,
     /// Path and query.
-    pub path: String,
+    pub(super) path: String,
     /// The type of the body; none where there is no body.
-    pub content_type: Option<&'static str>,
+    pub(super) content_type: Option<&'static str>,
     /// The body.
-    pub body: Bytes,
-}
-
-/// What an answer means.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    /// Done as asked.
-    Done,
-    /// Not done, or not known to be; the server's own code, or `http_` and the status.
-    Failed(String),
+    pub(super) body: Bytes,
 }
 
 const JSON: Option<&str> = Some("application/json");
-
-/// A key's name. All have the same length, so that requests do.
-pub(crate) fn key_name(number: u64) -> String {
-    format!("bench/{number:010}")
-}
-
-/// The first key after all of them.
-const END: &str = "bench0";
 
 /// The parts of a request about the keys of an [`Operation::Update`].
 fn each(first: u64, part: impl Fn(String) -> String) -> String {
@@ -56,41 +39,12 @@ fn each(first: u64, part: impl Fn(String) -> String) -> String {
     parts.collect::<Vec<_>>().join(",")
 }
 
-/// The bodies that all requests of a load share, made once.
-#[derive(Clone, Debug)]
-pub(crate) struct Payload {
-    raw: Bytes,
-    text: String,
-    base64: String,
-}
-
-impl Payload {
-    /// A value of `size` bytes, printable and not compressible to nothing.
-    pub(crate) fn new(size: usize, mut random: impl FnMut() -> u8) -> Payload {
-        const ALPHABET: &[u8; 64] =
-            b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-        let text: String =
-            (0..size).map(|_| char::from(ALPHABET[usize::from(random() % 64)])).collect();
-        let base64 = STANDARD.encode(&text);
-        Payload { raw: Bytes::from(text.clone()), text, base64 }
-    }
-}
-
-impl Protocol {
-    /// Its name in reports.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Protocol::Plinth => "plinth",
-            Protocol::Etcd => "etcd",
-        }
-    }
-
+impl HttpApi {
     /// An operation on a key. Names and values need no escaping in JSON.
-    pub(crate) fn request(self, operation: Operation, key: u64, payload: &Payload) -> Request {
+    pub(super) fn request(self, operation: Operation, key: u64, payload: &Payload) -> Request {
         let name = key_name(key);
         match self {
-            Protocol::Plinth => match operation {
+            HttpApi::Plinth => match operation {
                 Operation::Get => Request {
                     method: Method::GET,
                     path: format!("/v1/keys/{name}"),
@@ -128,7 +82,7 @@ impl Protocol {
                     )
                 }
             },
-            Protocol::Etcd => {
+            HttpApi::Etcd => {
                 let name = STANDARD.encode(name);
                 let value = &payload.base64;
                 match operation {
@@ -165,15 +119,15 @@ impl Protocol {
 
     /// What an answer to such a request means.
     #[must_use]
-    pub fn verdict(self, operation: Operation, status: StatusCode, body: &[u8]) -> Verdict {
+    pub(super) fn verdict(self, operation: Operation, status: StatusCode, body: &[u8]) -> Verdict {
         if !status.is_success() {
             return Verdict::Failed(self.code(status, body));
         }
         // etcd answers a missing key and a failed comparison with 200.
         let expected: &[u8] = match (self, operation) {
-            (Protocol::Plinth, _) | (Protocol::Etcd, Operation::Put) => return Verdict::Done,
-            (Protocol::Etcd, Operation::Get | Operation::Range) => br#""kvs""#,
-            (Protocol::Etcd, Operation::Transaction | Operation::Update) => br#""succeeded":true"#,
+            (HttpApi::Plinth, _) | (HttpApi::Etcd, Operation::Put) => return Verdict::Done,
+            (HttpApi::Etcd, Operation::Get | Operation::Range) => br#""kvs""#,
+            (HttpApi::Etcd, Operation::Transaction | Operation::Update) => br#""succeeded":true"#,
         };
         if body.windows(expected.len()).any(|window| window == expected) {
             return Verdict::Done;
@@ -192,8 +146,8 @@ impl Protocol {
             code: serde_json::Value,
         }
         match (self, serde_json::from_slice(body)) {
-            (Protocol::Plinth, Ok(Problem { code: serde_json::Value::String(code) })) => code,
-            (Protocol::Etcd, Ok(Problem { code: serde_json::Value::Number(code) })) => {
+            (HttpApi::Plinth, Ok(Problem { code: serde_json::Value::String(code) })) => code,
+            (HttpApi::Etcd, Ok(Problem { code: serde_json::Value::Number(code) })) => {
                 format!("grpc_{code}")
             }
             _ => format!("http_{}", status.as_u16()),
@@ -224,12 +178,12 @@ mod tests {
 
     #[test]
     fn every_operation_in_each_servers_form() {
-        let show = |protocol: Protocol, operation| {
+        let show = |protocol: HttpApi, operation| {
             let Request { method, path, body, .. } = protocol.request(operation, 7, &payload());
             format!("{method} {path} {}", String::from_utf8_lossy(&body))
         };
         let some = [Operation::Get, Operation::Put, Operation::Transaction, Operation::Range];
-        let plinth = some.map(|operation| show(Protocol::Plinth, operation));
+        let plinth = some.map(|operation| show(HttpApi::Plinth, operation));
         assert_eq!(
             plinth,
             [
@@ -239,7 +193,7 @@ mod tests {
                 "GET /v1/keys?from=bench/0000000007&to=bench0&limit=100 ",
             ]
         );
-        let etcd = some.map(|operation| show(Protocol::Etcd, operation));
+        let etcd = some.map(|operation| show(HttpApi::Etcd, operation));
         assert_eq!(
             etcd,
             [
@@ -250,10 +204,10 @@ mod tests {
             ]
         );
         let parts = |protocol, part| show(protocol, Operation::Update).matches(part).count();
-        assert_eq!(parts(Protocol::Plinth, r#"{"key":"bench/000000001"#), 14);
-        assert_eq!(parts(Protocol::Plinth, r#"{"set":"#), 10);
+        assert_eq!(parts(HttpApi::Plinth, r#"{"key":"bench/000000001"#), 14);
+        assert_eq!(parts(HttpApi::Plinth, r#"{"set":"#), 10);
         assert_eq!(
-            (parts(Protocol::Etcd, "requestRange"), parts(Protocol::Etcd, "requestPut")),
+            (parts(HttpApi::Etcd, "requestRange"), parts(HttpApi::Etcd, "requestPut")),
             (10, 10)
         );
     }
@@ -261,18 +215,18 @@ mod tests {
     #[test]
     fn what_answers_mean() {
         use Operation::{Get, Put, Transaction};
-        let verdict = |protocol: Protocol, operation, status: u16, body: &str| {
+        let verdict = |protocol: HttpApi, operation, status: u16, body: &str| {
             let status = StatusCode::from_u16(status).expect("a status");
             match protocol.verdict(operation, status, body.as_bytes()) {
                 Verdict::Done => "done".to_owned(),
                 Verdict::Failed(code) => code,
             }
         };
-        let plinth = Protocol::Plinth;
+        let plinth = HttpApi::Plinth;
         assert_eq!(verdict(plinth, Get, 200, "x"), "done");
         assert_eq!(verdict(plinth, Get, 404, r#"{"code":"key_not_found"}"#), "key_not_found");
         assert_eq!(verdict(plinth, Put, 503, "no problem document"), "http_503");
-        let etcd = Protocol::Etcd;
+        let etcd = HttpApi::Etcd;
         assert_eq!(verdict(etcd, Get, 200, r#"{"header":{},"kvs":[{}]}"#), "done");
         assert_eq!(verdict(etcd, Get, 200, r#"{"header":{}}"#), "key_not_found");
         assert_eq!(verdict(etcd, Put, 200, r#"{"header":{}}"#), "done");

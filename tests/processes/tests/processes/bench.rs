@@ -1,0 +1,40 @@
+//! `plinth bench` against a real cluster.
+
+use std::process::Command;
+
+use anyhow::ensure;
+use plinth_test_processes::{Cluster, executable};
+use serde_json::Value;
+
+use crate::Outcome;
+
+#[test]
+fn every_operation_succeeds_by_http_and_through_the_rust_client() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    let cluster = Cluster::start(directory.path())?;
+    let operations = ["get", "put", "transaction", "range", "update"];
+    let bench = |target: &str, secret: &str| {
+        let mut command = Command::new(executable()?);
+        command.args([
+            "bench",
+            "--json",
+            "--fill",
+            "--keys=200",
+            "--connections=8",
+            "--warm-up=0",
+            "--duration=2",
+        ]);
+        command.args(["--target", target, "--url", &cluster.ready.gateways[0]]);
+        command.args(operations.map(|operation| format!("--{operation}=1")));
+        anyhow::Ok(command.arg("--secret-file").arg(cluster.directory().join(secret)).output()?)
+    };
+    for target in ["rust-client", "plinth"] {
+        let report: Value = serde_json::from_slice(&bench(target, "secret")?.stdout)?;
+        let succeeded = |operation| report["operations"][operation]["succeeded"].as_u64() > Some(0);
+        ensure!(report["failed"] == 0 && operations.into_iter().all(succeeded), "{report}");
+    }
+    let refused = bench("rust-client", "admin-token")?;
+    let said = String::from_utf8_lossy(&refused.stderr);
+    ensure!(!refused.status.success() && said.contains("secret"), "{said}");
+    cluster.stop()
+}
