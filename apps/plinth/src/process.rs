@@ -46,7 +46,7 @@ pub(crate) fn with_sources(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// Prints what a command has found out. Whoever reads it may have enough before the end, as `head` has.
+/// Prints what a command has found out. The reader may close the pipe early, as `head` does.
 ///
 /// # Panics
 /// It can't be written for another reason.
@@ -157,7 +157,7 @@ fn end(exit: &Exit, telemetry: &Telemetry) -> ExitCode {
     if let Err(error) = telemetry.shutdown(FLUSH) {
         tracing::debug!(%error, "some spans are lost");
     }
-    // Whoever looks at the log's end finds the reason, however early the service ended.
+    // The log always ends with the reason, however early the service ended.
     if exit.status != 0 {
         tracing::error!(status = exit.status, "the process ends: {}", exit.reason);
     }

@@ -25,7 +25,7 @@ pub const HEADER_FROM: &str = "plinth-from";
 pub const HEADER_SECRET: &str = "plinth-secret";
 /// The request's id.
 pub const HEADER_REQUEST_ID: &str = "x-request-id";
-/// Who served a forwarded request.
+/// The service that served a forwarded request.
 pub const HEADER_SERVED_BY: &str = "served-by";
 /// The version of what is answered.
 pub const HEADER_VERSION: &str = "plinth-version";
@@ -108,7 +108,7 @@ impl<Req, Resp> Endpoint<Req, Resp> {
     }
 }
 
-/// Who a call is for.
+/// The destination of a call.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Target {
     /// `host:port`.
@@ -182,7 +182,7 @@ pub enum CallError {
     /// The other side says no.
     #[error("{0}")]
     Problem(Box<Problem>),
-    /// The answer is not of the form agreed.
+    /// The answer does not have the agreed format.
     #[error("unexpected answer of {peer}: {detail}")]
     Answer {
         /// `host:port`.
@@ -220,7 +220,7 @@ impl CallError {
         }
     }
 
-    /// Whether there was no answer in time, by whoever's clock.
+    /// Whether the call timed out, on either side.
     #[must_use]
     pub fn is_late(&self) -> bool {
         matches!(self, CallError::Transport(TransportError::Timeout { .. }))
@@ -257,7 +257,7 @@ impl CallError {
 pub struct Answered<T> {
     /// The answer.
     pub body: T,
-    /// Who has served it, where the other side says so.
+    /// The service that answered, if the other side says so.
     pub served_by: Option<HeaderValue>,
 }
 

@@ -1,7 +1,7 @@
 //! Links: connections between two processes on which many calls are under way at once, in binary.
 //!
 //! What services say to each other most travels so. Every operation can be called by HTTP and JSON all the same, and
-//! is where the other side takes no links or is of a release with other types.
+//! is where the other side takes no links or runs a release with other types.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ pub const LINK_LEVEL: u32 = 3;
 /// A call that can travel on a link.
 #[derive(Clone, Copy, Debug)]
 pub struct LinkedCall<'a> {
-    /// Whom it is for.
+    /// The destination.
     pub target: &'a Target,
     /// The operation's method.
     pub method: &'a Method,

@@ -129,13 +129,13 @@ impl Database {
         Database { shared: Arc::new(shared) }
     }
 
-    /// Who does what now, as far as it is known.
+    /// The current topology, as far as it is known.
     #[must_use]
     pub fn topology(&self) -> Option<Arc<Topology>> {
         self.shared.followed.newest()
     }
 
-    /// A view of who does what that changes with each newer layout.
+    /// A view of the topology that changes with each newer layout.
     #[must_use]
     pub fn layouts(&self) -> watch::Receiver<Option<Arc<Topology>>> {
         self.shared.followed.watch()
@@ -154,7 +154,7 @@ impl Database {
     }
 
     /// Runs `body` in a transaction and commits it. Where that conflicts, or took longer than the
-    /// window, both are done again, after a wait that grows with each attempt and is drawn by lot.
+    /// window, both are done again, after a random wait that grows with each attempt.
     /// The transaction takes effect once, whatever fails on the way, so `body` itself should change
     /// nothing else.
     ///
@@ -208,7 +208,7 @@ impl Database {
                 Err(_) if is_cached => continue,
                 Err(error) => error,
             };
-            // Who looks the id up learns what became of the rounds before.
+            // Looking up the id settles the outcome of the earlier rounds.
             if transaction.has_looked_up() {
                 doubt = None;
             }

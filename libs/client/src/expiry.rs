@@ -157,7 +157,7 @@ impl Forgetting {
             let mut mutations: Vec<Mutation> = ids.map(|key| Mutation::Clear { key }).collect();
             let expiries = KeyRange::new(range.from, end.clone());
             mutations.push(Mutation::ClearRange(expiries.clone()));
-            // Who uses one of the ids again just now removes its expiry, and that conflicts.
+            // A concurrent commit that reuses one of the ids removes its expiry, and that conflicts.
             let (read_version, reads) = (Some(version), vec![expiries]);
             self.clear(Commit { read_version, reads, mutations, ..Commit::default() }).await?;
             self.expiries_from = Some(end);

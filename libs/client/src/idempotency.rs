@@ -7,11 +7,11 @@
 //! | `id/` id | the versionstamp, then in JSON an [`Outcome`] and `written_ms`, the time in its expiry's key: what a caller's own id stands for |
 //! | `expiry/` time, id | nothing: ids in the order in which they expire |
 //!
-//! Each id has one expiry: who uses an id again, as may be done after it was given up, removes the
+//! Each id has one expiry: a commit that reuses an id, as may be done after it was given up, removes the
 //! earlier one.
 //!
 //! Versions and times (milliseconds since 1970, by the wall clock of the client that committed) are
-//! eight bytes, big endian. Who writes such a key has it among what it read as well, so that of all
+//! eight bytes, big endian. A transaction that writes such a key also reads it, so that of all
 //! attempts with one key at most one is committed.
 
 use plinth_types::{IDEMPOTENCY_KEYS, Key, KeyRange, Value, Versionstamp};
@@ -114,7 +114,7 @@ pub(crate) fn expiry_of(id: &IdempotencyId, value: &Value) -> Option<Key> {
     written_ms.map(|at| id.expiry_key(at))
 }
 
-/// The key of the id that an expiry is of.
+/// The key of the id that an expiry belongs to.
 pub(crate) fn id_of_expiry(key: &Key) -> Option<Key> {
     let rest = key.as_bytes().strip_prefix(IDEMPOTENCY_KEYS)?.strip_prefix(EXPIRIES)?;
     Some(below(IDS, &[rest.get(8..)?]))

@@ -18,7 +18,7 @@ use tracing::{Instrument as _, Span};
 /// How long the same replica is asked first. What is read within that time goes together, and over a longer one each
 /// replica has its share.
 const TURN: Duration = Duration::from_millis(2);
-/// Reads that may wait for one storage. Whoever comes beyond that asks another replica.
+/// Reads that may wait for one storage. Further reads go to another replica.
 const QUEUE: usize = 4_096;
 
 /// What is read for one reader: at most [`READ_BATCH_KEYS`] keys.
@@ -118,7 +118,7 @@ async fn serve(peers: Peers, storage: Target, mut queue: mpsc::Receiver<Request>
             arrived.push(request);
         }
         waiting.extend(arrived.drain(..));
-        // Who has been served by another replica waits no more.
+        // Drop reads that another replica has already served.
         waiting.retain(|request: &Request| !request.answer.is_closed());
         if let Some(batch) = Batch::take(&mut waiting) {
             batch.ask(&peers, &storage).await;
@@ -134,7 +134,7 @@ struct Batch {
 }
 
 impl Batch {
-    /// The first that waits, and whoever of the same epoch fits in with it, in order.
+    /// The first waiting read, and those from the same epoch that fit in its batch, in order.
     fn take(waiting: &mut VecDeque<Request>) -> Option<Batch> {
         let epoch = waiting.front()?.read.epoch;
         let mut groups: BTreeMap<_, Vec<Request>> = BTreeMap::new();
@@ -198,7 +198,7 @@ impl Batch {
                         detail: "it has fewer values than were asked for".to_owned(),
                     }),
                 };
-                // Who does not wait any more needs no answer.
+                // The caller may have stopped waiting.
                 let _ = request.answer.send(part);
             }
         }

@@ -22,7 +22,7 @@ use crate::{ClientError, Database, Transaction};
 
 /// Between two looks while there are leases: about as late may one end.
 const LOOK: Duration = Duration::from_millis(500);
-/// Between two looks while there is none. Who grants the first one looks at once; this is for the others.
+/// Between two looks while there is none. The client that grants the first one looks at once; this is for the others.
 const IDLE: Duration = Duration::from_secs(20);
 /// How long a step may take.
 const WITHIN: Duration = Duration::from_secs(5);

@@ -62,7 +62,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1_000))]
 
     #[test]
-    fn reads_are_of_the_data_as_it_was_changed(
+    fn reads_see_the_changed_data(
         base in prop::collection::btree_map(key(), key().prop_map(|key| Value(key.0)), 0..8),
         mutations in prop::collection::vec(mutation(), 0..12),
         reads in prop::collection::vec((key(), range()), 1..8),

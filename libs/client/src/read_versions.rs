@@ -47,14 +47,14 @@ pub(crate) struct ReadVersions {
 }
 
 impl ReadVersions {
-    /// Asks the commit proxy of this lot ([`Topology::commit_proxy`]).
+    /// Asks the commit proxy that the random number `lot` selects ([`Topology::commit_proxy`]).
     pub(crate) fn new(scope: &Scope, peers: Peers, followed: Followed, lot: u64) -> ReadVersions {
         let (requests, mut queue) = mpsc::channel::<Request>(QUEUE);
         let versions = ReadVersions { requests, newest: Arc::default() };
         let learning = Arc::clone(&versions.newest);
         drop(scope.spawn("read versions", async move {
             let mut waiting = Vec::new();
-            // Whom the last round left over goes first in the next one.
+            // Requests left over from the last round go first in the next one.
             while !waiting.is_empty() || queue.recv_many(&mut waiting, QUEUE).await > 0 {
                 while waiting.len() < QUEUE
                     && let Ok(request) = queue.try_recv()

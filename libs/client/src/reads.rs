@@ -313,7 +313,7 @@ impl Database {
         async move { self.shared.peers.call(storage, &READ, request, Some(request.epoch), limit).await }.boxed()
     }
 
-    /// Asks together with whoever asks the same storage. Who must wait for a version longer than
+    /// Batches reads to the same storage. A read that must wait for a version longer than
     /// others can be kept waiting asks again, alone.
     async fn ask_for_keys(
         &self,

@@ -22,7 +22,7 @@ pub struct SizedPart {
 }
 
 impl Database {
-    /// Counts a range from its beginning on, as far as a storage does that at a time. Parts are of different versions.
+    /// Counts a range from its beginning on, as far as a storage does that at a time. Parts have different versions.
     ///
     /// # Errors
     /// No storage has answered in time.

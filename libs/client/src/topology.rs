@@ -1,4 +1,4 @@
-//! Who does what now, as the director tells it.
+//! The current topology, as the director reports it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,7 +24,7 @@ const PAUSE: Duration = Duration::from_millis(10);
 /// The longest pause.
 const MAX_PAUSE: Duration = Duration::from_millis(200);
 
-/// Who serves the current epoch.
+/// The services of the current epoch.
 #[derive(Clone, Debug)]
 pub struct Topology {
     /// The director's account.
@@ -38,7 +38,7 @@ impl Topology {
         self.live.config.layout.epoch
     }
 
-    /// The commit proxy that serves whoever has drawn this lot: each client keeps to one, and all of them
+    /// The commit proxy that the random number `lot` selects: each client keeps to one, and all of them
     /// have their share. None where none runs.
     #[must_use]
     pub fn commit_proxy(&self, lot: u64) -> Option<&Pid> {
@@ -106,7 +106,7 @@ impl Followed {
         self.doubt.notify_one();
     }
 
-    /// Waits until an epoch is over. Meant for who waits for a peer of that epoch: while nothing
+    /// Waits until an epoch is over. Meant for callers that wait for a peer of that epoch: while nothing
     /// comes, the layout is doubted every so often.
     pub async fn superseded(&self, epoch: Epoch) {
         let mut newest = self.watch();

@@ -5,8 +5,8 @@
 //! a later segment, or a later record whose header names it. If nothing does, it is the torn end of what
 //! was never synced, or was synced and not yet confirmed by a later record, and ends the journal.
 //!
-//! Where only the payload of a synced record is damaged, the records after it can still be read. Whoever knows
-//! what is in it decides what is lost.
+//! Where only the payload of a synced record is damaged, the records after it can still be read. The caller, which knows
+//! what is in it, decides what is lost.
 
 use crate::format::{
     ALIGNMENT, FIRST_RECORD, Place, RECORD_HEADER, RecordHeader, SegmentHeader, record_size,

@@ -25,7 +25,7 @@ impl Neighbours {
         Listed { neighbours: self.clone(), incarnation }
     }
 
-    /// What a service of this process offers; none where it is of another one, or has ended.
+    /// What a service of this process offers; none if it runs in another process or has ended.
     #[must_use]
     pub fn find<T: Send + Sync + 'static>(&self, incarnation: u64) -> Option<Arc<T>> {
         let offers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_has_ended_is_no_neighbour_any_more() {
+    fn an_ended_service_is_no_longer_a_neighbour() {
         let neighbours = Neighbours::default();
         let listed = neighbours.list(7, Arc::new("seven"));
         assert_eq!(neighbours.find::<&str>(7).as_deref(), Some(&"seven"));

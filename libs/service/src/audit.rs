@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::caller::{Access, Caller, KnownUser};
 
-/// Refusals that are noted within [`WINDOW`]: whoever guesses tokens must not fill the disk.
+/// Refusals that are noted within [`WINDOW`]: a caller guessing tokens must not fill the disk.
 const REFUSALS: u32 = 100;
 const WINDOW: Duration = Duration::from_secs(10);
 

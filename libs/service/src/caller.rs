@@ -1,4 +1,4 @@
-//! Who calls, and who may.
+//! Authentication and authorization of callers.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -14,12 +14,12 @@ use plinth_types::UserName;
 use crate::shell::RequestInfo;
 use crate::{Failure, Secrets};
 
-/// Who made a request, as far as it proved itself. An extractor.
+/// The sender of a request, as far as it proved itself. An extractor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Caller {
     /// A service of the cluster.
     Service,
-    /// The administrator, or a user who may do what he may.
+    /// The administrator, or a user with the same rights.
     Administrator,
     /// A user with a token of its own.
     User,
@@ -43,10 +43,10 @@ pub(crate) type FindUser = Box<dyn Fn(&[u8]) -> Result<Option<KnownUser>, Failur
 /// The administrator and services always may.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum StateReads {
-    /// Whoever reaches the service, where it listens on loopback alone.
+    /// Any caller that reaches the service, if it listens on loopback alone.
     #[default]
     Loopback,
-    /// Whoever reaches the service: for a port that is published to one machine only.
+    /// Any caller that reaches the service: for a port that is published to one machine only.
     Anyone,
     /// Nobody else.
     Administrator,
@@ -72,7 +72,7 @@ pub(crate) struct StateIsOpen(pub(crate) bool);
 pub(crate) enum Access {
     Anyone,
     User,
-    /// Whoever may read the cluster's state, see [`StateReads`].
+    /// Any caller that may read the cluster's state, see [`StateReads`].
     Observer,
     Administrator,
     Service,
@@ -120,7 +120,7 @@ impl Access {
     }
 }
 
-/// Who calls: what he may, and which user he is where he is one.
+/// The caller's role, and its user if it has one.
 pub(crate) type Identity = (Caller, Option<KnownUser>);
 
 /// Tells who calls. A wrong proof is refused, never taken for no proof.
@@ -174,7 +174,7 @@ fn bearer(value: &[u8]) -> Option<&[u8]> {
 }
 
 impl Caller {
-    /// Who made the request that has these extensions.
+    /// The sender of the request that has these extensions.
     #[must_use]
     pub fn of(extensions: &Extensions) -> Caller {
         extensions.get::<RequestInfo>().map_or(Caller::Anonymous, |info| info.caller)

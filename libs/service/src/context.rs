@@ -234,8 +234,8 @@ impl Context {
         }
     }
 
-    /// Waits until the service is asked to stop. Whoever waits for it is given
-    /// [`crate::STOP_GRACE`] to end by itself; where nobody does, the service ends at once.
+    /// Waits until the service is asked to stop. A service that waits here is given
+    /// [`crate::STOP_GRACE`] to end by itself; any other service ends at once.
     pub async fn stopping(&self) {
         self.0.stop_is_awaited.store(true, Ordering::Relaxed);
         self.stop_requested().await;
@@ -265,7 +265,7 @@ impl Context {
         });
     }
 
-    /// Who this is and where it stands, as `/v1/info` tells it.
+    /// The service's identity and state, as `/v1/info` tells it.
     #[must_use]
     pub fn info(&self) -> Info {
         let version = self.0.version.load(Ordering::Relaxed);

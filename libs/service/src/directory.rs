@@ -138,7 +138,7 @@ impl Manifest {
     /// Reads a directory's manifest without taking the directory.
     ///
     /// # Errors
-    /// It can't be read, is damaged, or is of a newer release.
+    /// It can't be read, is damaged, or was written by a newer release.
     pub fn read(disk: &dyn Disk, directory: &Path) -> Result<Option<Manifest>, DirectoryError> {
         let Some(bytes) = disk.read_file(&directory.join(MANIFEST))? else {
             return Ok(None);
@@ -291,7 +291,7 @@ impl WorkerDirectory {
 
 impl WorkerDirectory {
     /// Puts a damaged journal beside, or what an earlier release has left in its place, so that the next one begins
-    /// empty. What is left of it stays there, for whoever wants to look, until another one is put beside.
+    /// empty. What is left of it stays there for inspection until another one is put beside.
     ///
     /// # Errors
     /// The disk refuses.

@@ -90,7 +90,7 @@ impl StoreAnnouncement {
 /// what is wrong with a damaged one is in the error inside.
 ///
 /// # Errors
-/// The store can't be read, or the configuration is of a release that this one can't read.
+/// The store can't be read, or the configuration comes from a release that this one can't read.
 pub fn read_kept_config<E: From<StoreError> + From<DecodeError>>(
     store: &dyn Store,
     table: Table,

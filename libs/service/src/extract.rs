@@ -74,7 +74,7 @@ impl Body {
 
     async fn read_in_time(request: Request) -> Result<Body, Failure> {
         let (head, mut body) = request.into_parts();
-        // Who asks before it sends is told at once; nothing is on its way.
+        // A client that sends `Expect` is answered at once: it has not sent the body yet.
         let asks_first = head.headers.contains_key(header::EXPECT);
         let share = RequestInfo::of(&head)?.share.as_ref();
         let is_service = Caller::of(&head.extensions) == Caller::Service;

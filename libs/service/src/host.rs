@@ -30,7 +30,7 @@ const DRAIN: Duration = Duration::from_millis(250);
 /// with that crate's optimisation.
 pub type Serving = BoxFuture<'static, Exit>;
 
-/// Who a service is and where it answers.
+/// A service's identity and address.
 #[derive(Clone, Debug)]
 pub struct HostOptions {
     /// Which service.
@@ -208,7 +208,7 @@ impl Host {
     }
 
     /// Serves until `main` returns, a task of the scope panics, or the service is asked to stop.
-    /// Then says why to whoever monitors it, and drops everything in the scope.
+    /// Then tells its monitors why, and drops everything in the scope.
     ///
     /// A request's handler is dropped where it stands when its caller goes away; what must be
     /// finished belongs to a task of the scope.

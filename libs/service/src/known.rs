@@ -1,11 +1,11 @@
-//! The coordinators as a service knows them: those of the cluster file, and whom its foreman has heard of.
+//! The coordinators as a service knows them: those of the cluster file, and those its foreman has heard of.
 
 use plinth_api::Target;
 use plinth_api::foreman::AnnounceResponse;
 use tokio::sync::watch;
 
-/// The coordinators. Whom the foreman names comes first: a cluster file is where to begin, and not who there
-/// is. A clone knows the same.
+/// The coordinators. Those the foreman names come first: a cluster file is a starting point, not the member
+/// list. A clone knows the same.
 #[derive(Clone, Debug)]
 pub struct KnownCoordinators {
     file: Vec<Target>,
@@ -13,13 +13,13 @@ pub struct KnownCoordinators {
 }
 
 impl KnownCoordinators {
-    /// Those of the cluster file, or whoever else is to be asked first.
+    /// Those of the cluster file, or any others to ask first.
     #[must_use]
     pub fn new(file: Vec<Target>) -> KnownCoordinators {
         KnownCoordinators { file, news: None }
     }
 
-    /// And whom the foreman names when it answers announcements.
+    /// Adds the coordinators that the foreman names when it answers announcements.
     #[must_use]
     pub fn with_news(self, news: watch::Receiver<Option<AnnounceResponse>>) -> KnownCoordinators {
         KnownCoordinators { news: Some(news), ..self }
@@ -33,7 +33,7 @@ impl KnownCoordinators {
         targets
     }
 
-    /// The same, after those whom a configuration names.
+    /// The same, after those that a configuration names.
     #[must_use]
     pub fn targets_after(&self, named: impl IntoIterator<Item = Target>) -> Vec<Target> {
         let mut targets: Vec<Target> = named.into_iter().collect();
@@ -72,7 +72,7 @@ mod tests {
     use plinth_api::coordinator::CoordinatorContact;
 
     #[test]
-    fn whom_the_foreman_names_comes_before_the_file_and_each_once() {
+    fn coordinators_from_the_foreman_come_before_the_file_without_duplicates() {
         let file = vec![Target::address("a:1"), Target::address("b:1")];
         let known = KnownCoordinators::new(file.clone());
         assert_eq!(known.targets(), file);

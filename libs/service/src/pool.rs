@@ -123,7 +123,7 @@ impl Pool {
         let (mut connection, driver) =
             http1::handshake(TokioIo::new(stream)).await.map_err(|e| detail(&e))?;
         let driver = async move {
-            // Whoever waits for an answer hears of the error.
+            // A caller waiting for an answer gets the error.
             let _ = driver.with_upgrades().await;
         };
         drop(self.scope.spawn("outgoing connection", driver));

@@ -85,7 +85,7 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
         self.add(Access::Observer, routes)
     }
 
-    /// Adds routes for the administrator, and for services that pass on what he asked them.
+    /// Adds routes for the administrator, and for services that forward the administrator's requests.
     #[must_use]
     pub fn administrator(self, routes: UtoipaMethodRouter<S>) -> Self {
         self.add(Access::Administrator, routes)

@@ -81,7 +81,7 @@ impl Server {
             // The semaphore is never closed.
             let _ = self.connections.slots.acquire_many(all).await;
         };
-        // Who takes longer is cut off.
+        // Connections that take longer are cut off.
         let _ = timeout(limit, finished).await;
     }
 }

@@ -136,7 +136,7 @@ impl Shell {
         let (method, service) = (request.method(), self.service.as_str());
         let span = plinth_telemetry::server_span(ServerCall { method, route, service, request_id });
         plinth_telemetry::set_parent(&span, request.headers());
-        // The request's epoch, where it is of one: the service may be about to take it up.
+        // The request's epoch, if it has one: the service may be about to take it up.
         let sender = request.headers().get(HEADER_EPOCH).and_then(|value| value.to_str().ok());
         let epoch = sender.and_then(|text| text.parse().ok());
         let epoch = epoch.unwrap_or_else(|| self.context.epoch().0);

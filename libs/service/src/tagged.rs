@@ -1,4 +1,4 @@
-//! Entity tags: who has read something already is told that it is still the same.
+//! Entity tags: they tell a client that what it has already read is unchanged.
 
 use std::fmt::{Display, Write as _};
 

@@ -42,7 +42,7 @@ const ANSWER_LIMIT: usize = 64 << 20;
 /// What a program that is no service is called in traces.
 const OUTSIDE: &str = "client";
 
-/// Who sends.
+/// The sender's identity.
 #[derive(Clone, Debug, Default)]
 pub struct Sender {
     /// The service; none for a program from outside: a person's command, or a client.

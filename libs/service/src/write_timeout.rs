@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_takes_a_byte_now_and_then_is_halted_too() {
+    async fn a_peer_that_reads_a_byte_now_and_then_times_out_too() {
         let limit = Duration::from_secs(30);
         let (near, mut far) = duplex(8);
         let mut patient = WriteTimeout::new(Box::new(near), limit);

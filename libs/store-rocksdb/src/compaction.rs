@@ -289,7 +289,7 @@ fn forget(engine: &Engine, row: &[u8]) {
         return;
     }
     let mut options = WriteOptions::default();
-    // See `writer`: what waits inside RocksDB stands in the way of its recovery from a full disk.
+    // See `writer`: a write that waits inside RocksDB blocks its recovery from a full disk.
     options.set_no_slowdown(true);
     if let Some(own) = engine.db().cf_handle(DEFAULT_COLUMN_FAMILY_NAME) {
         let _ = engine.db().delete_cf_opt(own, row, &options);

@@ -4,7 +4,7 @@
 //! tests run.
 //!
 //! After a power cut a store opens with everything that was synced; what was not may be gone. One that has
-//! lost something synced is refused as damaged, once: whoever opens it again takes what is left, which is
+//! lost something synced is refused as damaged, once: the next open takes what is left, which is
 //! all of it as it was at an earlier moment. One that can't tell even that is refused each time.
 
 mod compaction;
@@ -30,7 +30,7 @@ pub use options::RocksOptions;
 use options::Tuning;
 use store::RocksStore;
 
-/// Who has the journal of a directory open holds this file there.
+/// The process that has a directory's journal open holds this lock file.
 const JOURNAL_LOCK: &str = "LOCK";
 
 /// The file system of this machine. A clone shares the caches.

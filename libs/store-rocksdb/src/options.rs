@@ -48,7 +48,7 @@ impl Default for RocksOptions {
 /// The limits and what stores share.
 pub(crate) struct Tuning {
     options: RocksOptions,
-    /// Whoever opens a store hears why there is none.
+    /// If the cache could not be created, opening a store reports the error.
     cache: Result<Cache, rocksdb::Error>,
 }
 

@@ -108,7 +108,7 @@ impl RocksStore {
         // RocksDB has a lock of its own, but takes it too late for what is repaired here.
         let lock = files::lock_by(directory, STORE_LOCK)?;
         // A process that was killed before its sync leaves records that only the system's memory has.
-        // RocksDB reads them, and its later syncs are of newer files only.
+        // RocksDB reads them, and its later syncs cover newer files only.
         files::sync_files(directory, WRITE_AHEAD_LOG)?;
         log_file::repair_manifest(directory)?;
         log_file::mark_gaps(directory)?;

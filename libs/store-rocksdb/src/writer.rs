@@ -35,7 +35,7 @@ fn write(writer: &Writer, batches: &[&Batch], is_synced: bool) -> Result<(), Sto
     let Writer { engine, mark, deletions } = writer;
     let mut options = WriteOptions::default();
     options.set_sync(is_synced);
-    // A write that waits inside RocksDB for memory to be written out stands in the way of RocksDB's
+    // A write that waits inside RocksDB for memory to be written out blocks RocksDB's
     // own recovery from a full disk, and both wait for ever. So it is told not to wait, and tried again.
     options.set_no_slowdown(true);
     let number = mark.next();

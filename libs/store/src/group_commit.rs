@@ -171,7 +171,7 @@ impl Drop for GroupCommit {
         self.shared.lock().closed = true;
         self.shared.changed.notify_one();
         if let Some(thread) = self.thread.take() {
-            // A panic there has been reported by the hook, and whoever waited has been told.
+            // A panic there has been reported by the hook, and waiting callers have been told.
             let _ = thread.join();
         }
     }

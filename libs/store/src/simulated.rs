@@ -147,7 +147,7 @@ pub struct Image {
 }
 
 impl Image {
-    /// The directory that it is of.
+    /// The directory that it was taken from.
     #[must_use]
     pub fn directory(&self) -> &Path {
         &self.directory
@@ -245,7 +245,7 @@ impl SimulatedDisk {
     }
 
     /// Puts a directory back as it was, as a restored backup does, or a disk that lied of what it had
-    /// synced. Whoever has it open meets errors from then on.
+    /// synced. A store that is open there returns errors from then on.
     ///
     /// # Errors
     /// What is there can't be removed.
@@ -266,7 +266,7 @@ impl SimulatedDisk {
     }
 
     /// The open store in a directory takes no more writes, as one whose engine comes upon a damaged block while it
-    /// tidies up. Nobody reads that block: whoever opens the store again finds nothing. Answers whether one is
+    /// tidies up. Nobody reads that block: reopening the store finds no damage. Answers whether one is
     /// open there.
     pub fn refuse_writes(&self, directory: &Path) -> bool {
         self.state.lock().refuse_writes(directory)

@@ -1,6 +1,6 @@
 //! Standard error, and the file behind it where a parent has opened one: such a file is kept short.
 //!
-//! Whoever starts a process with its output in a file says which one in [`LOG_FILE`]. Once the file is
+//! A parent that starts a process with its output in a file says which one in [`LOG_FILE`]. Once the file is
 //! full the process gives it the ending `.1`, in the place of the one before, and goes on in a new one.
 //! Standard output and standard error follow as a whole, so that a panic's message and those of libraries
 //! are there as well. A file that a user redirects the output to is left alone.

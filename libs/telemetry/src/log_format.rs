@@ -15,7 +15,7 @@ use tracing_subscriber::registry::LookupSpan;
 
 /// Formats events as JSON lines.
 pub(crate) struct JsonLines {
-    /// Who logs: the service's instance name.
+    /// The logging service's instance name.
     pub(crate) instance: String,
 }
 

@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_share_of_the_requests_begins_a_trace_and_who_has_one_goes_on_in_it() {
+    fn a_share_of_the_requests_begins_a_trace_and_traced_requests_continue_theirs() {
         let is_traced =
             |headers: &HeaderMap, route, random: u64| is_traced(headers, route, || random);
         let none = HeaderMap::new();

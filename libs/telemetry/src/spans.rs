@@ -20,9 +20,9 @@ pub struct ClientCall<'a> {
     pub method: &'a Method,
     /// The route with its parameters' names, such as `/v1/keys/{key}`: few distinct values.
     pub route: &'a str,
-    /// Who sends, as a service reference.
+    /// The sender, as a service reference.
     pub service: &'a str,
-    /// Who shall answer, as a service reference, or as its address where no more is known.
+    /// The receiver, as a service reference, or as its address where no more is known.
     pub peer: &'a str,
     /// Where the peer answers: `host:port`.
     pub address: &'a str,
@@ -35,7 +35,7 @@ pub struct ServerCall<'a> {
     pub method: &'a Method,
     /// The route with its parameters' names, such as `/v1/keys/{key}`: few distinct values.
     pub route: &'a str,
-    /// Who answers, as a service reference.
+    /// The receiver, as a service reference.
     pub service: &'a str,
     /// The request's id, as the caller gave it or as the service made it.
     pub request_id: &'a str,
@@ -93,7 +93,7 @@ pub fn step_span(name: &str, service: &str) -> Span {
     info_span!("step", otel.name = name, plinth.service = service)
 }
 
-/// The span of work that a request has left behind for whoever picks it up later. Nobody calls for
+/// The span of work that a request has left behind for a service to pick up later. Nobody calls for
 /// it and nobody waits, so it is a consumer's, not a server's. [`crate::set_parent_from_traceparent`]
 /// ties it to the request.
 #[must_use]

@@ -129,7 +129,7 @@ fn server_call<'a>(method: &'a Method, route: &'a str) -> ServerCall<'a> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_span_arrives_with_who_sent_it() {
+async fn a_span_arrives_with_its_sender() {
     let mut receiver = Receiver::start();
     let mut options = options(Some(&receiver.url));
     options.cluster = Some("000102030405060708090a0b0c0d0e0f".parse().unwrap());

@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn comparisons_are_of_little_endian_numbers_of_the_operands_length() {
+    fn comparisons_use_little_endian_numbers_of_the_operands_length() {
         use AtomicOp::{Max, Min};
         check(Max, Some(b"\x00\x01"), b"\xff\x00", Some(b"\x00\x01"));
         check(Min, Some(b"\x00\x01"), b"\xff\x00", Some(b"\xff\x00"));

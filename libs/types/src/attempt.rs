@@ -2,7 +2,7 @@
 //!
 //! An attempt has a key of its own, which it reads and writes, so that of several with one key at most one is committed.
 //! What is stored is one row for each batch, which has all of its attempts. An attempt's own key is only stored where
-//! its commit proxy or its client is of a release before these rows.
+//! its commit proxy or its client runs a release before these rows.
 
 use crate::{Key, KeyRange, Mutation, Value, Version, Versionstamp};
 
@@ -26,7 +26,7 @@ impl CommitAttempt {
         Key::from([ATTEMPTS, &began.0.to_be_bytes(), &self.0.to_be_bytes()].concat())
     }
 
-    /// The attempt that a key is of; none where it is another key.
+    /// The attempt that a key belongs to; none for any other key.
     #[must_use]
     pub fn of_key(key: &Key) -> Option<CommitAttempt> {
         let name = key.as_bytes().strip_prefix(ATTEMPTS)?.get(VERSION..)?;

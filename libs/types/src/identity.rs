@@ -1,4 +1,4 @@
-//! Who is who: nodes, services, processes, stores.
+//! Identifiers of nodes, services, processes and stores.
 
 use std::fmt;
 use std::str::FromStr;

@@ -111,7 +111,7 @@ mod tests {
             };
             (Ticket(0), Transaction::validate(request).unwrap())
         };
-        // The last one's client is of an earlier release, and looks for the attempt's own key.
+        // The last one's client runs an earlier release, and looks for the attempt's own key.
         let mut batch = [attempt(7, "a", true), attempt(8, "b", true), attempt(9, "c", false)];
         let verdicts = [Verdict::Conflict, Verdict::Commit, Verdict::Commit];
         let shards = ShardMap(vec![(Key::default(), Tag(1))]);

@@ -10,7 +10,7 @@ use plinth_types::{ServiceRef, Version};
 
 use crate::refusal::Refusal;
 
-/// Who waits for an answer; the driver gives each request its own.
+/// Identifies a request that waits for an answer; the driver gives each request its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(pub u64);
 
@@ -64,7 +64,7 @@ pub enum Command {
     AskReadVersion {
         /// The round.
         round: Work,
-        /// Who is served by it.
+        /// The requests it serves.
         tickets: Vec<Ticket>,
         /// The epoch's members.
         members: Arc<Assignment>,
@@ -87,7 +87,7 @@ pub enum Command {
     Exit {
         /// Why.
         reason: String,
-        /// Who did not answer as it should.
+        /// The service that did not answer as it should.
         suspect: ServiceRef,
     },
 }

@@ -53,7 +53,7 @@ impl Default for Limits {
             waiting_bytes: 64 << 20,
             waiting_reads: 20_000,
             rate_wait: Duration::from_secs(1),
-            // Whoever commits one transaction after the other comes again sooner.
+            // A client that commits back to back sends its next commit sooner than this.
             news_wait: Duration::from_millis(3),
         }
     }

@@ -3,7 +3,7 @@
 //!
 //! A batch asks the sequencer for its place in the order, has every resolver judge it, goes to
 //! **every** log of the epoch, is reported to the sequencer, and only then are its clients
-//! answered: whoever is told of a commit finds it below every read version asked for afterwards.
+//! answered: a client told of a commit finds it below every read version asked for afterwards.
 //! Batching is by load: a lone transaction goes at once; while a batch is on its way to the logs
 //! the next one collects, and several may be with the logs.
 //!
@@ -19,8 +19,8 @@
 //! answered `commit_unknown_result`, never as a conflict and never as not committed.
 //!
 //! Where the director has set a rate, no more transactions begin than that: read versions are given
-//! out, and commits that have asked for none are taken, at that rate. Whoever would wait for too
-//! long is told to come again. The system transaction is exempt.
+//! out, and commits that have asked for none are taken, at that rate. A request that would wait for too
+//! long is told to retry. The system transaction is exempt.
 //!
 //! It repairs nothing. A peer that is silent, refuses, or answers nonsense ends the process, which
 //! names it: the versions handed out form a chain, and a hole in it can only be closed by the next

@@ -54,7 +54,7 @@ struct ServedEpoch {
     /// Since when the first of them waits, about.
     waiting_since: Duration,
     batches: BTreeMap<Work, Batch>,
-    /// Every log has everything up to here, and whoever asks for a version to read at gets this one or a later one.
+    /// Every log has everything up to here, and every new read version is at least this one.
     known_committed: Version,
     /// What the newest push carried of it.
     pushed_known_committed: Version,
@@ -62,7 +62,7 @@ struct ServedEpoch {
     newest_change: Version,
     /// Since when that is the last news, and no batch has carried it to the logs.
     news_since: Option<Duration>,
-    /// Whether the news is of the system transaction, which waits for it.
+    /// Whether the news is about the system transaction, which waits for it.
     news_is_urgent: bool,
     /// The newest version that the sequencer was told to be committed.
     reported: Version,
@@ -169,7 +169,7 @@ impl CommitProxy {
     /// Opens to clients.
     ///
     /// # Errors
-    /// The order is of another epoch, or another director's.
+    /// The order comes from another epoch or another director.
     pub fn open(&mut self, opening: &Opening) -> Result<(), Refusal> {
         self.fence.holds(opening.epoch, opening.director)?;
         self.served_epoch(opening.epoch)?.open = true;
@@ -362,7 +362,7 @@ impl CommitProxy {
         vec![Command::Report { batch, members, request }]
     }
 
-    /// Whoever asks for a version to read at gets this one or a later one: now the batch's clients may know that it
+    /// Every new read version is at least this one: now the batch's clients may know that it
     /// is committed.
     pub fn reported(&mut self, batch: Work) -> Vec<Command> {
         let mut commands = Vec::new();
@@ -371,7 +371,7 @@ impl CommitProxy {
         let Stage::Reporting(place, verdicts) = found.stage else {
             panic!("batch {batch:?} is answered once, after it was logged");
         };
-        // Only now, since logs and storages pass it on: whoever hears of it must not read an earlier version next.
+        // Only now, since logs and storages pass it on: a client that sees it must not read an earlier version next.
         served.known_committed = served.known_committed.max(place.version);
         for (index, ((ticket, _), verdict)) in
             (0u16..).zip(found.transactions.into_iter().zip(verdicts))

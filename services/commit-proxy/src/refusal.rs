@@ -7,7 +7,7 @@ use plinth_types::Epoch;
 /// Why a request is refused. But for [`Refusal::Unknown`] it had no effect and never will.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// It is not of the epoch served.
+    /// The request is not for the epoch being served.
     #[error(transparent)]
     EpochFence(#[from] FenceError),
     /// The assignment is not one that commits can go on with.

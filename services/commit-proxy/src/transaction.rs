@@ -330,8 +330,8 @@ fn check_user_mutation(
         // The end of a range is a boundary, which may be just above the longest key.
         Mutation::ClearRange(range) => (&range.from, 0),
     };
-    // What services keep for users is written along with users' transactions. That no user names such a
-    // key himself is the gateway's care.
+    // What services keep for users is written along with users' transactions. The gateway checks that
+    // no user names such a key directly.
     if !KeyRange::user_keys().covers(range) && !range.is_kept_by_services() {
         return Err(TransactionError::SystemKey { field: field() });
     }

@@ -125,7 +125,7 @@ async fn resolve(
     Json(request): Json<Resolution>,
 ) -> Answer<Verdicts> {
     played.step("resolve").await;
-    // Whoever read "hot" conflicts.
+    // Any transaction that read "hot" conflicts.
     let verdict = |reads: &[KeyRange]| match reads.iter().any(|range| range.contains(b"hot")) {
         true => Verdict::Conflict,
         false => Verdict::Commit,
@@ -316,7 +316,7 @@ async fn a_closed_proxy_takes_the_system_transaction_alone() {
     assert_eq!(world.ask(&COMMIT, &system).await.unwrap().version, FIRST);
 }
 
-/// Failure 20: whoever does not answer, the proxy ends and names it, and whoever has submitted the
+/// Failure 20: whichever service does not answer, the proxy ends and names it, and the client that submitted the
 /// transaction is not told that it was committed.
 #[tokio::test]
 async fn the_system_transaction_fails_at_each_of_its_steps() {

@@ -334,5 +334,5 @@ json('/v1/info').then((info) => {
 refresh();
 browse(false);
 drawUsers();
-// Whoever looks away needs no news.
+// A hidden tab needs no refresh.
 setInterval(() => document.hidden || refresh(), 2000);

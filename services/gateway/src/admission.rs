@@ -38,11 +38,11 @@ impl FromRequestParts<Gateway> for Admitted {
 }
 
 impl Admitted {
-    /// Who asks. To be called once, when it is clear that the request has the right form: only the cluster knows whether
-    /// whoever has no token may do anything.
+    /// The requester. Call it once, when it is clear that the request has the right form: only the cluster knows whether
+    /// a caller without a token may do anything.
     ///
     /// # Errors
-    /// He may not, or has sent too many requests.
+    /// The caller has no access, or has sent too many requests.
     pub(crate) async fn requester(&self, gateway: &Gateway) -> Result<Requester, Failure> {
         let requester = gateway.requester(self.caller, self.user.clone()).await;
         requester.map_err(|failure| if self.is_named { untold(failure) } else { failure })

@@ -130,7 +130,7 @@ impl Tried {
 
 impl Gateway {
     /// The first answer of a coordinator; one that is not the leader forwards. One that is slow is
-    /// not waited for: the next is asked beside it. Those whom only the cluster file names may be no
+    /// not waited for: the next is asked beside it. Those that only the cluster file names may be no
     /// members any more, and are asked once nobody else has answered.
     pub(crate) async fn ask<T: DeserializeOwned>(
         &self,

@@ -32,7 +32,7 @@ pub(crate) fn tag(value: &Value, mod_version: Option<Version>) -> String {
 /// What a request's headers want of a key before it is changed.
 ///
 /// # Errors
-/// A header is not of the form that HTTP gives it.
+/// A header does not have the syntax that HTTP specifies.
 pub(crate) fn conditions(headers: &HeaderMap, key: &Key) -> Result<Vec<(Key, Expected)>, Failure> {
     let wanted = [
         tags(headers, header::IF_MATCH)?.map(|tags| match tags {

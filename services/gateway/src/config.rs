@@ -8,7 +8,7 @@ use plinth_service::KnownCoordinators;
 /// A gateway's configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The coordinators, by whom the cluster is found.
+    /// The coordinators, used to find the cluster.
     pub coordinators: KnownCoordinators,
     /// The node's foreman, to announce itself to.
     pub foreman: Option<Target>,

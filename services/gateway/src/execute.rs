@@ -115,7 +115,7 @@ impl Wanted {
     }
 }
 
-/// A transaction that is of the right form.
+/// A well-formed transaction.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) checks: Vec<(Key, Expected)>,

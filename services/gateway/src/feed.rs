@@ -1,7 +1,7 @@
 //! Follows ranges of keys for all who watch some here, with one request to a storage at a time.
 //!
-//! A watcher that is behind catches up by itself, then joins the others. Each has a queue. Who does not keep up with it
-//! is put out, and catches up again: nothing is left out, and nobody waits for the slowest.
+//! A watcher that is behind catches up by itself, then joins the others. Each has a queue. One that can't keep up
+//! is evicted, and catches up again: nothing is left out, and nobody waits for the slowest.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_keep_up_is_put_out() {
+    fn a_watcher_that_does_not_keep_up_is_evicted() {
         let feed = Feed::default();
         let mut slow = feed.join(KeyRange::user_keys(), Version(0));
         for version in 1..=QUEUE as u64 + 1 {

@@ -4,7 +4,7 @@
 //! forward to it. With the gateway, or after its time, it is gone: nothing of it has then taken
 //! effect, unless its commit was under way. What became of that one is told by its idempotency id.
 //!
-//! Whoever knows the id may commit it or give it up: nobody guesses one, and what is done in it is checked each time.
+//! Any caller with the id may commit or abort it: ids can't be guessed, and what is done in it is checked each time.
 
 use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};

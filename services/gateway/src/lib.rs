@@ -8,8 +8,8 @@
 //! nobody writes them here.
 //!
 //! Requests for data that are under way, watches and interactive transactions are bounded in
-//! number, and the latter in bytes, as are answers with many values; whoever comes beyond that waits
-//! or is told to come again.
+//! number, and the latter in bytes, as are answers with many values; a request over a limit waits
+//! or is told to retry.
 
 mod admission;
 mod cluster;

@@ -11,7 +11,7 @@ use utoipa_axum::routes;
 
 use crate::http::Gateway;
 
-/// Only what this page brings along may run in it, and nobody may put it into a page of his own.
+/// Only what this page brings along may run in it, and no other page may embed it.
 const POLICY: HeaderValue = HeaderValue::from_static(
     "default-src 'self'; img-src 'self' data:; base-uri 'none'; form-action 'self'; frame-ancestors 'none'",
 );

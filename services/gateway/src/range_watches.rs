@@ -96,7 +96,7 @@ fn shown(mut told: RangeChanges, previous: bool) -> RangeChanges {
     told
 }
 
-/// An event a version, so that what was committed together comes together. Its id is the version: who comes back with
+/// An event a version, so that what was committed together comes together. Its id is the version: a client resuming from
 /// it misses nothing and is told nothing twice.
 fn stream(
     mut follower: Follower,
@@ -109,7 +109,7 @@ fn stream(
         let _place = place;
         let mut next = first;
         if next.is_none() {
-            // Who is cut off before the first change knows where to go on.
+            // A client that is cut off before the first change knows where to resume.
             yield event_of("progress", &[], follower.at);
         }
         while may_go_on() {

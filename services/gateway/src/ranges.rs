@@ -50,7 +50,7 @@ pub(crate) struct Wanted<'a> {
     pub(crate) cursor: Option<&'a str>,
 }
 
-/// A page that is of the right form.
+/// A well-formed request for a page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Listing {
     pub(crate) range: KeyRange,
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_are_of_any_bytes() {
+    fn ranges_take_arbitrary_bytes() {
         let range = |from: &[u8], to: &[u8]| KeyRange::new(Key::from(from), Key::from(to));
         for (query, expected) in [
             ("prefix=a/", range(b"a/", b"a0")),

@@ -1,10 +1,10 @@
 //! Whether this gateway serves reads and writes: what `/readyz` says, and what the cluster's status and
 //! health say with it.
 //!
-//! It is tried, since a layout that was heard of says little of whom this gateway can reach now. Both reads
+//! It is tried, since a layout that was heard of says little about what this gateway can reach now. Both reads
 //! and commits begin at a commit proxy, which answers with a read version once the epoch's sequencer and every
 //! log have confirmed it; then one storage of each shard has to answer. What storages have yet to catch up
-//! with does not matter: whoever reads it waits, and is served.
+//! with does not matter: a read of it waits, and is served.
 
 use std::sync::Weak;
 use std::time::Duration;

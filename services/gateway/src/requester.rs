@@ -1,4 +1,4 @@
-//! Who asks for data, and what he may do.
+//! The sender of a request for data, and its permissions.
 
 use plinth_api::ErrorCode;
 use plinth_api::gateway::Action;
@@ -6,16 +6,16 @@ use plinth_service::{Caller, Failure, KnownUser};
 use plinth_system_config::{Permission, User};
 use plinth_types::{Key, KeyRange, UserName};
 
-/// Whoever makes a request for data.
+/// The sender of a request for data.
 #[derive(Clone, Debug)]
 pub(crate) struct Requester {
     caller: Caller,
     limits: Limits,
-    /// Whether he has stored all that he may.
+    /// Whether the user's storage quota is used up.
     is_full: bool,
 }
 
-/// What he may do with users' keys.
+/// What the requester may do with users' keys.
 #[derive(Clone, Debug)]
 enum Limits {
     /// Everything.
@@ -27,13 +27,13 @@ enum Limits {
 }
 
 impl Requester {
-    /// One who may do everything with users' keys: the administrator, a service that has checked what it passes on,
+    /// A requester that may do everything with users' keys: the administrator, a service that has checked what it passes on,
     /// and everybody where there are no users.
     pub(crate) const fn unlimited(caller: Caller) -> Requester {
         Requester { caller, limits: Limits::None, is_full: false }
     }
 
-    /// Somebody without a token at a gateway that does not know yet what he may do.
+    /// A caller without a token, at a gateway that does not know its permissions yet.
     pub(crate) const fn unknown(caller: Caller) -> Requester {
         Requester { caller, limits: Limits::Unknown, is_full: false }
     }
@@ -45,12 +45,12 @@ impl Requester {
         Requester { caller, limits: Limits::User(user), is_full: false }
     }
 
-    /// The same, who may have stored all that he may.
+    /// Sets whether the storage quota is used up.
     pub(crate) fn with_storage(self, is_full: bool) -> Requester {
         Requester { is_full, ..self }
     }
 
-    /// The user, where he is one.
+    /// The user, if the requester is one.
     pub(crate) fn user(&self) -> Option<&KnownUser> {
         match &self.limits {
             Limits::User(known) => Some(known),
@@ -58,7 +58,7 @@ impl Requester {
         }
     }
 
-    /// The user, for whom it is not yet counted that he has asked.
+    /// The user, with this request not counted yet.
     pub(crate) fn into_user(self) -> Option<KnownUser> {
         match self.limits {
             Limits::User(known) => Some(known),
@@ -66,22 +66,22 @@ impl Requester {
         }
     }
 
-    /// Whether nobody can say yet what he may do.
+    /// Whether the requester's permissions are still unknown.
     pub(crate) const fn is_unknown(&self) -> bool {
         matches!(self.limits, Limits::Unknown)
     }
 
-    /// Whether he sent nothing that tells who he is.
+    /// Whether the requester sent no credentials.
     pub(crate) fn is_anonymous(&self) -> bool {
         self.caller == Caller::Anonymous
     }
 
-    /// Whether he may read the system's keys. What a service passes on is a user's.
+    /// Whether the requester may read the system's keys. What a service passes on is a user's.
     pub(crate) fn reads_system_keys(&self) -> bool {
         self.caller == Caller::Administrator
     }
 
-    /// Refuses what he may not do with users' keys.
+    /// Refuses what the requester may not do with users' keys.
     fn may(&self, permission: Permission, range: &KeyRange) -> Result<(), Failure> {
         self.check(permission, &range.from, |user| user.may(permission, range))
     }
@@ -105,12 +105,12 @@ impl Requester {
         }
     }
 
-    /// Refuses reads that he may not make.
+    /// Refuses reads that the requester may not make.
     pub(crate) fn may_read(&self, range: &KeyRange) -> Result<(), Failure> {
         self.may_see(Permission::Read, range)
     }
 
-    /// Refuses watches that he may not begin.
+    /// Refuses watches that the requester may not begin.
     pub(crate) fn may_watch(&self, range: &KeyRange) -> Result<(), Failure> {
         self.may_see(Permission::Watch, range)
     }
@@ -128,7 +128,7 @@ impl Requester {
         Err(system_key())
     }
 
-    /// Refuses to remove or write keys that he may not.
+    /// Refuses to remove or write keys without permission.
     pub(crate) fn may_write(&self, range: &KeyRange) -> Result<(), Failure> {
         match self.limits {
             // The transaction refuses the system's keys.
@@ -140,7 +140,7 @@ impl Requester {
         }
     }
 
-    /// Refuses changes that he may not make.
+    /// Refuses changes that the requester may not make.
     pub(crate) fn may_change(&self, actions: &[Action]) -> Result<(), Failure> {
         if matches!(self.limits, Limits::None) {
             return Ok(());
@@ -149,7 +149,7 @@ impl Requester {
         self.may_store(actions)
     }
 
-    /// Refuses to store anything where he has stored all that he may. What removes keys always goes on.
+    /// Refuses to store anything once the storage quota is used up. Removing keys is still allowed.
     pub(crate) fn may_store(&self, actions: &[Action]) -> Result<(), Failure> {
         let removes = |action: &Action| matches!(action, Action::Clear(_) | Action::ClearRange(_));
         let Limits::User(known) = &self.limits else { return Ok(()) };
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_has_stored_all_that_he_may_can_only_remove() {
+    fn a_user_at_the_storage_quota_can_only_remove() {
         let set = Action::Set("jobs/1".into(), "v".into());
         let writer = writer("jobs/");
         assert!(writer.may_change(std::slice::from_ref(&set)).is_ok());

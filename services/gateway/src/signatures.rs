@@ -49,7 +49,7 @@ fn verifier(algorithm: &Algorithm, key: &DecodingKey) -> Result<Box<dyn JwtVerif
         Algorithm::ES256 => Scheme::Curve(&ECDSA_P256_SHA256_FIXED),
         Algorithm::ES384 => Scheme::Curve(&ECDSA_P384_SHA384_FIXED),
         Algorithm::EdDSA => Scheme::Curve(&ED25519),
-        // With a shared secret whoever checks a token could make one.
+        // With a shared secret any service that checks a token could make one.
         _ => return Err(ErrorKind::UnsupportedAlgorithm.into()),
     };
     if key.family() != algorithm.family() {

@@ -1,4 +1,4 @@
-//! Tokens that an issuer outside the cluster has signed (JWT), and whom they prove.
+//! Tokens that an issuer outside the cluster has signed (JWT), and the users they identify.
 
 use std::collections::BTreeMap;
 
@@ -137,7 +137,7 @@ pub(crate) fn public_key(text: &str) -> Result<DecodingKey, String> {
         let jwk: Jwk =
             serde_json::from_str(text).map_err(|error| format!("{}: {error}", other()))?;
         return match jwk.algorithm {
-            // Whoever reads the configuration could sign with it.
+            // Any reader of the configuration could sign with it.
             AlgorithmParameters::OctetKey(_) => Err("this is a shared secret".to_owned()),
             _ => DecodingKey::from_jwk(&jwk).map_err(|_| other()),
         };

@@ -33,7 +33,7 @@ const TOKEN_PREFIX: &str = "plinth-";
 const BURST: Duration = Duration::from_secs(1);
 /// How long a gateway that has only just started is waited for.
 const START: Duration = Duration::from_secs(1);
-/// Whoever sends too many is answered later by this with each refusal: an answer at once would be followed by the next
+/// Each refusal delays a caller over its rate by this much more: an immediate answer would be followed by the next
 /// request, and thousands of refusals a second take from the others.
 const PENALTY: Duration = Duration::from_millis(10);
 /// The longest such wait.
@@ -178,10 +178,10 @@ fn hash(token: &[u8]) -> TokenHash {
 }
 
 impl Gateway {
-    /// Who asks for data. Without a token he may do what everybody may.
+    /// Identifies the requester. A caller without a token may do what everybody may.
     ///
     /// # Errors
-    /// Nobody may do anything without one, or he has sent too many requests.
+    /// Nobody may do anything without one, or the caller has sent too many requests.
     pub(crate) async fn requester(
         &self,
         caller: Caller,
@@ -205,7 +205,7 @@ impl Gateway {
         self.counted(user).await
     }
 
-    /// Whoever has no token, once it is known what he may do.
+    /// The requester for a caller without a token, once its permissions are known.
     ///
     /// # Errors
     /// Nothing, or it is not known in time.
@@ -266,7 +266,7 @@ impl Gateway {
         self.known_topology(START).await
     }
 
-    /// Who does what, and so who the users are: waited for where a gateway has only just started.
+    /// The topology, which lists the users. A gateway that has just started waits for it.
     async fn known_topology(&self, within: Duration) -> Result<Arc<Topology>, Failure> {
         if let Some(topology) = self.database().topology() {
             return Ok(topology);

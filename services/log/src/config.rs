@@ -52,7 +52,7 @@ impl Default for Limits {
 pub struct Config {
     /// Its directory. Made only once the cluster's id is known.
     pub directory: PathBuf,
-    /// Its node's foreman, to whom it announces itself.
+    /// Its node's foreman, to which it announces itself.
     pub foreman: Option<Target>,
     /// Its bounds.
     pub limits: Limits,

@@ -170,7 +170,7 @@ impl Driver {
         }
     }
 
-    /// Works until the disk fails, or does not give back what was written. Whoever opens the store then
+    /// Works until the disk fails, or does not give back what was written. The next log to open the store
     /// finds it damaged, and says so when it is to be locked: it counts as missing, and nobody is left to
     /// recruit it again and again for what it can't give.
     ///
@@ -282,7 +282,7 @@ impl Driver {
         self.promise(result, |reply| Promise::Lock(request, reply), reply);
     }
 
-    /// Whoever waits for an epoch that is over now is told so.
+    /// Refuses the waiting requests of an epoch that has ended.
     fn after_fence(&mut self, before: Epoch) {
         let locked = self.machine.locked();
         if locked == before {

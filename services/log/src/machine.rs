@@ -370,7 +370,7 @@ impl Machine {
     /// Takes an entry. To be answered once [`Machine::durable`] has reached its version.
     ///
     /// # Errors
-    /// It is of another epoch than the log serves, or does not fit in.
+    /// The entry is not for the epoch being served, or does not fit in.
     pub fn push(&mut self, entry: Entry) -> Result<Pushed, Refusal> {
         let generation = self.serves(entry.epoch)?;
         let (prev, version) = (entry.prev, entry.version);

@@ -28,7 +28,7 @@ const TORN: &[u8] = b"torn";
 /// Entries that are read at a time when the log opens; each may be as large as a batch.
 const SCAN: usize = 16;
 
-/// Who locked the log.
+/// The director that locked the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lock {
     /// The epoch.
@@ -134,7 +134,7 @@ pub enum ReadError {
         #[source]
         source: RecordError,
     },
-    /// The kept configuration is of a release that this one can't read.
+    /// The kept configuration comes from a release that this one can't read.
     #[error("the kept configuration can't be read")]
     Config(#[from] DecodeError),
     /// An entry stands under another version's key.
@@ -179,7 +179,7 @@ pub fn batch(rows: &[Row]) -> Result<Batch, RecordError> {
 /// it is. What is wrong with a damaged one is in the error inside.
 ///
 /// # Errors
-/// The store can't be read, or the configuration is of a release that this one can't read.
+/// The store can't be read, or the configuration comes from a release that this one can't read.
 pub fn read_config(store: &dyn Store) -> Result<Result<Option<Recorded>, String>, ReadError> {
     read_kept_config(store, META, CONFIG)
 }

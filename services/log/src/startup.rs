@@ -21,7 +21,7 @@ const CHECK: &str = "store";
 /// How long a log whose store takes no writes must be asked for a lock until it is needed: longer than a
 /// director waits for logs that it can do without.
 const NEEDED_AFTER: Duration = Duration::from_secs(10);
-/// A pause after which whoever asks is another director.
+/// After a pause this long, the next request counts as another director's.
 const ASKED_PAUSE: Duration = Duration::from_secs(3);
 
 /// Takes the directory, opens the store, and works until the disk fails.
@@ -78,7 +78,7 @@ pub(crate) async fn run(
         );
     }
     let machine = Machine::new(id, config.limits, found);
-    // Whoever has a new log made waits for its store's name, and uses the log at once.
+    // The service that asked for a new log waits for its store's name, and uses the log at once.
     announcement.store.send_replace(Some(id));
     context.set_epoch(machine.locked());
     context.set_version(machine.durable());

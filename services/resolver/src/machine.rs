@@ -14,7 +14,7 @@ use crate::conflict_set::ConflictSet;
 /// of a large range in one batch must not end the epoch. No single transaction needs so many.
 const BATCH_BUDGET: usize = 5_000_000;
 
-/// Who waits for an answer; the driver gives each request its own.
+/// Identifies a request that waits for an answer; the driver gives each request its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(pub u64);
 
@@ -30,7 +30,7 @@ pub struct Decision {
 /// Why a request is refused; nothing has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// It is not of the epoch served.
+    /// The request is not for the epoch being served.
     #[error(transparent)]
     EpochFence(#[from] FenceError),
     /// A new epoch began while the batch waited for the one before it.

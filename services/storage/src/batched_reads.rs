@@ -15,7 +15,7 @@ use crate::driver::Command;
 use crate::http::Handle;
 
 /// How long a batch waits for versions that have not arrived. It holds up those of its readers who
-/// need not wait: whoever must wait longer asks again, alone.
+/// need not wait: a reader that must wait longer asks again, alone.
 const WAIT: Duration = Duration::from_millis(20);
 
 /// Answers a batch.

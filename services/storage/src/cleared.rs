@@ -1,6 +1,6 @@
 //! Ranges that were cleared as a whole, until the disk has done so too.
 //!
-//! A clear can be of any number of keys. Where they are few, each gets a chain in the window that
+//! A clear can cover any number of keys. Where they are few, each gets a chain in the window that
 //! keeps its old value. Where they are many, that would take memory and time without bound, so only
 //! the range is noted: from the version of the clear on it hides the disk. What is below is still
 //! there for older reads, until the disk is to clear the range; from then on they are too old.

@@ -42,9 +42,9 @@ pub(crate) struct Fetch {
     pub(crate) session: u64,
     pub(crate) epoch: Epoch,
     pub(crate) tag: Tag,
-    /// Who asks.
+    /// The store that asks for the copy.
     pub(crate) newcomer: StoreId,
-    /// Whom to ask, best first; at least one.
+    /// The storages to ask, best first; at least one.
     pub(crate) sources: Vec<(StoreId, Target)>,
     pub(crate) want: Want,
 }

@@ -128,7 +128,7 @@ pub(crate) struct Driver {
     store: Arc<dyn Store>,
     sender: mpsc::Sender<Command>,
     fence: EpochFence,
-    /// The configuration that the assignment was of.
+    /// The configuration that the assignment came from.
     assigned: ConfigVersion,
     /// The newest epoch that the disk or a caller spoke of; lower ones are over.
     seen: Epoch,

@@ -1,6 +1,6 @@
 //! What has changed lately: the committed changes of users' keys, in memory, for those who follow a range of them.
 //!
-//! How much is kept is counted in bytes alone. Who asks for more than is kept is told so: nothing is ever left out.
+//! How much is kept is counted in bytes alone. A reader that asks for more than is kept is told so: nothing is ever left out.
 
 use std::collections::VecDeque;
 

@@ -26,7 +26,7 @@
 //!   nothing of it is read: [`copy`] has the argument.
 //!
 //! A storage that joins a team takes a copy from the members that its assignment names, and gives
-//! copies to others. It decides neither: who is a member, the director says. A member that needs what
+//! copies to others. It decides neither: the director chooses the members. A member that needs what
 //! every log has dropped says so in `/readyz` and goes on asking.
 
 mod batched_reads;

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn who_writes_a_key_takes_its_lease() {
+    fn writing_a_key_detaches_its_lease() {
         let key = Key::from("a");
         let mut rows = KeptRows::default();
         assert_eq!(apply(vec![set(key.clone())], &mut rows), [set(key.clone())]);

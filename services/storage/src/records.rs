@@ -93,7 +93,7 @@ pub enum ReadError {
         /// Which one.
         row: String,
     },
-    /// The kept configuration is of a release that this one can't read.
+    /// The kept configuration comes from a release that this one can't read.
     #[error("the kept configuration can't be read")]
     Config(#[from] DecodeError),
 }
@@ -244,7 +244,7 @@ pub fn read_tags(store: &dyn Store) -> Result<BTreeMap<Tag, Position>, ReadError
 /// wrong with it is in the error inside.
 ///
 /// # Errors
-/// The store can't be read, or the configuration is of a release that this one can't read.
+/// The store can't be read, or the configuration comes from a release that this one can't read.
 pub fn read_config(store: &dyn Store) -> Result<Result<Option<Recorded>, String>, ReadError> {
     read_kept_config(store, META, CONFIG)
 }

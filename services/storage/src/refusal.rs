@@ -9,7 +9,7 @@ use plinth_types::{Epoch, Key, StoreId, Tag, Version};
 /// Why a request is refused. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum Refusal {
-    /// It is not of the epoch served.
+    /// The request is not for the epoch being served.
     #[error(transparent)]
     EpochFence(#[from] FenceError),
     /// Its epoch is below one that this storage has seen, on its disk or in a request.
@@ -162,7 +162,7 @@ impl From<Refusal> for Failure {
     }
 }
 
-/// Something that must never happen did. Whoever sees it stops, rather than spread it.
+/// Something that must never happen did. The storage stops rather than spread it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "tag {tag} has version {version} of epoch {version_epoch} {what}, above the recovery version \

@@ -64,7 +64,7 @@ pub(crate) async fn run(
                 }
             }
         };
-        // Whoever has a new storage made waits for its store's name, and uses the storage at once.
+        // The service that asked for a new storage waits for its store's name, and uses the storage at once.
         announcement.store.send_replace(Some(id));
         context.set_check(CHECK, Ok(()));
         context.set_state("standby");

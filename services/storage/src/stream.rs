@@ -253,7 +253,7 @@ impl Stream {
         }
     }
 
-    /// The newest epoch that anything here is of.
+    /// The newest epoch that anything here belongs to.
     fn held_epoch(&self) -> Epoch {
         let copied = self.copy.as_ref().map_or(Epoch::ZERO, |copy| copy.record().newest.epoch);
         self.generation().map_or(self.durable.epoch.max(copied), |held| held.epoch)
@@ -309,7 +309,7 @@ impl Stream {
     /// Checks a log's answer to a pull after [`Stream::version`].
     ///
     /// # Errors
-    /// It is of a newer epoch, or can't be.
+    /// The answer comes from a newer epoch, or is impossible.
     pub fn accept(&self, answer: PullAnswer) -> Result<Accepted, Unusable> {
         let PullAnswer { mut entries, mut end, known_committed, generation: newest } = answer;
         let after = self.version;

@@ -260,7 +260,7 @@ impl Window {
         }
         let row = base.get(key.version_row().as_bytes())?.map(Value);
         let changed = row.as_ref().and_then(Version::from_value).unwrap_or_default();
-        // In a copy that is not whole yet the row can be of a later time than the key.
+        // In a copy that is not whole yet the row can be newer than the key.
         let is_before = self.steps.back().is_some_and(|step| changed < step.version);
         Ok(if is_before { changed } else { Version::ZERO })
     }

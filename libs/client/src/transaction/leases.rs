@@ -7,8 +7,8 @@
 //! | `keys/` id, key | nothing: the keys that were written with it |
 //! | `of/` key | the id of the lease that the key has |
 //!
-//! Numbers are eight bytes, big endian; times are in seconds. Who writes or removes a key takes it its lease: storages
-//! drop the last kind of row by themselves, so that nobody has to look for one before a write. Who ends a lease
+//! Numbers are eight bytes, big endian; times are in seconds. Writing or removing a key detaches its lease: storages
+//! drop the last kind of row by themselves, so that nobody has to look for one before a write. Ending a lease
 //! removes the keys that still have it.
 //!
 //! No clock is written down. [`crate::expire_leases`] says when a lease is over.
@@ -186,13 +186,13 @@ impl Transaction {
     /// # Errors
     /// As [`Transaction::get_range`] and [`Transaction::clear`].
     pub(crate) async fn end_lease(&self, due: Due) -> Result<bool, ClientError> {
-        // Whoever renews the lease, or has ended it, removes this row.
+        // Renewing or ending the lease removes this row.
         if self.read_row(&due.key()).await?.is_none() {
             return Ok(false);
         }
         let (keys, rows, more) = self.leased_keys(due.id).await?;
         for key in &keys {
-            // Who has written it since must not lose what he wrote.
+            // A concurrent write to the key must not be lost.
             self.add_read_conflict(&KeyRange::single(key))?;
             self.clear(key)?;
         }

@@ -96,7 +96,7 @@ async fn reads_collect_while_one_is_under_way_and_a_lone_one_goes_at_once() {
 }
 
 #[tokio::test]
-async fn whom_a_round_does_not_let_begin_is_served_by_the_next_ones() {
+async fn requests_left_over_from_a_round_are_served_by_later_rounds() {
     let world = World::new().await;
     world.appoint(Epoch(5), 0);
     world.first.script(|script| script.granted = Some(3));

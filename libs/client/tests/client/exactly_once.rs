@@ -133,7 +133,7 @@ async fn an_id_stands_for_one_commit_until_it_expires() {
         world.database.clone(),
         Ages { attempts: Duration::ZERO, ids: Duration::ZERO },
     );
-    // What is of this very millisecond and version stays for another round.
+    // Anything from the current millisecond and version stays for another round.
     let rest = tokio::time::timeout(WITHIN, async {
         while left(&world) > 1 {
             memory(&world, |memory| memory.write(vec![]));

@@ -250,7 +250,7 @@ async fn a_write_while_a_range_is_read_hides_nothing_of_what_was_read_before_it(
 }
 
 #[tokio::test]
-async fn versionstamps_are_of_the_commit_and_can_not_be_read_before() {
+async fn versionstamps_are_set_at_commit_and_can_not_be_read_before() {
     let world = remembering().await;
     let transaction = world.database.begin(WITHIN);
     transaction.set_versionstamped_key(&"job/0123456789".into(), 4, &"j".into()).unwrap();

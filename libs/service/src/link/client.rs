@@ -176,7 +176,7 @@ async fn read(state: &State, mut connection: impl AsyncRead + Unpin) -> io::Erro
             };
             let waiting = state.calls().waiting.remove(&frame.call);
             if let Some(reply) = waiting {
-                // Who has just gone away needs no answer.
+                // The caller may have just stopped waiting.
                 let _ = reply.send(answer);
             }
         }

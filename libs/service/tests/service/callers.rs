@@ -80,7 +80,7 @@ async fn without_an_administrators_token_nobody_is_the_administrator() {
 }
 
 #[tokio::test]
-async fn without_any_secret_who_names_itself_is_believed() {
+async fn without_any_secret_a_caller_that_names_itself_is_believed() {
     check(
         Secrets::default(),
         &[

@@ -44,14 +44,14 @@ async fn a_panic_in_main_is_an_exit_too() {
 }
 
 #[tokio::test]
-async fn who_does_not_wait_for_the_stop_is_stopped_at_once() {
+async fn a_service_that_does_not_wait_for_the_stop_is_stopped_at_once() {
     let hosted = host().await;
     hosted.context.request_stop();
     assert_eq!(exit_of(hosted).await, Exit::clean());
 }
 
 #[tokio::test]
-async fn who_waits_for_the_stop_ends_by_itself() {
+async fn a_service_that_waits_for_the_stop_ends_by_itself() {
     let host = Host::bind(Runtime::real(), options(Secrets::default())).await.unwrap();
     let context = host.context();
     let counted =

@@ -75,7 +75,7 @@ async fn a_problem_comes_whole() {
 }
 
 #[tokio::test]
-async fn who_gives_up_a_call_ends_its_handler() {
+async fn cancelling_a_call_ends_its_handler() {
     let hosted = host().await;
     let (peers, _life) = caller(Secrets::default());
     let target = hosted.target();

@@ -173,7 +173,7 @@ async fn a_service_proves_itself_to_its_peers() {
     })
     .await;
     let target = Target::address(&recorder.address);
-    // The answer is of no form that counts: the request is.
+    // Only the request matters here, not the answer.
     let _ = client.call(&target, &INFO, &Nothing {}, None, PATIENCE).await;
     let heads = heads.lock().unwrap();
     assert_eq!(heads[0], "GET /v1/info HTTP/1.1");

@@ -28,7 +28,7 @@ async fn a_lost_log_file_is_reported() {
     assert!(logs.len() > 1, "{logs:?}");
     fs::remove_file(&logs[0]).expect("it is removable");
     for _ in 0..3 {
-        // What is left is not of one moment, so nobody gets it.
+        // What is left is not a consistent snapshot, so every open is refused.
         let refusal = disk.open(&directory, &["t", "other"]).await.err();
         assert!(matches!(refusal, Some(StoreError::Corrupt { .. })), "{refusal:?}");
     }

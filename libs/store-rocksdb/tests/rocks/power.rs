@@ -237,7 +237,7 @@ async fn a_page_that_was_synced_and_is_lost_is_reported() {
                 matches!(refusal, Some(StoreError::Corrupt { .. })),
                 "page {page}: {refusal:?}"
             );
-            // Whoever has heard of it may take what is left.
+            // Once the loss is reported, the next open gets what is left.
             let store = disk.open(&directory, TABLES).await.expect("the rest opens");
             let found = position(&*store);
             assert!(found < written, "page {page}: {found}");

@@ -52,7 +52,7 @@ impl Index {
     /// Takes up a change of the entry at a position.
     ///
     /// # Errors
-    /// The change is of a table that was not declared: its name.
+    /// The change names an undeclared table. The error is the table's name.
     pub(super) fn apply<'a>(
         &mut self,
         entry: Position,

@@ -245,7 +245,7 @@ impl JournalEngine {
         Ok(())
     }
 
-    /// Where a row's value is: the name of its file, and its first byte there. For whoever damages it.
+    /// Where a row's value is: the name of its file, and its first byte there. Used to inject damage.
     pub(crate) fn place(&self, table: Table, key: &[u8]) -> Option<(String, u32)> {
         let (row, _) = self.index().row(table, key)?;
         Some((plinth_journal::segment_name(row.position.segment), row.position.offset))

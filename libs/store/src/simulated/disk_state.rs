@@ -306,7 +306,7 @@ impl DiskState {
         }
     }
 
-    /// Queues a batch. Whoever holds the receiver learns how it went.
+    /// Queues a batch. The receiver gets the result.
     pub(super) fn queue_write(
         &mut self,
         directory: &Path,

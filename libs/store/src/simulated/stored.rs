@@ -137,7 +137,7 @@ impl Stored {
     /// What the store does by itself between writes.
     pub(super) fn tidy(&mut self, is_idle: bool) {
         if let Stored::Journal(Journaled { engine: Some(engine), .. }) = self {
-            // A damaged row is in the way of it. Whoever reads the row is told.
+            // A damaged row can make this fail. Reading the row reports the damage.
             let _ = engine.tidy(is_idle);
         }
     }

@@ -1,4 +1,4 @@
-//! Who may begin, where the director has set a rate: requests for read versions, and commits that
+//! Admission control when the director has set a rate: requests for read versions, and commits that
 //! have asked for none.
 
 use std::time::Duration;
@@ -17,14 +17,14 @@ pub(super) struct WaitingRead {
     pub(super) since: Duration,
 }
 
-/// Whom a round serves, and how many of those who wait for it.
+/// A request that a round serves, and how many of its transactions may begin.
 pub(super) type Granted = (Ticket, u32);
 
 impl CommitProxy {
     /// Sets how many transactions a second may begin. Answers how many have since the epoch began.
     ///
     /// # Errors
-    /// The order is of another epoch, or another director's.
+    /// The order comes from another epoch or another director.
     pub fn set_rate(&mut self, rate: &Rate) -> Result<(u64, Vec<Command>), Refusal> {
         self.fence.holds(rate.epoch, rate.director)?;
         let now = self.now;
@@ -86,7 +86,7 @@ impl ServedEpoch {
         }
     }
 
-    /// Whom the next round serves: as many as the rate lets begin.
+    /// The requests that the next round serves: as many as the rate lets begin.
     pub(super) fn grant(&mut self, now: Duration) -> Vec<Granted> {
         let mut granted = Vec::new();
         let mut available = self.throttle.available(now);
@@ -102,7 +102,7 @@ impl ServedEpoch {
         granted
     }
 
-    /// Whoever has waited for too long is told to come again.
+    /// Tells requests that have waited too long to retry.
     pub(super) fn refuse_late(
         &mut self,
         now: Duration,

@@ -270,7 +270,7 @@ fn an_empty_batch_waits_for_another_commit() {
     assert_eq!(play.serve_all().len(), 2, "the system transaction's news does not wait");
 }
 
-/// Who is alone knows by itself what is committed, and reports it once in a while.
+/// An epoch's only proxy knows by itself what is committed, and reports it once in a while.
 #[test]
 fn the_only_proxy_answers_without_the_sequencer() {
     let alone = Assignment { is_only_proxy: true, ..assignment(EPOCH) };
@@ -463,7 +463,7 @@ fn the_last_word_says_what_is_known_of_each_commit() {
     assert!(play.proxy.logged(batch).is_empty(), "too late");
 }
 
-/// Logs tell storages, and these tell watches. Whoever hears of it there reads by the sequencer next.
+/// Logs tell storages, and these tell watches. A watcher then gets its next read version through the sequencer.
 #[test]
 fn logs_hear_of_a_commit_only_once_the_sequencer_knows_of_it() {
     let mut play = Play::new(open());

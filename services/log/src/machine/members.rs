@@ -4,9 +4,9 @@
 //! counts then are those that counted before *and* those of the assignment. Once the log is told to
 //! keep a configuration of the epoch, that one is recorded, and its layout says who counts: members
 //! and newcomers that are given a copy. A newcomer counts from the version on that the tag has been
-//! dropped up to; whoever is none of them any more counts no longer. This is durable together with the
-//! configuration, before that is answered. So whoever has heard that every log keeps a configuration
-//! knows that all data is there from where a member's disk ends, for everybody whom it names.
+//! dropped up to; a store that is none of these stops counting. This is durable together with the
+//! configuration, before that is answered. So once every log keeps a configuration
+//! all data is there from where a member's disk ends, for every store that it names.
 
 use plinth_api::log::{MemberBacklog, PopRequest};
 use plinth_system_config::StorageTeam;
@@ -16,7 +16,7 @@ use super::Machine;
 use crate::records::Row;
 
 impl Machine {
-    /// Takes the members from the configuration that is kept, where that is of the epoch served.
+    /// Takes the members from the configuration that is kept, if it belongs to the epoch served.
     /// Durable with what is queued now.
     pub fn take_members(&mut self) {
         let epoch = self.generation().map(|generation| generation.epoch);
@@ -49,7 +49,7 @@ impl Machine {
     }
 
     /// What a careless log would do: as soon as somebody joins, it forgets who is to be replaced, and
-    /// keeps nothing for who joins. For a test that shows that this is found out.
+    /// keeps nothing for newcomers. For a test that shows that this is found out.
     pub(crate) fn forget_newcomers(&mut self) {
         let Some(kept) = &self.config else { return };
         let mut popped = Vec::new();

@@ -18,7 +18,7 @@ impl Machine {
             return Err(Refusal::PopAhead { version: request.version, durable: self.durable });
         }
         let record = self.tags.get_mut(&request.tag).ok_or(Refusal::UnknownTag(request.tag))?;
-        // Whoever is no recorded member has no say in what may be dropped.
+        // A store that is not a recorded member has no say in what may be dropped.
         let Some(popped) = record.members.get_mut(&request.store) else {
             return Ok(());
         };

@@ -37,7 +37,7 @@ impl Machine {
         let generation = assignment.generation;
         let recovery_version = generation.recovery_version;
         if self.end < recovery_version || !assignment.given_up.is_empty() {
-            // What it has is of a time that it was not there to see the end of.
+            // Its entries come from an epoch whose end it missed.
             self.entries.clear();
             self.spilled = Version::ZERO;
             self.bytes = 0;

@@ -391,7 +391,7 @@ fn what_a_dead_member_has_not_popped_is_left_to_the_disk() {
     assert_eq!(log.machine.spilled(), Version::ZERO);
 }
 
-/// Whoever pulls a tag with little in it from disk must not have hundreds of megabytes of others read at once:
+/// Pulling a sparse tag from disk must not read hundreds of megabytes of other tags at once:
 /// nothing else is done meanwhile.
 #[test]
 fn a_pull_from_disk_reads_so_many_bytes_at_most_of_whatever_tag() {

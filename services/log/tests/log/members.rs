@@ -1,4 +1,4 @@
-//! Whom data is kept for: members and newcomers, from one recorded layout to the next.
+//! The stores that data is kept for: members and newcomers, from one recorded layout to the next.
 
 use plinth_api::log::KeepRequest;
 use plinth_system_config::{FORMAT_LEVEL, JoiningMember, StorageMember, StorageTeam};
@@ -79,7 +79,7 @@ fn a_newcomer_finds_everything_from_where_the_members_are_when_it_joins() {
 
 /// The assignment names teams whose layout may yet be refused.
 #[test]
-fn who_counted_before_counts_until_a_layout_is_recorded_that_does_not_name_it() {
+fn a_store_counts_until_a_layout_without_it_is_recorded() {
     let mut log = Log::of_epoch_1();
     keep(&mut log, 1, 1, &MEMBERS, &[]);
     let one = log.append(&[USER]);
@@ -93,7 +93,7 @@ fn who_counted_before_counts_until_a_layout_is_recorded_that_does_not_name_it() 
     assert_eq!(popped(&log), Version::ZERO);
     keep(&mut log, 2, 3, &[MEMBERS[0], NEWCOMER], &[]);
     assert_eq!(popped(&log), one);
-    // Who has left has no say, and holds nothing up.
+    // A store that has left has no say, and holds nothing up.
     let two = log.append(&[USER]);
     log.pop(USER, MEMBERS[1], two).unwrap();
     assert_eq!(popped(&log), one);

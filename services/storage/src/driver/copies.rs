@@ -168,8 +168,8 @@ impl Driver {
         Ok(())
     }
 
-    /// The logs have dropped what a tag needs: a newcomer begins its copy again, and whoever pulled
-    /// for it ends. Anybody else can only ask again, and say what it has lost: the director has it
+    /// The logs have dropped what a tag needs: a newcomer begins its copy again, and the task that pulled
+    /// for it ends. Any other storage can only ask again, and say what it has lost: the director has it
     /// take a copy.
     pub(super) fn dropped(
         &mut self,

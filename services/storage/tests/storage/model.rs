@@ -265,7 +265,7 @@ impl Replica {
         assert!(status.durable <= status.version && status.durable <= status.known_committed);
         assert!(status.known_committed <= truth.known_committed);
         // A storage that has missed an epoch may hold what was dropped. It serves nobody then:
-        // reads are of an epoch that it does not know.
+        // reads carry an epoch that it does not know.
         if self.stream.generation() != Some(truth.generation) {
             return;
         }

@@ -180,7 +180,7 @@ async fn a_newcomer_begins_again_where_the_logs_have_dropped_what_it_lacks() {
         move |status: &Status| status.tags.len() == 2 && status.tags.iter().all(is_there)
     };
     newcomer.status_when(is_at(last)).await;
-    // Each tag was begun again once. Who pulled what is dropped has ended, and does not have it begun
+    // Each tag was begun again once. The task that pulled what is dropped has ended, and does not have it begun
     // anew while it follows the logs.
     assert_eq!(marks.of("storage.copy_again"), 2);
     for round in 0..20 {
@@ -199,7 +199,7 @@ async fn a_newcomer_begins_again_where_the_logs_have_dropped_what_it_lacks() {
 }
 
 #[tokio::test]
-async fn a_page_is_given_to_who_asks_this_directory_in_this_epoch() {
+async fn a_page_is_served_only_for_this_directory_and_this_epoch() {
     let disk = new_disk();
     let first = generation(1, Version::ZERO);
     let log = Log::start("log-1@node-1", first).await;

@@ -595,7 +595,7 @@ async fn a_watch_fires_for_another_value_once_that_is_committed() {
         assert_eq!((answer.changed, answer.value), (true, Some("2".into())));
     }
 
-    // A new epoch ends a watch: whoever watches begins again.
+    // A new epoch ends a watch: the watcher begins again.
     let version = log.held.borrow().end;
     let waiting = watch(Some("2"), version, 20_000);
     let second = generation(2, version);

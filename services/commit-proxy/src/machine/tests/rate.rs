@@ -24,7 +24,7 @@ fn begins(key: &str) -> Transaction {
 }
 
 #[test]
-fn transactions_begin_at_the_rate_and_whoever_has_begun_goes_on() {
+fn transactions_begin_at_the_rate_and_started_ones_continue() {
     let mut play = limited(10);
     play.commit(1, begins("a"));
     assert!(play.commands.is_empty(), "nothing may begin yet");
@@ -83,7 +83,7 @@ fn a_round_grants_what_the_rate_lets_begin_and_both_kinds_have_turns() {
 }
 
 #[test]
-fn who_would_wait_too_long_is_told_to_come_again() {
+fn a_request_that_would_wait_too_long_is_told_to_retry() {
     let mut play = limited(1);
     play.commit(1, begins("a"));
     play.commit(2, begins("b"));
