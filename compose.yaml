@@ -118,7 +118,7 @@ services:
 
   gateway:
     <<: *plinth
-    # Its port is published to this machine alone: whoever is here may look.
+    # Its port is published to this machine alone: anyone on it may look.
     environment:
       <<: *environment
       PLINTH_STATE_READS: anyone

@@ -1,6 +1,6 @@
 """Prints the licences of what the executable `plinth` contains: crates, and Debian's libraries.
 
-Most of them ask that whoever passes the executable on adds their text.
+Most of them require their text to be distributed with the executable.
 """
 
 import json

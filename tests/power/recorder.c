@@ -2,7 +2,7 @@
 //
 // Serves IMAGE as the one file `disk` below MOUNT, for a loop device, and handles one request at a time. For every
 // block of 4 KiB that a request changes, and for every flush, TRACE gets a `struct event`, and TRACE.blocks what the
-// block held before. So whoever has both can put the image back to any moment. Says `on` once it is mounted, and ends
+// block held before. With both, the image can be put back to any moment. Says `on` once it is mounted, and ends
 // when it is unmounted.
 #define FUSE_USE_VERSION 34
 #define _GNU_SOURCE

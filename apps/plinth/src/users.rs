@@ -41,7 +41,7 @@ fn show(args: &AskArgs) -> Result<(), Refused> {
     }
     let Users { users } = answer.read()?;
     if users.is_empty() {
-        say(&"there are no users: whoever reaches a gateway may read and write all keys");
+        say(&"there are no users: anyone who reaches a gateway may read and write all keys");
         return Ok(());
     }
     let rows = users.iter().map(|user| {
@@ -143,7 +143,7 @@ fn told(args: &AskArgs, added: &UserToken) -> Result<(), Refused> {
             eprintln!("plinth: {} may {}; its token is told this once:", user.name, grants(user));
             say(token);
         }
-        None => say(&format_args!("whoever has no token may {}", grants(user))),
+        None => say(&format_args!("a client without a token may {}", grants(user))),
     }
     Ok(())
 }

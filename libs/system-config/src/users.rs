@@ -338,7 +338,7 @@ fn check(name: &UserName, user: &User) -> Result<(), UserError> {
         ));
     }
     if name.as_str() == ANONYMOUS && user.administers() {
-        return Err(UserError::Grant("whoever has no token can't administer the cluster"));
+        return Err(UserError::Grant("a client without a token can't administer the cluster"));
     }
     Ok(())
 }

@@ -272,7 +272,7 @@ const mayDo = (grant) => (grant.permission === 'administer' ? 'administer' : `${
 async function drawUsers() {
   try {
     const { users } = await json('/v1/users');
-    $('users-note').textContent = users.length ? '' : 'None: whoever reaches a gateway may read and write all keys. From the first one on, requests need a token.';
+    $('users-note').textContent = users.length ? '' : 'None: anyone who reaches a gateway may read and write all keys. From the first one on, requests need a token.';
     show('user-list', ...users.map((user) => {
       const remove = el('button', { type: 'button', 'aria-label': `Remove ${user.name}` }, 'Remove');
       remove.addEventListener('click', async () => {
@@ -301,7 +301,7 @@ $('add-user').addEventListener('submit', async (event) => {
   try {
     const headers = { 'content-type': 'application/json' };
     const added = await json('/v1/users', { method: 'POST', headers, body: JSON.stringify({ name: name.value, grants }) });
-    $('new-token').textContent = added.token ? `The token of ${added.user.name}, told this once: ${added.token}` : `Whoever has no token may ${added.user.grants.map(mayDo).join(', ') || 'do nothing'}.`;
+    $('new-token').textContent = added.token ? `The token of ${added.user.name}, told this once: ${added.token}` : `A client without a token may ${added.user.grants.map(mayDo).join(', ') || 'do nothing'}.`;
     event.target.reset();
     drawUsers();
   } catch (error) {

@@ -33,7 +33,7 @@ async fn issuers(State(gateway): State<Gateway>) -> Answer<Issuers> {
     Ok(Json(Issuers { issuers: topology.live.recorded.config.issuers.clone() }))
 }
 
-/// Takes the tokens of an issuer: each is of the user that a claim of it names.
+/// Takes the tokens of an issuer: each belongs to the user that a claim of it names.
 #[utoipa::path(
     put, path = "/v1/issuers/{issuer}", operation_id = "put_issuer", tag = "users",
     params(("issuer" = String, Path, description = "What its tokens say in `iss`, percent-encoded")),

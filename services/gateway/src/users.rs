@@ -310,7 +310,7 @@ async fn users(State(gateway): State<Gateway>) -> Answer<ListedUsers> {
     Ok(Json(ListedUsers { users: ListedUser::all(&topology.live.recorded) }))
 }
 
-/// Adds a user, and tells its token, this once. From the first user on, whoever has no token may only do what the user
+/// Adds a user, and tells its token, this once. From the first user on, a client without a token may only do what the user
 /// `anonymous` may.
 #[utoipa::path(
     post, path = "/v1/users", operation_id = "add_user", tag = "users", request_body = NewUser,

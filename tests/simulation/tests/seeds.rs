@@ -105,7 +105,7 @@ fn coordinators_join_and_leave_by_orders_whatever_fails_meanwhile() {
 }
 
 /// Directors are stopped in the middle of recoveries; the disks of a log, of a storage and of all coordinators
-/// go back to what they had before. Whoever has lost something by it is found out and replaced.
+/// go back to what they had before. A worker that has lost something by it is found out and replaced.
 #[test]
 fn disks_that_go_back_are_found_out() {
     let outcomes = all_well(&campaign(), (RARE..).step_by(16).take(RARE_SEEDS));

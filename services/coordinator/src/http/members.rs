@@ -167,7 +167,7 @@ async fn carry_out(
                     // Whether it has been heard or not, it may be said again.
                     Err(error @ CallError::Transport(_)) if Instant::now() < deadline => {
                         attempts.may_be |= !error.had_no_effect();
-                        tracing::info!(%error, "whoever leads does not answer an order");
+                        tracing::info!(%error, "the leader does not answer an order");
                         sleep(MEMBERS_LOOK).await;
                         continue;
                     }

@@ -41,6 +41,6 @@ mod tests {
         };
         assert!(!check(&[]) && !check(&[(1, 10), (2, 11), (3, 9)]) && !check(&[(1, 9)]));
         assert!(check(&[(1, 9), (2, 9)]) && check(&[(1, 9), (2, 9), (3, 10)]));
-        assert!(!check(&[(1, 9), (4, 9)]), "whoever is no member says nothing");
+        assert!(!check(&[(1, 9), (4, 9)]), "only members count");
     }
 }
