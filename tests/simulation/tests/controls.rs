@@ -20,8 +20,8 @@ fn campaign() -> Campaign {
     Campaign::new(Path::new(env!("CARGO_BIN_EXE_simulate")))
 }
 
-/// The same in a campaign of another kind. Where few seeds notice the fault, they begin shortly before the first
-/// one that does, to save time: counted from 1, it takes no more than the last one's number.
+/// The same in a campaign of another kind. To save time, the seeds begin at or just before one that notices the fault. A change of
+/// the protocol changes which do: `--success-output immediate` shows them.
 fn is_noticed_in(campaign: Campaign, control: &str, seeds: RangeInclusive<u64>, by: &[&str]) {
     let campaign = campaign.with_control(control);
     let (mut noticed, mut fired, mut others) = (false, 0, BTreeSet::new());
@@ -31,6 +31,7 @@ fn is_noticed_in(campaign: Campaign, control: &str, seeds: RangeInclusive<u64>, 
             for violation in report.violations {
                 let name = violation.invariant;
                 if by.iter().any(|by| name.starts_with(by)) {
+                    println!("noticed by seed {}", report.seed);
                     noticed = true;
                 } else {
                     others.insert(name);
@@ -77,7 +78,7 @@ controls! {
     a_log_that_acknowledges_before_it_syncs:
         "log.ack_before_sync" among "power loss", "blackout" within 1..=8
         by ["found by a service", "locks_never_go_back"];
-    a_log_that_loses_an_entry: "log.lose_entry=10" within 1..=16 by ["replicas_are_identical", "registers", "replay"];
+    a_log_that_loses_an_entry: "log.lose_entry=10" within 7..=22 by ["replicas_are_identical", "registers", "replay"];
     a_log_whose_locks_are_not_persisted: "log.lock_not_persisted" within 6..=16 by ["locks_never_go_back"];
     a_locked_log_that_confirms_an_earlier_epoch:
         "log.confirm_stale" within 1..=4 by ["locked_logs_confirm_nothing_earlier"];
@@ -89,26 +90,26 @@ controls! {
     a_proxy_that_answers_before_the_logs_have:
         "commit_proxy.answer_before_logged" within 1..=8 by LOST;
     a_proxy_that_skips_the_confirmation:
-        "commit_proxy.skip_confirmation" among "isolate" within 9..=40
+        "commit_proxy.skip_confirmation" among "isolate" within 20..=51
         by ["sideband", "increment", "versions_follow_real_time", "real time", "watches", "lists"];
     a_proxy_that_takes_itself_for_the_only_one:
-        "commit_proxy.as_the_only_one" within 1..=24 by STALE;
+        "commit_proxy.as_the_only_one" within 9..=32 by STALE;
     a_proxy_that_ignores_what_resolvers_say:
         "commit_proxy.ignore_verdicts" within 1..=8 by UNSERIALIZABLE;
     a_proxy_whose_atomic_operations_conflict_with_nobody:
         "commit_proxy.atomics_do_not_conflict" within 1..=8 by ["bank", "lists", "replay"];
     a_proxy_that_tells_a_conflict_where_nobody_knows:
-        "commit_proxy.conflict_for_unknown" within 8..=16
+        "commit_proxy.conflict_for_unknown" within 11..=19
         by ["refused is not there", "replay", "lists: duplicate", "each id once", "registers", "increment"];
     a_resolver_that_ignores_reads: "resolver.ignore_reads=10" within 1..=8 by UNSERIALIZABLE;
-    a_resolver_that_judges_what_is_too_old: "resolver.judge_too_old" within 1..=16 by UNSERIALIZABLE;
+    a_resolver_that_judges_what_is_too_old: "resolver.judge_too_old" within 7..=22 by UNSERIALIZABLE;
     a_client_that_reuses_a_read_version: "client.old_read_version" within 1..=4 by STALE;
     a_client_whose_marks_are_not_read:
-        "client.mark_not_read" within 6..=24 by ["replay", "lists: duplicate"];
+        "client.mark_not_read" within 11..=29 by ["replay", "lists: duplicate"];
     a_client_whose_ids_are_not_read:
-        "client.id_not_read" among "drop replies", "kill" within 21..=52 by ["each id once", "replay"];
+        "client.id_not_read" among "drop replies", "kill" within 33..=64 by ["each id once", "replay"];
     a_client_that_tells_a_conflict_where_it_does_not_know:
-        "client.conflict_for_unknown" within 5..=16 by ["refused is not there", "replay", "lists"];
+        "client.conflict_for_unknown" within 11..=22 by ["refused is not there", "replay", "lists"];
     a_storage_that_skips_an_entry: "storage.skip_entry=100" within 1..=4 by LOST;
     a_storage_that_reads_too_early:
         "storage.read_too_early" among "hold", "delay", "isolate" within 1..=24
@@ -122,7 +123,7 @@ controls! {
     a_storage_that_keeps_what_is_void:
         "storage.keep_void" within 6..=24 by ["replicas_are_identical", "sideband", "acknowledged", "increment"];
     a_storage_that_takes_all_for_committed:
-        "storage.take_all_for_committed" within 1..=8 by ["found by a service"];
+        "storage.take_all_for_committed" within 6..=13 by ["found by a service"];
     a_director_that_recovers_only_to_what_is_known_committed:
         "director.recover_to_known_committed" among "kill" within 1..=8 by LOST;
     a_director_that_skips_the_system_transaction:
@@ -133,17 +134,17 @@ controls! {
         "director.counts_logs_by_name" among "wipe log", "kill" within 1..=8
         by ["found by a service", "layouts_follow_each_other"];
     a_director_that_takes_what_is_committed_for_stored:
-        "director.believes_the_commit" among "slow disk", "power loss" within 25..=40
+        "director.believes_the_commit" among "slow disk", "power loss" within 31..=46
         by ["ready_is_stored"];
     a_disk_that_does_not_notice_damage:
-        "disk.unnoticed_block" among "corrupt block", "power loss" within 1..=24
+        "disk.unnoticed_block" among "corrupt block", "power loss" within 3..=26
         by ["replicas_are_identical", "replay", "registers", "found by a service"];
     a_storage_that_does_not_wake_watches: "storage.forget_watches" within 1..=16 by ["watches"];
     a_storage_that_tells_watches_what_is_not_committed:
         "storage.watch_uncommitted" within 1..=16 by ["watches"];
-    a_client_whose_selectors_miss_by_one: "client.selector_off_by_one" within 1..=16 by ["selectors"];
+    a_client_whose_selectors_miss_by_one: "client.selector_off_by_one" within 3..=18 by ["selectors"];
     a_coordinator_whose_votes_are_not_persisted:
-        "coordinator.vote_not_persisted" among "kill", "kill several", "power loss", "blackout" within 1..=16
+        "coordinator.vote_not_persisted" among "kill", "kill several", "power loss", "blackout" within 3..=18
         by ["panic", "epochs_have_one_director"];
     a_coordinator_that_takes_silence_for_none:
         "coordinator.unknown_is_none" among "blackout" within 1..=24
@@ -167,21 +168,21 @@ fn a_sequencer_that_forgets_a_report() {
 #[test]
 fn a_newcomer_that_is_a_member_before_it_has_caught_up() {
     let by = ["replicas_are_identical", "registers", "increment", "replay", "acknowledged"];
-    is_noticed_in(campaign().losing_a_node(), "storage.whole_too_early", 1..=24, &by);
+    is_noticed_in(campaign().losing_a_node(), "storage.whole_too_early", 5..=28, &by);
 }
 
 /// Logs that do not keep the tag for a newcomer, and do not say so when it asks.
 #[test]
 fn logs_that_keep_nothing_for_a_newcomer() {
     let by = ["dropped_is_durable", "replicas_are_identical", "registers", "increment", "replay"];
-    is_noticed_in(campaign().losing_a_node(), "log.forgets_newcomers", 1..=24, &by);
+    is_noticed_in(campaign().losing_a_node(), "log.forgets_newcomers", 5..=28, &by);
 }
 
 /// Failure 23: a director that goes on from the parameters that it was started with.
 #[test]
 fn a_director_that_writes_old_parameters_back() {
     let campaign = campaign().changing_parameters();
-    is_noticed_in(campaign, "director.write_old_parameters_back", 1..=16, &["config_identity"]);
+    is_noticed_in(campaign, "director.write_old_parameters_back", 3..=18, &["config_identity"]);
 }
 
 /// Failure 18: parameters are changed past a recovery, which can't record its layout then.
@@ -196,11 +197,10 @@ fn a_director_that_goes_on_without_a_recorded_layout() {
 #[test]
 fn a_director_that_counts_desired_logs() {
     let campaign = campaign().changing_parameters();
-    is_noticed_in(campaign, "director.counts_desired_logs", 17..=24, &["convergence"]);
+    is_noticed_in(campaign, "director.counts_desired_logs", 19..=26, &["convergence"]);
 }
 
-/// An order about the coordinators' membership that is answered once it has begun, and not once it is done. It
-/// takes 12 seeds.
+/// An order about the coordinators' membership that is answered once it has begun, and not once it is done.
 #[test]
 fn a_coordinator_that_answers_what_has_only_begun() {
     let by = ["members_are_as_ordered"];
@@ -214,7 +214,7 @@ const TORN: &str = "log.tear_end@log-1@node-1";
 #[test]
 fn a_director_that_recovers_only_to_a_torn_end() {
     let campaign = campaign().with_control(TORN).with_faults(&["kill several", "blackout"]);
-    is_noticed_in(campaign, "director.counts_torn_logs", 1..=24, &LOST);
+    is_noticed_in(campaign, "director.counts_torn_logs", 11..=34, &LOST);
 }
 
 /// The same logs, and a director that goes by the others: nothing is lost.
@@ -271,10 +271,10 @@ fn foremen_that_read_what_is_recorded_remove_no_member() {
 }
 
 /// Failure 24: an epoch that begins where one before it did that nothing is left of. Changes of parameters
-/// past a recovery make many such epochs. It takes 27 seeds.
+/// past a recovery make many such epochs.
 #[test]
 fn a_director_that_uses_version_numbers_again() {
     let campaign = campaign().changing_parameters();
     let by = ["layouts_follow_each_other"];
-    is_noticed_in(campaign, "director.forgets_first_version", 25..=48, &by);
+    is_noticed_in(campaign, "director.forgets_first_version", 27..=50, &by);
 }
