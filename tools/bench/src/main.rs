@@ -1,4 +1,4 @@
-//! `make bench`: three nodes of Plinth, of etcd and of ZooKeeper on loopback, one after the other in one
+//! `make bench`: three nodes of Plinth, of etcd and of ZooKeeper on loopback, taking turns in one
 //! run, under the same load, and what comes of it as Markdown tables.
 //!
 //! - [`compare`]: throughput, latency and processor time by operation and connections.
