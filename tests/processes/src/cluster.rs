@@ -1,9 +1,9 @@
 //! `plinth up` and what can be asked of it.
 
+mod ports;
 mod startup;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
@@ -20,6 +20,7 @@ use rustix::process::Signal;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
+pub use self::ports::{coordinator_ports, free_port};
 pub use self::startup::Starting;
 use crate::{Remains, eventually, executable, processes_of, signal};
 
@@ -61,17 +62,6 @@ pub fn up(directory: &Path, nodes: u32) -> anyhow::Result<Command> {
     }
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     Ok(command)
-}
-
-/// A port that is free now, one of few that clusters of other tests would look for first.
-///
-/// # Errors
-/// None was found.
-pub fn free_port() -> anyhow::Result<u16> {
-    // Below what the system gives to outgoing connections: nothing else takes it at random.
-    let first = 20_000 + u16::try_from(std::process::id() % 1_000)? * 10;
-    let is_free = |port: &u16| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok();
-    (first..32_000).find(is_free).context("no port is free")
 }
 
 impl Cluster {

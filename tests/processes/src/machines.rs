@@ -10,7 +10,7 @@ use reqwest::blocking::Client;
 use rustix::process::Signal;
 use serde::de::DeserializeOwned;
 
-use crate::cluster::free_port;
+use crate::cluster::coordinator_ports;
 use crate::{eventually, executable, signal};
 
 /// A cluster whose machines are started at will. Dropping it ends those that run.
@@ -27,7 +27,8 @@ impl Machines {
     /// # Errors
     /// The cluster's files can't be made.
     pub fn new(directory: &Path, count: u32) -> anyhow::Result<Machines> {
-        let coordinators: BTreeMap<u32, u16> = (1..=count).zip(free_port()?..).collect();
+        let coordinators: BTreeMap<u32, u16> =
+            (1..).zip(coordinator_ports(count as usize)?).collect();
         let entry =
             |(machine, port)| format!("coordinator-1@node-{machine}=http://127.0.0.1:{port}");
         let entries: Vec<String> = coordinators.iter().map(entry).collect();

@@ -10,7 +10,7 @@ use plinth_api::coordinator::Members;
 use plinth_client::{Database, Key, Runtime, Secret};
 use plinth_system_config::{NodeState, SystemConfig, decode_stored};
 use plinth_test_processes::added::{done, operate, refused};
-use plinth_test_processes::cluster::free_port;
+use plinth_test_processes::cluster::coordinator_ports;
 use plinth_test_processes::{Added, Cluster, eventually, rounds};
 use plinth_types::ServiceRef;
 use serde_json::Value;
@@ -32,8 +32,7 @@ impl Machine {
     fn start(directory: &Path, address: Option<&str>) -> anyhow::Result<Machine> {
         let address = match address {
             Some(address) => address.to_owned(),
-            // Far from those that clusters take.
-            None => format!("127.0.0.1:{}", free_port()? + 500),
+            None => format!("127.0.0.1:{}", coordinator_ports(1)?[0]),
         };
         let running = Added::start(directory, ADDED, &["--coordinator", &address])?;
         Ok(Machine { address, _running: running })
@@ -293,9 +292,9 @@ fn all_coordinators_move_to_other_addresses_at_once() -> Outcome {
     cluster.kill_all()?;
     let path = directory.path().join("cluster.json");
     let mut file: Value = serde_json::from_slice(&std::fs::read(&path)?)?;
-    let port = free_port()? + 700;
+    let ports = coordinator_ports(3)?;
     for (coordinator, port) in
-        file["coordinators"].as_array_mut().context("none")?.iter_mut().zip(port..)
+        file["coordinators"].as_array_mut().context("none")?.iter_mut().zip(&ports)
     {
         coordinator["url"] = format!("http://localhost:{port}").into();
     }
@@ -305,7 +304,7 @@ fn all_coordinators_move_to_other_addresses_at_once() -> Outcome {
     eventually("the configuration says so", || {
         let now = members(&cluster)?;
         ensure!(now.group == before.group, "{now:?}");
-        for (member, port) in now.members.iter().zip(port..) {
+        for (member, port) in now.members.iter().zip(&ports) {
             ensure!(member.address == format!("localhost:{port}"), "{now:?}");
         }
         are(&cluster, &[1, 2, 3])

@@ -1,7 +1,6 @@
 //! A node is lost for good, with its data.
 
 use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -10,7 +9,7 @@ use anyhow::{Context as _, ensure};
 use plinth_api::coordinator::{ClusterHealth, Recoveries};
 use plinth_api::director::LiveLayout;
 use plinth_system_config::Service;
-use plinth_test_processes::cluster::{Cluster, free_port, reference, up};
+use plinth_test_processes::cluster::{Cluster, coordinator_ports, free_port, reference, up};
 use plinth_test_processes::eventually;
 use plinth_types::{ServiceRef, Tag};
 use tokio::time::Instant;
@@ -35,12 +34,8 @@ pub(crate) fn start_impatient(directory: &Path, nodes: usize) -> anyhow::Result<
 /// Writes the cluster file, with parameters of its own.
 fn prepare(directory: &Path, nodes: usize) -> anyhow::Result<()> {
     let mut coordinators = Vec::new();
-    let mut held = Vec::new();
-    for node in 1..=3 {
-        // Held until all are picked, so that they differ.
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-        let url = format!("http://{}", listener.local_addr()?);
-        held.push(listener);
+    for (node, port) in (1..).zip(coordinator_ports(3)?) {
+        let url = format!("http://127.0.0.1:{port}");
         let service = format!("coordinator-1@node-{node}");
         coordinators.push(serde_json::json!({ "service": service, "url": url }));
     }

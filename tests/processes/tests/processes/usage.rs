@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, ensure};
 use plinth_test_processes::added::done;
-use plinth_test_processes::cluster::{Cluster, free_port, has_kind, up};
+use plinth_test_processes::cluster::{Cluster, coordinator_ports, free_port, has_kind, up};
 use plinth_test_processes::{eventually, executable, processes_of, signal};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -211,7 +211,7 @@ fn cluster_files_that_can_not_be_used() -> Outcome {
 fn a_node_that_can_not_reach_its_coordinators_says_so() -> Outcome {
     let directory = tempfile::tempdir()?;
     let (file, data) = (directory.path().join("cluster.json"), directory.path().join("data"));
-    let ports = [free_port()?, free_port()? + 1, free_port()? + 2];
+    let ports = coordinator_ports(3)?;
     cluster_file(&file, 'a', &ports)?;
     let mut node = Command::new(executable()?)
         .args(["node", "--node", "node-7", "--cluster-file", text(&file)?])
