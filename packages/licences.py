@@ -13,6 +13,8 @@ from typing import Any
 NAMES = ("licen", "copying", "notice", "copyright", "unlicense")
 # The Debian packages of the libraries that `tools/setup` links.
 LIBRARIES = ("librocksdb-dev", "libsnappy-dev", "libbz2-dev", "zlib1g-dev", "libzstd-dev")
+# The Jaeger UI comes from this crate. Its dependencies are not linked.
+UI_SOURCE = "otlp-embedded"
 
 
 def linked(metadata: dict[str, Any]) -> list[dict[str, Any]]:
@@ -24,9 +26,10 @@ def linked(metadata: dict[str, Any]) -> list[dict[str, Any]]:
     while todo:
         for dependency in nodes[todo.pop()]["deps"]:
             is_linked = any(kind["kind"] is None for kind in dependency["dep_kinds"])
-            if is_linked and dependency["pkg"] not in found:
+            if is_linked and dependency["pkg"] not in found and packages[dependency["pkg"]]["name"] != UI_SOURCE:
                 found.add(dependency["pkg"])
                 todo.append(dependency["pkg"])
+    found.update(key for key, package in packages.items() if package["name"] == UI_SOURCE)
     others = [packages[key] for key in found.difference(metadata["workspace_members"])]
     return sorted(others, key=lambda package: (package["name"], package["version"]))
 
@@ -43,6 +46,7 @@ def main() -> None:
     """Groups what has the same text."""
     host = subprocess.run(["rustc", "--print=host-tuple"], check=True, capture_output=True, text=True).stdout.strip()
     command = ["cargo", "metadata", "--locked", "--format-version=1", f"--filter-platform={host}"]
+    command.append(f"--features=plinth-jaeger-ui/{UI_SOURCE}")
     metadata = json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
     holders: dict[str, list[str]] = defaultdict(list)
     shown: dict[str, str] = {}

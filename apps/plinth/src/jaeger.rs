@@ -5,15 +5,12 @@
 //! and serves its UI. Everything is in memory and bounded; a restart forgets all traces but those of
 //! recoveries, if it is told where to keep them. It is made for looking at a cluster on one machine,
 //! so it listens where it is told, and asks nobody who they are.
-//!
-//! The UI's files come from `otlp-embedded`. Its trace store stays unused: it hides a trace until
-//! every parent has arrived, so the trace of a process that was killed would never show, and it
-//! does not know a failed span from a good one.
 
 mod document;
 mod kept;
 mod query;
 mod store;
+mod ui;
 
 use std::io::{self, Read as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -128,10 +125,6 @@ impl axum::serve::Listener for Incoming {
 }
 
 fn app(store: Shared) -> Router {
-    let unused =
-        otlp_embedded::State::new(otlp_embedded::Config { max_length: 0, max_memory_usage: 0 });
-    let ui = otlp_embedded::ui_app(unused, "/")
-        .layer(axum::middleware::map_response(page_is_no_redirect));
     Router::new()
         .route("/v1/traces", post(export).layer(DefaultBodyLimit::max(BODY_LIMIT)))
         .route("/api/services", get(services))
@@ -139,17 +132,7 @@ fn app(store: Shared) -> Router {
         .route("/api/traces", get(search))
         .route("/api/traces/{id}", get(trace))
         .with_state(store)
-        .fallback_service(ui)
-}
-
-/// The UI's routes all show the one page, which `otlp-embedded` sends as a redirect to nowhere.
-async fn page_is_no_redirect(mut response: Response) -> Response {
-    if response.status() == StatusCode::TEMPORARY_REDIRECT
-        && !response.headers().contains_key(header::LOCATION)
-    {
-        *response.status_mut() = StatusCode::OK;
-    }
-    response
+        .fallback(ui::file)
 }
 
 fn lock(store: &Shared) -> MutexGuard<'_, Store> {

@@ -58,7 +58,7 @@ fn allowed(krate: &str) -> Option<&'static [&'static str]> {
         "plinth-client",
     ];
     Some(match krate {
-        "plinth-types" | "plinth-journal" => &[],
+        "plinth-types" | "plinth-journal" | "plinth-jaeger-ui" => &[],
         "plinth-system-config" | "plinth-runtime" => &["plinth-types"],
         "plinth-telemetry" => &["plinth-types", "plinth-tls"],
         "plinth-tls" => &["plinth-runtime"],

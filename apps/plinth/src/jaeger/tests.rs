@@ -246,6 +246,7 @@ async fn the_ui_is_served_at_every_page() {
         let script = html.split("src=\".").nth(1).and_then(|rest| rest.split('"').next()).unwrap();
         let script = client.http.get(client.url(script)).send().await.unwrap();
         assert_eq!(script.status(), 200);
+        assert_eq!(script.headers()["content-type"], "text/javascript");
     }
     let absent = client.http.get(client.url("/static/absent.js")).send().await.unwrap();
     assert_eq!(absent.status(), 404);

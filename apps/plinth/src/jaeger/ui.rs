@@ -1,0 +1,30 @@
+//! Serves the Jaeger UI.
+
+use axum::http::{StatusCode, Uri, header};
+use axum::response::{IntoResponse as _, Response};
+
+use super::{failure, unzipped};
+
+pub(super) async fn file(uri: Uri) -> Response {
+    let path = uri.path().trim_start_matches('/');
+    // The UI has one page, which reads the path itself.
+    let is_page = !path.starts_with("static/") && !path.starts_with("api/");
+    let name = if is_page { "index.html" } else { path };
+    let Some(gzipped) = plinth_jaeger_ui::gzipped(name) else {
+        return failure(StatusCode::NOT_FOUND, "not found");
+    };
+    let headers = [(header::CONTENT_TYPE, content_type(name))];
+    unzipped(gzipped).map(|bytes| (headers, bytes)).into_response()
+}
+
+fn content_type(name: &str) -> &'static str {
+    match name.rsplit('.').next() {
+        Some("html") => "text/html; charset=utf-8",
+        Some("js") => "text/javascript",
+        Some("css") => "text/css",
+        Some("svg") => "image/svg+xml",
+        Some("png") => "image/png",
+        Some("ico") => "image/x-icon",
+        _ => "application/octet-stream",
+    }
+}
