@@ -12,6 +12,7 @@ mod files;
 mod log_file;
 mod mark;
 mod options;
+mod row_cache;
 mod store;
 mod writer;
 

@@ -10,6 +10,7 @@ use plinth_store::{StoreError, Table};
 use rocksdb::{Cache, ColumnFamilyDescriptor, DEFAULT_COLUMN_FAMILY_NAME, Env, Options};
 
 use crate::files;
+use crate::row_cache::RowCache;
 use crate::store::classify;
 
 const KIB: usize = 1 << 10;
@@ -23,6 +24,8 @@ const FILE: &str = "OPTIONS-000001";
 pub struct RocksOptions {
     /// Bytes of blocks that all stores together keep in memory.
     pub block_cache: usize,
+    /// Bytes of recently read rows that each store keeps in memory.
+    pub row_cache: u64,
     /// Bytes of a table's newest rows that are kept in memory before they are written out.
     pub write_buffer: usize,
     /// Bytes of write-ahead log that a store keeps at most, and so has to read when it is opened.
@@ -37,6 +40,7 @@ impl Default for RocksOptions {
     fn default() -> Self {
         RocksOptions {
             block_cache: 32 * MIB,
+            row_cache: 32 * MIB as u64,
             write_buffer: 16 * MIB,
             log_limit: 64 * MIB as u64,
             open_files: 256,
@@ -61,6 +65,10 @@ impl Tuning {
     /// Bytes that must be free for a write: what RocksDB may be writing out at the time.
     pub(crate) fn reserve(&self) -> u64 {
         2 * self.options.write_buffer as u64
+    }
+
+    pub(crate) fn row_cache(&self) -> RowCache {
+        RowCache::new(self.options.row_cache)
     }
 
     pub(crate) fn segment_size(&self) -> u32 {

@@ -18,6 +18,7 @@ use crate::files::{self, STORE_LOCK};
 use crate::log_file::{self, WRITE_AHEAD_LOG};
 use crate::mark::Mark;
 use crate::options::Tuning;
+use crate::row_cache::RowCache;
 use crate::writer::Writer;
 
 /// How the system says that a file is missing.
@@ -26,6 +27,7 @@ const MISSING: &str = "No such file or directory";
 /// RocksDB and whether it can still be trusted. Shared by the store and its writer.
 pub(crate) struct Engine {
     db: DB,
+    pub(crate) rows: RowCache,
     tables: Vec<Table>,
     pub(crate) directory: String,
     /// Bytes that must be free for a write.
@@ -131,6 +133,7 @@ impl RocksStore {
         let (mark, lost) = Mark::open(directory, &db)?;
         let engine = Arc::new(Engine {
             db,
+            rows: tuning.row_cache(),
             tables,
             directory: path,
             reserve: tuning.reserve(),
@@ -158,10 +161,11 @@ impl RocksStore {
 impl Store for RocksStore {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.engine.check()?;
-        let family = self.engine.table(table)?;
-        let value =
-            self.engine.db.get_pinned_cf(family, key).map_err(|error| self.engine.error(error))?;
-        Ok(value.map(|value| Bytes::copy_from_slice(&value)))
+        self.engine.rows.get(table, key, || {
+            let value = self.engine.db.get_pinned_cf(self.engine.table(table)?, key);
+            let value = value.map_err(|error| self.engine.error(error))?;
+            Ok(value.map(|value| Bytes::copy_from_slice(&value)))
+        })
     }
 
     fn scan(

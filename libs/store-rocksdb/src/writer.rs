@@ -23,7 +23,7 @@ pub(crate) struct Writer {
 
 impl plinth_store::Engine for Writer {
     fn write(&self, batches: &[&Batch], is_synced: bool) -> Result<(), StoreError> {
-        write(self, batches, is_synced)
+        self.engine.rows.write(batches, || write(self, batches, is_synced))
     }
 
     fn directory(&self) -> &str {

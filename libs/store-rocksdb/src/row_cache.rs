@@ -1,0 +1,154 @@
+//! Rows that were read lately. RocksDB's own row cache saves only the search in a table file, which is a small part of a
+//! lookup.
+//!
+//! The cache never differs from the store. A write removes its rows before it begins, and a read that overlaps a write
+//! adds nothing.
+
+use std::ops::Range;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use plinth_store::{Batch, Change, StoreError, Table};
+use quick_cache::unsync::Cache;
+use quick_cache::{Equivalent, Weighter};
+
+/// Larger values are not cached: the lookup is a small part of what they cost.
+const VALUE_LIMIT: usize = 4 << 10;
+/// What a row takes beside its key and value, in bytes.
+const OVERHEAD: usize = 160;
+/// A write that deletes more ranges empties the cache. To compare each row with each range would hold up readers.
+const RANGE_LIMIT: usize = 4;
+
+type RowKey = (Table, Box<[u8]>);
+
+/// A [`RowKey`] that is borrowed. Both hash alike.
+#[derive(Hash)]
+struct Lookup<'a>(Table, &'a [u8]);
+
+impl Equivalent<RowKey> for Lookup<'_> {
+    fn equivalent(&self, (table, key): &RowKey) -> bool {
+        self.0 == *table && *self.1 == **key
+    }
+}
+
+#[derive(Clone)]
+struct Size;
+
+impl Weighter<RowKey, Bytes> for Size {
+    fn weight(&self, (_, key): &RowKey, value: &Bytes) -> u64 {
+        (key.len() + value.len() + OVERHEAD) as u64
+    }
+}
+
+struct State {
+    rows: Cache<RowKey, Bytes, Size>,
+    writes_begun: u64,
+    writes_ended: u64,
+}
+
+pub(crate) struct RowCache(Mutex<State>);
+
+impl RowCache {
+    pub(crate) fn new(bytes: u64) -> RowCache {
+        let rows = Cache::with_weighter(bytes, Size);
+        RowCache(Mutex::new(State { rows, writes_begun: 0, writes_ended: 0 }))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A row's value, by `read` if it is not cached.
+    pub(crate) fn get(
+        &self,
+        table: Table,
+        key: &[u8],
+        read: impl FnOnce() -> Result<Option<Bytes>, StoreError>,
+    ) -> Result<Option<Bytes>, StoreError> {
+        let state = self.lock();
+        if let Some(value) = state.rows.get(&Lookup(table, key)) {
+            return Ok(Some(value.clone()));
+        }
+        let ended_before = state.writes_ended;
+        drop(state);
+        let found = read()?;
+        if let Some(value) = found.as_ref().filter(|value| value.len() <= VALUE_LIMIT) {
+            let mut state = self.lock();
+            if state.writes_begun == ended_before {
+                state.rows.insert((table, key.into()), value.clone());
+            }
+        }
+        Ok(found)
+    }
+
+    /// Runs `write`, which makes the changes of these batches in the store.
+    pub(crate) fn write<T>(&self, batches: &[&Batch], write: impl FnOnce() -> T) -> T {
+        self.lock().writes_begun += 1;
+        let mut ranges = Vec::new();
+        // Locked for each row, so that a large batch holds up no reader.
+        for change in batches.iter().flat_map(|batch| &batch.0) {
+            match change {
+                Change::Put(table, key, _) | Change::Delete(table, key) => {
+                    self.lock().rows.remove(&Lookup(table, key));
+                }
+                Change::DeleteRange(table, from, to) => ranges.push((*table, &**from..&**to)),
+            }
+        }
+        self.remove_ranges(&ranges);
+        let outcome = write();
+        self.lock().writes_ended += 1;
+        outcome
+    }
+
+    fn remove_ranges(&self, ranges: &[(Table, Range<&[u8]>)]) {
+        match ranges.len() {
+            0 => {}
+            1..=RANGE_LIMIT => self.lock().rows.retain(|(of, key), _| {
+                !ranges.iter().any(|(table, range)| table == of && range.contains(&&**key))
+            }),
+            _ => self.lock().rows.clear(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// What the cache answers if the store has `stored`.
+    fn get(cache: &RowCache, table: Table, key: &str, stored: &'static str) -> Bytes {
+        cache.get(table, key.as_bytes(), || Ok(Some(stored.into()))).unwrap().unwrap()
+    }
+
+    #[test]
+    fn a_write_removes_its_rows_and_no_others() {
+        let cache = RowCache::new(1 << 20);
+        let rows = [("t", "a"), ("t", "b"), ("t", "c"), ("t", "d"), ("u", "a"), ("u", "c")];
+        let all = |stored| rows.map(|(table, key)| get(&cache, table, key, stored));
+        all("old");
+        let mut batch = Batch::new();
+        batch.put("t", "a", "new").delete("t", "b").delete_range("t", "c", "d");
+        cache.write(&[&batch], || ());
+        assert_eq!(all("new"), ["new", "new", "new", "old", "old", "old"]);
+        cache.write(&[&batch; RANGE_LIMIT + 1], || ());
+        assert_eq!(all("last"), ["last"; 6]);
+    }
+
+    #[test]
+    fn a_read_that_overlaps_a_write_is_not_cached() {
+        let cache = RowCache::new(1 << 20);
+        let mut batch = Batch::new();
+        batch.put("t", "a", "new").put("t", "b", "new");
+        cache.write(&[&batch], || get(&cache, "t", "a", "old"));
+        assert_eq!(get(&cache, "t", "a", "new"), "new");
+        cache.get("t", b"b", || cache.write(&[&batch], || Ok(Some("old".into())))).unwrap();
+        assert_eq!(get(&cache, "t", "b", "new"), "new");
+    }
+
+    #[test]
+    fn it_keeps_to_its_size() {
+        let cache = RowCache::new(100 * OVERHEAD as u64);
+        (0..1_000).for_each(|key| drop(get(&cache, "t", &key.to_string(), "value")));
+        assert!((50..100).contains(&cache.lock().rows.len()));
+    }
+}
