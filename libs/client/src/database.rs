@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use futures::future::maybe_done;
 use plinth_api::commit_proxy::Committed;
 use plinth_api::{CallError, ErrorCode};
@@ -307,10 +308,12 @@ impl Database {
         let expected = self.shared.read_versions.expected(topology.epoch());
         let mut read = pin!(read_at(expected.unwrap_or_default()));
         let mut asked = pin!(self.try_read_version(topology, left));
+        let mut is_to_send = expected.is_some();
         let answer = poll_fn(|task| {
             let answer = asked.as_mut().poll(task);
-            if answer.is_pending() && expected.is_some() {
-                let _ = read.as_mut().poll(task);
+            if answer.is_pending() && std::mem::take(&mut is_to_send) {
+                // The value is of no use before the version comes, so it need not wake this task.
+                let _ = read.as_mut().now_or_never();
             }
             answer
         });

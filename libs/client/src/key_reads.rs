@@ -2,7 +2,7 @@
 //! collect, and go in one request. A lone read goes at once. Each storage has a queue of its own,
 //! so that one that is slow or gone holds up nobody who asks another one.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -15,9 +15,11 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 use tracing::{Instrument as _, Span};
 
+use crate::batching::collect;
+
 /// How long the same replica is asked first. What is read within that time goes together, and over a longer one each
 /// replica has its share.
-const TURN: Duration = Duration::from_millis(2);
+const TURN: Duration = Duration::from_millis(20);
 /// Reads that may wait for one storage. Further reads go to another replica.
 const QUEUE: usize = 4_096;
 
@@ -106,18 +108,8 @@ impl KeyReads {
 }
 
 async fn serve(peers: Peers, storage: Target, mut queue: mpsc::Receiver<Request>) {
-    let mut waiting = VecDeque::new();
-    let mut arrived = Vec::new();
-    loop {
-        if waiting.is_empty() && queue.recv_many(&mut arrived, QUEUE).await == 0 {
-            return;
-        }
-        while arrived.len() < QUEUE
-            && let Ok(request) = queue.try_recv()
-        {
-            arrived.push(request);
-        }
-        waiting.extend(arrived.drain(..));
+    let mut waiting = Vec::new();
+    while collect(&mut queue, &mut waiting, QUEUE).await {
         // Drop reads that another replica has already served.
         waiting.retain(|request: &Request| !request.answer.is_closed());
         if let Some(batch) = Batch::take(&mut waiting) {
@@ -135,16 +127,17 @@ struct Batch {
 
 impl Batch {
     /// The first waiting read, and those from the same epoch that fit in its batch, in order.
-    fn take(waiting: &mut VecDeque<Request>) -> Option<Batch> {
-        let epoch = waiting.front()?.read.epoch;
+    fn take(waiting: &mut Vec<Request>) -> Option<Batch> {
+        let epoch = waiting.first()?.read.epoch;
         let mut groups: BTreeMap<_, Vec<Request>> = BTreeMap::new();
         let mut keys = 0;
-        while let Some(next) = waiting.front()
-            && next.read.epoch == epoch
-            && (keys == 0 || keys + next.read.keys.len() <= READ_BATCH_KEYS)
-            && let Some(request) = waiting.pop_front()
-        {
-            keys += request.read.keys.len();
+        let fitting = waiting.iter().take_while(|next| {
+            let is_first = keys == 0;
+            keys += next.read.keys.len();
+            next.read.epoch == epoch && (is_first || keys <= READ_BATCH_KEYS)
+        });
+        let count = fitting.count();
+        for request in waiting.drain(..count) {
             groups.entry((request.read.version, request.read.newest)).or_default().push(request);
         }
         Some(Batch { epoch, groups })
@@ -230,7 +223,7 @@ mod tests {
         let (second, second_answer) = request(3, 10, &["c"]);
         let (third, third_answer) = request(3, 20, &["d"]);
         let (later, _later_answer) = request(4, 20, &["e"]);
-        let mut waiting = VecDeque::from([first, second, third, later]);
+        let mut waiting = Vec::from([first, second, third, later]);
         let batch = Batch::take(&mut waiting).expect("somebody waits");
         assert_eq!((batch.epoch, waiting.len()), (Epoch(3), 1), "another epoch waits");
         let reads = batch.reads();
@@ -255,12 +248,12 @@ mod tests {
     async fn a_batch_is_bounded_and_a_large_read_goes_all_the_same() {
         let many: Vec<&str> = vec!["k"; READ_BATCH_KEYS - 1];
         let requests = [request(3, 1, &many), request(3, 1, &["a"]), request(3, 1, &["b"])];
-        let mut waiting: VecDeque<_> = requests.into_iter().map(|(request, _)| request).collect();
+        let mut waiting: Vec<_> = requests.into_iter().map(|(request, _)| request).collect();
         let sizes: Vec<usize> = std::iter::from_fn(|| Batch::take(&mut waiting))
             .map(|batch| batch.reads().iter().map(|read| read.keys.len()).sum())
             .collect();
         assert_eq!(sizes, [READ_BATCH_KEYS, 1]);
-        let mut waiting = VecDeque::from([request(3, 1, &vec!["k"; READ_BATCH_KEYS + 1]).0]);
+        let mut waiting = Vec::from([request(3, 1, &vec!["k"; READ_BATCH_KEYS + 1]).0]);
         assert!(Batch::take(&mut waiting).is_some() && waiting.is_empty());
     }
 }

@@ -12,6 +12,7 @@
 //! is given out again here, so that it depends on this crate alone. `examples/rust` has some.
 
 mod attempts;
+mod batching;
 mod changes;
 mod commit;
 mod connection;

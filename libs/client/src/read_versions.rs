@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
+use crate::batching::collect;
 use crate::{Followed, Topology};
 
 /// Waiting readers, at most. More wait in line for a place.
@@ -55,12 +56,7 @@ impl ReadVersions {
         drop(scope.spawn("read versions", async move {
             let mut waiting = Vec::new();
             // Requests left over from the last round go first in the next one.
-            while !waiting.is_empty() || queue.recv_many(&mut waiting, QUEUE).await > 0 {
-                while waiting.len() < QUEUE
-                    && let Ok(request) = queue.try_recv()
-                {
-                    waiting.push(request);
-                }
+            while collect(&mut queue, &mut waiting, QUEUE).await {
                 if let Some((epoch, version)) = serve(&peers, &followed, lot, &mut waiting).await {
                     learn(&learning, epoch, version, true);
                 }
