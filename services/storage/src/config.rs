@@ -72,7 +72,7 @@ impl Default for Limits {
             read_parts: 10_000,
             read_bytes: 4 << 20,
             value_bytes: 32 << 20,
-            flush_delay: Duration::from_millis(100),
+            flush_delay: Duration::from_millis(250),
             flush_bytes: 16 << 20,
             window_bytes: 512 << 20,
             clear_bytes: 1 << 20,
