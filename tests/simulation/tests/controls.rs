@@ -16,8 +16,9 @@ fn is_noticed(control: &str, among: &[&str], seeds: RangeInclusive<u64>, by: &[&
     is_noticed_in(campaign().with_faults(among), control, seeds, by);
 }
 
+/// One seed at a time: usually the first is enough. Controls run beside each other instead.
 fn campaign() -> Campaign {
-    Campaign::new(Path::new(env!("CARGO_BIN_EXE_simulate")))
+    Campaign { jobs: 1, ..Campaign::new(Path::new(env!("CARGO_BIN_EXE_simulate"))) }
 }
 
 /// The same in a campaign of another kind. To save time, the seeds begin at or just before one that notices the fault. A change of
