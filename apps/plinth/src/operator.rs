@@ -166,14 +166,14 @@ fn ordered(document: &Value) -> String {
     let text = |name: &str| document.get(name).and_then(Value::as_str).unwrap_or_default();
     let (node, number) = (text("node"), document.get("config_version").map(Value::to_string));
     let number = number.unwrap_or_default();
-    let standing = text("standing").replace('_', " ");
+    let node_state = text("standing").replace('_', " ");
     let words = match text("state") {
-        "dry_run" => format!("{node} would be {standing}; nothing was done"),
-        "unchanged" => format!("{node} is {standing} already, in configuration {number}"),
+        "dry_run" => format!("{node} would be {node_state}; nothing was done"),
+        "unchanged" => format!("{node} is {node_state} already, in configuration {number}"),
         "recorded" => format!(
-            "{node} is {standing} in configuration {number}, which the coordinators have recorded; no epoch was ready, and the next one brings it into storage"
+            "{node} is {node_state} in configuration {number}, which the coordinators have recorded; no epoch was ready, and the next one brings it into storage"
         ),
-        _ => format!("{node} is {standing}; configuration {number} is durable"),
+        _ => format!("{node} is {node_state}; configuration {number} is durable"),
     };
     let remaining = document.get("remaining").and_then(Value::as_array).cloned();
     let names: Vec<&str> = remaining.iter().flatten().filter_map(Value::as_str).collect();
@@ -349,8 +349,8 @@ mod tests {
 
     #[test]
     fn an_order_is_told_in_words() {
-        let told = |state: &str, standing: &str, remaining: &[&str]| {
-            ordered(&json!({"state": state, "node": "node-4", "standing": standing,
+        let told = |state: &str, node_state: &str, remaining: &[&str]| {
+            ordered(&json!({"state": state, "node": "node-4", "standing": node_state,
                 "config_version": 8, "remaining": remaining}))
         };
         assert_eq!(

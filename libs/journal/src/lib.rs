@@ -235,7 +235,7 @@ impl Journal {
         let header = SegmentHeader::decode(&bytes).map_err(|error| match error {
             HeaderError::Damaged => damaged(number, "its header can't be read".to_owned()),
             HeaderError::Version(version) => {
-                damaged(number, format!("it is of version {version}, which a newer release reads"))
+                damaged(number, format!("it has version {version}, which a newer release reads"))
             }
         })?;
         let is_known = self.segments.is_empty() || header.journal == self.options.id;

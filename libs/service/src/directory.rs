@@ -88,7 +88,7 @@ pub enum DirectoryError {
     },
     /// A newer release made it.
     #[error(
-        "{path} is of format level {found}, and this release knows levels up to {DIRECTORY_LEVEL}: run a newer release"
+        "{path} has format level {found}, and this release knows levels up to {DIRECTORY_LEVEL}: run a newer release"
     )]
     NewerLevel {
         /// The directory.

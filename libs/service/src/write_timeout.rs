@@ -123,19 +123,19 @@ mod tests {
     async fn a_slow_reader_is_waited_for_and_a_halted_one_is_not() {
         let limit = Duration::from_secs(30);
         let (near, mut far) = duplex(8);
-        let mut patient = WriteTimeout::new(Box::new(near), limit);
-        patient.write_all(b"12345678").await.unwrap();
+        let mut stream = WriteTimeout::new(Box::new(near), limit);
+        stream.write_all(b"12345678").await.unwrap();
         for _ in 0..3 {
             let slow = async {
                 sleep(limit / 2).await;
                 far.read_exact(&mut [0; 8]).await
             };
-            let (written, read) = tokio::join!(patient.write_all(b"12345678"), slow);
+            let (written, read) = tokio::join!(stream.write_all(b"12345678"), slow);
             written.unwrap();
             read.unwrap();
         }
         let began = Instant::now();
-        let error = patient.write_all(b"12345678").await.unwrap_err();
+        let error = stream.write_all(b"12345678").await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
         assert_eq!(began.elapsed().as_secs(), limit.as_secs());
     }
@@ -144,7 +144,7 @@ mod tests {
     async fn a_peer_that_reads_a_byte_now_and_then_times_out_too() {
         let limit = Duration::from_secs(30);
         let (near, mut far) = duplex(8);
-        let mut patient = WriteTimeout::new(Box::new(near), limit);
+        let mut stream = WriteTimeout::new(Box::new(near), limit);
         let trickle = async {
             loop {
                 sleep(limit / 4).await;
@@ -155,7 +155,7 @@ mod tests {
         };
         let began = Instant::now();
         let written = tokio::select! {
-            written = patient.write_all(&[0; 100]) => written,
+            written = stream.write_all(&[0; 100]) => written,
             () = trickle => unreachable!(),
         };
         assert_eq!(written.unwrap_err().kind(), io::ErrorKind::TimedOut);

@@ -19,7 +19,7 @@ use crate::traffic::Traffic;
 /// something is to be written to who made it.
 pub const DROP_REPLY: &str = "network.drop_reply";
 /// The fault point of a process that accepts connections, reads, and never answers.
-pub const MUTE: &str = "network.mute";
+pub const UNRESPONSIVE: &str = "network.unresponsive";
 
 /// The network as one process of a host sees it.
 pub(crate) struct SimulatedNetwork {
@@ -178,7 +178,7 @@ impl AsyncWrite for TracedStream {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if self.fires(MUTE) {
+        if self.fires(UNRESPONSIVE) {
             // Nobody wakes the task: it is as if the answer were never ready.
             return Poll::Pending;
         }

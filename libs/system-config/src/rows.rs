@@ -128,7 +128,7 @@ struct Rows(BTreeMap<Key, Value>);
 impl Rows {
     fn raw(&mut self, key: impl Into<Key>, value: Value) {
         let key = key.into();
-        debug_assert!(key.as_bytes().starts_with(SYSTEM_SHARD), "{key:?} is of another shard");
+        debug_assert!(key.as_bytes().starts_with(SYSTEM_SHARD), "{key:?} belongs to another shard");
         let before = self.0.insert(key, value);
         debug_assert!(before.is_none(), "two facts under one key");
     }

@@ -67,7 +67,7 @@ pub enum Problem {
         node: NodeId,
     },
     /// The layout has a later epoch than its configuration.
-    #[error("the layout is of epoch {layout}, after the configuration's epoch {config}")]
+    #[error("the layout belongs to epoch {layout}, after the configuration's epoch {config}")]
     LayoutAhead {
         /// The layout's epoch.
         layout: Epoch,
@@ -171,7 +171,7 @@ pub enum Problem {
         second: StoreId,
     },
     /// It would replace another cluster's configuration.
-    #[error("it is of cluster {next}, and would replace one of cluster {previous}")]
+    #[error("it belongs to cluster {next}, and would replace one of cluster {previous}")]
     OtherCluster {
         /// The cluster of the one before.
         previous: ClusterId,
@@ -179,7 +179,7 @@ pub enum Problem {
         next: ClusterId,
     },
     /// It would go back to an earlier epoch.
-    #[error("it is of epoch {next}, and would replace one of epoch {previous}")]
+    #[error("it belongs to epoch {next}, and would replace one of epoch {previous}")]
     EpochBack {
         /// The epoch before.
         previous: Epoch,
@@ -195,7 +195,7 @@ pub enum Problem {
         next: ConfigVersion,
     },
     /// It would go back to an earlier layout.
-    #[error("its layout is of epoch {next}, and would replace one of epoch {previous}")]
+    #[error("its layout belongs to epoch {next}, and would replace one of epoch {previous}")]
     LayoutBack {
         /// The layout's epoch before.
         previous: Epoch,

@@ -290,7 +290,7 @@ impl ClusterState {
             return Ok(Applied::Done);
         }
         if Some(recorded.config.cluster_id) != self.cluster {
-            return Err(Refusal::Unfit("it is of another cluster".to_owned()));
+            return Err(Refusal::Unfit("it belongs to another cluster".to_owned()));
         }
         self.epoch = self.epoch.max(floor.epoch).max(recorded.config.epoch);
         self.epoch_floor = self.epoch;
@@ -314,7 +314,7 @@ impl ClusterState {
             return Err(Refusal::Changed { expected: Some(expected), recorded });
         }
         let fault = if Some(forced.config.cluster_id) != self.cluster {
-            Some("it is of another cluster".to_owned())
+            Some("it belongs to another cluster".to_owned())
         } else if Some(forced.stamp()) <= self.stamp() {
             Some(format!("its number {} is not a new one", forced.config.config_version))
         } else if forced.config.epoch > self.epoch {
@@ -377,9 +377,9 @@ impl ClusterState {
         }
         let config = &request.recorded.config;
         let fault = if Some(config.cluster_id) != self.cluster {
-            Some("it is of another cluster".to_owned())
+            Some("it belongs to another cluster".to_owned())
         } else if Some(config.group_id) != self.group {
-            Some("it is of another founding of the coordinators' group".to_owned())
+            Some("it belongs to another founding of the coordinators' group".to_owned())
         } else if config.epoch != request.epoch || config.layout.epoch != request.epoch {
             Some(format!("it is not of epoch {}", request.epoch))
         } else if config.config_version <= recorded.unwrap_or_default() {

@@ -85,7 +85,7 @@ pub(crate) struct Driver {
     messages: mpsc::Sender<Message>,
     epoch: Instant,
     /// What is ordered about the node, by the newest configuration that was heard of.
-    standing: (Stamp, NodeState),
+    node_state: (Stamp, NodeState),
     /// The coordinators that were heard of.
     heard: Heard,
     /// Whether the next foreman will know them.
@@ -131,7 +131,7 @@ impl Driver {
             snapshot,
             messages,
             epoch: Instant::now(),
-            standing: (Stamp::default(), NodeState::InUse),
+            node_state: (Stamp::default(), NodeState::InUse),
             heard,
             is_heard_kept: true,
             targets,
@@ -335,22 +335,22 @@ impl Driver {
     }
 
     /// Says what is ordered about the node, when it has changed.
-    fn heed(&mut self, stamp: Stamp, standing: NodeState) {
-        let (heard, before) = self.standing;
+    fn heed(&mut self, stamp: Stamp, node_state: NodeState) {
+        let (heard, before) = self.node_state;
         if stamp < heard {
             return;
         }
-        self.standing = (stamp, standing);
-        if standing == before {
+        self.node_state = (stamp, node_state);
+        if node_state == before {
             return;
         }
         let removed = "this node was removed from the cluster: nothing that is on it is used; DELETE /v1/nodes/{node}/drain takes it back";
-        match standing {
+        match node_state {
             NodeState::InUse => tracing::info!("this node is in use again"),
             NodeState::Draining => tracing::warn!("this node is being drained"),
             NodeState::Removed => tracing::error!("{removed}"),
         }
-        let is_removed = standing == NodeState::Removed;
+        let is_removed = node_state == NodeState::Removed;
         let check = if is_removed { Err(removed.to_owned()) } else { Ok(()) };
         self.context.set_check("standing", check);
     }

@@ -307,7 +307,7 @@ async fn get_keys_in(
             let transaction = gateway.sessions().get(number).ok_or_else(ended)?;
             let version = transaction.read_version().await.map_err(failed)?;
             if listing.version.is_some_and(|of| of != version) {
-                return Err(invalid("cursor", "the cursor is of another transaction"));
+                return Err(invalid("cursor", "the cursor belongs to another transaction"));
             }
             let taken = gateway.budget(listing.most_bytes()).await?;
             Ok(taken.until_sent(listing.page(&transaction).await?))

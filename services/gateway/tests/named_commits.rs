@@ -19,7 +19,7 @@ use plinth_types::{Epoch, Key};
 use serde::de::DeserializeOwned;
 use tower::ServiceExt as _;
 
-use crate::memory::{Memory, Mishap};
+use crate::memory::{FakeStore, Mishap};
 use crate::world::{WITHIN, World};
 
 struct Asker {
@@ -60,7 +60,7 @@ impl Asker {
 #[tokio::test]
 async fn a_commit_whose_answer_is_lost_is_answered_as_committed() {
     let world = World::new().await;
-    world.first.script(|script| script.memory = Some(Memory::default()));
+    world.first.script(|script| script.memory = Some(FakeStore::default()));
     world.appoint(Epoch(5), 0);
     let (scope, _end) = Scope::new();
     let asker = Asker::new(&scope, &world).await;

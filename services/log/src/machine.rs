@@ -339,7 +339,7 @@ impl Machine {
             return Err(Refusal::Misfit {
                 prev: generation.recovery_version,
                 version: generation.first_version,
-                reason: "a generation is of its assignment's epoch and begins above its recovery version",
+                reason: "a generation belongs to its assignment's epoch and begins above its recovery version",
             });
         }
         self.fence(epoch, assignment.director)?;

@@ -3,7 +3,7 @@
 //! histories are calm, and some have much of one kind.
 
 mod kinds;
-mod rolling_back;
+mod rollbacks;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use plinth_runtime::Random;
 use plinth_service::STOP_GRACE;
-use plinth_simulation::{DROP_REPLY, MUTE, Simulation, When};
+use plinth_simulation::{DROP_REPLY, Simulation, UNRESPONSIVE, When};
 use plinth_store::{Disk as _, DiskDelays, Image, SimulatedDisk};
 use plinth_test_histories::Journal;
 use plinth_types::{NodeId, ServiceKind, ServiceRef};
@@ -24,7 +24,7 @@ use crate::run::commits;
 use crate::scene::Weather;
 
 use self::kinds::{KINDS, Kind, ON_DEMAND};
-use self::rolling_back::is_too_early;
+use self::rollbacks::is_too_early;
 
 /// The names of all kinds of fault that a seed may choose.
 pub fn kinds() -> impl Iterator<Item = &'static str> {
@@ -207,7 +207,7 @@ impl Nemesis {
             }
         }
         self.world.faults().switch_off(DROP_REPLY);
-        self.world.faults().switch_off(MUTE);
+        self.world.faults().switch_off(UNRESPONSIVE);
         let nodes = names(cluster);
         for (a, b) in pairs(&nodes) {
             sim.release(a.as_str(), b.as_str());
@@ -291,10 +291,10 @@ impl Nemesis {
             Kind::Cut | Kind::Isolate | Kind::OneWay | Kind::Hold | Kind::Delay => {
                 self.begin_on_network(kind, sim, &node, &nodes, until)
             }
-            Kind::DropReplies | Kind::Mute => {
+            Kind::DropReplies | Kind::Unresponsive => {
                 let service = self.one_of(&services)?.clone();
                 let (point, when, what) = match kind {
-                    Kind::Mute => (MUTE, When::Always, "is mute"),
+                    Kind::Unresponsive => (UNRESPONSIVE, When::Always, "is unresponsive"),
                     _ => (DROP_REPLY, When::OneIn(5), "loses one answer in five"),
                 };
                 self.world.faults().switch_on_at(&service.to_string(), point, when);

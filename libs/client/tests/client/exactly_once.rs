@@ -6,11 +6,11 @@ use plinth_api::ErrorCode;
 use plinth_client::{Ages, ClientError, Forgetting, IdempotencyId, Outcome};
 use plinth_types::{AtomicOp, Epoch, Mutation, Value, Version};
 
-use crate::memory::{Data, Memory, Mishap};
+use crate::memory::{Data, FakeStore, Mishap};
 use crate::transactions::remembering;
 use crate::world::{WITHIN, World};
 
-pub(crate) fn memory<T>(world: &World, act: impl FnOnce(&mut Memory) -> T) -> T {
+pub(crate) fn memory<T>(world: &World, act: impl FnOnce(&mut FakeStore) -> T) -> T {
     world.first.script(|script| act(script.memory.as_mut().unwrap()))
 }
 

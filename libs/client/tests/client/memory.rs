@@ -39,7 +39,7 @@ pub(crate) enum Mishap {
 }
 
 #[derive(Default)]
-pub(crate) struct Memory {
+pub(crate) struct FakeStore {
     versions: BTreeMap<Version, Data>,
     writes: Vec<(Version, KeyRange)>,
     /// Reads below it are too old.
@@ -51,7 +51,7 @@ pub(crate) struct Memory {
     pub(crate) late: Vec<Result<Committed, ErrorCode>>,
 }
 
-impl Memory {
+impl FakeStore {
     pub(crate) fn version(&self) -> Version {
         self.versions.last_key_value().map_or(Version(100), |(version, _)| *version)
     }

@@ -6,12 +6,12 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::{Config, TestRunner};
 
-use crate::memory::{Data, Memory, changed, rows};
+use crate::memory::{Data, FakeStore, changed, rows};
 use crate::world::{WITHIN, World};
 
 pub(crate) async fn remembering() -> World {
     let world = World::new().await;
-    world.first.script(|script| script.memory = Some(Memory::default()));
+    world.first.script(|script| script.memory = Some(FakeStore::default()));
     world.appoint(Epoch(5), 0);
     world
 }

@@ -29,7 +29,7 @@ use plinth_types::{
 };
 use utoipa_axum::routes;
 
-use crate::memory::Memory;
+use crate::memory::FakeStore;
 
 /// Long enough for any machine; what is asserted of time stays far below.
 pub(crate) const WITHIN: Duration = Duration::from_secs(20);
@@ -67,7 +67,7 @@ pub(crate) struct Script {
     /// No version that a batch asks for has arrived.
     pub(crate) batches_are_early: bool,
     /// A whole cluster's data, where there is to be some.
-    pub(crate) memory: Option<Memory>,
+    pub(crate) memory: Option<FakeStore>,
 }
 
 impl Played {
@@ -125,7 +125,7 @@ async fn read_version(
         script.proxy_silent
     });
     silence(silent).await;
-    let version = played.script(|script| script.memory.as_ref().map(Memory::version));
+    let version = played.script(|script| script.memory.as_ref().map(FakeStore::version));
     let version = version.unwrap_or(Version(request.epoch.0 * 100));
     let granted = played.script(|script| {
         script.asked_for.push(request.count);

@@ -89,7 +89,7 @@ async fn a_mute_process_is_silent_whether_it_answered_once_or_never() {
     for head in ["", "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n"] {
         let mut listener = Runtime::real().network().bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let mute = watcher.context.scope().spawn("mute", async move {
+        let unresponsive = watcher.context.scope().spawn("unresponsive", async move {
             let (mut stream, _) = listener.accept().await.unwrap();
             assert!(stream.read(&mut [0; 4096]).await.unwrap() > 0);
             stream.write_all(head.as_bytes()).await.unwrap();
@@ -100,6 +100,6 @@ async fn a_mute_process_is_silent_whether_it_answered_once_or_never() {
         let target = Target::address(&address);
         let end = watch(&watcher.context, &target, || silence, |_| ());
         assert_eq!(within(end).await, MonitorEnd::Silent { after: silence }, "{head:?}");
-        assert_eq!(within(mute).await.unwrap(), Some(()), "the watcher hung up");
+        assert_eq!(within(unresponsive).await.unwrap(), Some(()), "the watcher hung up");
     }
 }

@@ -82,11 +82,11 @@ async fn nobody_listening_is_a_failed_connection() {
 
 #[tokio::test]
 async fn a_peer_that_never_answers_is_a_timeout() {
-    let mute =
+    let unresponsive =
         peer(async |mut stream: Stream| stream.read_to_end(&mut Vec::new()).await.map(|_| ()))
             .await;
-    let error = try_get(&mute, Duration::from_secs(1)).await.unwrap_err();
-    assert_eq!(error, TransportError::Timeout { peer: mute.address, after_ms: 1_000 });
+    let error = try_get(&unresponsive, Duration::from_secs(1)).await.unwrap_err();
+    assert_eq!(error, TransportError::Timeout { peer: unresponsive.address, after_ms: 1_000 });
 }
 
 #[tokio::test]

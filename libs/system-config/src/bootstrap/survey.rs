@@ -68,7 +68,7 @@ impl Survey {
         };
         let theirs = recorded.config.cluster_id;
         if theirs != inputs.cluster_id {
-            return self.reject(keeper, format!("it is of cluster {theirs}"));
+            return self.reject(keeper, format!("it belongs to cluster {theirs}"));
         }
         self.valid.insert(store);
         let better = self

@@ -108,10 +108,12 @@ impl Driver {
         fence.take(*epoch, *director)?;
         let invalid = |detail: String| Err(Refusal::Assignment(detail));
         if *epoch == self.fence.epoch() && *config_version < self.assigned {
-            return invalid(format!("it is of configuration {config_version}, and comes late"));
+            return invalid(format!(
+                "it belongs to configuration {config_version}, and comes late"
+            ));
         }
         if generation.epoch != *epoch {
-            return invalid(format!("its generation is of epoch {}", generation.epoch));
+            return invalid(format!("its generation belongs to epoch {}", generation.epoch));
         }
         if generation.first_version <= generation.recovery_version {
             return invalid("its first version is not above its recovery version".to_owned());

@@ -193,8 +193,8 @@ fn a_directory_of_level_1_is_raised_to_the_newest_level_and_takes_an_order_that_
     let config = config(&cluster)?;
     ensure!(config.format_level == FORMAT_LEVEL, "{config:#?}");
     ensure!(config.parameters == expected.config.parameters, "{config:#?}");
-    let standing = ordered(&cluster, "node-3")?.context("the order is forgotten")?;
-    ensure!(standing.standing == NodeState::Draining, "{standing:?}");
+    let listed = ordered(&cluster, "node-3")?.context("the order is forgotten")?;
+    ensure!(listed.standing == NodeState::Draining, "{listed:?}");
     is_complete(&cluster, &expected)?;
     let written = cluster.get(cluster.gateway()?, "written")?;
     ensure!(written.as_deref() == Some("at the newest level"), "{written:?}");

@@ -177,8 +177,8 @@ fn a_node_with_a_coordinator_leaves_for_another_one_while_puts_go_on() -> Outcom
     let cluster = Cluster::start(directory.path())?;
     eventually("the members are there", || are(&cluster, &[1, 2, 4]))?;
     is_everywhere(&cluster, &keys)?;
-    let standing = ordered(&cluster, "node-3")?.context("the removal is forgotten")?;
-    ensure!(standing.standing == NodeState::Removed && standing.drained, "{standing:?}");
+    let listed = ordered(&cluster, "node-3")?.context("the removal is forgotten")?;
+    ensure!(listed.standing == NodeState::Removed && listed.drained, "{listed:?}");
     // It came back at another port, and has said so itself.
     eventually("the newcomer has told where it answers", || {
         let told = members(&cluster)?.members;

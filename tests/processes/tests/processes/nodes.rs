@@ -54,10 +54,10 @@ fn kinds_on(cluster: &Cluster, node: &str) -> anyhow::Result<Vec<ServiceKind>> {
 /// Waits until nothing but this is left on a node that is being drained.
 pub(crate) fn left(cluster: &Cluster, node: &str, expected: &[&str]) -> Outcome {
     eventually("the node is drained", || {
-        let standing = ordered(cluster, node)?.context("nothing is ordered")?;
-        let names: Vec<String> = standing.remaining.iter().map(ServiceRef::to_string).collect();
-        ensure!(names == expected, "{standing:?}");
-        ensure!(standing.drained == expected.is_empty(), "{standing:?}");
+        let listed = ordered(cluster, node)?.context("nothing is ordered")?;
+        let names: Vec<String> = listed.remaining.iter().map(ServiceRef::to_string).collect();
+        ensure!(names == expected, "{listed:?}");
+        ensure!(listed.drained == expected.is_empty(), "{listed:?}");
         Ok(())
     })
 }
@@ -168,8 +168,8 @@ fn a_node_is_added_another_drained_and_the_added_one_removed_while_puts_go_on() 
     cluster.kill_all()?;
     let cluster = Cluster::start(directory.path())?;
     is_everywhere(&cluster, &keys)?;
-    let standing = ordered(&cluster, ADDED)?.context("the removal is forgotten")?;
-    ensure!(standing.standing == NodeState::Removed && standing.drained, "{standing:?}");
+    let listed = ordered(&cluster, ADDED)?.context("the removal is forgotten")?;
+    ensure!(listed.standing == NodeState::Removed && listed.drained, "{listed:?}");
     let layout: LiveLayout = cluster.get_json("/v1/layout")?;
     let storages = cluster.storages()?;
     for member in layout.recorded.config.layout.config_team() {

@@ -15,7 +15,7 @@ pub(super) const KINDS: [Kind; 19] = [
     Kind::Hold,
     Kind::Delay,
     Kind::DropReplies,
-    Kind::Mute,
+    Kind::Unresponsive,
     Kind::SlowDisk,
     Kind::FullDisk,
     Kind::FailedSync,
@@ -64,7 +64,7 @@ pub(super) enum Kind {
     /// Connections to a service break as it answers.
     DropReplies,
     /// A service accepts connections and never answers.
-    Mute,
+    Unresponsive,
     /// A node's disk is slow.
     SlowDisk,
     /// A node's disk is full.
@@ -106,7 +106,7 @@ impl Kind {
             Kind::Hold => "hold",
             Kind::Delay => "delay",
             Kind::DropReplies => "drop replies",
-            Kind::Mute => "mute",
+            Kind::Unresponsive => "unresponsive",
             Kind::SlowDisk => "slow disk",
             Kind::FullDisk => "full disk",
             Kind::FailedSync => "failed sync",

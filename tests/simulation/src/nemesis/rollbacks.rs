@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use plinth_simulation::{MUTE, When};
+use plinth_simulation::{UNRESPONSIVE, When};
 use plinth_store::Image;
 use plinth_types::{NodeId, ServiceKind, ServiceName, ServiceRef};
 use turmoil::Sim;
@@ -12,7 +12,7 @@ use super::{Nemesis, Undo, names};
 use crate::cluster::Cluster;
 use crate::run::{PATIENT_MS, commits};
 
-/// How long foremen are mute after a start, where they are: longer than a bootstrap waits for them.
+/// How long foremen are unresponsive after a start, where they are: longer than a bootstrap waits for them.
 const SLOW_FOREMEN: Duration = Duration::from_secs(7);
 
 /// After so many acknowledged commits the other logs know of the first: commit proxies tell them with their
@@ -118,9 +118,9 @@ impl Nemesis {
     fn mute_foremen(&mut self, cluster: &Cluster, until: Duration) {
         for node in names(cluster) {
             let foreman = ServiceRef::new(ServiceName::new(ServiceKind::Foreman, 1), node);
-            self.world.faults().switch_on_at(&foreman.to_string(), MUTE, When::Always);
+            self.world.faults().switch_on_at(&foreman.to_string(), UNRESPONSIVE, When::Always);
             self.weather.disturb(&foreman.node, until);
-            self.undo.push((until, Undo::Point(MUTE, foreman)));
+            self.undo.push((until, Undo::Point(UNRESPONSIVE, foreman)));
         }
     }
 }
