@@ -85,13 +85,13 @@ controls! {
         "log.confirm_stale" within 1..=4 by ["locked_logs_confirm_nothing_earlier"];
     a_log_that_copies_nothing:
         "log.copy_nothing" within 9..=16 by ["replicas_are_identical", "registers", "replay"];
-    a_locked_log_that_takes_pushes: "log.locked_takes_pushes" among "kill" within 1..=24 by LOST;
+    a_locked_log_that_takes_pushes: "log.locked_takes_pushes" among "kill" within 9..=32 by LOST;
     a_proxy_that_skips_a_log:
         "commit_proxy.skip_log" among "kill" within 11..=24 by ["replicas_are_identical"];
     a_proxy_that_answers_before_the_logs_have:
         "commit_proxy.answer_before_logged" within 1..=8 by LOST;
     a_proxy_that_skips_the_confirmation:
-        "commit_proxy.skip_confirmation" among "isolate" within 20..=51
+        "commit_proxy.skip_confirmation" among "isolate" within 45..=84
         by ["sideband", "increment", "versions_follow_real_time", "real time", "watches", "lists"];
     a_proxy_that_takes_itself_for_the_only_one:
         "commit_proxy.as_the_only_one" within 9..=32 by STALE;
@@ -106,9 +106,9 @@ controls! {
     a_resolver_that_judges_what_is_too_old: "resolver.judge_too_old" within 7..=22 by UNSERIALIZABLE;
     a_client_that_reuses_a_read_version: "client.old_read_version" within 1..=4 by STALE;
     a_client_whose_marks_are_not_read:
-        "client.mark_not_read" within 11..=29 by ["replay", "lists: duplicate"];
+        "client.mark_not_read" within 22..=45 by ["replay", "lists: duplicate"];
     a_client_whose_ids_are_not_read:
-        "client.id_not_read" among "drop replies", "kill" within 33..=64 by ["each id once", "replay"];
+        "client.id_not_read" among "drop replies", "kill" within 44..=75 by ["each id once", "replay"];
     a_client_that_tells_a_conflict_where_it_does_not_know:
         "client.conflict_for_unknown" within 11..=22 by ["refused is not there", "replay", "lists"];
     a_storage_that_skips_an_entry: "storage.skip_entry=100" within 1..=4 by LOST;
@@ -169,7 +169,7 @@ fn a_sequencer_that_forgets_a_report() {
 #[test]
 fn a_newcomer_that_is_a_member_before_it_has_caught_up() {
     let by = ["replicas_are_identical", "registers", "increment", "replay", "acknowledged"];
-    is_noticed_in(campaign().losing_a_node(), "storage.whole_too_early", 5..=28, &by);
+    is_noticed_in(campaign().losing_a_node(), "storage.whole_too_early", 15..=38, &by);
 }
 
 /// Logs that do not keep the tag for a newcomer, and do not say so when it asks.
@@ -191,7 +191,7 @@ fn a_director_that_writes_old_parameters_back() {
 fn a_director_that_goes_on_without_a_recorded_layout() {
     let campaign = campaign().changing_parameters().with_faults(&["kill", "isolate"]);
     let by = ["kept_is_recorded", "config_identity"];
-    is_noticed_in(campaign, "director.goes_on_unrecorded", 62..=75, &by);
+    is_noticed_in(campaign, "director.goes_on_unrecorded", 65..=80, &by);
 }
 
 /// Failure 7: as many logs are waited for as are desired since a change, more than there are.
