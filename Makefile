@@ -34,9 +34,10 @@ up: setup
 down:
 	target/debug/plinth down --data-dir data
 
+# A service's tests mostly wait for its timers, so two share a processor.
 test: setup-test
 ifdef CRATE
-	cargo nextest run --package plinth-features --package plinth-$(CRATE) --no-fail-fast
+	cargo nextest run --package plinth-features --package plinth-$(CRATE) --no-fail-fast --test-threads $$((2 * $$(nproc)))
 else
 	cargo build --workspace --all-targets
 	cargo nextest run --workspace --no-fail-fast
