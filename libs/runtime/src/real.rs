@@ -59,12 +59,17 @@ impl DiskSpaces for FileSystems {
     }
 }
 
+/// Connections that may wait to be accepted. Tokio's 128 are too few for a pool that connects all at once: the system drops
+/// the others, and they try again only after a second.
+const BACKLOG: i32 = 4096;
+
 struct Tcp;
 impl Network for Tcp {
     fn bind<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Listener>> {
         #[expect(clippy::disallowed_methods, reason = "this is what the others shall use")]
         async move {
             let listener = TcpListener::bind(address).await?;
+            rustix::net::listen(&listener, BACKLOG)?;
             Ok(Box::new(TcpAccept(listener)) as Listener)
         }
         .boxed()
@@ -94,5 +99,23 @@ impl Accept for TcpAccept {
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
         self.0.local_addr()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use futures::future::try_join_all;
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn hundreds_of_connections_can_wait_to_be_accepted() {
+        let listener = Tcp.bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let all = try_join_all((0..300).map(|_| Tcp.connect(&address)));
+        timeout(Duration::from_secs(20), all).await.expect("none is dropped").unwrap();
     }
 }
