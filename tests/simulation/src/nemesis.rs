@@ -105,7 +105,7 @@ impl Nemesis {
         now: Duration,
     ) -> Nemesis {
         let random = world.random("nemesis");
-        let is_named = |kind: &Kind| only.iter().any(|name| name == kind.name());
+        let is_named = |kind: &Kind| only.iter().any(|name| kind.is_called(name));
         let all = KINDS.into_iter().chain(ON_DEMAND);
         let mut kinds: Vec<Kind> = all.filter(is_named).collect();
         if kinds.is_empty() {

@@ -90,6 +90,11 @@ pub(super) enum Kind {
 }
 
 impl Kind {
+    /// Whether `--fault` means this kind, by its name or an alias.
+    pub(super) fn is_called(self, name: &str) -> bool {
+        name == self.name() || matches!((self, name), (Kind::Unresponsive, "mute"))
+    }
+
     /// Its name, as `--fault` takes it.
     pub(super) const fn name(self) -> &'static str {
         match self {
