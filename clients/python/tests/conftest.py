@@ -5,10 +5,14 @@ whose processes they may kill.
 """
 
 import asyncio
+import functools
 import inspect
 import os
+import socket
+import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from typing import Any, TypeVar
 
 import httpx
@@ -60,38 +64,47 @@ def eventually(what: str, attempt: Callable[[], T]) -> T:
     raise AssertionError(f"{what}: {last!r}")
 
 
-class Asynchronous:
-    """An `AsyncDatabase` that is called like a `Database`, so that one test is for both."""
+class Synchronized:
+    """Makes an object of the asyncio client callable like its blocking counterpart, so one test covers both."""
 
-    def __init__(self, url: str) -> None:
-        self._runner = asyncio.Runner()
-        self._database = plinth.AsyncDatabase(url, timeout=PATIENCE)
+    def __init__(self, target: Any, loop: asyncio.AbstractEventLoop) -> None:
+        self._target = target
+        self._loop = loop
 
-    def __getattr__(self, name: str) -> Callable[..., Any]:
-        def call(*args: Any, **kwargs: Any) -> Any:
-            result = getattr(self._database, name)(*args, **kwargs)
-            return self._items(result) if inspect.isasyncgen(result) else self._wait(result)
+    def __getattr__(self, name: str) -> Any:
+        attribute = getattr(self._target, name)
+        if not callable(attribute):
+            return attribute
 
-        return call
+        async def call(*args: Any, **kwargs: Any) -> Any:
+            result = attribute(*args, **kwargs)
+            # Programs need not await a watch, so the tests do not either.
+            if inspect.isawaitable(result) and not isinstance(result, plinth.AsyncWatch):
+                result = await result
+            return self._wrap(result)
 
-    def _wait(self, awaitable: Any) -> Any:
-        async def wait() -> Any:
-            return await awaitable
+        return lambda *args, **kwargs: asyncio.run_coroutine_threadsafe(call(*args, **kwargs), self._loop).result()
 
-        return self._runner.run(wait())
+    def _wrap(self, result: Any) -> Any:
+        if type(result) is tuple:
+            return tuple(map(self._wrap, result))
+        asynchronous = hasattr(result, "__anext__") or hasattr(result, "__aenter__")
+        return Synchronized(result, self._loop) if asynchronous else result
 
-    def _items(self, generator: Any) -> Iterator[Any]:
+    def __iter__(self) -> Iterator[Any]:
+        return self
+
+    def __next__(self) -> Any:
         try:
-            while True:
-                yield self._wait(anext(generator))
+            return self.__anext__()
         except StopAsyncIteration:
-            return
-        finally:
-            self._wait(generator.aclose())
+            raise StopIteration from None
 
-    def close(self) -> None:
-        self._wait(self._database.close())
-        self._runner.close()
+    def __enter__(self) -> Any:
+        return self.__aenter__()
+
+    def __exit__(self, *exception: object) -> None:
+        self.__aexit__(*exception)
 
 
 @pytest.fixture(scope="session")
@@ -111,11 +124,58 @@ def database(cluster: Cluster) -> Iterator[plinth.Database]:
 
 
 @pytest.fixture(params=["blocking", "asynchronous"])
-def db(request: pytest.FixtureRequest, database: plinth.Database, cluster: Cluster) -> Iterator[Any]:
-    """Either client, called in the same way."""
-    if request.param == "blocking":
-        yield database
-        return
-    asynchronous = Asynchronous(cluster.url)
-    yield asynchronous
-    asynchronous.close()
+def connect(request: pytest.FixtureRequest) -> Iterator[Callable[..., Any]]:
+    """Opens clients of either kind, which are called in the same way and closed after the test."""
+    with ExitStack() as cleanup:
+        loop = cleanup.enter_context(asyncio.Runner()).get_loop()
+        thread = threading.Thread(target=loop.run_forever, daemon=True)
+        thread.start()
+        cleanup.callback(thread.join)
+        cleanup.callback(loop.call_soon_threadsafe, loop.stop)
+
+        def open_client(*urls: str, timeout: float = PATIENCE, **options: Any) -> Any:
+            if request.param == "blocking":
+                return cleanup.enter_context(plinth.Database(*urls, timeout=timeout, **options))
+            return cleanup.enter_context(Synchronized(plinth.AsyncDatabase(*urls, timeout=timeout, **options), loop))
+
+        yield open_client
+
+
+@pytest.fixture
+def db(connect: Callable[..., Any], database: plinth.Database, cluster: Cluster) -> Any:
+    """Either client, on an empty database."""
+    return connect(cluster.url)
+
+
+@pytest.fixture
+def adb(database: plinth.Database, cluster: Cluster) -> plinth.AsyncDatabase:
+    """The asyncio client for an `async def` test, on an empty database."""
+    return plinth.AsyncDatabase(cluster.url, timeout=PATIENCE)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
+    """Runs an `async def` test in a new event loop, and closes its `adb` there."""
+    if not inspect.iscoroutinefunction(pyfuncitem.obj):
+        return None
+    arguments = {name: pyfuncitem.funcargs[name] for name in inspect.signature(pyfuncitem.obj).parameters}
+
+    async def run() -> None:
+        async with arguments["adb"], asyncio.timeout(PATIENCE):
+            await pyfuncitem.obj(**arguments)
+
+    asyncio.run(run())
+    return True
+
+
+@pytest.fixture
+def dead_address() -> Iterator[str]:
+    """An address that refuses connections."""
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{reserved.getsockname()[1]}"
+
+
+def intercept(client: Any, hook: Callable[..., Any]) -> None:
+    """Routes a client's requests, except streams, through `await hook(send, request)`."""
+    client._io.send = functools.partial(hook, client._io.send)

@@ -223,3 +223,34 @@ def test_a_key_with_a_ttl_goes_after_its_time(db: Any) -> None:
     eventually("the end of the lease", lambda: db.get("session") is None)
     assert time.monotonic() - began >= 2
     assert db.get("kept") == b"ada"
+
+
+def test_bounds_narrow_a_prefix(db: Any, database: plinth.Database) -> None:
+    for key in ("account/1", "user/1", "user/2", "zone/1"):
+        db.put(key, "")
+    first, second = (b"user/1", b""), (b"user/2", b"")
+    for bounds, expected in [
+        ({"start": "5"}, [first, second]),
+        ({"end": "zz", "reverse": True}, [second, first]),
+        ({"start": "user/2", "end": "zz"}, [second]),
+        ({"end": "user/2"}, [first]),
+        ({"start": "z"}, []),
+        ({"end": "b"}, []),
+    ]:
+        assert list(db.list("user/", **bounds)) == expected
+        assert database.run(lambda tx, **bounds: list(tx.list("user/", **bounds)), **bounds) == expected
+
+
+def test_get_many_returns_values_in_order(db: Any) -> None:
+    db.put("a", "")
+    db.put(b"\xfe", b"\xff")
+    assert db.get_many(iter([b"\xfe", "missing", "a", "a"])) == [b"\xff", None, b"", b""]
+    assert db.get_many([]) == []
+    with pytest.raises(TypeError, match="single key"):
+        db.get_many("abc")
+
+
+@pytest.mark.parametrize(("count", "size"), [(10_001, 1), (170, 100_000)])
+def test_get_many_exceeds_the_limits_of_one_request(database: plinth.Database, count: int, size: int) -> None:
+    database.put("k", b"x" * size)
+    assert database.get_many(["k"] * count + ["missing"]) == [b"x" * size] * count + [None]

@@ -27,7 +27,7 @@ def test_a_transaction_sees_its_own_changes_and_nobody_else_does(database: plint
 def test_more_changes_than_a_request_takes_are_one_transaction(
     database: plinth.Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("plinth._steps.REQUEST_MUTATIONS", 2)
+    monkeypatch.setattr("plinth._core.transaction.REQUEST_OPERATIONS", 2)
 
     def fill(transaction: plinth.Transaction) -> None:
         for number in range(5):
@@ -164,12 +164,12 @@ class Losing(httpx.HTTPTransport):
         raise httpx.ReadError("the connection was reset")
 
 
+@pytest.mark.usefixtures("database")
 @pytest.mark.parametrize("reads", [False, True])
 def test_a_commit_whose_answer_is_lost_takes_effect_once(cluster: Cluster, reads: bool) -> None:
     with plinth.Database(cluster.url, timeout=PATIENCE) as database:
-        database.delete("n")
         losing = Losing()
-        database._http = httpx.Client(transport=losing)
+        database._io._client_options["transport"] = losing
         runs = 0
 
         def count(transaction: plinth.Transaction) -> None:
@@ -185,8 +185,8 @@ def test_a_commit_whose_answer_is_lost_takes_effect_once(cluster: Cluster, reads
         assert (database.get_int("n"), runs) == (2, 1)
 
 
-def test_a_cluster_that_is_gone_is_unavailable() -> None:
-    with plinth.Database("http://127.0.0.1:1", timeout=0.3) as database:
+def test_a_cluster_that_is_gone_is_unavailable(dead_address: str) -> None:
+    with plinth.Database(dead_address, timeout=0.3) as database:
         with pytest.raises(plinth.UnavailableError) as refused:
             database.put("a", "1")
         assert refused.value.outcome == "not_committed"
@@ -196,11 +196,13 @@ def test_a_cluster_that_is_gone_is_unavailable() -> None:
             next(database.watch("a"))
 
 
-def test_gateways_are_named_in_several_ways(monkeypatch: pytest.MonkeyPatch, cluster: Cluster) -> None:
-    monkeypatch.setenv("PLINTH_URL", f"127.0.0.1:1, {cluster.url}/")
+def test_gateways_are_named_in_several_ways(
+    monkeypatch: pytest.MonkeyPatch, cluster: Cluster, dead_address: str
+) -> None:
+    monkeypatch.setenv("PLINTH_URL", f"{dead_address}, {cluster.url}/")
     with plinth.Database() as database:
         database.put("a", "1")
-    with plinth.Database(cluster.url.removeprefix("http://"), "localhost:1") as database:
+    with plinth.Database(cluster.url.removeprefix("http://"), dead_address) as database:
         assert database.get("a") == b"1"
     with pytest.raises(ValueError, match="not the URL of a gateway"):
         plinth.Database("ftp://localhost")
@@ -217,7 +219,42 @@ def test_a_gateway_that_is_cut_off_is_left_for_another() -> None:
         return httpx.Response(503, json=problem)
 
     with plinth.Database("cut-off", "working") as database:
-        database._http = httpx.Client(transport=httpx.MockTransport(answer))
+        database._io._client_options["transport"] = httpx.MockTransport(answer)
         database._gateways.current = 0
         assert [database.get("a"), database.get("a")] == [b"1", b"1"]
     assert asked == ["cut-off", "working", "working"]
+
+
+def test_methods_can_be_transactional(database: plinth.Database) -> None:
+    class Counter:
+        key = "n"
+
+        @database.transactional
+        def add(self, tx: plinth.Transaction, amount: int) -> int:
+            tx.add(self.key, amount)
+            return tx.get_int(self.key)
+
+        @database.transactional
+        def add_and_fail(self, tx: plinth.Transaction) -> None:
+            raise LookupError(self.add(tx, 10))
+
+        @classmethod
+        @database.transactional
+        def read(cls, tx: plinth.Transaction) -> int:
+            return tx.get_int(cls.key)
+
+        @staticmethod
+        @database.transactional
+        def read_key(tx: plinth.Transaction, key: str) -> int:
+            return tx.get_int(key)
+
+    assert Counter().add(amount=1) == 1
+    assert Counter.add(Counter(), 2) == 3
+    with pytest.raises(LookupError, match="13"):
+        Counter().add_and_fail()
+    assert Counter.read() == Counter().read_key("n") == 3
+
+
+def test_stop_iteration_reaches_the_caller(database: plinth.Database) -> None:
+    with pytest.raises(StopIteration):
+        database.run(lambda tx: next(tx.list("empty/")))

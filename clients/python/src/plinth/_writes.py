@@ -1,150 +1,129 @@
-"""Keys, values, and changes that are committed together."""
+"""Builders for the mutations and checks of a commit."""
 
-import base64
-from collections.abc import Mapping
-from typing import Final, Literal, NamedTuple
+from abc import ABC, abstractmethod
+from types import EllipsisType
+from typing import Literal, Protocol
 
-Data = str | bytes
-"""A key or a value: bytes, or text, which stands for its UTF-8. What is read is always bytes."""
-
-Json = Mapping[str, object]
+from plinth._encoding import Data, Json, Key, key_bytes, key_json, prefix_range, to_json
+from plinth.tuples import Versionstamp
 
 Operation = Literal["min", "max", "and", "or", "xor", "append_if_fits", "compare_and_clear"]
 
 Comparison = Literal["<", "<=", "=", "!=", ">=", ">"]
 
-_STAMP_LENGTH: Final = 10
+
+class AnyLease(Protocol):
+    """A lease of either client."""
+
+    @property
+    def id(self) -> str: ...
 
 
-class Commit(NamedTuple):
-    """Where a transaction stands in the order of all commits."""
+class Writes(ABC):
+    """Mutations that are committed together, in the order in which they were made."""
 
-    version: int
-    versionstamp: bytes | None
-    """Ten bytes, unique to the transaction; None where it changed nothing."""
+    @abstractmethod
+    def _mutate(self, name: str, **arguments: object) -> None: ...
 
+    def put(self, key: Key, value: Data, ttl: int | None = None, *, lease: AnyLease | str | None = None) -> None:
+        """Sets a key. It expires after `ttl` seconds or with `lease`, unless it is set again first."""
+        expiry = {} if ttl is None else {"ttl": f"{ttl}s"}
+        if lease is not None:
+            expiry["lease"] = lease if isinstance(lease, str) else lease.id
+        self._mutate("set", key=key_json(key), value=to_json(value), **expiry)
 
-class Versioned(NamedTuple):
-    """A value, and when its key was last changed."""
+    def delete(self, key: Key) -> None:
+        """Deletes a key, if it exists."""
+        self._mutate("clear", key=key_json(key))
 
-    value: bytes
-    version: int
-    """The version of the commit; 0 if the cluster had no format level 7 yet. Nothing can be checked against that."""
+    def delete_range(self, start: Key, end: Key) -> None:
+        """Deletes the keys from `start` up to, but not including, `end`."""
+        self._mutate("clear_range", **{"from": key_json(start), "to": key_json(end)})
 
-
-class Change(NamedTuple):
-    """A committed change of a key."""
-
-    version: int
-    """The place of its commit. Changes of one commit have the same."""
-    key: bytes
-    value: bytes | None
-    """None where the key was deleted."""
-    end: bytes | None
-    """Only where many keys were deleted at once, from `key` on: the first one after them."""
-
-
-def to_bytes(data: Data) -> bytes:
-    """Encodes text. Refuses what is neither text nor bytes, such as a number."""
-    if isinstance(data, str):
-        return data.encode()
-    if isinstance(data, bytes):
-        return data
-    raise TypeError(f"keys and values are str or bytes, not {type(data).__name__}")
-
-
-def to_base64(data: Data) -> str:
-    """Encodes bytes for a query."""
-    return base64.b64encode(to_bytes(data)).decode()
-
-
-def to_json(data: Data) -> Json:
-    """Gives bytes the form that they have in JSON."""
-    return {"b64": to_base64(data)}
-
-
-def from_json(data: str | dict[str, str]) -> bytes:
-    """Reads what JSON has as text, or as base64 where it is no text."""
-    return data.encode() if isinstance(data, str) else base64.b64decode(data["b64"])
-
-
-def to_int(value: bytes | None) -> int:
-    """Reads a counter: a signed number, little-endian. One that is absent is 0."""
-    return int.from_bytes(value or b"", "little", signed=True)
-
-
-def prefix_end(prefix: bytes) -> bytes:
-    """Returns the first key after all that begin with the prefix."""
-    stem = prefix.rstrip(b"\xff")
-    # Users' keys end before 0xff.
-    return stem[:-1] + bytes([stem[-1] + 1]) if stem else b"\xff"
-
-
-class Writes:
-    """Changes that are committed together, in the order in which they were made."""
-
-    def __init__(self) -> None:
-        self._mutations: list[Json] = []
-        self._closed = False
-
-    def _change(self, name: str, **arguments: object) -> None:
-        if self._closed:
-            raise RuntimeError("the transaction is over: this change would be lost")
-        self._mutations.append({name: arguments})
-
-    def put(self, key: Data, value: Data, ttl: int | None = None) -> None:
-        """Sets a key. With a `ttl` it goes after so many seconds, unless it is set again before."""
-        lasting = {} if ttl is None else {"ttl": f"{ttl}s"}
-        self._change("set", key=to_json(key), value=to_json(value), **lasting)
-
-    def delete(self, key: Data) -> None:
-        """Deletes a key, if it is there."""
-        self._change("clear", key=to_json(key))
-
-    def delete_range(self, start: Data, end: Data) -> None:
-        """Deletes the keys from `start` up to and without `end`."""
-        self._change("clear_range", **{"from": to_json(start), "to": to_json(end)})
-
-    def delete_prefix(self, prefix: Data) -> None:
+    def delete_prefix(self, prefix: Key) -> None:
         """Deletes all keys that begin with the prefix."""
-        self.delete_range(prefix, prefix_end(to_bytes(prefix)))
+        self.delete_range(*prefix_range(prefix))
 
-    def add(self, key: Data, number: int) -> None:
-        """Adds to a counter of eight bytes. Additions never conflict with each other."""
-        self._change("add", key=to_json(key), operand=number)
+    def add(self, key: Key, number: int) -> None:
+        """Adds to an eight-byte counter. Additions never conflict with each other."""
+        self._mutate("add", key=key_json(key), operand=number)
 
-    def atomic(self, operation: Operation, key: Data, operand: Data | int) -> None:
-        """Changes a value without reading it. A number stands for eight bytes, little-endian."""
-        side = operand if isinstance(operand, int) else to_json(operand)
-        self._change(operation, key=to_json(key), operand=side)
+    def atomic(self, operation: Operation, key: Key, operand: Data | int) -> None:
+        """Changes a value without reading it. A number is encoded as eight bytes, little-endian."""
+        self._mutate(operation, key=key_json(key), operand=_operand(operand))
 
-    def append(self, prefix: Data, value: Data) -> None:
-        """Sets a new key: the prefix and the commit's versionstamp. Such keys are in commit order.
+    def append(self, prefix: Key, value: Data) -> None:
+        """Sets a new key made of the prefix and the commit's versionstamp. Such keys sort in commit order.
 
-        A transaction has one versionstamp: a second `append` to the prefix would set the same key.
+        A tuple prefix is extended by a `tuples.Versionstamp` element. A transaction has one versionstamp, so
+        a second `append` to the same prefix overwrites the first.
         """
-        start = to_bytes(prefix)
-        key = to_json(start + bytes(_STAMP_LENGTH))
-        self._change("set_versionstamped_key", key=key, value=to_json(value), offset=len(start))
+        start, placeholder = key_bytes(prefix), bytes(10)
+        if isinstance(prefix, tuple):
+            # The element's type code precedes the placeholder.
+            key, offset = key_json((*prefix, Versionstamp(placeholder))), len(start) + 1
+        else:
+            key, offset = key_json(start + placeholder), len(start)
+        self._mutate("set_versionstamped_key", key=key, value=to_json(value), offset=offset)
 
 
 class Batch(Writes):
-    """Changes that are committed in one request, if all checks hold: `db.commit(batch)`."""
+    """Mutations that are committed in one request if all checks hold: `db.commit(batch)`."""
 
     def __init__(self) -> None:
-        super().__init__()
         self._checks: list[Json] = []
+        self._mutations: list[Json] = []
 
-    def check(self, key: Data, value: Data | None) -> None:
-        """Demands that the key has this value, or with None that it is absent."""
-        wanted: Json = {"absent": True} if value is None else {"value": to_json(value)}
-        self._checks.append({"key": to_json(key), **wanted})
+    def _mutate(self, name: str, **arguments: object) -> None:
+        self._mutations.append({name: arguments})
 
-    def check_version(self, key: Data, version: int) -> None:
-        """Demands that the key has not been changed since this version of it."""
-        self._checks.append({"key": to_json(key), "mod_version": str(version)})
+    def check(self, key: Key, value: Data | None) -> None:
+        """Requires the key to have this value, or to be absent if the value is None."""
+        condition: Json = {"absent": True} if value is None else {"value": to_json(value)}
+        self._checks.append({"key": key_json(key), **condition})
 
-    def compare(self, key: Data, comparison: Comparison, value: Data | int) -> None:
-        """Demands that the key's value compares so. A number is compared with a counter."""
-        side = value if isinstance(value, int) else to_json(value)
-        self._checks.append({"key": to_json(key), "op": comparison, "value": side})
+    def check_version(self, key: Key, version: int) -> None:
+        """Requires the key's last change to have this version."""
+        self._checks.append({"key": key_json(key), "mod_version": str(version)})
+
+    def compare(self, key: Key, comparison: Comparison, value: Data | int) -> None:
+        """Requires the comparison to hold for the key's value. A number is compared with a counter."""
+        self._checks.append({"key": key_json(key), "op": comparison, "value": _operand(value)})
+
+
+def _operand(value: Data | int) -> Json | int:
+    return value if isinstance(value, int) else to_json(value)
+
+
+def _checked(key: Key, expected: Data | EllipsisType | None, version: int | None) -> Batch:
+    batch = Batch()
+    if not isinstance(expected, EllipsisType):
+        batch.check(key, expected)
+    if version is not None:
+        batch.check_version(key, version)
+    return batch
+
+
+def single_put(
+    key: Key,
+    value: Data,
+    expected: Data | EllipsisType | None,
+    version: int | None = None,
+    ttl: int | None = None,
+    lease: AnyLease | str | None = None,
+) -> Batch:
+    batch = _checked(key, expected, version)
+    batch.put(key, value, ttl, lease=lease)
+    return batch
+
+
+def single_delete(key: Key, expected: Data | EllipsisType | None, version: int | None = None) -> Batch:
+    batch = _checked(key, expected, version)
+    batch.delete(key)
+    return batch
+
+
+def single_add(key: Key, number: int) -> Batch:
+    batch = Batch()
+    batch.add(key, number)
+    return batch

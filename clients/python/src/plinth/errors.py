@@ -1,6 +1,7 @@
 """Errors, by what the caller can do about them."""
 
-from typing import Literal
+import ssl
+from typing import Any, Literal
 
 import httpx
 
@@ -36,6 +37,10 @@ class PlinthError(Exception):
         self.request_id = request_id
         self.retry_after = retry_after
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        # The default passes only the message to the constructor, and that failure breaks a whole process pool.
+        return type(self), (self.code, self.detail), self.__dict__
+
 
 class UnavailableError(PlinthError):
     """The cluster could not serve the request in time. Repeat the request.
@@ -57,8 +62,30 @@ class CheckFailedError(RefusedError):
     """A condition of a write does not hold. Read again, and decide anew."""
 
 
-def from_transport(error: httpx.TransportError) -> PlinthError:
-    """Tells why there is no answer. Only what never got a connection certainly had no effect."""
+class CertificateError(RefusedError):
+    """The gateway's certificate is not trusted, or the gateway does not use TLS. Correct the CA file or the URL."""
+
+
+def _certificate_error(error: BaseException | None) -> CertificateError | None:
+    """Searches the causes of an error. Other TLS errors, such as an interrupted handshake, are transient."""
+    while error is not None:
+        if isinstance(error, ssl.SSLCertVerificationError):
+            advice = "check the host name, and pass the cluster's ca.pem as ca= or PLINTH_CA"
+            return CertificateError("invalid_certificate", f"{error.verify_message}; {advice}")
+        if isinstance(error, ssl.SSLError):
+            plaintext = getattr(error, "reason", None) == "WRONG_VERSION_NUMBER"
+            return CertificateError("invalid_certificate", "the gateway does not use TLS") if plaintext else None
+        if isinstance(error, OSError):
+            # This is the root cause. Its context is an unrelated exception that the caller is handling.
+            return None
+        error = error.__cause__ or error.__context__
+    return None
+
+
+def from_transport(error: httpx.TransportError | ssl.SSLError) -> PlinthError:
+    """Classifies a network error. Only a request that never got a connection certainly had no effect."""
+    if isinstance(error, httpx.ConnectError) and (refusal := _certificate_error(error)):
+        return refusal
     unsent = isinstance(error, httpx.ConnectError | httpx.ConnectTimeout | httpx.PoolTimeout)
     if isinstance(error, httpx.UnsupportedProtocol):
         return RefusedError("invalid_url", str(error))

@@ -1,0 +1,170 @@
+"""The asyncio client."""
+
+import copy
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable
+from types import EllipsisType
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
+
+from plinth._async.transaction import AsyncTransaction
+from plinth._async.watch import AsyncWatch
+from plinth._core import reads
+from plinth._core.commits import commit_batch
+from plinth._core.gateways import Gateways
+from plinth._core.listing import Listing
+from plinth._core.transaction import Attempt, run_transaction
+from plinth._core.watch import KeyWatcher, PrefixWatcher
+from plinth._encoding import Data, Key, key_list, to_int
+from plinth._io.tasks import AsyncIO
+from plinth._results import Change, Commit, Item, Values, Versioned
+from plinth._settings import FilePath, Settings
+from plinth._transactional import Transactional, TransactionalMethod, finished, transactional
+from plinth._writes import AnyLease, Batch, single_add, single_delete, single_put
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class AsyncDatabase:
+    """The asyncio counterpart of `Database`, with the same arguments and methods.
+
+    Tasks may share it. Each event loop and process that uses it gets its own connections.
+    """
+
+    def __init__(self, *urls: str, timeout: float = 30, token: str | None = None, ca: FilePath | None = None) -> None:
+        self._io = AsyncIO(Settings.resolve(urls, token, ca))
+        self._gateways = Gateways(self._io, timeout)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Closes the connections and watches, and stops renewing leases and locks."""
+        await self._io.close()
+
+    def with_timeout(self, seconds: float) -> Self:
+        """Returns a client that shares this one's connections and has another timeout."""
+        other = copy.copy(self)
+        other._gateways = self._gateways.with_timeout(seconds)
+        return other
+
+    async def get(self, key: Key, *, consistency: reads.Consistency = "strict") -> bytes | None:
+        """Returns a key's value, or None if the key is absent."""
+        return await reads.get(self._gateways, key, consistency)
+
+    async def get_many(self, keys: Iterable[Key]) -> Values:
+        """Returns the values of the keys at one version, in the same order, with None for absent keys."""
+        return await reads.get_many(self._gateways, key_list(keys))
+
+    async def get_versioned(self, key: Key) -> Versioned | None:
+        """Returns a key's value with the version of its last change, or None if the key is absent."""
+        return await reads.get_versioned(self._gateways, key)
+
+    async def get_int(self, key: Key) -> int:
+        """Returns a counter's value, or 0 if the key is absent."""
+        return to_int(await self.get(key))
+
+    def list(
+        self,
+        prefix: Key = b"",
+        *,
+        start: Key | None = None,
+        end: Key | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        one_version: bool = True,
+    ) -> AsyncGenerator[Item, None]:
+        """Yields the keys that have a prefix, with their values, in order.
+
+        See `Database.list`.
+        """
+        return self._items(Listing(prefix, start, end, limit, reverse, one_version))
+
+    async def _items(self, listing: Listing) -> AsyncGenerator[Item, None]:
+        while not listing.done:
+            for item in await listing.next_page(self._gateways):
+                yield item
+
+    async def put(
+        self,
+        key: Key,
+        value: Data,
+        *,
+        expected: Data | EllipsisType | None = ...,
+        version: int | None = None,
+        ttl: int | None = None,
+        lease: AnyLease | str | None = None,
+        idempotency_key: str | None = None,
+    ) -> Commit:
+        """Sets a key.
+
+        See `Database.put`.
+        """
+        return await self.commit(single_put(key, value, expected, version, ttl, lease), idempotency_key)
+
+    async def delete(
+        self,
+        key: Key,
+        *,
+        expected: Data | EllipsisType | None = ...,
+        version: int | None = None,
+        idempotency_key: str | None = None,
+    ) -> Commit:
+        """Deletes a key, if it exists. The other arguments are those of `put`."""
+        return await self.commit(single_delete(key, expected, version), idempotency_key)
+
+    async def add(self, key: Key, number: int, *, idempotency_key: str | None = None) -> Commit:
+        """Adds to a counter, which `get_int` reads."""
+        return await self.commit(single_add(key, number), idempotency_key)
+
+    async def commit(self, batch: Batch, idempotency_key: str | None = None) -> Commit:
+        """Commits a batch atomically, or raises `CheckFailedError` and changes nothing."""
+        return await commit_batch(self._gateways, batch, idempotency_key)
+
+    async def run(
+        self, function: Callable[Concatenate[AsyncTransaction, P], Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
+        """Calls a function in a transaction, retrying until the transaction commits.
+
+        See `Database.run`.
+        """
+
+        async def body(attempt: Attempt) -> T:
+            return finished(await function(AsyncTransaction(attempt), *args, **kwargs))
+
+        return await run_transaction(self._gateways, body)
+
+    @overload
+    def transactional(
+        self, function: Callable[Concatenate[AsyncTransaction, P], Coroutine[Any, Any, T]]
+    ) -> Transactional[AsyncTransaction, P, Coroutine[Any, Any, T]]: ...
+
+    @overload
+    def transactional(
+        self, function: Callable[Concatenate[Any, AsyncTransaction, P], Coroutine[Any, Any, T]]
+    ) -> TransactionalMethod[AsyncTransaction, P, Coroutine[Any, Any, T]]: ...
+
+    def transactional(self, function: Callable[..., Any]) -> Any:
+        """Decorates a function or method so that each call goes through `run`.
+
+        See `Database.transactional`.
+        """
+        return transactional(AsyncTransaction, function, self.run)
+
+    def watch(self, key: Key, *, timeout: float | None = None) -> AsyncWatch[bytes | None]:
+        """Yields a key's current value and then each new one, with None for absent.
+
+        See `Database.watch`.
+        """
+        return AsyncWatch(self._io, self._gateways, KeyWatcher(self._gateways, key, timeout))
+
+    def watch_prefix(
+        self, prefix: Key, *, after: int | None = None, timeout: float | None = None
+    ) -> AsyncWatch[Change]:
+        """Yields every change of the keys with a prefix, in commit order, from now on or `after` a version.
+
+        See `Database.watch_prefix`.
+        """
+        return AsyncWatch(self._io, self._gateways, PrefixWatcher(self._gateways, prefix, after, timeout))

@@ -1,0 +1,168 @@
+"""The blocking client."""
+
+import copy
+from collections.abc import Callable, Iterable, Iterator
+from types import EllipsisType
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
+
+from plinth._blocking.transaction import Transaction, run_blocking
+from plinth._blocking.watch import Watch
+from plinth._core import reads
+from plinth._core.commits import commit_batch
+from plinth._core.gateways import Gateways
+from plinth._core.listing import Listing
+from plinth._core.watch import KeyWatcher, PrefixWatcher
+from plinth._encoding import Data, Key, key_list, to_int
+from plinth._io.threads import BlockingIO, block
+from plinth._results import Change, Commit, Item, Values, Versioned
+from plinth._settings import FilePath, Settings
+from plinth._transactional import Transactional, TransactionalMethod, transactional
+from plinth._writes import AnyLease, Batch, single_add, single_delete, single_put
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class Database:
+    """A client of the cluster with the given gateways. It can be shared by threads, pickled, and used after a fork.
+
+    The URLs default to `PLINTH_URL`, then to `http://localhost:4000`. Each call is retried for up to `timeout`
+    seconds, and a write takes effect once however often it is retried. `token` authenticates a user. `ca`, by
+    default `PLINTH_CA`, is the file of certificate authorities to trust for `https` URLs.
+    """
+
+    def __init__(self, *urls: str, timeout: float = 30, token: str | None = None, ca: FilePath | None = None) -> None:
+        self._io = BlockingIO(Settings.resolve(urls, token, ca))
+        self._gateways = Gateways(self._io, timeout)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Closes the connections and watches, and stops renewing leases and locks."""
+        block(self._io.close())
+
+    def with_timeout(self, seconds: float) -> Self:
+        """Returns a client that shares this one's connections and has another timeout."""
+        other = copy.copy(self)
+        other._gateways = self._gateways.with_timeout(seconds)
+        return other
+
+    def get(self, key: Key, *, consistency: reads.Consistency = "strict") -> bytes | None:
+        """Returns a key's value, or None if the key is absent."""
+        return block(reads.get(self._gateways, key, consistency))
+
+    def get_many(self, keys: Iterable[Key]) -> Values:
+        """Returns the values of the keys at one version, in the same order, with None for absent keys."""
+        return block(reads.get_many(self._gateways, key_list(keys)))
+
+    def get_versioned(self, key: Key) -> Versioned | None:
+        """Returns a key's value with the version of its last change, or None if the key is absent."""
+        return block(reads.get_versioned(self._gateways, key))
+
+    def get_int(self, key: Key) -> int:
+        """Returns a counter's value, or 0 if the key is absent."""
+        return to_int(self.get(key))
+
+    def list(
+        self,
+        prefix: Key = b"",
+        *,
+        start: Key | None = None,
+        end: Key | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        one_version: bool = True,
+    ) -> Iterator[Item]:
+        """Yields the keys that have a prefix, with their values, in order.
+
+        `start` (inclusive) and `end` (exclusive) are whole keys that narrow the range. All pages are read at one
+        version, and `AbortedError` is raised when it expires after 5 s. With `one_version=False` the listing
+        continues at a newer version instead.
+        """
+        return self._items(Listing(prefix, start, end, limit, reverse, one_version))
+
+    def _items(self, listing: Listing) -> Iterator[Item]:
+        while not listing.done:
+            yield from block(listing.next_page(self._gateways))
+
+    def put(
+        self,
+        key: Key,
+        value: Data,
+        *,
+        expected: Data | EllipsisType | None = ...,
+        version: int | None = None,
+        ttl: int | None = None,
+        lease: AnyLease | str | None = None,
+        idempotency_key: str | None = None,
+    ) -> Commit:
+        """Sets a key.
+
+        If given, `expected` must be the current value (None for absent) and `version` that of the last change;
+        otherwise `CheckFailedError` is raised. The key expires after `ttl` seconds or with `lease`, unless it is
+        set again first. Calls with the same `idempotency_key` take effect once within 24 hours.
+        """
+        return self.commit(single_put(key, value, expected, version, ttl, lease), idempotency_key)
+
+    def delete(
+        self,
+        key: Key,
+        *,
+        expected: Data | EllipsisType | None = ...,
+        version: int | None = None,
+        idempotency_key: str | None = None,
+    ) -> Commit:
+        """Deletes a key, if it exists. The other arguments are those of `put`."""
+        return self.commit(single_delete(key, expected, version), idempotency_key)
+
+    def add(self, key: Key, number: int, *, idempotency_key: str | None = None) -> Commit:
+        """Adds to a counter, which `get_int` reads."""
+        return self.commit(single_add(key, number), idempotency_key)
+
+    def commit(self, batch: Batch, idempotency_key: str | None = None) -> Commit:
+        """Commits a batch atomically, or raises `CheckFailedError` and changes nothing."""
+        return block(commit_batch(self._gateways, batch, idempotency_key))
+
+    def run(self, function: Callable[Concatenate[Transaction, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Calls a function in a transaction, retrying until the transaction commits.
+
+        Only the last call takes effect in the database, but other side effects are repeated. Each call has 5 s,
+        and must not keep the transaction.
+        """
+        return run_blocking(self._gateways, lambda transaction: function(transaction, *args, **kwargs))
+
+    @overload
+    def transactional(self, function: Callable[Concatenate[Transaction, P], T]) -> Transactional[Transaction, P, T]: ...
+
+    @overload
+    def transactional(
+        self, function: Callable[Concatenate[Any, Transaction, P], T]
+    ) -> TransactionalMethod[Transaction, P, T]: ...
+
+    def transactional(self, function: Callable[..., Any]) -> Any:
+        """Decorates a function or method so that each call goes through `run`.
+
+        The transaction is the first parameter, after `self` or `cls` if there is one. Callers omit it, or pass
+        their own transaction to make the call a part of that one.
+        """
+        return transactional(Transaction, function, self.run)
+
+    def watch(self, key: Key, *, timeout: float | None = None) -> Watch[bytes | None]:
+        """Yields a key's current value and then each new one, with None for absent.
+
+        Intermediate values may be skipped, but the latest never is. The watch continues across recoveries, and
+        ends after `timeout` seconds.
+        """
+        return Watch(self._gateways, KeyWatcher(self._gateways, key, timeout))
+
+    def watch_prefix(self, prefix: Key, *, after: int | None = None, timeout: float | None = None) -> Watch[Change]:
+        """Yields every change of the keys with a prefix, in commit order, from now on or `after` a version.
+
+        The watch continues across recoveries, and ends after `timeout` seconds. It raises `AbortedError` if it
+        falls so far behind that the cluster has discarded changes.
+        """
+        return Watch(self._gateways, PrefixWatcher(self._gateways, prefix, after, timeout))

@@ -1,0 +1,1 @@
+"""Client logic, written once as coroutines against `plinth._io.base.IO`."""

@@ -1,0 +1,123 @@
+"""Requests with retries and failover between gateways."""
+
+import copy
+import random
+import time
+from contextlib import nullcontext
+from typing import Final, Self
+
+import httpx
+
+from plinth._encoding import Json
+from plinth._io.base import IO, Reply, Request
+from plinth.errors import (
+    AbortedError,
+    CertificateError,
+    PlinthError,
+    RefusedError,
+    UnavailableError,
+    from_response,
+    from_transport,
+)
+
+# A gateway responds within its own deadline of a few seconds. One that takes longer is frozen.
+RESPONSE_SECONDS: Final = 10.0
+FIRST_PAUSE: Final = 0.01
+LONGEST_PAUSE: Final = 1.0
+# These refusals precede the lookup of the idempotency key, so they prove nothing about an earlier attempt.
+_EARLY_REFUSALS: Final = frozenset({"invalid_certificate", "unauthenticated", "forbidden"})
+
+
+class Backoff:
+    """Exponential backoff with jitter, up to a deadline."""
+
+    def __init__(self, deadline: float) -> None:
+        self.deadline = deadline
+        self._longest = FIRST_PAUSE
+
+    def pause(self, error: PlinthError) -> float:
+        """Returns the seconds to wait before a retry, or raises the error if that would pass the deadline."""
+        pause = error.retry_after + random.uniform(0, self._longest)
+        self._longest = min(2 * self._longest, LONGEST_PAUSE)
+        if time.monotonic() + pause >= self.deadline:
+            raise error
+        return pause
+
+
+class Gateways:
+    """The gateways of a cluster. Requests go to one of them until it fails."""
+
+    def __init__(self, io: IO, timeout: float) -> None:
+        self.io = io
+        self.urls = io.settings.urls
+        self.timeout = timeout
+        # A random start spreads clients over the gateways.
+        self.current = random.randrange(len(self.urls))
+
+    def with_timeout(self, seconds: float) -> Self:
+        other = copy.copy(self)
+        other.timeout = seconds
+        return other
+
+    def deadline(self) -> float:
+        """Returns the deadline of a call that begins now."""
+        return time.monotonic() + self.timeout
+
+    def record_failure(self, reply: Reply, gateway: int, untrusted: set[int]) -> PlinthError:
+        """Classifies a failure, and fails over if another gateway may succeed.
+
+        `untrusted` collects the gateways whose certificates this call has rejected. The rejection is final
+        once it covers all of them: one expired certificate must not make the whole cluster unusable.
+        """
+        error = from_response(reply) if isinstance(reply, httpx.Response) else from_transport(reply)
+        if isinstance(error, CertificateError):
+            untrusted.add(gateway)
+            kind = CertificateError if len(untrusted) == len(self.urls) else UnavailableError
+            error = kind(error.code, f"{self.urls[gateway]}: {error.detail}")
+        # Another thread may have failed over already.
+        if isinstance(error, UnavailableError) and self.current == gateway:
+            self.current = (gateway + 1) % len(self.urls)
+        return error
+
+    async def request(
+        self,
+        method: str,
+        path: str,
+        *,
+        deadline: float | None = None,
+        json: Json | None = None,
+        accept: str = "application/json",
+        retry: bool = True,
+        pinned: bool = False,
+        queued: bool = True,
+    ) -> httpx.Response:
+        """Sends a request until it succeeds, fails permanently, or the deadline passes.
+
+        A `pinned` request belongs to a transaction or read version, and cannot succeed once that has expired.
+        It never queues for a permit behind new work, and neither does one with `queued=False`.
+        """
+        backoff = Backoff(self.deadline() if deadline is None else deadline)
+        untrusted: set[int] = set()
+        unknown = False
+        async with self.io.permit(backoff.deadline) if queued and not pinned else nullcontext():
+            while True:
+                gateway, now = self.current, time.monotonic()
+                timeout = min(RESPONSE_SECONDS, max(backoff.deadline - now, 0.001))
+                reply = await self.io.send(Request(method, self.urls[gateway] + path, accept, timeout, json))
+                if isinstance(reply, httpx.Response) and reply.is_success:
+                    reply.extensions["plinth_sent_at"] = now
+                    return reply
+                error = self.record_failure(reply, gateway, untrusted)
+                final = isinstance(error, RefusedError) or (pinned and isinstance(error, AbortedError))
+                # An earlier attempt may have taken effect, whatever happened to this one.
+                unknown = unknown or error.outcome == "unknown"
+                if unknown and (not final or error.code in _EARLY_REFUSALS):
+                    error.outcome = "unknown"
+                if final or not retry:
+                    raise error
+                await self.io.sleep(backoff.pause(error))
+
+
+def sent_at(response: httpx.Response) -> float:
+    """Returns the monotonic time just before the successful attempt of a request was sent."""
+    return float(response.extensions["plinth_sent_at"])

@@ -1,0 +1,72 @@
+"""Paged range reads."""
+
+from typing import Final
+from urllib.parse import quote
+
+from plinth._core.gateways import Gateways
+from plinth._encoding import Json, Key, from_json, key_bytes, prefix_range, range_query
+from plinth._results import Item
+from plinth.errors import AbortedError
+
+PAGE_KEYS: Final = 1000
+
+
+class Listing:
+    """A position among the keys that have a prefix and lie between `start` and `end`."""
+
+    def __init__(
+        self,
+        prefix: Key,
+        start: Key | None = None,
+        end: Key | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        one_version: bool = True,
+    ) -> None:
+        lowest, highest = prefix_range(prefix)
+        self._start = lowest if start is None else max(lowest, key_bytes(start))
+        self._end = highest if end is None else key_bytes(end)
+        self.done = limit == 0
+        # An empty prefix has no upper bound, so an administrator's `end` may lie among the system keys.
+        if lowest.rstrip(b"\xff"):
+            self._end = min(self._end, highest)
+            self.done |= self._start >= self._end
+        self._remaining = limit
+        self._reverse = reverse
+        self._one_version = one_version
+        self._cursor: str | None = None
+        self.version = 0
+        """The read version of the latest page."""
+
+    def path(self) -> str:
+        """Returns the path of the next page, relative to the API's root or to a transaction."""
+        limit = PAGE_KEYS if self._remaining is None else min(self._remaining, PAGE_KEYS)
+        if self._cursor:
+            return f"/keys?cursor={quote(self._cursor, safe='')}&limit={limit}"
+        return f"/keys?{range_query(self._start, self._end)}&limit={limit}&reverse={str(self._reverse).lower()}"
+
+    async def next_page(self, gateways: Gateways) -> list[Item]:
+        """Reads the next page outside a transaction."""
+        pinned = self._cursor is not None
+        try:
+            return self.advance((await gateways.request("GET", "/v1" + self.path(), pinned=pinned)).json())
+        except AbortedError:
+            if self._one_version or not pinned:
+                raise
+            # The version has expired. Continue after the last key at a new one.
+            self._cursor = None
+            return []
+
+    def advance(self, page: Json) -> list[Item]:
+        """Moves past a page and returns its items."""
+        items = [(from_json(item["key"]), from_json(item["value"])) for item in page["items"]]
+        if items and self._reverse:
+            self._end = items[-1][0]
+        elif items:
+            self._start = items[-1][0] + b"\0"
+        if self._remaining is not None:
+            self._remaining -= len(items)
+        self.version = int(page["version"])
+        self._cursor = page.get("cursor")
+        self.done = self._cursor is None or self._remaining == 0
+        return items

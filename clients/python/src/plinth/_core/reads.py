@@ -1,0 +1,52 @@
+"""Key reads outside a transaction."""
+
+from typing import Final, Literal
+
+import httpx
+
+from plinth._core.gateways import Gateways
+from plinth._core.transaction import REQUEST_OPERATIONS, is_response_too_large, read_values, reads_body, run_transaction
+from plinth._encoding import Key, key_bytes, quote_base64
+from plinth._results import Values, Versioned
+from plinth.errors import RefusedError
+
+Consistency = Literal["strict", "snapshot", "stale"]
+
+_VERSION_DIGITS: Final = 20
+
+
+async def _read(gateways: Gateways, key: Key, consistency: Consistency) -> httpx.Response | None:
+    path = f"/v1/keys?key_b64={quote_base64(key_bytes(key))}&consistency={consistency}"
+    try:
+        return await gateways.request("GET", path, accept="application/octet-stream")
+    except RefusedError as error:
+        if error.code == "key_not_found":
+            return None
+        raise
+
+
+async def get(gateways: Gateways, key: Key, consistency: Consistency = "strict") -> bytes | None:
+    response = await _read(gateways, key, consistency)
+    return None if response is None else response.content
+
+
+async def get_versioned(gateways: Gateways, key: Key) -> Versioned | None:
+    response = await _read(gateways, key, "strict")
+    if response is None:
+        return None
+    tag = response.headers["etag"].strip('"')
+    # The tag of a key written before format level 7 is a hash, which is longer than any version.
+    return Versioned(response.content, int(tag) if len(tag) <= _VERSION_DIGITS else 0)
+
+
+async def get_many(gateways: Gateways, keys: list[bytes]) -> Values:
+    """Reads keys at one version: in one request if they fit, otherwise in a transaction."""
+    if not keys:
+        return []
+    if len(keys) <= REQUEST_OPERATIONS:
+        try:
+            return read_values((await gateways.request("POST", "/v1/transactions", json=reads_body(keys))).json())
+        except RefusedError as error:
+            if not is_response_too_large(error):
+                raise
+    return await run_transaction(gateways, lambda attempt: attempt.get_many(keys))

@@ -1,0 +1,238 @@
+"""Interactive transactions and their retry loop.
+
+The gateway holds the transaction. The client buffers mutations, and sends them before the next read or the
+commit. Tasks or threads may share a transaction because of three rules:
+
+1. One request is in flight at a time. The transaction therefore begins once, mutations arrive in order, and
+   neither a read nor the commit overtakes them. Key reads that are waiting share the next request.
+2. Once a request has failed, or mutations may have been lost, the attempt cannot commit, even if the caller
+   catches the error.
+3. Once the function has returned, new mutations are refused.
+"""
+
+import os
+import threading
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any, Final, NoReturn, TypeVar
+
+from plinth._core.commits import commit
+from plinth._core.gateways import Backoff, Gateways
+from plinth._core.listing import Listing
+from plinth._encoding import Json, optional_bytes, to_json
+from plinth._results import Item, Values
+from plinth._writes import Writes
+from plinth.errors import AbortedError, PlinthError, RefusedError, UnavailableError
+
+T = TypeVar("T")
+
+# The gateway's limit on reads and mutations in one request.
+REQUEST_OPERATIONS: Final = 10_000
+# This many values of the maximum size fit in one response.
+LARGE_VALUES: Final = 160
+_RETRYABLE: Final = (AbortedError, UnavailableError)
+
+
+def reads_body(keys: list[bytes]) -> Json:
+    return {"reads": [{"key": to_json(key)} for key in keys]}
+
+
+def read_values(result: Json) -> Values:
+    return [optional_bytes(read) for read in result["reads"]]
+
+
+def is_response_too_large(error: PlinthError) -> bool:
+    return error.code == "limit_exceeded" and error.facts.get("field") == "reads"
+
+
+@dataclass
+class _Read:
+    keys: list[bytes]
+    values: Values | None = None
+
+
+class Attempt:
+    """One attempt at a transaction."""
+
+    def __init__(self, gateways: Gateways, deadline: float) -> None:
+        self._gateways = gateways
+        self._deadline = deadline
+        self._pid = os.getpid()
+        self._request_mutex = gateways.io.mutex()
+        self._id: str | None = None
+        self._failure: PlinthError | None = None
+        self.commit_sent = False
+        # Guards the fields below, and is never held during I/O.
+        self._buffer_lock = threading.Lock()
+        self._mutations: list[Json] = []
+        self._reads: list[_Read] = []
+        self._closed = False
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("a transaction cannot be sent to another process; send the database instead")
+
+    def mutate(self, mutation: Json) -> None:
+        self._check_process()
+        with self._buffer_lock:
+            self._check_open()
+            self._mutations.append(mutation)
+
+    async def get_many(self, keys: list[bytes]) -> Values:
+        self._check_process()
+        read = _Read(keys)
+        with self._buffer_lock:
+            self._check_open()
+            self._reads.append(read)
+        async with self._turn():
+            if read.values is None:
+                await self._serve_reads()
+        assert read.values is not None
+        return read.values
+
+    async def next_page(self, listing: Listing) -> list[Item]:
+        self._check_process()
+        self._check_open()
+        async with self._turn():
+            await self._begin()
+            await self._flush()
+            return listing.advance(await self._request("GET", listing.path()))
+
+    async def commit(self) -> None:
+        self._check_process()
+        self.close()
+        async with self._turn():
+            if self._id is None and len(self._mutations) <= REQUEST_OPERATIONS:
+                # Nothing was read, so one request is enough.
+                body = {"mutations": self._mutations}
+            else:
+                await self._begin()
+                await self._flush()
+                body = {}
+            self.commit_sent = True
+            if self._id or self._mutations:
+                await commit(self._gateways, body, self._deadline, transaction=self._id)
+
+    def close(self) -> None:
+        with self._buffer_lock:
+            self._closed = True
+
+    async def abort(self) -> None:
+        """Frees the transaction at the gateway, which would otherwise keep it for 5 s."""
+        self.close()
+        if self._id and not self.commit_sent and self._pid == os.getpid():
+            path, deadline = f"/v1/transactions/{self._id}", time.monotonic() + 1
+            with suppress(PlinthError):
+                await self._gateways.request("DELETE", path, deadline=deadline, retry=False, pinned=True)
+
+    def _check_process(self) -> None:
+        if self._pid != os.getpid():
+            raise RuntimeError("a transaction cannot be used in a forked process")
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise RuntimeError("the transaction is over; its function must wait for the tasks and threads that use it")
+
+    @asynccontextmanager
+    async def _turn(self) -> AsyncIterator[None]:
+        """Grants the exclusive right to send requests, and records their failure."""
+        async with self._request_mutex:
+            if self._failure:
+                raise self._failure
+            if self.commit_sent:
+                self._check_open()
+            try:
+                yield
+            except PlinthError as error:
+                self._failure = error
+                raise
+
+    async def _begin(self) -> None:
+        if self._id is None:
+            response = await self._gateways.request("POST", "/v1/transactions/begin", deadline=self._deadline)
+            self._id = response.json()["transaction"]
+
+    async def _request(self, method: str, path: str, json: Json | None = None) -> Any:
+        """Never retries: mutations that arrive twice are applied twice."""
+        response = await self._gateways.request(
+            method, f"/v1/transactions/{self._id}{path}", deadline=self._deadline, json=json, retry=False, pinned=True
+        )
+        return response.json()
+
+    async def _flush(self) -> None:
+        # Assume failure until the last response arrives, so that cancellation at any point prevents the commit.
+        self._failure = AbortedError("transaction_ended", "a read was cancelled while it was sending earlier writes")
+        with self._buffer_lock:
+            mutations, self._mutations = self._mutations, []
+        for start in range(0, len(mutations), REQUEST_OPERATIONS):
+            await self._request("POST", "/operations", {"mutations": mutations[start : start + REQUEST_OPERATIONS]})
+        self._failure = None
+
+    async def _serve_reads(self) -> None:
+        await self._begin()
+        # Choose the reads before flushing, so that each sees the mutations that preceded it. They stay queued
+        # until they are served: if this task is cancelled, the next one takes over.
+        with self._buffer_lock:
+            reads = list(self._reads)
+        await self._flush()
+        values = iter(await self._fetch([key for read in reads for key in read.keys]))
+        for read in reads:
+            read.values = list(islice(values, len(read.keys)))
+        with self._buffer_lock:
+            del self._reads[: len(reads)]
+
+    async def _fetch(self, keys: list[bytes]) -> Values:
+        values: Values = []
+        size = REQUEST_OPERATIONS
+        while chunk := keys[len(values) : len(values) + size]:
+            try:
+                values += read_values(await self._request("POST", "/operations", reads_body(chunk)))
+            except RefusedError as error:
+                if size <= LARGE_VALUES or not is_response_too_large(error):
+                    raise
+                size = LARGE_VALUES
+        return values
+
+
+class TransactionWrites(Writes):
+    """The write methods of both clients' transactions."""
+
+    def __init__(self, attempt: Attempt) -> None:
+        self._attempt = attempt
+
+    def _mutate(self, name: str, **arguments: object) -> None:
+        self._attempt.mutate({name: arguments})
+
+
+async def run_transaction(gateways: Gateways, body: Callable[[Attempt], Awaitable[T]]) -> T:
+    """Runs `body` and commits, retrying until the commit succeeds or the timeout expires."""
+    backoff = Backoff(gateways.deadline())
+    while True:
+        attempt = Attempt(gateways, backoff.deadline)
+        try:
+            result = await body(attempt)
+            await attempt.commit()
+            return result
+        except Exception as raised:
+            error = _retryable(raised)
+            if error is None:
+                await attempt.abort()
+                raise
+            if not attempt.commit_sent:
+                error.outcome = "not_committed"
+            elif error.outcome == "unknown":
+                # The commit was retried until the deadline, and may have taken effect.
+                raise
+        finally:
+            attempt.close()
+        await gateways.io.sleep(backoff.pause(error))
+
+
+def _retryable(error: Exception) -> PlinthError | None:
+    """Returns the error to retry after. `asyncio.TaskGroup` wraps the errors of its tasks in a group."""
+    if isinstance(error, ExceptionGroup):
+        members = [_retryable(member) for member in error.exceptions]
+        return members[0] if all(members) else None
+    return error if isinstance(error, _RETRYABLE) else None

@@ -1,0 +1,79 @@
+"""Conversion of keys and values to and from their forms in URLs and JSON."""
+
+import base64
+from collections.abc import Iterable, Mapping
+from typing import Any
+from urllib.parse import quote
+
+from plinth import tuples
+
+Data = str | bytes
+"""Bytes, or text, which is encoded as UTF-8. Reads always return bytes."""
+
+Key = Data | tuple[tuples.Element, ...]
+
+Json = Mapping[str, Any]
+
+
+def to_bytes(data: Data) -> bytes:
+    if isinstance(data, str):
+        return data.encode()
+    if isinstance(data, bytes):
+        return data
+    raise TypeError(f"keys and values are str or bytes, not {type(data).__name__}")
+
+
+def key_bytes(key: Key) -> bytes:
+    return tuples.pack(key) if isinstance(key, tuple) else to_bytes(key)
+
+
+def key_list(keys: Iterable[Key]) -> list[bytes]:
+    if isinstance(keys, str | bytes):
+        raise TypeError("expected a list of keys, not a single key")
+    return [key_bytes(key) for key in keys]
+
+
+def prefix_range(prefix: Key) -> tuple[bytes, bytes]:
+    """Returns the first key with the prefix, and the first key after all that have it."""
+    start = key_bytes(prefix)
+    if isinstance(prefix, tuple):
+        # A following 0xff would continue the last element: ("a\0",) is not below ("a",).
+        return start, start + b"\xff"
+    stem = start.rstrip(b"\xff")
+    # User keys end before 0xff.
+    return start, stem[:-1] + bytes([stem[-1] + 1]) if stem else b"\xff"
+
+
+def to_json(data: Data) -> Json:
+    return {"b64": base64.b64encode(to_bytes(data)).decode()}
+
+
+def key_json(key: Key) -> Json:
+    return to_json(key_bytes(key))
+
+
+def from_json(data: str | Json) -> bytes:
+    return data.encode() if isinstance(data, str) else base64.b64decode(data["b64"])
+
+
+def optional_bytes(document: Json, field: str = "value") -> bytes | None:
+    data = document.get(field)
+    return None if data is None else from_json(data)
+
+
+def quote_key(key: bytes) -> str:
+    """Escapes a key for a URL. Dots are escaped too, or the key `..` would be removed from the path."""
+    return quote(key, safe="").replace(".", "%2E")
+
+
+def quote_base64(data: bytes) -> str:
+    return quote(base64.b64encode(data), safe="")
+
+
+def range_query(start: bytes, end: bytes) -> str:
+    return f"from={quote_key(start)}&to={quote_key(end)}"
+
+
+def to_int(value: bytes | None) -> int:
+    """Decodes a counter: a signed little-endian number, or 0 if the key is absent."""
+    return int.from_bytes(value or b"", "little", signed=True)

@@ -1,0 +1,1 @@
+"""Network, timers and synchronization: one interface, implemented with threads and with asyncio."""

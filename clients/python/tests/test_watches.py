@@ -1,0 +1,78 @@
+"""Starting, cancelling and closing watches."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import aclosing
+from typing import Any
+
+import plinth
+import pytest
+from conftest import PATIENCE, eventually, intercept
+
+
+def test_a_watch_starts_when_it_is_created(db: Any) -> None:
+    db.put("k", "old")
+    changes, values = db.watch_prefix("k", timeout=PATIENCE), db.watch("k", timeout=PATIENCE)
+    db.put("k", "new")
+    assert next(changes).value == b"new"
+    assert [next(values), next(values)] == [b"old", b"new"]
+
+
+def test_an_entered_watch_sees_the_writes_of_other_clients(db: Any, database: plinth.Database) -> None:
+    with db.watch_prefix("k", timeout=PATIENCE) as changes:
+        database.put("k", "v")
+        assert next(changes).value == b"v"
+    assert list(changes) == []
+
+
+async def test_a_commit_does_not_overtake_the_start_of_a_watch(adb: plinth.AsyncDatabase) -> None:
+    proceed = asyncio.Event()
+
+    async def delay_start(send: Any, request: Any) -> Any:
+        if request.url.endswith("/read_version"):
+            await proceed.wait()
+        return await send(request)
+
+    intercept(adb, delay_start)
+    changes = adb.watch_prefix("k")
+    with pytest.raises(plinth.UnavailableError, match="watch to start"):
+        await adb.with_timeout(0.05).put("k", "early")
+    proceed.set()
+    await adb.put("k", "v")
+    assert (await anext(changes)).value == b"v"
+
+
+def test_an_asynchronous_watch_starts_without_an_event_loop(
+    adb: plinth.AsyncDatabase, database: plinth.Database
+) -> None:
+    changes = adb.watch_prefix("k", timeout=PATIENCE)
+    database.put("k", "v")
+
+    async def first() -> plinth.Change:
+        async with adb:
+            return await anext(changes)
+
+    assert asyncio.run(first()).value == b"v"
+
+
+async def test_a_watch_survives_a_cancelled_wait(adb: plinth.AsyncDatabase) -> None:
+    async with aclosing(adb.watch_prefix("k")) as changes:
+        for value in (b"1", b"2"):
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(anext(changes), 0.001)
+            await adb.put("k", value)
+            assert (await anext(changes)).value == value
+    assert await anext(changes, None) is None
+
+
+@pytest.mark.parametrize("closed", ["watch", "database"])
+def test_closing_wakes_a_waiting_consumer(db: Any, closed: str) -> None:
+    changes, seen = db.watch_prefix("k"), []
+    with ThreadPoolExecutor() as threads:
+        consumer = threads.submit(seen.extend, changes)
+        db.put("k", "v")
+        eventually("the first change", lambda: seen)
+        (changes if closed == "watch" else db).close()
+        # After 10 s, the gateway's progress event would wake the consumer anyway.
+        consumer.result(timeout=8)
+    assert len(seen) == 1
