@@ -18,9 +18,14 @@ COPY ${EXECUTABLE} /usr/local/bin/plinth
 
 FROM rust:1.95-bookworm AS build
 WORKDIR /plinth
+# RocksDB takes about an hour on two cores, so it has a layer that changes to Plinth do not invalidate.
+COPY .cargo .cargo
+COPY tools/setup tools/install-packages tools/rocksdb tools/rustc-wrapper tools/
+COPY libs/store-rocksdb/source libs/store-rocksdb/source
+RUN tools/setup && tools/rocksdb
 COPY . .
-RUN tools/setup \
- && cargo build --locked --release --package plinth \
+RUN ROCKSDB_LIB_DIR=$(tools/rocksdb) cargo build --locked --release --package plinth \
+ && tools/require-rocksdb target/release/plinth \
  && cp target/release/plinth /usr/local/bin/plinth
 
 FROM runtime AS final

@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .DELETE_ON_ERROR:
 .PHONY: help setup setup-test up down test test-compose test-power test-package sim scale soak check deny fix bench profile \
-  package
+  package release test-rocksdb
 
 help:
 	@echo 'make up      set up, build, start a three-node cluster in data/, print what to curl; make down stops it'
@@ -11,12 +11,14 @@ help:
 	@echo 'make test-power     cut the power of a real ext4 or xfs ROUNDS=20 times and start on what is left: FILESYSTEM=ext4;'
 	@echo '             SEED=n; LIMIT=s begins no round after so many seconds; needs root, loop devices and FUSE'
 	@echo 'make test-package   build the packages, unpack them, run a cluster from each; make test does not'
+	@echo 'make test-rocksdb   run the tests of the store against the RocksDB of releases; part of make test-package'
 	@echo 'make sim     simulate the cluster under faults: SEEDS=1000 of them from FIRST=1 on; goes on where it was ended'
 	@echo 'make scale   what clusters of many sizes cost, by simulation: the tables of docs/scale.md'
 	@echo 'make soak    kill, freeze and wipe at random for SECONDS=600, with a ledger of what was acknowledged; SEED=n'
 	@echo 'make check   formatting, lints and types of Rust and Python, docs, dependency directions; changes no file'
 	@echo 'make deny    licences, sources and bans of dependencies, by cargo-deny, which it installs once'
 	@echo 'make fix     format, and apply what lints suggest'
+	@echo 'make release build target/release/plinth with a current RocksDB, which takes an hour to compile the first time'
 	@echo 'make package build for release: .tar.gz, .deb and an image; see docs/packages.md'
 	@echo 'make bench   compare with etcd and ZooKeeper on this machine; BENCH_QUICK=1 for a short run; see docs/performance.md'
 	@echo 'make profile where the processor time of a loaded cluster goes'
@@ -112,9 +114,17 @@ bench: setup
 profile: setup
 	tools/bench/profile
 
-package: setup
+release: setup
+	library=$$(tools/rocksdb) && ROCKSDB_LIB_DIR=$$library cargo build --locked --release --package plinth
+
+test-rocksdb: setup-test
+	library=$$(tools/rocksdb) && ROCKSDB_LIB_DIR=$$library \
+	  cargo nextest run --package plinth-features --package plinth-store-rocksdb --no-fail-fast
+
+package: release
 	@tools/package
 
 # Cargo builds only what has changed since.
-test-package: package
+test-package: package test-rocksdb
+	@tools/build plinth
 	@tools/test-package

@@ -1,6 +1,7 @@
-"""Prints the licences of what the executable `plinth` contains: crates, and Debian's libraries.
+"""Prints the licences of what the executable `plinth` contains: crates, and RocksDB.
 
 Most of them require their text to be distributed with the executable.
+The argument is the directory that `tools/rocksdb` prints.
 """
 
 import json
@@ -11,8 +12,10 @@ from pathlib import Path
 from typing import Any
 
 NAMES = ("licen", "copying", "notice", "copyright", "unlicense")
-# The Debian packages of the libraries that `tools/setup` links.
-LIBRARIES = ("librocksdb-dev", "libsnappy-dev", "libbz2-dev", "zlib1g-dev", "libzstd-dev")
+# RocksDB is offered under Apache-2.0 or GPL-2.0; Plinth uses the former. Parts of it come from LevelDB.
+ROCKSDB_LICENCES = ("LICENSE.Apache", "LICENSE.leveldb")
+# Licences of C libraries that a crate bundles.
+BUNDLED = {"lz4-sys": ("liblz4/lib/LICENSE",)}
 # The Jaeger UI comes from this crate. Its dependencies are not linked.
 UI_SOURCE = "otlp-embedded"
 
@@ -38,6 +41,7 @@ def texts(package: dict[str, Any]) -> list[str]:
     """The licences that a package has beside its manifest, or at least their names."""
     directory = Path(package["manifest_path"]).parent
     files = sorted(path for path in directory.iterdir() if path.is_file() and path.name.lower().startswith(NAMES))
+    files += [directory / name for name in BUNDLED.get(package["name"], ())]
     found = [path.read_text(encoding="utf-8", errors="replace").strip() for path in files]
     return found or [f"{package['license'] or 'no licence named'}\n{package['repository'] or ''}".strip()]
 
@@ -56,12 +60,10 @@ def main() -> None:
             key = " ".join(text.split())
             holders[key].append(f"{package['name']} {package['version']}")
             shown.setdefault(key, text)
-    for library in LIBRARIES:
-        path = Path("/usr/share/doc", library, "copyright")
-        if path.exists():
-            text = path.read_text(encoding="utf-8", errors="replace").strip()
-            holders[text].append(f"Debian's {library}")
-            shown[text] = text
+    for name in ROCKSDB_LICENCES:
+        text = Path(sys.argv[1], name).read_text(encoding="utf-8").strip()
+        holders[text].append("RocksDB")
+        shown[text] = text
     for key, names in holders.items():
         sys.stdout.write(f"{'=' * 80}\n{', '.join(dict.fromkeys(names))}\n{'=' * 80}\n\n{shown[key]}\n\n")
 

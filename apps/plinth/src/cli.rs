@@ -112,6 +112,8 @@ pub enum Command {
     Completions(CompletionsArgs),
     /// Prints the manual page
     Man,
+    /// Prints the versions of Plinth and of the RocksDB that it contains
+    Version,
     /// Has a process or a node of a cluster on this machine fail, and measures how long commits wait
     Drill(DrillArgs),
 }

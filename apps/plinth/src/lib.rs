@@ -34,6 +34,7 @@ mod shell;
 mod summary;
 pub mod up;
 mod users;
+mod version;
 mod watch;
 
 use std::process::ExitCode;
@@ -98,6 +99,7 @@ pub fn main(disk: MakeDisk) -> ExitCode {
         Command::Shell(args) => shell::shell(args),
         Command::Completions(args) => manual::completions(args),
         Command::Man => manual::page(),
+        Command::Version => version::print(),
         Command::Drill(args) => drill::drill(args),
     }
 }

@@ -7,6 +7,7 @@ mod full;
 mod power;
 mod processes;
 mod room;
+mod version;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

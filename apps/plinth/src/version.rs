@@ -1,0 +1,13 @@
+//! `plinth version`.
+
+use std::process::ExitCode;
+
+use crate::process;
+
+/// Prints one line per component. `tools/require-rocksdb` parses this output.
+pub(crate) fn print() -> ExitCode {
+    process::say(&concat!("plinth ", env!("CARGO_PKG_VERSION")));
+    #[cfg(feature = "rocksdb")]
+    process::say(&format!("rocksdb {}", plinth_store_rocksdb::ROCKSDB_VERSION));
+    ExitCode::SUCCESS
+}

@@ -1,0 +1,1 @@
+//! Empty: only the static library that the dependency compiles is used.
