@@ -6,31 +6,26 @@ examples/python/election.py localhost:4000
 """
 
 import sys
-import time
-from contextlib import suppress
-from threading import Thread
+from concurrent.futures import ThreadPoolExecutor
 
 import plinth
-
-KEY, TTL = "python-leader", 2
 
 db = plinth.Database(*sys.argv[1:])
 
 
-def run(name: str, seconds: float) -> None:
-    for leader in db.watch(KEY):
-        if leader is None:
-            with suppress(plinth.CheckFailedError):  # another one was first
-                db.put(KEY, name, expected=None, ttl=TTL)
-                break
-    print(f"{name} leads", flush=True)
-    until = time.monotonic() + seconds
-    while time.monotonic() < until:
-        time.sleep(TTL / 4)
-        db.put(KEY, name, expected=name, ttl=TTL)  # still leads, or CheckFailedError
-    # As if it had crashed: nobody resigns, and the key goes by itself.
+@db.transactional
+def announce(tx: plinth.Transaction, leadership: plinth.Lock, name: str) -> None:
+    tx.check_lock(leadership)  # a deposed leader cannot commit
+    tx.put("python-election/last-leader", name)
 
 
-db.delete(KEY)
-for candidate in [Thread(target=run, args=(name, 1)) for name in ("ada", "bert")]:
-    candidate.start()
+def campaign(name: str) -> None:
+    # The lock is renewed in the background. If the leader crashes, it expires after the TTL.
+    with db.lock("python-election/lock", ttl=5) as leadership:
+        announce(leadership, name)
+        print(f"{name} leads", flush=True)
+        leadership.wait_lost(timeout=1)  # resign after one second
+
+
+with ThreadPoolExecutor() as candidates:
+    list(candidates.map(campaign, ["ada", "bert"]))

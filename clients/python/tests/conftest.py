@@ -46,6 +46,15 @@ class Cluster:
         """A process of the epoch. Others that stand by may be killed unnoticed."""
         return self.ask("layout")["config"]["layout"]["commit_proxies"][0]["up"]["os_pid"]
 
+    def log(self) -> int:
+        """A log of the epoch."""
+        return self.ask("layout")["config"]["layout"]["logs"][0]["service"]["up"]["os_pid"]
+
+    def storage(self) -> int:
+        return next(
+            row["os_pid"] for row in self.ask("processes")["processes"] if row["service"].startswith("storage-")
+        )
+
 
 def eventually(what: str, attempt: Callable[[], T]) -> T:
     """Returns the first result that is true. A cluster that recovers may refuse to answer.

@@ -1,119 +1,90 @@
-"""Clients go on while processes of the cluster are killed."""
+"""Clients continue while processes of the cluster are killed."""
 
 import os
-import random
 import signal
 import threading
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
+import bank
 import plinth
 import pytest
 from conftest import PATIENCE, Cluster, eventually
 
-ACCOUNTS = 6
-DEPOSIT = 100
 
+def kill(cluster: Cluster, victim: Callable[[Cluster], int]) -> None:
+    """Kills a process of the cluster. After an earlier kill, the cluster may still report the dead one."""
 
-def account(number: int) -> str:
-    return f"accounts/{number}"
+    def attempt() -> bool:
+        try:
+            pid = victim(cluster)
+            if b"plinth" not in Path(f"/proc/{pid}/cmdline").read_bytes():
+                return False
+            os.kill(pid, signal.SIGKILL)
+        except (FileNotFoundError, ProcessLookupError, StopIteration):
+            return False
+        return True
 
-
-def kill(pid: int) -> None:
-    """Kills a process of the cluster, if that number is still a process of Plinth here."""
-    assert b"plinth" in Path(f"/proc/{pid}/cmdline").read_bytes(), pid
-    os.kill(pid, signal.SIGKILL)
-
-
-class Bank:
-    """Tellers and auditors, each with a client of its own."""
-
-    def __init__(self, *urls: str) -> None:
-        self.urls = urls
-        self.closed = threading.Event()
-        self.lock = threading.Lock()
-        self.transfers = 0
-        self.audits = 0
-
-    def teller(self, seed: int) -> None:
-        lot = random.Random(seed)
-        with plinth.Database(*self.urls, timeout=PATIENCE) as database:
-
-            @database.transactional
-            def transfer(transaction: plinth.Transaction, payer: str, payee: str, sum_: int) -> None:
-                had, got = (int(transaction.get(name) or b"") for name in (payer, payee))
-                transaction.put(payer, str(had - sum_))
-                transaction.put(payee, str(got + sum_))
-                transaction.add("transfers", 1)
-
-            while not self.closed.is_set():
-                payer, payee = lot.sample(range(ACCOUNTS), 2)
-                transfer(account(payer), account(payee), lot.randint(1, 20))
-                with self.lock:
-                    self.transfers += 1
-
-    def auditor(self) -> None:
-        with plinth.Database(*self.urls, timeout=PATIENCE) as database:
-            while not self.closed.is_set():
-                balances = database.run(lambda transaction: dict(transaction.list("accounts/")))
-                assert sum(map(int, balances.values())) == ACCOUNTS * DEPOSIT, balances
-                with self.lock:
-                    self.audits += 1
+    eventually(f"a running {victim.__name__}", attempt)
 
 
 def test_a_bank_keeps_its_money_while_processes_are_killed(database: plinth.Database, cluster: Cluster) -> None:
-    for number in range(ACCOUNTS):
-        database.put(account(number), str(DEPOSIT))
-    # Some know one gateway alone, which is killed.
-    banks = [Bank(cluster.url), Bank(*cluster.gateways())]
-    with ThreadPoolExecutor() as threads:
-        work: list[Future[None]] = []
-        for bank in banks:
-            work += [threads.submit(bank.teller, seed) for seed in range(2)]
-            work.append(threads.submit(bank.auditor))
+    bank.open_accounts(database)
+    closed = threading.Event()
+    # Some branches know only the gateway that is killed.
+    branches = [
+        kind(urls, closed)
+        for kind in (bank.BlockingBranch, bank.AsyncBranch)
+        for urls in ([cluster.url], cluster.gateways())
+    ]
+    with ThreadPoolExecutor(len(branches)) as threads:
+        work = [threads.submit(branch.work) for branch in branches]
 
-        def progress() -> None:
-            """Waits until every bank has done more of both."""
-            before = [(bank.transfers, bank.audits) for bank in banks]
+        def wait_for_progress() -> None:
+            before = {branch: len(branch.acknowledged) for branch in branches}
 
-            def more() -> bool:
-                for one in work:
-                    if one.done():
-                        one.result()
-                now = [(bank.transfers, bank.audits) for bank in banks]
-                return all(
-                    transfers > had and audits > seen
-                    for (transfers, audits), (had, seen) in zip(now, before, strict=True)
-                )
+            def progressed() -> bool:
+                for future in work:
+                    if future.done():
+                        future.result()
+                return all(len(branch.acknowledged) > count + bank.TELLERS for branch, count in before.items())
 
-            eventually("the banks go on", more)
+            eventually("more transfers at every branch", progressed)
 
         try:
-            progress()
-            kill(cluster.gateway())
-            progress()
-            epoch = cluster.epoch()
-            kill(cluster.commit_proxy())
-            eventually("another epoch", lambda: cluster.epoch() > epoch)
-            progress()
+            wait_for_progress()
+            kill(cluster, Cluster.gateway)
+            wait_for_progress()
+            for victim in (Cluster.commit_proxy, Cluster.log):
+                epoch = eventually("the epoch", cluster.epoch)
+                kill(cluster, victim)
+                eventually("a recovery", lambda epoch=epoch: cluster.epoch() > epoch)
+                wait_for_progress()
+            kill(cluster, Cluster.storage)
+            wait_for_progress()
         finally:
-            for bank in banks:
-                bank.closed.set()
-        for one in work:
-            one.result()
-    balances = [int(value) for _, value in database.list("accounts/")]
-    assert sum(balances) == ACCOUNTS * DEPOSIT
-    assert database.get_int("transfers") == sum(bank.transfers for bank in banks)
+            closed.set()
+        for future in work:
+            future.result()
+    bank.reconcile(database, branches)
 
 
 @pytest.mark.parametrize("victim", [Cluster.gateway, Cluster.commit_proxy])
-def test_a_watch_goes_on_after_a_failure(
-    database: plinth.Database, cluster: Cluster, victim: Callable[[Cluster], int]
+def test_watches_and_locks_continue_after_a_failure(
+    db: Any, cluster: Cluster, victim: Callable[[Cluster], int]
 ) -> None:
-    database.put("k", "before")
-    values = database.watch("k")
-    assert next(values) == b"before"
-    kill(victim(cluster))
-    database.put("k", "after")
-    assert next(values) == b"after"
+    values, changes = db.watch("k"), db.watch_prefix("k")
+    assert next(values) is None
+    db.put("k", "before")
+    assert next(values) == next(changes).value == b"before"
+    with ThreadPoolExecutor() as threads:
+        with db.lock("lock", ttl=PATIENCE) as lock:
+            waiter = threads.submit(db.lock, "lock")
+            kill(cluster, victim)
+            db.put("k", "after")
+            assert next(values) == next(changes).value == b"after"
+            assert not waiter.done()
+        with waiter.result() as successor:
+            assert successor.token > lock.token

@@ -3,11 +3,13 @@
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing
+from itertools import takewhile
 from typing import Any
 
+import httpx
 import plinth
 import pytest
-from conftest import PATIENCE, eventually, intercept
+from conftest import PATIENCE, Cluster, eventually, intercept
 
 
 def test_a_watch_starts_when_it_is_created(db: Any) -> None:
@@ -76,3 +78,49 @@ def test_closing_wakes_a_waiting_consumer(db: Any, closed: str) -> None:
         # After 10 s, the gateway's progress event would wake the consumer anyway.
         consumer.result(timeout=8)
     assert len(seen) == 1
+
+
+@pytest.mark.parametrize("expires", [False, True])
+def test_list_and_watch_leaves_no_gap_and_no_overlap(
+    db: Any, database: plinth.Database, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, expires: bool
+) -> None:
+    monkeypatch.setattr("plinth._core.listing.PAGE_KEYS", 2)
+    database.run(lambda tx: [tx.put(f"k/{number}", "old") for number in range(1, 6)])
+    before = dict(database.list("k/"))
+    batch = plinth.Batch()
+    batch.put("k/0", "new")
+    batch.delete_range("k/2", "k/4")
+    batch.put("k/5", "new")
+    after = {b"k/0": b"new", b"k/1": b"old", b"k/4": b"old", b"k/5": b"new"}
+    pending = [batch]
+
+    async def write_between_pages(send: Any, request: Any) -> Any:
+        if "cursor=" in request.url and pending:
+            version = database.commit(pending.pop()).version
+            eventually(
+                "the empty batch that follows a commit", lambda: int(cluster.ask("read_version")["version"]) > version
+            )
+            if expires:
+                return httpx.Response(409, json={"code": "transaction_too_old", "detail": "expired"})
+        return await send(request)
+
+    intercept(db, write_between_pages)
+    items, changes = db.list_and_watch("k/", timeout=PATIENCE)
+    assert list(items.items()) == list((after if expires else before).items())
+    database.put("k/end", "")
+    missed = list(takewhile(lambda change: change.key != b"k/end", changes))
+    assert bool(missed) != expires
+    for change in missed:
+        change.apply_to(items)
+    assert items == after
+
+
+def test_a_range_deletion_stays_within_the_watched_prefix(db: Any, database: plinth.Database) -> None:
+    database.run(lambda tx: [tx.put(f"{prefix}/{number}", "") for prefix in "abc" for number in range(500)])
+    items, changes = db.list_and_watch("b/", timeout=PATIENCE)
+    assert len(items) == 500
+    database.run(lambda tx: tx.delete_prefix(""))
+    while items:
+        change = next(changes)
+        assert b"b/" <= change.key <= (change.end or change.key) <= b"b0"
+        change.apply_to(items)

@@ -2,9 +2,13 @@
 
 from plinth import tuples
 from plinth._async.database import AsyncDatabase
+from plinth._async.lease import AsyncLease
+from plinth._async.lock import AsyncLock
 from plinth._async.transaction import AsyncTransaction
 from plinth._async.watch import AsyncWatch
 from plinth._blocking.database import Database
+from plinth._blocking.lease import Lease
+from plinth._blocking.lock import Lock
 from plinth._blocking.transaction import Transaction
 from plinth._blocking.watch import Watch
 from plinth._results import Change, Commit, Versioned
@@ -13,6 +17,8 @@ from plinth.errors import (
     AbortedError,
     CertificateError,
     CheckFailedError,
+    LockLostError,
+    LockTimeoutError,
     PlinthError,
     RefusedError,
     UnavailableError,
@@ -21,6 +27,8 @@ from plinth.errors import (
 __all__ = [
     "AbortedError",
     "AsyncDatabase",
+    "AsyncLease",
+    "AsyncLock",
     "AsyncTransaction",
     "AsyncWatch",
     "Batch",
@@ -29,6 +37,10 @@ __all__ = [
     "CheckFailedError",
     "Commit",
     "Database",
+    "Lease",
+    "Lock",
+    "LockLostError",
+    "LockTimeoutError",
     "PlinthError",
     "RefusedError",
     "Transaction",

@@ -1,5 +1,6 @@
 """The results of reads, commits and watches."""
 
+from collections.abc import MutableMapping
 from typing import NamedTuple
 
 Item = tuple[bytes, bytes]
@@ -32,3 +33,13 @@ class Change(NamedTuple):
     """None if the key was deleted."""
     end: bytes | None
     """Set if a range was deleted: the keys from `key` up to, but not including, `end`."""
+
+    def apply_to(self, items: MutableMapping[bytes, bytes]) -> None:
+        """Makes this change in a local copy of the keys."""
+        if self.end is not None:
+            for key in [key for key in items if self.key <= key < self.end]:
+                del items[key]
+        elif self.value is None:
+            items.pop(self.key, None)
+        else:
+            items[self.key] = self.value

@@ -62,6 +62,14 @@ class CheckFailedError(RefusedError):
     """A condition of a write does not hold. Read again, and decide anew."""
 
 
+class LockLostError(CheckFailedError):
+    """A lock has expired or been removed, and may have another holder. Stop the work that it protected."""
+
+
+class LockTimeoutError(CheckFailedError):
+    """A lock was not free within the timeout. Try again later."""
+
+
 class CertificateError(RefusedError):
     """The gateway's certificate is not trusted, or the gateway does not use TLS. Correct the CA file or the URL."""
 

@@ -5,15 +5,21 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iter
 from types import EllipsisType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
 
+from plinth._async.acquisition import Acquisition
+from plinth._async.lease import AsyncLease
+from plinth._async.lock import AsyncLock
 from plinth._async.transaction import AsyncTransaction
 from plinth._async.watch import AsyncWatch
 from plinth._core import reads
 from plinth._core.commits import commit_batch
 from plinth._core.gateways import Gateways
+from plinth._core.lease import LeaseHolder
 from plinth._core.listing import Listing
+from plinth._core.lock import LockHolder
+from plinth._core.snapshot import read_snapshot
 from plinth._core.transaction import Attempt, run_transaction
 from plinth._core.watch import KeyWatcher, PrefixWatcher
-from plinth._encoding import Data, Key, key_list, to_int
+from plinth._encoding import Data, Key, key_bytes, key_list, to_int
 from plinth._io.tasks import AsyncIO
 from plinth._results import Change, Commit, Item, Values, Versioned
 from plinth._settings import FilePath, Settings
@@ -168,3 +174,26 @@ class AsyncDatabase:
         See `Database.watch_prefix`.
         """
         return AsyncWatch(self._io, self._gateways, PrefixWatcher(self._gateways, prefix, after, timeout))
+
+    async def list_and_watch(
+        self, prefix: Key, *, timeout: float | None = None
+    ) -> tuple[dict[bytes, bytes], AsyncWatch[Change]]:
+        """Returns the keys with a prefix at one version, and a `watch_prefix` of all changes after that version."""
+        items, version = await read_snapshot(self._gateways, prefix)
+        return items, self.watch_prefix(prefix, after=version, timeout=timeout)
+
+    def lease(self, ttl: int, *, keep_alive: bool = True) -> Acquisition[AsyncLease]:
+        """Grants a lease when awaited or entered; see `Database.lease`. A background task renews it."""
+
+        async def grant() -> AsyncLease:
+            return AsyncLease(await LeaseHolder.grant(self._gateways, ttl, keep_alive))
+
+        return Acquisition(grant())
+
+    def lock(self, key: Key, *, ttl: int = 10, timeout: float | None = None) -> Acquisition[AsyncLock]:
+        """Acquires a lock when awaited or entered; see `Database.lock`. A background task renews it."""
+
+        async def acquire() -> AsyncLock:
+            return AsyncLock(await LockHolder.acquire(self._gateways, key_bytes(key), ttl, timeout))
+
+        return Acquisition(acquire())

@@ -3,6 +3,7 @@
 from collections.abc import AsyncGenerator, Iterable
 
 from plinth._core.listing import Listing
+from plinth._core.lock import LockView
 from plinth._core.transaction import TransactionWrites
 from plinth._encoding import Key, key_list, to_int
 from plinth._results import Item, Values
@@ -22,6 +23,10 @@ class AsyncTransaction(TransactionWrites):
     async def get_int(self, key: Key) -> int:
         """Returns a counter's value, or 0 if the key is absent."""
         return to_int(await self.get(key))
+
+    async def check_lock(self, lock: LockView) -> None:
+        """Lets the transaction commit only while the lock is held. Raises `LockLostError` otherwise."""
+        await lock._holder.check_in(self._attempt)
 
     def list(
         self,

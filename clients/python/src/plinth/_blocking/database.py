@@ -5,14 +5,19 @@ from collections.abc import Callable, Iterable, Iterator
 from types import EllipsisType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
 
+from plinth._blocking.lease import Lease
+from plinth._blocking.lock import Lock
 from plinth._blocking.transaction import Transaction, run_blocking
 from plinth._blocking.watch import Watch
 from plinth._core import reads
 from plinth._core.commits import commit_batch
 from plinth._core.gateways import Gateways
+from plinth._core.lease import LeaseHolder
 from plinth._core.listing import Listing
+from plinth._core.lock import LockHolder
+from plinth._core.snapshot import read_snapshot
 from plinth._core.watch import KeyWatcher, PrefixWatcher
-from plinth._encoding import Data, Key, key_list, to_int
+from plinth._encoding import Data, Key, key_bytes, key_list, to_int
 from plinth._io.threads import BlockingIO, block
 from plinth._results import Change, Commit, Item, Values, Versioned
 from plinth._settings import FilePath, Settings
@@ -166,3 +171,19 @@ class Database:
         falls so far behind that the cluster has discarded changes.
         """
         return Watch(self._gateways, PrefixWatcher(self._gateways, prefix, after, timeout))
+
+    def list_and_watch(self, prefix: Key, *, timeout: float | None = None) -> tuple[dict[bytes, bytes], Watch[Change]]:
+        """Returns the keys with a prefix at one version, and a `watch_prefix` of all changes after that version."""
+        items, version = block(read_snapshot(self._gateways, prefix))
+        return items, self.watch_prefix(prefix, after=version, timeout=timeout)
+
+    def lease(self, ttl: int, *, keep_alive: bool = True) -> Lease:
+        """Grants a lease of `ttl` seconds. With `keep_alive`, a background thread renews it until it is revoked."""
+        return Lease(block(LeaseHolder.grant(self._gateways, ttl, keep_alive)))
+
+    def lock(self, key: Key, *, ttl: int = 10, timeout: float | None = None) -> Lock:
+        """Acquires a lock, which is renewed in the background and expires `ttl` seconds after its holder dies.
+
+        Raises `LockTimeoutError` if the lock is still taken after `timeout` seconds; 0 tries once.
+        """
+        return Lock(block(LockHolder.acquire(self._gateways, key_bytes(key), ttl, timeout)))

@@ -5,6 +5,7 @@ from typing import TypeVar
 
 from plinth._core.gateways import Gateways
 from plinth._core.listing import Listing
+from plinth._core.lock import LockView
 from plinth._core.transaction import Attempt, TransactionWrites, run_transaction
 from plinth._encoding import Key, key_list, to_int
 from plinth._io.threads import block
@@ -28,6 +29,10 @@ class Transaction(TransactionWrites):
     def get_int(self, key: Key) -> int:
         """Returns a counter's value, or 0 if the key is absent."""
         return to_int(self.get(key))
+
+    def check_lock(self, lock: LockView) -> None:
+        """Lets the transaction commit only while the lock is held. Raises `LockLostError` otherwise."""
+        block(lock._holder.check_in(self._attempt))
 
     def list(
         self,

@@ -1,0 +1,165 @@
+"""A distributed lock: a key that is created only if absent, and attached to its holder's lease.
+
+The key's value is random for each acquisition, so a former holder cannot release or pass for its successor.
+The fencing token is the version of the commit that created the key. Each acquisition has read the previous
+deletion, so tokens strictly increase.
+"""
+
+import math
+import time
+import uuid
+from typing import Final, Self
+
+from plinth._core import reads
+from plinth._core.commits import commit_batch
+from plinth._core.gateways import Backoff, Gateways
+from plinth._core.lease import LeaseHolder, is_lease_gone
+from plinth._core.transaction import Attempt
+from plinth._encoding import quote_base64, quote_key
+from plinth._writes import single_delete, single_put
+from plinth.errors import CheckFailedError, LockLostError, LockTimeoutError, RefusedError
+
+LONG_POLL_SECONDS: Final = 4.0
+# The polling interval of a user without the watch grant.
+POLL_SECONDS: Final = 0.2
+
+
+class LockHolder:
+    """One acquisition of a lock."""
+
+    def __init__(self, gateways: Gateways, key: bytes, owner: bytes, token: int, lease: LeaseHolder) -> None:
+        self._gateways = gateways
+        self.key = key
+        self.owner = owner
+        self.token = token
+        self.lease = lease
+        self._released = False
+        # The lease would survive if someone deleted or overwrote the key.
+        lease.still_needed = self._owns_key
+
+    @classmethod
+    async def acquire(cls, gateways: Gateways, key: bytes, ttl: int, timeout: float | None) -> Self:
+        until = math.inf if timeout is None else time.monotonic() + timeout
+        owner = uuid.uuid4().hex.encode()
+        waiter = _Waiter(gateways, key, until)
+        lease = await LeaseHolder.grant(gateways, ttl, keep_alive=True)
+        try:
+            while True:
+                try:
+                    commit = await commit_batch(gateways, single_put(key, owner, expected=None, lease=lease))
+                    if not lease.remaining():
+                        # The response was delayed, and the lock may have expired meanwhile.
+                        await lease.renew()
+                    return cls(gateways, key, owner, commit.version, lease)
+                except CheckFailedError as taken:
+                    await waiter.wait_until_free(taken)
+                except RefusedError as error:
+                    if not is_lease_gone(error):
+                        raise
+                    await lease.close()
+                    waiter.check_timeout()
+                if not lease.remaining():
+                    await lease.close()
+                    lease = await LeaseHolder.grant(gateways, ttl, keep_alive=True)
+        except BaseException:
+            # A cancelled or timed-out write may still commit. Revoking its lease undoes or prevents that.
+            await lease.discard()
+            raise
+
+    async def check_in(self, attempt: Attempt) -> None:
+        """Reads the key, so that the transaction conflicts with any loss of the lock before its commit."""
+        if await attempt.get_many([self.key]) != [self.owner]:
+            raise self._lost()
+
+    async def release(self) -> None:
+        if self._released:
+            return
+        self._released = True
+        await self.lease.close()
+        try:
+            await commit_batch(self._gateways, single_delete(self.key, expected=self.owner))
+        except CheckFailedError:
+            raise self._lost() from None
+        finally:
+            await self.lease.discard()
+
+    async def exit(self, error: object) -> None:
+        """Ends a `with` block, without replacing the block's own exception."""
+        if self.lease.inherited():
+            return
+        if error is None:
+            await self.release()
+        else:
+            self._released = True
+            await self.lease.discard()
+
+    async def _owns_key(self, gateways: Gateways) -> bool:
+        return await reads.get(gateways, self.key) == self.owner
+
+    def _lost(self) -> LockLostError:
+        return LockLostError("lock_lost", f"the lock {self.key!r} with token {self.token} is no longer held")
+
+
+class _Waiter:
+    def __init__(self, gateways: Gateways, key: bytes, until: float) -> None:
+        self._gateways = gateways
+        self._key = key
+        self._until = until
+        self._may_watch = True
+        self._backoff = Backoff(math.inf)
+
+    def check_timeout(self) -> None:
+        if time.monotonic() >= self._until:
+            raise LockTimeoutError("lock_timeout", f"timed out waiting for the lock {self._key!r}") from None
+
+    def _remaining(self) -> float:
+        return max(self._until - time.monotonic(), 0)
+
+    async def wait_until_free(self, taken: CheckFailedError) -> None:
+        self.check_timeout()
+        # Every release wakes all waiters. Backing off after a lost race keeps a busy lock from flooding the cluster.
+        await self._gateways.io.sleep(min(self._backoff.pause(taken), self._remaining()))
+        while (owner := await reads.get(self._gateways, self._key)) is not None:
+            self.check_timeout()
+            if self._may_watch:
+                await self._long_poll(owner, min(self._remaining(), LONG_POLL_SECONDS))
+            else:
+                await self._gateways.io.sleep(min(self._remaining(), POLL_SECONDS))
+
+    async def _long_poll(self, owner: bytes, seconds: float) -> None:
+        # The gateway compares values, so a release between the read and this request is not missed.
+        query = f"value_b64={quote_base64(owner)}&wait={math.ceil(seconds * 1000)}ms"
+        path, deadline = f"/v1/keys/{quote_key(self._key)}/watch?{query}", self._gateways.deadline() + seconds
+        try:
+            await self._gateways.request("GET", path, deadline=deadline, queued=False)
+        except RefusedError as error:
+            if error.code not in {"forbidden", "unauthenticated"}:
+                raise
+            self._may_watch = False
+
+
+class LockView:
+    """The properties of both clients' locks."""
+
+    def __init__(self, holder: LockHolder) -> None:
+        self._holder = holder
+
+    @property
+    def key(self) -> bytes:
+        """The key that exists while the lock is held."""
+        return self._holder.key
+
+    @property
+    def owner(self) -> bytes:
+        """The key's value during this acquisition. `batch.check(lock.key, lock.owner)` fences a batch."""
+        return self._holder.owner
+
+    @property
+    def token(self) -> int:
+        """The fencing token, which is greater than that of every earlier holder."""
+        return self._holder.token
+
+    @property
+    def held(self) -> bool:
+        """False if the lock is known to be released or lost, or if no renewal has succeeded within the TTL."""
+        return self._holder.lease.remaining() > 0

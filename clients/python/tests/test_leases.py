@@ -1,0 +1,156 @@
+"""Leases and locks."""
+
+import asyncio
+import multiprocessing
+import socket
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import httpx
+import plinth
+import pytest
+from conftest import PATIENCE, Cluster, eventually, intercept
+
+
+def test_keys_share_a_lease(db: Any, database: plinth.Database) -> None:
+    with db.lease(60) as lease:
+        db.put("a", "1", lease=lease)
+        database.run(lambda tx: tx.put("b", tx.get("a"), lease=lease.id))
+        lease.renew()
+        assert db.get_many(["a", "b"]) == [b"1", b"1"]
+        assert not lease.wait_lost(0)
+    assert not lease.alive
+    assert list(db.list()) == []
+    lease.revoke()
+    with pytest.raises(plinth.RefusedError, match="not_found"):
+        lease.renew()
+    with pytest.raises(plinth.RefusedError, match="not_found"):
+        db.put("a", "1", lease=lease)
+
+
+def test_keep_alive_outlasts_the_ttl_and_a_frozen_gateway(
+    connect: Any, database: plinth.Database, cluster: Cluster
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as frozen:
+        db = connect(cluster.url, f"127.0.0.1:{frozen.getsockname()[1]}")
+        db._gateways.current = 0
+
+        async def freeze_after_grant(send: Any, request: Any) -> Any:
+            if request.url.endswith("/leases"):
+                db._gateways.current = 1
+            return await send(request)
+
+        intercept(db, freeze_after_grant)
+        renewed, unrenewed = db.lease(4), database.lease(4, keep_alive=False)
+        database.put("renewed", "", lease=renewed)
+        database.put("unrenewed", "", lease=unrenewed)
+        eventually("expiry", lambda: database.get("unrenewed") is None)
+        assert (renewed.alive, unrenewed.alive) == (True, False)
+        assert database.get("renewed") == b""
+        db.close()
+        assert not renewed.alive
+
+
+def test_a_lock_is_exclusive_and_its_tokens_increase(db: Any) -> None:
+    tokens = []
+
+    def increment(_: int) -> None:
+        with db.lock(("locks", 1)) as lock:
+            tokens.append(lock.token)
+            db.put("n", str(int(db.get("n") or 0) + 1))
+
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(increment, range(8)))
+    assert list(db.list()) == [(b"n", b"8")]
+    assert tokens == sorted(set(tokens))
+
+
+def test_a_lock_times_out_and_is_released_after_an_exception(db: Any) -> None:
+    with pytest.raises(LookupError), db.lock("lock") as lock:
+        for timeout in (0, 0.1):
+            with pytest.raises(plinth.LockTimeoutError):
+                db.lock("lock", timeout=timeout)
+        assert lock.held
+        raise LookupError
+    assert not lock.held
+    with db.lock("lock", timeout=0):
+        lock.release()
+
+
+def test_a_disconnected_holder_knows_before_its_successor_starts(db: Any, database: plinth.Database) -> None:
+    reconnected = threading.Event()
+
+    async def partition(send: Any, request: Any) -> Any:
+        return await send(request) if reconnected.is_set() else httpx.ConnectError("unreachable")
+
+    former = db.lock("lock", ttl=1)
+    intercept(db, partition)
+    with database.lock("lock") as successor:
+        assert not former.held
+        assert successor.token > former.token
+        reconnected.set()
+        with pytest.raises(plinth.LockLostError):
+            former.release()
+        database.run(lambda tx: tx.check_lock(successor))
+
+
+def test_a_holder_notices_that_its_key_was_deleted(db: Any) -> None:
+    with pytest.raises(plinth.LockLostError), db.lock("lock", ttl=1) as lock:
+        db.delete("lock")
+        assert lock.wait_lost(PATIENCE)
+
+
+def test_a_waiter_survives_a_missed_release_and_the_end_of_its_lease(
+    db: Any, database: plinth.Database, cluster: Cluster
+) -> None:
+    holder, leases = database.lock("lock"), []
+
+    async def interfere(send: Any, request: Any) -> Any:
+        if "/watch" in request.url:
+            httpx.delete(f"{cluster.url}/v1/leases/{leases[0]}").raise_for_status()
+            holder.release()
+        response = await send(request)
+        if request.url.endswith("/leases"):
+            leases.append(response.json()["lease"])
+        return response
+
+    intercept(db, interfere)
+    with db.lock("lock") as lock:
+        assert lock.held
+    assert len(leases) == 2
+
+
+async def test_a_transaction_does_not_commit_after_its_lock_is_lost(adb: plinth.AsyncDatabase) -> None:
+    async def body(tx: plinth.AsyncTransaction) -> None:
+        await tx.check_lock(lock)
+        await lock.release()
+        tx.put("k", "unprotected")
+
+    async with adb.lock("lock") as lock:
+        with pytest.raises(plinth.LockLostError):
+            await adb.run(body)
+    assert await adb.get("k") is None
+
+
+async def test_a_cancelled_acquisition_leaves_the_lock_free(adb: plinth.AsyncDatabase) -> None:
+    async def cancel_after_commit(send: Any, request: Any) -> Any:
+        response = await send(request)
+        if request.url.endswith("/transactions"):
+            acquiring.cancel()
+            await asyncio.Future()
+        return response
+
+    intercept(adb, cancel_after_commit)
+    acquiring = asyncio.create_task(adb.lock("lock", ttl=600))
+    with pytest.raises(asyncio.CancelledError):
+        await acquiring
+    assert await adb.get("lock") is None
+
+
+def test_a_forked_child_does_not_release_its_parents_lock(database: plinth.Database) -> None:
+    with database.lock("lock") as lock:
+        child = multiprocessing.get_context("fork").Process(target=lock.__exit__, args=(None, None, None))
+        child.start()
+        child.join()
+        assert (child.exitcode, database.get("lock")) == (0, lock.owner)

@@ -1,0 +1,112 @@
+"""TLS and users, on a second cluster that runs the same executable as the first."""
+
+import os
+import socket
+import ssl
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import httpx
+import plinth
+import pytest
+from conftest import Cluster, eventually, intercept
+
+
+class SecureCluster:
+    def __init__(self, executable: Path, directory: Path) -> None:
+        self._executable = executable
+        self._directory = directory
+        with socket.create_server(("127.0.0.1", 0)) as free:
+            self.port = free.getsockname()[1]
+        self.url = f"https://localhost:{self.port}"
+        self.ca = directory / "plinth-data/tls/ca.pem"
+        self.tokens: dict[str, str] = {}
+
+    def run(self, *arguments: str) -> str:
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("PLINTH_")}
+        environment["PLINTH_URL"] = self.url
+        return subprocess.check_output([self._executable, *arguments], cwd=self._directory, env=environment, text=True)
+
+    def add_user(self, name: str, *grants: str) -> None:
+        token = self.tokens[name] = self.run("users", "add", name, *grants)
+        client = httpx.Client(
+            verify=ssl.create_default_context(cafile=self.ca), headers={"Authorization": f"Bearer {token.strip()}"}
+        )
+        with client:
+            eventually("the gateway knows the user", lambda: client.get(f"{self.url}/v1/read_version").is_success)
+
+
+@pytest.fixture(scope="module")
+def secure(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecureCluster]:
+    executable = eventually(
+        "a running gateway", lambda: (link := Path(f"/proc/{cluster.gateway()}/exe")).exists() and link.readlink()
+    )
+    secure = SecureCluster(executable, tmp_path_factory.mktemp("secure"))
+    secure.run("up", "--detach", "--tls", "--nodes=1", "--one-process", "--no-jaeger", f"--gateway-port={secure.port}")
+    try:
+        secure.add_user("writer", "--read=app/", "--write=app/")
+        secure.add_user("watcher", "--watch=app/")
+        yield secure
+    finally:
+        secure.run("down")
+
+
+def test_the_ca_comes_from_the_argument_or_the_environment(
+    connect: Any, secure: SecureCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setenv("PLINTH_CA", str(secure.ca))
+    connect(secure.url, token=secure.tokens["writer"]).put("app/k", "v")
+    monkeypatch.setenv("PLINTH_CA", str(tmp_path / "missing.pem"))
+    assert connect(secure.url, token=secure.tokens["writer"], ca=secure.ca).get("app/k") == b"v"
+    with pytest.raises(FileNotFoundError, match="PLINTH_CA"):
+        connect(secure.url)
+
+
+def test_a_certificate_error_is_not_retried(connect: Any, secure: SecureCluster, cluster: Cluster) -> None:
+    requests = []
+
+    async def record(send: Any, request: Any) -> Any:
+        requests.append(request)
+        return await send(request)
+
+    plaintext = cluster.url.replace("http:", "https:")
+    for urls in ([secure.url], [plaintext], [secure.url, plaintext]):
+        db = connect(*urls)
+        intercept(db, record)
+        requests.clear()
+        with pytest.raises(plinth.CertificateError) as failed:
+            db.put("app/k", "v")
+        assert (len(requests), failed.value.outcome) == (len(urls), "not_committed")
+        for watch in (db.watch("app/k"), db.watch_prefix("app/", after=1)):
+            with pytest.raises(plinth.CertificateError):
+                next(watch)
+
+
+def test_a_gateway_with_an_untrusted_certificate_is_skipped(
+    connect: Any, secure: SecureCluster, cluster: Cluster
+) -> None:
+    db = connect(secure.url, cluster.url)
+    db._gateways.current = 0
+    assert db.get("missing") is None
+
+
+def test_each_feature_needs_only_its_own_grants(connect: Any, secure: SecureCluster) -> None:
+    writer, watcher = (connect(secure.url, ca=secure.ca, token=secure.tokens[name]) for name in ("writer", "watcher"))
+    with watcher.watch_prefix("app/") as changes, watcher.watch("app/lock") as values, writer.lock("app/lock") as lock:
+        assert [next(values), next(values)] == [None, lock.owner]
+        assert next(changes).version == lock.token
+        with pytest.raises(plinth.LockTimeoutError):
+            writer.lock("app/lock", timeout=0.3)
+    # A slow `list_and_watch` relies on this.
+    assert watcher.commit(plinth.Batch()).versionstamp
+    for forbidden in (
+        lambda: writer.lock("other"),
+        lambda: writer.get_many(["app/k", "other"]),
+        lambda: next(writer.watch_prefix("app/")),
+        lambda: watcher.lease(10),
+        lambda: watcher.list_and_watch("app/"),
+    ):
+        with pytest.raises(plinth.RefusedError, match="forbidden"):
+            forbidden()
