@@ -131,10 +131,16 @@ async def test_a_batch_that_grows_during_its_commit_is_retried_unchanged(adb: pl
     assert await adb.get_int("n") == 1
 
 
-async def test_many_tasks_share_few_connections(adb: plinth.AsyncDatabase) -> None:
-    await asyncio.gather(*(adb.add("n", 1) for _ in range(200)))
-    assert await adb.get_int("n") == 200
-    assert len(adb._io._pool().clients) <= 64
+async def test_many_tasks_share_few_connections(adb: plinth.AsyncDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("plinth._io.tasks.REQUESTS_IN_FLIGHT", 4)
+
+    async def body(tx: plinth.AsyncTransaction) -> None:
+        await tx.get("a")
+        tx.add("n", 1)
+
+    await asyncio.gather(*(adb.run(body) if number % 2 else adb.add("n", 1) for number in range(40)))
+    assert await adb.get_int("n") == 40
+    assert len(adb._io._pool().clients) == 4
 
 
 def test_event_loops_share_a_database(adb: plinth.AsyncDatabase) -> None:

@@ -94,12 +94,12 @@ class Gateways:
         """Sends a request until it succeeds, fails permanently, or the deadline passes.
 
         A `pinned` request belongs to a transaction or read version, and cannot succeed once that has expired.
-        It never queues for a permit behind new work, and neither does one with `queued=False`.
+        It never queues behind new work. A request with `queued=False` is not even counted as in flight.
         """
         backoff = Backoff(self.deadline() if deadline is None else deadline)
         untrusted: set[int] = set()
         unknown = False
-        async with self.io.permit(backoff.deadline) if queued and not pinned else nullcontext():
+        async with self.io.permit(backoff.deadline, urgent=pinned) if queued else nullcontext():
             while True:
                 gateway, now = self.current, time.monotonic()
                 timeout = min(RESPONSE_SECONDS, max(backoff.deadline - now, 0.001))

@@ -87,8 +87,8 @@ class IO(ABC):
     def stream(self, request: Request) -> Stream: ...
 
     @abstractmethod
-    def permit(self, deadline: float) -> AbstractAsyncContextManager[None]:
-        """Limits the number of requests in flight. Raises `UnavailableError` at the deadline."""
+    def permit(self, deadline: float, *, urgent: bool) -> AbstractAsyncContextManager[None]:
+        """Counts a request as in flight. Unless it is urgent, first waits for room, at most until the deadline."""
 
     @abstractmethod
     async def watches_started(self, deadline: float) -> None:

@@ -19,10 +19,36 @@ from plinth.errors import UnavailableError
 REQUESTS_IN_FLIGHT: Final = 64
 
 
+class _Permits:
+    """Counts requests in flight.
+
+    Unlike a semaphore, this does not hand a released permit to a waiter. A transaction that proceeds straight to its
+    next request keeps its place, so open transactions finish within their 5 s before new ones begin.
+    """
+
+    def __init__(self) -> None:
+        self._taken = 0
+        self._queue = asyncio.Lock()
+        self._released = asyncio.Event()
+
+    async def wait_for_room(self) -> None:
+        async with self._queue:
+            while self._taken >= REQUESTS_IN_FLIGHT:
+                self._released.clear()
+                await self._released.wait()
+
+    def take(self) -> None:
+        self._taken += 1
+
+    def release(self) -> None:
+        self._taken -= 1
+        self._released.set()
+
+
 class _LoopPool(Pool[httpx.AsyncClient]):
     def __init__(self, create: Callable[[], httpx.AsyncClient]) -> None:
         super().__init__(create)
-        self.permits = asyncio.Semaphore(REQUESTS_IN_FLIGHT)
+        self.permits = _Permits()
         self.tasks: set[asyncio.Task[None]] = set()
         self.starting_watches: set[asyncio.Task[None]] = set()
 
@@ -55,9 +81,11 @@ class AsyncIO(IO):
         return _Stream(_chunks(self._pool(), request))
 
     @asynccontextmanager
-    async def permit(self, deadline: float) -> AsyncIterator[None]:
+    async def permit(self, deadline: float, *, urgent: bool) -> AsyncIterator[None]:
         permits = self._pool().permits
-        await _wait_until(deadline, permits.acquire(), "other requests of this client")
+        if not urgent:
+            await _wait_until(deadline, permits.wait_for_room(), "other requests of this client")
+        permits.take()
         try:
             yield
         finally:

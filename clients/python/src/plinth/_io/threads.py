@@ -49,7 +49,7 @@ class BlockingIO(IO):
         self._check_open()
         return _Stream(self._pool(), request)
 
-    def permit(self, deadline: float) -> AbstractAsyncContextManager[None]:
+    def permit(self, deadline: float, *, urgent: bool) -> AbstractAsyncContextManager[None]:
         """The number of threads is the limit."""
         return nullcontext()
 
