@@ -100,7 +100,7 @@ def test_each_feature_needs_only_its_own_grants(connect: Any, secure: SecureClus
         with pytest.raises(plinth.LockTimeoutError):
             writer.lock("app/lock", timeout=0.3)
     # A slow `list_and_watch` relies on this.
-    assert watcher.commit(plinth.Batch()).versionstamp
+    assert writer.commit(plinth.Batch()).versionstamp
     for forbidden in (
         lambda: writer.lock("other"),
         lambda: writer.get_many(["app/k", "other"]),

@@ -27,7 +27,8 @@ async def _replay(gateways: Gateways, prefix: Key, items: dict[bytes, bytes], ve
     Changes carry whole values, so it is harmless to apply one that `items` already reflects.
     """
     # On an idle cluster the change feed stays one empty batch behind the read version, and would never reach the
-    # target. Committing an empty batch advances it, because that stores an idempotency key. It needs no write grant.
+    # target. Committing an empty batch advances it, because that stores an idempotency key.
+    # If the gateway stores none for this user, the loop waits for another commit, until the deadline.
     await commit_batch(gateways, Batch())
     bounds, deadline = prefix_range(prefix), gateways.deadline()
     while version < target:
