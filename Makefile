@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .DELETE_ON_ERROR:
 .PHONY: help setup setup-test up down test test-compose test-power test-package sim scale soak check deny fix bench profile \
-  package release test-rocksdb
+  package release test-rocksdb test-large
 
 help:
 	@echo 'make up      set up, build, start a three-node cluster in data/, print what to curl; make down stops it'
@@ -12,6 +12,7 @@ help:
 	@echo '             SEED=n; LIMIT=s begins no round after so many seconds; needs root, loop devices and FUSE'
 	@echo 'make test-package   build the packages, unpack them, run a cluster from each; make test does not'
 	@echo 'make test-rocksdb   run the tests of the store against the RocksDB of releases; part of make test-package'
+	@echo 'make test-large     import KEYS=20000000 with MEMORY_MIB=1024 per node; PHASES=sorted,random,rates,restart,rebuild; needs root'
 	@echo 'make sim     simulate the cluster under faults: SEEDS=1000 of them from FIRST=1 on; goes on where it was ended'
 	@echo 'make scale   what clusters of many sizes cost, by simulation: the tables of docs/scale.md'
 	@echo 'make soak    kill, freeze and wipe at random for SECONDS=600, with a ledger of what was acknowledged; SEED=n'
@@ -110,6 +111,11 @@ fix: setup-test
 
 bench: setup
 	tools/bench/run
+
+KEYS ?= 20000000
+MEMORY_MIB ?= 1024
+test-large: setup
+	BENCH_PARTS=large tools/bench/run --large-keys $(KEYS) --memory-mib $(MEMORY_MIB) $(if $(PHASES),--phases $(PHASES))
 
 profile: setup
 	tools/bench/profile

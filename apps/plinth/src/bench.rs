@@ -6,15 +6,21 @@ use std::time::Duration;
 use anyhow::Context as _;
 use comfy_table::{CellAlignment, Table, presets};
 use plinth_client::{Database, Secret};
-use plinth_load::{Amount, Keys, Load, Mix, OperationReport, Pace, Protocol, Report, drive};
+use plinth_load::{
+    Amount, Import, Keys, Load, LoadError, Mix, OperationReport, Order, Pace, Protocol, Report,
+    drive,
+};
 use plinth_runtime::Runtime;
 use plinth_tls::Plaintext;
 use plinth_types::ServiceKind;
+use tokio::time::{Instant, timeout};
 
-use crate::cli::{BenchArgs, BenchTarget};
+use crate::cli::{BenchArgs, BenchTarget, FillOrder};
 use crate::launch::Tls;
 use crate::process::{self, FAILURE};
 use crate::{certificates, data_dir, endpoints};
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Drives the load that the flags describe and prints its report.
 pub(crate) fn bench(args: &BenchArgs) -> ExitCode {
@@ -26,18 +32,7 @@ pub(crate) fn bench(args: &BenchArgs) -> ExitCode {
         Ok(prepared) => prepared,
         Err(error) => return process::usage(&error),
     };
-    match runtime.block_on(run(&world, load, args.fill)) {
-        Ok(report) => {
-            let text = if args.json {
-                serde_json::to_string(&report).unwrap_or_default()
-            } else {
-                describe(&report)
-            };
-            process::say(&text);
-            if report.succeeded > 0 { ExitCode::SUCCESS } else { ExitCode::from(FAILURE) }
-        }
-        Err(error) => process::usage(&error),
-    }
+    runtime.block_on(run(&world, load, args)).unwrap_or_else(|error| process::usage(&error))
 }
 
 /// The load, and the network that it is sent over.
@@ -72,22 +67,54 @@ fn prepare(args: &BenchArgs) -> anyhow::Result<(Runtime, Load)> {
     Ok((tls.encrypt(world, ServiceKind::Gateway)?, load))
 }
 
-async fn run(world: &Runtime, load: Load, fill: bool) -> anyhow::Result<Report> {
+async fn run(world: &Runtime, load: Load, args: &BenchArgs) -> anyhow::Result<ExitCode> {
     if load.protocol == Protocol::RustClient {
         // The report would only count a wrong secret as lost connections.
         Database::connect(world, &load.urls, load.secret.clone(), load.timeout).await?;
     }
-    if fill {
-        let report = drive(world, load.filling()).await?;
-        if report.failed > 0 {
-            eprintln!(
-                "plinth: while filling, {} writes failed: {:?}",
-                report.failed,
-                report.errors()
-            );
+    if args.fill || args.fill_only {
+        match fill(world, &load, args).await {
+            Ok(()) if args.fill_only => return Ok(ExitCode::SUCCESS),
+            Ok(()) => {}
+            Err(error @ LoadError::Import { .. }) if args.fill_only => {
+                return Ok(process::failure(&error.into()));
+            }
+            Err(error @ LoadError::Import { .. }) => eprintln!("plinth: {error}"),
+            Err(error) => return Err(error.into()),
         }
     }
-    Ok(drive(world, load).await?)
+    let report = drive(world, load).await?;
+    process::say(&if args.json { serde_json::to_string(&report)? } else { describe(&report) });
+    Ok(if report.succeeded > 0 { ExitCode::SUCCESS } else { ExitCode::from(FAILURE) })
+}
+
+/// Writes every key, with progress on standard error.
+async fn fill(world: &Runtime, load: &Load, args: &BenchArgs) -> Result<(), LoadError> {
+    let order = match args.fill_order {
+        FillOrder::Sorted => Order::Sorted,
+        FillOrder::Random => Order::Random,
+    };
+    let (keys, started) = (load.keys, Instant::now());
+    let import = Import::new(keys, order);
+    let mut writing = Box::pin(import.write_until(world, load, keys));
+    loop {
+        match timeout(PROGRESS_INTERVAL, &mut writing).await {
+            Ok(result) => break result?,
+            Err(_) => eprintln!("plinth: filled {} of {keys} keys", import.written()),
+        }
+    }
+    let (seconds, retries) = (started.elapsed().as_secs_f64(), import.retries());
+    if !retries.is_empty() {
+        eprintln!("plinth: writes retried while filling: {retries:?}");
+    }
+    if args.fill_only {
+        process::say(&if args.json {
+            serde_json::json!({ "keys": keys, "seconds": seconds, "retries": retries }).to_string()
+        } else {
+            format!("filled {keys} keys in {seconds:.1} s")
+        });
+    }
+    Ok(())
 }
 
 fn load(args: &BenchArgs) -> Load {
@@ -96,6 +123,7 @@ fn load(args: &BenchArgs) -> Load {
         BenchTarget::RustClient => Protocol::RustClient,
         BenchTarget::Zookeeper => Protocol::Zookeeper,
         BenchTarget::Etcd => Protocol::Etcd,
+        BenchTarget::EtcdGrpc => Protocol::EtcdGrpc,
     };
     let BenchArgs { get, put, transaction, range, update, .. } = *args;
     let mix = Mix { get, put, transaction, range, update };

@@ -15,7 +15,7 @@ use plinth_types::{NodeId, ServiceKind, ServiceName, Zone};
 
 use crate::cluster_file::CoordinatorEntry;
 
-pub use bench::{BenchArgs, BenchTarget};
+pub use bench::{BenchArgs, BenchTarget, FillOrder};
 pub use configuration::{
     ConfigAction, ConfigArgs, MembersAction, MembersArgs, NodesAction, NodesArgs, OrderArgs,
     RaiseArgs, SetArgs,

@@ -5,23 +5,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use plinth_runtime::{Runtime, Scope, ScopeGuard};
-use rand::{Rng as _, SeedableRng as _};
-use rand_chacha::ChaCha8Rng;
-use tokio::sync::{Notify, OnceCell};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::cpu::CpuMeter;
 use crate::recorder::Recorder;
-use crate::session::{Disconnected, Payload, Session, Setup, Verdict};
+use crate::session::{CONNECTION, Request, Session, Setup, TIMEOUT, Verdict};
 use crate::workload::Workload;
 use crate::{Amount, Load, LoadError, Pace, Report};
 
 /// The pause before a connection that was lost or refused is tried again.
 const RECONNECT: Duration = Duration::from_millis(5);
-/// The code of a request that got no connection, or lost it.
-const CONNECTION: &str = "connection";
-/// The code of a request that was not answered in time.
-const TIMEOUT: &str = "timeout";
 
 /// What all connections share.
 struct Shared {
@@ -79,8 +73,6 @@ pub struct Driving {
 pub fn start(runtime: &Runtime, load: Load) -> Result<Driving, LoadError> {
     let addresses = load.check()?;
     let workloads = Workload::of_connections(&load)?;
-    let mut random = ChaCha8Rng::seed_from_u64(load.seed);
-    let payload = Payload::new(load.value_size, || random.random());
     let now = Instant::now();
     let servers = CpuMeter::start(&load.server_processes);
     let shared = Arc::new(Shared {
@@ -91,10 +83,9 @@ pub fn start(runtime: &Runtime, load: Load) -> Result<Driving, LoadError> {
         finished: Notify::new(),
     });
     let (scope, guard) = Scope::new();
-    let (runtime, database) = (runtime.clone(), OnceCell::new());
-    let setup = Arc::new(Setup { load, runtime, scope: scope.clone(), payload, database });
-    for (address, workload) in addresses.iter().cycle().zip(workloads) {
-        let session = Session::new(Arc::clone(&setup), address.clone());
+    let setup = Arc::new(Setup::new(runtime, &scope, load, addresses));
+    for (number, workload) in workloads.into_iter().enumerate() {
+        let session = Session::new(Arc::clone(&setup), number);
         drop(scope.spawn("sending", Sender { shared: Arc::clone(&shared), session }.run(workload)));
     }
     let generator = CpuMeter::start(&[std::process::id()]);
@@ -161,12 +152,7 @@ impl Sender {
             }
             let (operation, key) = workload.next();
             self.shared.recorder().sent();
-            let verdict =
-                match timeout(self.shared.load.timeout, self.session.send(operation, key)).await {
-                    Ok(Ok(verdict)) => verdict,
-                    Ok(Err(Disconnected)) => Verdict::Failed(CONNECTION.to_owned()),
-                    Err(_) => Verdict::Failed(TIMEOUT.to_owned()),
-                };
+            let verdict = self.session.send(Request::One(operation, key)).await;
             let now = Instant::now();
             let lost = match verdict {
                 Verdict::Done => {

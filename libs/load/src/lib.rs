@@ -10,7 +10,9 @@
 //! time the generator itself took, so that it can be told from the servers'.
 
 mod cpu;
+mod data;
 mod driver;
+mod import;
 mod load;
 mod recorder;
 mod report;
@@ -19,6 +21,7 @@ mod workload;
 
 pub use cpu::CpuMeter;
 pub use driver::{Driving, drive, start};
+pub use import::{Import, Order};
 pub use load::{Amount, Keys, Load, LoadError, Mix, Operation, Pace, RANGE, UPDATE};
 pub use report::{Distribution, OperationReport, Report};
 pub use session::Protocol;

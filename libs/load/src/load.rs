@@ -1,11 +1,12 @@
 //! What to send, how fast and for how long.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_client::Secret;
 use serde::Serialize;
 
-use crate::Protocol;
+use crate::{Import, Protocol};
 
 /// One kind of request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -93,8 +94,6 @@ pub enum Keys {
     Uniform,
     /// By Zipf's law with this exponent: key 0 most often.
     Zipfian(f64),
-    /// One after the other, over and over.
-    Sequential,
 }
 
 /// When the next request goes out.
@@ -139,12 +138,21 @@ pub struct Load {
     pub key_choice: Keys,
     /// How many keys there are, 1 or more.
     pub keys: u64,
+    /// Restricts the load to the keys that this import has written so far, drawn uniformly.
+    #[serde(skip)]
+    pub import: Option<Arc<Import>>,
+    /// With [`Protocol::Plinth`], a get fails with `wrong_value` unless it returns the value that this load would write.
+    #[serde(skip)]
+    pub verify: bool,
     /// The size of a value in bytes.
     pub value_size: usize,
     /// After this time a request counts as failed and its connection is given up.
     pub timeout: Duration,
-    /// The same seed draws the same operations and keys.
+    /// The same seed draws the same operations, keys and values.
     pub seed: u64,
+    /// Changes which operations and keys are drawn, but not the values.
+    #[serde(skip)]
+    pub draw_seed: u64,
     /// Whose requests they are; none where nobody asks.
     #[serde(skip)]
     pub token: Option<String>,
@@ -174,6 +182,14 @@ pub enum LoadError {
     /// Only plain HTTP is spoken.
     #[error("{0} is not of the form http://host:port")]
     Url(String),
+    /// A batch of an import kept failing.
+    #[error("the fill stopped after {written} keys: a write kept failing with `{code}`")]
+    Import {
+        /// The number of keys that were written.
+        written: u64,
+        /// The last error code.
+        code: String,
+    },
 }
 
 /// The most connections.
@@ -196,25 +212,15 @@ impl Load {
             mix,
             key_choice: Keys::Uniform,
             keys: 100_000,
+            import: None,
+            verify: false,
             value_size: 100,
             timeout: Duration::from_secs(10),
             seed: 1,
+            draw_seed: 0,
             token: None,
             secret: None,
             server_processes: Vec::new(),
-        }
-    }
-
-    /// The same load, but every key is written once and nothing else is done.
-    #[must_use]
-    pub fn filling(&self) -> Load {
-        Load {
-            mix: Mix::only(Operation::Put),
-            key_choice: Keys::Sequential,
-            amount: Amount::Requests(self.keys),
-            pace: Pace::Closed,
-            warm_up: Duration::ZERO,
-            ..self.clone()
         }
     }
 
@@ -243,7 +249,7 @@ impl Load {
             Keys::Zipfian(exponent) if !(exponent.is_finite() && exponent >= 0.0) => {
                 return bad("zipf exponent", "0 or more", exponent.to_string());
             }
-            Keys::Zipfian(_) | Keys::Uniform | Keys::Sequential => {}
+            Keys::Zipfian(_) | Keys::Uniform => {}
         }
         if self.urls.is_empty() {
             return Err(LoadError::NoUrl);

@@ -1,14 +1,13 @@
 //! Which request comes next. Pure: the same seed draws the same.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use rand::distr::weighted::WeightedIndex;
 use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use rand_distr::{Distribution as _, Zipf};
 
-use crate::{Keys, Load, LoadError, Operation};
+use crate::{Import, Keys, Load, LoadError, Operation};
 
 /// Draws operations and keys for one connection.
 #[derive(Clone, Debug)]
@@ -23,8 +22,7 @@ pub(crate) struct Workload {
 enum Draw {
     Uniform,
     Zipfian(Zipf<f64>),
-    /// Shared by all connections.
-    Sequential(Arc<AtomicU64>),
+    Imported(Arc<Import>),
 }
 
 impl Workload {
@@ -41,7 +39,6 @@ impl Workload {
             })?;
         let keys = match load.key_choice {
             Keys::Uniform => Draw::Uniform,
-            Keys::Sequential => Draw::Sequential(Arc::default()),
             Keys::Zipfian(exponent) => {
                 #[expect(clippy::cast_precision_loss, reason = "beyond 2^53 keys nobody counts")]
                 let count = load.keys as f64;
@@ -54,9 +51,10 @@ impl Workload {
                 })?)
             }
         };
+        let keys = load.import.clone().map_or(keys, Draw::Imported);
         Ok((0..load.connections)
             .map(|connection| {
-                let mut random = ChaCha8Rng::seed_from_u64(load.seed);
+                let mut random = ChaCha8Rng::seed_from_u64(load.seed ^ load.draw_seed);
                 random.set_stream(connection as u64);
                 Workload {
                     random,
@@ -73,7 +71,9 @@ impl Workload {
         let operation = Operation::ALL[self.operations.sample(&mut self.random)];
         let key = match &self.keys {
             Draw::Uniform => self.random.random_range(0..self.count),
-            Draw::Sequential(next) => next.fetch_add(1, Ordering::Relaxed) % self.count,
+            Draw::Imported(import) => {
+                import.key_at(self.random.random_range(0..import.written().max(1)))
+            }
             Draw::Zipfian(zipf) => {
                 #[expect(
                     clippy::cast_possible_truncation,
@@ -136,14 +136,5 @@ mod tests {
             let seen: i32 = zipf[key];
             assert!((seen - expected).abs() < expected / 8, "key {key}: {seen}, not {expected}");
         }
-    }
-
-    #[test]
-    fn in_sequence_every_key_comes_once() {
-        let load = load(Keys::Sequential).filling();
-        let mut workloads = Workload::of_connections(&load).expect("valid");
-        let mut seen: Vec<u64> = (0..100).map(|draw| workloads[draw % 7].next().1).collect();
-        seen.sort_unstable();
-        assert_eq!(seen, (0..100).collect::<Vec<_>>());
     }
 }

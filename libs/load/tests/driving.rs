@@ -5,12 +5,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use axum::Router;
-use axum::extract::Path;
+use axum::body::Body;
+use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use axum::routing::put;
-use plinth_load::{Amount, Load, Mix, Operation, Pace, Protocol, drive, start};
+use axum::routing::{get, post, put};
+use axum::{Json, Router};
+use plinth_load::{
+    Amount, Import, Load, LoadError, Mix, Operation, Order, Pace, Protocol, drive, start,
+};
 use plinth_runtime::{Runtime, Scope, ScopeGuard};
+use serde_json::Value;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
@@ -36,22 +40,55 @@ fn puts(url: String) -> Load {
 }
 
 #[tokio::test]
-async fn filling_writes_every_key_once() {
-    let seen = Arc::new(Mutex::new(BTreeMap::<String, usize>::new()));
-    let written = Arc::clone(&seen);
-    let handler = move |Path(key): Path<String>, body: String| {
-        assert_eq!(body.len(), 33);
-        *written.lock().expect("not poisoned").entry(key).or_default() += 1;
-        async {}
-    };
-    let (url, _server) =
-        serve(Router::new().route("/v1/keys/{*key}", put(handler))).await.expect("a server");
-    let load = Load { keys: 50, value_size: 33, ..puts(url) };
-    let report = drive(&Runtime::real(), load.filling()).await.expect("valid");
-    assert_eq!((report.succeeded, report.failed, report.unanswered), (50, 0, 0));
-    let seen = seen.lock().expect("not poisoned");
-    assert_eq!(seen.len(), 50);
-    assert!(seen.values().all(|count| *count == 1), "{seen:?}");
+async fn an_import_retries_and_resumes_and_its_values_are_verified() {
+    type Rows = Arc<Mutex<BTreeMap<String, String>>>;
+    for order in [Order::Sorted, Order::Random] {
+        let (rows, requests) = (Rows::default(), Arc::new(AtomicU64::new(0)));
+        let commit = move |State(rows): State<Rows>, Json(body): Json<Value>| async move {
+            if requests.fetch_add(1, Ordering::Relaxed) == 1 {
+                return StatusCode::SERVICE_UNAVAILABLE;
+            }
+            for mutation in body["mutations"].as_array().expect("mutations") {
+                let field = |name| mutation["set"][name].as_str().expect("text").to_owned();
+                rows.lock().expect("not poisoned").insert(field("key"), field("value"));
+            }
+            StatusCode::OK
+        };
+        let read_in_chunks = |State(rows): State<Rows>, Path(key): Path<String>| async move {
+            let mut head = rows.lock().expect("not poisoned")[&key].clone();
+            let tail = head.split_off(10);
+            Body::from_stream(futures::stream::iter([head, tail].map(std::io::Result::Ok)))
+        };
+        let router = Router::new()
+            .route("/v1/transactions", post(commit))
+            .route("/v1/keys/{*key}", get(read_in_chunks));
+        let (url, _server) = serve(router.with_state(Arc::clone(&rows))).await.expect("a server");
+        let (runtime, import) = (Runtime::real(), Arc::new(Import::new(3_500, order)));
+        let reads = Load {
+            mix: Mix::only(Operation::Get),
+            amount: Amount::Requests(20),
+            import: Some(Arc::clone(&import)),
+            verify: true,
+            ..puts(url)
+        };
+        for count in [350, 3_500] {
+            import.write_until(&runtime, &reads, count).await.expect("written");
+            assert_eq!(import.written(), count);
+            assert_eq!(rows.lock().expect("not poisoned").len() as u64, count);
+            assert_eq!(drive(&runtime, reads.clone()).await.expect("valid").succeeded, 20);
+        }
+        assert_eq!(import.retries(), BTreeMap::from([("http_503".to_owned(), 1)]));
+        let report = drive(&runtime, Load { seed: 2, ..reads }).await.expect("valid");
+        assert_eq!(report.errors(), BTreeMap::from([("wrong_value".to_owned(), 20)]));
+    }
+}
+
+#[tokio::test]
+async fn an_import_that_is_always_refused_gives_up() {
+    let (url, _server) = serve(Router::new()).await.expect("a server");
+    let load = Load { timeout: Duration::from_millis(200), ..puts(url) };
+    let result = Import::new(10, Order::Sorted).write_until(&Runtime::real(), &load, 10).await;
+    assert!(matches!(result, Err(LoadError::Import { written: 0, .. })), "{result:?}");
 }
 
 #[tokio::test]

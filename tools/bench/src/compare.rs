@@ -1,302 +1,242 @@
 //! The same load on every system, and the ratios.
+//!
+//! One system runs at a time. With millions of keys an idle system still compacts or collects garbage, which would take
+//! CPU time from the one being measured.
 
-use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
-use plinth_load::{Amount, Load, Mix, Operation, Protocol, Report, drive};
+use anyhow::Context as _;
+use clap::Args;
+use plinth_load::{Amount, Import, Load, Mix, Operation, Order, Protocol, drive};
 use serde_json::{Value, json};
 
-use crate::system::{System, kinds};
-use crate::table::{Table, median};
-use crate::{Bench, processes};
+use crate::figure::{self, Figure};
+use crate::fill::fill;
+use crate::status::StatusClient;
+use crate::system::System;
+use crate::table::Table;
+use crate::{Bench, Part, processes};
 
-/// A row of the table for each number of connections.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Case {
-    name: &'static str,
-    operation: Operation,
-    value_size: usize,
-    connections: &'static [usize],
-}
-
-const fn case(
-    name: &'static str,
-    operation: Operation,
-    value_size: usize,
-    connections: &'static [usize],
-) -> Case {
-    Case { name, operation, value_size, connections }
-}
-
-const ALL: &[usize] = &[1, 16, 64, 256];
-
-/// In this order: what writes less comes first, since etcd's reads get slower after writes.
-const CASES: [Case; 6] = [
-    case("get", Operation::Get, 100, ALL),
-    case("range of 100 keys", Operation::Range, 100, &[64]),
-    case("transaction", Operation::Transaction, 100, ALL),
-    case("update of 10 keys", Operation::Update, 100, &[64]),
-    case("put", Operation::Put, 100, ALL),
-    case("put of 10 kB", Operation::Put, 10_000, &[64]),
-];
-
-/// How many times as many requests a second as etcd Plinth is to serve.
-const GOALS: [(Operation, usize, f64); 5] = [
-    (Operation::Get, 1, 1.0),
-    (Operation::Get, 64, 4.0),
-    (Operation::Transaction, 64, 2.5),
-    (Operation::Put, 1, 1.0),
-    (Operation::Put, 64, 2.0),
-];
-/// Answers that say that a server has no such operation.
-const NOT_THERE: [&str; 5] =
-    ["not_found", "method_not_allowed", "not_implemented", "http_404", "http_501"];
-
-/// The reports of one system, by case and connections.
-type Figures = BTreeMap<(Case, usize), Vec<Report>>;
-
-struct Measured {
-    kind: Protocol,
-    system: System,
-    directory: PathBuf,
-    figures: Figures,
-    missing: Vec<&'static str>,
-    resident_mib: u64,
-}
-
-/// How long ZooKeeper is loaded before a case is measured: Java compiles what runs often.
+const SYSTEMS: [Protocol; 4] =
+    [Protocol::Plinth, Protocol::EtcdGrpc, Protocol::RustClient, Protocol::Zookeeper];
+/// How long ZooKeeper is loaded before a figure, so that the JVM compiles its hot paths.
 const JAVA_WARM_UP: Duration = Duration::from_secs(10);
+/// The data size at which the goals apply.
+pub(crate) const HEADLINE_KEYS: u64 = 2_000_000;
 
-/// All systems run at once and take turns under load, so that a machine whose speed drifts treats them alike.
-pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
-    let zookeeper = bench.zookeeper.as_ref().map(|_| Protocol::Zookeeper);
-    let mut all = Vec::new();
-    for kind in kinds(bench).iter().copied().chain([Protocol::RustClient]).chain(zookeeper) {
-        all.push(Measured::start(bench, kind).await.context(kind.as_str())?);
-    }
-    for case in CASES {
-        for measured in &mut all {
-            measured.prepare(bench, case).await.context(measured.kind.as_str())?;
-        }
-        for connections in case.connections.iter().copied() {
-            eprintln!("bench: {} with {connections}", case.name);
-            for _ in 0..bench.extent.runs {
-                for measured in all.iter_mut().filter(|it| !it.missing.contains(&case.name)) {
-                    let load =
-                        load(bench, measured.kind, &measured.system, case, connections).await?;
-                    let report = drive(&bench.world, load).await?;
-                    measured.figures.entry((case, connections)).or_default().push(report);
-                }
-            }
-        }
-    }
-    for measured in &mut all {
-        measured.system.stop().await?;
-        std::fs::remove_dir_all(&measured.directory).ok();
-    }
-    println!("## The same load\n\n{}", show(&all));
-    Ok(json!({ "figures": all.iter().flat_map(figures).collect::<Vec<_>>() }))
+#[derive(Debug, Args)]
+pub(crate) struct CompareArgs {
+    /// The systems for `headline`, `sizes` and `compare`
+    #[arg(long, env = "BENCH_SYSTEMS", value_delimiter = ',',
+          value_parser = SYSTEMS.map(Protocol::as_str), default_values = SYSTEMS.map(Protocol::as_str))]
+    systems: Vec<String>,
+    /// The numbers of keys for `sizes` [default: 5000, 200000 and that of `headline`]
+    #[arg(long, env = "BENCH_SIZES", value_delimiter = ',', value_parser = crate::positive())]
+    sizes: Vec<u64>,
+    /// Keep the previous run's figures, except those that are measured again
+    #[arg(long, env = "BENCH_KEEP", value_parser = clap::builder::FalseyValueParser::new())]
+    keep: bool,
 }
 
-impl Measured {
-    /// Starts a system, fills it, and starts it again.
-    async fn start(bench: &Bench, kind: Protocol) -> anyhow::Result<Measured> {
-        eprintln!("bench: {}: filling {} keys", kind.as_str(), bench.extent.keys);
-        let directory = bench.fresh(&format!("compare-{}", kind.as_str()))?;
-        let mut system = System::start(bench, kind, &directory)?;
-        system.settled().await?;
-        let filling = load(bench, kind, &system, CASES[0], 64).await?.filling();
-        let filled = drive(&bench.world, filling).await?;
-        ensure!(filled.failed == 0, "filling: {:?}", filled.errors());
-        let (figures, missing) = Default::default();
-        let mut measured = Measured { kind, system, directory, figures, missing, resident_mib: 0 };
-        measured.restart(bench).await?;
-        measured.resident_mib = processes::resident(&measured.system.processes()?) >> 20;
-        Ok(measured)
-    }
+/// Measured in this order: etcd's reads get slower after writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Case {
+    Get,
+    Range,
+    CompareAndPut,
+    Update,
+    Put,
+    LargePut,
+}
 
-    async fn restart(&mut self, bench: &Bench) -> anyhow::Result<()> {
-        self.system.stop().await?;
-        self.system = System::start(bench, self.kind, &self.directory)?;
-        self.system.settled().await
-    }
-
-    async fn prepare(&mut self, bench: &Bench, case: Case) -> anyhow::Result<()> {
-        if !is_there(bench, self.kind, &self.system, case).await? {
-            self.missing.push(case.name);
-        } else if self.kind == Protocol::Zookeeper {
-            let load =
-                load(bench, self.kind, &self.system, Case { value_size: 100, ..case }, 64).await?;
-            drive(&bench.world, Load { amount: Amount::Time(JAVA_WARM_UP), ..load }).await?;
-        } else if case.operation == Operation::Update {
-            // It reads, and follows a case that writes.
-            self.restart(bench).await?;
+impl Case {
+    /// Its name, operation and value size.
+    fn definition(self) -> (&'static str, Operation, usize) {
+        match self {
+            Case::Get => ("get", Operation::Get, 100),
+            Case::Range => ("range of 100 keys", Operation::Range, 100),
+            Case::CompareAndPut => ("compare-and-put", Operation::Transaction, 100),
+            Case::Update => ("update of 10 keys", Operation::Update, 100),
+            Case::Put => ("put", Operation::Put, 100),
+            Case::LargePut => ("put of 10 kB", Operation::Put, 10_000),
         }
-        Ok(())
     }
 }
 
-async fn load(
+/// Cases with their numbers of clients.
+type Cases = BTreeSet<(Case, usize)>;
+
+/// The cases of one system by number of keys. Parts that overlap share a cluster and its figures.
+fn plan(bench: &Bench, args: &CompareArgs, parts: &[Part], kind: Protocol) -> BTreeMap<u64, Cases> {
+    let mut plan = BTreeMap::<u64, Cases>::new();
+    let mut add = |keys, cases: &[Case], clients: &[usize]| {
+        for case in cases {
+            plan.entry(keys).or_default().extend(clients.iter().map(|count| (*case, *count)));
+        }
+    };
+    let (extent, single_key) = (bench.extent, [Case::Get, Case::CompareAndPut, Case::Put]);
+    let is_primary = matches!(kind, Protocol::Plinth | Protocol::EtcdGrpc);
+    if is_primary && parts.contains(&Part::Headline) {
+        add(extent.headline_keys, &single_key, &[1, 64]);
+    }
+    if is_primary && parts.contains(&Part::Sizes) {
+        let default = [5_000, 200_000, extent.headline_keys];
+        for keys in if args.sizes.is_empty() { &default[..] } else { &args.sizes } {
+            add(*keys, &[Case::Get, Case::Put], &[64]);
+        }
+    }
+    if parts.contains(&Part::Compare) {
+        add(extent.keys, &single_key, &[1, 16, 64, 256]);
+        add(extent.keys, &[Case::LargePut], &[64]);
+        if kind != Protocol::Zookeeper {
+            add(extent.keys, &[Case::Range, Case::Update], &[64]);
+        }
+    }
+    plan
+}
+
+/// Runs whichever of `headline`, `sizes` and `compare` are among the parts.
+pub(crate) async fn run(
+    bench: &Bench,
+    args: &CompareArgs,
+    parts: &[Part],
+) -> anyhow::Result<Value> {
+    let file = bench.output.join(figure::COMPARISON);
+    let mut figures = if args.keep { figure::read(&file)? } else { Vec::new() };
+    let mut clusters = Vec::new();
+    for kind in SYSTEMS {
+        let is_missing = (kind == Protocol::EtcdGrpc && bench.etcd.is_none())
+            || (kind == Protocol::Zookeeper && bench.zookeeper.is_none());
+        if !is_missing && args.systems.iter().any(|name| name == kind.as_str()) {
+            let plan = plan(bench, args, parts, kind).into_iter();
+            clusters.extend(plan.map(|(keys, cases)| (keys, kind, cases)));
+        }
+    }
+    // The headline comes first, and figures that are compared are measured close together.
+    clusters.sort_by_key(|(keys, ..)| std::cmp::Reverse(*keys));
+    for (keys, kind, cases) in clusters {
+        let measured = measure(bench, kind, keys, cases, &mut figures).await;
+        measured.with_context(|| format!("{} with {keys} keys", kind.as_str()))?;
+    }
+    println!("## The same load\n\n{}", show(&figures));
+    if args.keep {
+        println!("Figures that this run did not measure are from an earlier one.\n");
+    }
+    Ok(json!({ "figures": figures }))
+}
+
+/// Fills a new cluster and measures the cases on it. Saves the figures after each case.
+async fn measure(
     bench: &Bench,
     kind: Protocol,
-    system: &System,
-    case: Case,
-    connections: usize,
-) -> anyhow::Result<Load> {
-    let url = system.best_url().await?;
+    keys: u64,
+    cases: Cases,
+    figures: &mut Vec<Figure>,
+) -> anyhow::Result<()> {
+    let directory = bench.fresh(&format!("compare-{}", kind.as_str()))?;
+    let mut system = System::start(bench, kind, &directory)?;
+    system.settled().await?;
+    let filling = load(kind, &system, keys, Case::Put).await?;
+    fill(bench, &Import::new(keys, Order::Sorted), &filling, keys).await?;
+    for (index, (case, connections)) in cases.into_iter().enumerate() {
+        // These cases read, and follow writes.
+        if index == 0 || case == Case::Update {
+            if let System::Plinth(plinth) = &system {
+                StatusClient::new(&plinth.urls()[0])?.wait_after_writes().await?;
+            }
+            system.stop().await?;
+            system = System::start(bench, kind, &directory)?;
+            system.settled().await?;
+            let resident = processes::resident(&system.processes()?) >> 20;
+            eprintln!("bench: {}: restarted, {resident} MiB resident", kind.as_str());
+        }
+        let load = load(kind, &system, keys, case).await?;
+        if kind == Protocol::Zookeeper {
+            let amount = Amount::Time(JAVA_WARM_UP);
+            drive(&bench.world, Load { amount, value_size: 100, ..load.clone() }).await?;
+        }
+        let (name, ..) = case.definition();
+        figures.retain(|old| old.system != kind.as_str() || old.row() != (keys, name, connections));
+        for _ in 0..bench.extent.runs {
+            figures.push(Figure::measure(bench, name, Load { connections, ..load.clone() }).await?);
+        }
+        figure::write(&bench.output.join(figure::COMPARISON), figures)?;
+    }
+    system.kill().await?;
+    Ok(std::fs::remove_dir_all(directory)?)
+}
+
+async fn load(kind: Protocol, system: &System, keys: u64, case: Case) -> anyhow::Result<Load> {
+    let (_, operation, value_size) = case.definition();
     Ok(Load {
-        connections,
-        amount: Amount::Time(bench.extent.measure),
-        warm_up: bench.extent.warm_up,
-        keys: bench.extent.keys,
-        value_size: case.value_size,
+        keys,
+        value_size,
         secret: match system {
             System::Plinth(plinth) => Some(plinth.secret()?),
             System::Etcd(_) | System::Zookeeper(_) => None,
         },
         server_processes: system.processes()?,
-        ..Load::new(kind, vec![url], Mix::only(case.operation))
+        ..Load::new(kind, vec![system.best_url().await?], Mix::only(operation))
     })
 }
 
-/// Whether the system knows the operation at all.
-async fn is_there(
-    bench: &Bench,
-    kind: Protocol,
-    system: &System,
-    case: Case,
-) -> anyhow::Result<bool> {
-    let one = Load {
-        amount: Amount::Requests(1),
-        warm_up: Duration::ZERO,
-        ..load(bench, kind, system, case, 1).await?
-    };
-    let report = drive(&bench.world, one).await?;
-    let errors = report.errors();
-    if errors.keys().any(|code| NOT_THERE.contains(&code.as_str())) {
-        return Ok(false);
-    }
-    ensure!(errors.is_empty(), "{}: {errors:?}", case.name);
-    Ok(true)
-}
-
-/// The medians of one cell.
-struct Cell {
-    per_second: f64,
-    p50_ms: f64,
-    p99_ms: f64,
-    server_us: Option<f64>,
-    generator_us: Option<f64>,
-}
-
-impl Cell {
-    fn of(reports: &[Report], operation: Operation) -> Option<Cell> {
-        let of = |figure: &dyn Fn(&Report) -> Option<f64>| {
-            median(&reports.iter().filter_map(figure).collect::<Vec<_>>())
-        };
-        let latency = |report: &Report| report.operations.get(&operation)?.latency.clone();
-        Some(Cell {
-            per_second: of(&|report| Some(report.per_second))?,
-            p50_ms: of(&|report| Some(latency(report)?.p50_ms))?,
-            p99_ms: of(&|report| Some(latency(report)?.p99_ms))?,
-            server_us: of(&|report| report.server_cpu_us),
-            generator_us: of(&|report| report.generator_cpu_us),
-        })
-    }
-
-    fn show(&self) -> String {
-        let Cell { per_second, p50_ms, p99_ms, .. } = self;
-        format!("{per_second:.0} ({p50_ms:.2} / {p99_ms:.2})")
+/// The ratio to etcd that Plinth should reach.
+fn goal(row: (u64, &str, usize)) -> Option<f64> {
+    match row {
+        (HEADLINE_KEYS, _, 1) => Some(1.0),
+        (HEADLINE_KEYS, "get", 64) => Some(3.0),
+        (HEADLINE_KEYS, "put" | "compare-and-put", 64) => Some(1.5),
+        _ => None,
     }
 }
 
-/// Every cell of one system.
-fn figures(measured: &Measured) -> Vec<Value> {
-    let cells = measured.figures.iter().filter_map(|((case, connections), reports)| {
-        let cell = Cell::of(reports, case.operation)?;
-        Some(json!({
-            "system": measured.kind.as_str(), "operation": case.name,
-            "connections": connections, "per_second": cell.per_second, "p50_ms": cell.p50_ms,
-            "p99_ms": cell.p99_ms, "server_cpu_us": cell.server_us,
-        }))
-    });
-    cells.collect()
-}
-
-fn show(all: &[Measured]) -> String {
-    let find = |kind: Protocol| all.iter().find(|measured| measured.kind == kind);
-    let (etcd, plinth) = (find(Protocol::Etcd), find(Protocol::Plinth));
+fn show(figures: &[Figure]) -> String {
     let mut table = Table::new([
+        "keys",
         "operation",
-        "connections",
+        "clients",
         "etcd",
-        "plinth",
-        "plinth / etcd",
+        "Plinth",
+        "Plinth / etcd",
         "goal",
+        "storage lag",
         "etcd, µs CPU",
-        "plinth, µs CPU",
-        "generator, µs CPU",
-        "rust client",
-        "zookeeper",
+        "Plinth, µs CPU",
+        "Rust client",
+        "ZooKeeper",
     ]);
-    let absent = || "–".to_owned();
-    let number = |number: Option<f64>| number.map_or_else(absent, |number| format!("{number:.0}"));
-    for case in CASES {
-        for connections in case.connections.iter().copied() {
-            let cell = |measured: Option<&Measured>| {
-                Cell::of(measured?.figures.get(&(case, connections))?, case.operation)
-            };
-            let goal = GOALS.iter().find(|(operation, of, _)| {
-                (*operation, *of) == (case.operation, connections) && case.value_size == 100
-            });
-            let (etcd, plinth) = (cell(etcd), cell(plinth));
-            let ratio = match (&etcd, &plinth) {
-                (Some(etcd), Some(plinth)) => {
-                    format!("{:.2}", plinth.per_second / etcd.per_second)
-                }
-                _ => absent(),
-            };
-            let show = |cell: &Option<Cell>| cell.as_ref().map_or_else(absent, Cell::show);
-            let server = |cell: &Option<Cell>| number(cell.as_ref().and_then(|c| c.server_us));
-            table.row([
-                case.name.to_owned(),
-                connections.to_string(),
-                show(&etcd),
-                show(&plinth),
-                ratio,
-                goal.map_or_else(absent, |(_, _, times)| times.to_string()),
-                server(&etcd),
-                server(&plinth),
-                number(plinth.as_ref().and_then(|cell| cell.generator_us)),
-                show(&cell(find(Protocol::RustClient))),
-                show(&cell(find(Protocol::Zookeeper))),
-            ]);
-        }
+    let cell = |text: Option<String>| text.unwrap_or_else(|| "–".to_owned());
+    for row in figures.iter().map(Figure::row).collect::<BTreeSet<_>>() {
+        let [plinth, etcd, rust_client, zookeeper] = SYSTEMS.map(|kind| {
+            figure::median(
+                figures.iter().filter(|it| it.system == kind.as_str() && it.row() == row),
+            )
+        });
+        let ratio = plinth.zip(etcd).map(|(plinth, etcd)| plinth.per_second / etcd.per_second);
+        let is_valid = plinth.into_iter().chain(etcd).all(Figure::is_valid);
+        let verdict = goal(row).zip(ratio).map(|(goal, ratio)| {
+            format!("{goal}: {}", if is_valid && ratio >= goal { "met" } else { "**missed**" })
+        });
+        table.row([
+            row.0.to_string(),
+            row.1.to_owned(),
+            row.2.to_string(),
+            cell(etcd.map(Figure::rate)),
+            cell(plinth.map(Figure::rate)),
+            cell(ratio.map(|ratio| format!("{ratio:.2}"))),
+            cell(verdict),
+            cell(plinth.and_then(|plinth| plinth.lag).map(|lag| lag.to_string())),
+            cell(etcd.map(Figure::cpu)),
+            cell(plinth.map(Figure::cpu)),
+            cell(rust_client.map(Figure::rate)),
+            cell(zookeeper.map(Figure::rate)),
+        ]);
     }
-    let mut text = format!(
-        "{table}\nRequests a second (p50 / p99 in ms), a closed loop on one server: the leader, or \
-         Plinth's first gateway. Processor time is a request's, over all servers. Reads are \
-         linearizable, but for ZooKeeper's, which follow a sync; they and transactions (compare, put) are measured after a restart.\n"
-    );
-    for measured in all {
-        let name = measured.kind.as_str();
-        text.push_str(&format!(
-            "\n- {name}: {} MiB resident after the restart, shared pages counted once",
-            measured.resident_mib
-        ));
-        for case in &measured.missing {
-            text.push_str(&format!("\n- {name} has no {case}; it was left out"));
-        }
-        for ((case, connections), reports) in &measured.figures {
-            let errors: Vec<_> = reports.iter().flat_map(Report::errors).collect();
-            if !errors.is_empty() {
-                let case = case.name;
-                text.push_str(&format!("\n- {name}, {case}, {connections}: failed {errors:?}"));
-            }
-        }
-    }
-    text.push('\n');
-    text
+    let invalid = figures.iter().filter(|figure| !figure.is_valid());
+    format!(
+        "{table}\nRequests per second (p50 / p99 in ms) in a closed loop; etcd over gRPC. CPU time is \
+         per request: all servers + the load generator.\n{}",
+        invalid.map(|figure| format!("\n- Not valid: {figure}\n")).collect::<String>()
+    )
 }

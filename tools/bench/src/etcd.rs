@@ -1,4 +1,4 @@
-//! Three nodes of etcd with its defaults.
+//! Three nodes of etcd with its defaults, except for a larger storage quota.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,8 +11,8 @@ use tokio::time::{Instant, sleep};
 use crate::ports::kept_ports;
 use crate::processes::{Owned, kill_all};
 
-/// How long an election may take.
-const ELECTION: Duration = Duration::from_secs(60);
+/// How long a start and an election may take. etcd first rebuilds its index from all keys.
+const ELECTION: Duration = Duration::from_secs(300);
 /// Between two looks.
 const LOOK: Duration = Duration::from_millis(20);
 
@@ -55,6 +55,8 @@ impl Etcd {
                 &members,
                 "--initial-cluster-state",
                 "new",
+                // The default of 2 GiB would fill up with the history of a long run.
+                "--quota-backend-bytes=8589934592",
                 "--log-level",
                 "error",
             ]);

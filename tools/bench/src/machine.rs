@@ -20,6 +20,7 @@ pub(crate) fn describe(bench: &Bench) -> anyhow::Result<String> {
     let extent = bench.extent;
     let directory = bench.fresh("disk")?;
     let syncs = syncs_per_second(&directory)?;
+    std::fs::remove_dir_all(directory)?;
     let etcd = match &bench.etcd {
         Some(etcd) => first_line(Command::new(etcd).arg("--version")),
         None => "etcd not measured".to_owned(),
@@ -30,7 +31,7 @@ pub(crate) fn describe(bench: &Bench) -> anyhow::Result<String> {
          - {syncs:.0} appends of 4 KiB with fdatasync a second, one after the other\n\
          - load average at the start: {load}; figures count on a quiet machine only\n\
          - {plinth}; {etcd}; three nodes each on loopback, data on disk, the load generator beside\n\
-         - {keys} keys, values of 100 bytes, {seconds} s a figure, medians of {runs} runs\n",
+         - distinct random values of 100 bytes; {seconds} s per figure; runs per figure: {runs}\n",
         date = first_line(Command::new("date").args(["-u", "+%Y-%m-%d %H:%M UTC"])),
         cpus = std::thread::available_parallelism().map_or(0, usize::from),
         cpu = field("/proc/cpuinfo", "model name").unwrap_or_else(|| "processor".to_owned()),
@@ -39,8 +40,7 @@ pub(crate) fn describe(bench: &Bench) -> anyhow::Result<String> {
             .map_or(0, |kib| kib >> 10),
         kernel = first_line(Command::new("uname").arg("-sr")),
         load = load_average(),
-        plinth = first_line(Command::new(&bench.plinth).arg("--version")),
-        keys = extent.keys,
+        plinth = plinth_version(&bench.plinth)?,
         seconds = extent.measure.as_secs_f64(),
         runs = extent.runs,
     ))
@@ -62,6 +62,17 @@ fn syncs_per_second(directory: &Path) -> anyhow::Result<f64> {
         file.sync_data()?;
     }
     Ok(f64::from(SYNCS) / start.elapsed().as_secs_f64())
+}
+
+/// Includes the version of RocksDB, unless the executable predates `plinth version`.
+fn plinth_version(executable: &Path) -> anyhow::Result<String> {
+    let output = Command::new(executable).arg("version").output();
+    let output = output.with_context(|| format!("cannot run {}", executable.display()))?;
+    Ok(if output.status.success() {
+        String::from_utf8_lossy(&output.stdout).trim().replace('\n', " with ")
+    } else {
+        first_line(Command::new(executable).arg("--version"))
+    })
 }
 
 fn first_line(command: &mut Command) -> String {

@@ -1,22 +1,29 @@
 //! `make bench`: three nodes of Plinth, of etcd and of ZooKeeper on loopback, taking turns in one
 //! run, under the same load, and what comes of it as Markdown tables.
 //!
-//! - [`compare`]: throughput, latency and processor time by operation and connections.
+//! - [`compare`]: throughput, latency and processor time by data size, operation and clients.
 //! - [`costs`]: what TLS, users or another build cost.
 //! - [`starts`]: from empty directories, and from `kill -9` of everything, to the first commit.
 //! - [`failures`]: the longest gap in acknowledged commits when one process is killed.
+//! - [`large`]: `make test-large`, with more data than memory.
+//! - [`chart`]: throughput against data size.
 //!
 //! Absolute figures say something about the machine; the ratios are what is compared.
 
+mod chart;
 mod compare;
 mod costs;
 mod etcd;
 mod failures;
+mod figure;
+mod fill;
+mod large;
 mod machine;
 mod plinth;
 mod ports;
 mod processes;
 mod starts;
+mod status;
 mod system;
 mod table;
 mod zookeeper;
@@ -33,10 +40,10 @@ use plinth_runtime::Runtime;
 #[derive(Debug, Parser)]
 struct Cli {
     /// The executable of Plinth
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", env = "BENCH_PLINTH")]
     plinth: PathBuf,
     /// The executable of etcd; without it only Plinth is measured
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", env = "BENCH_ETCD")]
     etcd: Option<PathBuf>,
     /// The class path of ZooKeeper, for `compare`
     #[arg(long, value_name = "JARS")]
@@ -50,19 +57,48 @@ struct Cli {
     /// Where the figures are written as JSON
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
+    /// The directory for the chart and the figures that it is drawn from
+    #[arg(long, value_name = "DIR", default_value = "target/bench")]
+    output: PathBuf,
     /// A short run: less time, fewer keys, fewer repetitions
     #[arg(long, env = "BENCH_QUICK", value_parser = clap::builder::FalseyValueParser::new())]
     quick: bool,
     /// What to measure, separated by commas
-    #[arg(long, value_enum, value_delimiter = ',', env = "BENCH_PARTS",
-          default_values_t = [Part::Compare, Part::Costs, Part::Starts, Part::Failures])]
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        env = "BENCH_PARTS",
+        default_value = "headline,sizes,compare,costs,starts,failures"
+    )]
     parts: Vec<Part>,
+    /// The number of keys for `headline` [default: 2000000]
+    #[arg(long, env = "BENCH_KEYS", value_parser = positive())]
+    keys: Option<u64>,
+    /// How long each figure is measured [default: 30]
+    #[arg(long, env = "BENCH_SECONDS", value_parser = positive())]
+    seconds: Option<u64>,
+    /// How often each figure is measured; the median is reported
+    #[arg(long, env = "BENCH_RUNS", default_value_t = 1, value_parser = positive())]
+    runs: u64,
+    #[command(flatten)]
+    compare: compare::CompareArgs,
+    #[command(flatten)]
+    large: large::LargeArgs,
+}
+
+fn positive() -> clap::builder::RangedU64ValueParser {
+    clap::value_parser!(u64).range(1..)
 }
 
 /// A part of the benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Part {
-    /// The same load on all
+    /// GET, PUT and compare-and-put beside etcd, with 1 and 64 clients
+    Headline,
+    /// GET and PUT beside etcd at several data sizes
+    Sizes,
+    /// More operations and client counts, also on the Rust client and ZooKeeper
     Compare,
     /// TLS, users, another build
     Costs,
@@ -70,19 +106,24 @@ enum Part {
     Starts,
     /// One process killed at a time
     Failures,
+    /// The trial of `make test-large`
+    Large,
+    /// Only redraw the chart from saved figures
+    Chart,
 }
 
 /// How much is measured.
 #[derive(Clone, Copy, Debug)]
 struct Extent {
-    /// How many keys there are.
+    headline_keys: u64,
+    /// The number of keys for `compare` and `costs`.
     keys: u64,
     /// How long one figure is measured.
     measure: Duration,
     /// How long the load runs before.
     warm_up: Duration,
     /// How often a figure is measured; the median counts.
-    runs: usize,
+    runs: u64,
     /// How often a start is measured.
     starts: usize,
     /// How often each kind of process is killed.
@@ -91,18 +132,20 @@ struct Extent {
 
 impl Extent {
     const FULL: Extent = Extent {
-        keys: 100_000,
-        measure: Duration::from_secs(5),
-        warm_up: Duration::from_secs(1),
-        runs: 3,
+        headline_keys: compare::HEADLINE_KEYS,
+        keys: 200_000,
+        measure: Duration::from_secs(30),
+        warm_up: Duration::from_secs(2),
+        runs: 1,
         starts: 10,
         kills: 20,
     };
     const QUICK: Extent = Extent {
+        headline_keys: 200_000,
         keys: 5_000,
         measure: Duration::from_secs(2),
         warm_up: Duration::from_millis(500),
-        runs: 3,
+        runs: 1,
         starts: 3,
         kills: 3,
     };
@@ -116,6 +159,7 @@ struct Bench {
     zookeeper: Option<PathBuf>,
     before: Option<PathBuf>,
     data_dir: PathBuf,
+    output: PathBuf,
     extent: Extent,
 }
 
@@ -153,6 +197,8 @@ fn main() -> ExitCode {
 }
 
 async fn run(cli: Cli) -> anyhow::Result<()> {
+    let preset = if cli.quick { Extent::QUICK } else { Extent::FULL };
+    std::fs::create_dir_all(&cli.output)?;
     let bench = Bench {
         world: Runtime::real(),
         plinth: cli.plinth,
@@ -160,15 +206,34 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         zookeeper: cli.zookeeper,
         before: cli.before,
         data_dir: cli.data_dir,
-        extent: if cli.quick { Extent::QUICK } else { Extent::FULL },
+        output: cli.output,
+        extent: Extent {
+            headline_keys: cli.keys.unwrap_or(preset.headline_keys),
+            measure: cli.seconds.map_or(preset.measure, Duration::from_secs),
+            runs: cli.runs,
+            ..preset
+        },
     };
     let machine = machine::describe(&bench)?;
     println!("{machine}");
     let mut found = serde_json::Map::new();
     found.insert("machine".to_owned(), machine.lines().skip(2).collect());
-    for part in cli.parts {
+    let mut missed = 0;
+    for part in &cli.parts {
         let (name, figures) = match part {
-            Part::Compare => ("compare", compare::run(&bench).await?),
+            // These three run together, at the position of the first.
+            Part::Headline | Part::Sizes | Part::Compare if found.contains_key("compare") => {
+                continue;
+            }
+            Part::Headline | Part::Sizes | Part::Compare => {
+                ("compare", compare::run(&bench, &cli.compare, &cli.parts).await?)
+            }
+            Part::Chart => continue,
+            Part::Large => {
+                let (results, count) = large::run(&bench, &cli.large).await?;
+                missed += count;
+                ("large", results)
+            }
             Part::Costs => ("costs", costs::run(&bench).await?),
             Part::Starts => ("starts", starts::run(&bench).await?),
             Part::Failures => ("failures", failures::run(&bench).await?),
@@ -181,6 +246,8 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         }
     }
     println!("Load average at the end: {}.", machine::load_average());
+    chart::write(&bench.output)?;
+    anyhow::ensure!(missed == 0, "the large trial missed {missed} of its targets");
     std::fs::remove_dir_all(&bench.data_dir).ok();
     Ok(())
 }

@@ -52,7 +52,7 @@ impl System {
             Protocol::Plinth | Protocol::RustClient => {
                 System::Plinth(Plinth::start(&bench.world, &bench.plinth, directory)?)
             }
-            Protocol::Etcd => {
+            Protocol::Etcd | Protocol::EtcdGrpc => {
                 let executable = bench.etcd.as_deref().context("there is no etcd")?;
                 System::Etcd(Etcd::start(executable, directory)?)
             }
@@ -90,7 +90,7 @@ impl System {
     pub(crate) async fn settled(&mut self) -> anyhow::Result<()> {
         match self {
             System::Plinth(plinth) => plinth.settled().await.map(drop),
-            System::Etcd(etcd) => etcd.leader().await.map(drop),
+            System::Etcd(etcd) => etcd.all_healthy().await,
             System::Zookeeper(zookeeper) => zookeeper.leader().await.map(drop),
         }
     }

@@ -62,6 +62,12 @@ pub struct BenchArgs {
     /// Write every key once before anything else, so that reads find them
     #[arg(long)]
     pub fill: bool,
+    /// Write every key once, report how long that took, and exit
+    #[arg(long)]
+    pub fill_only: bool,
+    /// The order in which --fill and --fill-only write the keys
+    #[arg(long, value_enum, value_name = "ORDER", default_value_t)]
+    pub fill_order: FillOrder,
     /// The size of a value in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 100)]
     pub value_size: usize,
@@ -71,7 +77,7 @@ pub struct BenchArgs {
     /// How long a request may take, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 10.0, value_parser = seconds)]
     pub timeout: f64,
-    /// The same seed draws the same operations and keys
+    /// The same seed draws the same operations, keys and values
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
     /// Processes of the servers on this machine, separated by commas, to measure their processor time
@@ -94,6 +100,18 @@ pub enum BenchTarget {
     Zookeeper,
     /// etcd's HTTP/JSON gateway, version 3
     Etcd,
+    /// etcd's gRPC API, without TLS or authentication; the "connections" to one URL are streams of one connection
+    EtcdGrpc,
+}
+
+/// The order in which keys are filled.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub enum FillOrder {
+    /// Ascending
+    #[default]
+    Sorted,
+    /// Shuffled
+    Random,
 }
 
 /// A time in seconds, up to a day.

@@ -6,7 +6,8 @@ use bytes::Bytes;
 use http::{Method, StatusCode};
 use serde::Deserialize;
 
-use super::{END, Payload, Verdict, key_name};
+use super::{Request, Verdict};
+use crate::data::{END, Values, key_name};
 use crate::{Operation, RANGE, UPDATE};
 
 /// What a server speaks.
@@ -20,7 +21,7 @@ pub(super) enum HttpApi {
 
 /// A request without its headers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Request {
+pub(super) struct HttpRequest {
     /// The method.
     pub(super) method: Method,
     /// Path and query.
@@ -33,87 +34,78 @@ pub(super) struct Request {
 
 const JSON: Option<&str> = Some("application/json");
 
-/// The parts of a request about the keys of an [`Operation::Update`].
-fn each(first: u64, part: impl Fn(String) -> String) -> String {
-    let parts = (first..first + UPDATE).map(|key| part(key_name(key)));
-    parts.collect::<Vec<_>>().join(",")
+/// The elements of a JSON array, one for each key.
+fn each(keys: impl Iterator<Item = u64>, element: impl Fn(u64) -> String) -> String {
+    keys.map(element).collect::<Vec<_>>().join(",")
+}
+
+/// Names and values need no escaping in JSON.
+fn plinth_request(request: Request<'_>, values: Values) -> HttpRequest {
+    let get =
+        |path| HttpRequest { method: Method::GET, path, content_type: None, body: Bytes::new() };
+    let pair = |key| format!(r#"{{"key":"{}","value":"{}"}}"#, key_name(key), values.of(key));
+    let set = |key| format!(r#"{{"set":{}}}"#, pair(key));
+    let transaction = |body| post("/v1/transactions", body);
+    match request {
+        Request::One(Operation::Get, key) => get(format!("/v1/keys/{}", key_name(key))),
+        Request::One(Operation::Put, key) => HttpRequest {
+            method: Method::PUT,
+            path: format!("/v1/keys/{}", key_name(key)),
+            content_type: Some("application/octet-stream"),
+            body: values.of(key).into(),
+        },
+        Request::One(Operation::Transaction, key) => {
+            transaction(format!(r#"{{"checks":[{}],"mutations":[{}]}}"#, pair(key), set(key)))
+        }
+        Request::One(Operation::Range, key) => {
+            get(format!("/v1/keys?from={}&to={END}&limit={RANGE}", key_name(key)))
+        }
+        Request::One(Operation::Update, key) => {
+            let reads = each(key..key + UPDATE, |key| format!(r#"{{"key":"{}"}}"#, key_name(key)));
+            let sets = each(key..key + UPDATE, set);
+            transaction(format!(r#"{{"reads":[{reads}],"mutations":[{sets}]}}"#))
+        }
+        Request::PutAll(keys) => {
+            transaction(format!(r#"{{"mutations":[{}]}}"#, each(keys.iter().copied(), set)))
+        }
+    }
+}
+
+fn etcd_request(request: Request<'_>, values: Values) -> HttpRequest {
+    let name = |key| format!(r#""key":"{}""#, STANDARD.encode(key_name(key)));
+    let value = |key| format!(r#""value":"{}""#, STANDARD.encode(values.of(key)));
+    let get = |key| format!(r#"{{"requestRange":{{{}}}}}"#, name(key));
+    let put = |key| format!(r#"{{"requestPut":{{{},{}}}}}"#, name(key), value(key));
+    let (path, fields) = match request {
+        Request::One(Operation::Get, key) => ("/v3/kv/range", name(key)),
+        Request::One(Operation::Put, key) => {
+            ("/v3/kv/put", format!("{},{}", name(key), value(key)))
+        }
+        Request::One(Operation::Transaction, key) => {
+            let compare =
+                format!(r#"{},"target":"VALUE","result":"EQUAL",{}"#, name(key), value(key));
+            ("/v3/kv/txn", format!(r#""compare":[{{{compare}}}],"success":[{}]"#, put(key)))
+        }
+        Request::One(Operation::Range, key) => {
+            let end = STANDARD.encode(END);
+            ("/v3/kv/range", format!(r#"{},"range_end":"{end}","limit":{RANGE}"#, name(key)))
+        }
+        Request::One(Operation::Update, key) => {
+            let (gets, puts) = (each(key..key + UPDATE, get), each(key..key + UPDATE, put));
+            ("/v3/kv/txn", format!(r#""success":[{gets},{puts}]"#))
+        }
+        Request::PutAll(keys) => {
+            ("/v3/kv/txn", format!(r#""success":[{}]"#, each(keys.iter().copied(), put)))
+        }
+    };
+    post(path, format!("{{{fields}}}"))
 }
 
 impl HttpApi {
-    /// An operation on a key. Names and values need no escaping in JSON.
-    pub(super) fn request(self, operation: Operation, key: u64, payload: &Payload) -> Request {
-        let name = key_name(key);
+    pub(super) fn request(self, request: Request<'_>, values: Values) -> HttpRequest {
         match self {
-            HttpApi::Plinth => match operation {
-                Operation::Get => Request {
-                    method: Method::GET,
-                    path: format!("/v1/keys/{name}"),
-                    content_type: None,
-                    body: Bytes::new(),
-                },
-                Operation::Put => Request {
-                    method: Method::PUT,
-                    path: format!("/v1/keys/{name}"),
-                    content_type: Some("application/octet-stream"),
-                    body: payload.raw.clone(),
-                },
-                Operation::Transaction => {
-                    let value = &payload.text;
-                    let body = format!(
-                        r#"{{"checks":[{{"key":"{name}","value":"{value}"}}],"mutations":[{{"set":{{"key":"{name}","value":"{value}"}}}}]}}"#
-                    );
-                    post("/v1/transactions", body)
-                }
-                Operation::Range => Request {
-                    method: Method::GET,
-                    path: format!("/v1/keys?from={name}&to={END}&limit={RANGE}"),
-                    content_type: None,
-                    body: Bytes::new(),
-                },
-                Operation::Update => {
-                    let value = &payload.text;
-                    let reads = each(key, |name| format!(r#"{{"key":"{name}"}}"#));
-                    let sets = each(key, |name| {
-                        format!(r#"{{"set":{{"key":"{name}","value":"{value}"}}}}"#)
-                    });
-                    post(
-                        "/v1/transactions",
-                        format!(r#"{{"reads":[{reads}],"mutations":[{sets}]}}"#),
-                    )
-                }
-            },
-            HttpApi::Etcd => {
-                let name = STANDARD.encode(name);
-                let value = &payload.base64;
-                match operation {
-                    Operation::Get => post("/v3/kv/range", format!(r#"{{"key":"{name}"}}"#)),
-                    Operation::Put => {
-                        post("/v3/kv/put", format!(r#"{{"key":"{name}","value":"{value}"}}"#))
-                    }
-                    Operation::Transaction => post(
-                        "/v3/kv/txn",
-                        format!(
-                            r#"{{"compare":[{{"key":"{name}","target":"VALUE","result":"EQUAL","value":"{value}"}}],"success":[{{"requestPut":{{"key":"{name}","value":"{value}"}}}}]}}"#
-                        ),
-                    ),
-                    Operation::Range => {
-                        let end = STANDARD.encode(END);
-                        let body =
-                            format!(r#"{{"key":"{name}","range_end":"{end}","limit":{RANGE}}}"#);
-                        post("/v3/kv/range", body)
-                    }
-                    Operation::Update => {
-                        let reads = each(key, |name| {
-                            format!(r#"{{"requestRange":{{"key":"{}"}}}}"#, STANDARD.encode(name))
-                        });
-                        let puts = each(key, |name| {
-                            let name = STANDARD.encode(name);
-                            format!(r#"{{"requestPut":{{"key":"{name}","value":"{value}"}}}}"#)
-                        });
-                        post("/v3/kv/txn", format!(r#"{{"success":[{reads},{puts}]}}"#))
-                    }
-                }
-            }
+            HttpApi::Plinth => plinth_request(request, values),
+            HttpApi::Etcd => etcd_request(request, values),
         }
     }
 
@@ -155,8 +147,8 @@ impl HttpApi {
     }
 }
 
-fn post(path: &str, body: String) -> Request {
-    Request {
+fn post(path: &str, body: String) -> HttpRequest {
+    HttpRequest {
         method: Method::POST,
         path: path.to_owned(),
         content_type: JSON,
@@ -168,19 +160,15 @@ fn post(path: &str, body: String) -> Request {
 mod tests {
     use super::*;
 
-    fn payload() -> Payload {
-        let mut next = 0;
-        Payload::new(3, move || {
-            next += 1;
-            next
-        })
-    }
-
     #[test]
     fn every_operation_in_each_servers_form() {
         let show = |protocol: HttpApi, operation| {
-            let Request { method, path, body, .. } = protocol.request(operation, 7, &payload());
+            let values = Values { size: 12, seed: 1 };
+            let HttpRequest { method, path, body, .. } =
+                protocol.request(Request::One(operation, 7), values);
             format!("{method} {path} {}", String::from_utf8_lossy(&body))
+                .replace(&values.of(7), "TEXT")
+                .replace(&STANDARD.encode(values.of(7)), "BASE64")
         };
         let some = [Operation::Get, Operation::Put, Operation::Transaction, Operation::Range];
         let plinth = some.map(|operation| show(HttpApi::Plinth, operation));
@@ -188,8 +176,8 @@ mod tests {
             plinth,
             [
                 "GET /v1/keys/bench/0000000007 ",
-                "PUT /v1/keys/bench/0000000007 BCD",
-                r#"POST /v1/transactions {"checks":[{"key":"bench/0000000007","value":"BCD"}],"mutations":[{"set":{"key":"bench/0000000007","value":"BCD"}}]}"#,
+                "PUT /v1/keys/bench/0000000007 TEXT",
+                r#"POST /v1/transactions {"checks":[{"key":"bench/0000000007","value":"TEXT"}],"mutations":[{"set":{"key":"bench/0000000007","value":"TEXT"}}]}"#,
                 "GET /v1/keys?from=bench/0000000007&to=bench0&limit=100 ",
             ]
         );
@@ -198,8 +186,8 @@ mod tests {
             etcd,
             [
                 r#"POST /v3/kv/range {"key":"YmVuY2gvMDAwMDAwMDAwNw=="}"#,
-                r#"POST /v3/kv/put {"key":"YmVuY2gvMDAwMDAwMDAwNw==","value":"QkNE"}"#,
-                r#"POST /v3/kv/txn {"compare":[{"key":"YmVuY2gvMDAwMDAwMDAwNw==","target":"VALUE","result":"EQUAL","value":"QkNE"}],"success":[{"requestPut":{"key":"YmVuY2gvMDAwMDAwMDAwNw==","value":"QkNE"}}]}"#,
+                r#"POST /v3/kv/put {"key":"YmVuY2gvMDAwMDAwMDAwNw==","value":"BASE64"}"#,
+                r#"POST /v3/kv/txn {"compare":[{"key":"YmVuY2gvMDAwMDAwMDAwNw==","target":"VALUE","result":"EQUAL","value":"BASE64"}],"success":[{"requestPut":{"key":"YmVuY2gvMDAwMDAwMDAwNw==","value":"BASE64"}}]}"#,
                 r#"POST /v3/kv/range {"key":"YmVuY2gvMDAwMDAwMDAwNw==","range_end":"YmVuY2gw","limit":100}"#,
             ]
         );

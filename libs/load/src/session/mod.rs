@@ -1,5 +1,7 @@
 //! One client of a store: it carries out one operation at a time, in the store's protocol.
 
+mod etcd_grpc;
+mod grpc;
 mod http;
 mod http_api;
 mod rust_client;
@@ -7,16 +9,20 @@ mod zookeeper;
 
 use std::sync::Arc;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
 use plinth_client::Database;
 use plinth_runtime::{Runtime, Scope};
 use serde::Serialize;
-use tokio::sync::OnceCell;
+use tokio::sync::{Mutex, OnceCell};
+use tokio::time::timeout;
 
 use self::http_api::HttpApi;
+use crate::data::Values;
 use crate::{Load, Operation};
+
+/// The code of a request that got no connection, or lost it.
+pub(crate) const CONNECTION: &str = "connection";
+/// The code of a request that was not answered in time.
+pub(crate) const TIMEOUT: &str = "timeout";
 
 /// What a server speaks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -28,6 +34,8 @@ pub enum Protocol {
     RustClient,
     /// etcd's HTTP/JSON gateway, version 3.
     Etcd,
+    /// etcd's gRPC API. All clients of one URL share a connection.
+    EtcdGrpc,
     /// ZooKeeper's own protocol.
     Zookeeper,
 }
@@ -40,6 +48,7 @@ impl Protocol {
             Protocol::Plinth => "plinth",
             Protocol::RustClient => "rust-client",
             Protocol::Etcd => "etcd",
+            Protocol::EtcdGrpc => "etcd-grpc",
             Protocol::Zookeeper => "zookeeper",
         }
     }
@@ -64,99 +73,129 @@ impl<E: std::error::Error> From<E> for Disconnected {
     }
 }
 
-/// A key's name. All have the same length, so that requests do.
-fn key_name(number: u64) -> String {
-    format!("bench/{number:010}")
+/// A request, independent of the protocol. Keys are given by number.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Request<'a> {
+    One(Operation, u64),
+    /// A batch of an import.
+    PutAll(&'a [u64]),
 }
 
-/// The first key after all of them.
-const END: &str = "bench0";
-
-/// The bodies that all requests of a load share, made once.
-#[derive(Clone, Debug)]
-pub(crate) struct Payload {
-    raw: Bytes,
-    text: String,
-    base64: String,
+/// State that the sessions of a load share.
+pub(crate) struct Setup {
+    load: Load,
+    runtime: Runtime,
+    scope: Scope,
+    values: Values,
+    servers: Vec<Server>,
+    /// A program has one Rust client for all of its tasks.
+    database: OnceCell<Database>,
 }
 
-impl Payload {
-    /// A value of `size` bytes, printable and not compressible to nothing.
-    pub(crate) fn new(size: usize, mut random: impl FnMut() -> u8) -> Payload {
-        const ALPHABET: &[u8; 64] =
-            b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-        let text: String =
-            (0..size).map(|_| char::from(ALPHABET[usize::from(random() % 64)])).collect();
-        let base64 = STANDARD.encode(&text);
-        Payload { raw: Bytes::from(text.clone()), text, base64 }
+struct Server {
+    address: String,
+    channel: Mutex<Option<grpc::Channel>>,
+}
+
+impl Setup {
+    pub(crate) fn new(
+        runtime: &Runtime,
+        scope: &Scope,
+        load: Load,
+        addresses: Vec<String>,
+    ) -> Setup {
+        let server = |address| Server { address, channel: Mutex::default() };
+        Setup {
+            values: Values { size: load.value_size, seed: load.seed },
+            load,
+            runtime: runtime.clone(),
+            scope: scope.clone(),
+            servers: addresses.into_iter().map(server).collect(),
+            database: OnceCell::new(),
+        }
     }
 }
 
-/// What the sessions of a load share.
-pub(crate) struct Setup {
-    pub(crate) load: Load,
-    pub(crate) runtime: Runtime,
-    pub(crate) scope: Scope,
-    pub(crate) payload: Payload,
-    /// A program has one Rust client for all of its tasks.
-    pub(crate) database: OnceCell<Database>,
-}
-
-/// A client that connects when it must. An operation that fails or is dropped takes the connection with it.
+/// A client that connects on demand. A request that is interrupted discards the connection.
 pub(crate) struct Session {
     setup: Arc<Setup>,
-    address: String,
+    server: usize,
     connection: Option<Connection>,
 }
 
 enum Connection {
-    Http(http::Connection),
+    Http(http::Connection, HttpApi),
+    EtcdGrpc(grpc::Channel),
     RustClient(Database),
     Zookeeper(zookeeper::Connection),
 }
 
 impl Session {
-    pub(crate) fn new(setup: Arc<Setup>, address: String) -> Session {
-        Session { setup, address, connection: None }
+    /// Sessions are spread over the servers by their number.
+    pub(crate) fn new(setup: Arc<Setup>, number: usize) -> Session {
+        Session { server: number % setup.servers.len(), setup, connection: None }
     }
 
-    pub(crate) async fn send(
-        &mut self,
-        operation: Operation,
-        key: u64,
-    ) -> Result<Verdict, Disconnected> {
-        let setup = &*self.setup;
+    pub(crate) async fn send(&mut self, request: Request<'_>) -> Verdict {
+        match timeout(self.setup.load.timeout, self.exchange(request)).await {
+            Ok(Ok(verdict)) => verdict,
+            Ok(Err(Disconnected)) => Verdict::Failed(CONNECTION.to_owned()),
+            Err(_) => Verdict::Failed(TIMEOUT.to_owned()),
+        }
+    }
+
+    async fn exchange(&mut self, request: Request<'_>) -> Result<Verdict, Disconnected> {
+        let (setup, values) = (&*self.setup, self.setup.values);
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
-            None => Box::pin(connect(setup, &self.address)).await?,
+            None => Box::pin(connect(setup, &setup.servers[self.server])).await?,
         };
         let verdict = match &mut connection {
-            Connection::Http(http) => http.send(operation, key, &setup.payload).await?,
+            Connection::Http(http, api) => {
+                let (status, body) = http.send(api.request(request, values)).await?;
+                let verify = setup.load.verify && *api == HttpApi::Plinth && status.is_success();
+                match request {
+                    Request::One(Operation::Get, key) if verify && body != values.of(key) => {
+                        Verdict::Failed("wrong_value".to_owned())
+                    }
+                    Request::One(operation, _) => api.verdict(operation, status, &body),
+                    Request::PutAll(_) => api.verdict(Operation::Put, status, &body),
+                }
+            }
+            Connection::EtcdGrpc(channel) => etcd_grpc::send(channel, request, values).await?,
             Connection::RustClient(database) => {
-                Box::pin(rust_client::send(database, operation, key, setup)).await
+                Box::pin(rust_client::send(database, request, setup)).await
             }
-            Connection::Zookeeper(zookeeper) => {
-                zookeeper.send(operation, key, &setup.payload).await?
-            }
+            Connection::Zookeeper(zookeeper) => zookeeper.send(request, values).await?,
         };
-        self.connection = Some(connection);
+        if !matches!(&connection, Connection::Http(http, _) if http.is_closing) {
+            self.connection = Some(connection);
+        }
         Ok(verdict)
     }
 }
 
-async fn connect(setup: &Setup, address: &str) -> Result<Connection, Disconnected> {
-    let http = |api| http::Connection::open(setup, address, api);
+async fn connect(setup: &Setup, server: &Server) -> Result<Connection, Disconnected> {
+    let dial = || setup.runtime.network().connect(&server.address);
+    let http = |stream| http::Connection::new(stream, &server.address, setup.load.token.as_deref());
     Ok(match setup.load.protocol {
-        Protocol::Plinth => Connection::Http(http(HttpApi::Plinth).await?),
-        Protocol::Etcd => Connection::Http(http(HttpApi::Etcd).await?),
+        Protocol::Plinth => Connection::Http(http(dial().await?)?, HttpApi::Plinth),
+        Protocol::Etcd => Connection::Http(http(dial().await?)?, HttpApi::Etcd),
+        Protocol::EtcdGrpc => {
+            let mut shared = server.channel.lock().await;
+            let channel = match shared.take().filter(grpc::Channel::is_open) {
+                Some(channel) => channel,
+                None => grpc::Channel::open(&setup.scope, dial().await?),
+            };
+            Connection::EtcdGrpc(shared.insert(channel).clone())
+        }
         Protocol::RustClient => {
             let Load { urls, secret, timeout, .. } = &setup.load;
             let connect = || Database::connect(&setup.runtime, urls, secret.clone(), *timeout);
             Connection::RustClient(setup.database.get_or_try_init(connect).await?.clone())
         }
         Protocol::Zookeeper => {
-            let stream = setup.runtime.network().connect(address).await?;
-            Connection::Zookeeper(zookeeper::Connection::open(stream).await?)
+            Connection::Zookeeper(zookeeper::Connection::open(dial().await?).await?)
         }
     })
 }

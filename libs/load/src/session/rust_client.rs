@@ -4,16 +4,12 @@ use plinth_api::{ErrorCode, Problem};
 use plinth_client::{ClientError, Database, FirstRead, Isolation, RangeOptions, Transaction};
 use plinth_types::{Key, KeyRange, Mutation, Value};
 
-use super::{END, Setup, Verdict, key_name};
+use super::{Request, Setup, Verdict};
+use crate::data::{END, key_name};
 use crate::{Operation, RANGE, UPDATE};
 
-pub(super) async fn send(
-    database: &Database,
-    operation: Operation,
-    key: u64,
-    setup: &Setup,
-) -> Verdict {
-    attempt(database, operation, key, setup)
+pub(super) async fn send(database: &Database, request: Request<'_>, setup: &Setup) -> Verdict {
+    attempt(database, request, setup)
         .await
         .unwrap_or_else(|error| failed(Problem::from(error).code))
 }
@@ -24,23 +20,32 @@ fn failed(code: ErrorCode) -> Verdict {
 
 async fn attempt(
     database: &Database,
-    operation: Operation,
-    number: u64,
+    request: Request<'_>,
     setup: &Setup,
 ) -> Result<Verdict, ClientError> {
     let named = |number| Key::from(key_name(number).into_bytes());
-    let (key, value, within) =
-        (named(number), Value(setup.payload.raw.clone()), setup.load.timeout);
+    let value_of = |number| Value(setup.values.of(number).into());
+    let set = |number| Mutation::Set { key: named(number), value: value_of(number) };
+    let within = setup.load.timeout;
+    let (operation, number) = match request {
+        Request::One(operation, number) => (operation, number),
+        Request::PutAll(keys) => {
+            database.write(keys.iter().copied().map(set).collect(), within).await?;
+            return Ok(Verdict::Done);
+        }
+    };
+    let key = named(number);
     match operation {
         Operation::Get => {
             let found = database.get(&key, within).await?.value;
             Ok(found.map_or_else(|| failed(ErrorCode::KeyNotFound), |_| Verdict::Done))
         }
         Operation::Put => {
-            database.write(vec![Mutation::Set { key, value }], within).await?;
+            database.write(vec![set(number)], within).await?;
             Ok(Verdict::Done)
         }
         Operation::Transaction => {
+            let value = value_of(number);
             let compare_and_put = async |transaction: Transaction| {
                 if transaction.get(&key).await?.as_ref() != Some(&value) {
                     return Ok(failed(ErrorCode::CheckFailed));
@@ -58,7 +63,11 @@ async fn attempt(
             let keys: Vec<Key> = (number..number + UPDATE).map(named).collect();
             let update = async |transaction: Transaction| {
                 transaction.get_many(&keys, Isolation::Serializable).await?;
-                keys.iter().try_for_each(|key| transaction.set(key, &value)).map(|()| Verdict::Done)
+                for (number, key) in (number..).zip(&keys) {
+                    let value = value_of(number);
+                    transaction.set(key, &value)?;
+                }
+                Ok(Verdict::Done)
             };
             database.run_from(FirstRead::Cached, within, update).await
         }

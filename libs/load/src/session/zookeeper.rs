@@ -7,8 +7,9 @@ use bytes::{Buf as _, BufMut as _, Bytes};
 use plinth_runtime::Stream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 
-use super::{Disconnected, Payload, Verdict, key_name};
+use super::{Disconnected, Request, Verdict};
 use crate::Operation;
+use crate::data::{Values, key_name};
 
 const CREATE: i32 = 1;
 const GET_DATA: i32 = 4;
@@ -74,12 +75,16 @@ impl Connection {
 
     pub(super) async fn send(
         &mut self,
-        operation: Operation,
-        key: u64,
-        payload: &Payload,
+        request: Request<'_>,
+        values: Values,
     ) -> Result<Verdict, Disconnected> {
+        let (operation, key) = match request {
+            Request::One(operation, key) => (operation, key),
+            Request::PutAll(&[key]) => (Operation::Put, key),
+            Request::PutAll(_) => return Ok(Verdict::Failed("not_implemented".to_owned())),
+        };
         let path = format!("/{}", key_name(key).replace('/', "-"));
-        let set = |record: Record| record.bytes(&path).bytes(&payload.raw).int(ANY_VERSION);
+        let set = |record: Record| record.bytes(&path).bytes(values.of(key)).int(ANY_VERSION);
         let error = match operation {
             // A read after `sync` is the freshest that ZooKeeper has.
             Operation::Get => {
@@ -90,7 +95,7 @@ impl Connection {
             Operation::Put => {
                 let request = set(self.begin(SET_DATA));
                 match self.call(&[request]).await?.0 {
-                    NO_NODE => self.create(&path, payload).await?,
+                    NO_NODE => self.create(&path, &values.of(key)).await?,
                     error => error,
                 }
             }
@@ -115,8 +120,8 @@ impl Connection {
         })
     }
 
-    async fn create(&mut self, path: &str, payload: &Payload) -> Result<i32, Disconnected> {
-        let node = self.begin(CREATE).bytes(path).bytes(&payload.raw);
+    async fn create(&mut self, path: &str, value: &str) -> Result<i32, Disconnected> {
+        let node = self.begin(CREATE).bytes(path).bytes(value);
         let open_to_all = node.int(1).int(ALL_PERMISSIONS).bytes("world").bytes("anyone");
         Ok(self.call(&[open_to_all.int(0)]).await?.0)
     }

@@ -33,6 +33,13 @@ fn every_operation_succeeds_by_http_and_through_the_rust_client() -> Outcome {
         let succeeded = |operation| report["operations"][operation]["succeeded"].as_u64() > Some(0);
         ensure!(report["failed"] == 0 && operations.into_iter().all(succeeded), "{report}");
     }
+    let mut import = Command::new(executable()?);
+    import.args(["bench", "--fill-only", "--fill-order=random", "--keys=2500"]);
+    let imported = import.args(["--url", &cluster.ready.gateways[0]]).output()?;
+    ensure!(imported.status.success(), "{imported:?}");
+    let mut list = Command::new(executable()?);
+    list.args(["list", "bench/", "--keys-only", "--url", &cluster.ready.gateways[0]]);
+    ensure!(String::from_utf8(list.output()?.stdout)?.lines().count() == 2_500);
     let refused = bench("rust-client", "admin-token")?;
     let said = String::from_utf8_lossy(&refused.stderr);
     ensure!(!refused.status.success() && said.contains("secret"), "{said}");

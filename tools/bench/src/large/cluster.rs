@@ -1,0 +1,121 @@
+//! Three `plinth node` processes on loopback, each with its services in a memory cgroup.
+
+use std::cell::{Cell, RefCell};
+use std::convert::Infallible;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use tokio::time::sleep;
+
+use super::cgroup::{Cgroup, Parent};
+use crate::Bench;
+use crate::plinth::three_ports;
+use crate::processes::{Owned, kill_all};
+
+pub(super) const NEEDS_CGROUPS: &str =
+    "cannot limit the nodes' memory: the large trial needs root, or a delegated memory cgroup";
+const NAMES: [&str; 3] = ["node-1", "node-2", "node-3"];
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
+
+pub(super) struct Cluster {
+    pub(super) nodes: Vec<Node>,
+    pub(super) directory: PathBuf,
+}
+
+pub(super) struct Node {
+    pub(super) name: &'static str,
+    pub(super) url: String,
+    pub(super) directory: PathBuf,
+    command: RefCell<Command>,
+    process: Cell<Option<Owned>>,
+    pub(super) cgroup: Cgroup,
+    pub(super) peak_anonymous_bytes: Cell<Option<u64>>,
+}
+
+impl Cluster {
+    /// Creates the cluster's files and cgroups, but starts nothing.
+    pub(super) fn create(
+        bench: &Bench,
+        directory: PathBuf,
+        parent: &Parent,
+        memory_mib: u64,
+    ) -> anyhow::Result<Cluster> {
+        let gateways = three_ports(&bench.world)?;
+        let mut coordinators = gateways;
+        while coordinators.abs_diff(gateways) < 3 {
+            coordinators = three_ports(&bench.world)?;
+        }
+        let entry = |(name, port)| format!("coordinator-1@{name}=http://127.0.0.1:{port}");
+        let entries: Vec<String> = NAMES.iter().zip(coordinators..).map(entry).collect();
+        let mut init = Command::new(&bench.plinth);
+        init.args(["init", "--nodes", &NAMES.join(","), "--coordinators", &entries.join(",")]);
+        let output = init.arg("--dir").arg(&directory).output()?;
+        ensure!(output.status.success(), "plinth init failed: {output:?}");
+
+        let mut nodes = Vec::new();
+        for (name, port) in NAMES.into_iter().zip(gateways..) {
+            let cgroup = parent.create(name, memory_mib << 20).context(NEEDS_CGROUPS)?;
+            let mut command = cgroup.command(&bench.plinth);
+            command.args(["node", "--node", name, "--gateway-bind", &format!("127.0.0.1:{port}")]);
+            command.arg("--data-dir").arg(directory.join(name));
+            command.arg("--cluster-file").arg(directory.join("cluster.json"));
+            command.arg("--secret-file").arg(directory.join("secret"));
+            command.arg("--admin-token-file").arg(directory.join("admin-token"));
+            command.env("PLINTH_MEMORY", format!("{memory_mib}MiB"));
+            nodes.push(Node {
+                name,
+                url: format!("http://127.0.0.1:{port}"),
+                directory: directory.join(name),
+                command: command.into(),
+                process: Cell::default(),
+                cgroup,
+                peak_anonymous_bytes: Cell::default(),
+            });
+        }
+        Ok(Cluster { nodes, directory })
+    }
+
+    pub(super) fn start(&self) -> anyhow::Result<()> {
+        self.nodes.iter().try_for_each(Node::start)
+    }
+
+    pub(super) async fn kill(&self) -> anyhow::Result<()> {
+        futures::future::try_join_all(self.nodes.iter().map(Node::kill)).await.map(drop)
+    }
+
+    pub(super) fn processes(&self) -> Vec<u32> {
+        self.nodes.iter().flat_map(|node| node.cgroup.processes()).collect()
+    }
+
+    /// The kernel's own peak includes the page cache, which grows to any limit, so anonymous memory is sampled.
+    pub(super) async fn sample_memory(&self) -> Infallible {
+        loop {
+            for node in &self.nodes {
+                node.peak_anonymous_bytes.update(|peak| peak.max(node.cgroup.anonymous_bytes()));
+            }
+            sleep(SAMPLE_INTERVAL).await;
+        }
+    }
+}
+
+impl Node {
+    pub(super) fn start(&self) -> anyhow::Result<()> {
+        let log = self.directory.with_extension("log");
+        self.process.set(Some(Owned::spawn(&mut self.command.borrow_mut(), &log)?));
+        Ok(())
+    }
+
+    /// Sends SIGKILL to all of the node's processes, and waits until they are gone.
+    pub(super) async fn kill(&self) -> anyhow::Result<()> {
+        kill_all(&self.cgroup.processes()).await?;
+        self.process.set(None);
+        // The foreman may just have started a service, and threads outlive their process's main thread.
+        while !self.cgroup.processes().is_empty() {
+            kill_all(&self.cgroup.processes()).await?;
+            sleep(Duration::from_millis(5)).await;
+        }
+        Ok(())
+    }
+}
