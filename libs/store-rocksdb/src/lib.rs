@@ -13,6 +13,7 @@ mod log_file;
 mod mark;
 mod options;
 mod row_cache;
+mod statistics;
 mod store;
 mod writer;
 

@@ -206,6 +206,10 @@ impl Store for RocksStore {
         Ok(rows)
     }
 
+    fn row_groups(&self, table: Table) -> Result<Vec<plinth_store::RowGroup>, StoreError> {
+        crate::statistics::row_groups(&self.engine, table)
+    }
+
     fn write(
         &self,
         batch: Batch,

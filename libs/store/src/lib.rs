@@ -156,6 +156,17 @@ pub enum Direction {
 /// Keys and values, in the order of a scan.
 pub type Rows = Vec<(Bytes, Bytes)>;
 
+/// An engine's statistics of one part of a table, such as a file. Groups may overlap.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RowGroup {
+    /// The first and the last key, if known.
+    pub bounds: Option<(Bytes, Bytes)>,
+    /// Entries, including deletions and rows that have been overwritten.
+    pub entries: u64,
+    /// Entries that are deletions.
+    pub deletions: u64,
+}
+
 /// An ordered key-value store with tables, in one directory, held by one process.
 pub trait Store: Send + Sync {
     /// The value of a key.
@@ -176,6 +187,14 @@ pub trait Store: Send + Sync {
         direction: Direction,
         limit: usize,
     ) -> Result<Rows, StoreError>;
+
+    /// Returns approximate row counts without scanning the table; empty if the engine keeps none. May block.
+    ///
+    /// # Errors
+    /// [`StoreError::Corrupt`] or [`StoreError::Io`].
+    fn row_groups(&self, _table: Table) -> Result<Vec<RowGroup>, StoreError> {
+        Ok(Vec::new())
+    }
 
     /// Applies a batch atomically. Calls take effect in their order even if their futures are
     /// polled in another; the write is queued by the call itself, not by the first poll.

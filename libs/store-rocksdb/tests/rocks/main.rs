@@ -8,6 +8,7 @@ mod power;
 mod processes;
 mod room;
 mod version;
+mod statistics;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
