@@ -64,6 +64,22 @@ tests:
               summary: Only 250 transactions a second may begin.
               description: A storage or log can't keep up. `plinth status` names it.
 
+  - name: a damaged replica, even if it was rebuilt at once
+    interval: 15s
+    input_series:
+      - series: 'plinth_check_damaged_replicas{kind="differs"}'
+        values: 0 1 0x100
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: PlinthReplicaDamaged
+        exp_alerts:
+          - exp_labels: {severity: page, kind: differs}
+            exp_annotations:
+              summary: 'The replica check found damage: differs.'
+              description: '`/v1/check` names the replica. Check its hardware, and see docs/replica-check.md.'
+      - eval_time: 20m
+        alertname: PlinthReplicaDamaged
+
   - name: requests that fail, by the gateways' users and not by probes
     interval: 15s
     input_series:

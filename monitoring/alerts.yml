@@ -39,6 +39,14 @@ groups:
           summary: '{{ $labels.service }} on {{ $labels.node }} has a configuration that can not be used.'
           description: Its log names the reason. docs/persistent-configuration.md says what to do.
 
+      - alert: PlinthReplicaDamaged
+        # The window bridges recoveries, and keeps the alert up after a quick rebuild.
+        expr: max by (kind) (max_over_time(plinth_check_damaged_replicas[15m])) > 0
+        labels: {severity: page}
+        annotations:
+          summary: 'The replica check found damage: {{ $labels.kind }}.'
+          description: '`/v1/check` names the replica. Check its hardware, and see docs/replica-check.md.'
+
       - alert: PlinthProcessDown
         expr: up{job="plinth"} == 0
         for: 5m

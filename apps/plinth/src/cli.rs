@@ -1,6 +1,7 @@
 //! The command line.
 
 mod bench;
+mod check;
 mod configuration;
 mod drill;
 mod keys;
@@ -16,6 +17,7 @@ use plinth_types::{NodeId, ServiceKind, ServiceName, Zone};
 use crate::cluster_file::CoordinatorEntry;
 
 pub use bench::{BenchArgs, BenchTarget, FillOrder};
+pub use check::CheckArgs;
 pub use configuration::{
     ConfigAction, ConfigArgs, MembersAction, MembersArgs, NodesAction, NodesArgs, OrderArgs,
     RaiseArgs, SetArgs,
@@ -78,6 +80,8 @@ pub enum Command {
     Health(HealthArgs),
     /// Shows the cluster in one look
     Status(AskArgs),
+    /// Compares all replicas of the data; exits with 1 if one is damaged or unavailable
+    Check(CheckArgs),
     /// Shows the cluster's configuration, or changes its parameters or its format level
     Config(ConfigArgs),
     /// Shows who does what

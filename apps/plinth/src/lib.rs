@@ -6,6 +6,7 @@
 
 mod bench;
 mod certificates;
+mod check;
 pub mod cli;
 pub mod cluster_file;
 mod data_dir;
@@ -72,6 +73,7 @@ pub fn main(disk: MakeDisk) -> ExitCode {
         Command::Init(args) => init::init(args),
         Command::Health(args) => operator::health(args),
         Command::Status(args) => overview::status(args),
+        Command::Check(args) => check::check(args),
         Command::Config(args) => match &args.action {
             None => operator::ask(&args.ask, "/v1/config", None),
             Some(cli::ConfigAction::Set(set)) => operator::set(&args.ask, set),

@@ -14,6 +14,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::Instant;
 
+use crate::check::describe_size;
 use crate::cli::AskArgs;
 use crate::process::say;
 use crate::request::{ANSWER, failed, request, text};
@@ -80,6 +81,14 @@ impl Seen {
         let phase = status.phase.replace('_', " ");
         say("health", format!("{}; epoch {}, {phase}", status.health, status.epoch));
         say("nodes", self.nodes());
+        if let Some(director) = &status.director
+            && let Some(data) = director.data
+        {
+            let checked =
+                director.checked_unix_ms.map(|at| ago(self.unix_ms.saturating_sub(at) / 1_000));
+            let checked = checked.map(|ago| format!("; checked {ago} ago")).unwrap_or_default();
+            say("data", format!("about {}{checked}", describe_size(data.keys, data.bytes)));
+        }
         if let Some(traffic) = &self.traffic {
             say("reads", traffic.reads.to_string());
             say("writes", format!("{}, {:.0} conflicts/s", traffic.writes, traffic.conflicts));

@@ -65,6 +65,12 @@ pub struct Status {
     /// Storages that are being given a copy.
     #[serde(default)]
     pub copies: Vec<CopyProgress>,
+    /// The approximate amount of users' data; absent until the storages have reported it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub data: Option<DataEstimate>,
+    /// When the replica check last finished a pass.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checked_unix_ms: Option<u64>,
     /// Where there are fewer copies than there should be, where copies or logs share a zone, and which disks
     /// have too little room, in words.
     #[serde(default)]
@@ -88,6 +94,15 @@ pub struct RateStatus {
     /// Of the disks of logs and storages the one with the least room.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fullest_disk: Option<ServiceDisk>,
+}
+
+/// The approximate amount of users' data in one replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct DataEstimate {
+    /// The number of keys.
+    pub keys: u64,
+    /// Bytes of keys and values, before compression.
+    pub bytes: u64,
 }
 
 /// The disk of a service.

@@ -23,6 +23,7 @@
 //! | `epoch` | the appointment, what all parts of an epoch share, and what is told of it |
 //! | `config_commit` | a change of the configuration while the epoch lasts, each whole and durable before the next |
 //! | `distributor` | storage teams: which storage gets a copy, joins or leaves, and what each one is told |
+//! | `checker` | compares the replicas of each team, and estimates the size of the data |
 //! | `ratekeeper` | how many transactions may begin, and whether they may add data |
 //!
 //! Decisions are pure and apart from I/O: which logs count and when they are enough
@@ -40,6 +41,7 @@
 //! alone, and never takes silence for an answer: where something is lacking, it waits `stalled` and
 //! says so. Storages, gateways, foremen and coordinators are no cause to end an epoch.
 
+mod checker;
 mod config;
 mod config_commit;
 mod distributor;

@@ -153,6 +153,7 @@ fn routes() -> Routes<Gateway> {
         .merge(leases::routes())
         .merge(cluster::routes())
         .merge(nodes::routes())
+        .merge(crate::check::routes())
         .merge(members::routes())
         .merge(users::routes())
         .merge(issuers::routes())

@@ -12,6 +12,7 @@
 //! or is told to retry.
 
 mod admission;
+mod check;
 mod cluster;
 mod conditions;
 mod config;

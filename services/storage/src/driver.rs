@@ -16,6 +16,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use plinth_api::check::Checkpoint;
 use plinth_api::commit_proxy::LogPeer;
 use plinth_api::log::{KeepRequest, Kept};
 use plinth_api::storage::{
@@ -33,6 +34,7 @@ use tokio::time::Instant;
 use self::copies::{PageWrite, WaitingPage};
 use self::followers::Follower;
 use self::pull_pauses::Pause;
+use crate::check::CheckCommand;
 use crate::config::Limits;
 use crate::copy_client::Fetched;
 use crate::log_client::{Next, Pulled, Task};
@@ -68,6 +70,7 @@ pub(crate) enum Command {
     ShardConfig(ShardConfigQuery, Reply<ShardConfig>),
     Keep(Box<KeepRequest>, Reply<Nothing>),
     Kept(Reply<Kept>),
+    Check(CheckCommand),
     Status(Reply<Status>),
     /// A log has answered a pull.
     Pulled(Pulled),
@@ -101,6 +104,7 @@ impl Command {
             Command::Watch(_, reply) => drop(reply.send(Err(failure()))),
             Command::Changes(_, reply) => drop(reply.send(Err(failure()))),
             Command::ShardConfig(_, reply) => drop(reply.send(Err(failure()))),
+            Command::Check(command) => command.refuse(failure()),
             Command::Kept(reply) => drop(reply.send(Err(failure()))),
             Command::Status(reply) => drop(reply.send(Err(failure()))),
             Command::Page(_, reply) => drop(reply.send(Err(failure()))),
@@ -137,6 +141,8 @@ pub(crate) struct Driver {
     keeping: Option<Recorded>,
     /// What is wrong with the configuration on disk, until another one has taken its place.
     damage: Option<String>,
+    /// The state of the replica check, held for the next director.
+    checkpoint: Checkpoint,
     streams: BTreeMap<Tag, Stream>,
     /// What is durable, for those who pop.
     durable: BTreeMap<Tag, watch::Sender<Version>>,
@@ -210,6 +216,7 @@ impl Driver {
             keeping: kept.clone(),
             kept,
             damage,
+            checkpoint: Checkpoint::default(),
             streams: whole.chain(copies).collect(),
             durable: BTreeMap::new(),
             tasks: Vec::new(),
@@ -290,6 +297,13 @@ impl Driver {
             Command::Changes(request, reply) => self.follow_changes(request, reply),
             Command::ShardConfig(query, reply) => self.shard_config(query, reply),
             Command::Keep(request, reply) => self.keep(*request, reply),
+            Command::Check(command) => {
+                command.execute(
+                    &mut self.checkpoint,
+                    &self.store,
+                    self.context.runtime().is_real(),
+                );
+            }
             Command::Kept(reply) => {
                 let _ = reply.send(records::kept(self.kept.as_ref(), self.damage.as_deref()));
             }

@@ -13,8 +13,8 @@ use plinth_service::{
 };
 use utoipa_axum::routes;
 
-use crate::batched_reads;
 use crate::driver::Command;
+use crate::{batched_reads, check};
 
 /// Asks the driver.
 pub(crate) type Handle = Mailbox<Command>;
@@ -52,6 +52,9 @@ fn routes() -> Routes<Handle> {
             ErrorCode::FutureVersion,
             ErrorCode::Overloaded,
         ]))
+        .service(routes!(check::checksum).fails(FENCED).fails(STORED).fails(READ))
+        .service(routes!(check::estimate_size).fails(FENCED).fails(STORED).fails(READ))
+        .service(routes!(check::checkpoint).fails(&[ErrorCode::NotReady]))
         .service(routes!(keep).fails(FENCED).fails(STORED))
         .service(routes!(kept).fails(STORED).fails(&[ErrorCode::NotReady]))
         .observer(routes!(status).fails(&[ErrorCode::NotReady, ErrorCode::Damaged]))

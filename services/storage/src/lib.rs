@@ -30,6 +30,7 @@
 //! every log has dropped says so in `/readyz` and goes on asking.
 
 mod batched_reads;
+mod check;
 mod cleared;
 mod config;
 pub mod copy;

@@ -21,6 +21,7 @@ use crate::false_start::FalseStart;
 use crate::findings::Findings;
 use crate::history::History;
 use crate::inspector::inspect;
+use crate::invariants::replicas_are_identical;
 use crate::knobs;
 use crate::log;
 use crate::nemesis::Nemesis;
@@ -398,6 +399,8 @@ impl Seen {
         nemesis: Option<Nemesis>,
         simulated: Duration,
     ) -> anyhow::Result<Report> {
+        let alarm = replicas_are_identical::check_alarms(&self.world.faults().marks());
+        self.findings.report_all(replicas_are_identical::NAME, alarm);
         let (faults, done) =
             nemesis.map_or_else(Default::default, |nemesis| (nemesis.counts, nemesis.account));
         let (reads, epochs) = {
@@ -521,6 +524,7 @@ impl Users {
                 return Ok(());
             }
         }
+        self.world.faults().switch_on("director.small_chunks", When::OneIn(2));
         self.stage.send_replace(Stage::Working);
         let spawn = |(name, task)| scope.spawn(name, task);
         let working = self.workloads.start(&scene).into_iter().map(spawn);

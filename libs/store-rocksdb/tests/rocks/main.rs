@@ -7,8 +7,8 @@ mod full;
 mod power;
 mod processes;
 mod room;
-mod version;
 mod statistics;
+mod version;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -2,6 +2,7 @@
 //! [`crate::distributor::teams`] decides, one step at a time. Ends the epoch where the next one's logs would be spread
 //! better.
 
+mod activity;
 pub(crate) mod assignments;
 pub(crate) mod teams;
 
@@ -10,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use plinth_api::check::CheckStatus;
 use plinth_api::commit_proxy::Peer;
 use plinth_api::common::INFO;
 use plinth_api::director::CopyProgress;
@@ -19,6 +21,7 @@ use plinth_api::{Nothing, Target, log};
 use plinth_types::{Incarnation, NodeId, Pid, ServiceKind, ServiceRef, StoreId};
 use tokio::time::{Instant, sleep};
 
+use self::activity::{Activity, silent_majorities};
 use self::teams::{Advances, Leaving, LogSite, Step, View};
 use crate::config::{
     HEAVY_BACKLOG_BYTES, MAKE_LIMIT, PROBE_LIMIT, REPLICATION_PAUSE, REPLICATION_PERIOD,
@@ -32,6 +35,10 @@ use crate::epoch::plan::Plan;
 use crate::epoch::registry::Registry;
 use crate::epoch::standby::{Standby, standby};
 
+/// While most of a team is silent, its members take this many times `storage_lost_ms` to count as lost. The wait is
+/// finite because the remaining copy needs new replicas if they really are.
+const SILENT_MAJORITY_FACTOR: u32 = 10;
+
 /// What has been seen over time.
 #[derive(Default)]
 struct ReplicaHistory {
@@ -43,6 +50,8 @@ struct ReplicaHistory {
     whole: BTreeMap<StoreId, Instant>,
     /// How far newcomers' copies have come, and where one has stood still.
     advances: Advances,
+    activity: Activity,
+    last_look: Option<Instant>,
     /// Foremen that could not do what they were asked to, and until when they are left alone.
     unable: BTreeMap<NodeId, Instant>,
     /// Logs that stand by for good, as they are damaged. They count as if they were not there.
@@ -66,6 +75,8 @@ struct Observation {
     whole: BTreeMap<StoreId, Duration>,
     stalled: BTreeMap<StoreId, Duration>,
     backlogs: BTreeMap<StoreId, u64>,
+    busy: BTreeSet<StoreId>,
+    check: CheckStatus,
     /// Bytes that the fullest log holds; none where no log says so.
     held: Option<u64>,
     unable: BTreeSet<NodeId>,
@@ -83,6 +94,8 @@ impl Observation {
             whole: &self.whole,
             stalled: &self.stalled,
             backlogs: &self.backlogs,
+            busy: &self.busy,
+            check: &self.check,
             unable: &self.unable,
             unfit: &self.unfit,
             damaged: &self.damaged,
@@ -91,6 +104,14 @@ impl Observation {
 }
 
 impl ReplicaHistory {
+    /// Discounts most of the time since the previous look from the silence of these storages.
+    fn discount_silence(&mut self, stores: &BTreeSet<StoreId>, now: Instant) {
+        let elapsed = now - self.last_look.replace(now).unwrap_or(now);
+        for (_, since) in self.gone.iter_mut().filter(|(store, _)| stores.contains(store)) {
+            *since += elapsed - elapsed / SILENT_MAJORITY_FACTOR;
+        }
+    }
+
     /// Notes which storages answer, and tells for how long the others have been gone. One that ends soon after
     /// each start has been so since it ended first.
     fn note_gone(
@@ -253,22 +274,19 @@ async fn look(
         status.ok().filter(|status| status.store == store).map(|status| (store, status))
     });
     let statuses: BTreeMap<StoreId, Status> = join_all(asked).await.into_iter().flatten().collect();
-    let asked =
-        plan.recruits.logs.iter().map(|log| async move {
-            ctx.call(&log.peer, log::STATUS, &Nothing {}, PROBE_LIMIT).await
-        });
-    let mut backlogs: BTreeMap<StoreId, u64> = BTreeMap::new();
-    let mut held: Option<u64> = None;
-    for status in join_all(asked).await.into_iter().flatten() {
-        held = held.max(Some(log::bytes_of(&status.tags)));
-        for backlog in status.backlogs {
-            let most = backlogs.entry(backlog.store).or_default();
-            *most = (*most).max(backlog.bytes);
-        }
-    }
+    let LogBacklogs { reports, backlogs, held } = probe_logs(ctx, &plan).await;
     let now = Instant::now();
     let named = plan.storages();
-    processes.retain(|store, _| statuses.contains_key(store));
+    let popping = history.activity.record(&reports, now);
+    processes.retain(|store, _| statuses.contains_key(store) || popping.contains(store));
+    let mut busy =
+        silent_majorities(&plan.layout().storage_teams, |store| !statuses.contains_key(store));
+    history.discount_silence(&busy, now);
+    busy.extend(history.activity.progressing(
+        &reports,
+        plan.parameters().max_log_backlog_bytes,
+        now,
+    ));
     let gone = history.note_gone(&named, &processes, now);
     history.unable.retain(|_, until| *until > now);
     let whole = history.note_whole(&plan, &statuses, now);
@@ -290,6 +308,8 @@ async fn look(
         whole,
         stalled,
         backlogs,
+        busy,
+        check: ctx.check.borrow().clone().unwrap_or_default(),
         held,
         unable,
         unfit,
@@ -297,6 +317,34 @@ async fn look(
     };
     observed.stalled = history.advances.note(&observed.view(), now);
     observed
+}
+
+/// The data that the logs keep for storages.
+struct LogBacklogs {
+    reports: Vec<log::MemberBacklog>,
+    /// Each storage's largest backlog, in bytes.
+    backlogs: BTreeMap<StoreId, u64>,
+    /// Bytes in the fullest log.
+    held: Option<u64>,
+}
+
+async fn probe_logs(ctx: &EpochContext, plan: &Plan) -> LogBacklogs {
+    let asked =
+        plan.recruits.logs.iter().map(|log| async move {
+            ctx.call(&log.peer, log::STATUS, &Nothing {}, PROBE_LIMIT).await
+        });
+    let mut backlogs: BTreeMap<StoreId, u64> = BTreeMap::new();
+    let mut held: Option<u64> = None;
+    let mut reports = Vec::new();
+    for status in join_all(asked).await.into_iter().flatten() {
+        held = held.max(Some(log::bytes_of(&status.tags)));
+        for backlog in status.backlogs {
+            let most = backlogs.entry(backlog.store).or_default();
+            *most = (*most).max(backlog.bytes);
+            reports.push(backlog);
+        }
+    }
+    LogBacklogs { reports, backlogs, held }
 }
 
 fn storages_up(nodes: &Registry) -> Vec<(ServiceRef, StoreId, Pid)> {
@@ -489,6 +537,22 @@ async fn retire(ctx: &EpochContext, observed: &Observation, history: &mut Replic
 mod tests {
     use super::*;
     use crate::samples::service;
+
+    #[test]
+    fn silence_counts_for_a_tenth_while_most_of_the_team_is_silent() {
+        let teams = crate::samples::recorded().config.layout.storage_teams;
+        let named = BTreeMap::from([(StoreId(13), service("storage-1@node-3"))]);
+        let (mut history, start) = (ReplicaHistory::default(), Instant::now());
+        let mut gone = |second, silent: &[u128]| {
+            let now = start + Duration::from_secs(second);
+            history.discount_silence(
+                &silent_majorities(&teams, |store| silent.contains(&store.0)),
+                now,
+            );
+            history.note_gone(&named, &BTreeMap::new(), now)[&StoreId(13)].as_secs()
+        };
+        assert_eq!([gone(0, &[12, 13]), gone(100, &[12, 13]), gone(105, &[13])], [0, 10, 15]);
+    }
 
     /// It answers nearly always, but is unusable.
     #[test]

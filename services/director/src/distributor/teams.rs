@@ -39,6 +39,7 @@
 mod copy_progress;
 mod drain;
 mod logs;
+mod repair;
 mod view;
 
 use std::collections::BTreeMap;
@@ -185,7 +186,7 @@ pub(crate) fn next(view: &View<'_>) -> Option<Step> {
     if view.recorded.config.format_level < LEVEL.min(FORMAT_LEVEL) {
         return None;
     }
-    wanted(view)
+    repair::drop_damaged(view).map(Step::Change).or_else(|| wanted(view))
 }
 
 /// What may become of a newcomer, the best first.
@@ -243,7 +244,7 @@ fn lagging(view: &View<'_>) -> Option<Change> {
     let (store, service) = members.iter().find(|(store, _)| view.is_lagging(**store))?;
     let has_another = |team: &StorageTeam<ServiceRef>| {
         let mut others = team.members.iter().filter(|member| member.store != *store);
-        others.any(|other| view.is_current(other.store, team.tag) && !view.is_lagging(other.store))
+        others.any(|other| view.is_good_copy(other.store, team.tag))
     };
     view.teams_of(*store).all(has_another).then(|| {
         let what = match view.lacks_data(*store) {
@@ -259,7 +260,7 @@ fn lagging(view: &View<'_>) -> Option<Change> {
 /// or that shares its zone.
 fn surplus(view: &View<'_>) -> Option<Change> {
     view.recorded.config.layout.storage_teams.iter().find_map(|team| {
-        let is_whole = |store| view.is_current(store, team.tag) && !view.is_lagging(store);
+        let is_whole = |store| view.is_good_copy(store, team.tag);
         let zones = view.zones_of(team);
         let can_leave = |leaver: &&StorageMember<ServiceRef>| {
             let others = team.members.iter().filter(|member| member.store != leaver.store);

@@ -5,6 +5,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use plinth_api::check::CheckStatus;
 use plinth_api::commit_proxy::Peer;
 use plinth_api::director::Appointment;
 use plinth_api::{CallError, Endpoint, Nothing, Target, coordinator};
@@ -56,6 +57,8 @@ pub(crate) struct EpochContext {
     pub(crate) live: Live,
     /// Changes of the configuration that are asked for.
     pub(crate) changes: ChangeQueue,
+    /// The state of the replica check; `None` until it has been restored from the previous epoch.
+    pub(crate) check: watch::Sender<Option<CheckStatus>>,
     /// What a new cluster begins with.
     pub(crate) first_parameters: Arc<Parameters>,
     pub(crate) first_shards: Arc<ShardMap>,
@@ -94,6 +97,7 @@ impl EpochContext {
             live,
             meters,
             changes: handle.changes.clone(),
+            check: handle.check.clone(),
             first_parameters,
             first_shards: Arc::new(ShardMap::initial()),
             registry,

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use plinth_api::check::CheckStatus;
 use plinth_api::director::Dismissal;
 use plinth_service::Context;
 use plinth_types::Epoch;
@@ -19,6 +20,8 @@ pub(crate) struct DirectorHandle {
     pub(crate) progress: Arc<Progress>,
     pub(crate) live: Live,
     pub(crate) changes: ChangeQueue,
+    /// The state of the replica check; `None` until it has been restored from the previous epoch.
+    pub(crate) check: watch::Sender<Option<CheckStatus>>,
     appointed: watch::Sender<Option<Accepted>>,
     /// The highest epoch that it was asked to serve.
     highest: watch::Sender<Epoch>,
@@ -32,6 +35,7 @@ impl DirectorHandle {
             progress: Arc::default(),
             live: Live::new(),
             changes: ChangeQueue::new(),
+            check: watch::Sender::new(None),
             appointed: watch::Sender::new(None),
             highest: watch::Sender::new(Epoch::ZERO),
             dismissed: watch::Sender::new(None),

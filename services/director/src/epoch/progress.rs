@@ -3,7 +3,7 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use plinth_api::director::{CopyProgress, PhaseTime, RateStatus, Status};
+use plinth_api::director::{CopyProgress, DataEstimate, PhaseTime, RateStatus, Status};
 use plinth_system_config::{PhaseDuration, RecoveryPhase};
 use plinth_types::Epoch;
 
@@ -17,6 +17,9 @@ struct Timeline {
     phases: Vec<(RecoveryPhase, Duration, Option<Duration>)>,
     rate: Option<RateStatus>,
     copies: Vec<CopyProgress>,
+    data: Option<DataEstimate>,
+    checked_unix_ms: Option<u64>,
+    damage: Vec<String>,
     degraded: Vec<String>,
     disks: Vec<String>,
 }
@@ -59,6 +62,16 @@ impl Progress {
         timeline.phases.last().filter(|_| has_changed).map(|(phase, ..)| *phase)
     }
 
+    pub(crate) fn show_data(&self, data: DataEstimate) {
+        self.timeline().data = Some(data);
+    }
+
+    /// Shows the damaged replicas, and when the check last finished a pass.
+    pub(crate) fn show_check(&self, damage: Vec<String>, checked_unix_ms: Option<u64>) {
+        let mut timeline = self.timeline();
+        (timeline.damage, timeline.checked_unix_ms) = (damage, checked_unix_ms);
+    }
+
     /// How many transactions may begin.
     pub(crate) fn rate(&self, rate: RateStatus) {
         self.timeline().rate = Some(rate);
@@ -89,8 +102,16 @@ impl Progress {
             phase: phase.to_owned(),
             stalled: timeline.stalled.clone(),
             rate: timeline.rate.clone(),
+            data: timeline.data,
+            checked_unix_ms: timeline.checked_unix_ms,
             copies: timeline.copies.clone(),
-            degraded: timeline.degraded.iter().chain(&timeline.disks).cloned().collect(),
+            degraded: timeline
+                .degraded
+                .iter()
+                .chain(&timeline.disks)
+                .chain(&timeline.damage)
+                .cloned()
+                .collect(),
             phases: timeline
                 .phases
                 .iter()

@@ -5,6 +5,7 @@
 mod bench;
 mod bootstrap;
 mod changes;
+mod check;
 mod clients;
 mod configuration;
 mod copies;

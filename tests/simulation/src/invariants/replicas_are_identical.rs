@@ -23,6 +23,15 @@ pub fn check(replicas: &BTreeMap<String, Vec<KeyValue>>) -> Option<String> {
     })
 }
 
+/// Reports a difference that the cluster's own check has found. No simulated fault changes data silently, so it is either
+/// a false alarm or a bug that the repair would hide from the final comparison.
+#[must_use]
+pub fn check_alarms(marks: &BTreeMap<String, u64>) -> Option<String> {
+    let alarms = ["director.check.differs", "director.check.no_majority"];
+    let alarm = alarms.into_iter().find(|alarm| marks.contains_key(*alarm))?;
+    Some(format!("the replica check found a difference: {alarm}"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,6 +1,7 @@
 //! What users do, a workload a module. Each has an invariant of its own, and leaves what it did and
 //! saw in the history for the [`crate::invariants`].
 
+mod check;
 mod config;
 mod counters;
 mod members;
@@ -151,6 +152,7 @@ impl Workloads {
         if self.joins {
             tasks.push((MEMBERS, members::run(scene.clone()).boxed()));
         }
+        tasks.push(("check", check::run(scene.clone()).boxed()));
         tasks.push(("config", config::run(scene.clone()).boxed()));
         tasks.push(("stores", stores::run(scene.clone()).boxed()));
         tasks.push(("recorded", recorded::run(scene.clone()).boxed()));

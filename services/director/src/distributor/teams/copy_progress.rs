@@ -11,6 +11,11 @@ use tokio::time::Instant;
 use super::{Change, View};
 use crate::config::STALLED_PAUSE;
 
+/// A copy may pause for a second for each so many bytes that it has received, if that is longer than `storage_lost_ms`.
+/// A bulk load causes long compactions, and starting again would cost more than waiting.
+const GRACE_BYTES_PER_SECOND: u64 = 10_000_000;
+const MAX_GRACE: Duration = Duration::from_secs(600);
+
 /// What is on disk of a copy; nothing before the newcomer has taken up the epoch. What it has in memory
 /// would advance again after each of its ends.
 type Mark = Option<(Version, Option<CopyStatus>)>;
@@ -20,6 +25,8 @@ type Mark = Option<(Version, Option<CopyStatus>)>;
 pub(crate) struct Advances {
     /// How far they have come, and since when.
     marks: BTreeMap<(StoreId, Tag), (Mark, Instant)>,
+    /// The most bytes that each newcomer has reported. It stops reporting them before it has caught up.
+    copied: BTreeMap<StoreId, u64>,
     /// Nodes where one has stood still, and until when they get none.
     unfit: BTreeMap<NodeId, Instant>,
 }
@@ -42,9 +49,19 @@ impl Advances {
                 let since = if mark == known && !is_excused { since } else { now };
                 self.marks.insert(place, (mark, since));
                 let longest = stalled.entry(newcomer.store).or_default();
-                *longest = (*longest).max(now - since);
+                let copied = self.copied.entry(newcomer.store).or_default();
+                *copied = seen
+                    .and_then(|status| status.copying)
+                    .map_or(0, |copy| copy.bytes)
+                    .max(*copied);
+                if now - since
+                    >= Duration::from_secs(*copied / GRACE_BYTES_PER_SECOND).min(MAX_GRACE)
+                {
+                    *longest = (*longest).max(now - since);
+                }
             }
         }
+        self.copied.retain(|store, _| stalled.contains_key(store));
         stalled
     }
 

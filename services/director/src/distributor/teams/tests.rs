@@ -1,9 +1,11 @@
 mod copy_progress;
 mod drain;
+mod repair;
 
 use super::*;
 use crate::epoch::registry::Registry;
 use crate::samples::{node, pid, recorded, service, worker};
+use plinth_api::check::CheckStatus;
 use plinth_api::foreman::{NodeReport, Worker, WorkerState};
 use plinth_api::storage::{CopyStatus, Status, TagStatus};
 use plinth_system_config::Parameters;
@@ -19,6 +21,8 @@ struct Scene {
     whole: BTreeMap<StoreId, Duration>,
     stalled: BTreeMap<StoreId, Duration>,
     backlogs: BTreeMap<StoreId, u64>,
+    busy: BTreeSet<StoreId>,
+    check: CheckStatus,
     unable: BTreeSet<NodeId>,
     unfit: BTreeSet<NodeId>,
     damaged: BTreeSet<Incarnation>,
@@ -94,6 +98,8 @@ impl Scene {
             whole: BTreeMap::new(),
             stalled: BTreeMap::new(),
             backlogs: BTreeMap::new(),
+            busy: BTreeSet::new(),
+            check: CheckStatus::default(),
             unable: BTreeSet::new(),
             unfit: BTreeSet::new(),
             damaged: BTreeSet::new(),
@@ -124,6 +130,8 @@ impl Scene {
             whole: &self.whole,
             stalled: &self.stalled,
             backlogs: &self.backlogs,
+            busy: &self.busy,
+            check: &self.check,
             unable: &self.unable,
             unfit: &self.unfit,
             damaged: &self.damaged,

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use plinth_api::check::CheckStatus;
 use plinth_api::foreman::{Worker, WorkerState};
 use plinth_api::storage::{Status, TagStatus};
 use plinth_system_config::{NodeEntry, Recorded, StorageMember, StorageTeam};
@@ -12,6 +13,9 @@ use plinth_types::{
 
 use super::{Change, LAG, milliseconds};
 use crate::epoch::registry::Registry;
+
+/// A busy storage may be this many times `max_log_backlog_bytes` behind. The logs' disks need some bound.
+const BUSY_BACKLOG_FACTOR: u64 = 4;
 
 /// What the director sees of the storages at one moment.
 pub(crate) struct View<'a> {
@@ -29,6 +33,10 @@ pub(crate) struct View<'a> {
     pub(crate) stalled: &'a BTreeMap<StoreId, Duration>,
     /// Log bytes that each storage of the layout is behind.
     pub(crate) backlogs: &'a BTreeMap<StoreId, u64>,
+    /// Storages that are working through their backlog, or that are silent together with most of their team.
+    pub(crate) busy: &'a BTreeSet<StoreId>,
+    /// The findings of the replica check.
+    pub(crate) check: &'a CheckStatus,
     /// Nodes whose foremen could lately not make a storage.
     pub(crate) unable: &'a BTreeSet<NodeId>,
     /// Nodes where a copy has stood still.
@@ -159,8 +167,14 @@ impl View<'_> {
 
     /// Whether a storage is further behind than the logs should keep data for, or do.
     pub(super) fn is_lagging(&self, store: StoreId) -> bool {
-        self.lacks_data(store)
-            || self.backlog(store) > self.recorded.config.parameters.max_log_backlog_bytes
+        let factor = if self.busy.contains(&store) { BUSY_BACKLOG_FACTOR } else { 1 };
+        let limit = self.recorded.config.parameters.max_log_backlog_bytes.saturating_mul(factor);
+        self.lacks_data(store) || self.backlog(store) > limit
+    }
+
+    /// Whether a team can rely on this member when another one leaves.
+    pub(super) fn is_good_copy(&self, store: StoreId, tag: Tag) -> bool {
+        self.is_current(store, tag) && !self.is_lagging(store) && self.damage(store).is_none()
     }
 
     /// Whether a storage has lost what it had, and the logs have dropped it since.

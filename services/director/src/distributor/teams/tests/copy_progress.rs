@@ -121,3 +121,14 @@ fn nobody_is_given_up_while_there_is_nobody_to_copy_from() {
     copy.look(10);
     assert_eq!(copy.stalled(), 10);
 }
+
+#[test]
+fn a_large_copy_may_pause_for_longer() {
+    let mut copy = Copy::begin();
+    let copying = Some(CopyStatus { bytes: 2_500_000_000, ..CopyStatus::default() });
+    copy.see(1, Status { tags: vec![tag_status(0, None), tag_status(1, copying)], ..whole(21) });
+    copy.look(249);
+    assert_eq!(copy.scene.next(), None);
+    copy.look(1);
+    assert!(copy.step().ends_with("its copy has stood still for 250 s"));
+}

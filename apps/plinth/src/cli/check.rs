@@ -1,0 +1,16 @@
+//! The flags of `plinth check`.
+
+use clap::Args;
+
+use super::AskArgs;
+
+/// The flags of `plinth check`.
+#[derive(Args, Clone, Debug)]
+pub struct CheckArgs {
+    /// Which cluster to check
+    #[command(flatten)]
+    pub ask: AskArgs,
+    /// Slow the running check down to background speed instead of starting one
+    #[arg(long)]
+    pub cancel: bool,
+}

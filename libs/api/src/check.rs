@@ -1,0 +1,193 @@
+//! The replica check, which compares the members of each storage team, and estimates of the data's size.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use plinth_types::{Epoch, Key, KeyRange, ServiceRef, StoreId, Tag, Version};
+use serde::{Deserialize, Serialize};
+
+use crate::{Endpoint, Nothing};
+
+/// The most rows that one checksum covers.
+pub const CHECKSUM_ROWS: u32 = 16_384;
+
+/// Asks a storage for the checksum of the first rows of a range.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ChecksumRequest {
+    /// The caller's epoch.
+    pub epoch: Epoch,
+    /// The version to read at.
+    pub version: Version,
+    /// The keys.
+    pub range: KeyRange,
+    /// Stop after this many rows, or once they hold 256 times as many bytes. Clamped to between 1 and 16,384.
+    pub limit: u32,
+}
+
+/// An amount of data in one replica.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct DataSize {
+    /// Users' keys.
+    pub keys: u64,
+    /// Bytes of users' keys and values, before compression.
+    pub bytes: u64,
+    /// Stored rows, including internal ones such as the versions of keys.
+    pub rows: u64,
+}
+
+impl std::ops::AddAssign for DataSize {
+    fn add_assign(&mut self, other: DataSize) {
+        self.keys = self.keys.saturating_add(other.keys);
+        self.bytes = self.bytes.saturating_add(other.bytes);
+        self.rows = self.rows.saturating_add(other.rows);
+    }
+}
+
+/// The checksum of the first rows of a range. Replicas with the same data return the same value in every field.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Checksum {
+    /// CRC-32C of the keys and values, each preceded by its length.
+    pub crc: u32,
+    /// The amount of data covered.
+    pub size: DataSize,
+    /// The key to continue from; null at the end of the range.
+    pub next: Option<Key>,
+}
+
+/// Asks a storage how much data it holds.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct EstimateRequest {
+    /// The caller's epoch.
+    pub epoch: Epoch,
+    /// All ranges of users' keys that the storage holds.
+    pub ranges: Vec<KeyRange>,
+}
+
+/// The approximate amount of data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Estimate {
+    /// The amount.
+    pub size: DataSize,
+    /// True if the keys were few enough to count, false if the figures come from the engine's statistics.
+    pub counted: bool,
+}
+
+/// The way in which a replica failed the check, from the least to the most serious.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema,
+)]
+#[serde(rename_all = "snake_case")]
+pub enum DamageKind {
+    /// The replica's disk or engine returned an error.
+    Unreadable,
+    /// The replica differs from the majority of its team.
+    Differs,
+    /// The replicas differ, and no majority shows which is right.
+    NoMajority,
+}
+
+/// A replica that failed the check.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ReplicaDamage {
+    /// The storage.
+    pub service: ServiceRef,
+    /// The storage's directory.
+    pub store: StoreId,
+    /// The team in which the damage was found.
+    pub tag: Tag,
+    /// The most serious kind of damage found.
+    pub kind: DamageKind,
+    /// The first range that contains such damage.
+    pub range: KeyRange,
+}
+
+/// Names no keys, because status is visible to callers who may not read them.
+impl fmt::Display for ReplicaDamage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let ReplicaDamage { service, tag, .. } = self;
+        match self.kind {
+            DamageKind::Unreadable => write!(f, "{service} cannot read part of tag {tag}"),
+            DamageKind::Differs => write!(f, "{service} differs from the majority of tag {tag}"),
+            DamageKind::NoMajority => {
+                write!(f, "{service} differs from another replica of tag {tag}, with no majority")
+            }
+        }
+    }
+}
+
+/// A replica that was left out of part of a pass.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct SkippedReplica {
+    /// The storage.
+    pub service: ServiceRef,
+    /// The storage's directory.
+    pub store: StoreId,
+    /// The first error.
+    pub reason: String,
+}
+
+/// One pass over all keys.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct CheckPass {
+    /// When the pass started. Also identifies the pass.
+    pub started_unix_ms: u64,
+    /// When the pass finished; null while it runs.
+    pub finished_unix_ms: Option<u64>,
+    /// True if the pass runs at full speed, on request or because damage was found.
+    pub fast: bool,
+    /// Estimated progress, from 0 to 100.
+    pub percent: u32,
+    /// The key that the next comparison starts from.
+    pub position: Key,
+    /// The amount of data compared so far.
+    pub checked: DataSize,
+    /// The storages' estimate of the data when the pass started.
+    pub expected: Option<DataSize>,
+    /// Replicas that have passed every comparison since the pass started.
+    pub verified: BTreeSet<StoreId>,
+    /// Replicas that failed a comparison.
+    pub damaged: Vec<ReplicaDamage>,
+    /// Replicas that were down, too far behind, or running a release without checksums.
+    pub skipped: Vec<SkippedReplica>,
+}
+
+/// The state of the replica check.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct CheckStatus {
+    /// The pass in progress.
+    pub running: Option<CheckPass>,
+    /// The last pass that finished.
+    pub last: Option<CheckPass>,
+    /// Damaged replicas that are still members of a team.
+    pub damaged: Vec<ReplicaDamage>,
+}
+
+/// The state of the check, which storages hold in memory for the next epoch's director.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Checkpoint {
+    /// The epoch of the director that saved the state; 0 if none has.
+    pub epoch: Epoch,
+    /// Orders the checkpoints of one epoch.
+    pub sequence: u64,
+    /// The state.
+    pub status: CheckStatus,
+}
+
+/// Starts or cancels a pass at full speed.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct CheckSpeed {
+    /// True starts a fast pass unless one is running. False lets the running pass continue in the background.
+    pub fast: bool,
+}
+
+/// `POST /v1/checksums` at a storage. A change to the hash or to the rows that it covers needs a new path, or replicas
+/// would appear to differ during a rolling upgrade.
+pub const CHECKSUM: Endpoint<ChecksumRequest, Checksum> = Endpoint::post("/v1/checksums");
+/// `POST /v1/estimates` at a storage.
+pub const ESTIMATE: Endpoint<EstimateRequest, Estimate> = Endpoint::post("/v1/estimates");
+/// `PUT /v1/checkpoint` at a storage, which keeps and returns the newer of this checkpoint and its own.
+pub const CHECKPOINT: Endpoint<Checkpoint, Checkpoint> = Endpoint::put("/v1/checkpoint");
+/// `GET /v1/check` at the director or a gateway.
+pub const STATUS: Endpoint<Nothing, CheckStatus> = Endpoint::get("/v1/check");
+/// `PUT /v1/check` at the director.
+pub const SET_SPEED: Endpoint<CheckSpeed, CheckStatus> = Endpoint::put("/v1/check");

@@ -1,0 +1,117 @@
+//! Decides from one chunk's checksums which replicas are damaged. Pure.
+
+use plinth_api::check::{Checksum, DamageKind, DataSize, ReplicaDamage, SkippedReplica};
+use plinth_system_config::StorageMember;
+use plinth_types::{Key, KeyRange, ServiceRef, Tag};
+
+pub(super) type Member = StorageMember<ServiceRef>;
+
+/// A replica's response to a request for a checksum.
+pub(super) enum Response {
+    Checksum(Checksum),
+    Unreadable,
+    /// The request failed for a reason that says nothing about the data.
+    Unavailable(String),
+}
+
+/// The result of comparing one chunk.
+#[derive(Debug, Default)]
+pub(super) struct ChunkOutcome {
+    pub(super) size: DataSize,
+    /// The start of the next chunk; `None` at the end of the key space.
+    pub(super) next: Option<Key>,
+    pub(super) damaged: Vec<ReplicaDamage>,
+    pub(super) skipped: Vec<SkippedReplica>,
+}
+
+/// `responses` are in the order of `team`. A majority is one of the whole team, not of the members that responded.
+pub(super) fn vote(
+    tag: Tag,
+    range: &KeyRange,
+    team: &[Member],
+    responses: &[Response],
+) -> ChunkOutcome {
+    let checksums = responses.iter().filter_map(|response| match response {
+        Response::Checksum(checksum) => Some(checksum),
+        Response::Unreadable | Response::Unavailable(_) => None,
+    });
+    let checksums: Vec<&Checksum> = checksums.collect();
+    let votes = |checksum: &Checksum| checksums.iter().filter(|other| **other == checksum).count();
+    let majority = checksums.iter().copied().find(|checksum| votes(checksum) > team.len() / 2);
+    // Without a majority, advance only as far as every replica has read. Without any checksum there is no known key to
+    // continue from, so the rest of the shard is given up.
+    let shortest =
+        checksums.iter().copied().min_by_key(|checksum| (checksum.next.is_none(), &checksum.next));
+    let reference = majority.or(shortest);
+    let mut outcome = ChunkOutcome {
+        size: reference.map(|checksum| checksum.size).unwrap_or_default(),
+        next: reference.and_then(|checksum| checksum.next.clone()).or_else(|| range.to.clone()),
+        ..ChunkOutcome::default()
+    };
+    for (member, response) in team.iter().zip(responses) {
+        let StorageMember { store, service } = member.clone();
+        let kind = match response {
+            Response::Unavailable(reason) => {
+                outcome.skipped.push(SkippedReplica { service, store, reason: reason.clone() });
+                continue;
+            }
+            Response::Unreadable => DamageKind::Unreadable,
+            Response::Checksum(own) if Some(own) == majority || votes(own) == checksums.len() => {
+                continue;
+            }
+            Response::Checksum(_) if majority.is_some() => DamageKind::Differs,
+            Response::Checksum(_) => DamageKind::NoMajority,
+        };
+        let range = KeyRange { from: range.from.clone(), to: outcome.next.clone() };
+        outcome.damaged.push(ReplicaDamage { service, store, tag, kind, range });
+    }
+    outcome
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use plinth_api::check::DamageKind::{Differs, NoMajority, Unreadable};
+    use plinth_types::StoreId;
+
+    use super::*;
+    use crate::samples::service;
+
+    /// One character for each replica: `!` is unreadable, `?` is unavailable, and a letter is a checksum that ends at
+    /// that key, or at the end of the key space for `z`.
+    pub(in crate::checker) fn outcome(replicas: &str) -> ChunkOutcome {
+        let member =
+            |number| Member { store: StoreId(number), service: service("storage-1@node-1") };
+        let team: Vec<Member> = (0..replicas.len() as u128).map(member).collect();
+        let responses = replicas.bytes().map(|replica| match replica {
+            b'!' => Response::Unreadable,
+            b'?' => Response::Unavailable("down".to_owned()),
+            letter => Response::Checksum(Checksum {
+                crc: letter.into(),
+                size: DataSize { keys: 1, bytes: 10, rows: 2 },
+                next: (letter != b'z').then(|| Key::from(vec![letter])),
+            }),
+        });
+        vote(Tag(1), &KeyRange::all(), &team, &responses.collect::<Vec<_>>())
+    }
+
+    fn damaged(replicas: &str) -> Vec<(u128, DamageKind)> {
+        outcome(replicas).damaged.iter().map(|damage| (damage.store.0, damage.kind)).collect()
+    }
+
+    #[test]
+    fn only_a_majority_of_the_whole_team_outvotes_a_replica() {
+        for agreeing in ["a", "aaa", "aa?", "a??", "???"] {
+            assert_eq!(damaged(agreeing), [], "{agreeing}");
+        }
+        assert_eq!(damaged("aba"), [(1, Differs)]);
+        assert_eq!(damaged("a!"), [(1, Unreadable)]);
+        assert_eq!(damaged("ab?"), [(0, NoMajority), (1, NoMajority)]);
+        assert_eq!(damaged("aab??"), [(0, NoMajority), (1, NoMajority), (2, NoMajority)]);
+    }
+
+    #[test]
+    fn a_replica_that_lost_rows_does_not_make_the_pass_skip_them() {
+        assert_eq!(outcome("zbb").next, Some("b".into()));
+        assert_eq!(outcome("zcb").next, Some("b".into()));
+    }
+}

@@ -1,0 +1,94 @@
+//! Distinguishes busy storages from lost ones. Pure.
+//!
+//! An overloaded storage may miss the director's probes, but it still pops what it has made durable from the logs.
+//! Replacing it would add the load of a copy to a team that is already struggling.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use plinth_api::log::MemberBacklog;
+use plinth_system_config::StorageTeam;
+use plinth_types::{ServiceRef, StoreId, Tag, Version};
+use tokio::time::Instant;
+
+/// How long after its last pop a storage still counts as working through its backlog.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The highest version that each storage has popped of each tag, and when that was first seen.
+#[derive(Default)]
+pub(super) struct Activity(BTreeMap<(StoreId, Tag), (Version, Instant)>);
+
+impl Activity {
+    /// Records the logs' reports. Returns the storages that have popped since the previous call.
+    pub(super) fn record(&mut self, backlogs: &[MemberBacklog], now: Instant) -> BTreeSet<StoreId> {
+        let mut advanced = BTreeSet::new();
+        for backlog in backlogs {
+            let seen = self.0.entry((backlog.store, backlog.tag)).or_insert((backlog.popped, now));
+            if backlog.popped > seen.0 {
+                *seen = (backlog.popped, now);
+                advanced.insert(backlog.store);
+            }
+        }
+        advanced
+    }
+
+    /// Returns the storages that have recently popped every tag in which they are more than `limit` bytes behind.
+    pub(super) fn progressing(
+        &self,
+        backlogs: &[MemberBacklog],
+        limit: u64,
+        now: Instant,
+    ) -> BTreeSet<StoreId> {
+        let mut stores: BTreeSet<StoreId> = backlogs.iter().map(|backlog| backlog.store).collect();
+        for backlog in backlogs.iter().filter(|backlog| backlog.bytes > limit) {
+            if self
+                .0
+                .get(&(backlog.store, backlog.tag))
+                .is_none_or(|(_, at)| now - *at >= PROGRESS_TIMEOUT)
+            {
+                stores.remove(&backlog.store);
+            }
+        }
+        stores
+    }
+}
+
+/// Returns the silent members of teams in which most are silent. A common cause, such as overload or the director's own
+/// network, is then more likely than the loss of them all.
+pub(super) fn silent_majorities(
+    teams: &[StorageTeam<ServiceRef>],
+    is_silent: impl Fn(&StoreId) -> bool,
+) -> BTreeSet<StoreId> {
+    let majorities = teams.iter().filter_map(|team| {
+        let silent: Vec<StoreId> =
+            team.members.iter().map(|member| member.store).filter(&is_silent).collect();
+        (silent.len() > team.members.len() / 2).then_some(silent)
+    });
+    majorities.flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn popping_one_tag_shows_life_but_not_progress_in_another() {
+        let (store, mut activity, start) = (StoreId(1), Activity::default(), Instant::now());
+        let mut look = |second, system, user| {
+            let backlog = |tag, popped, bytes| MemberBacklog {
+                tag: Tag(tag),
+                store,
+                popped: Version(popped),
+                bytes,
+            };
+            let backlogs = [backlog(0, system, 0), backlog(1, user, 200)];
+            let now = start + Duration::from_secs(second);
+            let is_alive = activity.record(&backlogs, now).contains(&store);
+            (is_alive, activity.progressing(&backlogs, 100, now).contains(&store))
+        };
+        assert_eq!(look(0, 1, 1), (false, true));
+        assert_eq!(look(40, 2, 2), (true, true));
+        assert_eq!(look(80, 3, 2), (true, false));
+        assert_eq!(look(81, 3, 2), (false, false));
+    }
+}

@@ -1,0 +1,52 @@
+//! Decides when a replica that failed the check is rebuilt. Pure.
+//!
+//! The damaged member is dropped first, so that it neither serves reads nor becomes the source of the new copy. Its team
+//! is then one short and gets a new member in the usual way, on the same node if there is no better one. The old
+//! directory is kept until the team is complete again.
+
+use plinth_api::check::{CheckPass, DamageKind, ReplicaDamage};
+use plinth_system_config::StorageTeam;
+use plinth_types::{ServiceRef, StoreId};
+
+use super::{Change, View, replacing};
+
+impl View<'_> {
+    /// Returns the kind of damage that the check has found in a member.
+    pub(super) fn damage(&self, store: StoreId) -> Option<DamageKind> {
+        self.check.damaged.iter().find(|damage| damage.store == store).map(|damage| damage.kind)
+    }
+}
+
+/// Returns the change that drops a damaged member, if one can be dropped safely.
+pub(super) fn drop_damaged(view: &View<'_>) -> Option<Change> {
+    // Wait for a finished pass: a replica that is damaged in one range may hold the last good copy of another.
+    let pass = view.check.last.as_ref()?;
+    let droppable = pass.damaged.iter().filter(|damage| can_drop(view, pass, damage));
+    let mut changes = droppable.map(|damage| Change::Drop {
+        store: damage.store,
+        service: damage.service.clone(),
+        why: format!("the replica check found that {damage}"),
+    });
+    changes.find(|change| view.is_provable(change))
+}
+
+fn can_drop(view: &View<'_>, pass: &CheckPass, damage: &ReplicaDamage) -> bool {
+    let store = damage.store;
+    let is_worthwhile = match view.damage(store) {
+        Some(DamageKind::Differs) => true,
+        // An unreadable replica returns no wrong data, so it is better than none.
+        Some(DamageKind::Unreadable) => view.best_site(&replacing(view, store)).is_some(),
+        Some(DamageKind::NoMajority) | None => false,
+    };
+    let can_spare = |team: &StorageTeam<ServiceRef>| {
+        let mut others =
+            team.members.iter().map(|member| member.store).filter(|other| *other != store);
+        let has_good_copy = others
+            .clone()
+            .any(|other| pass.verified.contains(&other) && view.is_good_copy(other, team.tag));
+        // A copy taken from a second replica with wrong data would turn that data into the majority.
+        let could_spread = others.any(|other| view.damage(other) > Some(DamageKind::Unreadable));
+        team.members.len() >= view.copies(team.tag) && has_good_copy && !could_spread
+    };
+    is_worthwhile && view.members().contains_key(&store) && view.teams_of(store).all(can_spare)
+}

@@ -1,0 +1,78 @@
+//! Reads a range in small pages and hashes it.
+
+use plinth_api::check::{CHECKSUM_ROWS, Checksum, DataSize};
+use plinth_api::storage::{KeyValue, RangeAnswer, RangeRead, ReadAnswer, ReadRequest};
+use plinth_service::Failure;
+use plinth_types::{Epoch, Key, KeyRange, Version};
+
+use crate::driver::Command;
+use crate::http::Handle;
+
+/// A checksum's byte limit is its row limit times this.
+const BYTES_PER_ROW: u64 = 256;
+/// Rows in the first page. Later pages are sized from the rows seen so far.
+const FIRST_PAGE_ROWS: u64 = 16;
+const PAGE_ROWS: u64 = 500;
+const PAGE_BYTES: u64 = 128 << 10;
+
+/// Reads through the driver's mailbox.
+pub(super) struct Reader<'a> {
+    pub(super) handle: &'a Handle,
+    pub(super) epoch: Epoch,
+    /// `None` reads each page at the newest committed version.
+    pub(super) version: Option<Version>,
+}
+
+impl Reader<'_> {
+    pub(super) async fn read(
+        &self,
+        keys: Vec<Key>,
+        ranges: Vec<RangeRead>,
+    ) -> Result<ReadAnswer, Failure> {
+        let (version, newest) = (self.version.unwrap_or_default(), self.version.is_none());
+        let request = ReadRequest { epoch: self.epoch, version, newest, keys, ranges };
+        self.handle.ask(|reply| Command::Read(request, reply)).await
+    }
+
+    pub(super) async fn page(&self, range: KeyRange, limit: u32) -> Result<RangeAnswer, Failure> {
+        let mut answer =
+            self.read(Vec::new(), vec![RangeRead { range, limit, reverse: false }]).await?;
+        Ok(answer.ranges.pop().unwrap_or(RangeAnswer { items: Vec::new(), more: false }))
+    }
+
+    /// Hashes the first rows of a range. The limits are tested after each row, so the result does not depend on where
+    /// pages end, which may vary between replicas.
+    pub(super) async fn checksum(
+        &self,
+        mut range: KeyRange,
+        limit: u32,
+    ) -> Result<Checksum, Failure> {
+        let limit = u64::from(limit.clamp(1, CHECKSUM_ROWS));
+        let (mut crc, mut size, mut hashed) = (0, DataSize::default(), 0);
+        let mut page_rows = FIRST_PAGE_ROWS;
+        loop {
+            let page = self.page(range.clone(), page_rows.min(limit - size.rows) as u32).await?;
+            for KeyValue { key, value } in &page.items {
+                for part in [key.as_bytes(), value.as_bytes()] {
+                    crc = crc32c::crc32c_append(crc, &(part.len() as u64).to_be_bytes());
+                    crc = crc32c::crc32c_append(crc, part);
+                }
+                let bytes = (key.0.len() + value.0.len()) as u64;
+                hashed += bytes;
+                size.rows += 1;
+                if !key.is_system() {
+                    size.keys += 1;
+                    size.bytes += bytes;
+                }
+                if size.rows >= limit || hashed >= limit * BYTES_PER_ROW {
+                    return Ok(Checksum { crc, size, next: Some(key.successor()) });
+                }
+            }
+            match page.items.last().filter(|_| page.more) {
+                Some(last) => range.from = last.key.successor(),
+                None => return Ok(Checksum { crc, size, next: None }),
+            }
+            page_rows = (PAGE_BYTES * size.rows / hashed.max(1)).clamp(1, PAGE_ROWS);
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! `plinth check`, the rebuilding of damaged replicas, and the size of the data in status.
+
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context as _, ensure};
+use plinth_api::check::CheckPass;
+use plinth_api::coordinator::Recoveries;
+use plinth_storage::records::{TABLES, USER};
+use plinth_store::{Batch, Disk as _, Durability};
+use plinth_store_rocksdb::RocksDisk;
+use plinth_test_processes::cluster::Cluster;
+use plinth_test_processes::{eventually, executable, stores};
+use serde_json::json;
+
+use crate::Outcome;
+
+/// More than one chunk of a check, and more than a storage counts for an estimate.
+const KEYS: u64 = 20_000;
+
+fn plinth(cluster: &Cluster, args: &[&str]) -> anyhow::Result<String> {
+    let mut command = Command::new(executable()?);
+    command.args(args).args(["--url", cluster.gateway()?, "--admin-token-file"]);
+    let output = command.arg(cluster.directory().join("admin-token")).output()?;
+    ensure!(output.status.success(), "{output:?}");
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+fn import(cluster: &Cluster) -> Outcome {
+    for batch in 0..KEYS / 1_000 {
+        let set =
+            |number| json!({"set": {"key": format!("{batch:02}/{number:03}"), "value": "good"}});
+        let body = json!({"mutations": (0..1_000).map(set).collect::<Vec<_>>()});
+        let url = format!("{}/v1/transactions", cluster.gateway()?);
+        eventually("a commit", || {
+            Ok(cluster.http().post(&url).json(&body).send()?.error_for_status()?)
+        })?;
+    }
+    Ok(())
+}
+
+/// Changes a value behind the cluster's back, with valid block checksums.
+fn overwrite(store: &Path) -> Outcome {
+    tokio::runtime::Runtime::new()?.block_on(async {
+        let store = RocksDisk::default().open(store, &TABLES).await?;
+        ensure!(store.get(USER, b"00/500")?.is_some(), "the key is not durable");
+        let mut batch = Batch::new();
+        batch.put(USER, "00/500", "evil");
+        Ok(store.write(batch, Durability::Synced).await?)
+    })
+}
+
+fn three_replicas_agree(cluster: &Cluster) -> Outcome {
+    eventually("a check of three replicas", || {
+        let pass: CheckPass = serde_json::from_str(&plinth(cluster, &["check", "--json"])?)?;
+        ensure!(pass.verified.len() == 3, "{pass:?}");
+        ensure!((pass.checked.keys, pass.checked.bytes) == (KEYS, 10 * KEYS), "{pass:?}");
+        Ok(())
+    })
+}
+
+#[test]
+fn a_replica_with_a_wrong_value_is_found_and_rebuilt_without_a_spare_node() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    let cluster = Cluster::start(directory.path())?;
+    import(&cluster)?;
+    three_replicas_agree(&cluster)?;
+    let anonymous = cluster.http().get(format!("{}/v1/check", cluster.gateway()?)).send()?;
+    ensure!(anonymous.status() == 401, "{anonymous:?}");
+    cluster.stop()?;
+
+    overwrite(&stores::store(directory.path(), "storage-1", "node-2"))?;
+    let cluster = Cluster::start(directory.path())?;
+    eventually("an estimate without version rows", || {
+        let data = cluster.status()?.director.and_then(|it| it.data).context("no estimate")?;
+        ensure!(
+            data.keys.abs_diff(KEYS) < KEYS / 8 && data.bytes.abs_diff(10 * KEYS) < 2 * KEYS,
+            "{data:?}"
+        );
+        Ok(())
+    })?;
+    let status = plinth(&cluster, &["status"])?;
+    ensure!(status.contains(" keys, "), "{status}");
+    eventually("the replica is dropped", || {
+        // Fails unless the background pass has found the damage first.
+        let _ = plinth(&cluster, &["check"]);
+        let all: Recoveries = cluster.get_json("/v1/recoveries")?;
+        let mut changes = all.recoveries.iter().flat_map(|recovery| &recovery.changes);
+        ensure!(
+            changes
+                .any(|change| change.what.contains("storage-1@node-2 differs from the majority"))
+        );
+        Ok(())
+    })?;
+    three_replicas_agree(&cluster)?;
+    ensure!(cluster.get(cluster.gateway()?, "00/500")?.as_deref() == Some("good"));
+    cluster.stop()
+}
