@@ -5,15 +5,15 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use plinth_api::ErrorCode;
 
-use crate::{BODY_BUDGET, ByteBudget, Failure, HeldBytes, SMALL_BODY};
+use crate::{ByteBudget, Failure, HeldBytes, SMALL_BODY};
 
 /// What a service's users may send at a time. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Budget(ByteBudget);
 
 impl Budget {
-    pub(crate) fn new() -> Budget {
-        Budget(ByteBudget::new(BODY_BUDGET))
+    pub(crate) fn new(bytes: usize) -> Budget {
+        Budget(ByteBudget::new(bytes))
     }
 
     /// Nothing is held yet.
@@ -41,8 +41,9 @@ impl Share {
         let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
         let has = held.as_ref().map_or(0, HeldBytes::bytes);
         let Some(more) = self.budget.0.try_hold(bytes.saturating_sub(has)) else {
+            let limit = self.budget.0.bytes();
             let detail = format!(
-                "the requests that are under way here hold {BODY_BUDGET} bytes of bodies, which is \
+                "the requests that are under way here hold {limit} bytes of bodies, which is \
                  all there is room for: try again shortly"
             );
             return Err(Failure::new(ErrorCode::Overloaded, detail));
@@ -58,11 +59,11 @@ impl Share {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::BODY_LIMIT;
+    use crate::{BODY_BUDGET, BODY_LIMIT};
 
     #[test]
     fn large_bodies_share_what_there_is_and_small_ones_need_none_of_it() {
-        let budget = Budget::new();
+        let budget = Budget::new(BODY_BUDGET);
         let full: Vec<Share> = (0..BODY_BUDGET / BODY_LIMIT).map(|_| budget.share()).collect();
         for share in &full {
             share.hold(BODY_LIMIT / 2).expect("room");

@@ -18,7 +18,10 @@ use tokio::time::timeout;
 use crate::caller::{StateIsOpen, StateReads};
 use crate::context::{ClusterCell, Parts};
 use crate::serve::serve;
-use crate::{Context, Peers, Routes, Secrets, Sender, Transport, announce};
+use crate::shell::ShellOptions;
+use crate::{
+    BODY_BUDGET, BODY_LIMIT, Context, Peers, Routes, Secrets, Sender, Transport, announce,
+};
 
 /// The time that a service has to end by itself after it was asked to, where its main part waits
 /// for [`Context::stopping`].
@@ -129,6 +132,7 @@ pub struct Host {
     context: Context,
     guard: ScopeGuard,
     state_reads: StateReads,
+    body_bytes: usize,
 }
 
 impl std::fmt::Debug for Host {
@@ -168,6 +172,7 @@ impl Host {
             context: Context::new(parts),
             guard,
             state_reads: StateReads::default(),
+            body_bytes: BODY_BUDGET,
         })
     }
 
@@ -175,6 +180,13 @@ impl Host {
     #[must_use]
     pub fn with_state_reads(mut self, reads: StateReads) -> Host {
         self.state_reads = reads;
+        self
+    }
+
+    /// Limits the bytes of users' request bodies held at a time. One body of [`BODY_LIMIT`] always fits.
+    #[must_use]
+    pub fn with_body_budget(mut self, bytes: usize) -> Host {
+        self.body_bytes = bytes.max(BODY_LIMIT);
         self
     }
 
@@ -213,9 +225,11 @@ impl Host {
     /// A request's handler is dropped where it stands when its caller goes away; what must be
     /// finished belongs to a task of the scope.
     pub async fn run(self, routes: Routes, main: impl Future<Output = Exit>) -> Exit {
-        let Host { listener, context, guard, state_reads } = self;
+        let Host { listener, context, guard, state_reads, body_bytes } = self;
         let open = listener.local_addr().is_ok_and(|address| state_reads.open(address.ip()));
-        let exit = match routes.serve(context.clone(), StateIsOpen(open)) {
+        let is_loopback = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
+        let options = ShellOptions { state: StateIsOpen(open), is_loopback, body_bytes };
+        let exit = match routes.serve(context.clone(), options) {
             Ok((shell, links)) => {
                 let incarnation = context.pid().incarnation.0;
                 let _listed = context.runtime().neighbours().list(incarnation, links);

@@ -31,6 +31,7 @@ mod link;
 mod mailbox;
 mod monitor;
 mod pool;
+mod rebinding;
 mod request_metrics;
 mod router;
 mod routes;

@@ -8,12 +8,12 @@ use serde::de::DeserializeOwned;
 use utoipa::openapi::{InfoBuilder, OpenApi, OpenApiBuilder};
 use utoipa_axum::router::UtoipaMethodRouter;
 
-use crate::caller::{Access, StateIsOpen};
+use crate::caller::Access;
 use crate::document::{self, LazyDocument, Statuses};
 use crate::link::{LinkRoutes, LinkServer};
 use crate::request_metrics::RequestMetrics;
 use crate::router::{Handler, Router};
-use crate::shell::Shell;
+use crate::shell::{Shell, ShellOptions};
 use crate::{Answer, Context, docs, health};
 
 /// Routes that are made once a process, without their state. To declare them takes longer than all else
@@ -161,7 +161,7 @@ impl Routes<()> {
     pub(crate) fn serve(
         self,
         context: Context,
-        state: StateIsOpen,
+        options: ShellOptions,
     ) -> Result<(Arc<Shell>, Arc<LinkServer>), String> {
         let parts = self.parts();
         let metrics = RequestMetrics::new(context.metrics(), Statuses::of(&parts));
@@ -178,6 +178,6 @@ impl Routes<()> {
         if self.browsable {
             handlers.extend_from_slice(&docs::ROUTES.handlers);
         }
-        Ok((Arc::new(Shell::new(context, Router::new(handlers)?, metrics, state)), links))
+        Ok((Arc::new(Shell::new(context, Router::new(handlers)?, metrics, options)), links))
     }
 }

@@ -24,8 +24,9 @@ use tracing::{Instrument as _, Span};
 
 use crate::audit::{Asked, Audit};
 use crate::budget::{Budget, Share};
-use crate::caller::{Identity, StateIsOpen, identify};
+use crate::caller::{Access, Identity, StateIsOpen, identify};
 use crate::failure::{PROBLEM_JSON, code_of_status, document};
+use crate::rebinding::refuse_foreign_page;
 use crate::request_metrics::RequestMetrics;
 use crate::router::{Operation, Router, unhandled};
 use crate::{Caller, Context, Failure, KnownUser, SMALL_BODY};
@@ -105,6 +106,16 @@ impl RequestInfo {
     }
 }
 
+/// The shell's access rules and limits.
+#[derive(Clone, Copy)]
+pub(crate) struct ShellOptions {
+    pub(crate) state: StateIsOpen,
+    /// True if the service listens only on loopback.
+    pub(crate) is_loopback: bool,
+    /// Bytes of users' request bodies held at a time.
+    pub(crate) body_bytes: usize,
+}
+
 /// What the shell knows while it serves.
 pub(crate) struct Shell {
     context: Context,
@@ -112,7 +123,7 @@ pub(crate) struct Shell {
     served_by: Option<HeaderValue>,
     router: Router,
     metrics: Arc<RequestMetrics>,
-    state: StateIsOpen,
+    options: ShellOptions,
     /// What users' bodies may hold.
     budget: Budget,
     audit: Audit,
@@ -123,12 +134,12 @@ impl Shell {
         context: Context,
         router: Router,
         metrics: Arc<RequestMetrics>,
-        state: StateIsOpen,
+        options: ShellOptions,
     ) -> Shell {
         let service = context.service().to_string();
         let served_by = HeaderValue::try_from(&service).ok();
-        let (budget, audit) = (Budget::new(), Audit::new());
-        Shell { context, service, served_by, router, metrics, state, budget, audit }
+        let (budget, audit) = (Budget::new(options.body_bytes), Audit::new());
+        Shell { context, service, served_by, router, metrics, options, budget, audit }
     }
 
     /// The span of a request that belongs to a trace or begins one.
@@ -200,8 +211,18 @@ impl Shell {
         info: RequestInfo,
         span: &Span,
     ) -> Response {
-        if let Err(code) = operation.access.admit(info.caller, self.state) {
+        if let Err(code) = operation.access.admit(info.caller, self.options.state) {
             return Failure::new(code, operation.access.refusal()).into_response();
+        }
+        // Without a cluster secret, a page could claim any role by sending a header.
+        let is_unproven =
+            info.caller == Caller::Anonymous || self.context.secrets().cluster.is_none();
+        if self.options.is_loopback
+            && is_unproven
+            && operation.access != Access::Anyone
+            && let Err(failure) = refuse_foreign_page(&request, &self.context.pid().address)
+        {
+            return failure.into_response();
         }
         // Held until the answer: what a body was parsed into is as large as the body.
         let _share = info.share.clone();
