@@ -5,6 +5,7 @@
 //! | `attempt/` version | the attempts at commits that a batch committed, so that clients can tell later which took effect: see [`plinth_types::CommitAttempt`] |
 //! | `attempt/` version, random | the versionstamp: the same of one attempt, as earlier releases have it |
 //! | `id/` id | the versionstamp, then in JSON an [`Outcome`] and `written_ms`, the time in its expiry's key: what a caller's own id stands for |
+//! | `id/\xff` owner `/` id | the same record for an id that belongs to a user; ids sent to a gateway are UTF-8, so they never begin with `\xff` |
 //! | `expiry/` time, id | nothing: ids in the order in which they expire |
 //!
 //! Each id has one expiry: a commit that reuses an id, as may be done after it was given up, removes the
@@ -49,6 +50,18 @@ impl IdempotencyId {
         &self.0
     }
 
+    /// Returns this id in the namespace of `owner`, whose name must not contain `/`.
+    #[must_use]
+    pub fn owned_by(&self, owner: &str) -> IdempotencyId {
+        IdempotencyId([b"\xff", owner.as_bytes(), b"/", &self.0].concat())
+    }
+
+    /// Returns the range that holds the records of all ids of `owner`.
+    #[must_use]
+    pub fn rows_of(owner: &str) -> KeyRange {
+        KeyRange::of_prefix(&IdempotencyId(Vec::new()).owned_by(owner).key())
+    }
+
     pub(crate) fn key(&self) -> Key {
         below(IDS, &[&self.0])
     }
@@ -67,11 +80,29 @@ pub struct Outcome {
     pub answer: serde_json::Value,
 }
 
+/// The stored record of an idempotency id.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OutcomeRecord {
+    /// The commit that wrote the record.
+    pub versionstamp: Versionstamp,
+    /// The result of that commit's request.
+    pub outcome: Outcome,
+    /// True if [`Transaction::copy_outcome`](crate::Transaction::copy_outcome) wrote the record.
+    pub is_copy: bool,
+}
+
+impl OutcomeRecord {
+    pub(crate) fn from_value(value: &Value) -> Option<OutcomeRecord> {
+        let (versionstamp, outcome) = Outcome::from_value(value)?;
+        Some(OutcomeRecord { versionstamp, outcome, is_copy: Metadata::of(value)?.copy })
+    }
+}
+
 impl Outcome {
     /// As it is written, with room for the versionstamp before it.
-    pub(crate) fn to_value(&self, unix_ms: u64) -> Result<Value, serde_json::Error> {
+    pub(crate) fn to_value(&self, unix_ms: u64, copy: bool) -> Result<Value, serde_json::Error> {
         let mut bytes = vec![0; Versionstamp::LENGTH];
-        serde_json::to_writer(&mut bytes, &Written { outcome: self, written_ms: unix_ms })?;
+        serde_json::to_writer(&mut bytes, &Written { outcome: self, written_ms: unix_ms, copy })?;
         Ok(Value::from(bytes))
     }
 
@@ -88,12 +119,22 @@ struct Written<'a> {
     #[serde(flatten)]
     outcome: &'a Outcome,
     written_ms: u64,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    copy: bool,
 }
 
-/// When it was. Rows of earlier releases don't tell.
+/// The fields stored beside an outcome. Rows of earlier releases lack them.
 #[derive(Deserialize)]
-struct WrittenAt {
+struct Metadata {
     written_ms: Option<u64>,
+    #[serde(default)]
+    copy: bool,
+}
+
+impl Metadata {
+    fn of(value: &Value) -> Option<Metadata> {
+        serde_json::from_slice(value.as_bytes().get(Versionstamp::LENGTH..)?).ok()
+    }
 }
 
 fn below(kind: &[u8], parts: &[&[u8]]) -> Key {
@@ -109,9 +150,7 @@ pub(crate) fn expiries_before(unix_ms: u64) -> KeyRange {
 
 /// The key of the expiry that was written with what an id stands for.
 pub(crate) fn expiry_of(id: &IdempotencyId, value: &Value) -> Option<Key> {
-    let rest = value.as_bytes().get(Versionstamp::LENGTH..)?;
-    let WrittenAt { written_ms } = serde_json::from_slice(rest).ok()?;
-    written_ms.map(|at| id.expiry_key(at))
+    Metadata::of(value)?.written_ms.map(|at| id.expiry_key(at))
 }
 
 /// The key of the id that an expiry belongs to.
@@ -144,7 +183,7 @@ mod tests {
     fn an_outcome_is_found_as_it_was_written() {
         let answer = serde_json::json!({"reads": []});
         let outcome = Outcome { fingerprint: "f".to_owned(), answer };
-        let value = outcome.to_value(70_000).expect("json");
+        let value = outcome.to_value(70_000, false).expect("json");
         let found = Some((Versionstamp::default(), outcome));
         assert_eq!(Outcome::from_value(&value), found);
         assert_eq!(Outcome::from_value(&"short".into()), None);

@@ -36,7 +36,7 @@ pub use connection::ConnectError;
 pub use database::{Database, FirstRead, Freshness, Read, VersionedRead};
 pub use error::{ClientError, TransactionError};
 pub use expiry::{ATTEMPT_AGE, Ages, Forgetting, ID_AGE, forget_outcomes};
-pub use idempotency::{ID_LIMIT, IdempotencyId, Outcome};
+pub use idempotency::{ID_LIMIT, IdempotencyId, Outcome, OutcomeRecord};
 pub use lease_expiry::{LeaseExpiry, expire_leases};
 pub use range_reads::{RangeOptions, RangeResult};
 pub use selector::KeySelector;

@@ -1,6 +1,7 @@
 //! A transaction: reads at one version, writes kept here until the commit, and what conflicts.
 
 mod leases;
+mod outcomes;
 mod versions;
 
 use std::collections::BTreeMap;
@@ -15,7 +16,6 @@ use plinth_types::{
 
 use crate::attempts::Deadline;
 use crate::commit::Commit;
-use crate::idempotency::{IdempotencyId, Outcome, expiry_of, id_of_expiry};
 use crate::overlay::{Known, Overlay, apply};
 use crate::range_reads::RangeProgress;
 use crate::{ClientError, Database, KeySelector, RangeOptions, RangeResult};
@@ -352,57 +352,6 @@ impl Transaction {
     /// [`ClientError::InvertedRange`].
     pub fn add_write_conflict(&self, range: &KeyRange) -> Result<(), ClientError> {
         self.state(|state| state.conflict(range, |state| &mut state.writes))
-    }
-
-    /// What an idempotency id stands for: where a transaction with it was committed, and what it
-    /// came to. None where there is none yet.
-    ///
-    /// # Errors
-    /// As [`Transaction::get`].
-    pub async fn outcome(
-        &self,
-        id: &IdempotencyId,
-    ) -> Result<Option<(Versionstamp, Outcome)>, ClientError> {
-        let key = id.key();
-        let version = self.read_version().await?;
-        let value = self.database.get_at(version, &key, self.deadline).await?;
-        let reads = !self.database.shared.runtime.fault("client.id_not_read");
-        self.state(|state| {
-            state.has_read(reads.then(|| KeyRange::single(&key)))?;
-            state.has_looked_up = true;
-            state.expiries.extend(value.as_ref().and_then(|value| expiry_of(id, value)));
-            Ok::<_, ClientError>(())
-        })?;
-        Ok(value.and_then(|value| Outcome::from_value(&value)))
-    }
-
-    /// Whether it knows what became of earlier attempts with its idempotency id.
-    pub(crate) fn has_looked_up(&self) -> bool {
-        self.state(|state| state.has_looked_up)
-    }
-
-    /// Commits with the transaction what its idempotency id stands for. [`Transaction::outcome`]
-    /// must have said that it stands for nothing yet, or for nothing that matters any more.
-    ///
-    /// # Errors
-    /// [`ClientError::Limit`] where the outcome is too large to be kept.
-    pub fn set_outcome(&self, id: &IdempotencyId, outcome: &Outcome) -> Result<(), ClientError> {
-        let now = self.database.shared.runtime.unix_ms();
-        let value = outcome.to_value(now).map_err(|_| ClientError::Ended)?;
-        limit("what the idempotency id stands for", value.0.len(), VALUE_LIMIT)?;
-        self.state(|state| {
-            let place = state.stamp_place(StampPart::Value, value.as_bytes(), 0)?;
-            state.stamps.push(place);
-            state.is_marked = true;
-            state.mutations.push(Mutation::Set { key: id.key(), value });
-            // The expiry of what it stood for before would forget this one early.
-            let mut expiries = std::mem::take(&mut state.expiries);
-            expiries.retain(|expiry| id_of_expiry(expiry) == Some(id.key()));
-            state.mutations.extend(expiries.into_iter().map(|key| Mutation::Clear { key }));
-            let (key, value) = (id.expiry_key(now), Value::default());
-            state.mutations.push(Mutation::Set { key, value });
-            Ok(())
-        })
     }
 
     /// Commits. A transaction that changes nothing and adds no write conflict is committed without

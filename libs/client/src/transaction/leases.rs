@@ -40,6 +40,14 @@ pub struct Lease {
     pub renewed: Versionstamp,
 }
 
+impl Lease {
+    /// Returns the ranges that hold the records and key lists of all leases whose id begins with `prefix`.
+    #[must_use]
+    pub fn rows_of(prefix: &[u8]) -> [KeyRange; 2] {
+        [IDS, KEYS].map(|kind| KeyRange::of_prefix(&below(kind, &[prefix])))
+    }
+}
+
 /// Where a lease stands among those that last as long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Due {
@@ -85,10 +93,9 @@ fn record(id: LeaseId) -> Key {
     below(IDS, &[&id.0.to_be_bytes()])
 }
 
-fn keys_of(id: LeaseId) -> KeyRange {
+fn keys_of(id: LeaseId, keys: &KeyRange) -> KeyRange {
     let row = |key: &[u8]| below(KEYS, &[&id.0.to_be_bytes(), key]);
-    // Above every key of users.
-    KeyRange::new(row(b""), row(b"\xff"))
+    KeyRange::new(row(keys.from.as_bytes()), row(keys.to.as_ref().map_or(b"\xff", Key::as_bytes)))
 }
 
 impl Transaction {
@@ -158,18 +165,35 @@ impl Transaction {
     /// # Errors
     /// As [`Transaction::get_range`].
     pub async fn keys_of_lease(&self, id: LeaseId) -> Result<(Vec<Key>, bool), ClientError> {
-        let (keys, _, more) = self.leased_keys(id).await?;
+        self.keys_of_lease_in(id, &KeyRange::user_keys()).await
+    }
+
+    /// Returns the first 1,000 keys of a lease within `range`, and whether there may be more.
+    ///
+    /// # Errors
+    /// As [`Transaction::get_range`].
+    pub async fn keys_of_lease_in(
+        &self,
+        id: LeaseId,
+        range: &KeyRange,
+    ) -> Result<(Vec<Key>, bool), ClientError> {
+        let (keys, _, more) = self.leased_keys(id, range).await?;
         Ok((keys, more))
     }
 
     /// Keys that have a lease, and the rows that name those that had it.
-    async fn leased_keys(&self, id: LeaseId) -> Result<(Vec<Key>, Vec<Key>, bool), ClientError> {
+    async fn leased_keys(
+        &self,
+        id: LeaseId,
+        keys: &KeyRange,
+    ) -> Result<(Vec<Key>, Vec<Key>, bool), ClientError> {
         self.read_system_keys();
-        let range = keys_of(id);
+        let range = keys_of(id, keys);
+        let prefix_length = range.from.0.len() - keys.from.0.len();
         let options =
             RangeOptions { limit: REMOVED, limit_bytes: REMOVED_BYTES, ..RangeOptions::default() };
         let rows = self.get_range(&range, options).await?;
-        let named = rows.items.iter().map(|row| Key(row.key.0.slice(range.from.0.len()..)));
+        let named = rows.items.iter().map(|row| Key(row.key.0.slice(prefix_length..)));
         let named: Vec<Key> = named.collect();
         let leases: Vec<Key> = named.iter().map(Key::lease_row).collect();
         let found = self.get_many(&leases, Isolation::Snapshot).await?;
@@ -190,7 +214,7 @@ impl Transaction {
         if self.read_row(&due.key()).await?.is_none() {
             return Ok(false);
         }
-        let (keys, rows, more) = self.leased_keys(due.id).await?;
+        let (keys, rows, more) = self.leased_keys(due.id, &KeyRange::user_keys()).await?;
         for key in &keys {
             // A concurrent write to the key must not be lost.
             self.add_read_conflict(&KeyRange::single(key))?;
