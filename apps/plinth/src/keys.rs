@@ -275,7 +275,11 @@ pub(crate) fn delete(args: &DeleteArgs) -> Result<(), Stop> {
         mutations: vec![Change::Clear(Clearing { key: key.clone() })],
         ..TransactionRequest::default()
     };
-    match changed(&args.common, transaction) {
+    match changed(&args.common, transaction.clone()) {
+        // The check needs a read grant. A user who may only write deletes without learning whether the key existed.
+        Err(Stop::Refused(refused)) if refused.is(ErrorCode::Forbidden) => {
+            changed(&args.common, TransactionRequest { checks: Vec::new(), ..transaction })
+        }
         Err(Stop::Refused(refused)) if refused.is(ErrorCode::CheckFailed) => {
             Err(Stop::Missing(key))
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use plinth_api::users::{ListedUser, NewUser, UserToken, Users};
+use plinth_api::users::{ListedUser, NewUser, UserRemoved, UserToken, Users};
 use plinth_runtime::Runtime;
 use plinth_system_config::{Amendment, Grant, Permission};
 use plinth_types::{Key, UserName};
@@ -121,7 +121,10 @@ fn act(args: &AskArgs, action: &UserAction) -> Result<(), Refused> {
             amend(args, name, &amendment)
         }
         UserAction::Remove { name } => {
-            exchange(args, &format!("/v1/users/{name}"), &Sent::Delete, CHANGE)?;
+            let answer = exchange(args, &format!("/v1/users/{name}"), &Sent::Delete, CHANGE)?;
+            if let UserRemoved { warning: Some(warning) } = answer.read()? {
+                eprintln!("plinth: warning: {warning}");
+            }
             if !args.json {
                 say(&format_args!("{name} is removed: its tokens count no more"));
             }

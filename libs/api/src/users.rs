@@ -127,6 +127,14 @@ pub struct UserToken {
     pub token: Option<String>,
 }
 
+/// The response to `DELETE /v1/users/{name}`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct UserRemoved {
+    /// Present if this was the last user, so that the cluster is now open to everyone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
+}
+
 /// `PATCH /v1/users/{name}`.
 pub type AmendUser = Amendment;
 

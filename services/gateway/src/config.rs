@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use plinth_api::Target;
-use plinth_service::KnownCoordinators;
+use plinth_service::{BODY_BUDGET, KnownCoordinators};
 
 /// A gateway's configuration.
 #[derive(Clone, Debug)]
@@ -26,11 +26,15 @@ pub struct Config {
     pub transaction_bytes: usize,
     /// Bytes of keys and values that answers with more than one may have at a time, at least 40 MiB.
     pub answer_bytes: usize,
+    /// Bytes of changes that all range watches together may buffer or be fetching, at least 64 MiB.
+    pub watch_bytes: usize,
+    /// Bytes of large request bodies held at a time, at least 32 MiB.
+    pub body_bytes: usize,
 }
 
 impl Config {
     /// With a deadline of 5 s, 4,096 requests, 2,048 watches, 10,000 interactive transactions of
-    /// 256 MiB together, and 256 MiB of answers.
+    /// 256 MiB together, and 256 MiB each for responses, watches and request bodies.
     #[must_use]
     pub fn new(coordinators: Vec<Target>, foreman: Option<Target>) -> Config {
         let deadline = Duration::from_secs(5);
@@ -44,6 +48,8 @@ impl Config {
             transactions: 10_000,
             transaction_bytes: 256 << 20,
             answer_bytes: 256 << 20,
+            watch_bytes: 256 << 20,
+            body_bytes: BODY_BUDGET,
         }
     }
 }

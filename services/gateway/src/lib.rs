@@ -1,52 +1,34 @@
 //! The gateway: the public API.
 //!
-//! It keeps no state but the interactive transactions that were begun at it: any number of gateways
-//! serve the same cluster, and a client may talk to any of them. Reads are strictly serializable
-//! unless the caller wants less. A write is answered once it is committed; where an attempt's fate
-//! is not known it is settled by another one, so that a failure on the way is latency, and a write
-//! takes effect once. Keys from `\xff` on belong to the system: the administrator may read them,
-//! nobody writes them here.
+//! A gateway's only state is the interactive transactions begun at it, so a client may use any gateway of a cluster.
+//! Reads are strictly serializable unless the caller asks for less. A write is answered once it is committed, and
+//! takes effect once however often the gateway retries it.
 //!
-//! Requests for data that are under way, watches and interactive transactions are bounded in
-//! number, and the latter in bytes, as are answers with many values; a request over a limit waits
-//! or is told to retry.
+//! The handlers in `routes` take each data request through these stages:
+//!
+//! | module | job |
+//! |---|---|
+//! | `parse` | turns HTTP into the types of `request`, and refuses parameters and conditions that would be ignored |
+//! | `access` | authenticates the caller as a `Principal`, which carries its grants and limits |
+//! | `execute` | authorizes the request for that principal and runs it; knows nothing of HTTP |
+//! | `respond` | turns the result into HTTP |
+//!
+//! Handlers have no database. They reach data only through `execute::Scoped`, which requires a `Principal`, and only
+//! `access` can create one. Requests, watches, transactions and buffers are bounded by [`Config`].
 
-mod admission;
-mod check;
+mod access;
 mod cluster;
-mod conditions;
 mod config;
 mod execute;
-mod feed;
-mod forwarder;
-mod http;
-mod interactive;
-mod issuers;
-mod keys;
-mod leases;
-mod members;
-mod nodes;
-mod page;
-mod range_deletes;
-mod range_watches;
-mod ranges;
-mod readiness;
-mod request_names;
-mod requester;
-mod response_budget;
-mod sessions;
-mod signatures;
-mod signed_tokens;
-mod stored;
-mod transactions;
-mod users;
-mod values;
-mod watches;
+mod parse;
+mod request;
+mod respond;
+mod routes;
 
 pub use config::Config;
-pub use http::openapi;
+pub use routes::openapi;
 
-use plinth_client::{Database, expire_leases, forget_outcomes};
+use plinth_client::Database;
 use plinth_service::{Exit, Host, Serving, announce};
 
 /// Serves until it is asked to stop.
@@ -56,6 +38,7 @@ pub fn serve(host: Host, config: Config) -> Serving {
 }
 
 async fn run(host: Host, mut config: Config) -> Exit {
+    let host = host.with_body_budget(config.body_bytes);
     let context = host.context();
     if let Some(foreman) = config.foreman.clone() {
         config.coordinators = config.coordinators.with_news(announce(&context, foreman, None));
@@ -66,12 +49,8 @@ async fn run(host: Host, mut config: Config) -> Exit {
         context.peers().clone(),
         config.coordinators.clone(),
     );
-    forget_outcomes(context.scope(), database.clone());
-    let expiry = expire_leases(context.scope(), database.clone());
-    let gateway = http::Gateway::new(context.clone(), database, expiry, config);
-    gateway.show_serving();
-    gateway.know_users();
-    let routes = http::ROUTES.clone().with_state(gateway);
+    let gateway = routes::state::Gateway::start(context.clone(), database, config);
+    let routes = routes::ROUTES.clone().with_state(gateway);
     let main = async move {
         context.stopping().await;
         Exit::clean()

@@ -259,6 +259,25 @@ fn a_token_of_an_issuer_counts_for_as_long_as_the_issuer_and_its_user_do() -> Ou
 }
 
 #[test]
+fn the_delete_command_needs_only_a_write_grant() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    let cluster = Cluster::start(directory.path())?;
+    cluster.put(cluster.gateway()?, "a", "1")?;
+    let token = users(&cluster, &["add", "writer", "--write"])?;
+    everywhere(&cluster, Some(&token), "/v1/keys/a", 403)?;
+    let file = directory.path().join("writer-token");
+    std::fs::write(&file, token)?;
+    let mut delete = std::process::Command::new(executable()?);
+    let output = delete
+        .args(["delete", "a", "--url", cluster.gateway()?, "--token-file"])
+        .arg(file)
+        .output()?;
+    ensure!(output.status.success(), "{output:?}");
+    everywhere(&cluster, Some(&administrator(&cluster)?), "/v1/keys/a", 404)?;
+    cluster.stop()
+}
+
+#[test]
 fn a_user_stores_no_more_than_it_may_until_it_removes_something() -> Outcome {
     let directory = tempfile::tempdir()?;
     let cluster = Cluster::start(directory.path())?;

@@ -1,0 +1,157 @@
+//! Decides who a caller is and what that caller may do.
+//!
+//! [`Gatekeeper`] is the only source of a [`Principal`]. Until the gateway has learnt the cluster's users, it issues
+//! one only to the administrator and to services.
+
+mod authenticate;
+mod owner;
+mod principal;
+mod quota;
+mod rate;
+mod signatures;
+pub(crate) mod signed_tokens;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use plinth_api::ErrorCode;
+use plinth_client::{Database, Topology};
+use plinth_runtime::Runtime;
+use plinth_service::{Caller, Context, Failure, KnownUser};
+use plinth_system_config::ANONYMOUS;
+use tokio::time::{sleep, timeout};
+
+pub(crate) use authenticate::new_token;
+use authenticate::{Users, unknown};
+pub(crate) use owner::Owner;
+pub(crate) use principal::Principal;
+use principal::Role;
+use quota::Usage;
+use rate::RateLimiter;
+
+/// The identity that a request has proved.
+pub(crate) struct Credentials {
+    pub(crate) caller: Caller,
+    pub(crate) user: Option<KnownUser>,
+    /// The [`Owner`] for whom another gateway forwards the request. Trusted only from a service.
+    pub(crate) on_behalf_of: Option<String>,
+}
+
+/// Authenticates callers and tracks their use of rate limits and quotas.
+pub(crate) struct Gatekeeper {
+    runtime: Runtime,
+    database: Database,
+    users: Arc<Users>,
+    usage: Arc<Usage>,
+    rates: RateLimiter,
+}
+
+impl Gatekeeper {
+    /// Starts accepting users' tokens and measuring their storage.
+    pub(crate) fn start(context: &Context, database: Database) -> Gatekeeper {
+        let users = Arc::new(Users::default());
+        let usage = Usage::start(context.scope(), database.clone());
+        context.know_users({
+            let (users, database) = (Arc::clone(&users), database.clone());
+            move |token| users.find(&database, token)
+        });
+        Gatekeeper {
+            runtime: context.runtime().clone(),
+            database,
+            users,
+            usage,
+            rates: RateLimiter::default(),
+        }
+    }
+
+    /// Returns the principal for a request, waiting up to `within` to learn the users if necessary.
+    ///
+    /// # Errors
+    /// `unauthenticated` if a token is required, `not_ready` while the users are unknown.
+    pub(crate) async fn authenticate(
+        &self,
+        credentials: &Credentials,
+        within: Duration,
+    ) -> Result<Principal, Failure> {
+        let Credentials { caller, user, on_behalf_of } = credentials;
+        let role = match (user, caller, on_behalf_of) {
+            (Some(user), ..) => Role::User(user.clone()),
+            (None, Caller::Administrator, _) => Role::Administrator,
+            (None, Caller::Service, None) => Role::Service,
+            (None, Caller::Service, Some(name)) if Owner(name) == Owner::ADMINISTRATOR => {
+                Role::Administrator
+            }
+            (None, Caller::Service, Some(name)) => {
+                let topology = self.topology(within).await?;
+                Role::User(self.users.by_name(&topology, name).ok_or_else(unknown)?)
+            }
+            (None, Caller::User | Caller::Anonymous, _) => match self.database.topology() {
+                Some(topology) => self.anonymous(&topology)?,
+                None if self.runtime.fault("gateway.open_while_starting") => Role::Open,
+                None => self.anonymous(&*self.topology(within).await?)?,
+            },
+        };
+        let is_full = matches!(&role, Role::User(user) if self.usage.is_full(user));
+        Ok(Principal::new(role, is_full))
+    }
+
+    /// Counts a request against the principal's rate limit.
+    pub(crate) async fn throttle(&self, principal: &Principal) -> Result<(), Failure> {
+        if let Role::User(known) = principal.role()
+            && let Some(per_second) = known.user.requests_per_second
+            && let Err(penalty) = self.rates.count(&known.name, per_second)
+        {
+            Box::pin(sleep(penalty)).await;
+            let detail = format!("{} may send {per_second} requests a second here", known.name);
+            return Err(Failure::new(ErrorCode::Overloaded, detail));
+        }
+        Ok(())
+    }
+
+    /// Returns the principal with its current grants, for a watch that outlives changes to users.
+    pub(crate) fn refresh(&self, principal: &Principal) -> Result<Principal, Failure> {
+        let token = match principal.role() {
+            Role::Administrator | Role::Service => return Ok(principal.clone()),
+            Role::Open => None,
+            Role::User(known) => known.user.tokens.first(),
+        };
+        let topology = self.database.topology().ok_or_else(unknown)?;
+        let role = match token {
+            None => self.anonymous(&topology)?,
+            Some(token) => {
+                let user = self.users.find_hash(&topology, token, self.database.unix_ms());
+                Role::User(user.ok_or_else(|| {
+                    Failure::new(
+                        ErrorCode::Unauthenticated,
+                        "the token has expired or been revoked",
+                    )
+                })?)
+            }
+        };
+        Ok(Principal::new(role, false))
+    }
+
+    fn anonymous(&self, topology: &Topology) -> Result<Role, Failure> {
+        if topology.live.recorded.config.users.is_empty() {
+            return Ok(Role::Open);
+        }
+        self.users.by_name(topology, ANONYMOUS).map(Role::User).ok_or_else(|| {
+            Failure::new(
+                ErrorCode::Unauthenticated,
+                "this cluster has users: send a token as `Authorization: Bearer …`",
+            )
+        })
+    }
+
+    /// Returns the topology, which lists the users. A gateway that has just started waits up to `within` for it.
+    pub(crate) async fn topology(&self, within: Duration) -> Result<Arc<Topology>, Failure> {
+        if let Some(topology) = self.database.topology() {
+            return Ok(topology);
+        }
+        let mut layouts = self.database.layouts();
+        // Boxed to keep the future of every request small.
+        let known = Box::pin(timeout(within, layouts.wait_for(Option::is_some))).await;
+        let known = known.ok().and_then(|known| known.ok()?.clone());
+        known.ok_or_else(unknown)
+    }
+}

@@ -1,0 +1,204 @@
+//! An authenticated caller, and the rules for what it may do. No I/O.
+
+use plinth_api::ErrorCode;
+use plinth_api::leases::LeaseId;
+use plinth_service::{Failure, KnownUser};
+use plinth_system_config::Permission;
+use plinth_types::{Key, KeyRange, UserName};
+
+use super::owner::Owner;
+use crate::request::{Plan, range_of, system_key};
+
+/// An authenticated caller.
+#[derive(Clone, Debug)]
+pub(crate) struct Principal {
+    role: Role,
+    /// True if the user has reached its storage quota.
+    is_full: bool,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Role {
+    /// A caller without a token, in a cluster that is known to have no users.
+    Open,
+    /// A service, which has authorized whatever it forwards.
+    Service,
+    Administrator,
+    User(KnownUser),
+}
+
+impl Principal {
+    pub(super) const fn new(role: Role, is_full: bool) -> Principal {
+        Principal { role, is_full }
+    }
+
+    pub(super) const fn role(&self) -> &Role {
+        &self.role
+    }
+
+    /// Returns the user whose grants apply, or `None` if the caller may use all user keys.
+    fn restricted(&self) -> Option<&KnownUser> {
+        match &self.role {
+            Role::User(known) if !known.user.administers() => Some(known),
+            _ => None,
+        }
+    }
+
+    /// Returns the owner of the leases, idempotency keys and transactions that this caller creates.
+    pub(crate) fn owner(&self) -> Option<Owner<'_>> {
+        match &self.role {
+            Role::Open | Role::Service => None,
+            Role::Administrator => Some(Owner::ADMINISTRATOR),
+            Role::User(known) => Some(Owner(known.name.as_str())),
+        }
+    }
+
+    pub(crate) fn reads_system_keys(&self) -> bool {
+        match &self.role {
+            Role::Open | Role::Service => false,
+            Role::Administrator => true,
+            Role::User(known) => known.user.administers(),
+        }
+    }
+
+    /// Requires a permission on a whole range. Administrators may also read and watch system keys.
+    pub(crate) fn may(&self, permission: Permission, range: &KeyRange) -> Result<(), Failure> {
+        if !KeyRange::user_keys().covers(range) {
+            if permission == Permission::Write || !self.reads_system_keys() {
+                return Err(system_key());
+            }
+            let user = self.owner().map(|owner| owner.0);
+            tracing::info!(target: "plinth_audit", caller = %"Administrator", user, from = %range.from, "system keys read");
+        }
+        match self.restricted() {
+            Some(known) if !known.user.may(permission, range) => {
+                Err(refused(&known.name, permission, &range.from))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Requires a permission on at least one prefix.
+    pub(crate) fn may_somewhere(&self, permission: Permission) -> Result<(), Failure> {
+        match self.restricted() {
+            Some(known) if !known.user.may_somewhere(permission) => {
+                Err(refused(&known.name, permission, &Key::default()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Requires write grants for all mutations of a plan.
+    pub(crate) fn may_change(&self, plan: &Plan) -> Result<(), Failure> {
+        // Avoid building the ranges. The transaction itself refuses writes to system keys.
+        if self.restricted().is_none() {
+            return Ok(());
+        }
+        plan.write_ranges().try_for_each(|range| self.may(Permission::Write, &range))
+    }
+
+    /// Requires free space in the storage quota.
+    pub(crate) fn may_store(&self) -> Result<(), Failure> {
+        let (Role::User(known), true) = (&self.role, self.is_full) else { return Ok(()) };
+        let (name, limit) = (&known.name, known.user.storage_bytes.unwrap_or_default());
+        let detail = format!(
+            "{name} has stored its quota of {limit} bytes in keys, leases and idempotency keys: remove some keys, \
+             or ask the administrator for more"
+        );
+        Err(Failure::new(ErrorCode::LimitExceeded, detail).with("limit", limit))
+    }
+
+    /// Refuses a lease that belongs to the administrator or to another of `users`.
+    pub(crate) fn may_use_lease<'a>(
+        &self,
+        id: LeaseId,
+        users: impl Iterator<Item = &'a UserName>,
+    ) -> Result<(), Failure> {
+        let Some(known) = self.restricted() else { return Ok(()) };
+        let mut owners = users.map(|name| Owner(name.as_str())).chain([Owner::ADMINISTRATOR]);
+        if Owner(known.name.as_str()).owns(id) || !owners.any(|owner| owner.owns(id)) {
+            return Ok(());
+        }
+        Err(Failure::new(ErrorCode::Forbidden, format!("lease {id} belongs to another user")))
+    }
+
+    /// Refuses an interactive transaction that another owner began.
+    pub(crate) fn may_use_transaction(&self, owner: Option<Owner<'_>>) -> Result<(), Failure> {
+        if self.restricted().is_none() || owner.is_none() || owner == self.owner() {
+            return Ok(());
+        }
+        Err(Failure::new(ErrorCode::Forbidden, "the transaction belongs to another user"))
+    }
+
+    /// Returns the ranges of user keys that the caller may not write.
+    pub(crate) fn unwritable(&self) -> Vec<KeyRange> {
+        let Some(known) = self.restricted() else { return Vec::new() };
+        let (mut gaps, mut start) = (Vec::new(), None);
+        // The writable ranges are sorted and disjoint.
+        for range in known.user.writable() {
+            gaps.push(range_of(start, Some(range.from)));
+            start = range.to;
+        }
+        gaps.push(range_of(start, None));
+        gaps.retain(|gap| !gap.is_empty());
+        gaps
+    }
+}
+
+fn refused(name: &UserName, permission: Permission, key: &Key) -> Failure {
+    let permission = permission.as_str();
+    let detail = format!("{name} has no grant to {permission} {key}: the administrator gives one");
+    Failure::new(ErrorCode::Forbidden, detail).with("permission", permission)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use plinth_api::gateway::Action;
+    use plinth_system_config::{Grant, User};
+
+    use super::*;
+
+    fn writer(prefixes: &[&str]) -> Principal {
+        let grants = prefixes
+            .iter()
+            .map(|prefix| Grant { permission: Permission::Write, prefix: (*prefix).into() });
+        let user = Arc::new(User { grants: grants.collect(), ..User::default() });
+        Principal::new(Role::User(KnownUser { name: "a".parse().unwrap(), user }), false)
+    }
+
+    fn may_change(actions: Vec<Action>) -> bool {
+        writer(&["jobs/"]).may_change(&Plan { checks: vec![], reads: vec![], actions }).is_ok()
+    }
+
+    #[test]
+    fn a_stamp_leads_no_key_out_of_its_prefix() {
+        let stamped =
+            |offset| vec![Action::StampedKey("jobs/xxxxxxxxxx".into(), offset, "v".into())];
+        assert_eq!([0, 4, 5].map(|offset| may_change(stamped(offset))), [false, false, true]);
+    }
+
+    #[test]
+    fn every_action_of_a_request_is_checked() {
+        let inside = Action::Clear("jobs/1".into());
+        assert!(may_change(vec![inside.clone()]));
+        assert!(!may_change(vec![inside, Action::Clear("x".into())]));
+        assert!(!may_change(vec![Action::ClearRange(KeyRange::new(
+            "jobs/".into(),
+            "jobs1".into()
+        ))]));
+    }
+
+    #[test]
+    fn unwritable_ranges_are_the_gaps_between_grants() {
+        let gaps = writer(&["d", "b", "bb"]).unwritable();
+        let is_in_gap = |key: &str| gaps.iter().any(|gap| gap.contains(key.as_bytes()));
+        assert_eq!(
+            ["", "b", "bz", "c", "d", "e"].map(is_in_gap),
+            [true, false, false, true, false, true]
+        );
+        assert_eq!(writer(&[""]).unwritable(), []);
+        assert_eq!(writer(&[]).unwritable(), [KeyRange::user_keys()]);
+    }
+}

@@ -1,0 +1,161 @@
+//! Sends queries and orders to whichever coordinator responds.
+
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use plinth_api::config::PatchQuery;
+use plinth_api::{Answered, CallError, Endpoint, ErrorCode, Nothing, Target, coordinator};
+use plinth_service::{Condition, Failure, KnownCoordinators, Peers};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::time::interval;
+
+/// The time limit for a query to a coordinator or director.
+pub(crate) const ASK: Duration = Duration::from_millis(700);
+/// The time limit for a configuration change.
+pub(crate) const CHANGE: Duration = Duration::from_secs(19);
+/// The delay before a query is also sent to the next coordinator.
+const STAGGER: Duration = Duration::from_millis(100);
+
+/// A client of the coordinators.
+pub(crate) struct Coordinators {
+    peers: Peers,
+    known: KnownCoordinators,
+}
+
+impl Coordinators {
+    pub(crate) fn new(peers: Peers, known: KnownCoordinators) -> Coordinators {
+        Coordinators { peers, known }
+    }
+
+    /// Returns the first response to a hedged query. Coordinators named only by the cluster file may have left the
+    /// group, so they are tried last.
+    pub(crate) async fn ask<T: DeserializeOwned>(
+        &self,
+        endpoint: &Endpoint<Nothing, T>,
+    ) -> Result<Answered<T>, Failure> {
+        let mut last = Failure::new(ErrorCode::NoQuorum, "no coordinator is known");
+        let peers = &self.peers;
+        let (named, others) = self.known.likely();
+        let (mut left, mut others) = (named.iter(), others.iter());
+        let mut asked = FuturesUnordered::new();
+        let mut ticks = interval(STAGGER);
+        loop {
+            if asked.is_empty() {
+                ticks.reset_immediately();
+            }
+            tokio::select! {
+                biased;
+                Some(answer) = asked.next() => match answer {
+                    Ok(answer) => return Ok(answer),
+                    Err(error) if goes_on(&error) => last = no_answer(&error),
+                    Err(error) => return Err(error.into()),
+                },
+                _ = ticks.tick() => match left.next() {
+                    Some(target) => asked.push(peers.answered(target, endpoint, &Nothing {}, ASK)),
+                    None if asked.is_empty() => match others.next() {
+                        Some(target) => {
+                            asked.push(peers.answered(target, endpoint, &Nothing {}, ASK));
+                        }
+                        None => return Err(last),
+                    },
+                    None => {}
+                },
+            }
+        }
+    }
+
+    /// Probes a coordinator. An order is not resent once it may have been received, so a frozen one must not get it.
+    async fn is_there(&self, target: &Target, tried: &mut Tried) -> bool {
+        let peers = &self.peers;
+        let told = peers.answered(target, &coordinator::STATUS, &Nothing {}, ASK).await;
+        let Err(error @ CallError::Transport(_)) = told else { return true };
+        tried.0 = no_answer(&error);
+        false
+    }
+
+    /// Sends an order to the first coordinator that accepts it, and to no other once it may have had an effect.
+    pub(crate) async fn order<Req: Serialize, T: DeserializeOwned>(
+        &self,
+        endpoint: &Endpoint<Req, T>,
+        request: &Req,
+        limit: Duration,
+    ) -> Result<Answered<T>, Failure> {
+        let mut tried = Tried::default();
+        for target in &self.known.targets() {
+            if !self.is_there(target, &mut tried).await {
+                continue;
+            }
+            let answer = self.peers.answered(target, endpoint, request, limit).await;
+            if let Some(answer) = tried.note(answer) {
+                return answer;
+            }
+        }
+        Err(tried.0)
+    }
+
+    /// Sends an order that takes effect only if `condition` holds.
+    pub(crate) async fn change<Req: Serialize, T: DeserializeOwned>(
+        &self,
+        endpoint: &Endpoint<Req, T>,
+        query: PatchQuery,
+        condition: &Condition,
+        request: &Req,
+    ) -> Result<Answered<T>, Failure> {
+        let (path, tag) = (query.path(endpoint), condition.header());
+        let peers = &self.peers;
+        let mut tried = Tried::default();
+        for target in &self.known.targets() {
+            if !self.is_there(target, &mut tried).await {
+                continue;
+            }
+            let answer = peers.conditional(target, endpoint, &path, tag, request, CHANGE).await;
+            if let Some(answer) = tried.note(answer) {
+                return answer;
+            }
+        }
+        Err(tried.0)
+    }
+}
+
+/// Returns true if another coordinator may succeed after this error.
+fn goes_on(error: &CallError) -> bool {
+    match error.code() {
+        Some(code) => matches!(
+            code,
+            ErrorCode::NoQuorum | ErrorCode::PeerUnavailable | ErrorCode::DeadlineExceeded
+        ),
+        None => true,
+    }
+}
+
+fn no_answer(error: &CallError) -> Failure {
+    let detail = format!("no coordinator answers (the last one: {error}); try again");
+    Failure::new(ErrorCode::NoQuorum, detail)
+}
+
+/// The last failure among the coordinators that an order was sent to.
+struct Tried(Failure);
+
+impl Default for Tried {
+    fn default() -> Tried {
+        Tried(Failure::new(ErrorCode::NoQuorum, "no coordinator is known"))
+    }
+}
+
+impl Tried {
+    /// Returns the order's result, or `None` if it is safe to try the next coordinator.
+    fn note<T>(
+        &mut self,
+        answer: Result<Answered<T>, CallError>,
+    ) -> Option<Result<Answered<T>, Failure>> {
+        match answer {
+            Err(error) if goes_on(&error) && error.had_no_effect() => {
+                self.0 = no_answer(&error);
+                None
+            }
+            answer => Some(answer.map_err(Failure::from)),
+        }
+    }
+}

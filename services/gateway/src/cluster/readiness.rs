@@ -1,0 +1,77 @@
+//! Probes whether this gateway can serve reads and writes, for `/readyz`, status and health.
+//!
+//! A known layout says little about what the gateway can reach now. The probe gets a read version, which a commit
+//! proxy returns only once the sequencer and every log have confirmed the epoch, and then reads from one storage of
+//! each shard. A lagging storage counts as ready, because reads wait for it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::try_join_all;
+use plinth_client::{Database, Topology};
+use plinth_service::Context;
+use plinth_types::KeyRange;
+
+/// The name of the check in `/readyz`.
+const CHECK: &str = "cluster";
+/// The time limit for each step of the probe.
+const WITHIN: Duration = Duration::from_secs(1);
+
+pub(crate) struct Readiness {
+    context: Context,
+    database: Database,
+}
+
+impl Readiness {
+    /// Registers the probe with `/readyz`, and keeps the gateway's reported epoch current.
+    pub(crate) fn start(context: Context, database: Database) -> Arc<Readiness> {
+        let mut newest = database.layouts();
+        let readiness = Arc::new(Readiness { context: context.clone(), database });
+        context.set_check(CHECK, Err("not tried yet".to_owned()));
+        // The context keeps the callback, so a strong reference would form a cycle.
+        let weak = Arc::downgrade(&readiness);
+        context.try_before_readiness(move || {
+            let readiness = weak.upgrade();
+            async move {
+                if let Some(readiness) = readiness {
+                    let _ = readiness.serves().await;
+                }
+            }
+            .boxed()
+        });
+        drop(context.scope().clone().spawn("showing the epoch", async move {
+            while newest.changed().await.is_ok() {
+                let epoch = newest.borrow_and_update().as_ref().map(|topology| topology.epoch());
+                epoch.into_iter().for_each(|epoch| context.set_epoch(epoch));
+            }
+        }));
+        readiness
+    }
+
+    /// Returns the newest topology that the gateway has received.
+    pub(crate) fn topology(&self) -> Option<Arc<Topology>> {
+        self.database.topology()
+    }
+
+    /// Runs the probe, and returns the obstacle if it fails.
+    pub(crate) async fn serves(&self) -> Result<(), String> {
+        let result = self.try_serving().await;
+        self.context.set_check(CHECK, result.clone());
+        result
+    }
+
+    async fn try_serving(&self) -> Result<(), String> {
+        let Some(topology) = self.database.topology() else {
+            return Err("no director tells the layout".to_owned());
+        };
+        if !topology.live.accepting_commits {
+            return Err(format!("epoch {} does not accept commits yet", topology.epoch()));
+        }
+        let version = self.database.read_version(WITHIN).await;
+        self.context.set_version(version.map_err(|error| error.to_string())?);
+        let shards = topology.within(&KeyRange::all());
+        let reads = shards.keys().map(|range| self.database.get_stale(&range.from, WITHIN));
+        try_join_all(reads).await.map(drop).map_err(|error| error.to_string())
+    }
+}

@@ -1,0 +1,134 @@
+//! Looks up and stores the outcomes of requests with an idempotency key.
+//!
+//! Each owner has its own namespace of keys. Callers without an owner use the shared namespace, as every caller did
+//! in earlier releases, so lookups read both. Below [`OWNED_LEVEL`] a retry may reach an older gateway, which reads
+//! only the shared namespace. The record is then copied there, marked so that other owners ignore it.
+
+use plinth_api::ErrorCode;
+use plinth_api::gateway::{ReadResult, TransactionAnswer};
+use plinth_api::leases::LeaseId;
+use plinth_client::{ClientError, Outcome, OutcomeRecord, Transaction};
+use plinth_service::Failure;
+use plinth_system_config::Permission;
+
+use super::engine::Scoped;
+use super::operations::BodyError;
+use crate::access::Owner;
+use crate::request::{IdempotencyKey, ended};
+
+/// The format level from which all gateways read owners' namespaces.
+const OWNED_LEVEL: u32 = 8;
+/// Stored in place of a response if an interactive transaction ended without committing.
+const GIVEN_UP: serde_json::Value = serde_json::Value::Null;
+
+/// The state of an idempotency key, as one transaction sees it.
+pub(super) struct Lookup<'a> {
+    key: &'a IdempotencyKey,
+    owner: Option<Owner<'a>>,
+    /// True if the request's record is, or will be, in the shared namespace.
+    is_shared: bool,
+    /// The response to an earlier attempt that committed.
+    pub(super) earlier: Option<TransactionAnswer>,
+}
+
+impl Scoped<'_> {
+    /// # Errors
+    /// `idempotency_mismatch` if another request used the key, `transaction_ended` if this one was given up.
+    pub(super) async fn look_up<'a>(
+        &'a self,
+        transaction: &Transaction,
+        key: &'a IdempotencyKey,
+    ) -> Result<Lookup<'a>, BodyError> {
+        let owner = self.principal.owner();
+        let Some(Owner(name)) = owner else {
+            let [shared] = transaction.outcome_records([&key.id]).await?;
+            return Ok(Lookup { key, owner, is_shared: true, earlier: replay(shared, key)? });
+        };
+        let [own, shared] = transaction.outcome_records([&key.id.owned_by(name), &key.id]).await?;
+        let is_free = shared.as_ref().is_none_or(|record| record.outcome.answer == GIVEN_UP);
+        let shared_stamp = shared.as_ref().map(|record| record.versionstamp);
+        let earlier = match replay(own, key)? {
+            None => replay(shared.filter(|record| !record.is_copy), key)?,
+            earlier => earlier,
+        };
+        let is_shared = match &earlier {
+            Some(earlier) => earlier.versionstamp == shared_stamp,
+            None => {
+                let topology = self.engine.database.topology();
+                is_free
+                    && topology
+                        .is_none_or(|now| now.live.recorded.config.format_level < OWNED_LEVEL)
+            }
+        };
+        Ok(Lookup { key, owner, is_shared, earlier })
+    }
+
+    /// Returns true if the outcome of a request without mutations may be stored. If not, a retry reads again.
+    pub(super) fn may_record_reads(&self) -> bool {
+        self.principal.may_somewhere(Permission::Write).is_ok()
+            && self.principal.may_store().is_ok()
+    }
+}
+
+impl Lookup<'_> {
+    /// Returns the id of the lease that the request grants. An older gateway that replays a shared record reports the
+    /// id without an owner, so such a lease must have none.
+    pub(super) fn lease(&self) -> LeaseId {
+        let id = self.key.lease();
+        self.owner.filter(|_| !self.is_shared).map_or(id, |owner| owner.claim(id))
+    }
+
+    /// Stores the request's results when the transaction commits.
+    pub(super) fn record(
+        &self,
+        transaction: &Transaction,
+        reads: &[ReadResult],
+    ) -> Result<(), ClientError> {
+        self.store(transaction, serde_json::to_value(reads).unwrap_or_default())
+    }
+
+    /// Stores that the request has not committed and never will.
+    pub(super) fn give_up(&self, transaction: &Transaction) -> Result<(), ClientError> {
+        self.store(transaction, GIVEN_UP)
+    }
+
+    fn store(
+        &self,
+        transaction: &Transaction,
+        answer: serde_json::Value,
+    ) -> Result<(), ClientError> {
+        let (id, outcome) =
+            (&self.key.id, Outcome { fingerprint: self.key.fingerprint.clone(), answer });
+        let Some(Owner(name)) = self.owner else { return transaction.set_outcome(id, &outcome) };
+        if self.is_shared {
+            transaction.copy_outcome(id, &outcome)?;
+        }
+        transaction.set_outcome(&id.owned_by(name), &outcome)
+    }
+}
+
+/// Returns the stored response, or `None` if the key is unused or was given up by another request.
+fn replay(
+    record: Option<OutcomeRecord>,
+    key: &IdempotencyKey,
+) -> Result<Option<TransactionAnswer>, Failure> {
+    let Some(OutcomeRecord { versionstamp, outcome, .. }) = record else { return Ok(None) };
+    let is_same = outcome.fingerprint == key.fingerprint;
+    if outcome.answer == GIVEN_UP {
+        return if is_same { Err(ended()) } else { Ok(None) };
+    }
+    if !is_same {
+        return Err(Failure::new(
+            ErrorCode::IdempotencyMismatch,
+            "the idempotency id stands for another request: use a new one for each transaction",
+        ));
+    }
+    let reads = serde_json::from_value(outcome.answer).map_err(|_| {
+        Failure::new(ErrorCode::Damaged, "the record of the idempotency id is unreadable")
+    })?;
+    Ok(Some(TransactionAnswer {
+        version: versionstamp.version,
+        versionstamp: Some(versionstamp),
+        reads,
+    }))
+}

@@ -1,0 +1,20 @@
+//! Authorizes and runs requests for data, whichever protocol carried them.
+//!
+//! The database is private to this module. Other modules use the methods of [`Scoped`], each of which checks its
+//! arguments against the caller's grants before it touches data.
+
+mod budget;
+mod engine;
+mod idempotency;
+mod interactive;
+mod leases;
+mod operations;
+mod reads;
+mod sessions;
+mod watch;
+mod writes;
+
+pub(crate) use budget::{Reservation, ResponseBudget};
+pub(crate) use engine::{Engine, Scoped};
+pub(crate) use interactive::{Remote, Routed, StepResult};
+pub(crate) use watch::{Fragment, KeyWatch, RangeWatch};

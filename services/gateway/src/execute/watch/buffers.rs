@@ -1,0 +1,141 @@
+//! The memory that all range watches share.
+//!
+//! Each response from a storage becomes one [`Batch`], which is charged once however many watchers refer to it. When
+//! the budget is exhausted, the oldest batches are evicted. Eviction empties a batch in place, because a watcher whose
+//! client has stopped reading is never polled and so cannot release anything itself.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
+use std::time::Duration;
+
+use plinth_api::storage::KeyChange;
+use plinth_service::{ByteBudget, HeldBytes};
+use plinth_types::Version;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::{Instant, sleep, timeout};
+
+/// The age below which a batch is not evicted, so that watchers that do read make progress under pressure.
+const GRACE: Duration = Duration::from_secs(1);
+/// The interval between attempts to find free space.
+const RETRY: Duration = Duration::from_millis(10);
+/// The assumed size of a storage's response before it arrives. A response holds at least one whole commit.
+const FETCH_BYTES: usize = 16 << 20;
+
+/// Changes in commit order.
+pub(super) struct Batch {
+    /// The batch is complete up to this version.
+    pub(super) version: Version,
+    contents: RwLock<Option<(Vec<KeyChange>, HeldBytes)>>,
+}
+
+impl Batch {
+    /// Calls `read` with the changes, unless the batch was evicted.
+    pub(super) fn with<T>(&self, read: impl FnOnce(&[KeyChange]) -> T) -> Option<T> {
+        self.contents
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .as_ref()
+            .map(|(changes, _)| read(changes))
+    }
+}
+
+/// Returns the memory used by a change.
+pub(super) fn size(change: &KeyChange) -> usize {
+    let values = change.value.iter().chain(&change.previous).map(|value| value.0.len());
+    let keys = change.to.iter().chain([&change.key]).map(|key| key.0.len());
+    size_of::<KeyChange>() + values.chain(keys).sum::<usize>()
+}
+
+pub(super) struct Buffers {
+    budget: ByteBudget,
+    /// Batches with their creation times, oldest first.
+    batches: Mutex<VecDeque<(Instant, Weak<Batch>)>>,
+    /// Serves waiters in order, so that small batches cannot starve a large one.
+    turn: tokio::sync::Mutex<()>,
+    fetches: Semaphore,
+}
+
+impl Buffers {
+    /// Half of `bytes` is for stored batches, and half for responses whose size is not known yet.
+    pub(super) fn new(bytes: usize) -> Buffers {
+        Buffers {
+            // Rounded because the budget counts whole KiB, and an oversized batch asks for all of it.
+            budget: ByteBudget::new((bytes / 2).next_multiple_of(1 << 10)),
+            batches: Mutex::default(),
+            turn: tokio::sync::Mutex::default(),
+            fetches: Semaphore::new((bytes / 2 / FETCH_BYTES).max(2)),
+        }
+    }
+
+    /// Waits for permission to fetch changes. Keep it until [`Buffers::store`] has returned.
+    pub(super) async fn fetch_permit(&self, within: Duration) -> Option<SemaphorePermit<'_>> {
+        timeout(within, self.fetches.acquire()).await.ok()?.ok()
+    }
+
+    /// Charges changes to the budget, evicting older batches if necessary.
+    pub(super) async fn store(&self, changes: Vec<KeyChange>, version: Version) -> Arc<Batch> {
+        let bytes = changes.iter().map(size).sum::<usize>().min(self.budget.bytes());
+        let _turn = self.turn.lock().await;
+        let held = loop {
+            match self.budget.try_hold(bytes) {
+                Some(held) => break held,
+                None if self.evict_oldest() => {}
+                None => sleep(RETRY).await,
+            }
+        };
+        let batch = Arc::new(Batch { version, contents: RwLock::new(Some((changes, held))) });
+        let mut batches = self.batches.lock().unwrap_or_else(PoisonError::into_inner);
+        if batches.len() == batches.capacity() {
+            // Drop finished batches in amortized constant time.
+            batches.retain(|(_, batch)| batch.strong_count() > 0);
+            let live = batches.len();
+            batches.reserve(live);
+        }
+        batches.push_back((Instant::now(), Arc::downgrade(&batch)));
+        batch
+    }
+
+    /// Returns false if no batch is old enough.
+    fn evict_oldest(&self) -> bool {
+        let mut batches = self.batches.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_old = batches.front().is_some_and(|(created, _)| created.elapsed() >= GRACE);
+        if is_old && let Some(batch) = batches.pop_front().and_then(|(_, batch)| batch.upgrade()) {
+            *batch.contents.write().unwrap_or_else(PoisonError::into_inner) = None;
+        }
+        is_old
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn changes(bytes: usize) -> Vec<KeyChange> {
+        vec![KeyChange {
+            version: Version(1),
+            key: "k".into(),
+            value: Some(vec![0; bytes].into()),
+            previous: None,
+            to: None,
+        }]
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn batches_that_nobody_finishes_are_evicted_oldest_first() {
+        let (buffers, start) = (Buffers::new(200_001), Instant::now());
+        let stalled = buffers.store(changes(40_000), Version(1)).await;
+        for _ in 0..100 {
+            buffers.store(changes(40_000), Version(1)).await;
+        }
+        let second = buffers.store(changes(40_000), Version(1)).await;
+        assert_eq!((stalled.with(<[_]>::len), start.elapsed()), (Some(1), Duration::ZERO));
+        let third = buffers.store(changes(40_000), Version(1)).await;
+        assert!(start.elapsed() >= GRACE);
+        assert_eq!(
+            [&stalled, &second, &third].map(|batch| batch.with(<[_]>::len)),
+            [None, Some(1), Some(1)]
+        );
+        let oversized = buffers.store(changes(1 << 20), Version(1)).await;
+        assert_eq!([&third, &oversized].map(|batch| batch.with(<[_]>::len)), [None, Some(1)]);
+    }
+}

@@ -1,0 +1,85 @@
+//! Watches of keys and ranges.
+
+mod buffers;
+mod feed;
+mod key;
+mod permit;
+mod range;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use plinth_client::Database;
+use plinth_runtime::Scope;
+use plinth_service::Failure;
+use plinth_types::{Key, KeyRange, Value, Version};
+
+use buffers::Buffers;
+use feed::Feed;
+pub(crate) use feed::Fragment;
+pub(crate) use key::KeyWatch;
+use permit::WatchPermits;
+pub(crate) use range::RangeWatch;
+
+use crate::access::{Gatekeeper, Principal};
+use crate::config::Config;
+use crate::request::failed;
+
+/// Authorizes and opens watches.
+pub(super) struct Watches {
+    database: Database,
+    deadline: Duration,
+    permits: WatchPermits,
+    buffers: Arc<Buffers>,
+    feed: Feed,
+}
+
+impl Watches {
+    pub(super) fn start(
+        scope: &Scope,
+        database: Database,
+        gatekeeper: Arc<Gatekeeper>,
+        config: &Config,
+    ) -> Watches {
+        let buffers = Arc::new(Buffers::new(config.watch_bytes));
+        let feed = Feed::default();
+        drop(scope.spawn(
+            "following ranges of keys",
+            feed.clone().run(database.clone(), Arc::clone(&buffers)),
+        ));
+        let permits = WatchPermits::new(gatekeeper, config.watches);
+        Watches { database, deadline: config.deadline, permits, buffers, feed }
+    }
+
+    pub(super) fn key(
+        &self,
+        principal: &Principal,
+        key: Key,
+        seen: Option<Option<Value>>,
+    ) -> Result<KeyWatch, Failure> {
+        let permit = self.permits.issue(principal, KeyRange::single(&key))?;
+        Ok(KeyWatch::new(permit, self.database.clone(), self.deadline, seen))
+    }
+
+    pub(super) async fn range(
+        &self,
+        principal: &Principal,
+        range: KeyRange,
+        after: Option<Version>,
+        previous: bool,
+    ) -> Result<RangeWatch, Failure> {
+        let permit = self.permits.issue(principal, range)?;
+        let after = match after {
+            Some(after) => after,
+            None => self.database.read_version(self.deadline).await.map_err(failed)?,
+        };
+        Ok(RangeWatch::new(
+            permit,
+            self.database.clone(),
+            self.feed.clone(),
+            Arc::clone(&self.buffers),
+            after,
+            previous,
+        ))
+    }
+}

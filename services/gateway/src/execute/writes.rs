@@ -1,0 +1,146 @@
+//! Transactions that are contained in one request.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use plinth_api::Retry;
+use plinth_api::gateway::{Action, TransactionAnswer, Written};
+use plinth_api::leases::{KeyLease, LeaseId};
+use plinth_client::{FirstRead, Transaction};
+use plinth_service::Failure;
+use plinth_types::Version;
+
+use super::budget::Reservation;
+use super::engine::Scoped;
+use super::idempotency::Lookup;
+use super::operations::{BodyError, change, check, read};
+use crate::request::{IdempotencyKey, Plan, outcome_unknown};
+
+impl Scoped<'_> {
+    /// Commits a plan that may have reads.
+    pub(crate) async fn transact(
+        &self,
+        plan: &Plan,
+        key: Option<&IdempotencyKey>,
+    ) -> Result<(TransactionAnswer, Reservation), Failure> {
+        self.authorize(plan)?;
+        let reservation = self.reserve(plan.max_bytes()).await;
+        let reservation = reservation
+            .map_err(|failure| if key.is_some() { outcome_unknown(failure) } else { failure })?;
+        Ok((self.commit_plan(plan, key, false).await?.0, reservation))
+    }
+
+    /// Commits a plan with one mutation, and reports the lease of its key.
+    pub(crate) async fn write(
+        &self,
+        plan: &Plan,
+        key: Option<&IdempotencyKey>,
+    ) -> Result<Written, Failure> {
+        self.authorize(plan)?;
+        let (grants_lease, existing) = match plan.actions.as_slice() {
+            [Action::SetLeased(_, _, KeyLease::New { .. })] => (true, None),
+            [Action::SetLeased(_, _, KeyLease::Granted(id))] => (false, Some(*id)),
+            _ => (false, None),
+        };
+        let (answer, granted) = self.commit_plan(plan, key, grants_lease).await?;
+        let versionstamp = answer.versionstamp.unwrap_or_default();
+        Ok(Written { version: answer.version, versionstamp, lease: granted.or(existing) })
+    }
+
+    /// Commits an authorized plan exactly once, retrying after conflicts. With `reports_lease`, also returns the id of
+    /// the one lease that the plan grants.
+    async fn commit_plan(
+        &self,
+        plan: &Plan,
+        key: Option<&IdempotencyKey>,
+        reports_lease: bool,
+    ) -> Result<(TransactionAnswer, Option<LeaseId>), Failure> {
+        let (database, within) = (&self.engine.database, self.engine.deadline);
+        let is_looked_up = AtomicBool::new(false);
+        let first_read = if key.is_some() { FirstRead::Latest } else { plan.first_read() };
+        // Steps that a blind write skips are boxed, because every request moves this future several times.
+        let committed = database.run_from(first_read, within, async |transaction: Transaction| {
+            is_looked_up.store(false, Ordering::Relaxed);
+            if self.principal.reads_system_keys() {
+                transaction.read_system_keys();
+            }
+            let mut lookup = match key {
+                Some(key) => Some(Box::pin(self.look_up(&transaction, key)).await?),
+                None => None,
+            };
+            let lease = reports_lease
+                .then(|| lookup.as_ref().map_or_else(|| self.new_lease(), Lookup::lease));
+            if let Some(earlier) = lookup.as_mut().and_then(|lookup| lookup.earlier.take()) {
+                self.engine.context.runtime().mark("gateway.outcome_given_again");
+                return Ok((transaction, earlier, lease));
+            }
+            is_looked_up.store(true, Ordering::Relaxed);
+            let lookup = lookup.filter(|_| !plan.actions.is_empty() || self.may_record_reads());
+            // After the lookup, so that a retry of the write that filled the quota still reports its success.
+            if plan.stores() || (lookup.is_some() && !plan.reads.is_empty()) {
+                self.principal.may_store()?;
+            }
+            if !plan.checks.is_empty() {
+                Box::pin(check(&transaction, &plan.checks)).await?;
+            }
+            let reads = if plan.reads.is_empty() {
+                Vec::new()
+            } else {
+                Box::pin(read(&transaction, &plan.reads)).await?
+            };
+            self.check_leases(&transaction, &plan.actions).await?;
+            change(&transaction, &plan.actions, || lease.unwrap_or_else(|| self.new_lease()))?;
+            let version = if plan.actions.is_empty() {
+                transaction.read_version().await?
+            } else {
+                Version::ZERO
+            };
+            if let Some(lookup) = lookup {
+                lookup.record(&transaction, &reads)?;
+            }
+            Ok::<_, BodyError>((
+                transaction,
+                TransactionAnswer { version, versionstamp: None, reads },
+                lease,
+            ))
+        });
+        let (transaction, mut answer, lease) = committed.await.map_err(|error| {
+            let failure = Failure::from(error);
+            if key.is_some() && !is_settled(is_looked_up.load(Ordering::Relaxed), &failure) {
+                return outcome_unknown(failure);
+            }
+            // The request contains the whole transaction, so resending it begins again.
+            if failure.0.retry == Some(Retry::BeginAgain) {
+                return Failure::from((*failure.0).but_retry(Retry::SameRequest));
+            }
+            failure
+        })?;
+        if let Some(stamp) = transaction.versionstamp() {
+            answer.version = stamp.version;
+            answer.versionstamp = Some(stamp);
+        }
+        Ok((answer, lease))
+    }
+}
+
+/// Returns true if a failure proves that no attempt with the idempotency key commits. The lookup rules out finished
+/// attempts, but after a retryable failure one that is still in flight may yet commit.
+fn is_settled(is_looked_up: bool, Failure(problem): &Failure) -> bool {
+    is_looked_up && !problem.retryable
+}
+
+#[cfg(test)]
+mod tests {
+    use plinth_api::ErrorCode;
+
+    use super::*;
+
+    #[test]
+    fn only_what_no_other_attempt_can_change_settles_a_name() {
+        let is_settled = |is_looked_up, code| is_settled(is_looked_up, &Failure::new(code, ""));
+        assert!(is_settled(true, ErrorCode::PreconditionFailed));
+        assert!(!is_settled(false, ErrorCode::PreconditionFailed));
+        for code in [ErrorCode::Conflict, ErrorCode::NotReady, ErrorCode::TransactionTooOld] {
+            assert!(!is_settled(true, code), "{code:?}");
+        }
+    }
+}

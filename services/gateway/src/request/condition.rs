@@ -1,0 +1,106 @@
+//! Conditions on a key's value or version.
+
+use std::fmt::Write as _;
+
+use plinth_api::gateway::{Comparison, Operand};
+use plinth_types::{Value, Version};
+use sha2::{Digest as _, Sha256};
+
+/// Bytes of the hash used in a tag, enough to rule out collisions.
+const TAG_BYTES: usize = 16;
+
+/// Returns a key's entity tag, unquoted: the version of its last change. If that is unknown, because the change
+/// predates format level 7 or is the reader's own, the tag is a hash of the value.
+pub(crate) fn tag(value: &Value, mod_version: Option<Version>) -> String {
+    if let Some(version) = mod_version {
+        return version.to_string();
+    }
+    let hash = Sha256::digest(&value.0);
+    hash.iter().take(TAG_BYTES).fold(String::with_capacity(2 * TAG_BYTES), |mut tag, byte| {
+        // Writing to a string never fails.
+        let _ = write!(tag, "{byte:02x}");
+        tag
+    })
+}
+
+/// The state that a checked key must be in.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Expected {
+    Value(Value),
+    Absent,
+    Present,
+    /// A value with one of these entity tags.
+    Tagged(Vec<String>),
+    /// No value with one of these.
+    NotTagged(Vec<String>),
+    /// A value that compares so.
+    Compared(Comparison, Operand),
+    /// A last change whose version compares so.
+    Changed(Comparison, Version),
+}
+
+impl Expected {
+    /// Whether the version of the key's last change must be known.
+    pub(crate) fn is_about_version(&self) -> bool {
+        matches!(self, Expected::Tagged(_) | Expected::NotTagged(_) | Expected::Changed(..))
+    }
+
+    pub(crate) fn holds(&self, value: Option<&Value>, mod_version: Option<Version>) -> bool {
+        let is_one_of =
+            |tags: &[String]| value.is_some_and(|value| tags.contains(&tag(value, mod_version)));
+        match self {
+            Expected::Value(expected) => value == Some(expected),
+            Expected::Absent => value.is_none(),
+            Expected::Present => value.is_some(),
+            Expected::Tagged(tags) => is_one_of(tags),
+            Expected::NotTagged(tags) => !is_one_of(tags),
+            Expected::Compared(comparison, operand) => compares(value, *comparison, operand),
+            // Of a value without a version nobody knows whether it has changed.
+            Expected::Changed(..) if value.is_some() && mod_version.is_none() => false,
+            Expected::Changed(comparison, version) => {
+                comparison.holds(mod_version.unwrap_or_default().cmp(version))
+            }
+        }
+    }
+}
+
+/// Compares a value with an operand. For a number, a missing value counts as 0, as it does for `add`.
+fn compares(value: Option<&Value>, comparison: Comparison, operand: &Operand) -> bool {
+    let order = match operand {
+        Operand::Bytes(bytes) => value.map(|value| value.cmp(bytes)),
+        Operand::Number(number) => counter(value).map(|counter| counter.cmp(number)),
+    };
+    order.map_or(comparison == Comparison::Other, |order| comparison.holds(order))
+}
+
+/// Decodes a signed little-endian counter of at most eight bytes.
+fn counter(value: Option<&Value>) -> Option<i64> {
+    let bytes = value.map_or(&[][..], Value::as_bytes);
+    let mut number = [0; 8];
+    number.get_mut(..bytes.len())?.copy_from_slice(bytes);
+    Some(i64::from_le_bytes(number))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_without_a_version_passes_no_check_of_it() {
+        let (unchanged, value) =
+            (|version| Expected::Changed(Comparison::Equal, version), "v".into());
+        assert!(unchanged(Version(7)).holds(Some(&value), Some(Version(7))));
+        assert!(!unchanged(Version(7)).holds(Some(&value), Some(Version(8))));
+        assert!(unchanged(Version::ZERO).holds(None, None), "there is no such key");
+        assert!(!unchanged(Version::ZERO).holds(Some(&value), None));
+    }
+
+    #[test]
+    fn a_tag_tells_changes_apart() {
+        let hash = |value: &'static [u8]| tag(&Value(value.into()), None);
+        assert_eq!(hash(b"one"), hash(b"one"));
+        assert_ne!(hash(b"one"), hash(b"other"));
+        assert_eq!(hash(b"").len(), 32);
+        assert_eq!(tag(&"one".into(), Some(Version(7))), "7");
+    }
+}

@@ -1,0 +1,54 @@
+//! Errors that several stages return.
+
+use plinth_api::{ErrorCode, Problem};
+use plinth_client::ClientError;
+use plinth_service::Failure;
+
+pub(crate) fn failed(error: ClientError) -> Failure {
+    Failure::from(Problem::from(error))
+}
+
+pub(crate) fn invalid(field: &str, detail: impl Into<String>) -> Failure {
+    Failure::new(ErrorCode::InvalidRequest, detail).with("field", field)
+}
+
+pub(crate) fn system_key() -> Failure {
+    Failure::new(
+        ErrorCode::SystemKey,
+        "keys from \\xff on belong to the system: use another key; the administrator's token reads them",
+    )
+}
+
+/// The interactive transaction is no longer open.
+pub(crate) fn ended() -> Failure {
+    Failure::new(
+        ErrorCode::TransactionEnded,
+        "there is no such transaction: it has been committed or given up, was older than 5 s, or \
+         its gateway has ended; begin it again",
+    )
+}
+
+/// The interactive transaction is no longer open, and an earlier request may have committed it.
+pub(crate) fn undecided() -> Failure {
+    Failure::new(
+        ErrorCode::CommitUnknownResult,
+        "the transaction is here no more, and may have been committed by an earlier request; a \
+         commit with an Idempotency-Key is told what became of it",
+    )
+}
+
+/// Rewrites the failure of a request with an idempotency key, whose earlier attempt may have committed, so that the
+/// caller does not conclude that nothing happened. Failures that a retry cannot resolve are kept.
+pub(crate) fn outcome_unknown(Failure(problem): Failure) -> Failure {
+    match problem.code {
+        ErrorCode::TransactionEnded
+        | ErrorCode::IdempotencyMismatch
+        | ErrorCode::Damaged
+        | ErrorCode::Unauthenticated
+        | ErrorCode::Forbidden => Failure(problem),
+        _ => Failure::new(
+            ErrorCode::CommitUnknownResult,
+            format!("the outcome of the commit is not known yet ({}): retry", problem.detail),
+        ),
+    }
+}

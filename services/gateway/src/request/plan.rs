@@ -1,0 +1,241 @@
+//! The checks, reads and mutations of one request.
+
+use plinth_api::ErrorCode;
+use plinth_api::gateway::{Action, Change, Checking, Comparison, Reading, Setting};
+use plinth_client::FirstRead;
+use plinth_service::Failure;
+use plinth_types::{Key, KeyRange, VALUE_LIMIT};
+
+use super::condition::Expected;
+use super::errors::invalid;
+use super::listing::{ANSWER_BYTES, DEFAULT_ROWS, MAX_ROWS, max_bytes, range_of};
+
+/// The limit on the checks, reads and mutations of one request.
+const PARTS: usize = 10_000;
+/// The limit on the bytes that one request reads. Single keys are read whole, as is the first row of each range.
+pub(crate) const READ_BYTES: usize = 16 << 20;
+
+/// A read of one key or range.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum ReadSpec {
+    Key(Key),
+    Range { range: KeyRange, limit: u32, reverse: bool },
+}
+
+impl ReadSpec {
+    pub(crate) fn key(&self) -> Option<&Key> {
+        match self {
+            ReadSpec::Key(key) => Some(key),
+            ReadSpec::Range { .. } => None,
+        }
+    }
+}
+
+/// A validated transaction, or one step of an interactive transaction.
+#[derive(Clone, Debug)]
+pub(crate) struct Plan {
+    pub(crate) checks: Vec<(Key, Expected)>,
+    pub(crate) reads: Vec<ReadSpec>,
+    pub(crate) actions: Vec<Action>,
+}
+
+impl Plan {
+    pub(crate) fn new(
+        checks: Vec<Checking>,
+        reads: Vec<Reading>,
+        mutations: Vec<Change>,
+    ) -> Result<Plan, Failure> {
+        let parts = checks.len() + reads.len() + mutations.len();
+        if parts > PARTS {
+            let detail =
+                format!("the transaction has {parts} parts; the limit is {PARTS}: split it");
+            return Err(Failure::new(ErrorCode::LimitExceeded, detail)
+                .with("limit", PARTS)
+                .with("actual", parts));
+        }
+        let checks = checks.into_iter().enumerate().map(|(index, check)| {
+            let expected = match (check.value, check.mod_version, check.absent, check.op) {
+                (Some(value), None, None, None) => Expected::Value(value.into_value()),
+                (Some(value), None, None, Some(comparison)) => {
+                    Expected::Compared(comparison, value)
+                }
+                (None, Some(version), None, comparison) => {
+                    Expected::Changed(comparison.unwrap_or(Comparison::Equal), version)
+                }
+                (None, None, Some(true), None) => Expected::Absent,
+                (None, None, Some(false), None) => Expected::Present,
+                _ => {
+                    let field = format!("checks[{index}]");
+                    let detail = format!(
+                        "{field}: give either value or mod_version, with or without op, or absent"
+                    );
+                    return Err(invalid(&field, detail));
+                }
+            };
+            Ok((check.key, expected))
+        });
+        let checks = checks.collect::<Result<_, Failure>>()?;
+        for (index, mutation) in mutations.iter().enumerate() {
+            if matches!(mutation, Change::Set(Setting { ttl: Some(_), lease: Some(_), .. })) {
+                let field = format!("mutations[{index}]");
+                return Err(invalid(&field, format!("{field}: give either ttl or lease")));
+            }
+        }
+        let reads = reads
+            .into_iter()
+            .enumerate()
+            .map(|(index, read)| read_spec(read, &format!("reads[{index}]")));
+        let reads = reads.collect::<Result<_, Failure>>()?;
+        Ok(Plan { checks, reads, actions: mutations.into_iter().map(Action::from).collect() })
+    }
+
+    /// Returns a plan with one mutation, applied only if `checks` hold.
+    pub(crate) fn write(checks: Vec<(Key, Expected)>, action: Action) -> Plan {
+        Plan { checks, reads: Vec::new(), actions: vec![action] }
+    }
+
+    /// Returns every range whose contents the response can reveal. A check reveals its key.
+    pub(crate) fn read_ranges(&self) -> impl Iterator<Item = KeyRange> {
+        let checks = self.checks.iter().map(|(key, _)| KeyRange::single(key));
+        checks.chain(self.reads.iter().map(|read| match read {
+            ReadSpec::Key(key) => KeyRange::single(key),
+            ReadSpec::Range { range, .. } => range.clone(),
+        }))
+    }
+
+    /// Returns every range that the mutations can change.
+    pub(crate) fn write_ranges(&self) -> impl Iterator<Item = KeyRange> {
+        self.actions.iter().map(changed)
+    }
+
+    /// Returns true if any mutation is not a removal.
+    pub(crate) fn stores(&self) -> bool {
+        !self
+            .actions
+            .iter()
+            .all(|action| matches!(action, Action::Clear(_) | Action::ClearRange(_)))
+    }
+
+    /// Returns the bytes of the mutations' keys and values.
+    pub(crate) fn written_bytes(&self) -> usize {
+        self.actions.iter().map(size).sum()
+    }
+
+    /// Estimates the most bytes of keys and values that the plan reads.
+    pub(crate) fn max_bytes(&self) -> usize {
+        let of_keys = |keys: usize| keys.saturating_mul(VALUE_LIMIT).min(READ_BYTES);
+        let keys = self.reads.iter().filter(|read| read.key().is_some()).count();
+        // Beside its share, each range may have one row more.
+        let rows = (self.reads.len() - keys).saturating_sub(1).saturating_mul(max_bytes(1));
+        let most = ANSWER_BYTES.saturating_add(rows).min(READ_BYTES);
+        let ranges = self.reads.iter().map(|read| match read {
+            ReadSpec::Key(_) => 0,
+            ReadSpec::Range { limit, .. } => {
+                max_bytes(usize::try_from(*limit).unwrap_or(usize::MAX))
+            }
+        });
+        let ranges = ranges.fold(0_usize, usize::saturating_add).min(most);
+        of_keys(self.checks.len()).max(of_keys(keys) + ranges)
+    }
+
+    /// Allows a cached read version if the commit checks everything that the response depends on.
+    pub(crate) fn first_read(&self) -> FirstRead {
+        let has_lease = self.actions.iter().any(|action| matches!(action, Action::SetLeased(..)));
+        let reads_keys = self.checks.len() + self.reads.len() > 0
+            && self.reads.iter().all(|read| read.key().is_some());
+        let is_checked = reads_keys && !self.actions.is_empty() && !has_lease;
+        if is_checked { FirstRead::Cached } else { FirstRead::Latest }
+    }
+}
+
+fn read_spec(read: Reading, field: &str) -> Result<ReadSpec, Failure> {
+    let Reading { key, from, to, prefix, limit, reverse } = read;
+    if let Some(key) = key {
+        if from.is_some() || to.is_some() || prefix.is_some() || limit.is_some() || reverse {
+            return Err(invalid(field, format!("{field}: key stands alone, a range has no key")));
+        }
+        return Ok(ReadSpec::Key(key));
+    }
+    let range = match (prefix, from, to) {
+        (Some(prefix), None, None) => KeyRange::of_prefix(&prefix),
+        (None, None, None) => {
+            return Err(invalid(field, format!("{field}: name a key, a prefix, or from and to")));
+        }
+        (None, from, to) => range_of(from, to),
+        (Some(_), _, _) => {
+            return Err(invalid(field, format!("{field}: give either a prefix, or from and to")));
+        }
+    };
+    let limit = limit.unwrap_or(DEFAULT_ROWS);
+    if !(1..=MAX_ROWS).contains(&limit) {
+        return Err(invalid(field, format!("{field}: limit must be 1 to {MAX_ROWS}, not {limit}")));
+    }
+    Ok(ReadSpec::Range { range, limit, reverse })
+}
+
+fn changed(action: &Action) -> KeyRange {
+    match action {
+        Action::Set(key, _)
+        | Action::SetLeased(key, _, _)
+        | Action::Clear(key)
+        | Action::Atomic(key, _, _)
+        | Action::StampedValue(key, _, _) => KeyRange::single(key),
+        // The stamp may be any bytes, and only what stands before it is known.
+        Action::StampedKey(key, offset, _) => {
+            let before = key.as_bytes().get(..*offset).unwrap_or(key.as_bytes());
+            KeyRange::of_prefix(&Key::from(before))
+        }
+        Action::ClearRange(range) => range.clone(),
+    }
+}
+
+fn size(action: &Action) -> usize {
+    match action {
+        Action::Set(key, value)
+        | Action::SetLeased(key, value, _)
+        | Action::Atomic(key, _, value)
+        | Action::StampedKey(key, _, value)
+        | Action::StampedValue(key, value, _) => key.0.len() + value.0.len(),
+        Action::Clear(key) => key.0.len(),
+        Action::ClearRange(range) => {
+            range.from.0.len() + range.to.as_ref().map_or(0, |to| to.0.len())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_of_the_wrong_form_name_the_field() {
+        let reading = |json: &str| serde_json::from_str::<Reading>(json).expect("of this form");
+        for json in [
+            "{}",
+            r#"{"key": "a", "from": "b"}"#,
+            r#"{"key": "a", "limit": 1}"#,
+            r#"{"prefix": "a", "to": "b"}"#,
+            r#"{"from": "a", "limit": 0}"#,
+            r#"{"from": "a", "limit": 10001}"#,
+        ] {
+            let failure = read_spec(reading(json), "reads[3]").expect_err(json);
+            assert_eq!(
+                failure.0.facts.get("field").map(String::as_str),
+                Some("reads[3]"),
+                "{json}"
+            );
+        }
+        let checking = |json: &str| serde_json::from_str::<Checking>(json).expect("of this form");
+        for json in [
+            r#"{"key": "a"}"#,
+            r#"{"key": "a", "value": "1", "absent": true}"#,
+            r#"{"key": "a", "value": "1", "mod_version": 7}"#,
+            r#"{"key": "a", "absent": true, "op": "<"}"#,
+        ] {
+            assert!(Plan::new(vec![checking(json)], vec![], vec![]).is_err(), "{json}");
+        }
+        let many = vec![reading(r#"{"key": "a"}"#); PARTS + 1];
+        let failure = Plan::new(vec![], many, vec![]).expect_err("too many");
+        assert_eq!(failure.0.code, ErrorCode::LimitExceeded);
+    }
+}

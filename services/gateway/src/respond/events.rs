@@ -1,0 +1,151 @@
+//! Watches as server-sent events.
+
+use std::convert::Infallible;
+use std::io;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::response::sse::{Event, KeepAlive, Sse};
+use axum::response::{IntoResponse as _, Response};
+use plinth_api::ErrorCode;
+use plinth_service::Failure;
+use serde::Serialize;
+use tokio::time::sleep;
+
+use crate::execute::{Fragment, KeyWatch, RangeWatch};
+
+/// How long each wait for a key's next value lasts.
+const KEY_POLL: Duration = Duration::from_secs(30);
+/// The pause after a retryable error.
+const RETRY: Duration = Duration::from_millis(500);
+/// The longest silence on a stream.
+const KEEP_ALIVE: Duration = Duration::from_secs(10);
+/// Bytes of changes encoded at a time. Only these are held for one connection alone, however large a commit is.
+const FRAGMENT_BYTES: usize = 16 << 10;
+/// Without this header, nginx buffers a response until it ends.
+const UNBUFFERED: (&str, &str) = ("x-accel-buffering", "no");
+
+/// Fails the request only for a permanent error, because a browser does not reconnect after a refusal.
+fn opened<T>(first: Result<T, Failure>) -> Result<Result<T, Failure>, Failure> {
+    match first {
+        Err(failure) if !failure.0.retryable => Err(failure),
+        first => Ok(first),
+    }
+}
+
+fn json(value: &impl Serialize) -> String {
+    serde_json::to_string(value).unwrap_or_default()
+}
+
+/// Streams each new value of a key, across recoveries.
+pub(crate) async fn values(mut watch: KeyWatch) -> Result<Response, Failure> {
+    let mut next = opened(watch.next(KEY_POLL).await)?;
+    let stream = async_stream::stream! {
+        loop {
+            match next {
+                Ok(value) if value.changed => {
+                    let event = Event::default().event("value").id(value.version.to_string());
+                    let event = event.data(json(&value));
+                    yield Ok::<_, Infallible>(event);
+                }
+                Ok(_) => {}
+                Err(failure) if failure.0.retryable => sleep(RETRY).await,
+                Err(_) => return,
+            }
+            next = watch.next(KEY_POLL).await;
+        }
+    };
+    Ok(([UNBUFFERED], Sse::new(stream).keep_alive(KeepAlive::new().interval(KEEP_ALIVE)))
+        .into_response())
+}
+
+/// Streams the changes of a range as one event per version. The event's id is the version, so a client that resumes
+/// from it misses and repeats nothing.
+pub(crate) async fn changes(mut watch: RangeWatch) -> Result<Response, Failure> {
+    // A client that is cut off before the first change needs a `progress` event to resume from.
+    let mut ready = Ok(opened(watch.wait(Duration::ZERO).await)?.unwrap_or(false));
+    let stream = async_stream::stream! {
+        loop {
+            match ready {
+                Ok(true) => {}
+                Ok(false) => {
+                    let empty = Fragment { version: watch.version(), changes: Vec::new(), is_last: true };
+                    yield Ok(encode("progress", empty, &mut true));
+                }
+                Err(Failure(problem)) if problem.retryable => {
+                    yield Ok(":\n\n".to_owned());
+                    sleep(RETRY).await;
+                }
+                Err(Failure(problem)) => {
+                    // A client that has lost access reconnects, perhaps with a newer token.
+                    if !matches!(problem.code, ErrorCode::Unauthenticated | ErrorCode::Forbidden) {
+                        yield Ok(format!("event: problem\ndata: {}\n\n", json(&problem)));
+                    }
+                    return;
+                }
+            }
+            let mut is_first = true;
+            while let Some(read) = watch.read(FRAGMENT_BYTES).transpose() {
+                match read {
+                    Ok(fragment) => yield Ok(encode("changes", fragment, &mut is_first)),
+                    // Break the connection. The client discards the incomplete event and resumes before it.
+                    Err(Failure(problem)) => {
+                        yield Err(io::Error::other(problem.detail));
+                        return;
+                    }
+                }
+            }
+            ready = watch.wait(KEEP_ALIVE).await;
+        }
+    };
+    let headers =
+        [("content-type", "text/event-stream"), ("cache-control", "no-cache"), UNBUFFERED];
+    Ok((headers, Body::from_stream(stream)).into_response())
+}
+
+/// Encodes part of an event whose data is a `RangeChanges`. `is_first` tracks whether the next fragment begins one.
+fn encode(kind: &str, fragment: Fragment, is_first: &mut bool) -> String {
+    let Fragment { version, changes, is_last } = fragment;
+    let mut text = String::new();
+    if *is_first {
+        text = format!("event: {kind}\nid: {version}\ndata: {{\"changes\":[");
+    }
+    for change in changes {
+        if !std::mem::take(is_first) {
+            text.push(',');
+        }
+        text += &json(&change);
+    }
+    if is_last {
+        text.extend(["],\"version\":", &json(&version), "}\n\n"]);
+    }
+    *is_first = is_last;
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use plinth_api::gateway::RangeChanges;
+    use plinth_api::storage::KeyChange;
+    use plinth_types::Version;
+
+    use super::*;
+
+    #[test]
+    fn fragments_add_up_to_one_event() {
+        let version = Version(7);
+        let change =
+            KeyChange { version, key: "a\n".into(), value: None, previous: None, to: None };
+        let mut is_first = true;
+        let parts = [false, true].map(|is_last| {
+            encode(
+                "changes",
+                Fragment { version, changes: vec![change.clone(); 2], is_last },
+                &mut is_first,
+            )
+        });
+        let whole = json(&RangeChanges { changes: vec![change; 4], version });
+        assert_eq!(parts.concat(), format!("event: changes\nid: 7\ndata: {whole}\n\n"));
+        assert!(is_first);
+    }
+}

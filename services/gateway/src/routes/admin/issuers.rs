@@ -1,0 +1,61 @@
+//! Issuers of signed tokens, as the administrator sees and changes them.
+
+use axum::extract::State;
+use plinth_api::Nothing;
+use plinth_api::issuers::{CHANGE_ISSUER, ChangeIssuer, Issuers};
+use plinth_api::users::REFUSALS;
+use plinth_service::{Answer, Fails as _, Failure, Json, LED, Path, Routes};
+use plinth_system_config::Issuer;
+use utoipa_axum::routes;
+
+use crate::access::signed_tokens::public_key;
+use crate::cluster::CHANGE;
+use crate::request::invalid;
+use crate::routes::state::Gateway;
+
+pub(crate) fn routes() -> Routes<Gateway> {
+    Routes::new()
+        .administrator(routes!(issuers).fails(LED))
+        .administrator(routes!(put, remove).fails(LED).fails(REFUSALS))
+}
+
+impl Gateway {
+    async fn change_issuer(&self, name: String, issuer: Option<Issuer>) -> Answer<Nothing> {
+        self.coordinators().order(&CHANGE_ISSUER, &ChangeIssuer { name, issuer }, CHANGE).await?;
+        Ok(Json(Nothing {}))
+    }
+}
+
+/// The issuers whose signed tokens (JWT) prove users.
+#[utoipa::path(get, path = "/v1/issuers", operation_id = "list_issuers", tag = "users", responses((status = 200, body = Issuers)))]
+async fn issuers(State(gateway): State<Gateway>) -> Answer<Issuers> {
+    let topology = gateway.started().await?;
+    Ok(Json(Issuers { issuers: topology.live.recorded.config.issuers.clone() }))
+}
+
+/// Takes the tokens of an issuer: each belongs to the user that a claim of it names.
+#[utoipa::path(
+    put, path = "/v1/issuers/{issuer}", operation_id = "put_issuer", tag = "users",
+    params(("issuer" = String, Path, description = "What its tokens say in `iss`, percent-encoded")),
+    request_body = Issuer,
+    responses((status = 200, description = "It is in storage. Other gateways know it within a second", body = Nothing))
+)]
+async fn put(
+    State(gateway): State<Gateway>,
+    Path(name): Path<String>,
+    Json(issuer): Json<Issuer>,
+) -> Answer<Nothing> {
+    let wrong = |why: String| -> Failure { invalid("keys", why) };
+    issuer.keys.iter().try_for_each(|key| public_key(key).map(drop).map_err(wrong))?;
+    gateway.change_issuer(name, Some(issuer)).await
+}
+
+/// Takes the tokens of an issuer no more.
+#[utoipa::path(
+    delete, path = "/v1/issuers/{issuer}", operation_id = "remove_issuer", tag = "users",
+    params(("issuer" = String, Path, description = "What its tokens say in `iss`, percent-encoded")),
+    responses((status = 200, description = "It is in storage. Other gateways know it within a second", body = Nothing))
+)]
+async fn remove(State(gateway): State<Gateway>, Path(name): Path<String>) -> Answer<Nothing> {
+    gateway.change_issuer(name, None).await
+}

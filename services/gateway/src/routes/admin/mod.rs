@@ -1,0 +1,22 @@
+//! Routes that show or change the cluster. The service shell checks the caller's role before a handler runs.
+
+mod check;
+mod cluster;
+mod issuers;
+mod members;
+mod nodes;
+mod users;
+
+use plinth_service::Routes;
+
+use super::state::Gateway;
+
+pub(super) fn routes() -> Routes<Gateway> {
+    Routes::new()
+        .merge(cluster::routes())
+        .merge(nodes::routes())
+        .merge(check::routes())
+        .merge(members::routes())
+        .merge(users::routes())
+        .merge(issuers::routes())
+}

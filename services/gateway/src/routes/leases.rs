@@ -1,0 +1,69 @@
+//! Routes for leases.
+
+use plinth_api::leases::{LeaseAnswer, LeaseId, LeaseRequest, LeaseStatus};
+use plinth_api::{ErrorCode, Nothing};
+use plinth_service::{Answer, Fails as _, Failure, Json, Path, Routes};
+use utoipa_axum::routes;
+
+use super::admission::Admitted;
+use super::codes::{COMMIT, ONCE, READ};
+use super::state::Gateway;
+use crate::parse::{IdempotencyHeader, Parsed};
+use crate::request::IdempotencyKey;
+
+pub(crate) fn routes() -> Routes<Gateway> {
+    let unknown = &[ErrorCode::NotFound, ErrorCode::Unsatisfiable];
+    Routes::new()
+        .user(routes!(grant).fails(READ).fails(ONCE).fails(COMMIT).fails(unknown))
+        .user(routes!(lease, renew, revoke).fails(READ).fails(COMMIT).fails(unknown))
+}
+
+/// Grants a lease. Keys that are written with it go when it ends: soon after its time, never before it.
+#[utoipa::path(post, path = "/v1/leases", operation_id = "grant_lease", tag = "leases",
+    params(("Idempotency-Key" = Option<String>, Header, description = "a retry with this key returns the same lease")),
+    request_body = LeaseRequest, responses((status = 200, body = LeaseAnswer)))]
+async fn grant(
+    admitted: Admitted,
+    Parsed(header): Parsed<IdempotencyHeader>,
+    Json(LeaseRequest { ttl }): Json<LeaseRequest>,
+) -> Answer<LeaseAnswer> {
+    let key = IdempotencyKey::new(header.0.as_deref(), &("lease", ttl))?;
+    admitted.authenticate(&()).await?.grant_lease(ttl, key.as_ref()).await.map(Json)
+}
+
+/// Has a lease last as long again, from now on.
+#[utoipa::path(put, path = "/v1/leases/{lease}", operation_id = "renew_lease", tag = "leases",
+    params(("lease" = LeaseId, Path, description = "the lease")),
+    responses((status = 200, body = LeaseAnswer)))]
+async fn renew(admitted: Admitted, Path(id): Path<String>, _: Parsed<()>) -> Answer<LeaseAnswer> {
+    let id = parsed(&id)?;
+    admitted.authenticate(&()).await?.renew_lease(id).await.map(Json)
+}
+
+/// A lease and its keys.
+#[utoipa::path(get, path = "/v1/leases/{lease}", operation_id = "get_lease", tag = "leases",
+    params(("lease" = LeaseId, Path, description = "the lease")),
+    responses((status = 200, body = LeaseStatus)))]
+async fn lease(admitted: Admitted, Path(id): Path<String>, _: Parsed<()>) -> Answer<LeaseStatus> {
+    let id = parsed(&id)?;
+    admitted.authenticate(&()).await?.lease(id).await.map(Json)
+}
+
+/// Ends a lease at once, and removes its keys.
+#[utoipa::path(delete, path = "/v1/leases/{lease}", operation_id = "revoke_lease", tag = "leases",
+    params(("lease" = LeaseId, Path, description = "the lease")),
+    responses((status = 200, description = "it has ended", body = Nothing)))]
+async fn revoke(admitted: Admitted, Path(id): Path<String>, _: Parsed<()>) -> Answer<Nothing> {
+    let id = parsed(&id)?;
+    admitted.authenticate(&()).await?.revoke_lease(id).await?;
+    Ok(Json(Nothing {}))
+}
+
+fn parsed(id: &str) -> Result<LeaseId, Failure> {
+    id.parse().map_err(|_| {
+        Failure::new(
+            ErrorCode::NotFound,
+            format!("{id:?} is no lease: it has 32 hexadecimal digits"),
+        )
+    })
+}

@@ -1,0 +1,66 @@
+//! The HTTP routes. A data handler only connects the stages: parse, authenticate, execute, respond.
+
+mod admin;
+mod admission;
+mod codes;
+mod document;
+mod forward;
+mod interactive;
+mod keys;
+mod leases;
+mod page;
+pub(crate) mod state;
+mod transactions;
+mod watches;
+
+use plinth_service::{Routes, SharedRoutes};
+
+use state::Gateway;
+
+/// The routes of the public API.
+pub(crate) static ROUTES: SharedRoutes<Gateway> = SharedRoutes::new(routes);
+
+fn routes() -> Routes<Gateway> {
+    let description = "The public API: keys, transactions, and the state of the cluster.";
+    Routes::new()
+        .describe("Plinth gateway", description)
+        .browsable()
+        .merge(keys::routes())
+        .merge(transactions::routes())
+        .merge(interactive::routes())
+        .merge(leases::routes())
+        .merge(admin::routes())
+        .merge(page::routes())
+        .document(document::with_suffixes)
+}
+
+/// The OpenAPI document.
+#[must_use]
+pub fn openapi() -> utoipa::openapi::OpenApi {
+    ROUTES.openapi()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_document_names_every_route_in_openapis_own_form() {
+        let document = openapi();
+        let paths: Vec<&str> = document.paths.paths.keys().map(String::as_str).collect();
+        for path in [
+            "/v1/keys/{key}",
+            "/v1/keys/{key}/atomic",
+            "/v1/keys/{key}/watch",
+            "/v1/keys",
+            "/v1/read_version",
+            "/v1/transactions",
+            "/v1/transactions/{id}/keys/{key}",
+            "/v1/transactions/{id}/keys",
+            "/v1/status",
+            "/v1/layout",
+        ] {
+            assert!(paths.contains(&path), "{path} is missing from {paths:?}");
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! The page of the cluster at `/`. Everything that it needs is in the executable; what it shows it asks the gateway
+//! for, as any other caller.
+
+use axum::extract::State;
+use axum::response::{IntoResponse as _, Response};
+use http::{HeaderValue, header};
+use plinth_api::ErrorCode;
+use plinth_service::{Fails as _, Failure, Json, Path, Routes};
+use serde::Serialize;
+use utoipa_axum::routes;
+
+use crate::routes::state::Gateway;
+
+/// Only what this page brings along may run in it, and no other page may embed it.
+const POLICY: HeaderValue = HeaderValue::from_static(
+    "default-src 'self'; img-src 'self' data:; base-uri 'none'; form-action 'self'; frame-ancestors 'none'",
+);
+
+const INDEX: &str = include_str!("../../page/index.html");
+const FILES: [(&str, &str, &str); 2] = [
+    ("page.css", "text/css; charset=utf-8", include_str!("../../page/page.css")),
+    ("page.js", "text/javascript; charset=utf-8", include_str!("../../page/page.js")),
+];
+
+pub(crate) fn routes() -> Routes<Gateway> {
+    Routes::new()
+        .anyone(routes!(index))
+        .anyone(routes!(settings))
+        .anyone(routes!(file).fails(&[ErrorCode::NotFound]))
+}
+
+fn served(kind: &'static str, text: &'static str) -> Response {
+    let headers = [
+        (header::CONTENT_TYPE, HeaderValue::from_static(kind)),
+        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::CACHE_CONTROL, HeaderValue::from_static("no-cache")),
+    ];
+    (headers, text).into_response()
+}
+
+/// The cluster as a page for people: nodes, recoveries, configuration, keys.
+#[utoipa::path(get, path = "/", operation_id = "get_page", tag = "cluster",
+    responses((status = 200, description = "The page", content_type = "text/html", body = String)))]
+async fn index() -> Response {
+    served("text/html; charset=utf-8", INDEX)
+}
+
+/// What the page can't ask a cluster for.
+#[derive(Clone, Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct PageSettings {
+    /// Where traces are shown, if that is known: a trace is at `/trace/{id}` below.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    traces: Option<String>,
+}
+
+/// What the page has to know of where it is served.
+#[utoipa::path(get, path = "/page/settings.json", operation_id = "get_page_settings", tag = "cluster",
+    responses((status = 200, body = PageSettings)))]
+async fn settings(State(gateway): State<Gateway>) -> Json<PageSettings> {
+    Json(PageSettings { traces: gateway.config().traces.clone() })
+}
+
+/// A file of the page.
+#[utoipa::path(get, path = "/page/{file}", operation_id = "get_page_file", tag = "cluster",
+    params(("file" = String, Path, description = "Such as page.js")),
+    responses((status = 200, description = "The file", content((String = "text/css"), (String = "text/javascript")))))]
+async fn file(Path(name): Path<String>) -> Result<Response, Failure> {
+    let found = FILES.iter().find(|(file, ..)| *file == name);
+    let (_, kind, text) = found.ok_or_else(|| {
+        Failure::new(ErrorCode::NotFound, format!("there is no {name:?}: the page is at /"))
+    })?;
+    Ok(served(kind, text))
+}
