@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_types::{
     ConfigVersion, Epoch, GroupId, KeyRange, NodeId, ServiceKind, ServiceName, ServiceRef, Tag,
-    VERSION_GAP, Version, Zone,
+    UserName, VERSION_GAP, Version, Zone,
 };
 
 use super::{Doubt, EPOCH_GAP, Held, Inputs, Keeper, Manifest};
 use crate::{
-    Coordinator, FORMAT_LEVEL, Layout, LogEntry, NodeEntry, Parameters, Policies, Recorded,
-    ResolverEntry, ShardMap, StorageMember, StorageTeam, SystemConfig,
+    ANONYMOUS, Coordinator, FORMAT_LEVEL, Layout, LogEntry, NodeEntry, Parameters, Policies,
+    Recorded, ResolverEntry, ShardMap, StorageMember, StorageTeam, SystemConfig, User,
 };
 
 type Worker<'a> = (&'a Manifest, &'a Held);
@@ -39,7 +39,7 @@ pub(super) fn rebuild(
     inputs: &Inputs,
     coordinators: &BTreeSet<ServiceRef>,
 ) -> Result<(Recorded, Vec<Doubt>), String> {
-    let mut doubts = vec![Doubt::DefaultParameters];
+    let mut doubts = vec![Doubt::DefaultParameters, Doubt::UsersLost];
     let all_logs = workers(inputs, ServiceKind::Log);
     let newest = all_logs.iter().map(|(_, held)| held.generation).max().unwrap_or_default();
     if newest == Epoch::ZERO {
@@ -101,7 +101,7 @@ pub(super) fn rebuild(
         parameters: Parameters::default(),
         policies: Policies::default(),
         nodes: nodes(inputs, coordinators),
-        users: BTreeMap::new(),
+        users: closed_users()?,
         issuers: BTreeMap::new(),
         layout,
         shards: shards.summary(),
@@ -109,6 +109,12 @@ pub(super) fn rebuild(
     let recorded = Recorded::new(config, shards);
     recorded.validate().map_err(|invalid| invalid.to_string())?;
     Ok((recorded, doubts))
+}
+
+/// The lost configuration may have had users. One user without grants keeps the data closed.
+fn closed_users() -> Result<BTreeMap<UserName, User>, String> {
+    let anonymous = ANONYMOUS.parse::<UserName>().map_err(|error| error.to_string())?;
+    Ok(BTreeMap::from([(anonymous, User::default())]))
 }
 
 /// The layout of an epoch whose logs these are. What keeps nothing is named on `node`, and recruited anew.

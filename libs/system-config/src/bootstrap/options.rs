@@ -45,6 +45,8 @@ pub enum Doubt {
     Ambiguous(Stamp),
     /// The parameters are not known.
     DefaultParameters,
+    /// The users are not known, so only the administrator will have access.
+    UsersLost,
     /// A log that an earlier epoch has left is not used.
     OlderLog {
         /// The log.
@@ -107,6 +109,10 @@ impl fmt::Display for Doubt {
             Doubt::DefaultParameters => {
                 f.write_str("every parameter goes back to its default, and policies too")
             }
+            Doubt::UsersLost => f.write_str(
+                "any users and issuers are lost, so only the administrator will have access to keys: add \
+                 the users again, or open the cluster to everyone with `plinth users remove anonymous`",
+            ),
             Doubt::OlderLog { log, epoch, newest } => write!(
                 f,
                 "{} (store {}) was last part of epoch {epoch}, others of {newest}: it is not used",
@@ -125,7 +131,7 @@ impl fmt::Display for Doubt {
             ),
             Doubt::BeginsAnew => f.write_str(
                 "nobody who has answered has anything to go on from: the cluster begins with defaults \
-                 and without data",
+                 and without data; it has no users, so it is open to everyone",
             ),
         }
     }

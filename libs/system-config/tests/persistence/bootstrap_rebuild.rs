@@ -163,7 +163,10 @@ fn row_6_nothing_readable_is_for_the_operator() {
     assert_eq!(obstacle(&inputs), Obstacle::NothingReadable { workers: 6 });
     let option = recovery_option(&inputs).unwrap();
     assert_eq!(option.source, BootstrapSource::Manifests);
-    assert_eq!(option.doubts, [Doubt::DefaultParameters, Doubt::Uncounted(node(1))]);
+    assert_eq!(
+        option.doubts,
+        [Doubt::DefaultParameters, Doubt::UsersLost, Doubt::Uncounted(node(1))]
+    );
     assert_eq!(option.members, coordinators());
     let recorded = option.recorded.unwrap();
     let config = &recorded.config;

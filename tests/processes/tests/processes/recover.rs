@@ -199,6 +199,22 @@ fn a_layout_is_rebuilt_from_manifests_alone_if_the_operator_says_so() -> Outcome
     ensure!(rebuilt.config.parameters == Parameters::default());
     let cluster = stuck.carry_out(&plan)?;
     ensure!(cluster.source()? == "manifests");
+    // The lost configuration may have had users, so the cluster stays closed until the administrator opens it.
+    has_risk(&plan, "users")?;
+    let gateway = cluster.gateway()?;
+    eventually("a refusal", || {
+        let status = cluster.http().get(format!("{gateway}/v1/keys/kept")).send()?.status();
+        ensure!(status == 403, "{status}");
+        Ok(())
+    })?;
+    let opened = Command::new(executable()?)
+        .args(["users", "remove", "anonymous", "--url", gateway, "--admin-token-file"])
+        .arg(directory.path().join("admin-token"))
+        .output()?;
+    ensure!(
+        String::from_utf8_lossy(&opened.stderr).contains("warning: the last user"),
+        "{opened:?}"
+    );
     has_its_data(&cluster)?;
     let now: SystemConfig<ServiceRef> = cluster.get_json("/v1/config")?;
     ensure!(durable(&now) == durable(&config), "{now:#?}");
