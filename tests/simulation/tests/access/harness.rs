@@ -1,0 +1,184 @@
+//! Runs a test against a simulated cluster, with HTTP clients for its users.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::BodyExt as _;
+use plinth_api::TimeLimit;
+use plinth_runtime::{Random, Scope};
+use plinth_service::{Sender, Transport};
+use plinth_simulation::{Options, Simulation, When};
+use plinth_test_simulation::{Cluster, Shape, log_if_asked};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep, timeout_at};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+/// How long a response body is read, which ends event streams.
+const BODY_TIME: Duration = Duration::from_secs(1);
+
+/// A response, with status 0 if there was none.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct Reply {
+    pub(crate) status: u16,
+    pub(crate) body: String,
+}
+
+impl Reply {
+    /// Returns the body of a response that must have succeeded.
+    #[track_caller]
+    pub(crate) fn json(&self) -> Value {
+        assert_eq!(self.status, 200, "{}", self.body);
+        serde_json::from_str(&self.body).expect("JSON")
+    }
+
+    #[track_caller]
+    pub(crate) fn field(&self, name: &str) -> String {
+        self.json()[name].as_str().expect(name).to_owned()
+    }
+}
+
+/// One caller at one gateway.
+#[derive(Clone)]
+pub(crate) struct Client {
+    transport: Transport,
+    gateways: Vec<String>,
+    gateway: usize,
+    headers: Vec<(String, String)>,
+}
+
+impl Client {
+    pub(crate) fn at(&self, gateway: usize) -> Client {
+        Client { gateway, ..self.clone() }
+    }
+
+    pub(crate) fn with(&self, name: &str, value: &str) -> Client {
+        let mut client = self.clone();
+        client.headers.push((name.to_owned(), value.to_owned()));
+        client
+    }
+
+    /// Sends a request such as `PUT /v1/keys/a body`.
+    pub(crate) async fn send(&self, request: &str) -> Reply {
+        let (method, rest) = request.split_once(' ').expect("a method");
+        let (path, body) = rest.split_once(' ').unwrap_or((rest, ""));
+        let uri = format!("http://{}{path}", self.gateways[self.gateway]);
+        let request =
+            http::Request::builder().method(method).uri(uri).extension(TimeLimit(PATIENCE));
+        let request =
+            self.headers.iter().fold(request, |request, (name, value)| request.header(name, value));
+        let request = request.body(Bytes::from(body.to_owned())).expect("a request");
+        let Ok(mut response) = self.transport.open(request).await else { return Reply::default() };
+        let (mut body, deadline) = (Vec::new(), Instant::now() + BODY_TIME);
+        while let Ok(Some(Ok(frame))) = timeout_at(deadline, response.frame()).await {
+            body.extend(frame.into_data().unwrap_or_default());
+        }
+        Reply {
+            status: response.status().as_u16(),
+            body: String::from_utf8_lossy(&body).into_owned(),
+        }
+    }
+
+    /// Repeats a request until it returns `status`.
+    pub(crate) async fn until(&self, status: u16, request: &str) -> Reply {
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            let reply = self.send(request).await;
+            if reply.status == status {
+                return reply;
+            }
+            assert!(Instant::now() < deadline, "{request}: {reply:?}");
+            sleep(Duration::from_millis(100)).await;
+        }
+    }
+
+    /// Waits until every gateway serves this caller.
+    pub(crate) async fn until_served(&self) {
+        for gateway in 0..self.gateways.len() {
+            self.at(gateway).until(200, "GET /v1/read_version").await;
+        }
+    }
+}
+
+pub(crate) struct Testbed {
+    pub(crate) anonymous: Client,
+    /// Has the cluster secret, like a gateway of an earlier release that forwards a request.
+    pub(crate) service: Client,
+    random: Arc<dyn Random>,
+    powered: Rc<Cell<usize>>,
+}
+
+impl Testbed {
+    pub(crate) fn below(&self, bound: usize) -> usize {
+        usize::try_from(self.random.next_u64() % bound as u64).expect("a small number")
+    }
+
+    /// Gives power to the first `nodes` nodes and takes it from the others.
+    pub(crate) async fn power(&self, nodes: usize) {
+        self.powered.set(nodes);
+        // Let the simulation take a step.
+        sleep(Duration::from_millis(10)).await;
+    }
+
+    pub(crate) async fn add_user(&self, name: &str, prefix: &str, permissions: &[&str]) -> Client {
+        let grants: Vec<Value> = permissions
+            .iter()
+            .map(|permission| json!({"permission": permission, "prefix": prefix}))
+            .collect();
+        let added = self
+            .service
+            .until(200, &format!("POST /v1/users {}", json!({"name": name, "grants": grants})))
+            .await;
+        let client =
+            self.anonymous.with("authorization", &format!("Bearer {}", added.field("token")));
+        client.until_served().await;
+        client
+    }
+}
+
+/// Runs `test` on three nodes, with a fault point switched on if one is given.
+pub(crate) fn simulate(
+    seed: u64,
+    fault: Option<&str>,
+    test: impl AsyncFnOnce(&Testbed) -> anyhow::Result<()> + 'static,
+) -> Result<(), String> {
+    log_if_asked();
+    let world =
+        Simulation::new(seed, Options { duration: Duration::from_secs(600), ..Options::default() });
+    if let Some(fault) = fault {
+        world.faults().switch_on(fault, When::Always);
+    }
+    let mut sim = world.sim();
+    let mut cluster = Cluster::new(&world, &Shape::default()).expect("a cluster");
+    cluster.power_on(&mut sim);
+    let (nodes, gateways): (Vec<_>, Vec<_>) =
+        cluster.nodes().iter().map(|node| (node.id.clone(), node.gateway())).unzip();
+    let service =
+        Sender { service: "gateway-99@user".parse().ok(), secrets: cluster.secrets().clone() };
+    let (runtime, random) = (world.runtime("user"), world.random("requests"));
+    let powered = Rc::new(Cell::new(nodes.len()));
+    let switch = Rc::clone(&powered);
+    sim.client("user", async move {
+        let (scope, _guard) = Scope::new();
+        let [anonymous, service] = [Sender::default(), service].map(|sender| Client {
+            transport: Transport::new(runtime.clone(), scope.clone(), &sender),
+            gateways: gateways.clone(),
+            gateway: 0,
+            headers: Vec::new(),
+        });
+        anonymous.until_served().await;
+        Ok(test(&Testbed { anonymous, service, random, powered: switch }).await?)
+    });
+    while !sim.step().map_err(|error| format!("seed {seed}: {error}"))? {
+        for (index, node) in nodes.iter().enumerate() {
+            if index < powered.get() {
+                cluster.power_back(&mut sim, node);
+            } else {
+                cluster.power_loss(&mut sim, node, false);
+            }
+        }
+    }
+    Ok(())
+}

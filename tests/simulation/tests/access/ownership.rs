@@ -1,0 +1,101 @@
+//! Leases, idempotency keys and interactive transactions belong to a user.
+
+use serde_json::json;
+
+use crate::harness::{Client, Testbed, simulate};
+
+async fn two_users(bed: &Testbed) -> (Client, Client) {
+    (
+        bed.add_user("a", "a/", &["read", "write"]).await,
+        bed.add_user("b", "b/", &["read", "write"]).await,
+    )
+}
+
+#[test]
+fn each_user_has_its_own_idempotency_keys_at_every_gateway() {
+    let result = simulate(1, None, async |bed| {
+        let (a, b) = two_users(bed).await;
+        for (user, key) in [(&a, "a/k"), (&b, "b/k")] {
+            for (name, request) in [
+                ("put", format!("PUT /v1/keys/{key}?ttl=1h v")),
+                ("grant", r#"POST /v1/leases {"ttl":"1h"}"#.to_owned()),
+            ] {
+                let named = user.with("idempotency-key", name);
+                let first = named.send(&request).await;
+                assert_eq!(named.at(1).send(&request).await, first);
+                user.send(&format!("PUT /v1/leases/{}", first.field("lease"))).await.json();
+                assert_eq!(named.send(&format!("DELETE /v1/keys/{key}")).await.status, 422);
+            }
+            let id = user.send("POST /v1/transactions/begin").await.field("transaction");
+            user.at(1).send(&format!("PUT /v1/transactions/{id}/keys/{key} v")).await.json();
+            let (named, commit) = (
+                user.with("idempotency-key", "commit"),
+                format!("POST /v1/transactions/{id}/commit"),
+            );
+            assert_eq!(named.at(2).send(&commit).await.json(), named.send(&commit).await.json());
+        }
+        assert_eq!(
+            bed.anonymous.with("idempotency-key", "put").send("PUT /v1/keys/a/k v").await.status,
+            401
+        );
+        let claims_to_forward = b.with("plinth-on-behalf-of", "a");
+        assert_eq!(claims_to_forward.send("GET /v1/keys/a/k").await.status, 403);
+        Ok(())
+    });
+    result.expect("separate keys");
+}
+
+/// A cluster without users stores the same rows as earlier releases did for every caller.
+#[test]
+fn records_without_an_owner_keep_working_within_the_callers_grants() {
+    let result = simulate(2, None, async |bed| {
+        let put = async |client: &Client| {
+            client.with("idempotency-key", "old").send("PUT /v1/keys/a/k?ttl=1h v").await
+        };
+        let first = put(&bed.anonymous).await;
+        let (a, b) = two_users(bed).await;
+        assert_eq!(put(&a).await, first);
+        assert_eq!(put(&b).await.status, 403);
+        let lease = async |client: &Client, method: &str| {
+            client.send(&format!("{method} /v1/leases/{}", first.field("lease"))).await
+        };
+        assert_eq!(lease(&b, "GET").await.json()["keys"], json!([]));
+        assert_eq!(lease(&b, "DELETE").await.status, 403);
+        assert_eq!(lease(&a, "GET").await.json()["keys"], json!(["a/k"]));
+        lease(&a, "PUT").await.json();
+        lease(&a, "DELETE").await.json();
+        assert_eq!(a.send("GET /v1/keys/a/k").await.status, 404);
+        Ok(())
+    });
+    result.expect("old records");
+}
+
+#[test]
+fn leases_and_idempotency_keys_count_towards_the_quota() {
+    let result = simulate(3, None, async |bed| {
+        let (a, b) = two_users(bed).await;
+        let grant = r#"POST /v1/leases {"ttl":"1h"}"#;
+        for number in 0..12 {
+            a.send(grant).await.json();
+            b.with("idempotency-key", &number.to_string()).send("PUT /v1/keys/b/k v").await.json();
+        }
+        for (name, user) in [("a", &a), ("b", &b)] {
+            bed.service
+                .until(200, &format!(r#"PATCH /v1/users/{name} {{"storage_bytes":400}}"#))
+                .await;
+            user.until(413, &format!("PUT /v1/keys/{name}/k v")).await;
+            assert_eq!(user.send(grant).await.status, 413);
+            user.with("idempotency-key", "removal")
+                .send(&format!("DELETE /v1/keys/{name}/k"))
+                .await
+                .json();
+        }
+        assert_eq!(
+            b.with("idempotency-key", "0").send("PUT /v1/keys/b/k v").await.status,
+            200,
+            "a retry"
+        );
+        Ok(())
+    });
+    result.expect("quotas");
+}
