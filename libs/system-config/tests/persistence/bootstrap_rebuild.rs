@@ -205,7 +205,7 @@ fn a_rebuilt_layout_takes_the_newest_logs_and_the_newest_rows() {
     let (epoch, newest) = (Epoch(4), Epoch(5));
     let older = Doubt::OlderLog { log: log_keeper(3), epoch, newest };
     assert!(option.doubts.contains(&older), "{:?}", option.doubts);
-    assert_eq!(option.doubts.len(), 4);
+    assert_eq!(option.doubts.len(), 5);
 }
 
 #[test]
