@@ -97,3 +97,31 @@ tests:
             exp_annotations:
               summary: 10% of the requests for keys and transactions fail.
               description: The gateways' logs and `/v1/status` of any gateway say why.
+
+  - name: certificates raise one alert per node, 30 days ahead and when refused
+    interval: 1m
+    input_series:
+      # 30 days and one hour after the start.
+      - series: 'plinth_tls_certificate_expiry_timestamp_seconds{node="node-1", service="log-1"}'
+        values: 2595600x180
+      - series: 'plinth_tls_certificate_expiry_timestamp_seconds{node="node-1", service="gateway-1"}'
+        values: 2595600x180
+      - series: 'plinth_tls_certificate_refused{node="node-1", service="log-1"}'
+        values: 0 1 0x8 1x10
+    alert_rule_test:
+      - {eval_time: 110m, alertname: PlinthCertificateExpires}
+      - eval_time: 130m
+        alertname: PlinthCertificateExpires
+        exp_alerts:
+          - exp_labels: {severity: ticket, node: node-1}
+            exp_annotations:
+              summary: The certificate of node-1 expires within 30 days.
+              description: '`plinth status` shows the date. Renew it with `plinth certs renew` or your own authority.'
+      - {eval_time: 7m, alertname: PlinthCertificateRefused}
+      - eval_time: 20m
+        alertname: PlinthCertificateRefused
+        exp_alerts:
+          - exp_labels: {severity: ticket, node: node-1}
+            exp_annotations:
+              summary: node-1 refused its new certificate and would fail to restart.
+              description: '`plinth status` shows the cause and the remedy.'

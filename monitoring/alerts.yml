@@ -90,3 +90,20 @@ groups:
         annotations:
           summary: '{{ $labels.service }} on {{ $labels.node }} waits {{ $value | humanizeDuration }} for its disk.'
           description: Each commit waits for the slowest log.
+
+      - alert: PlinthCertificateExpires
+        expr: min by (node) (plinth_tls_certificate_expiry_timestamp_seconds) - time() < 30 * 86400
+        # By default cert-manager renews exactly 30 days ahead. Give it time to do so.
+        for: 1h
+        labels: {severity: ticket}
+        annotations:
+          summary: The certificate of {{ $labels.node }} expires within 30 days.
+          description: '`plinth status` shows the date. Renew it with `plinth certs renew` or your own authority.'
+
+      - alert: PlinthCertificateRefused
+        expr: max by (node) (plinth_tls_certificate_refused) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: '{{ $labels.node }} refused its new certificate and would fail to restart.'
+          description: '`plinth status` shows the cause and the remedy.'

@@ -5,9 +5,12 @@ usage: targets.py FILE URL...
 
 The URLs are those of gateways. Processes come back at other ports, so the file is renewed every
 10 s. While no gateway answers it stays as it is, and Prometheus sees its targets down.
+For https URLs, PLINTH_CA names the file with the cluster's certificate authority.
 """
 
 import json
+import os
+import ssl
 import sys
 import time
 import urllib.request
@@ -19,9 +22,11 @@ SECONDS = 10
 def targets(urls: list[str]) -> list[dict[str, list[str] | dict[str, str]]]:
     """Asks the gateways, one after the other, for all processes."""
     failures = []
+    # Read each time, so that a replaced authority takes effect.
+    context = ssl.create_default_context(cafile=os.environ.get("PLINTH_CA"))
     for url in urls:
         try:
-            with urllib.request.urlopen(f"{url.rstrip('/')}/v1/processes", timeout=SECONDS) as answer:
+            with urllib.request.urlopen(f"{url.rstrip('/')}/v1/processes", timeout=SECONDS, context=context) as answer:
                 processes = json.load(answer)["processes"]
             urls_of_all = [process["url"].partition("://") for process in processes]
             labels = {"__scheme__": urls_of_all[0][0]} if urls_of_all else {}

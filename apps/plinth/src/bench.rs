@@ -11,8 +11,7 @@ use plinth_load::{
     drive,
 };
 use plinth_runtime::Runtime;
-use plinth_tls::Plaintext;
-use plinth_types::ServiceKind;
+use plinth_tls::{Callers, Credentials, Plaintext};
 use tokio::time::{Instant, timeout};
 
 use crate::cli::{BenchArgs, BenchTarget, FillOrder};
@@ -62,9 +61,9 @@ fn prepare(args: &BenchArgs) -> anyhow::Result<(Runtime, Load)> {
     let own = || data_dir::tls_path(&data_dir::meant(None));
     let directory = args.tls_dir.clone().unwrap_or_else(own);
     let directory = certificates::of_node(&directory, None);
-    certificates::check(&directory)?;
-    let tls = Tls { directory, plaintext: Plaintext::Refused };
-    Ok((tls.encrypt(world, ServiceKind::Gateway)?, load))
+    let credentials = Credentials::read(&directory, Callers::Anyone)
+        .with_context(|| format!("--tls-dir {} can't be used", directory.display()))?;
+    Ok((Tls { credentials, plaintext: Plaintext::Refused }.encrypt(world), load))
 }
 
 async fn run(world: &Runtime, load: Load, args: &BenchArgs) -> anyhow::Result<ExitCode> {

@@ -1,6 +1,7 @@
 //! The command line.
 
 mod bench;
+mod certs;
 mod check;
 mod configuration;
 mod drill;
@@ -17,6 +18,7 @@ use plinth_types::{NodeId, ServiceKind, ServiceName, Zone};
 use crate::cluster_file::CoordinatorEntry;
 
 pub use bench::{BenchArgs, BenchTarget, FillOrder};
+pub use certs::{CertsAction, CertsArgs, SigningArgs};
 pub use check::CheckArgs;
 pub use configuration::{
     ConfigAction, ConfigArgs, MembersAction, MembersArgs, NodesAction, NodesArgs, OrderArgs,
@@ -76,6 +78,8 @@ pub enum Command {
     Jaeger(JaegerArgs),
     /// Makes the files that the services of a cluster share, unless they are there
     Init(InitArgs),
+    /// Issues, renews and shows the TLS certificates of a cluster
+    Certs(CertsArgs),
     /// Asks one service whether it can do its work; exits with 0 if so
     Health(HealthArgs),
     /// Shows the cluster in one look
@@ -168,10 +172,13 @@ pub struct ClusterArgs {
     /// File with the administrator's token
     #[arg(long, value_name = "FILE", env = "PLINTH_ADMIN_TOKEN_FILE")]
     pub admin_token_file: Option<PathBuf>,
-    /// Directory with the node's certificate, as `plinth init --tls` makes one: ca.pem, cert.pem and key.pem. Every
-    /// connection is by TLS then, and both sides prove themselves
+    /// Directory with the node's certificate: ca.pem, cert.pem and key.pem, or cert-manager's ca.crt, tls.crt and
+    /// tls.key. All connections then use mutual TLS
     #[arg(long, value_name = "DIR", env = "PLINTH_TLS_DIR")]
     pub tls_dir: Option<PathBuf>,
+    /// Set by a foreman for its workers: the certificate files that it currently uses
+    #[arg(long, hide = true)]
+    pub tls_inherited: Option<PathBuf>,
     /// What is done without TLS where there is a certificate
     #[arg(long, value_enum, default_value_t, value_name = "WHAT", env = "PLINTH_PLAINTEXT")]
     pub plaintext: PlaintextArg,

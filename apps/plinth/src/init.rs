@@ -29,8 +29,12 @@ fn make(args: &InitArgs, runtime: &Runtime) -> anyhow::Result<ClusterFile> {
     let path = args.dir.join("cluster.json");
     let file = if path.exists() {
         let file = ClusterFile::read(&path)?;
+        // Further nodes only get certificates: a node joins without being named in the cluster file.
+        let adds_nodes =
+            args.tls && file.initial_nodes.iter().all(|node| args.nodes.contains(node));
         ensure!(
-            file.coordinators == args.coordinators && file.initial_nodes == args.nodes,
+            file.coordinators == args.coordinators
+                && (file.initial_nodes == args.nodes || adds_nodes),
             "{} names other coordinators or nodes: give those that it names, or another --dir",
             path.display()
         );
@@ -50,7 +54,7 @@ fn make(args: &InitArgs, runtime: &Runtime) -> anyhow::Result<ClusterFile> {
     }
     if args.tls {
         let tls = data_dir::tls_path(&args.dir);
-        certificates::make(&tls, file.cluster, &args.nodes, &args.tls_names, runtime)?;
+        certificates::make(&tls, &file, &args.nodes, &args.tls_names, runtime)?;
     }
     Ok(file)
 }
@@ -84,6 +88,29 @@ mod tests {
         let other = args(&path, &["coordinator-1@a=http://elsewhere:7000"]);
         let error = make(&other, &Runtime::real()).unwrap_err();
         assert!(error.to_string().contains("names other coordinators"), "{error}");
+    }
+
+    #[test]
+    fn certificates_name_the_coordinator_s_host_and_are_added_for_new_nodes() {
+        use std::os::unix::fs::PermissionsExt as _;
+        let directory = tempfile::tempdir().unwrap();
+        let tls = directory.path().join("tls");
+        let mut args = args(directory.path(), &["coordinator-1@a=http://10.0.0.1:7000"]);
+        args.tls = true;
+        let file = make(&args, &Runtime::real()).unwrap();
+        let first = std::fs::read(tls.join("a/cert.pem")).unwrap();
+        let names = plinth_tls::CertificateInfo::all(&first).remove(0).names;
+        assert!(names.contains(&"10.0.0.1".to_owned()), "{names:?}");
+
+        args.nodes.push("b".parse().unwrap());
+        assert_eq!(make(&args, &Runtime::real()).unwrap(), file);
+        assert_eq!(std::fs::read(tls.join("a/cert.pem")).unwrap(), first);
+        assert_eq!(certificates::of_node(&tls, None), tls.join("a"));
+        assert_eq!(certificates::of_node(&tls.join("b"), args.nodes.first()), tls.join("b"));
+        for secret in ["ca-key.pem", "b/key.pem"] {
+            let mode = std::fs::metadata(tls.join(secret)).unwrap().permissions().mode();
+            assert_eq!(mode & 0o777, 0o600, "{secret}");
+        }
     }
 
     #[test]

@@ -9,7 +9,7 @@ use anyhow::{Context as _, bail, ensure};
 use plinth_api::Target;
 use plinth_runtime::Runtime;
 use plinth_service::{Secret, Secrets, StateReads};
-use plinth_tls::{Callers, Credentials, CredentialsError, Plaintext, TlsNetwork};
+use plinth_tls::{Callers, Credentials, Plaintext, TlsNetwork};
 use plinth_types::{NodeId, ServiceKind, ServiceName, ServiceRef, Zone};
 use tokio::sync::watch;
 
@@ -51,30 +51,17 @@ pub struct Launch {
 /// How a service's connections are encrypted.
 #[derive(Clone, Debug)]
 pub struct Tls {
-    /// The directory with the node's certificate.
-    pub directory: PathBuf,
+    /// The node's certificate and trusted authorities.
+    pub credentials: Credentials,
     /// What is done without.
     pub plaintext: Plaintext,
 }
 
 impl Tls {
-    /// The same world with TLS on every connection. Users and operators reach gateways and coordinators, who prove
-    /// themselves by tokens; the others talk to services alone, which have certificates.
-    ///
-    /// # Errors
-    /// The certificate can't be used.
-    pub(crate) fn encrypt(
-        &self,
-        runtime: Runtime,
-        kind: ServiceKind,
-    ) -> Result<Runtime, CredentialsError> {
-        let callers = match kind {
-            ServiceKind::Gateway | ServiceKind::Coordinator => Callers::Anyone,
-            _ => Callers::Services,
-        };
-        let credentials = Credentials::read(&self.directory, callers)?;
-        Ok(runtime
-            .with_network(|plain| Arc::new(TlsNetwork::new(plain, credentials, self.plaintext))))
+    /// Returns the runtime with TLS on every connection.
+    pub(crate) fn encrypt(&self, runtime: Runtime) -> Runtime {
+        let credentials = self.credentials.clone();
+        runtime.with_network(|plain| Arc::new(TlsNetwork::new(plain, credentials, self.plaintext)))
     }
 }
 
@@ -112,8 +99,14 @@ impl Launch {
         check_bind("--bind", &bind, secrets.cluster.is_some(), args.cluster.insecure)?;
         let tls = args.cluster.tls_dir.as_deref().map(|directory| {
             let directory = certificates::of_node(directory, Some(&args.node));
-            certificates::check(&directory)?;
-            anyhow::Ok(Tls { directory, plaintext: args.cluster.plaintext.into() })
+            // Users and operators reach gateways and coordinators, and authenticate with tokens.
+            let callers = match kind {
+                ServiceKind::Gateway | ServiceKind::Coordinator => Callers::Anyone,
+                _ => Callers::Services,
+            };
+            let inherited = args.cluster.tls_inherited.as_deref();
+            let credentials = certificates::load(&directory, inherited, callers)?;
+            anyhow::Ok(Tls { credentials, plaintext: args.cluster.plaintext.into() })
         });
         let tls = tls.transpose()?;
         let directory = match &args.data_dir {

@@ -71,6 +71,7 @@ pub fn main(disk: MakeDisk) -> ExitCode {
         Command::Gateway(args) => process::run(disk, ServiceKind::Gateway, args),
         Command::Jaeger(args) => run_jaeger(args),
         Command::Init(args) => init::init(args),
+        Command::Certs(args) => certificates::certs(args),
         Command::Health(args) => operator::health(args),
         Command::Status(args) => overview::status(args),
         Command::Check(args) => check::check(args),

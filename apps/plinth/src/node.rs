@@ -17,6 +17,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::unix::pipe;
 
 use crate::MakeDisk;
+use crate::certificates::share_with_workers;
 use crate::cli::{ANYWHERE, ForemanArgs, LogFormat, NodeArgs};
 use crate::cluster_file::ClusterFile;
 use crate::launch::{Launch, check_bind};
@@ -105,7 +106,21 @@ async fn run(world: World, launch: Launch, args: NodeArgs, statics: Vec<ServiceN
     let cluster = Arc::clone(&launch.cluster);
     let (is_one_process, patience) = (args.one_process, args.lock_patience);
     let kinds = args.foreman.makes.clone().unwrap_or(plinth_foreman::Config::KINDS.to_vec());
-    let arguments: Arguments = Box::new(move |order| worker_arguments(&args, &cluster, order));
+    let shared = launch.tls.as_ref().map(|tls| share_with_workers(&tls.credentials)).transpose();
+    let shared = match shared {
+        Ok(shared) => shared,
+        Err(error) => {
+            return Exit::failure(format!("the certificate can't be shared with workers: {error}"));
+        }
+    };
+    let arguments: Arguments = Box::new(move |order| {
+        let mut line = worker_arguments(&args, &cluster, order);
+        // Without the copy, the worker reads --tls-dir itself.
+        if let Some(Ok(path)) = shared.as_ref().map(|shared| shared.publish()) {
+            line.extend(["--tls-inherited".into(), path.into()]);
+        }
+        line
+    });
     let spawner: Arc<dyn Spawner> = match is_one_process {
         true => Arc::new(NodeTasks { world: world.clone(), arguments }),
         false => Arc::new(ChildProcesses::new(executable, arguments)),

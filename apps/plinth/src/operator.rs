@@ -8,11 +8,11 @@ use std::time::Duration;
 use reqwest::Method;
 use serde_json::Value;
 
+use crate::certificates;
 use crate::cli::{AskArgs, HealthArgs, MembersAction, NodesAction, OrderArgs, RaiseArgs, SetArgs};
 use crate::process::{FAILURE, USAGE, say};
 use crate::request::{ANSWER, Answer, Refused, Sent, exchange, failed, request};
 use crate::summary::{Summary, columns};
-use crate::{certificates, endpoints};
 
 /// The same for a change: the director waits until it is in storage.
 const CHANGE: Duration = Duration::from_secs(25);
@@ -226,7 +226,8 @@ fn member_ordered(document: &Value) -> String {
 /// Asks one service whether it can do its work, and says what is in its way if not. Where several are named, it is
 /// the first that answers.
 pub(crate) fn health(args: &HealthArgs) -> ExitCode {
-    let bases = match endpoints::parse(&args.url) {
+    let has_authority = args.ca.is_some() || args.tls_dir.is_some();
+    let bases = match certificates::base_urls(&args.url, has_authority) {
         Ok(bases) => bases,
         Err(error) => return failed((USAGE, format!("--url: {error}"))),
     };

@@ -106,6 +106,13 @@ impl Seen {
             let ago = ago(self.unix_ms.saturating_sub(last.started_unix_ms) / 1_000);
             say("last recovery", format!("{ago} ago, {} ms: {}", last.duration_ms, last.cause));
         }
+        let reports = self.nodes.iter().flat_map(|nodes| &nodes.nodes);
+        let expiries =
+            reports.filter_map(|it| Some((it.certificate.as_ref()?.expires_unix_ms?, &it.node)));
+        if let Some((unix_ms, node)) = expiries.min() {
+            let at = plinth_tls::format_time(unix_ms);
+            say("certificates", format!("the first expires at {at}, on {node}"));
+        }
         let details = ["coordinators", "director", "copy"];
         let details = self.details.iter().filter(|[name, _]| details.contains(&name.as_str()));
         details.for_each(|[name, value]| say(name, value.clone()));

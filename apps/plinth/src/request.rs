@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::cli::{AskArgs, GATEWAY};
 use crate::process::{FAILURE, USAGE};
-use crate::{certificates, data_dir, endpoints};
+use crate::{certificates, data_dir};
 
 /// How long an answer may take.
 pub(crate) const ANSWER: Duration = Duration::from_secs(10);
@@ -272,7 +272,7 @@ struct Asked<'a> {
 
 impl Asked<'_> {
     fn new(args: &AskArgs, limit: Duration) -> Result<Asked<'_>, Refused> {
-        let mut bases = endpoints::parse(&args.url)
+        let mut bases = certificates::base_urls(&args.url, args.ca.is_some())
             .map_err(|error| Refused::new(USAGE, format!("--url: {error}")))?;
         if args.url == GATEWAY && data_dir::authority(&data_dir::meant(None)).is_some() {
             bases = vec![GATEWAY.replacen("http", "https", 1)];
@@ -363,7 +363,12 @@ impl Asked<'_> {
         let tag = answer.headers().get("etag").and_then(|tag| Some(tag.to_str().ok()?.to_owned()));
         let text = answer.text().map_err(unreachable)?;
         let document: Value = serde_json::from_str(&text).map_err(|_| {
-            let message = format!("{base}{path} answers {status} and not in JSON");
+            let message = if text.starts_with(plinth_tls::PLAINTEXT_REFUSAL) {
+                let secure = base.replacen("http", "https", 1);
+                format!("{base} requires TLS; use {secure}, and name its authority with --ca")
+            } else {
+                format!("{base}{path} answers {status} and not in JSON")
+            };
             Refused { answer: Some((status, Value::Null)), ..Refused::new(FAILURE, message) }
         })?;
         if status.is_success() {

@@ -89,15 +89,16 @@ pub(crate) async fn bind(world: &World, launch: &Launch) -> Result<Host, Exit> {
     };
     let mut runtime = world.runtime.clone();
     match &launch.tls {
-        Some(tls) => {
-            runtime =
-                tls.encrypt(runtime, launch.service.kind()).map_err(|error| refused(&error))?;
-        }
+        Some(tls) => runtime = tls.encrypt(runtime),
         None => warn_of_plaintext(launch),
     }
     let host = Host::bind(runtime, options).await.map_err(|error| refused(&error))?;
     let host = host.with_state_reads(launch.state_reads);
     let context = host.context();
+    if let Some(tls) = &launch.tls {
+        crate::certificates::monitor(&context, tls.credentials.clone())
+            .map_err(|error| refused(&error))?;
+    }
     let mut stop = launch.stop.clone();
     host.context().scope().spawn("stop", async move {
         // A sender that is gone asks for nothing more.

@@ -79,6 +79,9 @@ pub struct Status {
     /// Why nothing goes on, where something is missing.
     #[serde(default)]
     pub problem: Option<String>,
+    /// Conditions that need an operator but do not affect service yet, such as a certificate that expires soon.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
     /// How this coordinator started.
     pub bootstrap: Bootstrap,
 }

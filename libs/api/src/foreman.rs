@@ -63,6 +63,19 @@ pub struct NodeReport {
     /// The highest format level that the foreman reads; none where it does not say.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format_level: Option<u32>,
+    /// The certificate that the foreman uses; absent without TLS.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificate: Option<CertificateStatus>,
+}
+
+/// The condition of a node's TLS certificate.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct CertificateStatus {
+    /// When the first certificate of its chain expires, in milliseconds since 1970.
+    pub expires_unix_ms: Option<u64>,
+    /// Expiry within 30 days and refused replacements, each with its remedy.
+    #[serde(default)]
+    pub problems: Vec<String>,
 }
 
 impl NodeReport {

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
 use futures::future::BoxFuture;
 use plinth_api::common::{Check, DiskSpace, Info, MonitorLine, Readiness};
+use plinth_api::foreman::CertificateStatus;
 use plinth_runtime::{Runtime, Scope};
 use plinth_telemetry::Metrics;
 use plinth_types::{ClusterId, Epoch, Pid, ServiceRef, Version};
@@ -62,6 +63,7 @@ struct Inner {
     version: AtomicU64,
     checks: Mutex<BTreeMap<&'static str, Result<(), String>>>,
     trial: OnceLock<Trial>,
+    certificate: Mutex<Option<CertificateStatus>>,
     stop: watch::Sender<bool>,
     stop_is_awaited: AtomicBool,
     monitors: Arc<Semaphore>,
@@ -103,6 +105,7 @@ impl Context {
             version: AtomicU64::new(0),
             checks: Mutex::default(),
             trial: OnceLock::new(),
+            certificate: Mutex::default(),
             stop: watch::Sender::new(false),
             stop_is_awaited: AtomicBool::new(false),
             monitors: Arc::new(Semaphore::new(MONITOR_LIMIT)),
@@ -203,6 +206,17 @@ impl Context {
     /// when every check holds.
     pub fn set_check(&self, name: &'static str, result: Result<(), String>) {
         self.0.checks.lock().unwrap_or_else(PoisonError::into_inner).insert(name, result);
+    }
+
+    /// Returns the condition of the service's TLS certificate, if it has one.
+    #[must_use]
+    pub fn certificate(&self) -> Option<CertificateStatus> {
+        self.0.certificate.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Records the condition of the service's TLS certificate. A foreman reports it to the coordinators.
+    pub fn set_certificate(&self, status: CertificateStatus) {
+        *self.0.certificate.lock().unwrap_or_else(PoisonError::into_inner) = Some(status);
     }
 
     /// Has `/v1/info` tell the room on the disk of this directory, which may not be there yet.

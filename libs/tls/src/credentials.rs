@@ -1,179 +1,174 @@
-//! What a node proves itself with, and which authorities it trusts: three files, read again when they change.
+//! A process's certificate and trusted authorities, reloaded when their files change.
+//!
+//! A replacement takes effect only if it passes validation. Until then the previous files stay in use, which also covers
+//! the moment between writing a new key and writing its certificate.
 
-use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use rustls::client::WebPkiServerVerifier;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::server::WebPkiClientVerifier;
+use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ServerConfig};
 use tokio::time::Instant;
 
-use crate::network::Callers;
-use crate::verifier::{ClusterVerifier, provider, roots};
-use crate::{CLUSTER_NAME, TlsNetwork};
+use crate::certificate::CertificateInfo;
+use crate::error::CredentialsError;
+use crate::files::PemFiles;
+use crate::validation::{Identity, Role};
+use crate::verifier::server_name;
 
-/// The authorities that are trusted, in PEM. Several while they are replaced.
-pub const CA_FILE: &str = "ca.pem";
-/// The node's certificate, then those between it and the authority, in PEM.
-pub const CERTIFICATE_FILE: &str = "cert.pem";
-/// The certificate's private key, in PEM.
-pub const KEY_FILE: &str = "key.pem";
+/// The shortest time between two reads of the files.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often the files are looked at.
-const LOOK: Duration = Duration::from_secs(1);
-
-/// The files can't be used.
-#[derive(Debug, thiserror::Error)]
-pub enum CredentialsError {
-    /// A file can't be read.
-    #[error("{path} can't be read")]
-    File {
-        /// The file.
-        path: String,
-        /// What the system said.
-        source: io::Error,
-    },
-    /// A file is not in PEM, or not what it should be.
-    #[error("not a certificate or key in PEM: {0}")]
-    Form(String),
-    /// The parts don't fit together.
-    #[error("the certificate, its key and the authority can't be used together")]
-    Tls(#[from] rustls::Error),
-    /// The authorities can't be used.
-    #[error("the authorities can't be used: {0}")]
-    Authorities(String),
+/// Who may connect to a service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Callers {
+    /// Anyone: users and operators authenticate with tokens.
+    Anyone,
+    /// Any caller with a certificate from one of the authorities.
+    Services,
 }
 
-/// The contents of the three files.
-#[derive(Clone, PartialEq, Eq)]
-struct Files([Vec<u8>; 3]);
-
-struct Current {
-    files: Files,
-    looked: Instant,
-    /// Whether the files have changed to something that can't be used, which is said once.
-    refused: Option<Files>,
-    server: Arc<ServerConfig>,
-    client: Arc<ClientConfig>,
+/// The condition of the certificate in use.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CredentialsStatus {
+    /// The certificate of the chain that expires first, which may be an authority's.
+    pub first_to_expire: Option<CertificateInfo>,
+    /// Why the files on disk are not the ones in use.
+    pub refusal: Option<String>,
 }
 
-/// The credentials of a node.
+struct State {
+    identity: Identity,
+    role: Role,
+    /// The host that a replacement must be valid for.
+    host: Option<ServerName<'static>>,
+    read_at: Instant,
+    refusal: Option<String>,
+}
+
+/// The credentials of a node or client. Clones share the loaded files.
+#[derive(Clone)]
 pub struct Credentials {
     directory: PathBuf,
     callers: Callers,
-    current: Mutex<Current>,
+    state: Arc<Mutex<State>>,
 }
 
 impl Credentials {
-    /// Reads a directory with [`CA_FILE`], [`CERTIFICATE_FILE`] and [`KEY_FILE`].
+    /// Reads a certificate directory for a program that connects to a cluster.
     ///
     /// # Errors
-    /// Why it can't be used.
+    /// The files are unreadable or not valid for client authentication.
     pub fn read(directory: &Path, callers: Callers) -> Result<Credentials, CredentialsError> {
-        let files = Files::read(directory)?;
-        let (server, client) = files.configs(callers)?;
-        let current = Current { files, looked: Instant::now(), refused: None, server, client };
-        Ok(Credentials { directory: directory.to_owned(), callers, current: Mutex::new(current) })
+        Credentials::new(directory, PemFiles::read(directory)?, Role::Client, callers)
     }
 
-    /// The two sides' settings, of the files as they are. While a file is being replaced the others may not fit it yet:
-    /// then what was read before goes on to count.
-    pub(crate) fn configs(&self) -> (Arc<ServerConfig>, Arc<ClientConfig>) {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        if current.looked.elapsed() >= LOOK {
-            current.looked = Instant::now();
-            self.look(&mut current);
-        }
-        (Arc::clone(&current.server), Arc::clone(&current.client))
+    /// Starts with `files`, and takes replacements from `directory`.
+    ///
+    /// # Errors
+    /// The files are not valid for the role.
+    pub fn new(
+        directory: &Path,
+        files: PemFiles,
+        role: Role,
+        callers: Callers,
+    ) -> Result<Credentials, CredentialsError> {
+        let identity = Identity::new(files, role)?;
+        let state = State { identity, role, host: None, read_at: Instant::now(), refusal: None };
+        let state = Arc::new(Mutex::new(state));
+        Ok(Credentials { directory: directory.to_owned(), callers, state })
     }
 
-    /// What a program connects with that proves itself as this node does.
+    /// Requires replacements to be valid for `address` (`host:port`), where peers reach this process.
+    ///
+    /// # Errors
+    /// The certificate in use is not valid for it either. Nothing is required then, so that renewals still work.
+    pub fn require_address(&self, address: &str) -> Result<(), CredentialsError> {
+        let Ok(host) = server_name(address) else { return Ok(()) };
+        let mut state = self.current();
+        state.identity.check_host(&host)?;
+        state.host = Some(host);
+        Ok(())
+    }
+
+    /// Returns the settings of a client that presents this certificate.
     #[must_use]
     pub fn client_config(&self) -> ClientConfig {
-        let (_, client) = self.configs();
-        (*client).clone()
+        ClientConfig::clone(&self.current().identity.client)
     }
 
-    fn look(&self, current: &mut Current) {
-        let Ok(files) = Files::read(&self.directory) else { return };
-        if files == current.files || current.refused.as_ref() == Some(&files) {
-            return;
+    /// Reports the expiry of the certificate in use, and any refused replacement.
+    #[must_use]
+    pub fn status(&self) -> CredentialsStatus {
+        let state = self.current();
+        let first_to_expire = state.identity.first_to_expire.clone();
+        CredentialsStatus { first_to_expire, refusal: state.refusal.clone() }
+    }
+
+    /// Returns the files in use.
+    #[must_use]
+    pub fn files(&self) -> PemFiles {
+        self.current().identity.files.clone()
+    }
+
+    /// Reads the directory now, without waiting for the next periodic read.
+    pub fn reload(&self) {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).reload(&self.directory);
+    }
+
+    pub(crate) fn configs(&self) -> (Arc<ServerConfig>, Arc<ClientConfig>) {
+        let state = self.current();
+        let server = match self.callers {
+            Callers::Anyone => &state.identity.open_server,
+            Callers::Services => &state.identity.mutual_server,
+        };
+        (Arc::clone(server), Arc::clone(&state.identity.client))
+    }
+
+    fn current(&self) -> MutexGuard<'_, State> {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        if state.read_at.elapsed() >= RELOAD_INTERVAL {
+            state.reload(&self.directory);
         }
-        let directory = self.directory.display();
-        match files.configs(self.callers) {
-            Ok((server, client)) => {
-                tracing::info!(%directory, "new certificates are used from now on");
-                (current.server, current.client) = (server, client);
-                (current.files, current.refused) = (files, None);
-            }
-            Err(error) => {
-                tracing::warn!(%directory, %error, "the certificates have changed and can't be used yet");
-                current.refused = Some(files);
-            }
-        }
+        state
     }
 }
 
-impl Files {
-    fn read(directory: &Path) -> Result<Files, CredentialsError> {
-        let read = |name: &str| {
-            let path = directory.join(name);
-            std::fs::read(&path).map_err(|source| CredentialsError::File {
-                path: path.display().to_string(),
-                source,
-            })
-        };
-        Ok(Files([read(CA_FILE)?, read(CERTIFICATE_FILE)?, read(KEY_FILE)?]))
+impl State {
+    /// Refused files are validated again each time, because a certificate that is not valid yet will become so.
+    fn reload(&mut self, directory: &Path) {
+        self.read_at = Instant::now();
+        let refusal = self.replace_from(directory).err().map(|error| error.to_string());
+        if let Some(error) = refusal.as_ref().filter(|_| refusal != self.refusal) {
+            let directory = directory.display();
+            tracing::warn!(%directory, error, "refused the new certificate files; keeping the previous ones");
+        }
+        self.refusal = refusal;
     }
 
-    fn configs(
-        &self,
-        callers: Callers,
-    ) -> Result<(Arc<ServerConfig>, Arc<ClientConfig>), CredentialsError> {
-        let Files([ca, certificate, key]) = self;
-        let form = |error: rustls::pki_types::pem::Error| CredentialsError::Form(error.to_string());
-        let authorities =
-            |error: &dyn std::fmt::Display| CredentialsError::Authorities(error.to_string());
-        let roots = Arc::new(roots(ca)?);
-        let chain: Vec<CertificateDer<'static>> =
-            CertificateDer::pem_slice_iter(certificate).collect::<Result<_, _>>().map_err(form)?;
-        let key = || PrivateKeyDer::from_pem_slice(key).map_err(form);
-
-        let clients = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider());
-        let clients = match callers {
-            Callers::Anyone => clients.allow_unauthenticated(),
-            Callers::Services => clients,
-        };
-        let clients = clients.build().map_err(|error| authorities(&error))?;
-        let server = ServerConfig::builder_with_provider(provider())
-            .with_safe_default_protocol_versions()?
-            .with_client_cert_verifier(clients)
-            .with_single_cert(chain.clone(), key()?)?;
-
-        let inner = WebPkiServerVerifier::builder_with_provider(roots, provider()).build();
-        let inner = inner.map_err(|error| authorities(&error))?;
-        let shared = ServerName::try_from(CLUSTER_NAME).map_err(|error| authorities(&error))?;
-        let client = ClientConfig::builder_with_provider(provider())
-            .with_safe_default_protocol_versions()?
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(ClusterVerifier { inner, shared }))
-            .with_client_auth_cert(chain, key()?)?;
-        Ok((Arc::new(server), Arc::new(client)))
+    fn replace_from(&mut self, directory: &Path) -> Result<(), CredentialsError> {
+        let files = PemFiles::read(directory)?;
+        if files == self.identity.files {
+            return Ok(());
+        }
+        let next = Identity::new(files, self.role)?;
+        if let Some(host) = &self.host {
+            next.check_host(host)?;
+        }
+        let directory = directory.display();
+        // Not refused: all nodes may be switching at once, and this process can't see its peers' files.
+        if self.identity.verify_client(&next).is_err() {
+            tracing::warn!(%directory, "the new certificate is from a new authority; nodes that do not trust it yet will refuse connections");
+        }
+        tracing::info!(%directory, "loaded new certificates");
+        self.identity = next;
+        Ok(())
     }
 }
 
 impl std::fmt::Debug for Credentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Credentials").field("directory", &self.directory).finish_non_exhaustive()
-    }
-}
-
-impl std::fmt::Debug for TlsNetwork {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("TlsNetwork").finish_non_exhaustive()
     }
 }

@@ -9,15 +9,24 @@
 //! addresses change and containers have several. People's programs check names as usual.
 
 mod authority;
+mod certificate;
 mod credentials;
+mod error;
+mod files;
 mod incoming;
 mod network;
+mod validation;
 mod verifier;
 
-pub use authority::{Authority, AuthorityError, Issued};
-pub use credentials::{CA_FILE, CERTIFICATE_FILE, Credentials, CredentialsError, KEY_FILE};
-pub use network::{Callers, Plaintext, TlsNetwork};
+pub use authority::{Authority, AuthorityError, Issued, MAX_DAYS, is_host};
+pub use certificate::{CertificateInfo, format_time};
+pub use credentials::{Callers, Credentials, CredentialsStatus};
+pub use error::CredentialsError;
+pub use files::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, PemFiles, has_certificate};
+pub use incoming::PLAINTEXT_REFUSAL;
+pub use network::{Plaintext, TlsNetwork};
 pub use rustls::ClientConfig;
+pub use validation::{Role, validate};
 pub use verifier::Trust;
 
 /// The name that every certificate of a node has, whatever its addresses are.

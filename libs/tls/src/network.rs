@@ -8,20 +8,11 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use plinth_runtime::{Accept, Listener, Network, Stream};
 use rustls::InvalidMessage;
-use rustls::pki_types::ServerName;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::Credentials;
 use crate::incoming::Incoming;
-
-/// Who may connect to a service.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Callers {
-    /// Anyone: users and operators, who prove themselves by what they send.
-    Anyone,
-    /// Any caller with a certificate from one of the authorities.
-    Services,
-}
+use crate::verifier::server_name;
 
 /// What is done without TLS.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -54,6 +45,12 @@ impl TlsNetwork {
     }
 }
 
+impl std::fmt::Debug for TlsNetwork {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("TlsNetwork").finish_non_exhaustive()
+    }
+}
+
 impl Network for TlsNetwork {
     fn scheme(&self) -> &'static str {
         "https"
@@ -83,13 +80,6 @@ impl Network for TlsNetwork {
         }
         .boxed()
     }
-}
-
-/// The host of `host:port`, without the brackets of an IPv6 address.
-fn server_name(address: &str) -> io::Result<ServerName<'static>> {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
-    name.map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))
 }
 
 /// Whether a handshake failed because the other side speaks HTTP alone: it answers in text, or hangs up.
@@ -126,20 +116,5 @@ impl Accept for TlsListener {
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
         self.plain.local_addr()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn names_are_hosts_or_addresses() {
-        for (address, name) in
-            [("node-1:80", "node-1"), ("10.0.0.1:80", "10.0.0.1"), ("[::1]:80", "::1")]
-        {
-            assert_eq!(server_name(address).unwrap().to_str(), name);
-        }
-        assert!(server_name("a b:1").is_err());
     }
 }

@@ -1,5 +1,6 @@
 //! Which certificates a connecting side trusts.
 
+use std::io;
 use std::sync::Arc;
 
 use rustls::client::WebPkiServerVerifier;
@@ -11,7 +12,7 @@ use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
 };
 
-use crate::credentials::CredentialsError;
+use crate::error::CredentialsError;
 
 #[expect(
     deprecated,
@@ -114,5 +115,27 @@ impl ServerCertVerifier for ClusterVerifier {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.inner.supported_verify_schemes()
+    }
+}
+
+/// The host of `host:port`, without the brackets of an IPv6 address.
+pub(crate) fn server_name(address: &str) -> io::Result<ServerName<'static>> {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
+    name.map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_hosts_or_addresses() {
+        for (address, name) in
+            [("node-1:80", "node-1"), ("10.0.0.1:80", "10.0.0.1"), ("[::1]:80", "::1")]
+        {
+            assert_eq!(server_name(address).unwrap().to_str(), name);
+        }
+        assert!(server_name("a b:1").is_err());
     }
 }

@@ -94,7 +94,8 @@ async fn plain_text_is_refused_with_a_word_unless_it_is_allowed() {
     equip(directory.path(), &authority());
     let strict = network(directory.path(), Callers::Anyone, Plaintext::Refused);
     let (told, heard) = talk(&Runtime::real(), &strict).await;
-    assert!(told.unwrap().contains("https://"));
+    let told = told.unwrap();
+    assert!(told.contains("https://") && told.contains(plinth_tls::PLAINTEXT_REFUSAL));
     assert!(heard.is_err());
     let lenient = network(directory.path(), Callers::Anyone, Plaintext::Accepted);
     let (told, heard) = talk(&Runtime::real(), &lenient).await;

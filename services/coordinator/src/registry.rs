@@ -66,6 +66,16 @@ impl Registry {
             .map(|(_, report)| report)
     }
 
+    /// The problems that nodes report about their certificates, each prefixed with the node's name.
+    pub(crate) fn certificate_problems(&self, now: Instant) -> Vec<String> {
+        let mut problems = Vec::new();
+        for NodeReport { node, certificate, .. } in self.nodes(now) {
+            let reported = certificate.iter().flat_map(|certificate| &certificate.problems);
+            problems.extend(reported.map(|problem| format!("{node}: {problem}")));
+        }
+        problems
+    }
+
     /// The nodes of `wanted` that have not reported this cluster's id as written.
     #[must_use]
     pub(crate) fn without_id(
@@ -221,6 +231,7 @@ mod tests {
             workers,
             settled: true,
             format_level: None,
+            certificate: None,
         }
     }
 

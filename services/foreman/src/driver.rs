@@ -522,6 +522,7 @@ fn snapshot(context: &Context, config: &Config, machine: &Workers) -> Snapshot {
             workers: machine.list(),
             settled: machine.settled(),
             format_level: Some(FORMAT_LEVEL),
+            certificate: None,
         },
         missing: machine.health().missing,
     }

@@ -70,10 +70,11 @@ async fn report(
     let (mut silent_since, mut refused_since) = (None, None);
     // One that is named no more is left alone.
     while targets.borrow().contains(&coordinator) {
-        let report = Arc::clone(&snapshot.borrow_and_update());
+        let mut report = snapshot.borrow_and_update().report.clone();
+        // The snapshot changes only with the workers, so the certificate is added here.
+        report.certificate = context.certificate();
         let sent = Instant::now();
-        let answer =
-            context.peers().call(&coordinator, &REPORT, &report.report, None, REPORT_LIMIT).await;
+        let answer = context.peers().call(&coordinator, &REPORT, &report, None, REPORT_LIMIT).await;
         let pause = match answer {
             Ok(orders) => {
                 (told, silent_since, refused_since) = (false, None, None);
@@ -81,7 +82,7 @@ async fn report(
                 if driver.send(Message::Orders(orders)).await.is_err() {
                     return;
                 }
-                if report.report.cluster.is_some() { REPORT_EVERY } else { UNFOUNDED_EVERY }
+                if report.cluster.is_some() { REPORT_EVERY } else { UNFOUNDED_EVERY }
             }
             Err(CallError::Problem(problem)) if problem.code == ErrorCode::DuplicateName => {
                 let since = *refused_since.get_or_insert(sent);

@@ -127,7 +127,7 @@ pub(crate) fn for_up(args: &UpArgs, runtime: &Runtime) -> anyhow::Result<Prepare
     let tls = data_dir::tls_path(&cluster.data_dir);
     if args.tls || tls.exists() {
         let file = &cluster.file;
-        certificates::make(&tls, file.cluster, &file.initial_nodes, &[], runtime)?;
+        certificates::make(&tls, file, &file.initial_nodes, &[], runtime)?;
         cluster.tls = Some(tls);
     }
     Ok(prepared)

@@ -375,6 +375,7 @@ fn status_of(epoch: Epoch, pid: Pid) -> Status {
         ready: true,
         config_version: ConfigVersion(1),
         problem: None,
+        warnings: vec![],
         bootstrap: Bootstrap {
             source: "default".to_owned(),
             storage: None,

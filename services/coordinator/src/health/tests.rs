@@ -98,6 +98,7 @@ fn report(number: u32) -> NodeReport {
         workers: kinds.map(worker).to_vec(),
         settled: true,
         format_level: None,
+        certificate: None,
     }
 }
 

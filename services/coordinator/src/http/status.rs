@@ -12,6 +12,7 @@ use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{Failure, Json, tagged};
 use plinth_system_config::{Layout, Recorded, SystemConfig};
 use plinth_types::ServiceRef;
+use tokio::time::Instant;
 
 use super::coordinated_state::read_holding;
 use super::{PassedOn, Served, Shared, served};
@@ -29,6 +30,7 @@ const LEADER_LIMIT: Duration = Duration::from_millis(500);
 pub(super) fn own_status(node: &Node, group: Option<&Group>) -> Status {
     let bootstrap = node.bootstrap.borrow().clone();
     let service = node.context.service().clone();
+    let warnings = node.registry().certificate_problems(Instant::now());
     let Some(group) = group else {
         return Status {
             service,
@@ -45,6 +47,7 @@ pub(super) fn own_status(node: &Node, group: Option<&Group>) -> Status {
             ready: false,
             config_version: bootstrap.config_version,
             problem: bootstrap.waiting_for.as_ref().map(|what| format!("waiting for {what}")),
+            warnings,
             bootstrap,
         };
     };
@@ -85,6 +88,7 @@ pub(super) fn own_status(node: &Node, group: Option<&Group>) -> Status {
         problem: view.problem.or(waiting).or(no_leader).or(failing),
         director: state.appointed.clone(),
         leader,
+        warnings,
         bootstrap,
     }
 }

@@ -431,6 +431,7 @@ async fn report(
                 workers: here,
                 settled: true,
                 format_level: reads.lock().unwrap().get(on).copied().unwrap_or(Some(FORMAT_LEVEL)),
+                certificate: None,
             };
             for coordinator in &file.coordinators {
                 let target = Target::address(&coordinator.address);

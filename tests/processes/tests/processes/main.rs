@@ -4,6 +4,7 @@
 
 mod bench;
 mod bootstrap;
+mod certificates;
 mod changes;
 mod check;
 mod clients;

@@ -138,6 +138,7 @@ impl World {
                 ready: false,
                 config_version: ConfigVersion::default(),
                 problem: None,
+                warnings: Vec::new(),
                 bootstrap: Bootstrap {
                     source: "default".to_owned(),
                     storage: None,

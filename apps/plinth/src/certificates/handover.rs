@@ -1,0 +1,62 @@
+//! Passes a node's working certificate from the foreman to the workers that it starts.
+//!
+//! Every recovery starts new workers. If they read only `--tls-dir`, a refused replacement there would keep them from
+//! starting, and the next failure would stop the cluster. So the foreman shares the files that it uses, and a worker
+//! starts from those and treats the directory as a replacement. The copy is an anonymous memory file, because a private
+//! key must not end up in the data directory and its backups.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, ensure};
+use plinth_tls::{Callers, Credentials, PemFiles, Role};
+use rustix::fs::{MemfdFlags, memfd_create};
+
+/// The foreman's copy of its certificate files.
+pub(crate) struct SharedFiles {
+    credentials: Credentials,
+    memory: File,
+}
+
+pub(crate) fn share_with_workers(credentials: &Credentials) -> io::Result<SharedFiles> {
+    let memory = memfd_create("plinth-tls", MemfdFlags::CLOEXEC)?.into();
+    Ok(SharedFiles { credentials: credentials.clone(), memory })
+}
+
+impl SharedFiles {
+    /// Updates the copy and returns its path, which only processes of the same user can open.
+    ///
+    /// A worker may read during an update. The bytes change only after the directory has become valid, so a worker that
+    /// reads a torn copy succeeds with the directory instead.
+    pub(crate) fn publish(&self) -> io::Result<PathBuf> {
+        let packed = self.credentials.files().pack();
+        self.memory.write_all_at(&packed, 0)?;
+        self.memory.set_len(packed.len() as u64)?;
+        Ok(format!("/proc/{}/fd/{}", std::process::id(), self.memory.as_raw_fd()).into())
+    }
+}
+
+/// Loads a service's credentials from the foreman's copy if there is a valid one, or else from the directory.
+pub(crate) fn load(
+    directory: &Path,
+    inherited: Option<&Path>,
+    callers: Callers,
+) -> anyhow::Result<Credentials> {
+    let start_with = |files| Credentials::new(directory, files, Role::Node, callers);
+    let inherited = inherited.and_then(|path| PemFiles::unpack(&std::fs::read(path).ok()?));
+    if let Some(Ok(credentials)) = inherited.map(start_with) {
+        return Ok(credentials);
+    }
+    let shown = directory.display();
+    ensure!(
+        directory.is_dir(),
+        "--tls-dir: there is no certificate in {shown}; create one with `plinth certs issue` or `plinth init --tls`"
+    );
+    PemFiles::read(directory)
+        .and_then(start_with)
+        .map_err(|error| anyhow::anyhow!("{error}"))
+        .with_context(|| format!("--tls-dir {shown} can't be used"))
+}

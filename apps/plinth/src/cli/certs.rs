@@ -1,0 +1,63 @@
+//! The flags of `plinth certs`.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use plinth_tls::MAX_DAYS;
+use plinth_types::NodeId;
+
+/// The flags of `plinth certs`.
+#[derive(Args, Clone, Debug)]
+pub struct CertsArgs {
+    /// The directory of `plinth init` or `plinth up`, or the tls directory in it; by default plinth-data or data
+    #[arg(long, global = true, value_name = "DIR", env = "PLINTH_DATA_DIR")]
+    pub dir: Option<PathBuf>,
+    /// The action.
+    #[command(subcommand)]
+    pub action: CertsAction,
+}
+
+/// The actions of `plinth certs`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum CertsAction {
+    /// Issues a certificate for a new node or client, in DIR/tls/NAME
+    Issue {
+        /// The node or client, such as node-4 or prometheus
+        name: NodeId,
+        /// Issue a client certificate, which can scrape metrics but cannot act as a node
+        #[arg(long, conflicts_with = "names")]
+        client: bool,
+        /// The contents and the signing key.
+        #[command(flatten)]
+        signing: SigningArgs,
+    },
+    /// Replaces certificates and their keys, keeping their names
+    Renew {
+        /// The nodes and clients to renew; by default all
+        #[arg(value_name = "NAME")]
+        holders: Vec<NodeId>,
+        /// The contents and the signing key.
+        #[command(flatten)]
+        signing: SigningArgs,
+    },
+    /// Lists and validates certificates; exits with 1 if one is unusable. --dir may also be a node's --tls-dir
+    Show {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+}
+
+/// The flags that `issue` and `renew` share.
+#[derive(Args, Clone, Debug)]
+pub struct SigningArgs {
+    /// Additional host names and IP addresses at which clients reach the node, separated by commas
+    #[arg(long, value_delimiter = ',', value_name = "NAMES")]
+    pub names: Vec<String>,
+    /// Days until the certificate expires. The default is the maximum: Apple's systems refuse more than 825 days
+    #[arg(long, default_value_t = MAX_DAYS, value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_DAYS)))]
+    pub days: u32,
+    /// The authority's private key, if it is not DIR/tls/ca-key.pem
+    #[arg(long, value_name = "FILE")]
+    pub ca_key: Option<PathBuf>,
+}
