@@ -29,7 +29,7 @@ pub use keys::{
     AddArgs, DeleteArgs, GetArgs, KeyArgs, ListArgs, PutArgs, TransactionArgs, WatchArgs,
 };
 
-pub use users::{GrantArgs, IssuerAction, UserAction, UsersArgs};
+pub use users::{AddIssuerArgs, GrantArgs, IssuerAction, UserAction, UsersArgs};
 
 /// Where the commands ask that are not told where.
 pub(crate) const GATEWAY: &str = "http://127.0.0.1:4000";

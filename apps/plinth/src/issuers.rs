@@ -1,16 +1,16 @@
-//! `plinth users issuer`: whose signed tokens prove users.
+//! `plinth users issuer`: the identity providers whose tokens authenticate users.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
-use plinth_api::Nothing;
-use plinth_api::issuers::Issuers;
+use plinth_api::issuers::{Issuers, KeyReport};
+use plinth_jwt::KeySet;
 use plinth_service::decode_text;
-use plinth_system_config::Issuer;
+use plinth_system_config::{Issuer, JwksSource};
 use reqwest::Method;
-use serde_json::Value;
 
-use crate::cli::{AskArgs, IssuerAction};
+use crate::cli::{AddIssuerArgs, AskArgs, IssuerAction};
 use crate::process::{USAGE, say};
 use crate::request::{ANSWER, Refused, Sent, exchange};
 use crate::summary::listing;
@@ -23,13 +23,11 @@ pub(crate) fn issuers(args: &AskArgs, action: Option<&IssuerAction>) -> Result<(
     };
     let done = match action {
         None => return show(args),
-        Some(IssuerAction::Add { issuer, key, audience, claim }) => {
-            let mut keys = Vec::new();
-            for file in key {
-                keys.extend(read_keys(file)?);
-            }
-            let new = Issuer { keys, audience: audience.clone(), claim: claim.clone() };
-            let _: Nothing = send(args, Method::PUT, &path(issuer), &new)?;
+        Some(IssuerAction::Add(add)) => {
+            let AddIssuerArgs { issuer, audience, claim, .. } = add;
+            let settings = settings(add).map_err(|message| Refused::new(USAGE, message))?;
+            let report: KeyReport = send(args, Method::PUT, &path(issuer), &settings)?;
+            print_notes(issuer, &report);
             format!("tokens of {issuer} for {audience} are taken: {claim} names the user")
         }
         Some(IssuerAction::Remove { issuer }) => {
@@ -49,58 +47,68 @@ fn show(args: &AskArgs) -> Result<(), Refused> {
         say(&answer.document);
         return Ok(());
     }
-    let Issuers { issuers } = answer.read()?;
+    let Issuers { issuers, keys } = answer.read()?;
     if issuers.is_empty() {
         say(&"there are no issuers: only tokens of `plinth users` count");
         return Ok(());
     }
     let rows = issuers.into_iter().map(|(name, issuer)| {
-        let Issuer { keys, audience, claim } = issuer;
-        [name, keys.len().to_string(), audience, claim]
+        let count = keys.get(&name).map_or(issuer.keys.len(), |report| report.used.len());
+        let url = issuer.jwks.map_or_else(|| "-".to_owned(), |jwks| jwks.url);
+        let mappings = issuer.subjects.iter().map(|(subject, user)| format!("{subject}={user}"));
+        let mappings = mappings.collect::<Vec<_>>().join("\n");
+        [name, count.to_string(), issuer.audience, issuer.claim, url, mappings]
     });
-    say(&listing(["issuer", "keys", "audience", "user in"], rows));
+    say(&listing(["issuer", "keys", "audience", "user in", "JWKS URL", "mappings"], rows));
+    keys.iter().for_each(|(issuer, report)| print_notes(issuer, report));
     Ok(())
 }
 
-/// The public keys of a file: each as PEM, or as a JWK.
-fn read_keys(file: &Path) -> Result<Vec<String>, Refused> {
-    let refused = |why: String| Refused::new(USAGE, format!("{}: {why}", file.display()));
-    let bytes = std::fs::read(file).map_err(|error| refused(error.to_string()))?;
-    let text = decode_text(&bytes).ok_or_else(|| refused("it is no text".to_owned()))?;
-    keys_of(&text).map_err(refused)
+fn print_notes(issuer: &str, report: &KeyReport) {
+    for refused in &report.refused {
+        eprintln!("plinth: {issuer}: not used: {refused}");
+    }
+    if let Some(error) = &report.fetch_error {
+        eprintln!("plinth: {issuer}: {error}");
+    }
 }
 
-fn keys_of(text: &str) -> Result<Vec<String>, String> {
-    if text.trim_start().starts_with('{') {
-        let set: Value = serde_json::from_str(text).map_err(|error| error.to_string())?;
-        let Some(keys) = set.get("keys").and_then(Value::as_array) else {
-            return Ok(vec![text.to_owned()]);
-        };
-        // Some of a set are for encryption.
-        let signs = |key: &&Value| key.get("use").is_none_or(|usage| usage == "sig");
-        return Ok(keys.iter().filter(signs).map(Value::to_string).collect());
+/// Builds and validates the settings locally, so that a private key never leaves this machine.
+fn settings(args: &AddIssuerArgs) -> Result<Issuer, String> {
+    let mut keys = Vec::new();
+    for file in &args.key {
+        keys.extend(read_keys(file)?);
     }
-    let keys: Vec<String> = text
-        .split_inclusive("-----END PUBLIC KEY-----")
-        .filter(|part| !part.trim().is_empty())
-        .map(|part| part.trim().to_owned() + "\n")
-        .collect();
-    if keys.is_empty() { Err("there is no key in it".to_owned()) } else { Ok(keys) }
+    let mut subjects = BTreeMap::new();
+    for (subject, user) in &args.map {
+        if subjects.insert(subject.clone(), user.clone()).is_some() {
+            return Err(format!("--map names the subject {subject:?} twice"));
+        }
+    }
+    let ca = args.jwks_ca.as_deref().map(read_text).transpose()?;
+    let jwks = args.jwks_url.clone().map(|url| JwksSource { url, ca });
+    let issuer =
+        Issuer { keys, audience: args.audience.clone(), claim: args.claim.clone(), jwks, subjects };
+    issuer.check(&args.issuer).map_err(|error| error.to_string())?;
+    Ok(issuer)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+fn read_text(file: &Path) -> Result<String, String> {
+    let bytes = std::fs::read(file).map_err(|error| format!("{}: {error}", file.display()))?;
+    decode_text(&bytes)
+        .map(String::from)
+        .ok_or_else(|| format!("{} is not text; use PEM or JSON", file.display()))
+}
 
-    #[test]
-    fn a_file_may_have_several_keys() {
-        let pem = "-----BEGIN PUBLIC KEY-----\nAAAA\n-----END PUBLIC KEY-----\n";
-        assert_eq!(keys_of(&format!("{pem}\n{pem}")).unwrap(), [pem, pem]);
-        assert_eq!(
-            keys_of(r#"{"keys": [{"kty": "EC"}, {"use": "enc"}]}"#).unwrap(),
-            [r#"{"kty":"EC"}"#]
-        );
-        assert_eq!(keys_of(r#"{"kty": "EC"}"#).unwrap(), [r#"{"kty": "EC"}"#]);
-        assert!(keys_of("\n").is_err());
+/// Returns the usable keys of a file. A JWK set may also have keys for other purposes, which are reported and skipped.
+fn read_keys(file: &Path) -> Result<Vec<String>, String> {
+    let text = read_text(file)?;
+    let is_json = text.trim_start().starts_with('{');
+    let set = KeySet::parse(&[text]);
+    let checked = if is_json { set.check() } else { set.check_all_usable() };
+    checked.map_err(|error| format!("{}: {error}", file.display()))?;
+    for refused in &set.refused {
+        eprintln!("plinth: {}: not used: {refused}", file.display());
     }
+    Ok(set.usable.into_iter().map(|key| key.text).collect())
 }

@@ -18,6 +18,7 @@ pub mod in_process;
 mod init;
 mod issuers;
 pub mod jaeger;
+mod jwks;
 mod keys;
 pub mod launch;
 pub mod limits;

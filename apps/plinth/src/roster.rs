@@ -181,7 +181,8 @@ async fn serve(world: World, launch: Launch, host: Host) -> Exit {
         }
         ServiceKind::Gateway => {
             let config = plinth_gateway::Config::new(coordinators, foreman);
-            let config = plinth_gateway::Config { traces, ..config };
+            let config =
+                plinth_gateway::Config { traces, download_jwks: crate::jwks::download, ..config };
             plinth_gateway::serve(host, config).await
         }
         ServiceKind::Foreman => Exit::usage("a foreman is started with `plinth node`"),

@@ -48,6 +48,22 @@ crate::config::outcome!(IssuerChanged);
 pub struct Issuers {
     /// Each by what its tokens say in `iss`.
     pub issuers: BTreeMap<String, Issuer>,
+    /// The keys of each issuer at the gateway that responds.
+    #[serde(default)]
+    pub keys: BTreeMap<String, KeyReport>,
+}
+
+/// Lists the keys of an issuer, both configured and fetched.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(default)]
+pub struct KeyReport {
+    /// The keys that verify tokens, by `kid` or position.
+    pub used: Vec<String>,
+    /// All other keys, each with the reason.
+    pub refused: Vec<String>,
+    /// The error of the last fetch from the JWKS URL, if it failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fetch_error: Option<String>,
 }
 
 /// Why an issuer can't be changed so, as a problem.
@@ -56,6 +72,9 @@ pub fn refused(error: &IssuerError) -> Problem {
     let (code, field) = match error {
         IssuerError::Unknown(_) => (ErrorCode::NotFound, "name"),
         IssuerError::Incomplete => (ErrorCode::InvalidRequest, "issuer"),
+        IssuerError::PrivateKey => (ErrorCode::InvalidRequest, "keys"),
+        IssuerError::Url => (ErrorCode::InvalidRequest, "jwks"),
+        IssuerError::Subject(_) => (ErrorCode::InvalidRequest, "subjects"),
         IssuerError::Limit { .. } => (ErrorCode::LimitExceeded, "issuer"),
         IssuerError::Level { .. } => (ErrorCode::Unsatisfiable, "level"),
     };

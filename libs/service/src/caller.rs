@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::extract::FromRequestParts;
+use futures::future::BoxFuture;
 use http::request::Parts;
 use http::{Extensions, HeaderMap, header};
 use plinth_api::{ErrorCode, HEADER_FROM, HEADER_SECRET};
@@ -34,7 +35,22 @@ pub struct KnownUser {
     pub name: UserName,
     /// What it may do.
     pub user: Arc<User>,
+    /// The JWT that it sent, so that a long request can verify it again after the issuer's keys change.
+    pub signed_token: Option<BearerToken>,
 }
+
+/// A token, hidden from `Debug` output.
+#[derive(Clone)]
+pub struct BearerToken(pub Arc<[u8]>);
+
+impl std::fmt::Debug for BearerToken {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("BearerToken(..)")
+    }
+}
+
+/// Given a refused token, returns a future after which the token is worth checking again.
+pub(crate) type RefreshKeys = Box<dyn Fn(&[u8]) -> Option<BoxFuture<'static, ()>> + Send + Sync>;
 
 /// Finds the user of a token: none where nobody has it.
 pub(crate) type FindUser = Box<dyn Fn(&[u8]) -> Result<Option<KnownUser>, Failure> + Send + Sync>;
@@ -168,7 +184,7 @@ pub(crate) fn identify(
     known(Caller::Anonymous)
 }
 
-fn bearer(value: &[u8]) -> Option<&[u8]> {
+pub(crate) fn bearer(value: &[u8]) -> Option<&[u8]> {
     let (scheme, token) = value.split_at_checked(7)?;
     scheme.eq_ignore_ascii_case(b"bearer ").then(|| token.trim_ascii())
 }

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
 use futures::future::BoxFuture;
+use http::{HeaderMap, header};
 use plinth_api::common::{Check, DiskSpace, Info, MonitorLine, Readiness};
 use plinth_api::foreman::CertificateStatus;
 use plinth_runtime::{Runtime, Scope};
@@ -15,7 +16,7 @@ use plinth_types::{ClusterId, Epoch, Pid, ServiceRef, Version};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
-use crate::caller::FindUser;
+use crate::caller::{FindUser, RefreshKeys, bearer};
 use crate::serve::Connections;
 use crate::{Exit, Failure, KnownUser, Peers, Secrets, Transport};
 
@@ -57,6 +58,7 @@ struct Inner {
     metrics: Metrics,
     secrets: Secrets,
     find_user: OnceLock<FindUser>,
+    refresh_keys: OnceLock<RefreshKeys>,
     cluster: Arc<ClusterCell>,
     started: Instant,
     line: watch::Sender<MonitorLine>,
@@ -99,6 +101,7 @@ impl Context {
             metrics,
             secrets,
             find_user: OnceLock::new(),
+            refresh_keys: OnceLock::new(),
             cluster,
             started: Instant::now(),
             line: watch::Sender::new(line),
@@ -330,6 +333,19 @@ impl Context {
         find: impl Fn(&[u8]) -> Result<Option<KnownUser>, Failure> + Send + Sync + 'static,
     ) {
         let _ = self.0.find_user.set(Box::new(find));
+    }
+
+    /// Gives refused tokens a second chance: if `refresh` returns a future, the request waits for it and is authenticated
+    /// once more. The future must take a limited time. Only the first call has an effect.
+    pub fn on_refused_token(
+        &self,
+        refresh: impl Fn(&[u8]) -> Option<BoxFuture<'static, ()>> + Send + Sync + 'static,
+    ) {
+        let _ = self.0.refresh_keys.set(Box::new(refresh));
+    }
+
+    pub(crate) fn refresh_keys(&self, headers: &HeaderMap) -> Option<BoxFuture<'static, ()>> {
+        self.0.refresh_keys.get()?(bearer(headers.get(header::AUTHORIZATION)?.as_bytes())?)
     }
 
     pub(crate) fn find_user(&self) -> Option<&FindUser> {

@@ -46,7 +46,7 @@ mod write_timeout;
 
 pub use announce::{AnnouncedStore, announce};
 pub use byte_budget::{ByteBudget, HeldBytes};
-pub use caller::{Caller, KnownUser, StateReads};
+pub use caller::{BearerToken, Caller, KnownUser, StateReads};
 pub use change_request::ChangeRequest;
 pub use conditional::{Condition, changed};
 pub use context::Context;

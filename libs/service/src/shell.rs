@@ -173,7 +173,13 @@ impl Shell {
             Span::none()
         };
         let asked = Asked::new(&request, from, operation.map(|operation| operation.access));
-        let identity = admit(context, request.headers());
+        let mut identity = admit(context, request.headers());
+        if identity.is_err()
+            && let Some(refreshed) = context.refresh_keys(request.headers())
+        {
+            refreshed.await;
+            identity = admit(context, request.headers());
+        }
         let (caller, user) = identity.as_ref().ok().cloned().unzip();
         let mut response = match (identity, operation) {
             (Err(failure), _) => failure.into_response(),

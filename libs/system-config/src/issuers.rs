@@ -1,8 +1,13 @@
 //! Issuers outside the cluster, whose signed tokens (JWT) prove users. Pure.
 
-use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 
-use crate::{Recorded, USERS_LEVEL};
+use plinth_types::UserName;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::{Recorded, SUBJECTS_LEVEL, USERS_LEVEL};
 
 /// Issuers of a cluster at most.
 const ISSUERS: usize = 20;
@@ -10,18 +15,39 @@ const ISSUERS: usize = 20;
 const KEYS: usize = 20;
 /// Bytes of a key, an audience or a claim's name at most.
 const TEXT: usize = 4_096;
+/// The most bytes of an issuer's JWKS settings and subject mappings together, as JSON. Every configuration change
+/// rewrites them.
+const SETTINGS_BYTES: usize = 16_384;
 
 /// An issuer as the configuration has it, under what its tokens say in `iss`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Issuer {
     /// Its public keys: PEM, or a JWK as text. Several while one is being replaced.
+    #[serde(default)]
     pub keys: Vec<String>,
     /// What a token must say in `aud`. A token for another service is none for this cluster.
     pub audience: String,
     /// Which claim has the user's name.
     #[serde(default = "subject")]
     pub claim: String,
+    /// Where gateways fetch its keys, in addition to `keys`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub jwks: Option<JwksSource>,
+    /// Maps values of the claim to users. One `*` in a value matches any text. An unmapped value is itself the user's name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub subjects: BTreeMap<String, UserName>,
+}
+
+/// The location of an issuer's JWK set.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct JwksSource {
+    /// An HTTPS URL, or an HTTP URL on loopback.
+    pub url: String,
+    /// The authorities to trust for the URL, in PEM; by default the system's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca: Option<String>,
 }
 
 fn subject() -> String {
@@ -43,17 +69,30 @@ pub enum IssuerError {
         limit: usize,
     },
     /// Something is left out.
-    #[error("an issuer has a name, a key, an audience and a claim")]
+    #[error("an issuer needs a name, an audience, a claim, and a key or JWKS URL")]
     Incomplete,
+    /// The configuration is not secret, so it must not hold signing keys.
+    #[error(
+        "the issuer contains a private key or shared secret; supply only public keys and certificates"
+    )]
+    PrivateKey,
+    /// Keys fetched in plaintext could be replaced on the way.
+    #[error(
+        "the JWKS URL must start with https://, or http:// on loopback, and must not contain a password"
+    )]
+    Url,
+    /// A subject pattern is malformed.
+    #[error("the subject {0:?} must not be empty or contain more than one *")]
+    Subject(String),
     /// Releases of before do not know them.
     #[error(
-        "issuers need format level {needed}, and the cluster is at {level}: once every node runs this release, \
+        "this issuer needs format level {needed}, and the cluster is at {level}: once every node runs this release, \
          `plinth config raise {needed}`"
     )]
     Level {
         /// The cluster's level.
         level: u32,
-        /// The lowest that has them.
+        /// The lowest level that can store this issuer.
         needed: u32,
     },
 }
@@ -72,7 +111,7 @@ impl Recorded {
         let issuers = &mut next.config.issuers;
         match issuer {
             Some(issuer) => {
-                check(name, issuer)?;
+                issuer.check(name)?;
                 issuers.insert(name.to_owned(), issuer.clone());
             }
             None => {
@@ -86,23 +125,118 @@ impl Recorded {
         if *issuers == self.config.issuers {
             return Ok(None);
         }
-        next.number_after(self)
-            .map_err(|level| IssuerError::Level { level, needed: USERS_LEVEL })?;
+        let is_simple = issuer.is_none_or(|it| it.jwks.is_none() && it.subjects.is_empty());
+        let needed = if is_simple { USERS_LEVEL } else { SUBJECTS_LEVEL };
+        next.number_after(self).map_err(|level| IssuerError::Level { level, needed })?;
         Ok(Some(next))
     }
 }
 
-fn check(name: &str, issuer: &Issuer) -> Result<(), IssuerError> {
-    let Issuer { keys, audience, claim } = issuer;
-    if keys.len() > KEYS {
-        return Err(IssuerError::Limit { what: "it would have more keys", limit: KEYS });
+impl Issuer {
+    /// Creates an issuer with fixed keys, whose tokens name their user in `sub`.
+    #[must_use]
+    pub fn new(keys: Vec<String>, audience: &str) -> Issuer {
+        let audience = audience.to_owned();
+        Issuer { keys, audience, claim: subject(), jwks: None, subjects: BTreeMap::new() }
     }
-    let texts = || keys.iter().chain([audience, claim]).map(String::as_str).chain([name]);
-    if keys.is_empty() || texts().any(str::is_empty) {
-        return Err(IssuerError::Incomplete);
+
+    /// Returns the user for a value of the claim: its exact mapping, else that of the longest matching pattern, else
+    /// the value itself if it is a valid name.
+    #[must_use]
+    pub fn user_of(&self, subject: &str) -> Option<UserName> {
+        let matches = |pattern: &str| {
+            pattern.split_once('*').is_some_and(|(prefix, suffix)| {
+                subject.strip_prefix(prefix).is_some_and(|rest| rest.ends_with(suffix))
+            })
+        };
+        let matching = self.subjects.iter().filter(|(pattern, _)| matches(pattern));
+        let longest = || matching.max_by_key(|(pattern, _)| pattern.len()).map(|(_, user)| user);
+        self.subjects.get(subject).or_else(longest).cloned().or_else(|| subject.parse().ok())
     }
-    if texts().any(|text| text.len() > TEXT) {
-        return Err(IssuerError::Limit { what: "a part of it has more bytes", limit: TEXT });
+
+    /// Validates the settings, but not whether the keys are usable.
+    ///
+    /// # Errors
+    /// The first setting that is missing, malformed or too large.
+    pub fn check(&self, name: &str) -> Result<(), IssuerError> {
+        let Issuer { keys, audience, claim, jwks, subjects } = self;
+        if keys.len() > KEYS {
+            return Err(IssuerError::Limit { what: "it would have more keys", limit: KEYS });
+        }
+        let texts = || keys.iter().chain([audience, claim]).map(String::as_str).chain([name]);
+        if (keys.is_empty() && jwks.is_none()) || texts().any(str::is_empty) {
+            return Err(IssuerError::Incomplete);
+        }
+        if texts().any(|text| text.len() > TEXT) {
+            return Err(IssuerError::Limit { what: "a part of it has more bytes", limit: TEXT });
+        }
+        if serde_json::to_vec(&(jwks, subjects)).is_ok_and(|json| json.len() > SETTINGS_BYTES) {
+            let what = "its JWKS settings and subject mappings have too many bytes";
+            return Err(IssuerError::Limit { what, limit: SETTINGS_BYTES });
+        }
+        if keys.iter().chain(jwks.iter().flat_map(|it| &it.ca)).any(|it| has_private_key(it)) {
+            return Err(IssuerError::PrivateKey);
+        }
+        if jwks.as_ref().is_some_and(|jwks| !is_secure_url(&jwks.url)) {
+            return Err(IssuerError::Url);
+        }
+        match subjects.keys().find(|it| it.is_empty() || it.matches('*').count() > 1) {
+            Some(subject) => Err(IssuerError::Subject(subject.clone())),
+            None => Ok(()),
+        }
     }
-    Ok(())
+}
+
+fn is_secure_url(url: &str) -> bool {
+    let Some((scheme, rest)) = url.split_once("://") else { return false };
+    let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
+    let with_port = authority.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
+    let host = with_port.map_or(authority, |(host, _)| host).trim_matches(['[', ']']);
+    match scheme {
+        "https" => !host.is_empty() && !host.contains('@'),
+        "http" => host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()),
+        _ => false,
+    }
+}
+
+/// Returns true if a PEM text, JWK or JWK set contains a private key or a shared secret.
+#[must_use]
+pub fn has_private_key(text: &str) -> bool {
+    fn is_private(json: &Value) -> bool {
+        let secret_members = ["d", "p", "q", "dp", "dq", "qi", "oth", "k", "priv"];
+        secret_members.iter().any(|member| !json[member].is_null())
+            || json["keys"].as_array().is_some_and(|keys| keys.iter().any(is_private))
+    }
+    text.contains("PRIVATE KEY") || serde_json::from_str(text).is_ok_and(|json| is_private(&json))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plaintext_urls_are_accepted_only_on_loopback() {
+        for url in ["https://a.example/@keys", "http://localhost:80/keys", "http://[::1]/keys"] {
+            assert!(is_secure_url(url), "{url}");
+        }
+        for url in [
+            "a.example",
+            "https://",
+            "https://me:password@a.example",
+            "http://a.example",
+            "http://localhost:80@a.example",
+            "http://127.0.0.1.example",
+            "file:///keys",
+        ] {
+            assert!(!is_secure_url(url), "{url}");
+        }
+    }
+
+    #[test]
+    fn private_keys_are_never_stored() {
+        for key in [r#"{"d": "a"}"#, r#"{"keys": [{}, {"k": "a"}]}"#, "-----BEGIN EC PRIVATE KEY"] {
+            let issuer = Issuer::new(vec![key.to_owned()], "plinth");
+            assert_eq!(issuer.check("a"), Err(IssuerError::PrivateKey), "{key}");
+        }
+    }
 }

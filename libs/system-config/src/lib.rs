@@ -37,12 +37,13 @@ pub use config::{
 };
 pub use directory::{Directory, UnknownPid};
 pub use envelope::{Envelope, EnvelopeError};
-pub use issuers::{Issuer, IssuerError};
+pub use issuers::{Issuer, IssuerError, JwksSource, has_private_key};
 pub use last_recovery::{LastRecovery, PhaseDuration};
 pub use level_change::{LevelError, NotReading, Readers, UNSAID_LEVEL};
 pub use members::{MembersError, MembersStep, check_majority, names_of};
 pub use migration::{
-    FORMAT_LEVEL, LEASES_LEVEL, MEMBERS_LEVEL, MigrationError, USERS_LEVEL, VERSIONS_LEVEL,
+    FORMAT_LEVEL, LEASES_LEVEL, MEMBERS_LEVEL, MigrationError, SUBJECTS_LEVEL, USERS_LEVEL,
+    VERSIONS_LEVEL,
 };
 pub use node_state::{NodeState, NodeStateError};
 pub use parameters::{Applied, Parameter, ParameterError};

@@ -4,10 +4,11 @@
 //! what is written for a cluster whose older releases still run goes down it. A step works on JSON
 //! values, because the types of older levels no longer exist.
 
+use plinth_types::UserName;
 use serde_json::{Map, Value};
 
 /// The newest level of the written form that this release reads and writes.
-pub const FORMAT_LEVEL: u32 = 7;
+pub const FORMAT_LEVEL: u32 = 8;
 
 /// The level that can say where coordinators answer, and that their membership changes.
 pub const MEMBERS_LEVEL: u32 = 4;
@@ -20,6 +21,9 @@ pub const USERS_LEVEL: u32 = 6;
 
 /// The level of a cluster whose storages all keep the versions of keys, each in rows of its own.
 pub const VERSIONS_LEVEL: u32 = 7;
+
+/// The level that has JWKS URLs, subject mappings, and user names such as e-mail addresses.
+pub const SUBJECTS_LEVEL: u32 = 8;
 
 /// One level up or down.
 struct Step {
@@ -36,6 +40,7 @@ const STEPS: [Step; FORMAT_LEVEL as usize] = [
     Step { up: written_the_same, down: written_the_same },
     Step { up: from_5_to_6, down: from_6_to_5 },
     Step { up: written_the_same, down: written_the_same },
+    Step { up: written_the_same, down: from_8_to_7 },
 ];
 
 /// Why a body can't be brought from one level to the next.
@@ -181,6 +186,22 @@ fn from_6_to_5(config: &mut Map<String, Value>) -> Result<(), String> {
     }
 }
 
+/// Level 7 had only simple user names, and issuers with fixed keys and no mappings.
+fn from_8_to_7(config: &mut Map<String, Value>) -> Result<(), String> {
+    let entries = |name: &str| config.get(name).and_then(Value::as_object).into_iter().flatten();
+    for (name, _) in entries("users") {
+        if !name.parse::<UserName>().is_ok_and(|name| name.is_simple()) {
+            return Err(format!("level 7 does not allow the user name {name}"));
+        }
+    }
+    for (name, issuer) in entries("issuers") {
+        if issuer.get("jwks").is_some() || issuer.get("subjects").is_some() {
+            return Err(format!("level 7 has no JWKS URLs or subject mappings, which {name} uses"));
+        }
+    }
+    Ok(())
+}
+
 /// Spelled out, as are the default policies of level 1.
 const LEVEL_2_STORAGE_LOST_MS: u64 = 30_000;
 
@@ -247,6 +268,13 @@ mod tests {
         }
         let error = downgrade(&mut json!({"users": {"a": {}}}), 5).unwrap_err();
         assert_eq!((error.from, error.to), (6, 5), "{error}");
+        for config in [
+            json!({"users": {"auth0|1": {}}}),
+            json!({"issuers": {"a": {"jwks": {}}}}),
+            json!({"issuers": {"a": {"subjects": {}}}}),
+        ] {
+            assert_eq!(downgrade(&mut config.clone(), 7).unwrap_err().from, 8, "{config}");
+        }
         assert!(upgrade(&mut json!({}), 0).is_err());
         assert!(upgrade(&mut json!([]), 0).is_err());
     }

@@ -10,7 +10,7 @@ use std::str::FromStr;
 use plinth_types::{Key, KeyRange, ParseError, UserName};
 use serde::{Deserialize, Serialize};
 
-use crate::{Recorded, USERS_LEVEL};
+use crate::{Recorded, SUBJECTS_LEVEL, USERS_LEVEL};
 
 /// The user that stands for callers without a token. It has none.
 pub const ANONYMOUS: &str = "anonymous";
@@ -242,13 +242,13 @@ pub enum UserError {
     },
     /// Releases of before would let everybody in.
     #[error(
-        "users need format level {needed}, and the cluster is at {level}: once every node runs this release, \
+        "this user needs format level {needed}, and the cluster is at {level}: once every node runs this release, \
          `plinth config raise {needed}`"
     )]
     Level {
         /// The cluster's level.
         level: u32,
-        /// The lowest that has users.
+        /// The lowest level that can store this user.
         needed: u32,
     },
 }
@@ -299,7 +299,8 @@ impl Recorded {
                 limit: USERS,
             });
         }
-        next.number_after(self).map_err(|level| UserError::Level { level, needed: USERS_LEVEL })?;
+        let needed = if name.is_simple() { USERS_LEVEL } else { SUBJECTS_LEVEL };
+        next.number_after(self).map_err(|level| UserError::Level { level, needed })?;
         Ok(Some(next))
     }
 }

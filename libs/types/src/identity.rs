@@ -84,12 +84,19 @@ impl fmt::Display for NodeId {
 }
 string_form!(NodeId, "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$");
 
-/// A user of the cluster: 1 to 63 of `a-z`, `0-9` and `-`, such as `billing`.
+/// A user of the cluster, such as `billing` or `ann@example.com`: 1 to 255 ASCII letters, digits and `@|:._+-`, starting
+/// with a letter or digit.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct UserName(String);
 
 impl UserName {
+    /// Returns true for 1 to 63 of `a-z`, `0-9` and `-`: the only names before format level 8.
+    #[must_use]
+    pub fn is_simple(&self) -> bool {
+        is_name(&self.0)
+    }
+
     /// The name as text.
     #[must_use]
     pub fn as_str(&self) -> &str {
@@ -100,10 +107,15 @@ impl UserName {
 impl FromStr for UserName {
     type Err = ParseError;
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        if is_name(text) {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"@|:._+-".contains(&byte);
+        let starts_well = text.starts_with(|first: char| first.is_ascii_alphanumeric());
+        if starts_well && text.len() <= 255 && text.bytes().all(is_allowed) {
             Ok(UserName(text.to_owned()))
         } else {
-            Err(ParseError::new(text, "a user's name (1 to 63 of a-z, 0-9 and -)"))
+            Err(ParseError::new(
+                text,
+                "a user's name (1 to 255 letters, digits and @|:._+-, starting with a letter or digit)",
+            ))
         }
     }
 }
@@ -113,7 +125,7 @@ impl fmt::Display for UserName {
         f.write_str(&self.0)
     }
 }
-string_form!(UserName, "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$");
+string_form!(UserName, "^[A-Za-z0-9][A-Za-z0-9@|:._+-]{0,254}$");
 
 /// What fails together: replicas, logs and coordinators are spread over zones. By default a node
 /// is its own zone.

@@ -2,8 +2,13 @@
 
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use plinth_api::Target;
 use plinth_service::{BODY_BUDGET, KnownCoordinators};
+use plinth_system_config::JwksSource;
+
+/// Downloads the document at a JWKS URL, or returns why that failed.
+pub type DownloadJwks = fn(JwksSource) -> BoxFuture<'static, Result<Vec<u8>, String>>;
 
 /// A gateway's configuration.
 #[derive(Clone, Debug)]
@@ -14,6 +19,8 @@ pub struct Config {
     pub foreman: Option<Target>,
     /// Where people look at traces, as far as that is known: the cluster's page links there.
     pub traces: Option<String>,
+    /// Downloads the keys of identity providers. The default always fails.
+    pub download_jwks: DownloadJwks,
     /// How long a request may take before it is answered as unavailable. 100 ms to 60 s.
     pub deadline: Duration,
     /// Requests for data that may be under way at a time, at least 1.
@@ -42,6 +49,9 @@ impl Config {
             coordinators: coordinators.into(),
             foreman,
             traces: None,
+            download_jwks: |_| {
+                Box::pin(async { Err("this gateway has no HTTP client".to_owned()) })
+            },
             deadline,
             requests: 4_096,
             watches: 2_048,

@@ -25,7 +25,7 @@ mod request;
 mod respond;
 mod routes;
 
-pub use config::Config;
+pub use config::{Config, DownloadJwks};
 pub use routes::openapi;
 
 use plinth_client::Database;

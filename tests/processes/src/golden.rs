@@ -114,13 +114,11 @@ pub fn make(archive: &Path) -> anyhow::Result<()> {
     let leased = format!("{}/v1/keys/leased?ttl=24h", cluster.gateway()?);
     cluster.http().put(leased).body("for a day").send()?.error_for_status()?;
     values.insert("leased".to_owned(), Some("for a day".to_owned()));
-    let token = std::fs::read_to_string(directory.join("admin-token"))?;
-    // Every caller keeps the permissions that it had.
-    let all = ["read", "write", "watch"].map(|permission| json!({ "permission": permission }));
-    for user in [json!({"name": "anonymous", "grants": all}), json!({"name": "worker"})] {
-        let add = cluster.http().post(format!("{}/v1/users", cluster.gateway()?));
-        add.bearer_auth(token.trim()).json(&user).send()?.error_for_status()?;
-    }
+    add_users_and_issuer(&cluster)?;
+    // Now that there are users, the lease and the idempotency key have an owner.
+    let owned = cluster.http().put(format!("{}/v1/keys/owned?ttl=24h", cluster.gateway()?));
+    owned.header("Idempotency-Key", "golden").body("by a user").send()?.error_for_status()?;
+    values.insert("owned".to_owned(), Some("by a user".to_owned()));
     let mut tags = BTreeMap::new();
     for key in ["round-0/00", "overwritten", "counter", "leased"] {
         tags.insert(key.to_owned(), tag(&cluster, key)?);
@@ -139,6 +137,25 @@ pub fn make(archive: &Path) -> anyhow::Result<()> {
     let owner = ["--owner=0", "--group=0", "--numeric-owner", "--sort=name"];
     // Most of a journal's segment is not written yet.
     tar(&[&owner[..], &["--sparse", "-czf", archive, CLUSTER, EXPECTED]].concat(), work.path())
+}
+
+fn add_users_and_issuer(cluster: &Cluster) -> anyhow::Result<()> {
+    let token = std::fs::read_to_string(cluster.directory().join("admin-token"))?;
+    // Every caller keeps the permissions that it had.
+    let all = ["read", "write", "watch"].map(|permission| json!({ "permission": permission }));
+    let named = ["worker", "Ann@example.com"].map(|name| json!({ "name": name }));
+    for user in [json!({"name": "anonymous", "grants": all})].into_iter().chain(named) {
+        let add = cluster.http().post(format!("{}/v1/users", cluster.gateway()?));
+        add.bearer_auth(token.trim()).json(&user).send()?.error_for_status()?;
+    }
+    // No JWKS URL: every later test of this directory would fetch it.
+    let key =
+        json!({"kty": "OKP", "crv": "Ed25519", "x": "Gb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE"});
+    let issuer =
+        json!({"keys": [key.to_string()], "audience": "plinth", "subjects": {"auth0|*": "worker"}});
+    let put = cluster.http().put(format!("{}/v1/issuers/login", cluster.gateway()?));
+    put.bearer_auth(token.trim()).json(&issuer).send()?.error_for_status()?;
+    Ok(())
 }
 
 /// A key's entity tag.

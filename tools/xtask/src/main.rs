@@ -56,13 +56,14 @@ fn allowed(krate: &str) -> Option<&'static [&'static str]> {
         "plinth-service",
         "plinth-telemetry",
         "plinth-client",
+        "plinth-jwt",
     ];
     Some(match krate {
         "plinth-types" | "plinth-journal" | "plinth-jaeger-ui" => &[],
         "plinth-system-config" | "plinth-runtime" => &["plinth-types"],
         "plinth-telemetry" => &["plinth-types", "plinth-tls"],
         "plinth-tls" => &["plinth-runtime"],
-        "plinth-api" => &["plinth-types", "plinth-system-config"],
+        "plinth-api" | "plinth-jwt" => &["plinth-types", "plinth-system-config"],
         "plinth-store" => &["plinth-types", "plinth-runtime", "plinth-journal"],
         "plinth-store-rocksdb" => &["plinth-store", "plinth-runtime", "plinth-journal"],
         "plinth-simulation" => &["plinth-types", "plinth-runtime", "plinth-store"],

@@ -91,25 +91,44 @@ pub enum UserAction {
 /// What `plinth users issuer` does beside showing.
 #[derive(Clone, Debug, Subcommand)]
 pub enum IssuerAction {
-    /// Takes the tokens of an issuer, each as one of the user that it names
-    Add {
-        /// What its tokens say in iss, mostly the URL of the login service
-        issuer: String,
-        /// Its public keys: a PEM or JWKS file, or several
-        #[arg(long, value_name = "FILE", required = true)]
-        key: Vec<PathBuf>,
-        /// What its tokens for this cluster say in aud
-        #[arg(long)]
-        audience: String,
-        /// Which claim has the user's name
-        #[arg(long, default_value = "sub")]
-        claim: String,
-    },
+    /// Accepts the tokens of an identity provider. Adding it again replaces all of its settings
+    Add(AddIssuerArgs),
     /// Takes the tokens of an issuer no more
     Remove {
         /// The issuer
         issuer: String,
     },
+}
+
+/// The flags of `plinth users issuer add`.
+#[derive(Args, Clone, Debug)]
+pub struct AddIssuerArgs {
+    /// The exact iss claim of its tokens, usually the provider's URL
+    pub issuer: String,
+    /// File with its public keys or certificates, as PEM, JWK or JWKS; may be repeated
+    #[arg(long, value_name = "FILE", required_unless_present = "jwks_url")]
+    pub key: Vec<PathBuf>,
+    /// URL from which gateways fetch and refresh its keys
+    #[arg(long, value_name = "URL")]
+    pub jwks_url: Option<String>,
+    /// File with the authorities to trust for --jwks-url, in PEM; by default the system's
+    #[arg(long, value_name = "FILE", requires = "jwks_url")]
+    pub jwks_ca: Option<PathBuf>,
+    /// The aud claim of its tokens for this cluster
+    #[arg(long)]
+    pub audience: String,
+    /// The claim that identifies the user
+    #[arg(long, default_value = "sub")]
+    pub claim: String,
+    /// Map a value of the claim to a user, such as 'auth0|123=billing' or '*@example.com=staff'; may be repeated
+    #[arg(long, value_name = "SUBJECT=USER", value_parser = mapping)]
+    pub map: Vec<(String, UserName)>,
+}
+
+fn mapping(text: &str) -> Result<(String, UserName), String> {
+    // A subject may contain `=`, but a user's name may not.
+    let (subject, user) = text.rsplit_once('=').ok_or("expected SUBJECT=USER")?;
+    Ok((subject.to_owned(), user.parse::<UserName>().map_err(|error| error.to_string())?))
 }
 
 /// Grants, each for the keys with a prefix. Without one it is for all keys.

@@ -141,7 +141,7 @@ fn users() -> impl Strategy<Value = BTreeMap<UserName, User>> {
 
 fn issuers() -> impl Strategy<Value = BTreeMap<String, Issuer>> {
     let issuer = (vec(".{0,9}", 0..3), ".{0,9}", ".{0,9}")
-        .prop_map(|(keys, audience, claim)| Issuer { keys, audience, claim });
+        .prop_map(|(keys, audience, claim)| Issuer { claim, ..Issuer::new(keys, &audience) });
     btree_map(".{0,9}", issuer, 0..3)
 }
 

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use plinth_system_config::{
-    DecodeError, EnvelopeError, FORMAT_LEVEL, Grant, Issuer, JoiningMember, NodeState, Permission,
-    Recorded, SystemConfig, TokenHash, User, decode_stored, encode_stored,
+    DecodeError, EnvelopeError, FORMAT_LEVEL, Grant, Issuer, JoiningMember, JwksSource, NodeState,
+    Permission, Recorded, SystemConfig, TokenHash, User, decode_stored, encode_stored,
 };
 use plinth_types::{ServiceRef, StoreId, UserName};
 
@@ -36,11 +36,13 @@ fn golden(level: u32) -> Recorded {
     }
     if level >= 6 {
         recorded.config.users = users();
-        let issuer = Issuer {
-            keys: vec!["-----BEGIN PUBLIC KEY-----\n…".to_owned()],
-            audience: "plinth".to_owned(),
-            claim: "sub".to_owned(),
-        };
+        let mut issuer = Issuer::new(vec!["-----BEGIN PUBLIC KEY-----\n…".to_owned()], "plinth");
+        if level >= 8 {
+            let url = "https://issuer.example/keys".to_owned();
+            issuer.jwks = Some(JwksSource { url, ca: Some("…".to_owned()) });
+            issuer.subjects = [("auth0|*".to_owned(), "worker".parse().unwrap())].into();
+            recorded.config.users.insert("Ann@example.com".parse().unwrap(), User::default());
+        }
         recorded.config.issuers = [("https://issuer.example".to_owned(), issuer)].into();
     }
     recorded
@@ -60,7 +62,7 @@ fn users() -> BTreeMap<UserName, User> {
     [(name("anonymous"), everybody), (name("worker"), worker)].into()
 }
 
-const CONFIGS: [&[u8]; 8] = [
+const CONFIGS: [&[u8]; 9] = [
     include_bytes!("../golden/config-level-0.json"),
     include_bytes!("../golden/config-level-1.json"),
     include_bytes!("../golden/config-level-2.json"),
@@ -69,8 +71,9 @@ const CONFIGS: [&[u8]; 8] = [
     include_bytes!("../golden/config-level-5.json"),
     include_bytes!("../golden/config-level-6.json"),
     include_bytes!("../golden/config-level-7.json"),
+    include_bytes!("../golden/config-level-8.json"),
 ];
-const RECORDED: [&[u8]; 8] = [
+const RECORDED: [&[u8]; 9] = [
     include_bytes!("../golden/recorded-level-0.json"),
     include_bytes!("../golden/recorded-level-1.json"),
     include_bytes!("../golden/recorded-level-2.json"),
@@ -79,6 +82,7 @@ const RECORDED: [&[u8]; 8] = [
     include_bytes!("../golden/recorded-level-5.json"),
     include_bytes!("../golden/recorded-level-6.json"),
     include_bytes!("../golden/recorded-level-7.json"),
+    include_bytes!("../golden/recorded-level-8.json"),
 ];
 
 #[test]

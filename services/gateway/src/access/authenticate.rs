@@ -7,12 +7,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use plinth_api::ErrorCode;
 use plinth_client::{Database, Topology};
 use plinth_runtime::Runtime;
-use plinth_service::{Failure, KnownUser};
+use plinth_service::{BearerToken, Failure, KnownUser};
 use plinth_system_config::{Stamp, TokenHash, User, by_token};
 use plinth_types::UserName;
 use sha2::{Digest as _, Sha256};
 
-use super::signed_tokens::{self, SignedTokens};
+use super::signed_tokens::SignedTokens;
 
 /// The prefix of every user token, by which secret scanners recognize one.
 const TOKEN_PREFIX: &str = "plinth-";
@@ -30,6 +30,7 @@ impl Table {
         let known = |name: &UserName, user: &User| KnownUser {
             name: name.clone(),
             user: Arc::new(user.clone()),
+            signed_token: None,
         };
         // With the one token that it is known by: what was begun with that ends when it counts no more.
         let users = by_token(&config.users).into_iter();
@@ -41,14 +42,17 @@ impl Table {
     }
 }
 
-/// An index of the current configuration's users, and a cache of verified signed tokens.
-#[derive(Default)]
+/// An index of the current configuration's users, and the keys of its issuers.
 pub(crate) struct Users {
     table: Mutex<Option<Arc<Table>>>,
-    signed: Mutex<SignedTokens>,
+    pub(super) signed: SignedTokens,
 }
 
 impl Users {
+    pub(super) fn new(signed: SignedTokens) -> Users {
+        Users { table: Mutex::default(), signed }
+    }
+
     fn table(&self, topology: &Topology) -> Arc<Table> {
         let mut held = self.table.lock().unwrap_or_else(PoisonError::into_inner);
         let stamp = topology.live.recorded.config.stamp();
@@ -64,26 +68,33 @@ impl Users {
         database: &Database,
         token: &[u8],
     ) -> Result<Option<KnownUser>, Failure> {
-        let is_signed = signed_tokens::has_form(token);
-        if !is_signed && !token.starts_with(TOKEN_PREFIX.as_bytes()) {
-            return Ok(None);
+        if token.starts_with(TOKEN_PREFIX.as_bytes()) {
+            let topology = database.topology().ok_or_else(unknown)?;
+            Ok(self.find_hash(&topology, &hash(token), database.unix_ms()))
+        } else if plinth_jwt::is_jwt(token) {
+            self.find_signed(database, BearerToken(token.into())).map(Some)
+        } else {
+            Ok(None)
         }
+    }
+
+    /// Returns the user of a JWT, according to the issuer's current keys and mappings.
+    pub(super) fn find_signed(
+        &self,
+        database: &Database,
+        token: BearerToken,
+    ) -> Result<KnownUser, Failure> {
         let topology = database.topology().ok_or_else(unknown)?;
-        let (hash, now) = (hash(token), database.unix_ms());
-        let known = self.find_hash(&topology, &hash, now);
-        if known.is_some() || !is_signed {
-            return Ok(known);
-        }
-        let issuers = &topology.live.recorded.config.issuers;
-        let Some(signed) = signed_tokens::verify(token, issuers, now)? else { return Ok(None) };
-        let user = signed.user.clone();
-        self.signed.lock().unwrap_or_else(PoisonError::into_inner).add(hash, signed, now);
-        let known = self.find_hash(&topology, &hash, now);
-        let unknown = || {
-            let detail = format!("the token is right, but there is no user {user} here");
-            Failure::new(ErrorCode::Unauthenticated, detail)
+        let now = database.unix_ms();
+        let name = self.signed.authenticate(&token.0, now)?;
+        let cause = match self.table(&topology).by_name.get(&name) {
+            Some(known) if is_current(known, now) => {
+                return Ok(KnownUser { signed_token: Some(token), ..known.clone() });
+            }
+            Some(_) => format!("the user {name} has expired"),
+            None => format!("there is no user {name}; add the user, or map the subject to another"),
         };
-        known.ok_or_else(unknown).map(Some)
+        Err(Failure::new(ErrorCode::Unauthenticated, format!("the token is valid, but {cause}")))
     }
 
     pub(super) fn find_hash(
@@ -92,24 +103,16 @@ impl Users {
         hash: &TokenHash,
         now: u64,
     ) -> Option<KnownUser> {
-        let table = self.table(topology);
-        let known = match table.by_token.get(hash) {
-            Some(known) => known.clone(),
-            None => {
-                let signed = self.signed.lock().unwrap_or_else(PoisonError::into_inner);
-                let issuers = &topology.live.recorded.config.issuers;
-                let known = table.by_name.get(signed.user(hash, issuers, now)?)?;
-                let user = User { tokens: vec![*hash], ..User::clone(&known.user) };
-                KnownUser { name: known.name.clone(), user: Arc::new(user) }
-            }
-        };
-        let counts = known.user.expires_unix_ms.is_none_or(|expires| now < expires);
-        counts.then_some(known)
+        self.table(topology).by_token.get(hash).filter(|known| is_current(known, now)).cloned()
     }
 
     pub(super) fn by_name(&self, topology: &Topology, name: &str) -> Option<KnownUser> {
         self.table(topology).by_name.values().find(|known| known.name.as_str() == name).cloned()
     }
+}
+
+fn is_current(known: &KnownUser, now_unix_ms: u64) -> bool {
+    known.user.expires_unix_ms.is_none_or(|expires| now_unix_ms < expires)
 }
 
 fn hash(token: &[u8]) -> TokenHash {

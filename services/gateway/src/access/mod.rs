@@ -8,7 +8,6 @@ mod owner;
 mod principal;
 mod quota;
 mod rate;
-mod signatures;
 pub(crate) mod signed_tokens;
 
 use std::sync::Arc;
@@ -28,6 +27,9 @@ pub(crate) use principal::Principal;
 use principal::Role;
 use quota::Usage;
 use rate::RateLimiter;
+use signed_tokens::SignedTokens;
+
+use crate::config::DownloadJwks;
 
 /// The identity that a request has proved.
 pub(crate) struct Credentials {
@@ -48,8 +50,15 @@ pub(crate) struct Gatekeeper {
 
 impl Gatekeeper {
     /// Starts accepting users' tokens and measuring their storage.
-    pub(crate) fn start(context: &Context, database: Database) -> Gatekeeper {
-        let users = Arc::new(Users::default());
+    pub(crate) fn start(
+        context: &Context,
+        database: Database,
+        download: DownloadJwks,
+    ) -> Gatekeeper {
+        let signed = SignedTokens::start(context.scope(), database.layouts(), download);
+        let users = Arc::new(Users::new(signed.clone()));
+        let runtime = context.runtime().clone();
+        context.on_refused_token(move |token| signed.refresh_for(token, runtime.unix_ms()));
         let usage = Usage::start(context.scope(), database.clone());
         context.know_users({
             let (users, database) = (Arc::clone(&users), database.clone());
@@ -62,6 +71,10 @@ impl Gatekeeper {
             usage,
             rates: RateLimiter::default(),
         }
+    }
+
+    pub(crate) fn signed_tokens(&self) -> &SignedTokens {
+        &self.users.signed
     }
 
     /// Returns the principal for a request, waiting up to `within` to learn the users if necessary.
@@ -113,6 +126,10 @@ impl Gatekeeper {
         let token = match principal.role() {
             Role::Administrator | Role::Service => return Ok(principal.clone()),
             Role::Open => None,
+            Role::User(KnownUser { signed_token: Some(token), .. }) => {
+                let user = self.users.find_signed(&self.database, token.clone())?;
+                return Ok(Principal::new(Role::User(user), false));
+            }
             Role::User(known) => known.user.tokens.first(),
         };
         let topology = self.database.topology().ok_or_else(unknown)?;

@@ -165,7 +165,10 @@ mod tests {
             .iter()
             .map(|prefix| Grant { permission: Permission::Write, prefix: (*prefix).into() });
         let user = Arc::new(User { grants: grants.collect(), ..User::default() });
-        Principal::new(Role::User(KnownUser { name: "a".parse().unwrap(), user }), false)
+        Principal::new(
+            Role::User(KnownUser { name: "a".parse().unwrap(), user, signed_token: None }),
+            false,
+        )
     }
 
     fn may_change(actions: Vec<Action>) -> bool {

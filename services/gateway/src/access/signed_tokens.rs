@@ -1,231 +1,255 @@
-//! Tokens that an issuer outside the cluster has signed (JWT), and the users they identify.
+//! Keeps the keys of identity providers current, and authenticates their tokens.
+//!
+//! Each gateway fetches key sets for itself and holds them in memory, so keys rotate even while the configuration can't
+//! be changed. A set is fetched periodically, which retires old keys, and when a token matches no known key, which lets a
+//! provider sign with a new key as soon as it has published it.
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::time::Duration;
 
-use jsonwebtoken::dangerous::insecure_decode_claims;
-use jsonwebtoken::jwk::{AlgorithmParameters, Jwk};
-use jsonwebtoken::{DecodingKey, Validation, decode, decode_header};
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use plinth_api::ErrorCode;
+use plinth_api::issuers::KeyReport;
+use plinth_client::Topology;
+use plinth_jwt::{IssuerKeys, KeyError, KeyRing, KeySet, TokenError};
+use plinth_runtime::Scope;
 use plinth_service::Failure;
-use plinth_system_config::{Issuer, TokenHash};
+use plinth_system_config::{JwksSource, Stamp};
 use plinth_types::UserName;
-use serde::Deserialize;
-use serde_json::{Map, Value};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep_until, timeout};
 
-use super::signatures;
+use crate::config::DownloadJwks;
 
-/// By so much may the issuer's clock and this one differ.
-const LEEWAY_MS: u64 = 60_000;
-/// Tokens that are remembered at most, so that each signature is checked once.
-const REMEMBERED: usize = 10_000;
+/// The longest time for which a key stays valid after its provider has withdrawn it.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// Bounds the load that callers with invalid tokens can put on a provider.
+const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(2);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(4);
+/// Requests that may wait for one issuer's next fetch. Further ones are answered from the current keys.
+const MAX_WAITERS: usize = 1_024;
 
-/// What a token says whose signature was found right.
-#[derive(Clone, Debug)]
-pub(crate) struct SignedToken {
-    issuer: String,
-    /// As it was when the signature was checked.
-    settings: Issuer,
-    pub(crate) user: UserName,
-    expires_unix_ms: u64,
+/// Wakes a waiting request when dropped.
+type Waiter = oneshot::Sender<()>;
+
+#[derive(Default)]
+struct State {
+    /// The configuration that `ring` and `fetchers` reflect.
+    stamp: Option<Stamp>,
+    ring: KeyRing,
+    /// By issuer. Dropping a sender stops its task.
+    fetchers: BTreeMap<String, (JwksSource, mpsc::Sender<Waiter>)>,
 }
 
-impl SignedToken {
-    /// Whether it still counts.
-    fn counts(&self, issuers: &BTreeMap<String, Issuer>, now: u64) -> bool {
-        now < self.expires_unix_ms && issuers.get(&self.issuer) == Some(&self.settings)
-    }
+/// Authenticates signed tokens (JWT). Clones share the keys.
+#[derive(Clone)]
+pub(crate) struct SignedTokens {
+    state: Arc<RwLock<State>>,
+    layouts: watch::Receiver<Option<Arc<Topology>>>,
+    scope: Scope,
+    download: DownloadJwks,
 }
-
-/// Tokens whose signature was found right.
-#[derive(Debug, Default)]
-pub(crate) struct SignedTokens(BTreeMap<TokenHash, SignedToken>);
 
 impl SignedTokens {
-    /// The user that a token proves, if it is remembered and still counts.
-    pub(crate) fn user(
-        &self,
-        token: &TokenHash,
-        issuers: &BTreeMap<String, Issuer>,
-        now: u64,
-    ) -> Option<&UserName> {
-        self.0.get(token).filter(|token| token.counts(issuers, now)).map(|token| &token.user)
-    }
-
-    pub(crate) fn add(&mut self, hash: TokenHash, token: SignedToken, now: u64) {
-        if self.0.len() >= REMEMBERED {
-            self.0.retain(|_, token| now < token.expires_unix_ms);
-        }
-        if self.0.len() >= REMEMBERED {
-            self.0.clear();
-        }
-        self.0.insert(hash, token);
-    }
-}
-
-/// Whether it could be a signed token: three parts, the first one the beginning of a JSON object in base64.
-pub(crate) fn has_form(token: &[u8]) -> bool {
-    token.starts_with(b"eyJ") && token.iter().filter(|byte| **byte == b'.').count() == 2
-}
-
-#[derive(Deserialize)]
-struct Claimed {
-    iss: String,
-}
-
-/// Checks a token; none where no known issuer claims to have made it.
-///
-/// # Errors
-/// What is wrong with it.
-pub(crate) fn verify(
-    token: &[u8],
-    issuers: &BTreeMap<String, Issuer>,
-    now: u64,
-) -> Result<Option<SignedToken>, Failure> {
-    signatures::install();
-    let Ok(Claimed { iss }) = insecure_decode_claims::<Claimed>(token) else { return Ok(None) };
-    let Some(issuer) = issuers.get(&iss) else { return Ok(None) };
-    let wrong = |why: &str| {
-        let detail = format!("the token of {iss} is not valid here: {why}");
-        Failure::new(ErrorCode::Unauthenticated, detail)
-    };
-    let header = decode_header(token).map_err(|error| wrong(&error.to_string()))?;
-    let mut validation = Validation::new(header.alg);
-    // Times are compared below, with this gateway's clock.
-    (validation.validate_exp, validation.validate_nbf) = (false, false);
-    validation.set_required_spec_claims(&["aud", "exp", "iss"]);
-    validation.set_issuer(&[&iss]);
-    validation.set_audience(&[&issuer.audience]);
-    let mut result = Err(wrong("its issuer has no key"));
-    for key in &issuer.keys {
-        let key = public_key(key).map_err(|why| wrong(&why))?;
-        result = decode::<Map<String, Value>>(token, &key, &validation)
-            .map_err(|error| wrong(&error.to_string()));
-        if result.is_ok() {
-            break;
-        }
-    }
-    let claims = result?.claims;
-    let time = |claim: &str| claims.get(claim).and_then(Value::as_f64).map(|at| at * 1_000.0);
-    let expires = time("exp").ok_or_else(|| wrong("exp is no time"))?;
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it saturates")]
-    let expires_unix_ms = (expires as u64).saturating_add(LEEWAY_MS);
-    if now >= expires_unix_ms {
-        return Err(wrong("its time is over"));
-    }
-    #[expect(clippy::cast_precision_loss, reason = "milliseconds since 1970 are exact")]
-    if time("nbf").is_some_and(|begins| begins > (now + LEEWAY_MS) as f64) {
-        return Err(wrong("its time has not come"));
-    }
-    let user = claims.get(&issuer.claim).and_then(Value::as_str).and_then(|it| it.parse().ok());
-    let user = user.ok_or_else(|| wrong(&format!("{} names no user", issuer.claim)))?;
-    Ok(Some(SignedToken { issuer: iss, settings: issuer.clone(), user, expires_unix_ms }))
-}
-
-/// Reads a public key: PEM, or a JWK.
-///
-/// # Errors
-/// What it is instead.
-pub(crate) fn public_key(text: &str) -> Result<DecodingKey, String> {
-    if text.contains("PRIVATE KEY") {
-        return Err("this is a private key: keep it secret, and give the public one".to_owned());
-    }
-    let other = || {
-        "this is no public key of RSA, P-256, P-384 or Ed25519, as PEM or as a JWK in JSON"
-            .to_owned()
-    };
-    if text.trim_start().starts_with('{') {
-        let jwk: Jwk =
-            serde_json::from_str(text).map_err(|error| format!("{}: {error}", other()))?;
-        return match jwk.algorithm {
-            // Any reader of the configuration could sign with it.
-            AlgorithmParameters::OctetKey(_) => Err("this is a shared secret".to_owned()),
-            _ => DecodingKey::from_jwk(&jwk).map_err(|_| other()),
+    /// Starts following the configuration, so that keys are fetched before the first token arrives.
+    pub(crate) fn start(
+        scope: &Scope,
+        mut layouts: watch::Receiver<Option<Arc<Topology>>>,
+        download: DownloadJwks,
+    ) -> SignedTokens {
+        let tokens = SignedTokens {
+            state: Arc::default(),
+            layouts: layouts.clone(),
+            scope: scope.clone(),
+            download,
         };
+        let follower = tokens.clone();
+        scope.spawn("issuers", async move {
+            follower.configure();
+            while layouts.changed().await.is_ok() {
+                follower.configure();
+            }
+        });
+        tokens
     }
-    let pem = text.as_bytes();
-    DecodingKey::from_rsa_pem(pem)
-        .or_else(|_| DecodingKey::from_ec_pem(pem))
-        .or_else(|_| DecodingKey::from_ed_pem(pem))
-        .map_err(|_| other())
+
+    /// Returns the name of the token's user, which may not exist.
+    pub(crate) fn authenticate(&self, token: &[u8], now_unix_ms: u64) -> Result<UserName, Failure> {
+        self.current().ring.authenticate(token, now_unix_ms).map_err(|error| {
+            let code = match error {
+                TokenError::KeysUnavailable { .. } => ErrorCode::NotReady,
+                TokenError::Invalid(_) | TokenError::UnknownKey { .. } => {
+                    ErrorCode::Unauthenticated
+                }
+            };
+            Failure::new(code, error.to_string())
+        })
+    }
+
+    /// If fresh keys might make a refused token valid, requests them and returns a future that waits for the fetch.
+    pub(crate) fn refresh_for(
+        &self,
+        token: &[u8],
+        now_unix_ms: u64,
+    ) -> Option<BoxFuture<'static, ()>> {
+        let state = self.current();
+        let issuer = match state.ring.authenticate(token, now_unix_ms) {
+            // A fetch has ended since the refusal.
+            Ok(_) => return Some(std::future::ready(()).boxed()),
+            Err(TokenError::Invalid(_)) => return None,
+            Err(TokenError::UnknownKey { issuer, .. } | TokenError::KeysUnavailable { issuer }) => {
+                issuer
+            }
+        };
+        let (waiter, fetched) = oneshot::channel();
+        state.fetchers.get(&issuer)?.1.try_send(waiter).ok()?;
+        Some(fetched.map(drop).boxed())
+    }
+
+    /// Downloads and parses a key set without using it.
+    pub(crate) async fn fetch(&self, source: &JwksSource) -> Result<KeySet, String> {
+        timeout(FETCH_TIMEOUT, (self.download)(source.clone()))
+            .await
+            .unwrap_or_else(|_| Err(format!("no response within {FETCH_TIMEOUT:?}")))
+            .and_then(|body| KeySet::from_jwks(&body))
+            .map_err(|error| format!("fetching {} failed: {error}", source.url))
+    }
+
+    /// Lists the used and refused keys of every issuer.
+    pub(crate) fn reports(&self) -> BTreeMap<String, KeyReport> {
+        let report = |keys: &IssuerKeys| KeyReport {
+            fetch_error: keys.fetch_error.clone(),
+            ..key_report(&keys.configured, keys.fetched.as_ref())
+        };
+        let state = self.current();
+        state.ring.issuers().iter().map(|(name, keys)| (name.clone(), report(keys))).collect()
+    }
+
+    /// Returns the conditions that need an operator, for the cluster's status.
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let mut problems = Vec::new();
+        for (name, keys) in self.current().ring.issuers() {
+            // Earlier releases stored private JWKs.
+            let stored =
+                keys.configured.refused.iter().filter(|key| key.reason == KeyError::Private);
+            let fetched = keys.fetched.as_ref().and_then(|set| set.check().err());
+            let all =
+                stored.map(ToString::to_string).chain(fetched).chain(keys.fetch_error.clone());
+            problems.extend(all.map(|problem| format!("issuer {name}: {problem}")));
+        }
+        problems
+    }
+
+    /// Returns the state for the newest configuration. A watch may notice a change before the follower task does, and
+    /// must not be checked against the old issuers.
+    fn current(&self) -> RwLockReadGuard<'_, State> {
+        let read = || self.state.read().unwrap_or_else(PoisonError::into_inner);
+        let stamp = self.layouts.borrow().as_ref().map(|it| it.live.recorded.config.stamp());
+        if read().stamp != stamp {
+            self.configure();
+        }
+        read()
+    }
+
+    fn write(&self) -> RwLockWriteGuard<'_, State> {
+        self.state.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn configure(&self) {
+        // Read the topology under the lock, so that concurrent callers can't apply an older one last.
+        let mut state = self.write();
+        let Some(topology) = self.layouts.borrow().clone() else { return };
+        let config = &topology.live.recorded.config;
+        state.stamp = Some(config.stamp());
+        state.ring.configure(&config.issuers);
+        let mut previous = std::mem::take(&mut state.fetchers);
+        for (name, issuer) in &config.issuers {
+            let Some(source) = &issuer.jwks else { continue };
+            let running = previous.remove(name).filter(|(fetched_from, _)| fetched_from == source);
+            let fetcher = running.unwrap_or_else(|| {
+                let (sender, waiters) = mpsc::channel(MAX_WAITERS);
+                self.scope.spawn(
+                    "jwks",
+                    self.clone().keep_fetching(name.clone(), source.clone(), waiters),
+                );
+                (source.clone(), sender)
+            });
+            state.fetchers.insert(name.clone(), fetcher);
+        }
+    }
+
+    async fn keep_fetching(
+        self,
+        issuer: String,
+        source: JwksSource,
+        mut queue: mpsc::Receiver<Waiter>,
+    ) {
+        let (mut waiters, mut last_error) = (Vec::new(), None);
+        while !queue.is_closed() {
+            // Requests that arrive during this fetch wait for the next: this one may have missed their key.
+            waiters.extend(std::iter::from_fn(|| queue.try_recv().ok()));
+            let started = Instant::now();
+            let result = self.fetch(&source).await;
+            let error = result.as_ref().err().cloned();
+            if let Some(error) = error.as_ref().filter(|_| error != last_error) {
+                tracing::warn!(issuer, error, "keeping the issuer's previous keys");
+            }
+            self.write().ring.record_fetch(&issuer, &source, result);
+            waiters.clear();
+
+            let pause = if error.is_some() { RETRY_INTERVAL } else { REFRESH_INTERVAL };
+            last_error = error;
+            waiters.extend(timeout(pause, queue.recv()).await.ok().flatten());
+            sleep_until(started + MIN_FETCH_INTERVAL).await;
+        }
+    }
+}
+
+/// Lists the used and refused keys of one issuer.
+pub(crate) fn key_report(configured: &KeySet, fetched: Option<&KeySet>) -> KeyReport {
+    let sets = || std::iter::once(configured).chain(fetched);
+    KeyReport {
+        used: sets().flat_map(|set| &set.usable).map(|key| key.name.clone()).collect(),
+        refused: sets().flat_map(|set| &set.refused).map(ToString::to_string).collect(),
+        fetch_error: None,
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use base64::Engine as _;
-    use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-    use ring::signature::{Ed25519KeyPair, KeyPair as _};
-    use serde_json::json;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use tokio::time::sleep;
 
     use super::*;
 
-    const NOW: u64 = 1_800_000_000_000;
+    #[tokio::test(start_paused = true)]
+    async fn fetches_are_periodic_shared_and_spaced() {
+        static FETCHES: AtomicUsize = AtomicUsize::new(0);
+        let fetches = || FETCHES.load(Ordering::Relaxed);
+        let (scope, _guard) = Scope::new();
+        let tokens = SignedTokens::start(&scope, watch::channel(None).1, |_| {
+            FETCHES.fetch_add(1, Ordering::Relaxed);
+            std::future::ready(Ok(br#"{"keys": []}"#.to_vec())).boxed()
+        });
+        let (sender, queue) = mpsc::channel(MAX_WAITERS);
+        let source = JwksSource { url: String::new(), ca: None };
+        scope.spawn("jwks", tokens.keep_fetching(String::new(), source, queue));
+        let started = Instant::now();
+        sleep(REFRESH_INTERVAL + Duration::from_millis(100)).await;
+        assert_eq!(fetches(), 2);
 
-    fn encoded(value: &Value) -> String {
-        URL_SAFE_NO_PAD.encode(value.to_string())
-    }
+        let (waiters, woken): (Vec<_>, Vec<_>) = (0..100).map(|_| oneshot::channel()).unzip();
+        waiters.into_iter().for_each(|waiter| sender.try_send(waiter).unwrap());
+        futures::future::join_all(woken).await;
+        assert_eq!(fetches(), 3);
+        assert!(started.elapsed() >= REFRESH_INTERVAL + MIN_FETCH_INTERVAL);
 
-    fn signed(key: &Ed25519KeyPair, header: &Value, claims: &Value) -> String {
-        let message = format!("{}.{}", encoded(header), encoded(claims));
-        format!("{message}.{}", URL_SAFE_NO_PAD.encode(key.sign(message.as_bytes())))
-    }
-
-    fn issuers(key: &Ed25519KeyPair) -> BTreeMap<String, Issuer> {
-        let x = URL_SAFE_NO_PAD.encode(key.public_key());
-        let keys = vec![json!({"kty": "OKP", "crv": "Ed25519", "x": x}).to_string()];
-        let (audience, claim) = ("plinth".to_owned(), "sub".to_owned());
-        [("https://a.example".to_owned(), Issuer { keys, audience, claim })].into()
-    }
-
-    #[test]
-    fn only_what_an_issuer_signed_for_this_cluster_and_time_counts() {
-        let key = Ed25519KeyPair::from_seed_unchecked(&[7; 32]).unwrap();
-        let other = Ed25519KeyPair::from_seed_unchecked(&[8; 32]).unwrap();
-        let issuers = issuers(&key);
-        let header = json!({"alg": "EdDSA", "typ": "JWT"});
-        let second = NOW / 1_000;
-        let claims = json!({"iss": "https://a.example", "aud": "plinth", "sub": "billing", "exp": second + 60});
-        let with = |name: &str, value: Value| {
-            let mut claims = claims.clone();
-            claims[name] = value;
-            claims
-        };
-        let token = signed(&key, &header, &claims);
-        assert!(has_form(token.as_bytes()));
-        let found = verify(token.as_bytes(), &issuers, NOW).unwrap().unwrap();
-        assert_eq!(found.user.as_str(), "billing");
-        assert!(found.counts(&issuers, NOW) && !found.counts(&issuers, NOW + 120_000));
-        assert!(!found.counts(&BTreeMap::new(), NOW), "its issuer was removed");
-        let of_others = signed(&key, &header, &with("iss", json!("https://b.example")));
-        assert!(verify(of_others.as_bytes(), &issuers, NOW).unwrap().is_none());
-        for (what, token) in [
-            ("another key", signed(&other, &header, &claims)),
-            ("another audience", signed(&key, &header, &with("aud", json!("wiki")))),
-            ("no audience", signed(&key, &header, &with("aud", Value::Null))),
-            ("over", signed(&key, &header, &with("exp", json!(second - 61)))),
-            ("for ever", signed(&key, &header, &with("exp", Value::Null))),
-            ("text as a time", signed(&key, &header, &with("exp", json!("9999999999")))),
-            ("not yet", signed(&key, &header, &with("nbf", json!(second + 61)))),
-            ("no user", signed(&key, &header, &with("sub", json!("")))),
-            ("no signature", signed(&key, &json!({"alg": "none"}), &claims)),
-            ("a shared secret", signed(&key, &json!({"alg": "HS256"}), &claims)),
-            ("another scheme", signed(&key, &json!({"alg": "RS256"}), &claims)),
-            ("changed", token.replacen(&encoded(&claims), &encoded(&with("sub", json!("a"))), 1)),
-        ] {
-            assert!(verify(token.as_bytes(), &issuers, NOW).is_err(), "{what}");
-        }
-    }
-
-    #[test]
-    fn keys_are_public_and_of_a_known_kind() {
-        let ed = "-----BEGIN PUBLIC KEY-----\nMCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=\n-----END PUBLIC KEY-----\n";
-        assert!(public_key(ed).is_ok());
-        for wrong in [
-            "",
-            "{}",
-            "-----BEGIN PRIVATE KEY-----\n-----END PRIVATE KEY-----\n",
-            "{\"kty\": \"oct\", \"k\": \"c2VjcmV0\"}",
-        ] {
-            assert!(public_key(wrong).is_err(), "{wrong}");
-        }
+        drop(sender);
+        sleep(REFRESH_INTERVAL * 2).await;
+        assert_eq!(fetches(), 3);
     }
 }

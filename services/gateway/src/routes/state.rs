@@ -32,7 +32,8 @@ struct Inner {
 
 impl Gateway {
     pub(crate) fn start(context: Context, database: Database, config: Config) -> Gateway {
-        let gatekeeper = Arc::new(Gatekeeper::start(&context, database.clone()));
+        let gatekeeper =
+            Arc::new(Gatekeeper::start(&context, database.clone(), config.download_jwks));
         Gateway(Arc::new(Inner {
             engine: Engine::start(
                 context.clone(),

@@ -43,7 +43,9 @@ fn is_versioned(cluster: &Cluster, key: &str) -> anyhow::Result<bool> {
 #[test]
 fn every_golden_directory_starts_with_its_data_and_configuration() -> Outcome {
     let archives = golden::archives()?;
-    for known in ["level-1", "level-3", "level-4", "journal", "level-5", "level-6", "level-7"] {
+    for known in
+        ["level-1", "level-3", "level-4", "journal", "level-5", "level-6", "level-7", "level-8"]
+    {
         ensure!(archives.contains_key(known), "{known} is missing: {archives:?}");
     }
     for (name, archive) in archives {

@@ -19,6 +19,7 @@ mod failures;
 mod golden;
 mod histories;
 mod interactive;
+mod issuers;
 mod keys;
 mod lifecycle;
 mod members;

@@ -123,6 +123,7 @@ async fn status(State(gateway): State<Gateway>) -> Answer<ClusterStatus> {
     problems.extend(director.iter().flat_map(|director| director.degraded.iter().cloned()));
     problems.extend(coordinator.as_ref().and_then(|coordinator| coordinator.problem.clone()));
     problems.extend(coordinator.iter().flat_map(|coordinator| coordinator.warnings.clone()));
+    problems.extend(gateway.gatekeeper().signed_tokens().problems());
     let rate = director.as_ref().and_then(|director| director.rate.as_ref());
     if let Some((per_second, reason)) =
         rate.and_then(|rate| Some((rate.per_second?, rate.reason.as_ref()?)))

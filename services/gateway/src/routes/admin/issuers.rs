@@ -2,13 +2,14 @@
 
 use axum::extract::State;
 use plinth_api::Nothing;
-use plinth_api::issuers::{CHANGE_ISSUER, ChangeIssuer, Issuers};
+use plinth_api::issuers::{CHANGE_ISSUER, ChangeIssuer, Issuers, KeyReport, refused};
 use plinth_api::users::REFUSALS;
+use plinth_jwt::KeySet;
 use plinth_service::{Answer, Fails as _, Failure, Json, LED, Path, Routes};
 use plinth_system_config::Issuer;
 use utoipa_axum::routes;
 
-use crate::access::signed_tokens::public_key;
+use crate::access::signed_tokens::key_report;
 use crate::cluster::CHANGE;
 use crate::request::invalid;
 use crate::routes::state::Gateway;
@@ -30,24 +31,39 @@ impl Gateway {
 #[utoipa::path(get, path = "/v1/issuers", operation_id = "list_issuers", tag = "users", responses((status = 200, body = Issuers)))]
 async fn issuers(State(gateway): State<Gateway>) -> Answer<Issuers> {
     let topology = gateway.started().await?;
-    Ok(Json(Issuers { issuers: topology.live.recorded.config.issuers.clone() }))
+    let issuers = topology.live.recorded.config.issuers.clone();
+    Ok(Json(Issuers { issuers, keys: gateway.gatekeeper().signed_tokens().reports() }))
 }
 
-/// Takes the tokens of an issuer: each belongs to the user that a claim of it names.
+/// Adds an issuer or replaces its settings. Every given key must be usable, and a JWKS URL must yield a usable key.
 #[utoipa::path(
     put, path = "/v1/issuers/{issuer}", operation_id = "put_issuer", tag = "users",
     params(("issuer" = String, Path, description = "What its tokens say in `iss`, percent-encoded")),
     request_body = Issuer,
-    responses((status = 200, description = "It is in storage. Other gateways know it within a second", body = Nothing))
+    responses((status = 200, description = "It is in storage. Other gateways know it within a second", body = KeyReport))
 )]
 async fn put(
     State(gateway): State<Gateway>,
     Path(name): Path<String>,
     Json(issuer): Json<Issuer>,
-) -> Answer<Nothing> {
-    let wrong = |why: String| -> Failure { invalid("keys", why) };
-    issuer.keys.iter().try_for_each(|key| public_key(key).map(drop).map_err(wrong))?;
-    gateway.change_issuer(name, Some(issuer)).await
+) -> Answer<KeyReport> {
+    let configured = KeySet::parse(&issuer.keys);
+    configured.check_all_usable().map_err(|why| invalid("keys", why))?;
+    // The director checks this too, but the URL must be valid before it is fetched.
+    issuer.check(&name).map_err(|error| Failure::from(refused(&error)))?;
+    let mut fetched = None;
+    if let Some(source) = &issuer.jwks {
+        let set = gateway
+            .gatekeeper()
+            .signed_tokens()
+            .fetch(source)
+            .await
+            .map_err(|why| invalid("jwks", why))?;
+        set.check().map_err(|why| invalid("jwks", format!("{}: {why}", source.url)))?;
+        fetched = Some(set);
+    }
+    gateway.change_issuer(name, Some(issuer)).await?;
+    Ok(Json(key_report(&configured, fetched.as_ref())))
 }
 
 /// Takes the tokens of an issuer no more.
