@@ -66,6 +66,7 @@ fn every_golden_directory_starts_with_its_data_and_configuration() -> Outcome {
             ensure!(config.coordinators == expected.config.coordinators, "{config:#?}");
             ensure!(config.parameters == expected.config.parameters, "{config:#?}");
             ensure!(config.users == expected.config.users, "{config:#?}");
+            ensure!(config.issuers == expected.config.issuers, "{config:#?}");
             // It is the operator who raises it.
             ensure!(config.format_level == level && level <= FORMAT_LEVEL, "{config:#?}");
             ensure!(cluster.stores()? == expected.stores, "other logs or storages");
