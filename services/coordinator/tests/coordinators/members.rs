@@ -102,7 +102,18 @@ async fn status(State(own): State<Secretary>) -> Json<DirectorStatus> {
     let epoch = own.appointed.lock().unwrap().as_ref().map_or(Epoch::ZERO, |told| told.epoch);
     let (phase, stalled, phases) = ("standby".to_owned(), None, vec![]);
     let (copies, degraded) = (vec![], vec![]);
-    Json(DirectorStatus { epoch, phase, stalled, phases, rate: None, copies, degraded })
+    let (rate, data, checked_unix_ms) = (None, None, None);
+    Json(DirectorStatus {
+        epoch,
+        phase,
+        stalled,
+        phases,
+        rate,
+        copies,
+        data,
+        checked_unix_ms,
+        degraded,
+    })
 }
 
 #[utoipa::path(put, path = "/v1/members", request_body = RecordMembers, responses((status = 200, body = MembersRecorded)))]

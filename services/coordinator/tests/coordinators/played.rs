@@ -109,7 +109,8 @@ async fn director_status(State(told): State<Told>) -> Json<Status> {
     let epoch = told.last().map_or(Epoch::ZERO, |last| last.epoch);
     let (phase, stalled, phases) = ("standby".to_owned(), None, vec![]);
     let (copies, degraded) = (vec![], vec![]);
-    Json(Status { epoch, phase, stalled, phases, rate: None, copies, degraded })
+    let (rate, data, checked_unix_ms) = (None, None, None);
+    Json(Status { epoch, phase, stalled, phases, rate, copies, data, checked_unix_ms, degraded })
 }
 
 #[utoipa::path(patch, path = "/v1/config", request_body = ConfigPatch, responses((status = 200, body = ConfigPatched)))]
