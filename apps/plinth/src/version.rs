@@ -2,12 +2,12 @@
 
 use std::process::ExitCode;
 
-use crate::process;
+use crate::output;
 
 /// Prints one line per component. `tools/require-rocksdb` parses this output.
 pub(crate) fn print() -> ExitCode {
-    process::say(&concat!("plinth ", env!("CARGO_PKG_VERSION")));
+    output::say(&concat!("plinth ", env!("CARGO_PKG_VERSION")));
     #[cfg(feature = "rocksdb")]
-    process::say(&format!("rocksdb {}", plinth_store_rocksdb::ROCKSDB_VERSION));
+    output::say(&format!("rocksdb {}", plinth_store_rocksdb::ROCKSDB_VERSION));
     ExitCode::SUCCESS
 }

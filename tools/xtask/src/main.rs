@@ -83,6 +83,7 @@ fn allowed(krate: &str) -> Option<&'static [&'static str]> {
             "plinth-service",
             "plinth-telemetry",
         ],
+        "plinth-trace-store" => &["plinth-runtime", "plinth-telemetry", "plinth-jaeger-ui"],
         "plinth-load" => &["plinth-types", "plinth-api", "plinth-runtime", "plinth-client"],
         "plinth-examples" => &["plinth-client"],
         "plinth-bench" => &[

@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use super::AskArgs;
+use super::connection::AskArgs;
 
 /// The flags of `plinth check`.
 #[derive(Args, Clone, Debug)]

@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 use plinth_types::{NodeId, ServiceRef};
 
-use super::AskArgs;
+use super::connection::AskArgs;
 
 /// The flags of `plinth config`.
 #[derive(Args, Clone, Debug)]

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::Args;
 use plinth_api::leases::Ttl;
 
-use super::AskArgs;
+use super::connection::AskArgs;
 
 /// The flags that all of them have.
 #[derive(Args, Clone, Debug)]

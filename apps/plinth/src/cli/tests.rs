@@ -1,5 +1,6 @@
 use super::*;
 use clap::CommandFactory as _;
+use plinth_types::ServiceKind;
 
 #[test]
 fn the_command_line_is_consistent() {

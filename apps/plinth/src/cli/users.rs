@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use plinth_types::UserName;
 
-use super::AskArgs;
+use super::connection::AskArgs;
 
 /// The flags of `plinth users`.
 #[derive(Args, Clone, Debug)]

@@ -1,0 +1,285 @@
+//! The flags of the commands that start clusters, nodes and services.
+
+use std::path::PathBuf;
+
+use clap::{Args, ValueEnum};
+use plinth_service::StateReads;
+use plinth_tls::Plaintext;
+use plinth_types::{NodeId, ServiceKind, ServiceName, Zone};
+
+/// Where a service listens that is not told where: at any port, on loopback.
+pub(crate) const ANYWHERE: &str = "127.0.0.1:0";
+
+/// How logs are written.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub enum LogFormat {
+    /// Readable text
+    #[default]
+    Text,
+    /// One JSON object per line
+    Json,
+}
+
+/// A base URL that traces can be sent to.
+fn otlp_url(text: &str) -> Result<String, String> {
+    match text.parse::<http::Uri>() {
+        Ok(uri) if matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some() => {
+            Ok(text.to_owned())
+        }
+        _ => Err("expected a URL such as http://host:4318".to_owned()),
+    }
+}
+
+/// Where traces and logs go.
+#[derive(Args, Clone, Debug)]
+pub struct TelemetryArgs {
+    /// Base URL of an OTLP receiver over HTTP, such as http://127.0.0.1:4318
+    #[arg(long, value_name = "URL", env = "PLINTH_OTLP", value_parser = otlp_url)]
+    pub otlp: Option<String>,
+    /// Format of the log on standard error
+    #[arg(long, value_enum, default_value_t, env = "PLINTH_LOG_FORMAT")]
+    pub log_format: LogFormat,
+    /// Log level, or directives such as info,plinth_log=debug
+    #[arg(long, value_name = "FILTER", default_value = "info", env = "PLINTH_LOG")]
+    pub log: String,
+}
+
+/// The files that say which cluster this is, and prove that one belongs to it.
+#[derive(Args, Clone, Debug)]
+pub struct ClusterArgs {
+    /// Cluster file, which contains the cluster's id, coordinators and initial nodes
+    #[arg(long, value_name = "FILE", env = "PLINTH_CLUSTER_FILE")]
+    pub cluster_file: PathBuf,
+    /// File with the cluster secret, which services use to authenticate each other
+    #[arg(long, value_name = "FILE", env = "PLINTH_SECRET_FILE")]
+    pub secret_file: Option<PathBuf>,
+    /// File with the administrator's token
+    #[arg(long, value_name = "FILE", env = "PLINTH_ADMIN_TOKEN_FILE")]
+    pub admin_token_file: Option<PathBuf>,
+    /// Directory with the node's certificate: ca.pem, cert.pem and key.pem, or cert-manager's ca.crt, tls.crt and
+    /// tls.key. All connections then use mutual TLS
+    #[arg(long, value_name = "DIR", env = "PLINTH_TLS_DIR")]
+    pub tls_dir: Option<PathBuf>,
+    /// Set by a foreman for its workers: the certificate files that it currently uses
+    #[arg(long, hide = true)]
+    pub tls_inherited: Option<PathBuf>,
+    /// Whether to allow plaintext connections when a certificate is configured
+    #[arg(long, value_enum, default_value_t, value_name = "WHAT", env = "PLINTH_PLAINTEXT")]
+    pub plaintext: PlaintextArg,
+    /// Allow listening on a non-loopback address without a secret or TLS
+    #[arg(long)]
+    pub insecure: bool,
+    /// Who may read the cluster's state (status, configuration, layout) without the administrator's token
+    #[arg(long, value_enum, default_value_t, value_name = "WHO", env = "PLINTH_STATE_READS")]
+    pub state_reads: StateReadsArg,
+}
+
+/// The values of `--plaintext`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub enum PlaintextArg {
+    /// Require TLS on all connections
+    #[default]
+    Refused,
+    /// Accept plaintext clients, such as users on the same machine
+    Accepted,
+    /// Accept plaintext clients and use plaintext to peers without TLS, while migrating to TLS
+    Both,
+}
+
+impl From<PlaintextArg> for Plaintext {
+    fn from(arg: PlaintextArg) -> Plaintext {
+        match arg {
+            PlaintextArg::Refused => Plaintext::Refused,
+            PlaintextArg::Accepted => Plaintext::Accepted,
+            PlaintextArg::Both => Plaintext::Both,
+        }
+    }
+}
+
+/// The values of `--state-reads`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub enum StateReadsArg {
+    /// Any client, if the service listens only on loopback
+    #[default]
+    Loopback,
+    /// Any client
+    Anyone,
+    /// Only the administrator
+    Administrator,
+}
+
+impl From<StateReadsArg> for StateReads {
+    fn from(arg: StateReadsArg) -> StateReads {
+        match arg {
+            StateReadsArg::Loopback => StateReads::Loopback,
+            StateReadsArg::Anyone => StateReads::Anyone,
+            StateReadsArg::Administrator => StateReads::Administrator,
+        }
+    }
+}
+
+/// The flags of every service.
+#[derive(Args, Clone, Debug)]
+pub struct ServiceArgs {
+    /// Name of the node
+    #[arg(long, env = "PLINTH_NODE")]
+    pub node: NodeId,
+    /// Failure zone of the node, such as its rack; defaults to the node's name
+    #[arg(long, env = "PLINTH_ZONE")]
+    pub zone: Option<Zone>,
+    /// Name of the service, such as storage-2
+    #[arg(long, conflicts_with = "number")]
+    pub name: Option<ServiceName>,
+    /// Number that distinguishes services of the same kind on this node
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    pub number: u32,
+    /// Address to listen on, as host:port; port 0 selects a free port
+    #[arg(long, value_name = "ADDRESS", default_value = ANYWHERE, env = "PLINTH_BIND")]
+    pub bind: String,
+    /// Address that other services connect to, as host or host:port; defaults to --bind
+    #[arg(long, value_name = "ADDRESS", env = "PLINTH_ADVERTISE")]
+    pub advertise: Option<String>,
+    /// Data directory, for a service that stores data
+    #[arg(long, value_name = "DIR", env = "PLINTH_DATA_DIR")]
+    pub data_dir: Option<PathBuf>,
+    /// Address of the node's foreman, with which the service registers
+    #[arg(long, value_name = "URL", env = "PLINTH_FOREMAN")]
+    pub foreman: Option<String>,
+    /// The cluster.
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
+    /// Traces and logs.
+    #[command(flatten)]
+    pub telemetry: TelemetryArgs,
+}
+
+/// The flags of `plinth foreman`.
+#[derive(Args, Clone, Debug)]
+pub struct ForemanArgs {
+    /// As for every service.
+    #[command(flatten)]
+    pub service: ServiceArgs,
+    /// Kinds of worker that the foreman may start, separated by commas; defaults to all. Omit a kind whose workers are
+    /// started externally, for example as containers
+    #[arg(long, value_delimiter = ',', value_name = "KINDS", value_parser = made_kind)]
+    pub makes: Option<Vec<ServiceKind>>,
+}
+
+fn made_kind(text: &str) -> Result<ServiceKind, String> {
+    let kinds = plinth_foreman::Config::KINDS;
+    let kind = text.parse().ok().filter(|kind| kinds.contains(kind));
+    kind.ok_or_else(|| {
+        let names = kinds.map(ServiceKind::as_str).join(", ");
+        format!("expected one or more of {names}")
+    })
+}
+
+/// The flags of `plinth node`.
+#[derive(Args, Clone, Debug)]
+pub struct NodeArgs {
+    /// As for the foreman.
+    #[command(flatten)]
+    pub foreman: ForemanArgs,
+    /// Workers that always run on this node, separated by commas; defaults to a director, a gateway, and a coordinator if
+    /// the cluster file lists one
+    #[arg(long, value_delimiter = ',', value_name = "NAMES")]
+    pub statics: Option<Vec<ServiceName>>,
+    /// Run a coordinator at this host:port, if the cluster file does not list it or lists another address. A new
+    /// coordinator waits for `plinth members add`
+    #[arg(long, value_name = "ADDRESS", env = "PLINTH_COORDINATOR")]
+    pub coordinator: Option<String>,
+    /// Address for the node's gateway to listen on
+    #[arg(long, value_name = "ADDRESS", env = "PLINTH_GATEWAY_BIND", default_value = ANYWHERE)]
+    pub gateway_bind: String,
+    /// Run all of the node's services in one process. This uses less memory and lowers latency, but the services fail
+    /// together
+    #[arg(long, env = "PLINTH_ONE_PROCESS")]
+    pub one_process: bool,
+    /// Stop everything when standard input, a pipe, is closed
+    #[arg(long)]
+    pub parent_pipe: bool,
+    /// Seconds to wait for an exiting process to release the data directory
+    #[arg(long, default_value_t = 0, value_name = "SECONDS")]
+    pub lock_patience: u64,
+}
+
+/// The flags of `plinth up`.
+#[derive(Args, Clone, Debug)]
+pub struct UpArgs {
+    /// Number of nodes; defaults to 3 for a new cluster
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub nodes: Option<u32>,
+    /// Data directory of the cluster
+    #[arg(long, value_name = "DIR", default_value = "plinth-data", env = "PLINTH_DATA_DIR")]
+    pub data_dir: PathBuf,
+    /// Print one line of JSON when the cluster is ready
+    #[arg(long)]
+    pub json: bool,
+    /// Return when the cluster is ready; `plinth down` stops it
+    #[arg(long)]
+    pub detach: bool,
+    /// Port of the first gateway; defaults to 4000 or the next free port
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    pub gateway_port: Option<u16>,
+    /// Port of the trace store; defaults to 16686 or the next free port
+    #[arg(long, value_name = "PORT", conflicts_with = "otlp", value_parser = clap::value_parser!(u16).range(1..))]
+    pub jaeger_port: Option<u16>,
+    /// Do not run a trace store
+    #[arg(long, conflicts_with_all = ["otlp", "jaeger_port"])]
+    pub no_jaeger: bool,
+    /// Use TLS between all processes and to the gateways, with certificates created in DIR/tls. TLS stays enabled
+    /// as long as that directory exists
+    #[arg(long)]
+    pub tls: bool,
+    /// Run one process per node instead of one per service, which uses less memory and lowers latency
+    #[arg(long)]
+    pub one_process: bool,
+    /// Seconds to wait for the cluster to become ready
+    #[arg(long, value_name = "SECONDS", default_value_t = 120)]
+    pub ready_timeout: u64,
+    /// Traces and logs. Without --otlp a trace store runs beside.
+    #[command(flatten)]
+    pub telemetry: TelemetryArgs,
+    /// Set by `--detach` for the process that stays
+    #[arg(long, hide = true)]
+    pub background: bool,
+}
+
+/// The flags of `plinth down`.
+#[derive(Args, Clone, Debug)]
+pub struct DownArgs {
+    /// Data directory of the cluster; defaults to plinth-data or data, whichever contains one
+    #[arg(long, value_name = "DIR", env = "PLINTH_DATA_DIR")]
+    pub data_dir: Option<PathBuf>,
+}
+
+/// The flags of `plinth dev`.
+#[derive(Args, Clone, Debug)]
+pub struct DevArgs {
+    /// Number of nodes; defaults to 3 for a new cluster
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub nodes: Option<u32>,
+    /// Data directory of the cluster
+    #[arg(long, value_name = "DIR", default_value = "plinth-dev", env = "PLINTH_DATA_DIR")]
+    pub data_dir: PathBuf,
+    /// Port of the first gateway; defaults to 4000 or the next free port
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    pub gateway_port: Option<u16>,
+    /// Print one line of JSON when the cluster is ready
+    #[arg(long)]
+    pub json: bool,
+    /// Seconds to wait for the cluster to become ready
+    #[arg(long, value_name = "SECONDS", default_value_t = 120)]
+    pub ready_timeout: u64,
+    /// Traces and logs. Without --otlp a trace store runs beside.
+    #[command(flatten)]
+    pub telemetry: TelemetryArgs,
+}
+
+/// The flags of `plinth jaeger`.
+#[derive(Args, Clone, Debug)]
+pub struct JaegerArgs {
+    /// Address to listen on, as host:port. There is no authentication
+    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:16686")]
+    pub bind: String,
+}

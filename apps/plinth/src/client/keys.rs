@@ -1,0 +1,419 @@
+//! The commands that read and write keys: `put`, `get`, `delete`, `list`, `add` and `transaction`. [`crate::client::watch`] has
+//! `watch`.
+//!
+//! Keys and values are any bytes. They go to standard output as they are, or escaped, or as the API's JSON.
+
+use std::ffi::OsStr;
+use std::io::{self, BufWriter, IsTerminal as _, Read as _, StdoutLock, Write as _};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+use std::process::ExitCode;
+
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+use plinth_api::ErrorCode;
+use plinth_api::gateway::{
+    Change, Checking, Clearing, DeletePreview, Item, KeyAnswer, Operand, Operating, Page,
+    RangeClearing, ReadResult, Reading, Setting, TransactionAnswer, TransactionRequest,
+};
+use plinth_runtime::Runtime;
+use plinth_service::decode_text;
+use plinth_types::{AtomicOp, Key, KeyRange, Value, Version};
+use serde::Serialize;
+use serde_json::json;
+
+use super::escapes::{escape, unescape};
+use crate::cli::{
+    AddArgs, AskArgs, DeleteArgs, GetArgs, KeyArgs, ListArgs, PutArgs, TransactionArgs,
+};
+use crate::connection::request::{Refused, Sent, insist};
+use crate::output::{FAILURE, USAGE};
+
+/// Keys of a page, where more are wanted.
+const PAGE: u64 = 1_000;
+
+/// Why a command ends early.
+pub(crate) enum Stop {
+    /// There is no such key.
+    Missing(Key),
+    /// It has got no good answer, or was told nonsense.
+    Refused(Refused),
+    /// Its output can't be written.
+    Output(io::Error),
+}
+
+impl From<Refused> for Stop {
+    fn from(refused: Refused) -> Stop {
+        Stop::Refused(refused)
+    }
+}
+
+impl From<io::Error> for Stop {
+    fn from(error: io::Error) -> Stop {
+        Stop::Output(error)
+    }
+}
+
+/// The exit status, after a word on standard error where there is something to say.
+pub(crate) fn end(result: Result<(), Stop>) -> ExitCode {
+    let (status, message) = match result {
+        Ok(()) => return ExitCode::SUCCESS,
+        // The reader has closed the pipe, as `head` does.
+        Err(Stop::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
+            return ExitCode::SUCCESS;
+        }
+        Err(Stop::Output(error)) => (FAILURE, format!("can't write to standard output: {error}")),
+        Err(Stop::Missing(key)) => (FAILURE, format!("there is no key {}", escape(key.as_bytes()))),
+        Err(Stop::Refused(refused)) => (refused.status, refused.message),
+    };
+    eprintln!("error: {message}");
+    ExitCode::from(status)
+}
+
+fn usage(message: String) -> Stop {
+    Stop::Refused(Refused::new(USAGE, message))
+}
+
+/// Where keys and values are printed.
+pub(crate) struct Output<'a> {
+    pub(crate) to: BufWriter<StdoutLock<'static>>,
+    common: &'a KeyArgs,
+}
+
+impl Output<'_> {
+    pub(crate) fn new(common: &KeyArgs) -> Output<'_> {
+        Output { to: BufWriter::new(io::stdout().lock()), common }
+    }
+
+    pub(crate) fn bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
+        if self.common.escaped {
+            self.to.write_all(escape(bytes).as_bytes())
+        } else {
+            self.to.write_all(bytes)
+        }
+    }
+
+    /// Ends a line.
+    pub(crate) fn line(&mut self) -> io::Result<()> {
+        self.to.write_all(b"\n")
+    }
+
+    pub(crate) fn json(&mut self, document: &impl Serialize) -> io::Result<()> {
+        serde_json::to_writer(&mut self.to, document)?;
+        self.line()
+    }
+
+    /// A value alone, as it is: nothing is added to it in a pipe or a file.
+    fn value(&mut self, value: &Value) -> io::Result<()> {
+        self.bytes(value.as_bytes())?;
+        let is_open = !value.as_bytes().ends_with(b"\n") && io::stdout().is_terminal();
+        if self.common.escaped || is_open { self.line() } else { Ok(()) }
+    }
+
+    /// Must be called at the end: an error at the drop would be lost.
+    pub(crate) fn finish(mut self) -> Result<(), Stop> {
+        Ok(self.to.flush()?)
+    }
+}
+
+/// The bytes of an argument.
+pub(crate) fn bytes_of(argument: &OsStr, common: &KeyArgs) -> Result<Vec<u8>, Stop> {
+    if !common.escaped {
+        return Ok(argument.as_bytes().to_vec());
+    }
+    unescape(argument.as_bytes()).map_err(usage)
+}
+
+/// The path of a key, with every byte that is no letter or digit escaped.
+pub(crate) fn path_of(key: &Key) -> String {
+    if key.as_bytes().is_empty() {
+        return "/v1/keys?key_b64=".to_owned();
+    }
+    format!("/v1/keys/{}", percent_encode(key.as_bytes(), NON_ALPHANUMERIC))
+}
+
+/// The first key after all that begin with a prefix; with none, the end of users' keys.
+pub(crate) fn end_of(prefix: &Key) -> Key {
+    // No key of the system is above.
+    KeyRange::of_prefix(prefix).to.unwrap_or(Key::from_static(b"\xff\xff\xff\xff"))
+}
+
+/// What a file has, or standard input for `-`.
+fn contents(file: &Path) -> Result<Vec<u8>, Stop> {
+    let mut bytes = Vec::new();
+    let read = if file == Path::new("-") {
+        io::stdin().lock().read_to_end(&mut bytes).map(drop)
+    } else {
+        std::fs::read(file).map(|read| bytes = read)
+    };
+    read.map_err(|error| usage(format!("{} can't be read: {error}", file.display())))?;
+    Ok(bytes)
+}
+
+/// Commits a transaction once, however often it must be sent.
+pub(crate) fn commit(
+    ask: &AskArgs,
+    mut transaction: TransactionRequest,
+) -> Result<TransactionAnswer, Refused> {
+    transaction.idempotency_id = Some(new_name());
+    let body = serde_json::to_value(transaction)
+        .map_err(|error| Refused::new(FAILURE, format!("it can't be written as JSON: {error}")))?;
+    insist(ask, "/v1/transactions", &Sent::Named(&body))?.read()
+}
+
+/// A name that no other request has.
+pub(crate) fn new_name() -> String {
+    format!("plinth-{:032x}", Runtime::real().random_u128())
+}
+
+/// Writes a key.
+pub(crate) fn put(args: &PutArgs) -> Result<(), Stop> {
+    let key = Key::from(bytes_of(&args.key, &args.common)?);
+    let value = match (&args.file, &args.value) {
+        (Some(file), _) => contents(file)?,
+        (None, Some(value)) if value == "-" => contents(Path::new("-"))?,
+        (None, value) => bytes_of(value.as_deref().unwrap_or_default(), &args.common)?,
+    };
+    let set = Setting { ttl: args.ttl, ..Setting::new(key, Value::from(value)) };
+    let set = Change::Set(set);
+    changed(&args.common, TransactionRequest { mutations: vec![set], ..Default::default() })
+}
+
+/// Makes a change; nothing is said of it but in JSON.
+fn changed(common: &KeyArgs, transaction: TransactionRequest) -> Result<(), Stop> {
+    let TransactionAnswer { version, versionstamp, .. } = commit(&common.ask, transaction)?;
+    let mut output = Output::new(common);
+    if common.ask.json {
+        output.json(&json!({ "version": version, "versionstamp": versionstamp }))?;
+    }
+    output.finish()
+}
+
+/// Prints the value of a key.
+pub(crate) fn get(args: &GetArgs) -> Result<(), Stop> {
+    let key = Key::from(bytes_of(&args.key, &args.common)?);
+    let read = match insist(&args.common.ask, &path_of(&key), &Sent::Nothing) {
+        Err(refused) if refused.is(ErrorCode::KeyNotFound) => return Err(Stop::Missing(key)),
+        read => read?.read::<KeyAnswer>()?,
+    };
+    let mut output = Output::new(&args.common);
+    match (args.number, args.common.ask.json) {
+        (true, json) => {
+            let number = number(read.value.as_bytes()).ok_or_else(|| {
+                let length = read.value.as_bytes().len();
+                let shown = escape(key.as_bytes());
+                Refused::new(FAILURE, format!("{shown} has {length} bytes, and a counter has 8"))
+            })?;
+            print_number(&mut output, json, &key, number, read.version)?;
+        }
+        (false, true) => output.json(&read)?,
+        (false, false) => output.value(&read.value)?,
+    }
+    output.finish()
+}
+
+fn print_number(
+    output: &mut Output<'_>,
+    as_json: bool,
+    key: &Key,
+    number: u64,
+    version: Version,
+) -> io::Result<()> {
+    if as_json {
+        return output.json(&json!({ "key": key, "number": number, "version": version }));
+    }
+    writeln!(output.to, "{number}")
+}
+
+/// The number that a counter's value stands for.
+fn number(value: &[u8]) -> Option<u64> {
+    Some(u64::from_le_bytes(value.try_into().ok()?))
+}
+
+/// Adds to a counter and prints the sum.
+pub(crate) fn add(args: &AddArgs) -> Result<(), Stop> {
+    let key = Key::from(bytes_of(&args.key, &args.common)?);
+    let operand = Operand::Number(args.number);
+    let added = operand.clone().into_value();
+    let transaction = TransactionRequest {
+        reads: vec![Reading { key: Some(key.clone()), ..Reading::default() }],
+        mutations: vec![Change::Add(Operating { key: key.clone(), operand })],
+        ..TransactionRequest::default()
+    };
+    let answer = commit(&args.common.ask, transaction)?;
+    let Some(ReadResult::Key { value, .. }) = answer.reads.first() else {
+        return Err(
+            Refused::new(FAILURE, "the answer does not say what was there".to_owned()).into()
+        );
+    };
+    // As the gateway has added them.
+    let sum = AtomicOp::Add.apply(value.as_ref(), &added);
+    let sum = sum.and_then(|sum| number(sum.as_bytes())).unwrap_or_default();
+    let mut output = Output::new(&args.common);
+    print_number(&mut output, args.common.ask.json, &key, sum, answer.version)?;
+    output.finish()
+}
+
+/// Removes a key that is there, or all that begin with a prefix.
+pub(crate) fn delete(args: &DeleteArgs) -> Result<(), Stop> {
+    let key = Key::from(bytes_of(&args.key, &args.common)?);
+    if args.dry_run {
+        return preview(args, &key);
+    }
+    if args.prefix {
+        let clear = Change::ClearRange(RangeClearing { to: end_of(&key), from: key });
+        let transaction = TransactionRequest { mutations: vec![clear], ..Default::default() };
+        return changed(&args.common, transaction);
+    }
+    let transaction = TransactionRequest {
+        checks: vec![Checking {
+            key: key.clone(),
+            value: None,
+            mod_version: None,
+            op: None,
+            absent: Some(false),
+        }],
+        mutations: vec![Change::Clear(Clearing { key: key.clone() })],
+        ..TransactionRequest::default()
+    };
+    match changed(&args.common, transaction.clone()) {
+        // The check needs a read grant. A user who may only write deletes without learning whether the key existed.
+        Err(Stop::Refused(refused)) if refused.is(ErrorCode::Forbidden) => {
+            changed(&args.common, TransactionRequest { checks: Vec::new(), ..transaction })
+        }
+        Err(Stop::Refused(refused)) if refused.is(ErrorCode::CheckFailed) => {
+            Err(Stop::Missing(key))
+        }
+        result => result,
+    }
+}
+
+/// Says how many keys begin with a prefix.
+fn preview(args: &DeleteArgs, prefix: &Key) -> Result<(), Stop> {
+    let encode = |key: &Key| percent_encode(key.as_bytes(), NON_ALPHANUMERIC).to_string();
+    let (from, to) = (encode(prefix), encode(&end_of(prefix)));
+    let path = format!("/v1/keys?from={from}&to={to}&dry_run=true");
+    let answer = crate::connection::request::exchange(
+        &args.common.ask,
+        &path,
+        &Sent::Delete,
+        crate::connection::request::ANSWER,
+    )?;
+    let preview: DeletePreview = answer.read()?;
+    let mut output = Output::new(&args.common);
+    if args.common.ask.json {
+        output.json(&preview)?;
+    } else {
+        let or_more = if preview.more { " or more" } else { "" };
+        let count = preview.would_delete;
+        writeln!(output.to, "{count}{or_more} keys would be removed; nothing was done")?;
+    }
+    output.finish()
+}
+
+/// Prints the keys that begin with a prefix.
+pub(crate) fn list(args: &ListArgs) -> Result<(), Stop> {
+    let prefix = Key::from(bytes_of(&args.prefix, &args.common)?);
+    let mut output = Output::new(&args.common);
+    pages(&args.common.ask, &prefix, args.limit, args.reverse, |item| {
+        if args.common.ask.json && args.keys_only {
+            return output.json(&json!({ "key": item.key }));
+        }
+        if args.common.ask.json {
+            return output.json(&item);
+        }
+        output.bytes(item.key.as_bytes())?;
+        if !args.keys_only {
+            output.to.write_all(b"\t")?;
+            output.bytes(item.value.as_bytes())?;
+        }
+        output.line()
+    })?;
+    output.finish()
+}
+
+/// Reads what begins with a prefix, a page at a time. All pages are read at one version as long as that is kept;
+/// where the reader takes longer, the rest is read at a later one.
+pub(crate) fn pages(
+    ask: &AskArgs,
+    prefix: &Key,
+    limit: Option<u64>,
+    reverse: bool,
+    mut each: impl FnMut(Item) -> io::Result<()>,
+) -> Result<(), Stop> {
+    let encode = |key: &Key| percent_encode(key.as_bytes(), NON_ALPHANUMERIC).to_string();
+    let (mut from, mut to) = (prefix.clone(), end_of(prefix));
+    let mut left = limit.unwrap_or(u64::MAX);
+    let mut cursor: Option<String> = None;
+    while left > 0 {
+        let wanted = left.min(PAGE);
+        let place = match &cursor {
+            Some(cursor) => format!("cursor={cursor}"),
+            None => format!("from={}&to={}&reverse={reverse}", encode(&from), encode(&to)),
+        };
+        let path = format!("/v1/keys?{place}&limit={wanted}");
+        let page: Page = match insist(ask, &path, &Sent::Nothing) {
+            Err(refused) if cursor.is_some() && refused.is(ErrorCode::TransactionTooOld) => {
+                cursor = None;
+                continue;
+            }
+            page => page?.read()?,
+        };
+        if let Some(last) = page.items.last() {
+            // From there it goes on if the cursor's version is gone.
+            if reverse { to = last.key.clone() } else { from = last.key.successor() }
+        }
+        left -= u64::try_from(page.items.len()).unwrap_or(left).min(left);
+        page.items.into_iter().try_for_each(&mut each)?;
+        cursor = page.cursor;
+        if cursor.is_none() {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Commits a transaction that is described in JSON, and prints the answer.
+pub(crate) fn transaction(args: &TransactionArgs) -> Result<(), Stop> {
+    let shown = args.file.display();
+    let wrong = |error| usage(format!("{shown} is no transaction: {error}"));
+    let text = contents(&args.file)?;
+    let mut body: serde_json::Value = serde_json::from_str(
+        &decode_text(&text).ok_or_else(|| wrong("it is not text".to_owned()))?,
+    )
+    .map_err(|error| wrong(error.to_string()))?;
+    let Some(fields) = body.as_object_mut() else {
+        return Err(wrong("it must be a JSON object".to_owned()));
+    };
+    // One that has a name of its own was perhaps sent before.
+    fields.entry("idempotency_id").or_insert_with(|| new_name().into());
+    let answer = insist(&args.ask, "/v1/transactions", &Sent::Named(&body))?;
+    writeln!(io::stdout(), "{}", answer.document)?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_prefix_ends_where_other_keys_begin() {
+        let end = |prefix: &[u8]| end_of(&Key::from(prefix)).as_bytes().to_vec();
+        assert_eq!(end(b"fruit/"), b"fruit0");
+        assert_eq!(end(b"a\xff\xff"), b"b");
+        assert_eq!(end(b""), b"\xff");
+        assert_eq!(end(b"\xff"), b"\xff\xff\xff\xff");
+    }
+
+    #[test]
+    fn a_counter_has_eight_bytes() {
+        assert_eq!(number(&[1, 2, 0, 0, 0, 0, 0, 0]), Some(513));
+        assert_eq!(number(b"12"), None);
+    }
+
+    #[test]
+    fn a_key_is_one_part_of_a_path() {
+        assert_eq!(path_of(&Key::from("a/watch?")), "/v1/keys/a%2Fwatch%3F");
+        assert_eq!(path_of(&Key::from(&b"\xfe\0"[..])), "/v1/keys/%FE%00");
+        assert_eq!(path_of(&Key::default()), "/v1/keys?key_b64=");
+    }
+}

@@ -1,0 +1,103 @@
+//! `plinth shell`: reads and writes keys line by line, after fdbcli.
+
+mod command;
+#[cfg(any(feature = "editor", test))]
+mod completion;
+#[cfg(feature = "editor")]
+mod editor;
+mod input;
+mod session;
+
+use std::process::ExitCode;
+
+use plinth_api::gateway::ReadResult;
+use plinth_types::{Key, Value};
+
+use super::escapes::escape;
+use crate::cli::ShellArgs;
+use crate::connection::request::Refused;
+use crate::output::{FAILURE, say};
+
+use command::{COMMANDS, Command, parse};
+use input::Input;
+use session::Session;
+
+/// Carries out lines until they end. What a pipe or a file says ends with the first line that fails.
+pub(crate) fn shell(args: &ShellArgs) -> ExitCode {
+    let mut session = Session::new(&args.ask);
+    let mut input = Input::new(&args.ask);
+    while let Some(line) = input.line(prompt(&session)) {
+        match carry_out(&mut session, &line) {
+            Ok(true) => {}
+            Ok(false) => break,
+            Err(message) => {
+                eprintln!("error: {message}");
+                if !input.is_terminal() {
+                    return ExitCode::from(FAILURE);
+                }
+            }
+        }
+    }
+    if session.reset().is_ok() {
+        eprintln!("plinth: the open transaction was not committed");
+    }
+    ExitCode::SUCCESS
+}
+
+/// Says whether a transaction is open.
+const fn prompt(session: &Session<'_>) -> &'static str {
+    if session.is_open() { "plinth (open)> " } else { "plinth> " }
+}
+
+/// Does what a line says; whether there may be more.
+fn carry_out(session: &mut Session<'_>, line: &str) -> Result<bool, String> {
+    let told = |refused: Refused| refused.message;
+    match parse(line)? {
+        None => {}
+        Some(Command::Exit) => return Ok(false),
+        Some(Command::Help) => say(&help()),
+        Some(Command::Begin) => session.begin().map_err(told)?,
+        Some(Command::Reset) => session.reset().map_err(told)?,
+        Some(Command::Commit) => {
+            say(&format_args!("committed at {}", session.commit().map_err(told)?));
+        }
+        Some(Command::Steps(steps)) => {
+            let (reads, version) = session.step(*steps).map_err(told)?;
+            reads.iter().for_each(show);
+            if let Some(version) = version {
+                say(&format_args!("committed at {version}"));
+            }
+        }
+    }
+    Ok(true)
+}
+
+fn show(read: &ReadResult) {
+    let line = |key: &Key, value: &Value| {
+        say(&format_args!("{} is {}", quoted(key.as_bytes()), quoted(value.as_bytes())));
+    };
+    match read {
+        ReadResult::Key { key, value: Some(value) } => line(key, value),
+        ReadResult::Key { key, value: None } => {
+            say(&format_args!("{} has no value", quoted(key.as_bytes())));
+        }
+        ReadResult::Range { items, more, .. } => {
+            items.iter().for_each(|item| line(&item.key, &item.value));
+            if *more {
+                say(&"there are more");
+            }
+        }
+    }
+}
+
+/// As a line of the shell takes it again.
+fn quoted(bytes: &[u8]) -> String {
+    format!("\"{}\"", escape(bytes).replace('"', "\\\""))
+}
+
+fn help() -> String {
+    let rows = COMMANDS.map(|(name, takes, does)| [format!("{name} {takes}"), does.to_owned()]);
+    let words =
+        "Quote what has spaces. \\xNN is a byte. Without begin each line is committed at once.";
+    format!("{}\n{words}", crate::output::columns(rows))
+}

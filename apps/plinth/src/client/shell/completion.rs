@@ -1,0 +1,59 @@
+//! What a line of the shell may go on with: a command, or a key that is there.
+
+use plinth_types::Key;
+
+use crate::cli::AskArgs;
+use crate::client::escapes::{escape, unescape};
+use crate::client::keys::pages;
+
+use super::command::COMMANDS;
+
+/// Keys that are offered at most.
+const KEYS: u64 = 100;
+
+/// From where on the line is replaced, and by what.
+pub(super) fn complete(ask: &AskArgs, line: &str) -> (usize, Vec<String>) {
+    let start = start_of_word(line);
+    let word = &line[start..];
+    if line[..start].trim().is_empty() {
+        let names = COMMANDS.iter().map(|(name, ..)| format!("{name} "));
+        return (start, names.filter(|name| name.starts_with(&word.to_lowercase())).collect());
+    }
+    let mut found = Vec::new();
+    if let Ok(prefix) = unescape(word.as_bytes()) {
+        // Where the cluster does not answer there is nothing to offer.
+        let _ = pages(ask, &Key::from(prefix), Some(KEYS), false, |item| {
+            found.push(escape(item.key.as_bytes()).replace(' ', "\\ "));
+            Ok(())
+        });
+    }
+    (start, found)
+}
+
+/// Where the last word of a line begins. One in quotes is not completed, since its end is not known.
+fn start_of_word(line: &str) -> usize {
+    let mut start = 0;
+    let mut is_escaped = false;
+    for (at, character) in line.char_indices() {
+        if character.is_whitespace() && !is_escaped {
+            start = at + character.len_utf8();
+        }
+        is_escaped = character == '\\' && !is_escaped;
+    }
+    start
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_word_is_completed() {
+        assert_eq!(start_of_word("get a"), 4);
+        assert_eq!(start_of_word(r"get a\ b"), 4);
+        assert_eq!(start_of_word("get "), 4);
+        assert_eq!(start_of_word(""), 0);
+        let nobody = AskArgs::default();
+        assert_eq!(complete(&nobody, "com"), (0, vec!["commit ".to_owned()]));
+    }
+}

@@ -1,0 +1,166 @@
+//! The transaction that a shell has open.
+//!
+//! The cluster keeps one for 5 s, and people think for longer. So its steps are noted here with what they have read.
+//! Where the cluster's transaction is gone, they are carried out again in a new one: if all reads are as they were, it
+//! is as if the transaction had run then, and else it has failed.
+
+use std::time::Duration;
+
+use plinth_api::gateway::{
+    Begun, ReadResult, Steps, StepsAnswer, TransactionAnswer, TransactionRequest,
+};
+use plinth_types::Version;
+use serde::Serialize;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use crate::cli::AskArgs;
+use crate::client::keys::{commit, new_name};
+use crate::connection::request::{ANSWER, Refused, Sent, exchange};
+use crate::output::FAILURE;
+
+/// How often a transaction is carried out again before it is given up.
+const TRIES: u32 = 5;
+/// The pause before that.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// What the shell says to a cluster.
+pub(super) struct Session<'a> {
+    ask: &'a AskArgs,
+    open: Option<Open>,
+}
+
+/// An open transaction.
+#[derive(Default)]
+struct Open {
+    /// The cluster's transaction; none before the first step, and once it is gone.
+    id: Option<String>,
+    /// What was done in it, and read.
+    steps: Vec<(Steps, Vec<ReadResult>)>,
+}
+
+impl Session<'_> {
+    pub(super) const fn new(ask: &AskArgs) -> Session<'_> {
+        Session { ask, open: None }
+    }
+
+    pub(super) const fn is_open(&self) -> bool {
+        self.open.is_some()
+    }
+
+    /// Opens a transaction.
+    pub(super) fn begin(&mut self) -> Result<(), Refused> {
+        if self.is_open() {
+            return Err(wrong("a transaction is open: commit or reset it first"));
+        }
+        self.open = Some(Open::default());
+        Ok(())
+    }
+
+    /// Gives the open transaction up.
+    pub(super) fn reset(&mut self) -> Result<(), Refused> {
+        let open = self.open.take().ok_or_else(|| wrong("no transaction is open"))?;
+        if let Some(id) = open.id {
+            // It ends by itself in a moment.
+            let _ = exchange(self.ask, &format!("/v1/transactions/{id}"), &Sent::Delete, ANSWER);
+        }
+        Ok(())
+    }
+
+    /// Reads or changes, in the open transaction or in one of its own. The version is that of a commit.
+    pub(super) fn step(
+        &mut self,
+        steps: Steps,
+    ) -> Result<(Vec<ReadResult>, Option<Version>), Refused> {
+        let Some(open) = &mut self.open else {
+            let changes = !steps.mutations.is_empty();
+            let Steps { reads, mutations } = steps;
+            let whole = TransactionRequest { reads, mutations, ..TransactionRequest::default() };
+            let answer = commit(self.ask, whole)?;
+            return Ok((answer.reads, changes.then_some(answer.version)));
+        };
+        let reads = open.repeat(self.ask, Refused::may_pass, |open, ask| {
+            operate(ask, &open.id(ask)?, &steps)
+        })?;
+        open.steps.push((steps, reads.clone()));
+        Ok((reads, None))
+    }
+
+    /// Commits the open transaction, and says at which version. One that fails is given up.
+    pub(super) fn commit(&mut self) -> Result<Version, Refused> {
+        let mut open = self.open.take().ok_or_else(|| wrong("no transaction is open"))?;
+        let has_failed = |refused: &Refused| refused.may_pass() && !refused.is_unknown();
+        open.repeat(self.ask, has_failed, |open, ask| conclude(ask, &open.id(ask)?))
+    }
+}
+
+/// Commits under a name until it is known what became of it.
+fn conclude(ask: &AskArgs, id: &str) -> Result<Version, Refused> {
+    let body = json!({ "idempotency_id": new_name() });
+    let path = format!("/v1/transactions/{id}/commit");
+    let deadline = Instant::now() + ANSWER;
+    loop {
+        match exchange(ask, &path, &Sent::Named(&body), ANSWER) {
+            Err(refused) if refused.is_unknown() && Instant::now() < deadline => {
+                std::thread::park_timeout(PAUSE);
+            }
+            answer => return Ok(answer?.read::<TransactionAnswer>()?.version),
+        }
+    }
+}
+
+fn wrong(message: &str) -> Refused {
+    Refused::new(FAILURE, message.to_owned())
+}
+
+impl Open {
+    /// The cluster's transaction, begun where there is none.
+    fn id(&mut self, ask: &AskArgs) -> Result<String, Refused> {
+        if let Some(id) = &self.id {
+            return Ok(id.clone());
+        }
+        let sent = Sent::Post(&Value::Null);
+        let begun: Begun = exchange(ask, "/v1/transactions/begin", &sent, ANSWER)?.read()?;
+        for (steps, before) in &self.steps {
+            if operate(ask, &begun.transaction, steps)? != *before {
+                return Err(wrong(
+                    "what the transaction has read was changed by others meanwhile: begin it again",
+                ));
+            }
+        }
+        // Only now has it all that was done.
+        self.id = Some(begun.transaction.clone());
+        Ok(begun.transaction)
+    }
+
+    /// Does something in the cluster's transaction, and again in a new one where it has failed so that it may.
+    fn repeat<T>(
+        &mut self,
+        ask: &AskArgs,
+        may_repeat: impl Fn(&Refused) -> bool,
+        mut attempt: impl FnMut(&mut Open, &AskArgs) -> Result<T, Refused>,
+    ) -> Result<T, Refused> {
+        let mut tries = 1;
+        loop {
+            match attempt(self, ask) {
+                Err(refused) if may_repeat(&refused) => {
+                    // Whether a lost request was carried out nobody knows; a new transaction has none of it.
+                    self.id = None;
+                    if tries == TRIES {
+                        return Err(refused);
+                    }
+                    tries += 1;
+                    std::thread::park_timeout(PAUSE);
+                }
+                result => return result,
+            }
+        }
+    }
+}
+
+fn operate(ask: &AskArgs, id: &str, steps: &impl Serialize) -> Result<Vec<ReadResult>, Refused> {
+    let body = serde_json::to_value(steps).map_err(|error| wrong(&error.to_string()))?;
+    let path = format!("/v1/transactions/{id}/operations");
+    let answer: StepsAnswer = exchange(ask, &path, &Sent::Post(&body), ANSWER)?.read()?;
+    Ok(answer.reads)
+}

@@ -1,0 +1,170 @@
+//! `plinth watch`: the values of a key, or the changes of a prefix, as they come. It goes on where a gateway ends.
+
+use std::io::Write as _;
+use std::time::Duration;
+
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+use plinth_api::Problem;
+use plinth_api::gateway::{RangeChanges, WatchEvent};
+use plinth_api::storage::KeyChange;
+use plinth_types::{Key, Value, Version};
+use serde::de::DeserializeOwned;
+use serde_json::json;
+
+use super::escapes::escape;
+use super::keys::{Output, Stop, bytes_of, end_of, path_of};
+use crate::cli::{AskArgs, KeyArgs, WatchArgs};
+use crate::connection::request::{Refused, Streamed, events};
+use crate::output::FAILURE;
+
+/// The pause before a watch that was cut off is begun again.
+const AGAIN: Duration = Duration::from_millis(500);
+
+/// Prints what happens to a key, or to those with a prefix.
+pub(crate) fn watch(args: &WatchArgs) -> Result<(), Stop> {
+    let key = Key::from(bytes_of(&args.key, &args.common)?);
+    let (common, left) = (&args.common, args.count.unwrap_or(u64::MAX));
+    if args.prefix {
+        let encode = |key: &Key| percent_encode(key.as_bytes(), NON_ALPHANUMERIC).to_string();
+        let range = format!("/v1/keys?watch&from={}&to={}", encode(&key), encode(&end_of(&key)));
+        return follow(&common.ask, Changes { common, range, after: None, left });
+    }
+    let path = match path_of(&key).split_once('?') {
+        Some((_, query)) => format!("/v1/keys/watch?{query}"),
+        None => format!("{}/watch", path_of(&key)),
+    };
+    follow(&common.ask, Values { common, path, told: None, left })
+}
+
+/// A stream of events that can be begun again.
+trait Watched {
+    /// Where it goes on.
+    fn path(&self) -> String;
+    /// Whether it has told anything.
+    fn has_begun(&self) -> bool;
+    /// Prints an event. Says whether more are wanted.
+    fn take(&mut self, event: &str) -> Result<bool, Stop>;
+}
+
+fn follow(ask: &AskArgs, mut watched: impl Watched) -> Result<(), Stop> {
+    loop {
+        let mut stop = None;
+        let streamed = events(ask, &watched.path(), |event| {
+            let taken = watched.take(event);
+            Ok(taken.unwrap_or_else(|error| {
+                stop = Some(error);
+                false
+            }))
+        });
+        match (stop, streamed) {
+            (Some(stop), _) => return Err(stop),
+            (None, Ok(Streamed::Enough)) => return Ok(()),
+            // A gateway that ends is started again.
+            (None, Ok(Streamed::Cut)) => {}
+            (None, Err(refused)) if watched.has_begun() && refused.may_pass() => {}
+            (None, Err(refused)) => return Err(refused.into()),
+        }
+        std::thread::park_timeout(AGAIN);
+    }
+}
+
+fn parsed<T: DeserializeOwned>(event: &str) -> Result<T, Refused> {
+    serde_json::from_str(event)
+        .map_err(|error| Refused::new(FAILURE, format!("the event can't be understood: {error}")))
+}
+
+/// The values of one key.
+struct Values<'a> {
+    common: &'a KeyArgs,
+    path: String,
+    /// The last one; what is there at the beginning counts too.
+    told: Option<Option<Value>>,
+    left: u64,
+}
+
+impl Watched for Values<'_> {
+    fn path(&self) -> String {
+        self.path.clone()
+    }
+
+    fn has_begun(&self) -> bool {
+        self.told.is_some()
+    }
+
+    fn take(&mut self, event: &str) -> Result<bool, Stop> {
+        let event: WatchEvent = parsed(event)?;
+        // A stream that is begun again tells the present value once more.
+        if self.told.as_ref() != Some(&event.value) {
+            self.told = Some(event.value.clone());
+            self.left -= u64::from(event.value.is_some());
+            print_value(self.common, &event)?;
+        }
+        Ok(self.left > 0)
+    }
+}
+
+/// Every committed change of a range.
+struct Changes<'a> {
+    common: &'a KeyArgs,
+    range: String,
+    /// Everything up to here was told.
+    after: Option<Version>,
+    left: u64,
+}
+
+impl Watched for Changes<'_> {
+    fn path(&self) -> String {
+        let range = &self.range;
+        self.after.map_or_else(|| range.clone(), |after| format!("{range}&after={after}"))
+    }
+
+    fn has_begun(&self) -> bool {
+        self.after.is_some()
+    }
+
+    fn take(&mut self, event: &str) -> Result<bool, Stop> {
+        if let Ok(problem) = serde_json::from_str::<Problem>(event) {
+            return Err(Refused::new(FAILURE, problem.detail).into());
+        }
+        let told: RangeChanges = parsed(event)?;
+        self.after = Some(told.version);
+        for change in told.changes.iter().take(usize::try_from(self.left).unwrap_or(usize::MAX)) {
+            self.left -= 1;
+            print_change(self.common, change)?;
+        }
+        Ok(self.left > 0)
+    }
+}
+
+/// One line a change: the key, and its value where it has one.
+fn print_change(common: &KeyArgs, change: &KeyChange) -> Result<(), Stop> {
+    let mut output = Output::new(common);
+    if common.ask.json {
+        output.json(change)?;
+        return output.finish();
+    }
+    output.bytes(change.key.as_bytes())?;
+    if let Some(value) = &change.value {
+        output.to.write_all(b"\t")?;
+        output.bytes(value.as_bytes())?;
+    }
+    output.line()?;
+    output.finish()
+}
+
+/// One line a value. That there is none any more goes to standard error: no line could say it.
+fn print_value(common: &KeyArgs, event: &WatchEvent) -> Result<(), Stop> {
+    let mut output = Output::new(common);
+    match &event.value {
+        _ if common.ask.json => {
+            let WatchEvent { key, value, version, .. } = event;
+            output.json(&json!({ "key": key, "value": value, "version": version }))?;
+        }
+        Some(value) => {
+            output.bytes(value.as_bytes())?;
+            output.line()?;
+        }
+        None => eprintln!("plinth: {} has no value", escape(event.key.as_bytes())),
+    }
+    output.finish()
+}

@@ -1,0 +1,7 @@
+//! How commands reach a running cluster.
+
+pub(crate) mod endpoints;
+pub(crate) mod local;
+pub(crate) mod request;
+pub(crate) mod tls;
+mod token;

@@ -1,0 +1,486 @@
+//! How the commands ask a cluster: with JSON, at the first of the named services that answers.
+
+use std::io::{BufRead as _, BufReader};
+use std::time::Duration;
+
+use plinth_api::ErrorCode;
+use plinth_service::decode_text;
+use reqwest::blocking::{Client, RequestBuilder};
+use reqwest::{Method, StatusCode};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::time::Instant;
+
+use super::{tls, token};
+use crate::cli::{AskArgs, GATEWAY};
+use crate::files::data_dir;
+use crate::output::{FAILURE, USAGE};
+
+/// How long an answer may take.
+pub(crate) const ANSWER: Duration = Duration::from_secs(10);
+/// The pause before a request is sent again.
+const PAUSE: Duration = Duration::from_millis(50);
+/// A stream that is silent for longer has ended: it says at least every 10 s that it lives.
+const SILENCE: Duration = Duration::from_secs(25);
+
+/// How a command ends that got no good answer: the status, and what to say.
+pub(crate) type Failed = (u8, String);
+
+/// Says why a command has failed.
+pub(crate) fn failed((status, message): Failed) -> std::process::ExitCode {
+    eprintln!("error: {message}");
+    std::process::ExitCode::from(status)
+}
+
+/// Asks for a document, or posts one and takes the answer.
+pub(crate) fn request(
+    args: &AskArgs,
+    path: &str,
+    body: Option<&Value>,
+    limit: Duration,
+) -> Result<Value, Failed> {
+    let sent = body.map_or(Sent::Nothing, Sent::Post);
+    Ok(exchange(args, path, &sent, limit)?.document)
+}
+
+/// What goes with a request.
+pub(crate) enum Sent<'a> {
+    Nothing,
+    Post(&'a Value),
+    /// A post that has an idempotency id: however often it is sent, it takes effect once.
+    Named(&'a Value),
+    Delete,
+    /// A change, under the tag that it is made on.
+    Change {
+        method: &'a Method,
+        tag: &'a str,
+        body: &'a Value,
+    },
+}
+
+impl Sent<'_> {
+    /// Whether it does no harm to send it again without knowing what became of it.
+    const fn is_repeatable(&self) -> bool {
+        matches!(self, Sent::Nothing | Sent::Named(_))
+    }
+}
+
+/// What the cluster has answered with a success.
+#[derive(Debug)]
+pub(crate) struct Answer {
+    pub(crate) tag: Option<String>,
+    pub(crate) document: Value,
+}
+
+impl Answer {
+    /// The document as what it should be.
+    pub(crate) fn read<T: DeserializeOwned>(self) -> Result<T, Refused> {
+        serde_json::from_value(self.document).map_err(|error| {
+            Refused::new(FAILURE, format!("the answer can't be understood: {error}"))
+        })
+    }
+}
+
+/// Why there is no such answer.
+#[derive(Debug)]
+pub(crate) struct Refused {
+    pub(crate) status: u8,
+    pub(crate) message: String,
+    /// What the cluster has answered; none where nobody has.
+    answer: Option<(StatusCode, Value)>,
+    /// How nobody has answered, where that is why.
+    silence: Option<Silence>,
+}
+
+/// How a request was not answered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Silence {
+    /// Nobody was there to be asked.
+    Unreached,
+    /// A service was there, and its answer was lost.
+    Cut,
+}
+
+impl From<Refused> for Failed {
+    fn from(refused: Refused) -> Failed {
+        (refused.status, refused.message)
+    }
+}
+
+impl Refused {
+    pub(crate) fn new(status: u8, message: String) -> Refused {
+        Refused { status, message, answer: None, silence: None }
+    }
+
+    /// Whether it is because something has changed meanwhile.
+    pub(crate) fn has_changed(&self) -> bool {
+        self.has_status(StatusCode::PRECONDITION_FAILED)
+    }
+
+    /// Whether the cluster says this.
+    pub(crate) fn is(&self, code: ErrorCode) -> bool {
+        let said = self.answer.as_ref().and_then(|(_, problem)| problem.get("code")?.as_str());
+        said == Some(code.as_str())
+    }
+
+    fn has_status(&self, status: StatusCode) -> bool {
+        self.answer.as_ref().is_some_and(|(answered, _)| *answered == status)
+    }
+
+    /// Whether the cluster says that the same request may succeed later.
+    fn is_retryable(&self) -> bool {
+        let said =
+            self.answer.as_ref().and_then(|(_, problem)| problem.get("retryable")?.as_bool());
+        said.unwrap_or_default()
+    }
+
+    /// Whether it may be otherwise in a moment: nobody answers, or the cluster says so.
+    pub(crate) fn may_pass(&self) -> bool {
+        self.silence.is_some() || self.is_retryable()
+    }
+
+    /// Whether nobody knows if it took effect.
+    pub(crate) fn is_unknown(&self) -> bool {
+        match &self.answer {
+            Some((_, problem)) => {
+                problem.get("outcome").is_some_and(|outcome| outcome == "unknown")
+            }
+            None => self.silence == Some(Silence::Cut),
+        }
+    }
+
+    /// Whether the administrator's token may help.
+    fn wants_token(&self) -> bool {
+        self.has_status(StatusCode::UNAUTHORIZED) || self.is(ErrorCode::SystemKey)
+    }
+}
+
+/// Sends a request to the first service that answers, and takes its answer.
+pub(crate) fn exchange(
+    args: &AskArgs,
+    path: &str,
+    sent: &Sent<'_>,
+    limit: Duration,
+) -> Result<Answer, Refused> {
+    let asked = Asked::new(args, limit)?;
+    let mut silent: Option<Refused> = None;
+    for base in &asked.bases {
+        match asked.one(base, path, sent) {
+            Err(refused)
+                if refused.silence == Some(Silence::Unreached)
+                    || refused.silence.is_some() && sent.is_repeatable() =>
+            {
+                // That one was there is not forgotten.
+                let before = silent.and_then(|before| before.silence);
+                let is_cut = before == Some(Silence::Cut);
+                let silence = if is_cut { before } else { refused.silence };
+                silent = Some(Refused { silence, ..refused });
+            }
+            answer => return answer,
+        }
+    }
+    Err(silent.unwrap_or_else(|| Refused::new(USAGE, "--url names nobody".to_owned())))
+}
+
+/// The text that the first service answers that answers.
+pub(crate) fn text(args: &AskArgs, path: &str) -> Result<String, Refused> {
+    let asked = Asked::new(args, ANSWER)?;
+    let mut silent = Refused::new(USAGE, "--url names nobody".to_owned());
+    for base in &asked.bases {
+        let request = asked.with_token(asked.client.get(asked.url(base, path)?));
+        let answer = request.send().and_then(|answer| answer.error_for_status()?.text());
+        match answer {
+            Ok(text) => return Ok(text),
+            Err(error) => silent = unreachable(base, false, error),
+        }
+    }
+    Err(silent)
+}
+
+/// The same for a read, or a write that has an idempotency id: it is sent again for as long as the cluster may answer
+/// it yet, as after a recovery.
+pub(crate) fn insist(args: &AskArgs, path: &str, sent: &Sent<'_>) -> Result<Answer, Refused> {
+    debug_assert!(sent.is_repeatable(), "it would be done twice");
+    let deadline = Instant::now() + ANSWER;
+    let mut was_there = false;
+    loop {
+        match exchange(args, path, sent, ANSWER) {
+            Err(refused) if Instant::now() < deadline => {
+                was_there |= refused.silence != Some(Silence::Unreached);
+                // Don't wait for a service that was never reached.
+                if !refused.may_pass() || !was_there {
+                    return Err(refused);
+                }
+            }
+            answer => return answer,
+        }
+        std::thread::park_timeout(PAUSE);
+    }
+}
+
+/// Takes the events of a stream, each the text of a `data:` line, until `each` says that it is enough or the stream
+/// ends.
+pub(crate) fn events(
+    args: &AskArgs,
+    path: &str,
+    mut each: impl FnMut(&str) -> Result<bool, Refused>,
+) -> Result<Streamed, Refused> {
+    let asked = Asked::new(args, SILENCE)?;
+    let mut silent = None;
+    for base in &asked.bases {
+        let url = asked.url(base, path)?;
+        let request = asked.client.get(url).header("accept", "text/event-stream");
+        let answer = match asked.with_token(request).send() {
+            Ok(answer) => answer,
+            Err(error) => {
+                silent = Some(unreachable(base, false, error));
+                continue;
+            }
+        };
+        if !answer.status().is_success() {
+            let status = answer.status();
+            let text = answer.text().unwrap_or_default();
+            return Err(refusal(args, status, serde_json::from_str(&text).unwrap_or_default()));
+        }
+        for line in BufReader::new(answer).lines() {
+            let Ok(line) = line else { return Ok(Streamed::Cut) };
+            let Some(data) = line.strip_prefix("data:") else { continue };
+            if !each(data.trim_start())? {
+                return Ok(Streamed::Enough);
+            }
+        }
+        return Ok(Streamed::Cut);
+    }
+    Err(silent.unwrap_or_else(|| Refused::new(USAGE, "--url names nobody".to_owned())))
+}
+
+/// Why a stream has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Streamed {
+    /// Its reader has had enough.
+    Enough,
+    /// It was cut off: there may be more.
+    Cut,
+}
+
+/// The services to ask, and the credentials to use.
+struct Asked<'a> {
+    args: &'a AskArgs,
+    bases: Vec<String>,
+    client: Client,
+    token: Option<String>,
+}
+
+impl Asked<'_> {
+    fn new(args: &AskArgs, limit: Duration) -> Result<Asked<'_>, Refused> {
+        let mut bases = tls::base_urls(&args.url, args.ca.is_some())
+            .map_err(|error| Refused::new(USAGE, format!("--url: {error}")))?;
+        if args.url == GATEWAY && data_dir::authority(&data_dir::meant(None)).is_some() {
+            bases = vec![GATEWAY.replacen("http", "https", 1)];
+        }
+        let trusted = tls::trusting(args.ca.as_deref(), &bases)
+            .map_err(|error| Refused::new(USAGE, format!("{error:#}")))?;
+        // As `health`: through a proxy 127.0.0.1 would be another machine's.
+        let client = Client::builder()
+            .timeout(limit)
+            .no_proxy()
+            .tls_backend_preconfigured(trusted)
+            .build()
+            .map_err(|error| Refused::new(FAILURE, crate::output::with_sources(&error)))?;
+        let read = |file: &std::path::PathBuf| {
+            let cannot = |error: &dyn std::fmt::Display| {
+                let shown = file.display();
+                Refused::new(USAGE, format!("the token file {shown} can't be read: {error}"))
+            };
+            let bytes = std::fs::read(file).map_err(|error| cannot(&error))?;
+            let text = decode_text(&bytes).ok_or_else(|| cannot(&"it is not text"))?;
+            Ok::<_, Refused>(text.trim().to_owned())
+        };
+        let token = args.token_file.as_ref().or(args.admin_token_file.as_ref());
+        let token = token.map(read).transpose()?;
+        Ok(Asked { args, bases, client, token })
+    }
+
+    fn url(&self, base: &str, path: &str) -> Result<reqwest::Url, Refused> {
+        reqwest::Url::parse(&format!("{base}{path}")).map_err(|error| {
+            Refused::new(
+                USAGE,
+                format!("--url {base} is not of the form http://host:port: {error}"),
+            )
+        })
+    }
+
+    fn with_token(&self, request: RequestBuilder) -> RequestBuilder {
+        match &self.token {
+            Some(token) => request.bearer_auth(token),
+            None => request,
+        }
+    }
+
+    /// Asks one service; again as the administrator where that is needed, no token is named, and the cluster runs
+    /// on this machine.
+    fn one(&self, base: &str, path: &str, sent: &Sent<'_>) -> Result<Answer, Refused> {
+        let url = self.url(base, path)?;
+        let answer = self.send(base, self.with_token(self.request(url.clone(), sent)), path, sent);
+        match answer {
+            Err(refused) if self.token.is_none() && refused.wants_token() => {
+                match token::admin_token(base, &self.client) {
+                    Some(token) => {
+                        let request = self.request(url, sent).bearer_auth(token);
+                        self.send(base, request, path, sent)
+                    }
+                    None => Err(refused),
+                }
+            }
+            answer => answer,
+        }
+    }
+
+    fn request(&self, url: reqwest::Url, sent: &Sent<'_>) -> RequestBuilder {
+        let request = match sent {
+            Sent::Nothing => self.client.get(url),
+            Sent::Post(body) | Sent::Named(body) => self.client.post(url).json(body),
+            Sent::Delete => self.client.delete(url),
+            Sent::Change { method, tag, body } => {
+                let request = self.client.request(Method::clone(method), url);
+                request.header("If-Match", *tag).json(body)
+            }
+        };
+        // Gateways answer a value as it is unless they are asked for JSON.
+        request.header("accept", "application/json")
+    }
+
+    fn send(
+        &self,
+        base: &str,
+        request: RequestBuilder,
+        path: &str,
+        sent: &Sent<'_>,
+    ) -> Result<Answer, Refused> {
+        let changes = !matches!(sent, Sent::Nothing) && !path.ends_with("?dry_run=true");
+        let unreachable = |error| unreachable(base, changes, error);
+        let answer = request.send().map_err(unreachable)?;
+        let status = answer.status();
+        let tag = answer.headers().get("etag").and_then(|tag| Some(tag.to_str().ok()?.to_owned()));
+        let text = answer.text().map_err(unreachable)?;
+        let document: Value = serde_json::from_str(&text).map_err(|_| {
+            let message = if text.starts_with(plinth_tls::PLAINTEXT_REFUSAL) {
+                let secure = base.replacen("http", "https", 1);
+                format!("{base} requires TLS; use {secure}, and name its authority with --ca")
+            } else {
+                format!("{base}{path} answers {status} and not in JSON")
+            };
+            Refused { answer: Some((status, Value::Null)), ..Refused::new(FAILURE, message) }
+        })?;
+        if status.is_success() {
+            return Ok(Answer { tag, document });
+        }
+        Err(refusal(self.args, status, document))
+    }
+}
+
+fn refusal(args: &AskArgs, status: StatusCode, document: Value) -> Refused {
+    let detail = document.get("detail").and_then(Value::as_str).unwrap_or("no detail");
+    let mut message = format!("the cluster says {status}: {detail}");
+    if status == StatusCode::UNAUTHORIZED
+        && args.token_file.is_none()
+        && args.admin_token_file.is_none()
+    {
+        message += "; here by --token-file FILE or --admin-token-file FILE";
+    }
+    Refused { answer: Some((status, document)), ..Refused::new(FAILURE, message) }
+}
+
+fn unreachable(base: &str, changes: bool, error: reqwest::Error) -> Refused {
+    // If the connection failed, the request was never sent.
+    let silence = if error.is_connect() { Silence::Unreached } else { Silence::Cut };
+    let advice = if changes && silence == Silence::Cut {
+        "what was asked for may have been done: look before you ask again"
+    } else {
+        "is the cluster up? Name a gateway or coordinator with --url or PLINTH_URL"
+    };
+    let why = crate::output::with_sources(&error.without_url());
+    let message = format!("{base} does not answer: {why}; {advice}");
+    Refused { silence: Some(silence), ..Refused::new(FAILURE, message) }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read as _, Write as _};
+    use std::net::{Ipv4Addr, TcpListener};
+
+    use super::*;
+    use serde_json::json;
+
+    fn args(url: String) -> AskArgs {
+        AskArgs { url, ..AskArgs::default() }
+    }
+
+    #[test]
+    fn a_change_whose_answer_is_lost_may_have_been_done() {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let args = args(url);
+        let ask = |sent: &Sent<'_>| exchange(&args, "/v1/nodes/a", sent, ANSWER).err().unwrap();
+        let (read, change) = std::thread::scope(|scope| {
+            // Takes each request, and closes the connection in place of an answer.
+            scope.spawn(|| {
+                for _ in 0..2 {
+                    let (mut connection, _) = listener.accept().unwrap();
+                    assert_ne!(connection.read(&mut [0; 1024]).unwrap(), 0);
+                }
+            });
+            (ask(&Sent::Nothing), ask(&Sent::Delete))
+        });
+        assert!(read.message.contains("is the cluster up?"), "{}", read.message);
+        assert!(change.message.contains("may have been done"), "{}", change.message);
+        drop(listener);
+        let refused = ask(&Sent::Delete);
+        assert!(refused.message.contains("is the cluster up?"), "{}", refused.message);
+    }
+
+    /// Answers one request for each of these bodies, or closes the connection where there is none.
+    fn serve(listener: &TcpListener, answers: &[Option<(u16, Value)>]) -> Vec<String> {
+        let answer = |answer: &Option<(u16, Value)>| {
+            let (mut connection, _) = listener.accept().unwrap();
+            let mut request = vec![0; 4096];
+            let read = connection.read(&mut request).unwrap();
+            if let Some((status, body)) = answer {
+                let body = body.to_string();
+                let head = format!("HTTP/1.1 {status} x\r\ncontent-length: {}\r\n", body.len());
+                write!(connection, "{head}connection: close\r\n\r\n{body}").unwrap();
+            }
+            String::from_utf8_lossy(&request[..read]).into_owned()
+        };
+        answers.iter().map(answer).collect()
+    }
+
+    #[test]
+    fn the_next_is_asked_where_one_does_not_answer() {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let nobody = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap();
+        let args = args(format!("{nobody},{}", listener.local_addr().unwrap()));
+        let (requests, answer) = std::thread::scope(|scope| {
+            let server = scope.spawn(|| serve(&listener, &[Some((200, json!({"a": 1})))]));
+            let answer = exchange(&args, "/v1/nodes/a", &Sent::Delete, ANSWER).unwrap();
+            (server.join().unwrap(), answer)
+        });
+        assert!(requests[0].starts_with("DELETE /v1/nodes/a "), "{requests:?}");
+        assert_eq!(answer.document, json!({"a": 1}));
+    }
+
+    #[test]
+    fn what_has_a_name_is_sent_until_there_is_an_answer() {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let args = args(listener.local_addr().unwrap().to_string());
+        let problem = |retryable| json!({"code": "conflict", "retryable": retryable});
+        let answers = [None, Some((409, problem(true))), Some((409, problem(false)))];
+        let refused = std::thread::scope(|scope| {
+            let server = scope.spawn(|| serve(&listener, &answers));
+            let refused = insist(&args, "/v1/transactions", &Sent::Named(&json!({}))).unwrap_err();
+            assert_eq!(server.join().unwrap().len(), 3);
+            refused
+        });
+        assert!(refused.is(ErrorCode::Conflict) && !refused.is_retryable());
+    }
+}

@@ -1,0 +1,88 @@
+//! TLS for commands that connect to a cluster.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use plinth_runtime::Runtime;
+use plinth_tls::{
+    Callers, ClientConfig, Credentials, PLAINTEXT_REFUSAL, Plaintext, TlsNetwork, Trust,
+};
+
+use super::endpoints;
+use crate::files::certificates::of_node;
+use crate::files::data_dir;
+
+/// How long a port may take to reveal whether it requires TLS.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How a service's connections are encrypted.
+#[derive(Clone, Debug)]
+pub struct Tls {
+    /// The node's certificate and trusted authorities.
+    pub credentials: Credentials,
+    /// What is done without.
+    pub plaintext: Plaintext,
+}
+
+impl Tls {
+    /// Returns the runtime with TLS on every connection.
+    pub(crate) fn encrypt(&self, runtime: Runtime) -> Runtime {
+        let credentials = self.credentials.clone();
+        runtime.with_network(|plain| Arc::new(TlsNetwork::new(plain, credentials, self.plaintext)))
+    }
+}
+
+/// Returns client settings that present a certificate from `directory`.
+pub(crate) fn as_node(directory: &Path) -> anyhow::Result<ClientConfig> {
+    Ok(Credentials::read(&of_node(directory, None), Callers::Anyone)?.client_config())
+}
+
+/// What a command connects with to these base URLs. Without a file it trusts the authority of a cluster on this machine,
+/// where that is meant, else the system's authorities.
+///
+/// # Errors
+/// The file can't be used.
+pub(crate) fn trusting(ca: Option<&Path>, bases: &[String]) -> anyhow::Result<ClientConfig> {
+    if let Some(ca) = ca {
+        let shown = ca.display();
+        let pem = std::fs::read(ca).with_context(|| format!("--ca {shown} can't be read"))?;
+        return Trust::Authorities(&pem).config().with_context(|| format!("--ca {shown}"));
+    }
+    let mut encrypted = bases.iter().filter(|base| base.starts_with("https://")).peekable();
+    if encrypted.peek().is_none() {
+        return Ok(Trust::Nobody.config()?);
+    }
+    let own = data_dir::authority(&data_dir::meant(None)).and_then(|path| std::fs::read(path).ok());
+    match own.filter(|_| encrypted.all(|base| endpoints::is_loopback(base))) {
+        Some(pem) => Ok(Trust::Authorities(&pem).config()?),
+        None => Ok(Trust::System.config()?),
+    }
+}
+
+/// Parses `--url`, and uses HTTPS for a bare `host:port` that requires it.
+///
+/// A port is probed only if an authority for it is at hand, so plaintext clusters pay nothing. The probe carries no
+/// token.
+pub(crate) fn base_urls(urls: &str, has_authority: bool) -> Result<Vec<String>, String> {
+    let is_local_tls = |base: &str| {
+        endpoints::is_loopback(base) && data_dir::authority(&data_dir::meant(None)).is_some()
+    };
+    let mut bases = endpoints::parse(urls)?;
+    for (base, given) in bases.iter_mut().zip(urls.split(',')) {
+        if !given.contains("://")
+            && (has_authority || is_local_tls(base))
+            && requires_tls(base).unwrap_or(true)
+        {
+            *base = base.replacen("http", "https", 1);
+        }
+    }
+    Ok(bases)
+}
+
+fn requires_tls(base: &str) -> anyhow::Result<bool> {
+    let client = reqwest::blocking::Client::builder().no_proxy().timeout(PROBE_TIMEOUT);
+    let client = client.tls_backend_preconfigured(Trust::Nobody.config()?).build()?;
+    Ok(client.get(format!("{base}/livez")).send()?.text()?.starts_with(PLAINTEXT_REFUSAL))
+}

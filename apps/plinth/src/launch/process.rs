@@ -1,0 +1,148 @@
+//! A process of one service: telemetry, signals, exit status.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use plinth_runtime::Runtime;
+use plinth_service::Exit;
+use plinth_store::Disk;
+use plinth_telemetry::Telemetry;
+use plinth_types::{ServiceKind, ServiceRef};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::sync::watch;
+
+use super::limits::Tuning;
+use super::roster::{self, World};
+use super::settings::Launch;
+use crate::cli::{LogFormat, ServiceArgs, TelemetryArgs};
+use crate::output::{failure, usage, with_sources};
+use crate::signals::stop_on_signals;
+
+/// Makes the disk that services keep their data on.
+pub type MakeDisk = fn() -> Arc<dyn Disk>;
+
+/// How long an ending process tries to send the spans it still has.
+const FLUSH: Duration = Duration::from_millis(300);
+
+/// A log in a process of its own may block its thread for syncs that are shorter than this.
+const INLINE_SYNC: Duration = Duration::from_millis(3);
+
+/// Takes as many open files as the system allows: each connection is one, and the usual limit of 1,024 is meant
+/// for programs that use `select`. Whatever this process starts has them as well.
+pub(crate) fn allow_open_files() {
+    let limit = getrlimit(Resource::Nofile);
+    // Where it is refused, the limit stays as it was.
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+}
+
+/// The real world.
+pub(crate) fn real_world(disk: MakeDisk) -> World {
+    World { runtime: Runtime::real(), disk: disk(), tuning: Tuning::default() }
+}
+
+/// Bytes of stack of a thread that runs services: their futures are large where they are not optimised.
+const STACK: usize = 8 << 20;
+
+/// On how many threads services run.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Threads {
+    /// For a single service, whose work hardly divides.
+    One,
+    /// One a processor.
+    Many,
+}
+
+impl Threads {
+    pub(crate) fn runtime(self) -> std::io::Result<tokio::runtime::Runtime> {
+        let mut builder = match self {
+            Threads::One => tokio::runtime::Builder::new_current_thread(),
+            Threads::Many => tokio::runtime::Builder::new_multi_thread(),
+        };
+        builder.enable_all().thread_stack_size(STACK).build()
+    }
+}
+
+/// Runs a service, but a foreman, as this process.
+pub(crate) fn run(disk: MakeDisk, kind: ServiceKind, args: &ServiceArgs) -> ExitCode {
+    run_with(disk, kind, args, Threads::One, |mut world, launch| {
+        world.tuning.log.inline_sync = INLINE_SYNC;
+        roster::run(world, launch)
+    })
+}
+
+/// Runs whatever is made of a launch as this process.
+pub(crate) fn run_with<F>(
+    disk: MakeDisk,
+    kind: ServiceKind,
+    args: &ServiceArgs,
+    threads: Threads,
+    run: impl FnOnce(World, Launch) -> F,
+) -> ExitCode
+where
+    F: Future<Output = Exit>,
+{
+    let (stop, stopped) = watch::channel(false);
+    let launch = match Launch::from_args(kind, args, stopped) {
+        Ok(launch) => launch,
+        Err(error) => return usage(&error),
+    };
+    let telemetry = match start_telemetry(&launch.service, &args.telemetry, &launch) {
+        Ok(telemetry) => telemetry,
+        Err(error) => return usage(&error),
+    };
+    let runtime = match threads.runtime() {
+        Ok(runtime) => runtime,
+        Err(error) => return failure(&error.into()),
+    };
+    let exit = runtime.block_on(async {
+        if let Err(error) = stop_on_signals(stop) {
+            return Exit::failure(format!("signals can't be handled: {error}"));
+        }
+        run(real_world(disk), launch).await
+    });
+    // What blocks, such as a flush to disk, must not hold the end up.
+    runtime.shutdown_background();
+    end(&exit, &telemetry)
+}
+
+fn end(exit: &Exit, telemetry: &Telemetry) -> ExitCode {
+    if let Err(error) = telemetry.shutdown(FLUSH) {
+        tracing::debug!(%error, "some spans are lost");
+    }
+    // The log always ends with the reason, however early the service ended.
+    if exit.status != 0 {
+        tracing::error!(status = exit.status, "the process ends: {}", exit.reason);
+    }
+    ExitCode::from(exit.status)
+}
+
+fn start_telemetry(
+    service: &ServiceRef,
+    args: &TelemetryArgs,
+    launch: &Launch,
+) -> anyhow::Result<Telemetry> {
+    let mut options = plinth_telemetry::Options::for_service(service, std::process::id());
+    options.cluster = Some(launch.cluster.cluster);
+    init_telemetry(options, args)
+}
+
+/// Sets telemetry up as flags say.
+pub(crate) fn init_telemetry(
+    mut options: plinth_telemetry::Options,
+    args: &TelemetryArgs,
+) -> anyhow::Result<Telemetry> {
+    options.otlp_endpoint.clone_from(&args.otlp);
+    options.log_filter.clone_from(&args.log);
+    options.log_format = match args.log_format {
+        LogFormat::Text => plinth_telemetry::LogFormat::Text,
+        LogFormat::Json => plinth_telemetry::LogFormat::Json,
+    };
+    plinth_telemetry::init(options).map_err(|error| anyhow::anyhow!(with_sources(&error)))
+}
+
+/// The executable that runs, to start it again with another subcommand.
+pub(crate) fn executable() -> anyhow::Result<PathBuf> {
+    Ok(std::env::current_exe()?)
+}

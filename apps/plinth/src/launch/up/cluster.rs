@@ -1,0 +1,81 @@
+//! The paths and addresses of a cluster on this machine.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::{HeaderMap, HeaderName, HeaderValue};
+use plinth_api::HEADER_CLUSTER;
+use plinth_service::Secrets;
+use plinth_types::NodeId;
+
+use crate::connection::tls;
+use crate::files::cluster_file::ClusterFile;
+use crate::files::data_dir::{self, node_directory};
+
+/// A cluster on this machine.
+#[derive(Clone)]
+pub(crate) struct Cluster {
+    /// Its directory, absolute.
+    pub(crate) data_dir: PathBuf,
+    /// Its cluster file.
+    pub(crate) file: Arc<ClusterFile>,
+    /// What proves who calls.
+    pub(crate) secrets: Secrets,
+    /// The nodes, and where their gateways listen.
+    pub(crate) nodes: Vec<(NodeId, u16)>,
+    /// The directory with the certificates, where it uses TLS.
+    pub(crate) tls: Option<PathBuf>,
+}
+
+impl Cluster {
+    /// The path of the cluster file.
+    #[must_use]
+    pub(crate) fn file_path(&self) -> PathBuf {
+        data_dir::file_path(&self.data_dir)
+    }
+
+    /// The path of the cluster secret.
+    #[must_use]
+    pub(crate) fn secret_path(&self) -> PathBuf {
+        data_dir::secret_path(&self.data_dir)
+    }
+
+    /// The path of the administrator's token.
+    #[must_use]
+    pub(crate) fn token_path(&self) -> PathBuf {
+        data_dir::token_path(&self.data_dir)
+    }
+
+    /// A node's directory.
+    #[must_use]
+    pub(crate) fn node_directory(&self, node: &NodeId) -> PathBuf {
+        node_directory(&self.data_dir, node)
+    }
+
+    /// The base URL of every gateway.
+    #[must_use]
+    pub(crate) fn gateways(&self) -> Vec<String> {
+        self.nodes.iter().map(|(_, port)| self.url(&format!("127.0.0.1:{port}"))).collect()
+    }
+
+    /// The base URL of an address.
+    #[must_use]
+    pub(crate) fn url(&self, address: &str) -> String {
+        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        format!("{scheme}://{address}")
+    }
+
+    /// Asks its services, and never another cluster's: a process that has taken one of their ports meanwhile refuses.
+    ///
+    /// # Errors
+    /// Its authority can't be read.
+    pub(crate) fn client(&self, limit: Duration) -> anyhow::Result<reqwest::Client> {
+        let ours = HeaderValue::try_from(self.file.cluster.to_string())?;
+        let headers = HeaderMap::from_iter([(HeaderName::from_static(HEADER_CLUSTER), ours)]);
+        let ca = data_dir::authority(&self.data_dir).filter(|_| self.tls.is_some());
+        let trusted = tls::trusting(ca.as_deref(), &[])?;
+        let client = reqwest::Client::builder().no_proxy().default_headers(headers);
+        Ok(client.tls_backend_preconfigured(trusted).timeout(limit).build()?)
+    }
+}

@@ -1,0 +1,142 @@
+//! Waiting until a cluster is ready, and what is then told.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow};
+use plinth_api::coordinator::{ProcessRow, Processes};
+use plinth_api::gateway::ClusterStatus;
+use tokio::time::{Instant, sleep};
+
+use super::cluster::Cluster;
+use super::progress::{Report, Voice};
+
+/// Between two looks at the gateways.
+const LOOK: Duration = Duration::from_millis(20);
+/// How long one answer may take.
+const ANSWER: Duration = Duration::from_secs(2);
+/// How long the other gateways are waited for once one serves.
+const OTHERS: Duration = Duration::from_secs(5);
+/// After this time without progress it is said where to look.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// A ready cluster.
+#[derive(Clone, Debug)]
+pub(crate) struct Ready {
+    processes: Vec<ProcessRow>,
+    gateways: Vec<String>,
+}
+
+impl Ready {
+    /// The report of a cluster that took so long.
+    #[must_use]
+    pub(crate) fn report(self, took: Duration, jaeger: Option<String>) -> Report {
+        Report {
+            ready_ms: u64::try_from(took.as_millis()).unwrap_or(u64::MAX),
+            gateways: self.gateways,
+            jaeger,
+            processes: self.processes,
+        }
+    }
+}
+
+/// Waits until a gateway says that commits are accepted and the others have started, telling each step on the
+/// way. One that does not start holds nobody up.
+///
+/// # Errors
+/// It takes longer than `limit`; the message says what was waited for last.
+pub(crate) async fn wait(
+    cluster: &Cluster,
+    limit: Duration,
+    voice: &Voice,
+) -> anyhow::Result<Ready> {
+    let client = cluster.client(ANSWER)?;
+    let gateways = cluster.gateways();
+    let deadline = Instant::now() + limit;
+    let mut told = String::new();
+    let mut since = Instant::now();
+    let mut hinted = false;
+    let mut serving = None;
+    loop {
+        let seen = look(&client, &gateways).await;
+        let waits_for = match &seen {
+            Some(status) if status.ready => match processes(&client, &gateways).await {
+                Ok(processes) => {
+                    let serving = *serving.get_or_insert_with(Instant::now);
+                    // By their addresses: where the coordinators refuse these nodes, they list others.
+                    let listed = processes.iter().filter(|row| gateways.contains(&row.url)).count();
+                    if listed >= gateways.len() || listed > 0 && serving.elapsed() > OTHERS {
+                        return Ok(Ready { processes, gateways });
+                    }
+                    "waiting for the other gateways".to_owned()
+                }
+                Err(error) => format!("{error:#}"),
+            },
+            Some(status) => describe(status),
+            None => "waiting for the processes to start".to_owned(),
+        };
+        if waits_for != told {
+            voice.progress(&waits_for);
+            told = waits_for;
+            since = Instant::now();
+            hinted = false;
+        }
+        if since.elapsed() > PATIENCE && !hinted {
+            hinted = true;
+            voice.progress(&format!(
+                "no progress for {} s; the logs are {}/*/*.log",
+                PATIENCE.as_secs(),
+                cluster.data_dir.display()
+            ));
+        }
+        if Instant::now() >= deadline {
+            return Err(anyhow!(
+                "the cluster is not ready after {} s: {told}; the logs are {}/*/*.log",
+                limit.as_secs(),
+                cluster.data_dir.display()
+            ));
+        }
+        sleep(LOOK).await;
+    }
+}
+
+async fn look(client: &reqwest::Client, gateways: &[String]) -> Option<ClusterStatus> {
+    for gateway in gateways {
+        if let Ok(status) = get(client, gateway, "/v1/status").await {
+            return Some(status);
+        }
+    }
+    None
+}
+
+async fn processes(
+    client: &reqwest::Client,
+    gateways: &[String],
+) -> anyhow::Result<Vec<ProcessRow>> {
+    let mut last = anyhow!("there is no gateway");
+    for gateway in gateways {
+        match get::<Processes>(client, gateway, "/v1/processes").await {
+            Ok(answer) => return Ok(answer.processes),
+            Err(error) => last = error,
+        }
+    }
+    Err(last.context("the cluster is ready, and its processes can't be listed"))
+}
+
+async fn get<T: serde::de::DeserializeOwned>(
+    client: &reqwest::Client,
+    base: &str,
+    path: &str,
+) -> anyhow::Result<T> {
+    let answer = client.get(format!("{base}{path}")).send().await?.error_for_status()?;
+    answer.json().await.with_context(|| format!("{base}{path} answers in another form"))
+}
+
+fn describe(status: &ClusterStatus) -> String {
+    let mut text = format!("epoch {}: {}", status.epoch, status.phase);
+    if !status.problems.is_empty() {
+        text.push_str(" (");
+        text.push_str(&status.problems.join("; "));
+        text.push(')');
+    }
+    text
+}

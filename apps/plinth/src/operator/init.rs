@@ -1,0 +1,129 @@
+//! `plinth init`: the files that the services of a cluster share, where something else than
+//! `plinth up` starts them.
+
+use std::process::ExitCode;
+
+use anyhow::ensure;
+use plinth_runtime::Runtime;
+use plinth_system_config::Parameters;
+use plinth_types::ClusterId;
+
+use crate::cli::InitArgs;
+use crate::files::cluster_file::ClusterFile;
+use crate::files::data_dir::{make_directory, secret};
+use crate::files::{certificates, data_dir};
+use crate::output;
+
+/// Makes the files that are missing. What is there is kept: it is the cluster's identity.
+pub(crate) fn init(args: &InitArgs) -> ExitCode {
+    match make(args, &Runtime::real()) {
+        Ok(file) => {
+            eprintln!("plinth: {} has the files of cluster {}", args.dir.display(), file.cluster);
+            ExitCode::SUCCESS
+        }
+        Err(error) => output::usage(&error),
+    }
+}
+
+fn make(args: &InitArgs, runtime: &Runtime) -> anyhow::Result<ClusterFile> {
+    make_directory(&args.dir)?;
+    let path = args.dir.join("cluster.json");
+    let file = if path.exists() {
+        let file = ClusterFile::read(&path)?;
+        // Further nodes only get certificates: a node joins without being named in the cluster file.
+        let adds_nodes =
+            args.tls && file.initial_nodes.iter().all(|node| args.nodes.contains(node));
+        ensure!(
+            file.coordinators == args.coordinators
+                && (file.initial_nodes == args.nodes || adds_nodes),
+            "{} names other coordinators or nodes: give those that it names, or another --dir",
+            path.display()
+        );
+        file
+    } else {
+        let file = ClusterFile {
+            cluster: ClusterId(runtime.random_u128()),
+            coordinators: args.coordinators.clone(),
+            initial_nodes: args.nodes.clone(),
+            parameters: Parameters::default(),
+        };
+        file.write(&path)?;
+        file
+    };
+    for name in ["secret", "admin-token"] {
+        secret(&args.dir.join(name), runtime)?;
+    }
+    if args.tls {
+        let tls = data_dir::tls_path(&args.dir);
+        certificates::make(&tls, &file, &args.nodes, &args.tls_names, runtime)?;
+    }
+    Ok(file)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::path::Path;
+
+    fn args(dir: &Path, coordinators: &[&str]) -> InitArgs {
+        InitArgs {
+            dir: dir.to_owned(),
+            coordinators: coordinators.iter().map(|entry| entry.parse().unwrap()).collect(),
+            nodes: vec!["a".parse().unwrap()],
+            tls: false,
+            tls_names: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn what_is_there_is_kept_and_another_cluster_refused() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("cluster");
+        let one = args(&path, &["coordinator-1@a=http://coordinator-1:7000"]);
+        let first = make(&one, &Runtime::real()).unwrap();
+        assert_eq!(first.coordinators[0].address(), "coordinator-1:7000");
+        let secret = std::fs::read(path.join("secret")).unwrap();
+        assert_eq!(make(&one, &Runtime::real()).unwrap(), first);
+        assert_eq!(std::fs::read(path.join("secret")).unwrap(), secret);
+        assert_ne!(std::fs::read(path.join("admin-token")).unwrap(), secret);
+        let other = args(&path, &["coordinator-1@a=http://elsewhere:7000"]);
+        let error = make(&other, &Runtime::real()).unwrap_err();
+        assert!(error.to_string().contains("names other coordinators"), "{error}");
+    }
+
+    #[test]
+    fn certificates_name_the_coordinator_s_host_and_are_added_for_new_nodes() {
+        use std::os::unix::fs::PermissionsExt as _;
+        let directory = tempfile::tempdir().unwrap();
+        let tls = directory.path().join("tls");
+        let mut args = args(directory.path(), &["coordinator-1@a=http://10.0.0.1:7000"]);
+        args.tls = true;
+        let file = make(&args, &Runtime::real()).unwrap();
+        let first = std::fs::read(tls.join("a/cert.pem")).unwrap();
+        let names = plinth_tls::CertificateInfo::all(&first).remove(0).names;
+        assert!(names.contains(&"10.0.0.1".to_owned()), "{names:?}");
+
+        args.nodes.push("b".parse().unwrap());
+        assert_eq!(make(&args, &Runtime::real()).unwrap(), file);
+        assert_eq!(std::fs::read(tls.join("a/cert.pem")).unwrap(), first);
+        assert_eq!(certificates::of_node(&tls, None), tls.join("a"));
+        assert_eq!(certificates::of_node(&tls.join("b"), args.nodes.first()), tls.join("b"));
+        for secret in ["ca-key.pem", "b/key.pem"] {
+            let mode = std::fs::metadata(tls.join(secret)).unwrap().permissions().mode();
+            assert_eq!(mode & 0o777, 0o600, "{secret}");
+        }
+    }
+
+    #[test]
+    fn nothing_is_made_for_a_cluster_that_cannot_be() {
+        let directory = tempfile::tempdir().unwrap();
+        let two = ["coordinator-1@a=http://a:1", "coordinator-1@b=http://b:1"];
+        let error = make(&args(directory.path(), &two), &Runtime::real()).unwrap_err();
+        assert!(format!("{error:#}").contains("names 2 coordinators"), "{error:#}");
+        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);
+        for wrong in ["coordinator-1@a", "coordinator@a=http://a:1", "=http://a:1"] {
+            let error = wrong.parse::<crate::files::cluster_file::CoordinatorEntry>().unwrap_err();
+            assert!(error.contains("coordinator-1@node-1=http://host:port"), "{error}");
+        }
+    }
+}

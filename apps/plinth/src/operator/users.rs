@@ -1,0 +1,199 @@
+//! `plinth users`: who may use the cluster.
+
+use std::collections::BTreeSet;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use plinth_api::users::{ListedUser, NewUser, UserRemoved, UserToken, Users};
+use plinth_runtime::Runtime;
+use plinth_system_config::{Amendment, Grant, Permission};
+use plinth_types::{Key, UserName};
+use reqwest::Method;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::issuers;
+use crate::cli::{AskArgs, GrantArgs, UserAction, UsersArgs};
+use crate::connection::request::{ANSWER, Refused, Sent, exchange, failed};
+use crate::output::listing;
+use crate::output::{FAILURE, USAGE, say};
+
+/// How long a change may take: the director waits until it is in storage.
+pub(crate) const CHANGE: Duration = Duration::from_secs(25);
+
+/// Shows users or changes one, and prints what became of it.
+pub(crate) fn users(args: &UsersArgs) -> ExitCode {
+    let done = match &args.action {
+        None => show(&args.ask),
+        Some(action) => act(&args.ask, action),
+    };
+    match done {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(refused) => failed(refused.into()),
+    }
+}
+
+fn show(args: &AskArgs) -> Result<(), Refused> {
+    let answer = exchange(args, "/v1/users", &Sent::Nothing, ANSWER)?;
+    if args.json {
+        say(&answer.document);
+        return Ok(());
+    }
+    let Users { users } = answer.read()?;
+    if users.is_empty() {
+        say(&"there are no users: anyone who reaches a gateway may read and write all keys");
+        return Ok(());
+    }
+    let rows = users.iter().map(|user| {
+        let or_none = |value: Option<String>| value.unwrap_or_else(|| "-".to_owned());
+        let rate = or_none(user.requests_per_second.map(|rate| format!("{rate}/s")));
+        let storage = or_none(user.storage_bytes.map(bytes));
+        [user.name.to_string(), grants(user), rate, storage, or_none(expiry(user))]
+    });
+    say(&listing(["user", "may", "limit", "storage", "expires"], rows));
+    Ok(())
+}
+
+/// What a user may do, for people.
+fn grants(user: &ListedUser) -> String {
+    let one = |grant: &Grant| match (grant.permission, grant.prefix.as_bytes()) {
+        (Permission::Administer, _) => "administer".to_owned(),
+        (permission, []) => format!("{} all", permission.as_str()),
+        (permission, _) => format!("{} {}*", permission.as_str(), grant.prefix),
+    };
+    let words: Vec<String> = user.grants.iter().map(one).collect();
+    if words.is_empty() { "nothing".to_owned() } else { words.join(", ") }
+}
+
+fn expiry(user: &ListedUser) -> Option<String> {
+    let left = user.expires_unix_ms?.checked_sub(Runtime::real().unix_ms());
+    let Some(minutes) = left.map(|ms| ms / 60_000) else { return Some("is over".to_owned()) };
+    Some(match minutes {
+        0..=119 => format!("in {minutes} min"),
+        120..=2_879 => format!("in {} h", minutes / 60),
+        _ => format!("in {} days", minutes / 1_440),
+    })
+}
+
+/// A size as people read it.
+fn bytes(bytes: u64) -> String {
+    let unit = [("TB", 1_000_000_000_000), ("GB", 1_000_000_000), ("MB", 1_000_000), ("kB", 1_000)];
+    let unit = unit.into_iter().find(|(_, unit)| bytes.is_multiple_of(*unit) && bytes > 0);
+    unit.map_or_else(|| format!("{bytes} B"), |(name, unit)| format!("{} {name}", bytes / unit))
+}
+
+fn act(args: &AskArgs, action: &UserAction) -> Result<(), Refused> {
+    match action {
+        UserAction::Add { name, grants, expires_in, rate, storage } => {
+            let expires = expires_in.map(|time| {
+                let ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+                Runtime::real().unix_ms().saturating_add(ms)
+            });
+            let new = NewUser {
+                name: name.clone(),
+                grants: granted(grants),
+                expires_unix_ms: expires,
+                requests_per_second: *rate,
+                storage_bytes: storage.filter(|bytes| *bytes > 0),
+            };
+            let added: UserToken = send(args, Method::POST, "/v1/users", &new)?;
+            told(args, &added)
+        }
+        UserAction::Token { name, keep_last } => {
+            let query = if *keep_last { "?keep_last=true" } else { "" };
+            let path = format!("/v1/users/{name}/token{query}");
+            told(args, &send(args, Method::POST, &path, &serde_json::json!({}))?)
+        }
+        UserAction::Grant { name, grants } => {
+            let amendment = Amendment { grant: wanted(grants)?, ..Amendment::default() };
+            amend(args, name, &amendment)
+        }
+        UserAction::Revoke { name, grants } => {
+            let amendment = Amendment { revoke: wanted(grants)?, ..Amendment::default() };
+            amend(args, name, &amendment)
+        }
+        UserAction::Limit { name, rate, storage } => {
+            let amendment = Amendment {
+                requests_per_second: *rate,
+                storage_bytes: *storage,
+                ..Amendment::default()
+            };
+            amend(args, name, &amendment)
+        }
+        UserAction::Remove { name } => {
+            let answer = exchange(args, &format!("/v1/users/{name}"), &Sent::Delete, CHANGE)?;
+            if let UserRemoved { warning: Some(warning) } = answer.read()? {
+                eprintln!("plinth: warning: {warning}");
+            }
+            if !args.json {
+                say(&format_args!("{name} is removed: its tokens count no more"));
+            }
+            Ok(())
+        }
+        UserAction::Issuer { action } => issuers::issuers(args, action.as_ref()),
+    }
+}
+
+/// The token alone to standard output, so that it can be written to a file; what goes with it beside.
+fn told(args: &AskArgs, added: &UserToken) -> Result<(), Refused> {
+    if args.json {
+        say(&serde_json::to_string(added).unwrap_or_default());
+        return Ok(());
+    }
+    let user = &added.user;
+    match &added.token {
+        Some(token) => {
+            eprintln!("plinth: {} may {}; its token is told this once:", user.name, grants(user));
+            say(token);
+        }
+        None => say(&format_args!("a client without a token may {}", grants(user))),
+    }
+    Ok(())
+}
+
+fn amend(args: &AskArgs, name: &UserName, amendment: &Amendment) -> Result<(), Refused> {
+    let user: ListedUser = send(args, Method::PATCH, &format!("/v1/users/{name}"), amendment)?;
+    if args.json {
+        say(&serde_json::to_string(&user).unwrap_or_default());
+    } else {
+        say(&format_args!("{name} may {}", grants(&user)));
+    }
+    Ok(())
+}
+
+pub(crate) fn send<T: DeserializeOwned>(
+    args: &AskArgs,
+    method: Method,
+    path: &str,
+    body: &impl Serialize,
+) -> Result<T, Refused> {
+    let body = serde_json::to_value(body)
+        .map_err(|error| Refused::new(FAILURE, format!("this can't be sent: {error}")))?;
+    // None of them depends on what the configuration is.
+    exchange(args, path, &Sent::Change { method: &method, tag: "*", body: &body }, CHANGE)?.read()
+}
+
+fn granted(args: &GrantArgs) -> BTreeSet<Grant> {
+    let with = |permission, prefixes: &[String]| -> Vec<Grant> {
+        let grant = |prefix: &String| Grant { permission, prefix: Key::from(prefix.as_str()) };
+        prefixes.iter().map(grant).collect()
+    };
+    let administer = args
+        .administer
+        .then(|| Grant { permission: Permission::Administer, prefix: Key::default() });
+    let keys = [
+        with(Permission::Read, &args.read),
+        with(Permission::Write, &args.write),
+        with(Permission::Watch, &args.watch),
+    ];
+    keys.into_iter().flatten().chain(administer).collect()
+}
+
+fn wanted(args: &GrantArgs) -> Result<BTreeSet<Grant>, Refused> {
+    let grants = granted(args);
+    if grants.is_empty() {
+        let words = "say what: --read, --write or --watch, each with =PREFIX or for all keys, or --administer";
+        return Err(Refused::new(USAGE, words.to_owned()));
+    }
+    Ok(grants)
+}
