@@ -199,6 +199,7 @@ impl Journal {
 
     /// Goes on behind the last whole record of the newest segment. Answers whether its end was torn.
     fn take_up(&mut self, newest: Loaded) -> Result<bool, JournalError> {
+        newest.rewrite_unconfirmed()?;
         let Loaded { header, segment, scan, .. } = newest;
         self.segments.insert(header.number, segment);
         (self.offset, self.sequence) = (scan.offset, scan.sequence);
@@ -494,6 +495,23 @@ struct Loaded {
 }
 
 impl Loaded {
+    /// Writes the records again that no later one confirms as synced.
+    ///
+    /// After a failed `fdatasync`, Linux marks the pages clean although they never reached the disk. They read back
+    /// from the page cache, and another sync succeeds without writing them. Only a new write makes them dirty again.
+    fn rewrite_unconfirmed(&self) -> Result<(), JournalError> {
+        let records = &self.scan.records;
+        let confirmed = records.iter().map(|record| record.header.synced).max().unwrap_or(0);
+        let Some(first) = records.iter().find(|record| record.header.sequence >= confirmed) else {
+            return Ok(());
+        };
+        let from = first.offset - format::RECORD_HEADER;
+        let tail = self.bytes.get(from as usize..self.scan.offset as usize).unwrap_or_default();
+        let written = self.segment.file.write_at(from, tail);
+        written
+            .map_err(|source| JournalError::Io { file: segment_name(self.header.number), source })
+    }
+
     fn show(
         &self,
         entry: &mut impl FnMut(Entry<'_>) -> Result<(), String>,

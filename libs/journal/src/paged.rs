@@ -17,6 +17,9 @@ struct Content {
     bytes: Vec<u8>,
     /// What the pages held since the last sync, the synced content first.
     unsynced: BTreeMap<usize, Vec<Vec<u8>>>,
+    /// The disk's content of pages that a failed sync left clean in the cache without writing them.
+    stale: BTreeMap<usize, Vec<u8>>,
+    fails_next_sync: bool,
 }
 
 #[derive(Default)]
@@ -61,6 +64,9 @@ impl PagedFiles {
         let synced = |file: &Arc<PagedFile>| {
             let content = file.lock();
             let mut bytes = content.bytes.clone();
+            for (page, on_disk) in &content.stale {
+                put_page(&mut bytes, *page, on_disk);
+            }
             for (page, versions) in &content.unsynced {
                 if let Some(synced) = versions.first() {
                     put_page(&mut bytes, *page, synced);
@@ -82,6 +88,9 @@ impl PagedFiles {
         }
         for file in directory.files.values() {
             let mut content = file.lock();
+            for (page, on_disk) in std::mem::take(&mut content.stale) {
+                put_page(&mut content.bytes, page, &on_disk);
+            }
             for (page, versions) in std::mem::take(&mut content.unsynced) {
                 let newest = page_of(&content.bytes, page).to_vec();
                 // Mostly a page is written as a whole.
@@ -105,6 +114,12 @@ impl PagedFiles {
         file.is_some_and(|file| {
             file.lock().bytes.get_mut(offset).map(|byte| *byte ^= bits).is_some()
         })
+    }
+
+    /// Makes the next sync of each file fail as it does on Linux: the unsynced pages stay readable, but later syncs
+    /// skip them unless they are written again.
+    pub fn fail_next_sync(&self) {
+        self.lock().files.values().for_each(|file| file.lock().fails_next_sync = true);
     }
 
     /// Whether no more room can be had for new files.
@@ -172,13 +187,14 @@ impl File for PagedFile {
     fn write_at(&self, offset: u32, written: &[u8]) -> io::Result<()> {
         let (begin, end) = (offset as usize, offset as usize + written.len());
         let mut content = self.lock();
-        let Content { bytes, unsynced } = &mut *content;
+        let Content { bytes, unsynced, stale, .. } = &mut *content;
         let target = bytes.get(begin..end).ok_or(ErrorKind::StorageFull)?;
-        if target == written {
+        if target == written && stale.is_empty() {
             return Ok(());
         }
         for page in begin / PAGE..end.div_ceil(PAGE) {
             let versions = unsynced.entry(page).or_default();
+            versions.extend(stale.remove(&page));
             if versions.len() < VERSIONS {
                 versions.push(page_of(bytes, page).to_vec());
             }
@@ -188,8 +204,15 @@ impl File for PagedFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.lock().unsynced.clear();
-        Ok(())
+        let mut content = self.lock();
+        let unsynced = std::mem::take(&mut content.unsynced);
+        if !std::mem::take(&mut content.fails_next_sync) {
+            return Ok(());
+        }
+        for (page, versions) in unsynced {
+            content.stale.extend(versions.into_iter().next().map(|on_disk| (page, on_disk)));
+        }
+        Err(io::Error::other("the sync failed"))
     }
 }
 

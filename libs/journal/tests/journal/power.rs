@@ -136,3 +136,23 @@ proptest! {
         run(steps);
     }
 }
+
+#[test]
+fn entries_read_back_after_a_failed_sync_survive_a_power_cut() {
+    let files = PagedFiles::default();
+    let (mut journal, ..) = open(&files).unwrap();
+    let entries = [entry(1, 100), entry(2, 9_000), entry(3, 100)];
+    journal.append(&[&entries[0]]).unwrap();
+    journal.sync().unwrap();
+    journal.append(&[&entries[1]]).unwrap();
+    files.fail_next_sync();
+    journal.sync().unwrap_err();
+
+    // The restarted process finds the entry in the page cache, and builds on it.
+    let (mut journal, _, found) = open(&files).unwrap();
+    assert_eq!(found, entries[..2]);
+    journal.append(&[&entries[2]]).unwrap();
+    journal.sync().unwrap();
+    files.lose_power(&mut || 0);
+    assert_eq!(open(&files).unwrap().2, entries);
+}
