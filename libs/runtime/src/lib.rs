@@ -13,6 +13,8 @@ use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
+use tokio::task::JoinError;
+
 pub use neighbours::{Listed, Neighbours};
 pub use network::{Accept, Io, Listener, Network, Stream};
 pub use scope::{Scope, ScopeGuard, TaskFailure};
@@ -185,6 +187,20 @@ impl Runtime {
     #[must_use]
     pub fn network(&self) -> &dyn Network {
         &*self.network
+    }
+
+    /// Runs work that may wait for a disk on another thread. A simulation has only one, and its disks do not block,
+    /// so there the work runs in place.
+    pub async fn unblock<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        if !self.is_real {
+            return work();
+        }
+        match tokio::task::spawn_blocking(work).await.map_err(JoinError::try_into_panic) {
+            Ok(output) => output,
+            Err(Ok(panic)) => std::panic::resume_unwind(panic),
+            // The process is exiting.
+            Err(Err(_)) => std::future::pending().await,
+        }
     }
 
     /// A rare path is taken, of this name: `<service>.<what>`.

@@ -135,12 +135,16 @@ struct HeldLock(#[expect(dead_code, reason = "held for its drop")] File);
 
 impl DirectoryLock for HeldLock {}
 
-/// Makes durable what the files of this ending in a directory hold.
+/// Syncs the files with this ending, and drops them from the page cache. Pages whose earlier sync failed are cached but
+/// not on the disk, and must not be read back as if they were.
 pub(crate) fn sync_files(directory: &Path, ending: &str) -> Result<(), StoreError> {
     for name in list(directory)?.iter().filter(|name| name.ends_with(ending)) {
         let path = directory.join(name);
         File::open(&path)
-            .and_then(|file| file.sync_data())
+            .and_then(|file| {
+                file.sync_data()?;
+                Ok(rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?)
+            })
             .map_err(|error| failed(&path, &error))?;
     }
     Ok(())

@@ -12,6 +12,7 @@ mod files;
 mod log_file;
 mod mark;
 mod options;
+mod reader;
 mod row_cache;
 mod statistics;
 mod store;

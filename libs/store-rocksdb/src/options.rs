@@ -8,6 +8,7 @@ use std::path::Path;
 
 use plinth_store::{StoreError, Table};
 use rocksdb::{Cache, ColumnFamilyDescriptor, DEFAULT_COLUMN_FAMILY_NAME, Env, Options};
+use rustix::process::{Resource, getrlimit};
 
 use crate::files;
 use crate::row_cache::RowCache;
@@ -15,6 +16,8 @@ use crate::store::classify;
 
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
+/// Enough for 2 TB in table files of 64 MiB.
+const MOST_OPEN_FILES: i32 = 32_768;
 /// The directory of the options file, and its name, below the store's directory.
 const DIRECTORY: &str = "plinth-options";
 const FILE: &str = "OPTIONS-000001";
@@ -45,6 +48,24 @@ impl Default for RocksOptions {
             log_limit: 64 * MIB as u64,
             open_files: 256,
             segment_size: 16 * MIB as u32,
+        }
+    }
+}
+
+impl RocksOptions {
+    /// Returns the limits for an engine that may use about `bytes` of memory.
+    #[must_use]
+    pub fn with_memory(bytes: usize) -> RocksOptions {
+        let least = RocksOptions::default();
+        let row_cache = (bytes / 8).max(8 * MIB);
+        // Table files stay open, because opening one costs several reads. Half of the descriptors are left for sockets.
+        let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        let open_files = i32::try_from(descriptors / 2).unwrap_or(i32::MAX);
+        RocksOptions {
+            block_cache: bytes.saturating_sub(row_cache + 3 * least.write_buffer).max(16 * MIB),
+            row_cache: row_cache as u64,
+            open_files: open_files.clamp(least.open_files, MOST_OPEN_FILES),
+            ..least
         }
     }
 }
@@ -170,6 +191,11 @@ impl Tuning {
   level0_stop_writes_trigger=32
   soft_pending_compaction_bytes_limit={COMPACTION_STOP}
   hard_pending_compaction_bytes_limit={COMPACTION_STOP}
+  # Level sizes follow from the last level, which bounds dead rows to about a tenth of the data at any size.
+  level_compaction_dynamic_level_bytes=true
+  # Most lookups are for keys that were not written lately. The filter saves them the search of the memtable.
+  memtable_prefix_bloom_size_ratio=0.02
+  memtable_whole_key_filtering=true
   # The newest levels are rewritten soon; compressing them is wasted work.
   compression_per_level=kNoCompression:kNoCompression:kLZ4Compression:kLZ4Compression:kLZ4Compression:\
 kLZ4Compression:kLZ4Compression
@@ -186,10 +212,17 @@ deletion_ratio=0.5;}}}}
 /// Bytes that wait to be compacted at which writes stop.
 const COMPACTION_STOP: usize = 64 << 30;
 
+/// Indexes and filters are split into blocks of 4 KiB. Whole ones grow with their file until the cache cannot hold
+/// them, and then every lookup reads megabytes. Only their small top levels stay in memory.
 const BLOCKS: &str = "\
-  block_size=16384
+  block_size=4096
   filter_policy=bloomfilter:10:false
+  index_type=kTwoLevelIndexSearch
+  partition_filters=true
+  metadata_block_size=4096
   cache_index_and_filter_blocks=true
+  cache_index_and_filter_blocks_with_high_priority=true
+  pin_top_level_index_and_filter=true
   pin_l0_filter_and_index_blocks_in_cache=true
   format_version=5
 ";

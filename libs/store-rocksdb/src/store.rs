@@ -8,16 +8,17 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use plinth_store::{
-    Batch, Change, Direction, DirectoryLock, Durability, GroupCommit, Rows, Store, StoreError,
-    Table,
+    Batch, Change, Direction, DirectoryLock, Durability, GroupCommit, Reader, Rows, Store,
+    StoreError, Table,
 };
-use rocksdb::{ColumnFamily, DB, DEFAULT_COLUMN_FAMILY_NAME, ErrorKind, ReadOptions};
+use rocksdb::{ColumnFamily, DB, DEFAULT_COLUMN_FAMILY_NAME, ErrorKind};
 
 use crate::compaction::Compactor;
 use crate::files::{self, STORE_LOCK};
 use crate::log_file::{self, WRITE_AHEAD_LOG};
 use crate::mark::Mark;
 use crate::options::Tuning;
+use crate::reader::{RocksReader, Tier};
 use crate::row_cache::RowCache;
 use crate::writer::Writer;
 
@@ -86,7 +87,7 @@ impl Engine {
         StoreError::Io { path: self.directory.clone(), detail }
     }
 
-    fn error(&self, error: rocksdb::Error) -> StoreError {
+    pub(crate) fn error(&self, error: rocksdb::Error) -> StoreError {
         classify(&self.directory, error)
     }
 }
@@ -96,6 +97,8 @@ pub(crate) struct RocksStore {
     // The writer goes first, then the compactor: they end their threads, which hold the engine too.
     writer: GroupCommit,
     _compactor: Compactor,
+    disk: RocksReader,
+    cache: RocksReader,
     engine: Arc<Engine>,
     _lock: Box<dyn DirectoryLock>,
 }
@@ -143,7 +146,9 @@ impl RocksStore {
         let (engine_of_writer, deletions) = (Arc::clone(&engine), compactor.deletions());
         let writer = Writer { engine: engine_of_writer, mark, deletions };
         let writer = GroupCommit::start(Arc::new(writer))?;
-        Ok((RocksStore { writer, _compactor: compactor, engine, _lock: lock }, lost))
+        let disk = RocksReader::new(Arc::clone(&engine), Tier::Disk)?;
+        let cache = RocksReader::new(Arc::clone(&engine), Tier::Cache)?;
+        Ok((RocksStore { writer, _compactor: compactor, disk, cache, engine, _lock: lock }, lost))
     }
 
     fn accepts(&self, batch: &Batch) -> Result<(), StoreError> {
@@ -158,14 +163,9 @@ impl RocksStore {
     }
 }
 
-impl Store for RocksStore {
+impl Reader for RocksStore {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        self.engine.check()?;
-        self.engine.rows.get(table, key, || {
-            let value = self.engine.db.get_pinned_cf(self.engine.table(table)?, key);
-            let value = value.map_err(|error| self.engine.error(error))?;
-            Ok(value.map(|value| Bytes::copy_from_slice(&value)))
-        })
+        self.disk.get(table, key)
     }
 
     fn scan(
@@ -176,34 +176,13 @@ impl Store for RocksStore {
         direction: Direction,
         limit: usize,
     ) -> Result<Rows, StoreError> {
-        self.engine.check()?;
-        let family = self.engine.table(table)?;
-        let mut rows = Rows::new();
-        if limit == 0 || to.is_some_and(|to| from >= to) {
-            return Ok(rows);
-        }
-        let mut options = ReadOptions::default();
-        options.set_iterate_lower_bound(from);
-        if let Some(to) = to {
-            options.set_iterate_upper_bound(to);
-        }
-        let mut cursor = self.engine.db.raw_iterator_cf_opt(family, options);
-        match direction {
-            Direction::Forward => cursor.seek_to_first(),
-            Direction::Reverse => cursor.seek_to_last(),
-        }
-        while let Some((key, value)) = cursor.item() {
-            rows.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
-            if rows.len() == limit {
-                return Ok(rows);
-            }
-            match direction {
-                Direction::Forward => cursor.next(),
-                Direction::Reverse => cursor.prev(),
-            }
-        }
-        cursor.status().map_err(|error| self.engine.error(error))?;
-        Ok(rows)
+        self.disk.scan(table, from, to, direction, limit)
+    }
+}
+
+impl Store for RocksStore {
+    fn cache(&self) -> &dyn Reader {
+        &self.cache
     }
 
     fn row_groups(&self, table: Table) -> Result<Vec<plinth_store::RowGroup>, StoreError> {

@@ -1,12 +1,11 @@
 //! The thread that writes to a store. It takes all that is queued, writes it as one and, if any of
 //! it asked, syncs it once; meanwhile the next group collects. So a lone write waits for no timer
-//! and a thousand at once share one sync. While the thread has nothing to do, a caller may write in its place.
+//! and a thousand at once share one sync.
 
 use std::collections::VecDeque;
 use std::mem;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -17,9 +16,6 @@ use crate::{Batch, Change, Durability, StoreError};
 /// A group takes no further batch once it holds this many bytes, so that a single write is never
 /// behind more than one long one.
 const GROUP_BYTES: usize = 8 << 20;
-
-/// How long after an inline write the thread tidies up. It does so once for all that come within this time.
-const TIDY_DELAY: Duration = Duration::from_millis(20);
 
 /// What a group is written to.
 pub trait Engine: Send + Sync + 'static {
@@ -48,10 +44,6 @@ struct Job {
 struct Queue {
     jobs: VecDeque<Job>,
     closed: bool,
-    /// Whether the thread uses the engine.
-    is_busy: bool,
-    /// Whether an inline write was made since the thread last tidied up.
-    is_untidy: bool,
 }
 
 #[derive(Default)]
@@ -70,19 +62,14 @@ impl Shared {
         self.lock().jobs.is_empty()
     }
 
-    /// The next group, in order: an empty one if it is only time to tidy up, and none when the queue is closed and empty.
+    /// Waits for the next group. Returns `None` once the queue is closed and empty.
     fn next_group(&self) -> Option<Vec<Job>> {
         let is_quiet = |queue: &mut Queue| queue.jobs.is_empty() && !queue.closed;
-        let mut queue = self.lock();
-        queue.is_busy = false;
-        let queue = self.changed.wait_while(queue, |queue| is_quiet(queue) && !queue.is_untidy);
-        let queue = queue.unwrap_or_else(PoisonError::into_inner);
-        let waited = self.changed.wait_timeout_while(queue, TIDY_DELAY, is_quiet);
-        let (mut queue, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        if !mem::take(&mut queue.is_untidy) && queue.jobs.is_empty() {
+        let queue = self.changed.wait_while(self.lock(), is_quiet);
+        let mut queue = queue.unwrap_or_else(PoisonError::into_inner);
+        if queue.jobs.is_empty() {
             return None;
         }
-        queue.is_busy = true;
         let mut bytes = 0;
         let fitting = queue.jobs.iter().take_while(|job| {
             let before = bytes;
@@ -122,22 +109,6 @@ impl GroupCommit {
             detail: format!("its writer can't be started: {error}"),
         })?;
         Ok(GroupCommit { shared, thread: Some(thread), engine })
-    }
-
-    /// Writes a batch on this thread, and blocks. None, with nothing done, if earlier writes are queued or under way.
-    pub fn try_inline(&self, batch: &Batch, durability: Durability) -> Option<Outcome> {
-        // Held throughout, so that the engine has one user and writes keep their order.
-        let mut queue = self.shared.lock();
-        if queue.closed || queue.is_busy || !queue.jobs.is_empty() {
-            return None;
-        }
-        let outcome = self.engine.write(&[batch], durability == Durability::Synced);
-        let was_untidy = mem::replace(&mut queue.is_untidy, true);
-        drop(queue);
-        if !was_untidy {
-            self.shared.changed.notify_one();
-        }
-        Some(outcome)
     }
 
     /// Queues a batch; the call does, not the first poll.
@@ -192,70 +163,11 @@ fn run(far_end: &FarEnd, engine: &impl Engine) {
     while let Some(jobs) = far_end.0.next_group() {
         let batches: Vec<&Batch> = jobs.iter().map(|job| &job.batch).collect();
         let is_synced = jobs.iter().any(|job| job.durability == Durability::Synced);
-        let outcome = if jobs.is_empty() { Ok(()) } else { engine.write(&batches, is_synced) };
+        let outcome = engine.write(&batches, is_synced);
         for job in jobs {
             // Nobody may be waiting any more.
             let _ = job.done.send(outcome.clone());
         }
         engine.tidy(far_end.0.is_idle());
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::mpsc::{Receiver, Sender, channel};
-
-    use super::*;
-
-    const WITHIN: Duration = Duration::from_secs(20);
-
-    /// Tells what it does. Each write waits for a permit.
-    struct Gated {
-        events: Sender<&'static str>,
-        permits: Mutex<Receiver<()>>,
-    }
-
-    impl Engine for Gated {
-        fn write(&self, _: &[&Batch], is_synced: bool) -> Outcome {
-            self.events.send(if is_synced { "sync" } else { "write" }).unwrap();
-            self.permits.lock().unwrap().recv_timeout(WITHIN).unwrap();
-            Ok(())
-        }
-
-        fn tidy(&self, _: bool) {
-            self.events.send("tidy").unwrap();
-        }
-
-        fn directory(&self) -> &str {
-            "test"
-        }
-    }
-
-    fn start() -> (Receiver<&'static str>, Sender<()>, GroupCommit) {
-        let ((events, seen), (permit, permits)) = (channel(), channel());
-        (
-            seen,
-            permit,
-            GroupCommit::start(Arc::new(Gated { events, permits: Mutex::new(permits) })).unwrap(),
-        )
-    }
-
-    #[test]
-    fn an_inline_write_is_synced_when_it_returns_and_tidied_later() {
-        let (seen, permit, writer) = start();
-        permit.send(()).unwrap();
-        writer.try_inline(&Batch::new(), Durability::Synced).unwrap().unwrap();
-        assert_eq!(seen.try_recv(), Ok("sync"));
-        assert_eq!(seen.recv_timeout(WITHIN), Ok("tidy"));
-    }
-
-    #[test]
-    fn an_inline_write_overtakes_no_other() {
-        let (seen, permit, writer) = start();
-        drop(writer.write(Batch::new(), Durability::Buffered));
-        assert!(writer.try_inline(&Batch::new(), Durability::Synced).is_none());
-        assert_eq!(seen.recv_timeout(WITHIN), Ok("write"));
-        assert!(writer.try_inline(&Batch::new(), Durability::Synced).is_none());
-        permit.send(()).unwrap();
     }
 }

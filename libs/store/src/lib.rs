@@ -47,6 +47,9 @@ pub enum StoreError {
         /// The directory.
         path: String,
     },
+    /// A read that was told not to wait needs the disk.
+    #[error("the row is not cached")]
+    NotCached,
     /// Any other refusal of the disk. After a failed write or sync nothing more is accepted.
     #[error("{path}: {detail}")]
     Io {
@@ -167,8 +170,8 @@ pub struct RowGroup {
     pub deletions: u64,
 }
 
-/// An ordered key-value store with tables, in one directory, held by one process.
-pub trait Store: Send + Sync {
+/// Reads the tables of a store.
+pub trait Reader {
     /// The value of a key.
     ///
     /// # Errors
@@ -187,6 +190,12 @@ pub trait Store: Send + Sync {
         direction: Direction,
         limit: usize,
     ) -> Result<Rows, StoreError>;
+}
+
+/// An ordered key-value store with tables, in one directory, held by one process. Its reads may wait for the disk.
+pub trait Store: Reader + Send + Sync {
+    /// Returns a reader that never waits for the disk, and fails with [`StoreError::NotCached`] instead.
+    fn cache(&self) -> &dyn Reader;
 
     /// Returns approximate row counts without scanning the table; empty if the engine keeps none. May block.
     ///
@@ -204,15 +213,6 @@ pub trait Store: Send + Sync {
         batch: Batch,
         durability: Durability,
     ) -> BoxFuture<'static, Result<(), StoreError>>;
-
-    /// The same, but the call itself may write and sync, and so block, if no other write is under way.
-    fn write_inline(
-        &self,
-        batch: Batch,
-        durability: Durability,
-    ) -> BoxFuture<'static, Result<(), StoreError>> {
-        self.write(batch, durability)
-    }
 }
 
 /// The refusal of a table that was not named when the store was opened.

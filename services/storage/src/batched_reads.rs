@@ -1,7 +1,5 @@
 //! Reads for several readers in one request: each is answered as if it were asked for alone.
 
-use std::time::Duration;
-
 use futures::future::join_all;
 use plinth_api::storage::{
     KeysAnswer, KeysRead, READ_BATCH_KEYS, ReadBatch, ReadBatchAnswer, ReadRequest,
@@ -9,14 +7,9 @@ use plinth_api::storage::{
 use plinth_api::{ErrorCode, Problem};
 use plinth_service::{Answer, Failure, Json};
 use plinth_types::Version;
-use tokio::time::{Instant, timeout_at};
 
 use crate::driver::Command;
 use crate::http::Handle;
-
-/// How long a batch waits for versions that have not arrived. It holds up those of its readers who
-/// need not wait: a reader that must wait longer asks again, alone.
-const WAIT: Duration = Duration::from_millis(20);
 
 /// Answers a batch.
 ///
@@ -30,19 +23,13 @@ pub(crate) async fn read(handle: &Handle, batch: ReadBatch) -> Answer<ReadBatchA
         let failure = Failure::new(ErrorCode::LimitExceeded, detail);
         return Err(failure.with("limit", READ_BATCH_KEYS).with("actual", asked));
     }
-    let deadline = Instant::now() + WAIT;
     let answers = reads.into_iter().map(async |KeysRead { version, newest, keys }| {
         let request = ReadRequest { epoch, version, newest, keys, ranges: Vec::new() };
-        let read = handle.ask(|reply| Command::Read(request, reply));
-        match timeout_at(deadline, read).await {
-            Ok(Ok(answer)) => {
+        match handle.ask(|reply| Command::BatchedRead(request, reply)).await {
+            Ok(answer) => {
                 KeysAnswer { version: answer.version, values: answer.values, problem: None }
             }
-            Ok(Err(Failure(problem))) => refused(version, *problem),
-            Err(_) => {
-                let detail = format!("version {version} has not arrived yet: ask for it alone");
-                refused(version, Problem::new(ErrorCode::FutureVersion, detail))
-            }
+            Err(Failure(problem)) => refused(version, *problem),
         }
     });
     Ok(Json(ReadBatchAnswer { reads: join_all(answers).await }))

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use plinth_api::check::{Checkpoint, Checksum, ChecksumRequest, Estimate, EstimateRequest};
+use plinth_runtime::Runtime;
 use plinth_service::{Answer, Failure, Json, Reply};
 use plinth_store::Store;
 
@@ -19,8 +20,8 @@ use crate::http::Handle;
 /// A request for state that the driver owns.
 pub(crate) enum CheckCommand {
     Checkpoint(Box<Checkpoint>, Reply<Checkpoint>),
-    /// Returns the store, and whether calls to it really block. They do not in a simulation.
-    Store(Reply<(Arc<dyn Store>, bool)>),
+    /// Returns the store, and the runtime on which to wait for it.
+    Store(Reply<(Arc<dyn Store>, Runtime)>),
 }
 
 impl CheckCommand {
@@ -31,7 +32,7 @@ impl CheckCommand {
         }
     }
 
-    pub(crate) fn execute(self, saved: &mut Checkpoint, store: &Arc<dyn Store>, blocks: bool) {
+    pub(crate) fn execute(self, saved: &mut Checkpoint, store: &Arc<dyn Store>, runtime: &Runtime) {
         match self {
             CheckCommand::Checkpoint(offered, reply) => {
                 if (offered.epoch, offered.sequence) > (saved.epoch, saved.sequence) {
@@ -39,7 +40,9 @@ impl CheckCommand {
                 }
                 let _ = reply.send(Ok(saved.clone()));
             }
-            CheckCommand::Store(reply) => drop(reply.send(Ok((Arc::clone(store), blocks)))),
+            CheckCommand::Store(reply) => {
+                drop(reply.send(Ok((Arc::clone(store), runtime.clone()))))
+            }
         }
     }
 }

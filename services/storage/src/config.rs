@@ -79,7 +79,8 @@ impl Default for Limits {
             pull_wait: Duration::from_secs(1),
             pull_pause: Duration::from_millis(25),
             pop_pause: Duration::from_millis(400),
-            pull_bytes: 4 << 20,
+            // Applying more at once would hold up reads.
+            pull_bytes: 1 << 20,
             peer_timeout: Duration::from_secs(1),
             page_bytes: 1 << 20,
             pages: 64,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use plinth_api::storage::{KeyValue, Page, PageRequest};
-use plinth_store::{Direction, Store};
+use plinth_store::{Direction, Reader};
 use plinth_types::{Key, KeyRange, StoreId, Tag, Value};
 
 use crate::config::Limits;
@@ -13,19 +13,38 @@ use crate::refusal::Refusal;
 use crate::stream::Stream;
 use crate::window::{Base as _, SCAN};
 
-/// Reads a page. Only where no write of the tag is under way: all of it is then as of the durable
-/// version, and that is known to be committed.
+/// A page that may be read now.
+pub struct PageRead {
+    /// The page without its rows.
+    page: Page,
+    limit: usize,
+}
+
+impl PageRead {
+    /// Reads the rows. Blocks. No write of the tag may begin until this returns.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn read(self, store: &dyn Reader) -> Result<Page, Refusal> {
+        let PageRead { mut page, limit } = self;
+        (page.items, page.range.to) = rows(store, page.tag, &page.range, limit)?;
+        page.checksum = checksum(&page);
+        Ok(page)
+    }
+}
+
+/// Prepares the read of a page. No write of the tag may be in flight, so that the whole page is as of the durable
+/// version, which is known to be committed.
 ///
 /// # Errors
-/// It is asked of another directory, there is no whole copy of the keys here, or the disk fails.
+/// It is asked of another directory, or there is no whole copy of the keys here.
 /// [`Refusal::Future`] may pass: the version is not durable yet, or a write is under way.
 pub fn page(
     here: StoreId,
     streams: &BTreeMap<Tag, Stream>,
-    store: &dyn Store,
     request: &PageRequest,
     limits: Limits,
-) -> Result<Page, Refusal> {
+) -> Result<PageRead, Refusal> {
     let PageRequest { source, newcomer, tag, range, at_least, limit_bytes, .. } = request;
     if *source != here {
         return Err(Refusal::OtherStore { asked: *source, here });
@@ -41,24 +60,22 @@ pub fn page(
         return Err(Refusal::Future { asked: *at_least, at: durable.version });
     }
     let limit = usize::try_from(*limit_bytes).unwrap_or(usize::MAX).min(limits.page_bytes);
-    let (items, end) = rows(store, *tag, range, limit)?;
-    let mut page = Page {
+    let page = Page {
         source: here,
         newcomer: *newcomer,
         tag: *tag,
         version: durable.version,
         epoch: durable.epoch,
-        range: KeyRange { from: range.from.clone(), to: end },
-        items,
+        range: range.clone(),
+        items: Vec::new(),
         checksum: 0,
     };
-    page.checksum = checksum(&page);
-    Ok(page)
+    Ok(PageRead { page, limit })
 }
 
 /// The rows of a range up to about `limit` bytes, at least one, and where they end.
 fn rows(
-    store: &dyn Store,
+    store: &dyn Reader,
     tag: Tag,
     range: &KeyRange,
     limit: usize,

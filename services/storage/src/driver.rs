@@ -3,6 +3,7 @@
 
 mod assignment;
 mod copies;
+mod disk_reads;
 mod followers;
 mod log_stream;
 mod persistence;
@@ -32,6 +33,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use self::copies::{PageWrite, WaitingPage};
+use self::disk_reads::DiskRead;
 use self::followers::Follower;
 use self::pull_pauses::Pause;
 use crate::check::CheckCommand;
@@ -39,6 +41,7 @@ use crate::config::Limits;
 use crate::copy_client::Fetched;
 use crate::log_client::{Next, Pulled, Task};
 use crate::meters::Meters;
+use crate::prefetch::{Fetcher, Prefetched};
 use crate::records::{self, Found};
 use crate::refusal::{Breach, Refusal};
 use crate::stream::Stream;
@@ -57,6 +60,9 @@ const SLOW_FLUSH: Duration = Duration::from_millis(200);
 /// The longest that a question for the configuration may wait.
 const LONGEST_WAIT: Duration = Duration::from_secs(30);
 
+/// How long a read of a batch waits for its version. After that its client retries it alone.
+const BATCH_WAIT: Duration = Duration::from_millis(20);
+
 /// A watch and where its answer goes.
 type Watch = (WatchRequest, Reply<WatchAnswer>);
 
@@ -64,6 +70,8 @@ type Watch = (WatchRequest, Reply<WatchAnswer>);
 pub(crate) enum Command {
     Assign(Assignment, Reply<Nothing>),
     Read(ReadRequest, Reply<ReadAnswer>),
+    /// A read that waits for its version only briefly, because others are answered together with it.
+    BatchedRead(ReadRequest, Reply<ReadAnswer>),
     Size(SizeRequest, Reply<Size>),
     Watch(WatchRequest, Reply<WatchAnswer>),
     Changes(ChangesRequest, Reply<ChangesAnswer>),
@@ -99,7 +107,9 @@ impl Command {
         let failure = || Failure::from(Refusal::Starting(reason));
         match self {
             Command::Assign(_, reply) | Command::Keep(_, reply) => drop(reply.send(Err(failure()))),
-            Command::Read(_, reply) => drop(reply.send(Err(failure()))),
+            Command::Read(_, reply) | Command::BatchedRead(_, reply) => {
+                drop(reply.send(Err(failure())))
+            }
             Command::Size(_, reply) => drop(reply.send(Err(failure()))),
             Command::Watch(_, reply) => drop(reply.send(Err(failure()))),
             Command::Changes(_, reply) => drop(reply.send(Err(failure()))),
@@ -165,6 +175,10 @@ pub(crate) struct Driver {
     /// older one than it has confirmed.
     lost: Option<String>,
     writes: FuturesUnordered<BoxFuture<'static, Written>>,
+    fetcher: Fetcher,
+    disk_reads: FuturesUnordered<BoxFuture<'static, DiskRead>>,
+    /// The tag of each page that is being read for a newcomer. These tags are not flushed meanwhile.
+    paging: Vec<Tag>,
     /// When each tag that has something to make durable is to do so.
     due: BTreeMap<Tag, Instant>,
     reads: Waiting<(ReadRequest, Reply<ReadAnswer>)>,
@@ -204,6 +218,9 @@ impl Driver {
         let copies = copies.into_iter().map(|(tag, copy)| (tag, Stream::copied(tag, copy)));
         Driver {
             service: context.service().to_string(),
+            fetcher: Fetcher::new(context.runtime().clone(), Arc::clone(&store)),
+            disk_reads: FuturesUnordered::new(),
+            paging: Vec::new(),
             meters,
             context,
             limits,
@@ -248,7 +265,11 @@ impl Driver {
             // Questions for the configuration are not answered while it is being written.
             let writing = self.streams.get(&Tag::SYSTEM).is_some_and(Stream::is_writing);
             let deadlines = [
-                self.due.values().min().copied(),
+                self.due
+                    .iter()
+                    .filter(|(tag, _)| !self.paging.contains(tag))
+                    .map(|(_, due)| *due)
+                    .min(),
                 self.reads.deadline(),
                 self.watches.deadline(),
                 self.early_watches.deadline(),
@@ -261,6 +282,7 @@ impl Driver {
             let step = tokio::select! {
                 biased;
                 Some(written) = self.writes.next() => self.written(written),
+                Some(read) = self.disk_reads.next() => self.resume(read),
                 () = tokio::time::sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
                     self.expire();
                     self.flush()
@@ -287,9 +309,12 @@ impl Driver {
                 self.note_read(&request, now);
                 self.read(request, reply, now + self.limits.read_wait);
             }
-            Command::Size(request, reply) => {
-                let _ = reply.send(self.size(request).map_err(Failure::from));
+            Command::BatchedRead(request, reply) => {
+                let now = Instant::now();
+                self.note_read(&request, now);
+                self.read(request, reply, now + BATCH_WAIT.min(self.limits.read_wait));
             }
+            Command::Size(request, reply) => self.size(request, reply, Prefetched::default()),
             Command::Watch(request, reply) => {
                 let wait = Duration::from_millis(request.wait_ms).min(LONGEST_WAIT);
                 self.watch((request, reply), Instant::now() + wait);
@@ -298,11 +323,7 @@ impl Driver {
             Command::ShardConfig(query, reply) => self.shard_config(query, reply),
             Command::Keep(request, reply) => self.keep(*request, reply),
             Command::Check(command) => {
-                command.execute(
-                    &mut self.checkpoint,
-                    &self.store,
-                    self.context.runtime().is_real(),
-                );
+                command.execute(&mut self.checkpoint, &self.store, self.context.runtime());
             }
             Command::Kept(reply) => {
                 let _ = reply.send(records::kept(self.kept.as_ref(), self.damage.as_deref()));
@@ -349,7 +370,7 @@ impl Driver {
             self.read(request, reply, now);
         }
         let unchanged = [self.watches.take_expired(now), self.early_watches.take_expired(now)];
-        unchanged.into_iter().flatten().for_each(|watch| self.unchanged(watch));
+        unchanged.into_iter().flatten().for_each(|watch| self.watch(watch, now));
         if self.followers_due().is_some_and(|due| due <= now) {
             self.tell_followers();
         }

@@ -42,6 +42,8 @@ mod http;
 mod log_client;
 mod meters;
 mod mutations;
+mod pins;
+mod prefetch;
 mod reads;
 pub mod records;
 mod refusal;

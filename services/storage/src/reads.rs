@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use plinth_api::storage::{RangeAnswer, RangeRead, ReadAnswer, ReadRequest};
-use plinth_store::{Direction, Store};
+use plinth_store::{Direction, Reader};
 use plinth_types::{Key, KeyRange, Tag, Version};
 
 use crate::config::Limits;
@@ -17,7 +17,7 @@ use crate::window::Cut;
 /// Any reason for which it can't be answered now; [`Refusal::Future`] may pass.
 pub(crate) fn read(
     streams: &BTreeMap<Tag, Stream>,
-    store: &dyn Store,
+    store: &dyn Reader,
     request: &ReadRequest,
     limits: Limits,
 ) -> Result<ReadAnswer, Refusal> {
@@ -76,7 +76,7 @@ pub(crate) fn holder<'a>(streams: &'a BTreeMap<Tag, Stream>, key: &Key) -> Optio
 
 fn read_range(
     streams: &BTreeMap<Tag, Stream>,
-    store: &dyn Store,
+    store: &dyn Reader,
     read: &RangeRead,
     version: Version,
     bytes: usize,

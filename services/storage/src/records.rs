@@ -7,7 +7,7 @@ use plinth_api::log::Kept;
 use plinth_api::storage::KeyValue;
 use plinth_service::{Failure, read_kept_config};
 use plinth_store::record::{self, RecordError};
-use plinth_store::{Batch, Direction, Rows, Store, StoreError, Table};
+use plinth_store::{Batch, Direction, Reader, Rows, Store, StoreError, Table};
 use plinth_system_config::{DecodeError, Recorded, keys};
 use plinth_types::{Epoch, KEY_LIMIT, Key, KeyRange, Tag, Value, Version};
 use serde::{Deserialize, Serialize};
@@ -285,7 +285,7 @@ pub fn read_system_rows(store: &dyn Store) -> Result<(Option<Value>, Vec<KeyValu
 #[derive(Clone, Copy)]
 pub struct OnDisk<'a> {
     /// The store.
-    pub store: &'a dyn Store,
+    pub store: &'a dyn Reader,
     /// The table in it.
     pub table: Table,
 }

@@ -90,7 +90,7 @@ pub enum Refusal {
     #[error("the values of one read may have {0} bytes together: ask for fewer keys at a time")]
     TooLarge(usize),
     /// Too many requests wait.
-    #[error("{0} requests wait for a version already")]
+    #[error("{0} requests are already waiting for a version or for the disk")]
     Waiting(usize),
     /// Too many watches wait.
     #[error("{0} watches wait already: watch fewer keys, or try again later")]
@@ -136,7 +136,9 @@ impl Refusal {
             | Refusal::OtherStore { .. }
             | Refusal::NoCopy(_) => ErrorCode::WrongShard,
             Refusal::TooMuch { .. } | Refusal::TooLarge(_) => ErrorCode::LimitExceeded,
-            Refusal::Waiting(_) | Refusal::Watches(_) => ErrorCode::Overloaded,
+            Refusal::Waiting(_) | Refusal::Watches(_) | Refusal::Store(StoreError::NotCached) => {
+                ErrorCode::Overloaded
+            }
             Refusal::Store(StoreError::Full { .. }) => ErrorCode::DiskFull,
             Refusal::DamagedConfig(_)
             | Refusal::Store(

@@ -6,19 +6,21 @@
 //! While a copy of the tag is taken from another storage ([`crate::copy`]), none of that holds:
 //! nothing is read until the copy is whole, and then from the version on that made it so.
 
-use plinth_api::FenceError;
+mod reads;
+
 use plinth_api::log::{Entry, Generation, PullAnswer};
-use plinth_api::storage::{ChangesAnswer, RangeAnswer, TagStatus};
+use plinth_api::storage::{ChangesAnswer, TagStatus};
 use plinth_store::record::RecordError;
-use plinth_store::{Batch, Store, StoreError};
-use plinth_types::{Epoch, Key, KeyRange, Tag, Value, Version};
+use plinth_store::{Batch, Reader, StoreError};
+use plinth_types::{Epoch, KeyRange, Tag, Version};
 
 use crate::copy::Copying;
 use crate::history::History;
 use crate::mutations::{KeptRows, Scope, applied};
+use crate::pins::Pins;
 use crate::records::{self, OnDisk, Position};
 use crate::refusal::{Breach, Refusal};
-use crate::window::{Changes, Commit, Cut, ValueBudget, Window};
+use crate::window::{Changes, Commit, ValueBudget, Window};
 
 /// Bytes of committed changes that are kept for those who follow a range of keys.
 const HISTORY_BYTES: usize = 32 << 20;
@@ -95,6 +97,7 @@ pub struct Stream {
     known_committed: Version,
     oldest: Version,
     window: Window,
+    pins: Pins,
     /// The copy that it is taken from, until that is whole.
     copy: Option<Copying>,
     /// What was committed lately, up to `told`.
@@ -117,6 +120,7 @@ impl Stream {
             known_committed: durable.version,
             oldest: durable.version,
             window: Window::default(),
+            pins: Pins::default(),
             copy: None,
             history: History::since(durable.version),
             told: durable.version,
@@ -149,6 +153,7 @@ impl Stream {
         let (applied, newest) = (copy.record().applied, copy.record().newest.version);
         self.durable = if copy.has_everything() { applied } else { Position::default() };
         self.writing = None;
+        self.pins = Pins::default();
         self.version = self.durable.version;
         self.known_committed = self.durable.version;
         self.oldest = newest;
@@ -352,13 +357,13 @@ impl Stream {
     pub fn apply(
         &mut self,
         entry: Entry,
-        store: &dyn Store,
+        store: &dyn Reader,
         room: ValueBudget,
     ) -> Result<(), StoreError> {
         let base = OnDisk { store, table: records::table(self.tag) };
         let mut rows = self.rows.map_or_else(|| KeptRows::read(&base), Ok)?;
-        let settled = self.copy.as_ref().and_then(|copy| copy.settled_from(entry.version));
-        let scope = Scope { tag: self.tag, ranges: self.ranges(), settled };
+        self.rows = Some(rows);
+        let scope = self.scope(entry.version);
         let mutations = applied(entry.version, entry.messages, &scope, &mut rows);
         let change = Commit {
             epoch: entry.epoch,
@@ -372,6 +377,11 @@ impl Stream {
         self.rows = Some(rows);
         self.version = entry.version;
         Ok(())
+    }
+
+    fn scope(&self, version: Version) -> Scope<'_> {
+        let settled = self.copy.as_ref().and_then(|copy| copy.settled_from(version));
+        Scope { tag: self.tag, ranges: self.ranges(), settled }
     }
 
     /// Everything up to `end` has been applied.
@@ -528,13 +538,13 @@ impl Stream {
     }
 
     fn evict(&mut self, window_bytes: usize) {
-        let wanted = match &self.term {
-            Some(term) if self.window.bytes() <= window_bytes => {
-                self.version.minus(term.window_versions)
-            }
-            _ => self.version,
-        };
-        let mut oldest = wanted.min(self.durable.version);
+        let ceiling = self.pins.lowest().unwrap_or(self.durable.version).min(self.durable.version);
+        let window_versions = self.term.as_ref().map_or(0, |term| term.window_versions);
+        // Under memory pressure only the oldest versions go, so that reads in flight stay valid. A quarter of the
+        // window is kept free for the next entries.
+        let shrunk = self.window.shrink(window_bytes - window_bytes / 4, ceiling);
+        let mut oldest =
+            self.version.minus(window_versions).min(ceiling).max(shrunk.unwrap_or_default());
         if let Some(Generation { recovery_version, first_version, .. }) = self.generation()
             && oldest > recovery_version
         {
@@ -542,57 +552,6 @@ impl Stream {
             oldest = oldest.max(first_version);
         }
         self.oldest = self.oldest.max(oldest);
-        self.window.evict(self.oldest.min(self.durable.version));
-    }
-
-    /// Whether a version can be read now.
-    ///
-    /// # Errors
-    /// [`Refusal::Future`] if it may be read later, [`Refusal::TooOld`] if it never will.
-    pub fn readable(&self, version: Version) -> Result<(), Refusal> {
-        let Some(Generation { recovery_version, first_version, .. }) = self.generation() else {
-            let (asked, serving) = (Epoch::ZERO, Epoch::ZERO);
-            return Err(Refusal::EpochFence(FenceError::NotBegun { asked, serving }));
-        };
-        if self.is_joining() || self.copy.is_some() {
-            return Err(Refusal::Joining(self.tag));
-        }
-        let in_gap = version > recovery_version && version < first_version;
-        if version < self.oldest || in_gap {
-            Err(Refusal::TooOld { asked: version, oldest: self.oldest })
-        } else if version > self.version {
-            Err(Refusal::Future { asked: version, at: self.version })
-        } else {
-            Ok(())
-        }
-    }
-
-    /// A key's value at a readable version.
-    ///
-    /// # Errors
-    /// The store can't be read.
-    pub fn get(
-        &self,
-        key: &Key,
-        version: Version,
-        store: &dyn Store,
-    ) -> Result<Option<Value>, StoreError> {
-        let base = OnDisk { store, table: records::table(self.tag) };
-        self.window.get(&base, key, version)
-    }
-
-    /// A range at a readable version.
-    ///
-    /// # Errors
-    /// The store can't be read.
-    pub fn range(
-        &self,
-        range: &KeyRange,
-        version: Version,
-        cut: Cut,
-        store: &dyn Store,
-    ) -> Result<RangeAnswer, StoreError> {
-        let base = OnDisk { store, table: records::table(self.tag) };
-        self.window.range(&base, range, version, cut)
+        self.window.evict(self.oldest.min(ceiling));
     }
 }

@@ -12,6 +12,7 @@
 //! them in the keys' chains.
 
 mod chains;
+mod lookups;
 mod reads;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -22,8 +23,9 @@ use plinth_store::{Direction, Rows, StoreError};
 use plinth_types::{Epoch, Key, KeyRange, Mutation, Value, Version};
 
 use self::chains::Chains;
+pub(crate) use self::lookups::Lookup;
 pub use self::reads::Cut;
-use self::reads::split;
+pub(crate) use self::reads::split;
 use crate::cleared::Cleared;
 
 /// What is on disk.
@@ -481,6 +483,20 @@ impl Window {
                 });
             }
         }
+    }
+
+    /// Evicts the oldest versions, up to `ceiling` at most, until the window holds no more than `bytes`. Returns the
+    /// newest version evicted.
+    pub(crate) fn shrink(&mut self, bytes: usize, ceiling: Version) -> Option<Version> {
+        let mut evicted = None;
+        while self.bytes > bytes
+            && let Some(oldest) = self.steps.front().map(|step| step.version)
+            && oldest <= ceiling
+        {
+            self.evict(oldest);
+            evicted = Some(oldest);
+        }
+        evicted
     }
 
     /// Lets the disk be seen again: it has done the clear itself, or the clear is void.

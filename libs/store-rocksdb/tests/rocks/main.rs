@@ -4,6 +4,7 @@
 
 mod damage;
 mod full;
+mod lookups;
 mod power;
 mod processes;
 mod room;

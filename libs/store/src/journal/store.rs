@@ -9,8 +9,8 @@ use plinth_journal::{Files, Options};
 
 use super::JournalEngine;
 use crate::{
-    Batch, Direction, DirectoryLock, Durability, Engine, GroupCommit, Rows, Store, StoreError,
-    Table, undeclared_table,
+    Batch, Direction, DirectoryLock, Durability, Engine, GroupCommit, Reader, Rows, Store,
+    StoreError, Table, undeclared_table,
 };
 
 /// An open store. Dropping it writes what was queued and closes it.
@@ -55,7 +55,7 @@ impl Engine for JournalEngine {
     }
 }
 
-impl Store for JournalStore {
+impl Reader for JournalStore {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.engine.get(table, key)
     }
@@ -70,6 +70,32 @@ impl Store for JournalStore {
     ) -> Result<Rows, StoreError> {
         self.engine.scan(table, (from, to), direction, limit)
     }
+}
+
+/// A journal keeps no values in memory.
+struct NoCache;
+
+impl Reader for NoCache {
+    fn get(&self, _: Table, _: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        Err(StoreError::NotCached)
+    }
+
+    fn scan(
+        &self,
+        _: Table,
+        _: &[u8],
+        _: Option<&[u8]>,
+        _: Direction,
+        _: usize,
+    ) -> Result<Rows, StoreError> {
+        Err(StoreError::NotCached)
+    }
+}
+
+impl Store for JournalStore {
+    fn cache(&self) -> &dyn Reader {
+        &NoCache
+    }
 
     fn write(
         &self,
@@ -81,18 +107,5 @@ impl Store for JournalStore {
             return futures::future::ready(Err(refusal)).boxed();
         }
         self.writer.write(batch, durability)
-    }
-
-    fn write_inline(
-        &self,
-        batch: Batch,
-        durability: Durability,
-    ) -> BoxFuture<'static, Result<(), StoreError>> {
-        if self.engine.undeclared(&batch).is_none()
-            && let Some(outcome) = self.writer.try_inline(&batch, durability)
-        {
-            return futures::future::ready(outcome).boxed();
-        }
-        self.write(batch, durability)
     }
 }

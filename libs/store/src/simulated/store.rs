@@ -9,7 +9,7 @@ use tokio::sync::oneshot::{self, error::TryRecvError};
 use tokio::time::Instant;
 
 use super::{SharedDiskState, handle_is_gone};
-use crate::{Batch, Direction, Durability, Rows, Store, StoreError, Table};
+use crate::{Batch, Direction, Durability, Reader, Rows, Store, StoreError, Table};
 
 pub(super) struct SimulatedStore {
     state: SharedDiskState,
@@ -23,7 +23,7 @@ impl SimulatedStore {
     }
 }
 
-impl Store for SimulatedStore {
+impl Reader for SimulatedStore {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let mut state = self.state.lock();
         state.readable(&self.directory, self.handle, Instant::now())?.get(
@@ -44,6 +44,12 @@ impl Store for SimulatedStore {
         let mut state = self.state.lock();
         let content = state.readable(&self.directory, self.handle, Instant::now())?;
         content.scan(&self.directory, table, (from, to), direction, limit)
+    }
+}
+
+impl Store for SimulatedStore {
+    fn cache(&self) -> &dyn Reader {
+        self
     }
 
     fn write(

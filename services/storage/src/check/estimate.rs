@@ -50,14 +50,9 @@ pub(super) async fn estimate(
 }
 
 async fn row_groups(reader: &Reader<'_>) -> Result<Vec<RowGroup>, Failure> {
-    let (store, blocks) =
+    let (store, runtime) =
         reader.handle.ask(|reply| Command::Check(CheckCommand::Store(reply))).await?;
-    let groups = if blocks {
-        let task = tokio::task::spawn_blocking(move || store.row_groups(USER));
-        task.await.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?
-    } else {
-        store.row_groups(USER)
-    };
+    let groups = runtime.unblock(move || store.row_groups(USER)).await;
     Ok(groups.map_err(Refusal::Store)?)
 }
 

@@ -1,5 +1,6 @@
 //! Copies of tags: pages that this storage gives to newcomers, and pages that it gets.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
@@ -11,6 +12,7 @@ use plinth_types::{Epoch, Tag};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::disk_reads::DiskRead;
 use super::{DISK, Driver, LONGEST_WAIT, Written};
 use crate::copy::{Copying, Want};
 use crate::copy_client::{self, Fetch, Fetched, NextPage};
@@ -51,12 +53,9 @@ impl Driver {
     }
 
     fn give_page(&mut self, page: WaitingPage) {
-        let result = match self.fence.serves(page.request.epoch) {
-            Ok(()) => {
-                copy_pages::page(self.id, &self.streams, &*self.store, &page.request, self.limits)
-            }
-            Err(error) => Err(error.into()),
-        };
+        let result = self.fence.serves(page.request.epoch).map_err(Refusal::from);
+        let result = result
+            .and_then(|()| copy_pages::page(self.id, &self.streams, &page.request, self.limits));
         match result {
             Err(Refusal::Future { .. }) if Instant::now() < page.deadline => {
                 if self.pages.len() < self.limits.pages {
@@ -66,8 +65,38 @@ impl Driver {
                     let _ = page.reply.send(Err(refusal.into()));
                 }
             }
-            result => drop(page.reply.send(result.map_err(Failure::from))),
+            Err(refusal) => drop(page.reply.send(Err(refusal.into()))),
+            Ok(read) => {
+                self.paging.push(page.request.tag);
+                let (runtime, store) = (self.context.runtime().clone(), Arc::clone(&self.store));
+                let reading = async move {
+                    let result = runtime.unblock(move || read.read(&*store)).await;
+                    DiskRead::Page(Box::new((page, result)))
+                };
+                self.disk_reads.push(reading.boxed());
+            }
         }
+    }
+
+    /// Sends a page that has been read, and lets flushes of its tag continue.
+    pub(super) fn page_read(
+        &mut self,
+        waiting: WaitingPage,
+        result: Result<Page, Refusal>,
+    ) -> Result<(), Exit> {
+        let tag = waiting.request.tag;
+        if let Some(index) = self.paging.iter().position(|paging| *paging == tag) {
+            self.paging.swap_remove(index);
+        }
+        // Flushes were held back, but this storage may have begun to take a copy itself.
+        let is_unchanged = |page: &Page| {
+            let stream = self.streams.get(&tag);
+            stream.is_some_and(|it| it.copy().is_none() && it.durable().version == page.version)
+        };
+        let result =
+            result.and_then(|page| is_unchanged(&page).then_some(page).ok_or(Refusal::NoCopy(tag)));
+        let _ = waiting.reply.send(result.map_err(Failure::from));
+        self.flush()
     }
 
     /// Looks again at the pages that newcomers wait for.

@@ -1,18 +1,36 @@
 //! The logs' streams, as they arrive.
 
+use std::collections::VecDeque;
+
 use plinth_api::Target;
 use plinth_api::log::Entry;
 use plinth_service::Exit;
+use plinth_store::StoreError;
 use plinth_telemetry::{deferred_span, record_epoch, record_version, set_parent_from_traceparent};
 use plinth_types::{Epoch, Tag, Version};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
+use super::disk_reads::Suspended;
 use super::pull_pauses::Pause;
 use super::{CHECK, Driver, Watch, disk_failed};
 use crate::log_client::{self, Next, Place, Pop, Pull, Pulled};
+use crate::prefetch::Prefetched;
+use crate::records;
 use crate::stream::{Accepted, Stream, Unusable};
 use crate::window::{Changes, ValueBudget};
+
+/// The entries of a pull that are still to be applied.
+pub(super) struct Apply {
+    session: u64,
+    tag: Tag,
+    entries: VecDeque<Entry>,
+    end: Version,
+    known_committed: Version,
+    /// The stream's committed version before the pull.
+    committed: Version,
+    next: oneshot::Sender<Next>,
+}
 
 impl Driver {
     /// Starts to pull a tag, and to pop it from every log that holds it.
@@ -81,26 +99,51 @@ impl Driver {
                 return Ok(());
             }
         };
-        let before = stream.committed();
-        let Accepted { entries, mut end, known_committed } = accepted;
-        for entry in entries {
+        let Accepted { entries, end, known_committed } = accepted;
+        let (entries, committed) = (entries.into(), stream.committed());
+        let apply = Apply { session, tag, entries, end, known_committed, committed, next };
+        self.apply(apply, Prefetched::default())
+    }
+
+    /// Applies the entries of a pull up to the first one that needs the disk, and fetches the rows for the rest.
+    pub(super) fn apply(
+        &mut self,
+        mut apply: Apply,
+        mut prefetched: Prefetched,
+    ) -> Result<(), Exit> {
+        let Apply { session, tag, known_committed, .. } = apply;
+        let Some(stream) = self.streams.get_mut(&tag).filter(|_| session == self.session) else {
+            return Ok(());
+        };
+        let (before, started_at) = (stream.committed(), stream.version());
+        let view = prefetched.over(&*self.store, self.context.runtime());
+        while let Some(entry) = apply.entries.front() {
             // What is left is pulled again once there is room: a small entry can make for large values.
             if stream.is_full(self.limits.window_bytes, known_committed) {
-                end = stream.version();
                 break;
             }
-            if self.context.runtime().fault("storage.skip_entry") {
-                continue;
+            if !self.context.runtime().fault("storage.skip_entry") {
+                let span = entry
+                    .traceparent
+                    .as_deref()
+                    .map(|parent| apply_span(&self.service, parent, entry));
+                let _entered = span.as_ref().map(tracing::Span::enter);
+                let left = self.limits.window_bytes.saturating_sub(stream.window_bytes());
+                let room = ValueBudget { clears: self.limits.clear_bytes.min(left), keys: left };
+                match stream.apply(entry.clone(), &view, room) {
+                    Ok(()) => {}
+                    Err(StoreError::NotCached) => break,
+                    Err(error) => return Err(disk_failed(&error)),
+                }
             }
-            let span = entry
-                .traceparent
-                .as_deref()
-                .map(|parent| apply_span(&self.service, parent, &entry));
-            let _entered = span.as_ref().map(tracing::Span::enter);
-            let left = self.limits.window_bytes.saturating_sub(stream.window_bytes());
-            let room = ValueBudget { clears: self.limits.clear_bytes.min(left), keys: left };
-            stream.apply(entry, &*self.store, room).map_err(|error| disk_failed(&error))?;
+            apply.entries.pop_front();
         }
+        let miss = view.into_miss();
+        if stream.version() > started_at {
+            // Rows of applied entries would pile up, and their pins would keep the window from shrinking.
+            prefetched = Prefetched::default();
+        }
+        let end = if apply.entries.is_empty() { apply.end } else { stream.version() };
         let watching = self.watches.len() + self.early_watches.len() > 0
             && !self.context.runtime().fault("storage.forget_watches");
         // What is older than the window is forgotten by `advance`.
@@ -116,13 +159,18 @@ impl Driver {
         {
             watched.send_replace(committed);
         }
-        if stream.is_congested(self.limits.window_bytes) {
-            self.held.insert(tag, next);
-        } else if end > known_committed && committed > before {
+        if let Some(miss) = miss {
+            let likely = stream.lookups_to_apply(apply.entries.iter());
+            let likely = likely.into_iter().map(|lookup| (records::table(tag), lookup)).collect();
+            self.suspend(Suspended::Apply(apply), prefetched, miss, likely);
+        } else if stream.is_congested(self.limits.window_bytes) {
+            self.held.insert(tag, apply.next);
+        } else if end > known_committed && committed > apply.committed {
             // It has caught up, and commits go on.
-            self.pauses.insert(tag, Pause { until: Instant::now() + self.limits.pull_pause, next });
+            let until = Instant::now() + self.limits.pull_pause;
+            self.pauses.insert(tag, Pause { until, next: apply.next });
         } else {
-            let _ = next.send(Next::Go(place(stream)));
+            let _ = apply.next.send(Next::Go(place(stream)));
         }
         self.advanced(tag, &changed)
     }

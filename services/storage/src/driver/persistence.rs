@@ -39,7 +39,7 @@ impl Driver {
                 Urgency::Soon if stream.is_congested(self.limits.window_bytes) => now,
                 Urgency::Soon => *self.due.entry(*tag).or_insert(now + self.limits.flush_delay),
             };
-            if due > now {
+            if due > now || self.paging.contains(tag) {
                 continue;
             }
             self.due.remove(tag);

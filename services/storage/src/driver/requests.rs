@@ -7,15 +7,19 @@ use plinth_api::storage::{
     WatchAnswer, WatchRequest,
 };
 use plinth_service::{Failure, Reply};
+use plinth_store::{Reader, Table};
 use plinth_types::{Tag, Version};
 use tokio::time::Instant;
 
+use super::disk_reads::Suspended;
 use super::{Driver, LONGEST_WAIT, Watch};
 use crate::config::Limits;
+use crate::prefetch::Prefetched;
 use crate::reads;
 use crate::records::{self, Position};
 use crate::refusal::Refusal;
 use crate::stream::Stream;
+use crate::window::Lookup;
 
 /// Keys and bytes that are counted at a time: others wait for as long as that takes.
 const COUNTED_KEYS: u32 = 10_000;
@@ -34,9 +38,31 @@ impl Driver {
             request.version = request.version.min(applied);
         }
         request.newest |= self.context.runtime().fault("storage.read_newest");
-        let result = match self.fence.serves(request.epoch) {
-            Ok(()) => reads::read(&self.streams, &*self.store, &request, self.limits),
-            Err(error) => Err(error.into()),
+        self.try_read(request, reply, deadline, Prefetched::default());
+    }
+
+    pub(super) fn try_read(
+        &mut self,
+        request: ReadRequest,
+        reply: Reply<ReadAnswer>,
+        deadline: Instant,
+        prefetched: Prefetched,
+    ) {
+        let result = match self.read_rows(&request, self.limits, &prefetched) {
+            Ok(result) => result,
+            Err(miss) => {
+                let likely = request.keys.iter().filter_map(|key| {
+                    let stream = reads::holder(&self.streams, key)?;
+                    Some((records::table(stream.tag()), stream.lookup_to_read(key)?))
+                });
+                let likely = likely.collect();
+                return self.suspend(
+                    Suspended::Read(request, reply, deadline),
+                    prefetched,
+                    miss,
+                    likely,
+                );
+            }
         };
         let result = match result {
             Err(Refusal::Future { .. }) if Instant::now() < deadline => {
@@ -52,26 +78,69 @@ impl Driver {
         let _ = reply.send(result.map_err(Failure::from));
     }
 
+    /// Reads without waiting for the disk. The outer error is the lookup that needs it.
+    fn read_rows(
+        &self,
+        request: &ReadRequest,
+        limits: Limits,
+        prefetched: &Prefetched,
+    ) -> Result<Result<ReadAnswer, Refusal>, (Table, Lookup)> {
+        let view = prefetched.over(&*self.store, self.context.runtime());
+        let result = self.fence.serves(request.epoch).map_err(Refusal::from);
+        let result = result.and_then(|()| reads::read(&self.streams, &view, request, limits));
+        let Some(mut miss) = view.into_miss() else { return Ok(result) };
+        if let Lookup::Scan { rows, .. } = &mut miss.1 {
+            // Recent deletions can hide any number of rows on disk. Doubling keeps the attempts few.
+            let limit = request.ranges.iter().map(|range| range.limit as usize).max().unwrap_or(0);
+            *rows = limit.saturating_add(1).max(prefetched.scanned_rows());
+        }
+        Err(miss)
+    }
+
     /// Counts what a range has, from its beginning on.
-    pub(super) fn size(&self, request: SizeRequest) -> Result<Size, Refusal> {
-        let SizeRequest { epoch, range } = request;
-        self.fence.serves(epoch)?;
+    pub(super) fn size(
+        &mut self,
+        request: SizeRequest,
+        reply: Reply<Size>,
+        prefetched: Prefetched,
+    ) {
+        let (epoch, range) = (request.epoch, request.range.clone());
         let ranges = vec![RangeRead { range, limit: COUNTED_KEYS, reverse: false }];
         let read =
             ReadRequest { epoch, version: Version::ZERO, newest: true, keys: Vec::new(), ranges };
         let limits = Limits { read_bytes: COUNTED_BYTES, ..self.limits };
-        let answer = reads::read(&self.streams, &*self.store, &read, limits)?;
-        let more = answer.ranges.iter().any(|range| range.more);
-        let items = || answer.ranges.iter().flat_map(|range| &range.items);
-        let bytes: usize = items().map(|item| item.key.0.len() + item.value.0.len()).sum();
-        let next = items().last().filter(|_| more).map(|item| item.key.successor());
-        Ok(Size { keys: items().count() as u64, bytes: bytes as u64, next })
+        match self.read_rows(&read, limits, &prefetched) {
+            Ok(result) => {
+                drop(reply.send(result.map(|answer| size_of(&answer)).map_err(Failure::from)))
+            }
+            Err(miss) => {
+                self.suspend(Suspended::Size(request, reply), prefetched, miss, Vec::new())
+            }
+        }
     }
 
-    /// Answers a watch whose key has changed, or lets it wait until its deadline.
-    pub(super) fn watch(&mut self, (request, reply): Watch, deadline: Instant) {
-        let now = self.watched(&request);
+    /// Answers a watch whose key has changed or whose deadline has passed, or lets it wait.
+    pub(super) fn watch(&mut self, watch: Watch, deadline: Instant) {
+        self.try_watch(watch, deadline, Prefetched::default());
+    }
+
+    pub(super) fn try_watch(
+        &mut self,
+        (request, reply): Watch,
+        deadline: Instant,
+        prefetched: Prefetched,
+    ) {
+        let view = prefetched.over(&*self.store, self.context.runtime());
+        let now = self.watched(&request, &view);
+        if let Some(miss) = view.into_miss() {
+            let watch = Suspended::Watch((request, reply), deadline);
+            return self.suspend(watch, prefetched, miss, Vec::new());
+        }
+        let has_expired = deadline <= Instant::now();
         match now {
+            Err(Refusal::Future { at, .. }) if has_expired => {
+                let _ = reply.send(Ok(WatchAnswer { changed: false, value: None, version: at }));
+            }
             Err(Refusal::Future { .. }) => {
                 if self.early_watches.len() >= self.limits.waiting {
                     let refusal = Refusal::Waiting(self.limits.waiting);
@@ -79,7 +148,7 @@ impl Driver {
                 }
                 self.early_watches.add(request.from, deadline, (request, reply));
             }
-            Ok(answer) if !answer.changed => {
+            Ok(answer) if !answer.changed && !has_expired => {
                 if self.watches.len() >= self.limits.watches {
                     let refusal = Refusal::Watches(self.limits.watches);
                     return drop(reply.send(Err(refusal.into())));
@@ -91,7 +160,7 @@ impl Driver {
     }
 
     /// What a watched key is like now, as far as that is known to be committed.
-    fn watched(&self, request: &WatchRequest) -> Result<WatchAnswer, Refusal> {
+    fn watched(&self, request: &WatchRequest, store: &dyn Reader) -> Result<WatchAnswer, Refusal> {
         self.fence.serves(request.epoch)?;
         let key = &request.key;
         let stream =
@@ -104,20 +173,9 @@ impl Driver {
             return Err(Refusal::Future { asked: request.from, at: version });
         }
         stream.readable(version)?;
-        let value = stream.get(key, version, &*self.store)?;
+        let value = stream.get(key, version, store)?;
         let changed = value != request.seen;
         Ok(WatchAnswer { changed, value: value.filter(|_| changed), version })
-    }
-
-    /// Answers that nothing has changed by the deadline.
-    pub(super) fn unchanged(&self, (request, reply): Watch) {
-        let answer = match self.watched(&request) {
-            Err(Refusal::Future { at, .. }) => {
-                Ok(WatchAnswer { changed: false, value: None, version: at })
-            }
-            answer => answer.map_err(Failure::from),
-        };
-        let _ = reply.send(answer);
     }
 
     pub(super) fn shard_config(&mut self, query: ShardConfigQuery, reply: Reply<ShardConfig>) {
@@ -153,4 +211,12 @@ impl Driver {
         let Position { epoch, version } = durable;
         Ok(ShardConfig { store: self.id, version, epoch, config, shards })
     }
+}
+
+fn size_of(answer: &ReadAnswer) -> Size {
+    let more = answer.ranges.iter().any(|range| range.more);
+    let items = || answer.ranges.iter().flat_map(|range| &range.items);
+    let bytes: usize = items().map(|item| item.key.0.len() + item.value.0.len()).sum();
+    let next = items().last().filter(|_| more).map(|item| item.key.successor());
+    Size { keys: items().count() as u64, bytes: bytes as u64, next }
 }

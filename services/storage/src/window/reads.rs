@@ -147,7 +147,7 @@ impl Window {
 }
 
 /// The part of a range that the rows of one scan cover, and the part that is left.
-pub(super) fn split(
+pub(crate) fn split(
     range: &KeyRange,
     rows: &Rows,
     direction: Direction,

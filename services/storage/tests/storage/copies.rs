@@ -165,7 +165,7 @@ fn request(index: usize, range: KeyRange, at_least: Version, limit_bytes: u64) -
 
 fn give(index: usize, source: &Replica, request: &PageRequest) -> Result<Page, Refusal> {
     let streams = BTreeMap::from([(TAG, source.stream.clone())]);
-    copy_pages::page(SOURCES[index], &streams, &*source.store, request, Limits::default())
+    copy_pages::page(SOURCES[index], &streams, request, Limits::default())?.read(&*source.store)
 }
 
 async fn run(ops: Vec<Op>, seed: u64) {

@@ -1,0 +1,104 @@
+//! Reads from RocksDB, either from its memory alone or also from the disk.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use plinth_store::{Direction, Reader, Rows, StoreError, Table};
+use rocksdb::{ErrorKind, ReadOptions};
+use serde::Deserialize;
+use serde::de::value::{Error, StrDeserializer};
+
+use crate::store::Engine;
+
+/// A scan of the cache gives up after stepping over this many deleted rows, since that can take as long as a disk read.
+const SKIPPED_ROWS: u64 = 1_000;
+
+/// How far a read may go.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Tier {
+    /// The row cache, the memtables and the block cache.
+    Cache,
+    Disk,
+}
+
+pub(crate) struct RocksReader {
+    engine: Arc<Engine>,
+    tier: Tier,
+    /// Shared by all point lookups.
+    lookups: ReadOptions,
+}
+
+impl RocksReader {
+    pub(crate) fn new(engine: Arc<Engine>, tier: Tier) -> Result<RocksReader, StoreError> {
+        let lookups = options(&engine, tier)?;
+        Ok(RocksReader { engine, tier, lookups })
+    }
+
+    fn error(&self, error: rocksdb::Error) -> StoreError {
+        match error.kind() {
+            ErrorKind::Incomplete if self.tier == Tier::Cache => StoreError::NotCached,
+            _ => self.engine.error(error),
+        }
+    }
+}
+
+fn options(engine: &Engine, tier: Tier) -> Result<ReadOptions, StoreError> {
+    let mut options = ReadOptions::default();
+    if tier == Tier::Cache {
+        // This version of the bindings does not export `ReadTier`, so its variant can only be named as text.
+        let tier = Deserialize::deserialize(StrDeserializer::<Error>::new("BlockCache"));
+        options.set_read_tier(tier.map_err(|error| engine.io(error.to_string()))?);
+        options.set_max_skippable_internal_keys(SKIPPED_ROWS);
+    }
+    Ok(options)
+}
+
+impl Reader for RocksReader {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        let engine = &self.engine;
+        engine.check()?;
+        engine.rows.get(table, key, || {
+            let value = engine.db().get_pinned_cf_opt(engine.table(table)?, key, &self.lookups);
+            let value = value.map_err(|error| self.error(error))?;
+            Ok(value.map(|value| Bytes::copy_from_slice(&value)))
+        })
+    }
+
+    fn scan(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: Option<&[u8]>,
+        direction: Direction,
+        limit: usize,
+    ) -> Result<Rows, StoreError> {
+        self.engine.check()?;
+        let family = self.engine.table(table)?;
+        let mut rows = Rows::new();
+        if limit == 0 || to.is_some_and(|to| from >= to) {
+            return Ok(rows);
+        }
+        let mut options = options(&self.engine, self.tier)?;
+        options.set_iterate_lower_bound(from);
+        if let Some(to) = to {
+            options.set_iterate_upper_bound(to);
+        }
+        let mut cursor = self.engine.db().raw_iterator_cf_opt(family, options);
+        match direction {
+            Direction::Forward => cursor.seek_to_first(),
+            Direction::Reverse => cursor.seek_to_last(),
+        }
+        while let Some((key, value)) = cursor.item() {
+            rows.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+            if rows.len() == limit {
+                return Ok(rows);
+            }
+            match direction {
+                Direction::Forward => cursor.next(),
+                Direction::Reverse => cursor.prev(),
+            }
+        }
+        cursor.status().map_err(|error| self.error(error))?;
+        Ok(rows)
+    }
+}

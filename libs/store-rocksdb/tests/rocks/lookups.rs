@@ -1,0 +1,57 @@
+//! The cost of lookups in a store that is much larger than its cache.
+
+use plinth_store::{Batch, Direction, Durability, StoreError};
+use plinth_store_rocksdb::{RocksDisk, RocksOptions};
+
+use super::{fresh, open};
+
+const KEYS: u64 = 600_000;
+
+fn key(number: u64) -> String {
+    format!("key/{number:010}")
+}
+
+/// Bytes that this thread has read from files, whether or not the page cache had them.
+fn bytes_read() -> u64 {
+    let counters = std::fs::read_to_string("/proc/thread-self/io").expect("Linux counts them");
+    let count = counters.lines().find_map(|line| line.strip_prefix("rchar: "));
+    count.and_then(|count| count.parse().ok()).expect("a number")
+}
+
+#[tokio::test]
+async fn a_lookup_reads_a_few_blocks_and_the_cache_reads_none() {
+    let (_, path, _scratch) = fresh();
+    let disk = RocksDisk::new(RocksOptions {
+        block_cache: 256 << 10,
+        row_cache: 64 << 10,
+        write_buffer: 8 << 20,
+        ..RocksOptions::default()
+    });
+    let store = open(&disk, &path).await;
+    for first in (0..KEYS).step_by(10_000) {
+        let mut batch = Batch::new();
+        for number in first..first + 10_000 {
+            batch.put("t", key(number), number.to_string());
+        }
+        store.write(batch, Durability::Buffered).await.expect("the write succeeds");
+    }
+    let sample = || (0..500).map(|step| step * 7_919 % (KEYS / 2));
+
+    let before = bytes_read();
+    let is_miss = |number: &u64| {
+        store.cache().get("t", key(*number).as_bytes()) == Err(StoreError::NotCached)
+    };
+    assert!(sample().filter(is_miss).count() > 400);
+    let scanned = store.cache().scan("t", b"key/", None, Direction::Forward, 100_000);
+    assert_eq!(scanned, Err(StoreError::NotCached));
+    assert!(bytes_read() - before < 1_000, "only the counters themselves were read");
+
+    let before = bytes_read();
+    for number in sample() {
+        let value = Ok(Some(number.to_string().into()));
+        assert_eq!(store.get("t", key(number).as_bytes()), value);
+        assert_eq!(store.cache().get("t", key(number).as_bytes()), value);
+    }
+    let per_lookup = (bytes_read() - before) / 500;
+    assert!(per_lookup < 32 << 10, "a lookup read {per_lookup} bytes");
+}

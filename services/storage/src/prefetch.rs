@@ -1,0 +1,435 @@
+//! Rows that are read from the disk on other threads, so that the driver never waits for it.
+//!
+//! The driver first tries a request against the store's cache. On a miss it has the rows fetched, serves other requests
+//! meanwhile, and then tries again from the beginning with the fetched rows in front of the cache.
+//!
+//! A fetched row may be out of date by then. That is harmless because the window takes from the disk only keys that it
+//! has no chain for, and a [`WindowPin`] keeps the chain of every key whose row can change after the fetch began.
+//! For example, if `a` is fetched as 1 and then set to 2 and flushed, the chain of `a` has both values, and the fetched
+//! row is not consulted.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use plinth_runtime::Runtime;
+use plinth_store::{Direction, Reader, Rows, Store, StoreError, Table};
+use plinth_types::{Key, KeyRange, Tag};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep};
+
+use crate::pins::WindowPin;
+use crate::stream::Stream;
+use crate::window::{Lookup, SCAN, split};
+
+/// Threads that wait for the disk at a time.
+const THREADS: usize = 32;
+/// The work given to one thread at a time. Lookups in the page cache are far quicker than waking a thread, so many go
+/// together; slow ones each get a thread and overlap.
+const TASK_TIME: Duration = Duration::from_millis(1);
+/// Bytes that one fetch reads beyond the lookup that missed. Whatever is left out misses again.
+const READ_AHEAD_BYTES: usize = 8 << 20;
+/// The delay of the fault `storage.slow_read`.
+const SLOW_READ: Duration = Duration::from_millis(20);
+
+type Row = Result<Option<Bytes>, StoreError>;
+
+/// All rows of a range.
+struct Span {
+    table: Table,
+    range: KeyRange,
+    /// Ascending.
+    rows: Rows,
+}
+
+/// The rows fetched for one request.
+#[derive(Default)]
+pub(crate) struct Prefetched {
+    /// Never iterated in an order that matters.
+    rows: HashMap<(Table, Bytes), Row>,
+    spans: Vec<Span>,
+    failed_scans: Vec<(Table, KeyRange, StoreError)>,
+    pins: Vec<(Tag, WindowPin)>,
+}
+
+impl Prefetched {
+    /// Pins the windows. Must be called before the first fetch.
+    pub(crate) fn pin(&mut self, streams: &mut BTreeMap<Tag, Stream>) {
+        if self.pins.is_empty() {
+            self.pins = streams.iter_mut().map(|(tag, stream)| (*tag, stream.pin())).collect();
+        }
+    }
+
+    /// Drops everything if a copy has replaced a tag's rows since the windows were pinned.
+    pub(crate) fn revalidate(&mut self, streams: &BTreeMap<Tag, Stream>) {
+        let is_held = |(tag, pin): &(Tag, WindowPin)| {
+            streams.get(tag).is_some_and(|stream| stream.is_pinned_by(pin))
+        };
+        if !self.pins.iter().all(is_held) {
+            *self = Prefetched::default();
+        }
+    }
+
+    /// Returns a reader of the fetched rows and, behind them, the store's cache.
+    pub(crate) fn over<'a>(&'a self, store: &'a dyn Store, runtime: &Runtime) -> View<'a> {
+        let cache = (!runtime.fault("storage.cache_miss")).then(|| store.cache());
+        View { prefetched: self, cache, miss: Cell::new(None) }
+    }
+
+    /// The number of rows that scans have fetched.
+    pub(crate) fn scanned_rows(&self) -> usize {
+        self.spans.iter().map(|span| span.rows.len()).sum()
+    }
+
+    /// Whether a lookup would add nothing.
+    pub(crate) fn has(&self, table: Table, lookup: &Lookup) -> bool {
+        match lookup {
+            Lookup::Row { key, .. } => self.rows.contains_key(&(table, key.0.clone())),
+            Lookup::Scan { range, direction, first, .. } => {
+                self.scan(table, range, *direction, *first).is_some()
+            }
+        }
+    }
+
+    fn scan(
+        &self,
+        table: Table,
+        range: &KeyRange,
+        direction: Direction,
+        limit: usize,
+    ) -> Option<Result<Rows, StoreError>> {
+        let failed =
+            self.failed_scans.iter().find(|(of, failed, _)| *of == table && failed == range);
+        if let Some((.., error)) = failed {
+            return Some(Err(error.clone()));
+        }
+        let mut spans = self.spans.iter().rev().filter(|span| span.table == table);
+        spans.find_map(|span| span.scan(range, direction, limit)).map(Ok)
+    }
+
+    /// Reads one lookup from the store, and returns the bytes read. Blocks.
+    fn read(&mut self, store: &dyn Store, table: Table, lookup: Lookup) -> usize {
+        match lookup {
+            Lookup::Row { key, with_version } => {
+                let row = store.get(table, key.as_bytes());
+                let bytes = row.as_ref().ok().and_then(Option::as_ref).map(Bytes::len);
+                if with_version && bytes.is_some() {
+                    self.read_version(store, table, &key);
+                }
+                self.rows.insert((table, key.0), row);
+                bytes.unwrap_or(0)
+            }
+            Lookup::Scan { range, direction, first, rows, with_versions } => {
+                match Span::read(store, table, &range, direction, first, rows) {
+                    Ok((span, bytes)) => {
+                        for (key, _) in span.rows.iter().filter(|_| with_versions) {
+                            self.read_version(store, table, &Key(key.clone()));
+                        }
+                        self.spans.push(span);
+                        bytes
+                    }
+                    Err(error) => {
+                        self.failed_scans.push((table, range, error));
+                        0
+                    }
+                }
+            }
+        }
+    }
+
+    fn read_version(&mut self, store: &dyn Store, table: Table, key: &Key) {
+        if !key.is_system() {
+            let key = key.version_row();
+            let row = store.get(table, key.as_bytes());
+            self.rows.insert((table, key.0), row);
+        }
+    }
+}
+
+impl Span {
+    /// Reads `first` rows from one end of a range, and then ahead up to `most` rows. Returns the bytes read too.
+    fn read(
+        store: &dyn Store,
+        table: Table,
+        range: &KeyRange,
+        direction: Direction,
+        first: usize,
+        most: usize,
+    ) -> Result<(Span, usize), StoreError> {
+        let (mut rows, mut bytes, mut rest, mut limit) =
+            (Rows::new(), 0, Some(range.clone()), first);
+        while let Some(next) = rest.as_ref().filter(|_| limit > 0 && bytes < READ_AHEAD_BYTES) {
+            let to = next.to.as_ref().map(Key::as_bytes);
+            let chunk = match store.scan(table, next.from.as_bytes(), to, direction, limit) {
+                Ok(chunk) => chunk,
+                Err(error) if rows.is_empty() => return Err(error),
+                // The request may never get as far as the damage.
+                Err(_) => break,
+            };
+            rest = split(next, &chunk, direction, limit).1;
+            bytes += chunk.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
+            rows.extend(chunk);
+            limit = most.saturating_sub(rows.len()).min(SCAN);
+        }
+        let mut range = range.clone();
+        match (rest, direction) {
+            (None, _) => {}
+            (Some(rest), Direction::Forward) => range.to = Some(rest.from),
+            (Some(rest), Direction::Reverse) => range.from = rest.to.unwrap_or_default(),
+        }
+        if direction == Direction::Reverse {
+            rows.reverse();
+        }
+        Ok((Span { table, range, rows }, bytes))
+    }
+
+    /// Returns the result of a scan if this span determines it.
+    fn scan(&self, range: &KeyRange, direction: Direction, limit: usize) -> Option<Rows> {
+        let part = self.range.intersection(range)?;
+        let position = |key: &Key| self.rows.partition_point(|(row, _)| *row < key.0);
+        let end = part.to.as_ref().map_or(self.rows.len(), position);
+        let rows = &self.rows[position(&part.from)..end];
+        let (has_start, has_end) = match direction {
+            Direction::Forward => (part.from == range.from, part.to == range.to),
+            Direction::Reverse => (part.to == range.to, part.from == range.from),
+        };
+        (has_start && (has_end || rows.len() >= limit)).then(|| match direction {
+            Direction::Forward => rows.iter().take(limit).cloned().collect(),
+            Direction::Reverse => rows.iter().rev().take(limit).cloned().collect(),
+        })
+    }
+}
+
+/// A reader that never waits for the disk, and remembers what it could not read.
+pub(crate) struct View<'a> {
+    prefetched: &'a Prefetched,
+    cache: Option<&'a dyn Reader>,
+    miss: Cell<Option<(Table, Lookup)>>,
+}
+
+impl View<'_> {
+    /// The lookup that failed with [`StoreError::NotCached`], if any did.
+    pub(crate) fn into_miss(self) -> Option<(Table, Lookup)> {
+        self.miss.into_inner()
+    }
+
+    fn cached<T>(
+        &self,
+        read: impl FnOnce(&dyn Reader) -> Result<T, StoreError>,
+        miss: impl FnOnce() -> (Table, Lookup),
+    ) -> Result<T, StoreError> {
+        let result = self.cache.map_or(Err(StoreError::NotCached), read);
+        if matches!(result, Err(StoreError::NotCached)) {
+            self.miss.set(Some(miss()));
+        }
+        result
+    }
+}
+
+impl Reader for View<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        let owned = || Bytes::copy_from_slice(key);
+        let rows = &self.prefetched.rows;
+        if !rows.is_empty()
+            && let Some(row) = rows.get(&(table, owned()))
+        {
+            return row.clone();
+        }
+        let miss = || (table, Lookup::Row { key: Key(owned()), with_version: false });
+        self.cached(|cache| cache.get(table, key), miss)
+    }
+
+    fn scan(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: Option<&[u8]>,
+        direction: Direction,
+        limit: usize,
+    ) -> Result<Rows, StoreError> {
+        let key = |bytes: &[u8]| Key(Bytes::copy_from_slice(bytes));
+        let range = KeyRange { from: key(from), to: to.map(key) };
+        if range.is_empty() || limit == 0 {
+            return Ok(Rows::new());
+        }
+        if let Some(rows) = self.prefetched.scan(table, &range, direction, limit) {
+            return rows;
+        }
+        let miss =
+            Lookup::Scan { range, direction, first: limit, rows: limit, with_versions: false };
+        self.cached(|cache| cache.scan(table, from, to, direction, limit), || (table, miss))
+    }
+}
+
+/// Runs lookups on other threads. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Fetcher {
+    runtime: Runtime,
+    store: Arc<dyn Store>,
+    threads: Arc<Semaphore>,
+    /// The moving average of a lookup's duration, in nanoseconds.
+    lookup_ns: Arc<AtomicU64>,
+}
+
+impl Fetcher {
+    pub(crate) fn new(runtime: Runtime, store: Arc<dyn Store>) -> Fetcher {
+        let lookup_ns = Arc::new(AtomicU64::new(100_000));
+        Fetcher { runtime, store, threads: Arc::new(Semaphore::new(THREADS)), lookup_ns }
+    }
+
+    /// Adds the rows of `lookups` to `prefetched`. The first lookup is always read, the others up to a byte limit.
+    pub(crate) async fn fetch(&self, prefetched: &mut Prefetched, lookups: Vec<(Table, Lookup)>) {
+        let per_task =
+            TASK_TIME.as_nanos() / u128::from(self.lookup_ns.load(Ordering::Relaxed).max(1));
+        let per_task = usize::try_from(per_task).unwrap_or(usize::MAX).max(1);
+        let bytes = Arc::new(AtomicUsize::new(0));
+        let (mut lookups, mut tasks) = (lookups.into_iter(), Vec::new());
+        while lookups.len() > 0 {
+            let part = lookups.by_ref().take(per_task).collect();
+            tasks.push(self.run(part, Arc::clone(&bytes), tasks.is_empty()));
+        }
+        for part in join_all(tasks).await {
+            prefetched.rows.extend(part.rows);
+            prefetched.spans.extend(part.spans);
+            prefetched.failed_scans.extend(part.failed_scans);
+        }
+    }
+
+    async fn run(
+        &self,
+        lookups: Vec<(Table, Lookup)>,
+        bytes: Arc<AtomicUsize>,
+        mut is_needed: bool,
+    ) -> Prefetched {
+        let _thread = self.threads.acquire().await;
+        let (store, lookup_ns) = (Arc::clone(&self.store), Arc::clone(&self.lookup_ns));
+        let read = move || {
+            let (started, mut count, mut part) = (Instant::now(), 0, Prefetched::default());
+            for (table, lookup) in lookups {
+                if !std::mem::take(&mut is_needed)
+                    && bytes.load(Ordering::Relaxed) > READ_AHEAD_BYTES
+                {
+                    break;
+                }
+                bytes.fetch_add(part.read(&*store, table, lookup), Ordering::Relaxed);
+                count += 1;
+            }
+            if let Some(each) = started.elapsed().as_nanos().checked_div(count) {
+                let average = lookup_ns.load(Ordering::Relaxed);
+                let each = u64::try_from(each).unwrap_or(u64::MAX);
+                lookup_ns.store(average - average / 16 + each / 16, Ordering::Relaxed);
+            }
+            part
+        };
+        let part = self.runtime.unblock(read).await;
+        // After the read, so that flushes can make its rows stale.
+        if self.runtime.fault("storage.slow_read") {
+            sleep(SLOW_READ).await;
+        }
+        part
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use plinth_api::log::{Entry, Generation, TagMutations};
+    use plinth_store::{Batch, Disk as _, DiskDelays, Durability, SimulatedDisk};
+    use plinth_types::{Epoch, Mutation, Version};
+
+    use super::*;
+    use crate::records::{Position, TABLES, USER};
+    use crate::window::{Cut, ValueBudget};
+
+    const TAG: Tag = Tag(1);
+
+    /// A store whose keys are the letters, each with the value `old`.
+    async fn letters() -> Arc<dyn Store> {
+        let disk = SimulatedDisk::new("node", Runtime::real().random(), DiskDelays::none(), None);
+        let store = disk.open(Path::new("/store"), &TABLES).await.unwrap();
+        let mut batch = Batch::new();
+        for letter in b'a'..=b'z' {
+            batch.put(USER, vec![letter], "old");
+        }
+        store.write(batch, Durability::Synced).await.unwrap();
+        store
+    }
+
+    fn scan(range: KeyRange, direction: Direction, rows: usize) -> Lookup {
+        Lookup::Scan { range, direction, first: 2, rows, with_versions: false }
+    }
+
+    fn without_cache(prefetched: &Prefetched) -> View<'_> {
+        View { prefetched, cache: None, miss: Cell::new(None) }
+    }
+
+    #[tokio::test]
+    async fn a_fetched_scan_answers_like_the_store_or_misses() {
+        let (store, mut prefetched) = (letters().await, Prefetched::default());
+        let ways = [Direction::Forward, Direction::Reverse];
+        for direction in ways {
+            prefetched.read(
+                &*store,
+                USER,
+                scan(KeyRange::new("c".into(), "x".into()), direction, 6),
+            );
+        }
+        let mut hits = 0;
+        for (from, to) in (b'a'..=b'z').flat_map(|from| (from..=b'z').map(move |to| ([from], [to])))
+        {
+            for (direction, limit) in
+                ways.into_iter().flat_map(|way| [(way, 1), (way, 4), (way, 30)])
+            {
+                let scan =
+                    |reader: &dyn Reader| reader.scan(USER, &from, Some(&to), direction, limit);
+                let view = without_cache(&prefetched);
+                let found = scan(&view);
+                if view.into_miss().is_none() {
+                    assert_eq!(found, scan(&*store));
+                    hits += usize::from(from < to);
+                }
+            }
+        }
+        assert!(hits > 100, "{hits}");
+    }
+
+    #[tokio::test]
+    async fn a_pin_hides_a_row_that_was_flushed_after_it_was_fetched() {
+        for (is_pinned, expected) in [(true, "new"), (false, "old")] {
+            let (store, version) = (letters().await, Version(10));
+            let mut stream = Stream::restore(TAG, Position::default());
+            let generation = Generation {
+                epoch: Epoch(1),
+                recovery_version: Version::ZERO,
+                first_version: version,
+            };
+            stream.assign(generation, vec![KeyRange::all()], 0, false).unwrap();
+            let mutations = vec![Mutation::Set { key: "a".into(), value: "new".into() }];
+            let entry = Entry {
+                epoch: Epoch(1),
+                prev: Version::ZERO,
+                version,
+                known_committed: Version::ZERO,
+                messages: vec![TagMutations { tag: TAG, mutations }],
+                traceparent: None,
+            };
+            stream.apply(entry, &*store, ValueBudget { clears: 1_000, keys: 1_000 }).unwrap();
+            stream.advance(version, version, 0);
+
+            let (mut prefetched, _pin) = (Prefetched::default(), is_pinned.then(|| stream.pin()));
+            prefetched.read(&*store, USER, scan(KeyRange::all(), Direction::Forward, 100));
+            let flush = stream.flush(usize::MAX).unwrap().unwrap();
+            store.write(flush.batch, Durability::Synced).await.unwrap();
+            stream.flushed(0);
+
+            let cut = Cut { keys: 1, bytes: usize::MAX, direction: Direction::Forward };
+            let found = stream.range(&KeyRange::all(), version, cut, &without_cache(&prefetched));
+            assert_eq!(found.unwrap().items[0].value, expected.into());
+        }
+    }
+}
