@@ -163,27 +163,67 @@ pub struct ReadVersion {
     pub granted: Option<u32>,
 }
 
-/// Sets how many transactions may begin at this proxy.
+/// Reports the storages' progress to a proxy, which admits commits accordingly.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Rate {
     /// The epoch.
     pub epoch: Epoch,
     /// The director of the epoch.
     pub director: Incarnation,
-    /// Transactions a second; no limit where it is absent.
+    /// Ignored. Directors of earlier releases send a limit on transactions here.
     #[serde(default)]
     pub per_second: Option<u64>,
     /// Why there is no room for more data: what only deletes is committed all the same. Absent where there
     /// is room.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub no_room: Option<String>,
+    /// How far the storages are. Commits are not limited while this is absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub progress: Option<StorageProgress>,
+    /// How long the response may wait for the proxy to need a newer report, in milliseconds.
+    #[serde(default)]
+    pub wait_ms: u64,
 }
 
-/// What a proxy has let begin.
+/// The versions that the storages which limit commits have reached.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct StorageProgress {
+    /// Applied, and therefore readable.
+    pub applied: Version,
+    /// On disk.
+    pub durable: Version,
+}
+
+/// A step that storages take for each commit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum StorageStage {
+    /// Applying it in memory.
+    Apply,
+    /// Writing it to disk.
+    Flush,
+}
+
+/// The state of a proxy that has been holding commits back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Throttling {
+    /// The step that commits wait for.
+    pub stage: StorageStage,
+    /// Commits admitted per second.
+    pub per_second: u64,
+}
+
+/// The state of a proxy's admission control.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct RateAnswer {
     /// Transactions since the epoch began.
     pub begun: u64,
+    /// Whether the proxy will soon hold commits back unless it gets a newer report.
+    #[serde(default)]
+    pub needs_progress: bool,
+    /// Present while commits are being held back.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub throttling: Option<Throttling>,
 }
 
 /// `GET /v1/status`.
@@ -200,7 +240,7 @@ pub struct Status {
     /// Transactions that have begun since then: read versions given out, and commits without one.
     #[serde(default)]
     pub begun: u64,
-    /// How many a second may begin; no limit where it is absent.
+    /// Commits admitted per second while they are held back; absent otherwise.
     #[serde(default)]
     pub per_second: Option<u64>,
 }

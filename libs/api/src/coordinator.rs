@@ -276,6 +276,9 @@ pub struct EpochEnded {
     /// Peers that did not answer.
     #[serde(default)]
     pub suspects: Vec<ServiceRef>,
+    /// The nodes that this epoch and earlier ones had trouble with.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub faulty_nodes: Vec<crate::director::FaultyNode>,
     /// A later epoch that somebody has served or was locked at.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub later: Option<Epoch>,

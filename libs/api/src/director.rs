@@ -1,7 +1,7 @@
 //! The director: recovery, the system transaction, monitoring.
 
 use plinth_system_config::{Recorded, Service, SystemConfig};
-use plinth_types::{Epoch, Incarnation, Pid, ServiceRef, StoreId, Tag};
+use plinth_types::{Epoch, Incarnation, NodeId, Pid, ServiceRef, StoreId, Tag};
 use serde::{Deserialize, Serialize};
 
 use crate::{Endpoint, Nothing};
@@ -18,8 +18,26 @@ pub struct Appointment {
     /// The peers that the last exit named as unable to talk to each other.
     #[serde(default)]
     pub suspects: Vec<ServiceRef>,
+    /// The nodes that earlier epochs had trouble with.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub faulty_nodes: Vec<FaultyNode>,
     /// Milliseconds since the coordinators' group started: recovery is patient in the first 5 s.
     pub group_age_ms: u64,
+}
+
+/// A node that has slowed down or ended an epoch although its services were running.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct FaultyNode {
+    /// The node.
+    pub node: NodeId,
+    /// The last fault, as a clause such as `its disk took 1500 ms to sync`.
+    pub reason: String,
+    /// Whether recoveries keep the commit path off the node.
+    pub excluded: bool,
+    /// How often it has been excluded lately.
+    pub exclusions: u32,
+    /// Milliseconds until an excluded node is tested again, or until any other is forgotten.
+    pub remaining_ms: u64,
 }
 
 /// Ends a director whose epoch is over although it lives: it exits, and its foreman starts another.
@@ -77,10 +95,10 @@ pub struct Status {
     pub degraded: Vec<String>,
 }
 
-/// How many transactions may begin in the cluster, and what limits them.
+/// Whether commits are being slowed down, and why.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct RateStatus {
-    /// Transactions a second; absent where nothing limits them.
+    /// Commits admitted per second while they are slowed down; absent otherwise. Reads are never limited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub per_second: Option<u64>,
     /// The service that limits them.
@@ -125,7 +143,7 @@ pub struct StorageStanding {
     pub lag_ms: u64,
     /// Bytes of versions that it holds in memory.
     pub queue_bytes: u64,
-    /// Whether its lag limits the rate: not while it catches up, nor when it has lost touch.
+    /// Whether commits wait for it. They do not while it catches up, or once it has stopped making progress.
     pub heeded: bool,
 }
 

@@ -249,6 +249,9 @@ pub struct Status {
     /// Whether its disk is full: it takes nothing until there is room.
     #[serde(default)]
     pub disk_full: bool,
+    /// How long its disk takes to sync.
+    #[serde(default)]
+    pub syncs: SyncTimes,
     /// How far each member is behind, and each newcomer that is given a copy.
     #[serde(default)]
     pub backlogs: Vec<MemberBacklog>,
@@ -256,6 +259,44 @@ pub struct Status {
     pub config: Option<(Epoch, ConfigVersion)>,
 }
 
+/// The duration of a log's latest syncs, in milliseconds.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct SyncTimes {
+    /// Up to [`SyncTimes::KEPT`] completed syncs, oldest first.
+    pub recent_ms: Vec<u64>,
+    /// The age of the write in flight; 0 if there is none.
+    pub pending_ms: u64,
+}
+
+impl SyncTimes {
+    /// The number of completed syncs that a log reports.
+    pub const KEPT: usize = 5;
+
+    /// The duration of the last sync, or of the one in flight if that is already longer.
+    #[must_use]
+    pub fn latest_ms(&self) -> u64 {
+        self.recent_ms.last().copied().unwrap_or(0).max(self.pending_ms)
+    }
+}
+
+/// Tests whether a log could serve an epoch: it syncs a record and calls its would-be peers.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ProbeRequest {
+    /// The processes to call.
+    pub peers: Vec<Pid>,
+}
+
+/// The result of a probe.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ProbeAnswer {
+    /// How long the record took to become durable, in milliseconds.
+    pub sync_ms: u64,
+    /// The peers that did not respond.
+    pub unreachable: Vec<Pid>,
+}
+
+/// `POST /v1/probes`.
+pub const PROBE: Endpoint<ProbeRequest, ProbeAnswer> = Endpoint::post("/v1/probes");
 /// `POST /v1/locks`.
 pub const LOCK: Endpoint<LockRequest, LockAnswer> = Endpoint::post("/v1/locks");
 /// `PUT /v1/assignment`.

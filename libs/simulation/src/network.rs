@@ -21,6 +21,9 @@ pub const DROP_REPLY: &str = "network.drop_reply";
 /// The fault point of a process that accepts connections, reads, and never answers.
 pub const UNRESPONSIVE: &str = "network.unresponsive";
 
+/// The fault point of a process that can be called, but whose connections to other hosts are refused.
+pub const NO_OUTGOING: &str = "network.no_outgoing";
+
 /// The network as one process of a host sees it.
 pub(crate) struct SimulatedNetwork {
     host: String,
@@ -83,6 +86,10 @@ impl Network for SimulatedNetwork {
     fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
         async move {
             let target = resolve(address).await?;
+            if self.faults.fires(NO_OUTGOING) && target.ip() != turmoil::lookup(self.host.as_str())
+            {
+                return Err(ErrorKind::ConnectionRefused.into());
+            }
             let stream = TcpStream::connect(target).await;
             let outcome: &[u8] = if stream.is_ok() { b"ok" } else { b"refused" };
             self.trace.record(&self.host, "connect", &[address.as_bytes(), outcome]);

@@ -34,7 +34,7 @@ pub struct Limits {
     pub waiting_bytes: usize,
     /// Requests that may wait for a read version, at least 1.
     pub waiting_reads: usize,
-    /// How long a transaction may wait until the rate lets it begin.
+    /// How long a commit may wait for admission.
     pub rate_wait: Duration,
     /// How long the news that a commit is committed waits for another batch to carry it to the logs, before an empty
     /// one does.

@@ -2,6 +2,7 @@
 //! task; what they bring comes back here as an event.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
@@ -26,6 +27,9 @@ use crate::transaction::Transaction;
 
 /// Requests that may wait for the machine, which bounds what waits inside it.
 pub(crate) const QUEUE: usize = 1_024;
+
+/// The longest that the response to the director's report may wait.
+const LONGEST_WAIT: Duration = Duration::from_secs(5);
 
 pub(crate) type Reply<T> = plinth_service::Reply<T, Refusal>;
 
@@ -72,10 +76,13 @@ pub(crate) async fn drive(
         last_batch: None,
         calls: FuturesUnordered::new(),
         started: Instant::now(),
+        director: None,
         exit: None,
     };
     loop {
+        let poll_ends = driver.director.as_ref().map(|(_, until)| *until);
         let tick = driver.machine.next_tick().map(|at| driver.started + at);
+        let tick = tick.into_iter().chain(poll_ends).min();
         tokio::select! {
             biased;
             Some(done) = driver.calls.next() => driver.done(done),
@@ -84,6 +91,11 @@ pub(crate) async fn drive(
                 Some(event) => driver.event(event),
                 None => return Exit::failure("nobody can ask any more"),
             },
+        }
+        if let Some((_, until)) = &driver.director
+            && (driver.machine.rate_answer().needs_progress || *until <= Instant::now())
+        {
+            driver.answer_director();
         }
         if let Some(exit) = driver.exit.take() {
             return exit;
@@ -107,6 +119,8 @@ struct Driver {
     calls: FuturesUnordered<BoxFuture<'static, Done>>,
     /// The moment that the machine counts from.
     started: Instant,
+    /// The director's last report, which is answered when a newer one is needed or at this time.
+    director: Option<(Reply<RateAnswer>, Instant)>,
     exit: Option<Exit>,
 }
 
@@ -115,6 +129,14 @@ impl Driver {
         self.machine.set_time(self.started.elapsed());
         let commands = self.machine.tick();
         self.carry_out(commands);
+    }
+
+    fn answer_director(&mut self) {
+        let answer = self.machine.rate_answer();
+        self.meters.rate(answer.throttling.map(|throttling| throttling.per_second));
+        if let Some((reply, _)) = self.director.take() {
+            let _ = reply.send(Ok(answer));
+        }
     }
 
     fn event(&mut self, event: Event) {
@@ -157,9 +179,10 @@ impl Driver {
                 self.machine.read_version(ticket, epoch, count)
             }
             Event::Rate(rate, reply) => match self.machine.set_rate(&rate) {
-                Ok((begun, commands)) => {
-                    self.meters.rate(rate.per_second);
-                    let _ = reply.send(Ok(RateAnswer { begun }));
+                Ok(commands) => {
+                    self.answer_director();
+                    let wait = Duration::from_millis(rate.wait_ms).min(LONGEST_WAIT);
+                    self.director = Some((reply, Instant::now() + wait));
                     commands
                 }
                 Err(refusal) => {
@@ -274,10 +297,7 @@ impl Driver {
                 }
                 Command::AnswerRead { ticket, result } => {
                     if let Some(waiting) = self.reads.remove(&ticket) {
-                        let result = result.map(|(version, granted)| {
-                            let granted = Some(granted);
-                            ReadVersion { version, granted }
-                        });
+                        let result = result.map(|version| ReadVersion { version, granted: None });
                         let _ = waiting.reply.send(result);
                     }
                 }

@@ -96,7 +96,7 @@ async fn read_version(
     handle.answer(|reply: Reply<_>| Event::ReadVersion(request, reply.into())).await
 }
 
-/// Sets how many transactions a second may begin here.
+/// Reports the storages' progress, by which the proxy admits commits. Responds once a newer report is needed.
 #[utoipa::path(put, path = "/v1/rate", tag = "commit-proxy", request_body = Rate,
     responses((status = 200, body = RateAnswer)))]
 async fn rate(State(handle): State<Handle>, Json(rate): Json<Rate>) -> Answer<RateAnswer> {

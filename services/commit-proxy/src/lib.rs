@@ -18,13 +18,8 @@
 //! log has not acknowledged; what a log may have been given and not every log acknowledged is
 //! answered `commit_unknown_result`, never as a conflict and never as not committed.
 //!
-//! Where the director has set a rate, no more transactions begin than that: read versions are given
-//! out, and commits that have asked for none are taken, at that rate. A request that would wait for too
-//! long is told to retry. The system transaction is exempt.
-//!
-//! It repairs nothing. A peer that is silent, refuses, or answers nonsense ends the process, which
-//! names it: the versions handed out form a chain, and a hole in it can only be closed by the next
-//! epoch.
+//! While the storages are too far behind, commits wait for admission (`throttle`), and one that waits too long is
+//! refused as `overloaded`. Read versions and the system transaction never wait.
 
 mod by_tag;
 mod calls;

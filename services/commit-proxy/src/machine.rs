@@ -16,7 +16,7 @@ use plinth_api::sequencer::{CommitVersion, CommittedRequest};
 use plinth_api::{Acceptance, EpochFence, FenceError};
 use plinth_types::{Epoch, Incarnation, VERSIONS_PER_SECOND, Version, Versionstamp};
 
-use self::admission::{Granted, WaitingRead};
+use self::admission::HeldCommits;
 use self::own_versions::OwnVersions;
 use crate::Limits;
 use crate::by_tag::ByTag;
@@ -69,16 +69,14 @@ struct ServedEpoch {
     /// Only where it is the epoch's only proxy.
     own_versions: Option<OwnVersions>,
     transactions: u64,
-    waiting_reads: VecDeque<WaitingRead>,
-    round: Option<(Work, Vec<Granted>)>,
+    waiting_reads: Vec<Ticket>,
+    round: Option<(Work, Vec<Ticket>)>,
     throttle: Throttle,
-    /// Commits that the rate does not let begin yet, and since when they wait.
-    held: VecDeque<(Ticket, Transaction, Duration)>,
+    held: HeldCommits,
+    held_bytes: usize,
     begun: u64,
     /// Why no data may be added.
     no_room: Option<String>,
-    /// Whose turn it is, where only one may begin: that of a request for a read version.
-    reads_next: bool,
 }
 
 /// The epoch's only proxy reports to the sequencer once in so many versions, about a second, and when nothing follows.
@@ -155,13 +153,13 @@ impl CommitProxy {
             reported: recovery_version,
             own_versions,
             transactions: 0,
-            waiting_reads: VecDeque::new(),
+            waiting_reads: Vec::new(),
             round: None,
             throttle: Throttle::default(),
-            held: VecDeque::new(),
+            held: HeldCommits::default(),
+            held_bytes: 0,
             begun: 0,
             no_room: None,
-            reads_next: true,
         });
         Ok(commands)
     }
@@ -208,19 +206,19 @@ impl CommitProxy {
         {
             return Err(Refusal::NoRoom { why: why.clone() });
         }
-        let bytes = served.waiting_bytes + transaction.bytes;
+        let bytes = served.waiting_bytes + served.held_bytes + transaction.bytes;
         // System traffic is exempt from backpressure.
         let waiting = served.waiting.len() + served.held.len();
         let full = waiting >= waiting_transactions || bytes > waiting_bytes;
         if full && !transaction.system {
             return Err(Refusal::Full { waiting });
         }
-        served.waiting_bytes = bytes;
-        if transaction.begins {
-            served.held.push_back((ticket, transaction, now));
-            served.admit(now);
-        } else {
+        if transaction.system {
             served.wait(now, ticket, transaction);
+        } else {
+            served.held_bytes += transaction.bytes;
+            served.held.push(now, ticket, transaction);
+            served.admit(now);
         }
         Ok(())
     }
@@ -228,7 +226,7 @@ impl CommitProxy {
     /// Takes a request for a read version, for `count` transactions. It is served by a round that
     /// begins after it came.
     pub fn read_version(&mut self, ticket: Ticket, epoch: Epoch, count: u32) -> Vec<Command> {
-        let (most, since) = (self.limits.waiting_reads, self.now);
+        let most = self.limits.waiting_reads;
         let accepted = self.served_epoch(epoch).and_then(|served| {
             if !served.open {
                 return Err(Refusal::Closed(epoch));
@@ -236,7 +234,8 @@ impl CommitProxy {
             if served.waiting_reads.len() >= most {
                 return Err(Refusal::Full { waiting: most });
             }
-            served.waiting_reads.push_back(WaitingRead { ticket, count: count.max(1), since });
+            served.waiting_reads.push(ticket);
+            served.begun += u64::from(count.max(1));
             Ok(())
         });
         if let Err(refusal) = accepted {
@@ -315,6 +314,13 @@ impl CommitProxy {
         let least: Vec<Verdict> = (0..expected)
             .map(|index| verdicts.iter().map(|list| list[index]).min().unwrap_or(Verdict::Commit))
             .collect();
+        let (mut admitted, mut committed) = (0, 0);
+        for ((_, transaction), verdict) in found.transactions.iter().zip(&least) {
+            let work = transaction.work();
+            admitted += work;
+            committed += if *verdict == Verdict::Commit { work } else { 0 };
+        }
+        served.throttle.resolved(self.now, place.version, admitted, committed);
         let by_tag =
             ByTag::committed(&mut found.transactions, &least, place.version, &members.shards);
         found.stage = Stage::Pushing(place, least);
@@ -332,6 +338,8 @@ impl CommitProxy {
                 traceparent: None,
             })
             .collect();
+        // Conflicts have made room.
+        served.admit(self.now);
         let mut commands = vec![Command::Push { batch, members, entries }];
         self.start_batches(&mut commands);
         commands
@@ -398,10 +406,7 @@ impl CommitProxy {
             return commands;
         };
         let version = version.unwrap_or(served.known_committed);
-        let answer = |(ticket, granted)| {
-            let result = Ok((version, granted));
-            Command::AnswerRead { ticket, result }
-        };
+        let answer = |ticket| Command::AnswerRead { ticket, result: Ok(version) };
         commands.extend(tickets.into_iter().map(answer));
         self.start_round(&mut commands);
         commands
@@ -441,7 +446,7 @@ impl CommitProxy {
             committed: served.map_or(Version::ZERO, |served| served.known_committed),
             transactions: served.map_or(0, |served| served.transactions),
             begun: served.map_or(0, |served| served.begun),
-            per_second: served.and_then(|served| served.throttle.per_second()),
+            per_second: served.and_then(|served| served.held.throttling).map(|it| it.per_second),
         }
     }
 
@@ -461,17 +466,12 @@ impl CommitProxy {
 
     fn start_round(&mut self, commands: &mut Vec<Command>) {
         let round = self.next_work();
-        let now = self.now;
         let Some(served) = &mut self.served else { return };
-        if served.round.is_some() {
+        if served.round.is_some() || served.waiting_reads.is_empty() {
             return;
         }
-        let granted = served.grant(now);
-        if granted.is_empty() {
-            return;
-        }
-        let tickets = granted.iter().map(|(ticket, _)| *ticket).collect();
-        served.round = Some((round, granted));
+        let tickets = std::mem::take(&mut served.waiting_reads);
+        served.round = Some((round, tickets.clone()));
         let members = Arc::clone(&served.members);
         commands.push(Command::AskReadVersion { round, tickets, members });
     }
@@ -491,13 +491,12 @@ impl ServedEpoch {
                 commands.push(Command::AnswerCommit { ticket, result: Err(refusal()) });
             }
         }
-        let held = self.held.into_iter().map(|(ticket, transaction, _)| (ticket, transaction));
-        for (ticket, _) in self.waiting.into_iter().chain(held) {
+        let waiting = self.waiting.into_iter().map(|(ticket, _)| ticket);
+        for ticket in waiting.chain(self.held.into_tickets()) {
             commands.push(Command::AnswerCommit { ticket, result: Err(given_up()) });
         }
-        let under_way = self.round.map(|(_, granted)| granted).unwrap_or_default();
-        let under_way = under_way.into_iter().map(|(ticket, _)| ticket);
-        for ticket in under_way.chain(self.waiting_reads.into_iter().map(|read| read.ticket)) {
+        let in_flight = self.round.map(|(_, tickets)| tickets).unwrap_or_default();
+        for ticket in in_flight.into_iter().chain(self.waiting_reads) {
             commands.push(Command::AnswerRead { ticket, result: Err(given_up()) });
         }
     }

@@ -25,7 +25,7 @@ impl Meters {
                 .counter("commit_batch_transactions_total", "Transactions of all batches.")?,
             rate: metrics.gauge(
                 "transactions_limit_per_second",
-                "Transactions that may begin here in a second; -1 where there is no limit.",
+                "Commits admitted per second while storages hold them back; -1 otherwise.",
             )?,
         })
     }

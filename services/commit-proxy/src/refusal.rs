@@ -25,15 +25,11 @@ pub enum Refusal {
         /// How many wait.
         waiting: usize,
     },
-    /// So many may not begin.
+    /// The commit has waited too long for the storages to catch up.
     #[error(
-        "{per_second} transactions a second may begin here, because the cluster can't keep up with \
-         more (/v1/status says what lags), and others wait already: slow down and try again"
+        "the storages are behind, and this commit was not admitted in time; write more slowly and retry (/v1/status names the storage)"
     )]
-    Throttled {
-        /// The rate.
-        per_second: u64,
-    },
+    Throttled,
     /// The disks are nearly full, and it would write more.
     #[error(
         "there is no room for more data: {why}. Deletions are committed, of single keys and of ranges: \
@@ -81,7 +77,7 @@ impl Refusal {
             Refusal::EpochFence(error) => Problem::from(*error).code,
             Refusal::Assignment { .. } => ErrorCode::InvalidRequest,
             Refusal::Closed(_) => ErrorCode::NotReady,
-            Refusal::Full { .. } | Refusal::Throttled { .. } => ErrorCode::Overloaded,
+            Refusal::Full { .. } | Refusal::Throttled => ErrorCode::Overloaded,
             Refusal::NoRoom { .. } => ErrorCode::DiskFull,
             Refusal::Conflict => ErrorCode::Conflict,
             Refusal::TooOld => ErrorCode::TransactionTooOld,

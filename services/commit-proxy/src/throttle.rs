@@ -1,66 +1,171 @@
-//! How many transactions may begin: a bucket that fills at a rate. Pure.
+//! Flow control between a proxy and the storages. Pure.
+//!
+//! Logs acknowledge commits faster than storages apply them, so the proxy bounds the *work* that it has admitted and
+//! the storages have not finished, as TCP bounds unacknowledged bytes. The director reports the storages' versions; each
+//! report frees the work up to them. Without reports nothing is freed, so silence stops writers by itself.
+//!
+//! There is one window for applying and one for flushing. Each is the storages' measured speed times the delay that is
+//! acceptable at that stage. For example, storages that apply 10 MB of work per second get a window of about 3 MB, and
+//! a read then waits no more than 300 ms for its version.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
-/// A whole transaction, in the parts that are counted.
-const WHOLE: u64 = 1_000_000;
-/// The bucket holds what comes in within so many milliseconds, and one transaction at least: what
-/// was not used for longer must not come in one burst.
-const BURST_MS: u64 = 100;
+use plinth_api::commit_proxy::{StorageProgress, StorageStage};
+use plinth_types::Version;
 
-/// The bucket; without a rate it never lacks anything.
-#[derive(Clone, Debug, Default)]
+/// The smallest window.
+const LEAST: u64 = 16 << 10;
+/// Batches within this time share one entry of the backlog, up to [`LEAST`] work.
+const GRAIN: Duration = Duration::from_millis(10);
+
+/// The work committed up to a version, since flow control began.
+#[derive(Clone, Copy, Debug)]
+struct Milestone {
+    version: Version,
+    work: u64,
+    /// The work committed before it.
+    start: u64,
+    at: Duration,
+}
+
+/// The limit on unfinished work at one stage.
+#[derive(Clone, Debug)]
+struct Window {
+    /// The acceptable delay.
+    target: Duration,
+    /// The window of storages that keep up, whose speed therefore cannot be measured.
+    generous: u64,
+    /// The lower bound of `size`. It falls to [`LEAST`] when the storages lag, and recovers while they do not.
+    floor: u64,
+    size: u64,
+    /// The work finished, by the last report.
+    finished: u64,
+    /// Recent values of `finished`, with their times.
+    reports: VecDeque<(Duration, u64)>,
+}
+
+impl Window {
+    fn new(target: Duration, generous: u64) -> Window {
+        let reports = VecDeque::new();
+        Window { target, generous, floor: generous, size: generous, finished: 0, reports }
+    }
+
+    fn report(&mut self, now: Duration, version: Version, backlog: &VecDeque<Milestone>) {
+        let reached = backlog.partition_point(|milestone| milestone.version <= version);
+        let last = reached.checked_sub(1).and_then(|last| backlog.get(last));
+        self.finished = self.finished.max(last.map_or(0, |last| last.work));
+
+        let measured = self.target.max(Duration::from_secs(1));
+        while self.reports.get(1).is_some_and(|(at, _)| *at + measured <= now) {
+            self.reports.pop_front();
+        }
+        let speed =
+            self.reports.front().filter(|(at, _)| *at < now).map_or(0.0, |(at, finished)| {
+                (self.finished - finished) as f64 / (now - *at).as_secs_f64()
+            });
+        // Work stays unfinished here until the next report, so the window must cover the time between two of them.
+        let interval =
+            self.reports.back().map_or(Duration::ZERO, |(at, _)| now - *at).min(self.target);
+        self.reports.push_back((now, self.finished));
+
+        let age = backlog.get(reached).map_or(Duration::ZERO, |oldest| now - oldest.at);
+        let unfinished =
+            backlog.back().map_or(0, |newest| newest.work.saturating_sub(self.finished));
+        let allowed = speed * (self.target + interval).as_secs_f64();
+        if age < self.target / 2 {
+            self.floor = (2 * self.floor).min(self.generous);
+        } else if unfinished as f64 > allowed {
+            self.floor = LEAST;
+        }
+        self.size = (allowed as u64).max(self.floor);
+    }
+}
+
+/// Decides whether more work may be admitted. It admits everything until the first report.
+#[derive(Clone, Debug)]
 pub(crate) struct Throttle {
-    per_second: Option<u64>,
-    /// In millionths of a transaction.
-    available: u64,
-    filled_at: Duration,
+    is_on: bool,
+    /// Work that is admitted and not resolved yet.
+    queued: u64,
+    committed: u64,
+    backlog: VecDeque<Milestone>,
+    apply: Window,
+    flush: Window,
+}
+
+impl Default for Throttle {
+    fn default() -> Throttle {
+        Throttle {
+            is_on: false,
+            queued: 0,
+            committed: 0,
+            backlog: VecDeque::new(),
+            apply: Window::new(Duration::from_millis(300), 2 << 20),
+            flush: Window::new(Duration::from_secs(2), 64 << 20),
+        }
+    }
 }
 
 impl Throttle {
-    /// Sets the rate, at least 1 a second; none lets everything through. `now` never goes back.
-    pub(crate) fn set(&mut self, now: Duration, per_second: Option<u64>) {
-        self.fill(now);
-        if self.per_second.is_none() {
-            self.available = 0;
-        }
-        self.per_second = per_second.map(|rate| rate.max(1));
-    }
-
-    pub(crate) fn per_second(&self) -> Option<u64> {
-        self.per_second
-    }
-
-    fn fill(&mut self, now: Duration) {
-        let passed = now.saturating_sub(self.filled_at);
-        self.filled_at = now;
-        let Some(rate) = self.per_second else { return };
-        let micros = u64::try_from(passed.as_micros()).unwrap_or(u64::MAX);
-        let most = (rate.saturating_mul(WHOLE) / 1_000).saturating_mul(BURST_MS).max(WHOLE);
-        self.available = self.available.saturating_add(rate.saturating_mul(micros)).min(most);
-    }
-
-    /// How many may begin now.
-    pub(crate) fn available(&mut self, now: Duration) -> u64 {
-        self.fill(now);
-        match self.per_second {
-            Some(_) => self.available / WHOLE,
-            None => u64::MAX,
+    /// Takes the director's report. `now` never goes back.
+    pub(crate) fn report(&mut self, now: Duration, progress: Option<StorageProgress>) {
+        let Some(StorageProgress { applied, durable }) = progress else {
+            *self = Throttle { queued: self.queued, ..Throttle::default() };
+            return;
+        };
+        self.is_on = true;
+        self.apply.report(now, applied, &self.backlog);
+        self.flush.report(now, durable, &self.backlog);
+        while self.backlog.pop_front_if(|oldest| oldest.version <= applied.min(durable)).is_some() {
         }
     }
 
-    /// So many begin, which are available.
-    pub(crate) fn take(&mut self, count: u64) {
-        if self.per_second.is_some() {
-            self.available = self.available.saturating_sub(count.saturating_mul(WHOLE));
-        }
+    pub(crate) fn admit(&mut self, work: u64) {
+        self.queued += work;
     }
 
-    /// When one more may begin, if none may now.
-    pub(crate) fn next(&self) -> Option<Duration> {
-        let rate = self.per_second?;
-        let missing = WHOLE.saturating_sub(self.available);
-        Some(self.filled_at + Duration::from_micros(missing.div_ceil(rate)))
+    /// Records a resolved batch. Of its `admitted` work only the `committed` part reaches the storages.
+    pub(crate) fn resolved(
+        &mut self,
+        now: Duration,
+        version: Version,
+        admitted: u64,
+        committed: u64,
+    ) {
+        self.queued -= admitted;
+        if !self.is_on || committed == 0 {
+            return;
+        }
+        let (start, work) = (self.committed, self.committed + committed);
+        match self.backlog.back_mut() {
+            Some(last) if now < last.at + GRAIN && work - last.start <= LEAST => {
+                (last.version, last.work) = (version, work)
+            }
+            _ => self.backlog.push_back(Milestone { version, work, start, at: now }),
+        }
+        self.committed = work;
+    }
+
+    /// Returns the stage whose window is full. A commit of any size is admitted while none is.
+    pub(crate) fn full_stage(&self) -> Option<StorageStage> {
+        self.stage_above(1)
+    }
+
+    /// Whether a window is half full, so that a newer report is needed before it fills.
+    pub(crate) fn needs_report(&self) -> bool {
+        self.stage_above(2).is_some()
+    }
+
+    fn stage_above(&self, divisor: u64) -> Option<StorageStage> {
+        let is_above = |window: &Window| {
+            self.queued + self.committed - window.finished >= window.size / divisor
+        };
+        let stages = [(StorageStage::Apply, &self.apply), (StorageStage::Flush, &self.flush)];
+        stages
+            .into_iter()
+            .find(|(_, window)| self.is_on && is_above(window))
+            .map(|(stage, _)| stage)
     }
 }
 
@@ -68,40 +173,89 @@ impl Throttle {
 mod tests {
     use super::*;
 
-    fn at(ms: u64) -> Duration {
-        Duration::from_millis(ms)
+    /// Writers that always have another commit, and a storage of a given speed. A step is one millisecond.
+    #[derive(Default)]
+    struct Model {
+        throttle: Throttle,
+        ms: u64,
+        /// Version and work of commits that the storage has not applied.
+        pending: VecDeque<(u64, u64)>,
+        applied: u64,
+        credit: u64,
     }
 
-    #[test]
-    fn without_a_rate_everything_goes() {
-        let mut throttle = Throttle::default();
-        assert_eq!(throttle.available(at(0)), u64::MAX);
-        throttle.take(1_000);
-        assert_eq!((throttle.available(at(0)), throttle.next()), (u64::MAX, None));
-    }
-
-    #[test]
-    fn as_many_begin_as_the_rate_says_and_no_burst_makes_up_for_silence() {
-        let mut throttle = Throttle::default();
-        throttle.set(at(0), Some(200));
-        let mut begun = 0;
-        for ms in 0..=1_000 {
-            let available = throttle.available(at(ms));
-            throttle.take(available);
-            begun += available;
+    impl Model {
+        /// Returns the work applied per second, and the greatest lag in milliseconds.
+        fn run(&mut self, seconds: u64, commit: u64, speed: u64, report_every: u64) -> (u64, u64) {
+            let (mut done, mut lag) = (0, 0);
+            for _ in 0..seconds * 1_000 {
+                let now = Duration::from_millis(self.ms);
+                if self.ms.is_multiple_of(report_every) {
+                    let applied = Version(self.applied);
+                    self.throttle.report(now, Some(StorageProgress { applied, durable: applied }));
+                }
+                self.ms += 1;
+                if self.throttle.full_stage().is_none() {
+                    self.throttle.admit(commit);
+                    self.throttle.resolved(now, Version(self.ms), commit, commit);
+                    self.pending.push_back((self.ms, commit));
+                }
+                self.credit = if self.pending.is_empty() { 0 } else { self.credit + speed / 1_000 };
+                while let Some((version, work)) =
+                    self.pending.pop_front_if(|(_, work)| *work <= self.credit)
+                {
+                    (self.applied, self.credit, done) = (version, self.credit - work, done + work);
+                    lag = lag.max(self.ms - version);
+                }
+            }
+            (done / seconds, lag)
         }
-        assert_eq!(begun, 200);
-        assert_eq!(throttle.available(at(60_000)), 20, "a tenth of a second's worth");
-        throttle.set(at(60_000), None);
-        assert_eq!(throttle.available(at(60_000)), u64::MAX);
     }
 
     #[test]
-    fn a_slow_rate_says_when_the_next_one_may_begin() {
+    fn writers_get_the_speed_of_the_storages_and_the_lag_stays_short() {
+        let cases = [
+            (400_000, 20_000_000, 50),
+            (400_000, 4_000_000, 50),
+            (5_000, 200_000, 50),
+            (400_000, 40_000_000, 200),
+        ];
+        for (commit, speed, report_every) in cases {
+            let mut model = Model::default();
+            model.run(20, commit, speed, report_every);
+            let (rate, lag) = model.run(20, commit, speed, report_every);
+            assert!(
+                rate > speed * 9 / 10 && lag < 700,
+                "{rate} of {speed} per second, {lag} ms behind"
+            );
+        }
+    }
+
+    #[test]
+    fn the_window_follows_a_storage_that_slows_down_and_recovers() {
+        let mut model = Model::default();
+        model.run(5, 50_000, 20_000_000, 50);
+        model.run(20, 50_000, 1_000_000, 50);
+        assert!(model.run(5, 50_000, 1_000_000, 50).1 < 700);
+        model.run(2, 50_000, 20_000_000, 50);
+        assert!(model.run(2, 50_000, 20_000_000, 50).0 > 18_000_000);
+    }
+
+    #[test]
+    fn without_new_reports_writers_stop_after_one_window() {
+        let mut model = Model::default();
+        let (rate, _) = model.run(10, 100_000, 1_000_000_000, u64::MAX);
+        assert!(10 * rate < 3 << 20, "{rate}");
+        assert_eq!(model.throttle.full_stage(), Some(StorageStage::Apply));
+    }
+
+    #[test]
+    fn conflicts_cost_the_storages_nothing() {
         let mut throttle = Throttle::default();
-        throttle.set(at(500), Some(2));
-        assert_eq!((throttle.available(at(500)), throttle.next()), (0, Some(at(1_000))));
-        assert_eq!(throttle.available(at(1_000)), 1);
-        assert_eq!(throttle.available(at(9_000)), 1, "one at least, and no more");
+        throttle.report(Duration::ZERO, Some(StorageProgress::default()));
+        throttle.admit(10 << 20);
+        assert!(throttle.full_stage().is_some());
+        throttle.resolved(Duration::ZERO, Version(1), 10 << 20, 0);
+        assert!(!throttle.needs_report());
     }
 }

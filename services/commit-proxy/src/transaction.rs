@@ -40,6 +40,8 @@ const PART_OVERHEAD: usize = 64;
 /// What an append costs beside that. Each may leave the largest value there is, which every replica keeps
 /// in memory for a while: a batch holds about as many as one transaction may have.
 const APPEND_OVERHEAD: usize = 1_000;
+/// A storage spends about as long on finding a key as on writing this many bytes.
+const MUTATION_WORK: usize = 256;
 /// What services add to a user's transaction: markers and outcomes, read and written.
 const OWN_PARTS: usize = 8;
 
@@ -193,6 +195,12 @@ impl Transaction {
             has_attempt,
             bytes,
         })
+    }
+
+    /// What the transaction costs a storage, in bytes. It does not change when versionstamps are filled in.
+    #[must_use]
+    pub fn work(&self) -> u64 {
+        (self.bytes + self.mutations.len() * MUTATION_WORK) as u64
     }
 
     /// Whether it writes users' data, rather than only delete some. The system's own does not count, nor

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use plinth_api::coordinator::{Appointed, EpochEnded};
-use plinth_api::director::{APPOINT, Appointment, DISMISS, Dismissal, STATUS};
+use plinth_api::director::{APPOINT, Appointment, DISMISS, Dismissal, FaultyNode, STATUS};
 use plinth_api::{Nothing, Target};
 use plinth_service::{Failure, MonitorEnd, watch};
-use plinth_system_config::Parameters;
+use plinth_system_config::{NodeState, Parameters};
 use plinth_telemetry::{record_error, recovery_span};
 use plinth_types::{Epoch, Incarnation, NodeId, Pid, ServiceRef};
 use tokio::sync::mpsc;
@@ -46,6 +46,7 @@ pub(crate) async fn run(node: Arc<Node>, mut events: mpsc::Receiver<Event>) {
             cause: None,
             over: &mut over,
             suspects: Vec::new(),
+            faulty_nodes: Vec::new(),
             is_first: true,
             is_asked: false,
             asked: BTreeSet::new(),
@@ -123,6 +124,8 @@ struct Leader<'a> {
     /// The appointment that has ended last. Where it was voided, the state names it no more.
     over: &'a mut Option<Appointed>,
     suspects: Vec<ServiceRef>,
+    /// The last director's list of slow and half-connected nodes, held for the next one.
+    faulty_nodes: Vec<FaultyNode>,
     /// Whether this leader has appointed nobody yet.
     is_first: bool,
     /// Whether somebody has asked for the next epoch.
@@ -232,6 +235,7 @@ impl Leader<'_> {
             director: appointed.pid.incarnation,
             cause: appointed.cause.clone(),
             suspects: self.suspects.clone(),
+            faulty_nodes: self.faulty_nodes.clone(),
             group_age_ms: u64::try_from(age).unwrap_or(u64::MAX),
         };
         let epoch = Some(state.epoch);
@@ -291,10 +295,11 @@ impl Leader<'_> {
             tokio::select! {
                 biased;
                 event = events.recv() => match event {
-                    Some(Event::EpochEnded(EpochEnded { epoch: of, director: who, reason, suspects, later }))
+                    Some(Event::EpochEnded(EpochEnded { epoch: of, director: who, reason, suspects, faulty_nodes, later }))
                         if of == epoch && who == director =>
                     {
                         self.above = self.above.max(later);
+                        self.faulty_nodes = faulty_nodes;
                         break (format!("{}: {reason}", appointed.service), suspects);
                     }
                     Some(Event::Begin { over, reason }) if over == epoch => {
@@ -438,8 +443,13 @@ impl Leader<'_> {
         let mut spent = self.spent.clone();
         spent.extend(state.appointed.as_ref().map(|appointed| appointed.pid.incarnation));
         let recorded = state.recorded.as_ref();
+        let is_excluded =
+            |node: &NodeId| self.faulty_nodes.iter().any(|it| it.excluded && it.node == *node);
         let node_state = |node: &NodeId| {
-            recorded.map(|recorded| recorded.config.node_state(node)).unwrap_or_default()
+            let state =
+                recorded.map(|recorded| recorded.config.node_state(node)).unwrap_or_default();
+            // Like a draining node, an excluded one is the last choice.
+            if is_excluded(node) { state.max(NodeState::Draining) } else { state }
         };
         registry
             .candidate(now, &spent, &node.context.service().node, node_state)

@@ -24,13 +24,14 @@
 //! | `config_commit` | a change of the configuration while the epoch lasts, each whole and durable before the next |
 //! | `distributor` | storage teams: which storage gets a copy, joins or leaves, and what each one is told |
 //! | `checker` | compares the replicas of each team, and estimates the size of the data |
-//! | `ratekeeper` | how many transactions may begin, and whether they may add data |
+//! | `ratekeeper` | reports the storages' progress and free space to the commit proxies |
+//! | `watchdog` | finds slow and half-connected nodes, which later recoveries avoid |
 //!
 //! Decisions are pure and apart from I/O: which logs count and when they are enough
 //! (`recovery::locking::machine`), the versions (`recovery::choosing_version`), where each service runs
 //! (`recovery::recruiting::placement`), what each service is told (`epoch::plan`), when the system transaction
-//! is proved (`config_commit::proof`), which storages join and leave a team (`distributor::teams`), how many
-//! transactions may begin (`ratekeeper::controller`).
+//! is proved (`config_commit::proof`), which storages join and leave a team (`distributor::teams`), which storages
+//! commits wait for (`ratekeeper::controller`), which nodes are avoided (`epoch::faulty_nodes`).
 //!
 //! While the epoch lasts, storages are no cause to end it. One that is gone for good is replaced meanwhile.
 //! Where a change of parameters asks for other components, the epoch ends once the change is durable.
@@ -52,12 +53,13 @@ mod ratekeeper;
 mod recovery;
 #[cfg(test)]
 mod samples;
+mod watchdog;
 
 use std::sync::Arc;
 
 use plinth_api::coordinator::{EPOCH_ENDED, EpochEnded};
 use plinth_service::{Context, Exit, Host, KnownCoordinators, Serving, announce};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 pub use config::Config;
 
@@ -119,6 +121,7 @@ async fn direct(context: Context, config: Config, handle: DirectorHandle) -> Exi
     tracing::warn!(epoch = ctx.epoch.0, reason = fatal.reason, "the epoch ends");
     let how = if fatal.superseded { "superseded" } else { "failed" };
     ctx.mark(format_args!("director.{how}.{}", ctx.progress.status().phase));
+    watchdog::blame(&ctx, &fatal).await;
     // The coordinators first: the next epoch begins on it.
     report_end(&ctx, &fatal).await;
     if stopping { Exit::clean() } else { Exit::failure(fatal.reason) }
@@ -130,6 +133,7 @@ async fn report_end(ctx: &EpochContext, fatal: &Fatal) {
         director: ctx.service.pid().incarnation,
         reason: fatal.reason.clone(),
         suspects: fatal.suspects.clone(),
+        faulty_nodes: ctx.faulty_nodes().hand_over(Instant::now()),
         later: fatal.later,
     };
     let told = ctx.coordinators.call(EPOCH_ENDED, &words, ctx.epoch, EPOCH_ENDED_LIMIT);

@@ -27,9 +27,6 @@ pub struct Limits {
     pub pulls: usize,
     /// Requests that may wait for the driver.
     pub commands: usize,
-    /// While syncs take less than this and nobody reads, the log writes on the thread that serves it. Zero unless the log
-    /// has that thread to itself.
-    pub inline_sync: Duration,
 }
 
 impl Default for Limits {
@@ -42,7 +39,6 @@ impl Default for Limits {
             pull_entries: 10_000,
             pulls: 4096,
             commands: 1024,
-            inline_sync: Duration::ZERO,
         }
     }
 }

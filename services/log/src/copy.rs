@@ -1,8 +1,14 @@
 //! Replaying: a log that lacks data takes it from the logs that have it, before it serves an epoch.
+//!
+//! | the log | copies | memory |
+//! |---|---|---|
+//! | is new, or belongs to an obsolete layout | everything, written to disk page by page | one page |
+//! | missed the last batches of its generation | those batches | what was in flight |
+//! | is kept, and is given another tag | that tag, merged into its own entries | all of both |
 
 use std::time::Duration;
 
-use plinth_api::log::{Assignment, PULL, PullQuery, STATUS};
+use plinth_api::log::{Assignment, Entry, Generation, PULL, PullQuery, STATUS};
 use plinth_api::{Endpoint, ErrorCode, Nothing, Problem, Target};
 use plinth_service::Context;
 use plinth_types::{Epoch, Pid, Tag, Version};
@@ -11,65 +17,146 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use crate::config::Limits;
-use crate::machine::Copied;
+use crate::machine::{Copied, Holdings, copies_everything, entry_bytes, merge_by_version};
 
+/// A copy is written to disk whenever this many bytes have arrived.
+const PAGE_BYTES: u64 = 8 << 20;
 /// How long one request to a source may take.
 const PATIENCE: Duration = Duration::from_secs(1);
 /// How long a source may be silent. It answers nobody while it reads back what it has to merge a copy with.
 const SILENCE: Duration = Duration::from_secs(5);
 
-/// Copies (popped, RV] of every tag that the assignment names a source for.
-///
-/// # Errors
-/// A source does not answer, or lacks what it should have.
-pub(crate) async fn copy(
-    context: Context,
-    limits: Limits,
-    assignment: Assignment,
-) -> Result<Vec<Copied>, Problem> {
-    let mut copied = Vec::new();
-    for source in &assignment.copy {
-        let status = ask(&context, &source.pid, &STATUS, &Nothing {}, assignment.epoch).await?;
-        for &tag in &source.tags {
-            let extent = status.tags.iter().find(|extent| extent.tag == tag);
-            let popped = extent.ok_or_else(|| lacks(&source.pid, tag))?.popped;
-            copied.push(copy_tag(&context, limits, &assignment, &source.pid, tag, popped).await?);
-        }
-    }
-    Ok(copied)
+/// What a step of a copy has brought.
+pub(crate) enum Progress {
+    /// Entries for [`crate::machine::Machine::stage`], and the copy to continue once they are written.
+    Page {
+        entries: Vec<Entry>,
+        is_first: bool,
+        rest: Box<Copier>,
+    },
+    Done(Vec<Copied>),
 }
 
-async fn copy_tag(
-    context: &Context,
+/// The copy of one tag.
+struct Cursor {
+    source: Pid,
+    /// The source has sent everything up to here.
+    position: Version,
+    copied: Copied,
+}
+
+/// Copies every tag that an assignment names a source for, up to the recovery version.
+pub(crate) struct Copier {
+    context: Context,
     limits: Limits,
-    assignment: &Assignment,
-    source: &Pid,
-    tag: Tag,
-    popped: Version,
-) -> Result<Copied, Problem> {
-    let recovery_version = assignment.generation.recovery_version;
-    let mut copied = Copied { tag, popped, known_committed: Version::ZERO, entries: Vec::new() };
-    let mut after = popped;
-    while after < recovery_version {
-        let query = PullQuery {
-            tag,
-            epoch: assignment.epoch,
-            after,
-            known_committed: Version::ZERO,
-            wait_ms: 0,
-            limit_bytes: limits.pull_bytes,
-        };
-        let answer = ask(context, source, &PULL, &query, assignment.epoch).await?;
-        if answer.end <= after {
-            return Err(lacks(source, tag));
+    generation: Generation,
+    cursors: Vec<Cursor>,
+    /// Whether the log may overwrite its own data before the copy is complete.
+    may_stage: bool,
+    has_staged: bool,
+}
+
+impl Copier {
+    /// Asks the sources what they have, and takes the first step.
+    ///
+    /// # Errors
+    /// A source does not answer, or lacks what it should have.
+    pub(crate) async fn start(
+        context: Context,
+        limits: Limits,
+        assignment: Assignment,
+        own: Holdings,
+    ) -> Result<Progress, Problem> {
+        let generation = assignment.generation;
+        let own_epoch = own.generation.map(|own| own.epoch);
+        let (mut cursors, mut is_obsolete) = (Vec::new(), own_epoch.is_none());
+        let mut is_prefix = own_epoch.is_some() && own.end < generation.recovery_version;
+        for source in &assignment.copy {
+            let status = ask(&context, &source.pid, &STATUS, &Nothing {}, generation.epoch).await?;
+            // A log keeps only recorded configurations, so a layout without this log has been recorded.
+            is_obsolete |= status.config.is_some_and(|(epoch, _)| Some(epoch) > own_epoch);
+            // Logs of one generation receive the same batches in the same order.
+            let last = status.generations.iter().rfind(|it| it.epoch < generation.epoch);
+            is_prefix &= last == own.generation.as_ref();
+            for &tag in &source.tags {
+                let extent = status.tags.iter().find(|extent| extent.tag == tag);
+                let popped = extent.ok_or_else(|| lacks(&source.pid, tag))?.popped;
+                is_prefix &= own.tags.contains(&tag) && popped <= own.end;
+                let (after, known_committed, entries) = Default::default();
+                let copied = Copied { tag, popped, after, known_committed, entries };
+                cursors.push(Cursor { source: source.pid.clone(), position: popped, copied });
+            }
         }
-        after = answer.end;
-        copied.known_committed = copied.known_committed.max(answer.known_committed);
-        copied
-            .entries
-            .extend(answer.entries.into_iter().filter(|entry| entry.version <= recovery_version));
+        if is_prefix {
+            context.runtime().mark("log.copied_tail");
+            for cursor in &mut cursors {
+                (cursor.position, cursor.copied.after) = (own.end, own.end);
+            }
+        }
+        let may_stage = is_obsolete && !is_prefix && copies_everything(&assignment);
+        Box::new(Copier { context, limits, generation, cursors, may_stage, has_staged: false })
+            .step()
+            .await
     }
-    Ok(copied)
+
+    /// Copies until the end, or until a page is to be written.
+    ///
+    /// # Errors
+    /// As [`Copier::start`].
+    pub(crate) async fn step(mut self: Box<Self>) -> Result<Progress, Problem> {
+        let Generation { epoch, recovery_version, .. } = self.generation;
+        let mut bytes = 0;
+        // The tag that is furthest behind goes first, so that all advance together.
+        while let Some(cursor) = self.cursors.iter_mut().min_by_key(|cursor| cursor.position)
+            && cursor.position < recovery_version
+        {
+            let (tag, after, limit_bytes) =
+                (cursor.copied.tag, cursor.position, self.limits.pull_bytes);
+            let query = PullQuery {
+                tag,
+                epoch,
+                after,
+                known_committed: Version::ZERO,
+                wait_ms: 0,
+                limit_bytes,
+            };
+            let answer = ask(&self.context, &cursor.source, &PULL, &query, epoch).await?;
+            if answer.end <= after {
+                return Err(lacks(&cursor.source, tag));
+            }
+            cursor.position = answer.end;
+            cursor.copied.known_committed =
+                cursor.copied.known_committed.max(answer.known_committed);
+            bytes += answer.entries.iter().map(entry_bytes).sum::<u64>();
+            let entries = answer.entries.into_iter();
+            cursor.copied.entries.extend(entries.filter(|entry| entry.version <= recovery_version));
+            if self.may_stage && bytes > self.limits.memory_bytes.min(PAGE_BYTES) {
+                let entries = self.take_page();
+                if !entries.is_empty() {
+                    let is_first = !std::mem::replace(&mut self.has_staged, true);
+                    return Ok(Progress::Page { entries, is_first, rest: self });
+                }
+            }
+        }
+        Ok(Progress::Done(self.cursors.into_iter().map(|cursor| cursor.copied).collect()))
+    }
+
+    /// Takes the entries that are complete for every tag and committed. Later ones stay in memory, because a recovery
+    /// may still truncate them.
+    fn take_page(&mut self) -> Vec<Entry> {
+        let complete = self.cursors.iter().map(|cursor| cursor.position).min();
+        let committed = self.cursors.iter().map(|cursor| cursor.copied.known_committed).max();
+        let through = complete.min(committed).unwrap_or_default();
+        let taken = self.cursors.iter_mut().flat_map(|cursor| {
+            let entries = &mut cursor.copied.entries;
+            entries.drain(..entries.partition_point(|entry| entry.version <= through))
+        });
+        let page = merge_by_version(taken);
+        if let Some(last) = page.last() {
+            self.cursors.iter_mut().for_each(|cursor| cursor.copied.after = last.version);
+        }
+        page
+    }
 }
 
 /// Asks a source, and again as long as it may only be late.

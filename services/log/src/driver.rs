@@ -1,30 +1,36 @@
 //! The task that owns the machine and the store: everything that a log does passes through it, in
 //! one order. One write is under way at a time; whatever comes meanwhile goes into the next one.
 
+mod assignment;
+mod pulls;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
 use plinth_api::log::{
-    Assignment, Entry, KeepRequest, Kept, LockAnswer, LockRequest, PopRequest, PullAnswer,
-    PullQuery, PushAnswer, Status,
+    Assignment, Entry, KeepRequest, Kept, LockAnswer, LockRequest, PopRequest, ProbeAnswer,
+    ProbeRequest, PullAnswer, PullQuery, PushAnswer, Status, SyncTimes,
 };
 use plinth_api::{ErrorCode, Nothing, Problem};
 use plinth_service::{Context, Exit};
 use plinth_store::{Durability, Store, StoreError};
 use plinth_telemetry::{Histogram, LATENCY_SECONDS, record_epoch, record_version, step_span};
 use plinth_types::{Epoch, Version};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tracing::Span;
 
-use crate::config::{LONGEST_WAIT, Limits};
-use crate::copy;
-use crate::machine::{AssignStep, Copied, Machine, Mark};
-use crate::records::{self, OnDisk, Row};
+use self::assignment::Copying;
+use self::pulls::{DiskRead, WaitingPull};
+use crate::config::Limits;
+use crate::machine::{Machine, Mark};
+use crate::probe::probe;
+use crate::records::{self, Row};
 use crate::refusal::Refusal;
 
 /// How long to wait before a full disk is tried again.
@@ -45,6 +51,7 @@ pub(crate) enum Command {
     Confirm(Epoch, Reply<Nothing>),
     Keep(Box<KeepRequest>, Reply<Nothing>),
     Kept(Reply<Kept>),
+    Probe(ProbeRequest, Reply<ProbeAnswer>),
     Status(Reply<Status>),
 }
 
@@ -63,6 +70,7 @@ impl Command {
             }
             Command::Push(_, _, reply) => answer(reply, Err(refusal.clone())),
             Command::Pull(_, reply) => answer(reply, Err(refusal.clone())),
+            Command::Probe(_, reply) => answer(reply, Err(refusal.clone())),
             Command::Status(reply) => answer(reply, Err(refusal.clone())),
         }
     }
@@ -77,12 +85,6 @@ fn answer<T>(reply: Reply<T>, result: Result<T, Refusal>) {
 enum Promise {
     Lock(LockRequest, Reply<LockAnswer>),
     Done(Reply<Nothing>),
-}
-
-struct WaitingPull {
-    query: PullQuery,
-    deadline: Instant,
-    reply: Reply<PullAnswer>,
 }
 
 struct WaitingPush {
@@ -101,13 +103,6 @@ struct Write {
     done: BoxFuture<'static, Result<(), StoreError>>,
 }
 
-/// An assignment that waits for its copies.
-struct Copying {
-    assignment: Assignment,
-    replies: Vec<Reply<Nothing>>,
-    done: BoxFuture<'static, Result<Vec<Copied>, Problem>>,
-}
-
 /// Owns the machine and the store.
 pub(crate) struct Driver {
     context: Context,
@@ -117,16 +112,15 @@ pub(crate) struct Driver {
     machine: Machine,
     pushes: BTreeMap<Version, Vec<WaitingPush>>,
     pulls: Vec<WaitingPull>,
+    disk_reads: FuturesUnordered<BoxFuture<'static, DiskRead>>,
     /// By the sequence of the rows that must be written before.
     promises: VecDeque<(u64, Promise)>,
     written: u64,
     write: Option<Write>,
     copying: Option<Copying>,
     full: bool,
-    /// How long the last synced write took.
-    last_sync: Duration,
-    /// Whether a read has asked for a confirmation since the last write began.
-    is_read: bool,
+    /// The durations of the latest syncs, oldest first.
+    recent_sync_ms: VecDeque<u64>,
     /// What of the store can't be read back.
     damage: Option<String>,
     /// Why the store takes nothing more.
@@ -162,8 +156,8 @@ impl Driver {
             write: None,
             copying: None,
             full: false,
-            last_sync: Duration::MAX,
-            is_read: false,
+            recent_sync_ms: VecDeque::new(),
+            disk_reads: FuturesUnordered::new(),
             damage: None,
             refused: None,
             fsync_seconds,
@@ -200,7 +194,8 @@ impl Driver {
                         return Ok(exit);
                     }
                 }
-                copied = wait_for(self.copying.as_mut().map(|copying| &mut copying.done)) => self.copied(copied),
+                copied = wait_for(self.copying.as_mut().map(|copying| &mut copying.step)) => self.copied(copied),
+                Some(read) = self.disk_reads.next() => self.resume_pull(read),
                 command = commands.recv() => {
                     let Some(command) = command else {
                         return Ok(Exit::clean());
@@ -229,7 +224,6 @@ impl Driver {
                 answer(reply, result.map(|()| Nothing {}));
             }
             Command::Confirm(epoch, reply) => {
-                self.is_read = true;
                 let result = match self.context.runtime().fault("log.confirm_stale") {
                     true => Ok(()),
                     false => self.machine.confirm(epoch),
@@ -250,10 +244,38 @@ impl Driver {
                 let kept = self.machine.config().map(Option::<&_>::cloned);
                 answer(reply, kept.map(|recorded| Kept { recorded }));
             }
+            Command::Probe(request, reply) => {
+                if !self.full {
+                    self.machine.rewrite_state();
+                }
+                let probing = probe(self.context.clone(), request, self.when_durable(Ok(())));
+                drop(
+                    self.context
+                        .scope()
+                        .spawn("probing", async move { drop(reply.send(probing.await)) }),
+                );
+            }
             Command::Status(reply) => {
-                answer(reply, Ok(Status { disk_full: self.full, ..self.machine.status() }));
+                // A write that waits for free space says nothing about the disk's speed.
+                let pending = self.write.as_ref().filter(|_| !self.full);
+                let syncs = SyncTimes {
+                    recent_ms: self.recent_sync_ms.iter().copied().collect(),
+                    pending_ms: pending.map_or(0, |write| millis(write.began.elapsed())),
+                };
+                answer(reply, Ok(Status { disk_full: self.full, syncs, ..self.machine.status() }));
             }
         }
+    }
+
+    /// Returns a future that fails with `result`, or succeeds once everything queued so far is durable.
+    fn when_durable(
+        &mut self,
+        result: Result<(), Refusal>,
+    ) -> impl Future<Output = Result<(), Problem>> + use<> {
+        let (reply, durable) = oneshot::channel();
+        self.promise(result, Promise::Done, reply);
+        let stopping = |_| Problem::new(ErrorCode::NotReady, "the log is stopping");
+        async move { durable.await.map_err(stopping)?.map(drop) }
     }
 
     /// Answers a refusal at once, and a success when everything queued so far is durable.
@@ -301,84 +323,6 @@ impl Driver {
         }
     }
 
-    fn assign(&mut self, assignment: Assignment, reply: Reply<Nothing>) {
-        let before = self.machine.locked();
-        let step = self.machine.assign(&assignment);
-        self.after_fence(before);
-        match step {
-            Err(refusal) => answer(reply, Err(refusal)),
-            Ok(AssignStep::Done) => self.promise(Ok(()), Promise::Done, reply),
-            Ok(AssignStep::Copy) if assignment.copy.is_empty() => {
-                self.copying = None;
-                self.take_up(&assignment, Vec::new(), vec![reply]);
-            }
-            Ok(AssignStep::Copy) => self.begin_copying(assignment, reply),
-        }
-    }
-
-    fn begin_copying(&mut self, assignment: Assignment, reply: Reply<Nothing>) {
-        match &mut self.copying {
-            // The director asks again because it has had no answer; one copy is enough.
-            Some(copying) if copying.assignment.generation == assignment.generation => {
-                copying.replies.push(reply)
-            }
-            Some(_) | None => {
-                self.context.set_state("copying");
-                let done =
-                    copy::copy(self.context.clone(), self.limits, assignment.clone()).boxed();
-                self.copying = Some(Copying { assignment, replies: vec![reply], done });
-            }
-        }
-    }
-
-    fn copied(&mut self, result: Result<Vec<Copied>, Problem>) {
-        let Some(Copying { assignment, replies, .. }) = self.copying.take() else {
-            return;
-        };
-        match result {
-            Ok(mut copied) => {
-                if self.context.runtime().fault("log.copy_nothing") {
-                    copied.iter_mut().for_each(|copy| copy.entries.clear());
-                }
-                self.take_up(&assignment, copied, replies);
-            }
-            Err(problem) => {
-                tracing::warn!(epoch = assignment.epoch.0, %problem, "can't copy what the epoch needs");
-                for reply in replies {
-                    let _ = reply.send(Err(problem.clone()));
-                }
-            }
-        }
-    }
-
-    fn take_up(
-        &mut self,
-        assignment: &Assignment,
-        copied: Vec<Copied>,
-        replies: Vec<Reply<Nothing>>,
-    ) {
-        // Copies are merged into what is in memory.
-        let ready = match copied.is_empty() {
-            true => Ok(()),
-            false => self.machine.take_back(&OnDisk(&*self.store)),
-        };
-        self.note_damage(&ready);
-        let result = ready.and_then(|()| self.machine.take_up(assignment, copied));
-        if result.is_ok() {
-            self.context.set_state("open");
-            let generation = assignment.generation;
-            tracing::info!(
-                epoch = generation.epoch.0,
-                recovery_version = generation.recovery_version.0,
-                first_version = generation.first_version.0,
-                "takes up the epoch"
-            );
-        }
-        for reply in replies {
-            self.promise(result.clone(), Promise::Done, reply);
-        }
-    }
-
     fn push(&mut self, entry: Entry, span: Span, reply: Reply<PushAnswer>) {
         if self.full {
             let _ = reply.send(Err(disk_full()));
@@ -402,58 +346,9 @@ impl Driver {
         }
     }
 
-    fn pull(&mut self, mut query: PullQuery, reply: Reply<PullAnswer>) {
-        if self.context.runtime().fault("log.forgets_newcomers") {
-            // It does not even say that something is missing.
-            query.after = query.after.max(self.machine.popped(query.tag));
-        }
-        let found = self.machine.pull(&query, &OnDisk(&*self.store));
-        self.note_damage(&found);
-        match found {
-            Err(refusal) => answer(reply, Err(refusal)),
-            Ok(Some(found)) => answer(reply, Ok(found)),
-            Ok(None) if query.wait_ms == 0 => answer(reply, Ok(self.machine.nothing_new(&query))),
-            Ok(None) => {
-                if self.pulls.len() >= self.limits.pulls {
-                    self.pulls.retain(|pull| !pull.reply.is_closed());
-                }
-                if self.pulls.len() >= self.limits.pulls {
-                    return answer(reply, Err(Refusal::Full { what: "pulls that wait" }));
-                }
-                let deadline =
-                    Instant::now() + Duration::from_millis(query.wait_ms).min(LONGEST_WAIT);
-                self.pulls.push(WaitingPull { query, deadline, reply });
-            }
-        }
-    }
-
     fn note_damage<T>(&mut self, read: &Result<T, Refusal>) {
         if let Err(Refusal::Damaged(damage)) = read {
             self.damage = Some(damage.clone());
-        }
-    }
-
-    fn end_pulls(&mut self) {
-        let now = Instant::now();
-        let (over, waiting) =
-            std::mem::take(&mut self.pulls).into_iter().partition(|pull| pull.deadline <= now);
-        self.pulls = waiting;
-        let over: Vec<WaitingPull> = over;
-        for pull in over {
-            let nothing = self.machine.nothing_new(&pull.query);
-            answer(pull.reply, Ok(nothing));
-        }
-    }
-
-    fn wake_pulls(&mut self) {
-        for pull in std::mem::take(&mut self.pulls) {
-            let found = self.machine.pull(&pull.query, &OnDisk(&*self.store));
-            self.note_damage(&found);
-            match found {
-                Ok(None) => self.pulls.push(pull),
-                Ok(Some(found)) => answer(pull.reply, Ok(found)),
-                Err(refusal) => answer(pull.reply, Err(refusal)),
-            }
         }
     }
 
@@ -473,7 +368,6 @@ impl Driver {
         let spans = self.fsync_spans(&rows);
         let began = Instant::now();
         let done = self.store_write(&rows, mark)?;
-        self.is_read = false;
         self.write = Some(Write { rows, mark, began, spans, done });
         Ok(())
     }
@@ -488,13 +382,7 @@ impl Driver {
         let careless = self.context.runtime().fault("log.ack_before_sync");
         let durability =
             if mark.urgent() && !careless { Durability::Synced } else { Durability::Buffered };
-        // Writing on this thread saves two switches of threads, but holds up whatever comes meanwhile.
-        let may_block = self.last_sync < self.limits.inline_sync && !self.is_read;
-        Ok(if may_block {
-            self.store.write_inline(batch, durability)
-        } else {
-            self.store.write(batch, durability)
-        })
+        Ok(self.store.write(batch, durability))
     }
 
     fn fsync_spans(&self, rows: &[Row]) -> Vec<Span> {
@@ -530,12 +418,13 @@ impl Driver {
         }
         if std::mem::take(&mut self.full) {
             self.context.set_check("disk", Ok(()));
-        }
-        if write.mark.urgent() {
-            self.last_sync = write.began.elapsed();
-            self.fsync_seconds
-                .iter()
-                .for_each(|seconds| seconds.observe(self.last_sync.as_secs_f64()));
+        } else if write.mark.urgent() {
+            let took = write.began.elapsed();
+            if self.recent_sync_ms.len() == SyncTimes::KEPT {
+                self.recent_sync_ms.pop_front();
+            }
+            self.recent_sync_ms.push_back(millis(took));
+            self.fsync_seconds.iter().for_each(|seconds| seconds.observe(took.as_secs_f64()));
         }
         drop(write.spans);
         self.machine.synced(write.mark);
@@ -582,6 +471,10 @@ impl Driver {
             }
         }
     }
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn disk_full() -> Problem {

@@ -3,7 +3,7 @@
 use axum::extract::State;
 use plinth_api::log::{
     self, Assignment, ConfirmQuery, Entry, KeepRequest, Kept, LockAnswer, LockRequest, PopRequest,
-    PullAnswer, PullQuery, PushAnswer, Status,
+    ProbeAnswer, ProbeRequest, PullAnswer, PullQuery, PushAnswer, Status,
 };
 use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{Answer, FENCED, Fails as _, Json, Mailbox, Query, Routes, SharedRoutes};
@@ -33,6 +33,7 @@ fn routes() -> Routes<Handle> {
         .service(routes!(pull).fails(FENCED).fails(PULL))
         .service(routes!(pop).fails(FENCED).fails(&[ErrorCode::NotFound, ErrorCode::Damaged]))
         .service(routes!(confirm).fails(FENCED).fails(&[ErrorCode::Damaged]))
+        .service(routes!(probe).fails(WRITE).fails(&[ErrorCode::NotReady]))
         .service(routes!(keep).fails(FENCED).fails(WRITE))
         .service(routes!(kept).fails(&[ErrorCode::NotReady, ErrorCode::Damaged]))
         .observer(routes!(status).fails(&[ErrorCode::NotReady, ErrorCode::Damaged]))
@@ -93,6 +94,16 @@ async fn confirm(
     Query(query): Query<ConfirmQuery>,
 ) -> Answer<Nothing> {
     handle.answer(|reply| Command::Confirm(query.epoch, reply)).await
+}
+
+/// Syncs a record and calls some processes, to test whether this log's node is fit for an epoch.
+#[utoipa::path(post, path = "/v1/probes", tag = "log", request_body = ProbeRequest,
+    responses((status = 200, body = ProbeAnswer)))]
+async fn probe(
+    State(handle): State<Handle>,
+    Json(request): Json<ProbeRequest>,
+) -> Answer<ProbeAnswer> {
+    handle.answer(|reply| Command::Probe(request, reply)).await
 }
 
 /// Keeps a configuration durably.

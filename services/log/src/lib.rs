@@ -36,6 +36,7 @@ mod copy;
 mod driver;
 mod http;
 pub mod machine;
+mod probe;
 pub mod records;
 mod refusal;
 mod startup;

@@ -19,8 +19,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use plinth_api::log::{
-    Assignment, Entry, Generation, KeepRequest, LockAnswer, LockRequest, Status, TagExtent,
-    TagMutations,
+    Assignment, Entry, Generation, KeepRequest, LockAnswer, LockRequest, Status, SyncTimes,
+    TagExtent, TagMutations,
 };
 use plinth_system_config::{Recorded, encode_stored};
 use plinth_types::{Epoch, Incarnation, StoreId, Tag, Version};
@@ -31,7 +31,7 @@ use crate::refusal::Refusal;
 
 pub use self::backlog::Sizes;
 pub use self::pulls::Spilled;
-pub use self::take_up::Copied;
+pub use self::take_up::{Copied, Holdings, merge_by_version};
 
 /// What an entry costs beside its mutations, in bytes.
 const ENTRY_OVERHEAD: u64 = 64;
@@ -268,6 +268,11 @@ impl Machine {
             end: self.end,
             known_committed: self.known_committed,
         }
+    }
+
+    /// Queues a write that changes nothing, to measure the disk.
+    pub fn rewrite_state(&mut self) {
+        self.queue(Row::State(self.state()));
     }
 
     /// Locks the log for an epoch: from now on it accepts nothing of an earlier one. To be answered
@@ -518,6 +523,7 @@ impl Machine {
             queue_bytes: self.bytes,
             queue_limit_bytes: self.limits.queue_bytes,
             disk_full: false,
+            syncs: SyncTimes::default(),
             backlogs: self.backlogs(),
             config: self
                 .config
@@ -527,7 +533,7 @@ impl Machine {
     }
 }
 
-fn copies_everything(assignment: &Assignment) -> bool {
+pub(crate) fn copies_everything(assignment: &Assignment) -> bool {
     let copied: BTreeSet<Tag> =
         assignment.copy.iter().flat_map(|source| source.tags.iter().copied()).collect();
     assignment.tags.iter().all(|team| copied.contains(&team.tag))

@@ -55,7 +55,9 @@ pub(crate) async fn run(
             return Exit::failure(format!("can't open {}: {error}", directory.path().display()));
         }
     };
-    let mut found = match records::read(&*store, config.limits.memory_bytes) {
+    let (opened, memory_bytes) = (Arc::clone(&store), config.limits.memory_bytes);
+    let reading = context.runtime().unblock(move || records::read(&*opened, memory_bytes)).boxed();
+    let mut found = match meanwhile(reading, commands, &starting, None).await {
         Ok(found) => found,
         Err(error) => {
             let mut detail = error.to_string();

@@ -17,6 +17,13 @@ def in_short(fields):
         fields["wait_ms"] = min(int(fields["wait_ms"]), 1)
 
 
+def on_loopback(peers):
+    """A probe connects to the addresses that it is given, so generated ones must not leave this machine."""
+    for peer in peers if isinstance(peers, list) else []:
+        if isinstance(peer, dict) and isinstance(peer.get("address"), str):
+            peer["address"] = "127.0.0.1:1"
+
+
 @schemathesis.hook
 def before_call(context, case, kwargs):
     in_short(case.query)
@@ -24,6 +31,8 @@ def before_call(context, case, kwargs):
     path = case.operation.path
     if path == "/v1/monitor":
         kwargs["hooks"] = {"response": first_line}
+    elif path == "/v1/probes" and isinstance(case.body, dict):
+        on_loopback(case.body.get("peers"))
     elif path.endswith("/watch") and isinstance(case.query, dict):
         # A watch waits for 30 s if it is not told.
         case.query.setdefault("wait", "1ms")

@@ -458,7 +458,9 @@ impl Nemesis {
     ) -> Option<String> {
         match kind {
             Kind::SlowDisk => {
-                let most = self.slow();
+                // A stalled disk outlasts every timeout of the commit path.
+                let most =
+                    self.slow() * if self.random.next_u64().is_multiple_of(4) { 10 } else { 1 };
                 let sync = most / 10..=most;
                 cluster.set_disk(&node, DiskDelays { sync, ..DiskDelays::default() }, false);
                 self.undo.push((until, Undo::Disk(node.clone())));

@@ -231,6 +231,11 @@ pub fn run(seed: u64, setup: &Setup) -> anyhow::Result<(Report, Simulation)> {
     if world.random("lingering").next_u64().is_multiple_of(3) {
         world.faults().switch_on("director.lingers", When::OneIn(4));
     }
+    // Simulated stores have everything cached, so storages are told to pretend otherwise.
+    if world.random("cache").next_u64().is_multiple_of(3) {
+        world.faults().switch_on("storage.cache_miss", When::OneIn(2));
+        world.faults().switch_on("storage.slow_read", When::OneIn(8));
+    }
     for (control, when) in &setup.controls {
         match control.split_once('@') {
             Some((point, service)) => world.faults().switch_on_at(service, point, *when),

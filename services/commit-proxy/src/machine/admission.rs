@@ -1,49 +1,138 @@
-//! Admission control when the director has set a rate: requests for read versions, and commits that
-//! have asked for none.
+//! Admission control: commits wait here while the storages are too far behind. Reads never do.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
-use plinth_api::commit_proxy::Rate;
+use plinth_api::commit_proxy::{Rate, RateAnswer, StorageStage, Throttling};
 
 use super::{CommitProxy, ServedEpoch};
 use crate::command::{Command, Ticket};
 use crate::refusal::Refusal;
+use crate::transaction::Transaction;
 
-/// A request for a version to read at, on behalf of so many.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct WaitingRead {
-    pub(super) ticket: Ticket,
-    pub(super) count: u32,
-    pub(super) since: Duration,
+/// Commits of up to this much work have their own queue, so that they do not wait behind an import.
+const SMALL_WORK: u64 = 4 << 10;
+/// One small commit is admitted this often even if the storages make no progress, so that leases can be renewed.
+const TRICKLE: Duration = Duration::from_millis(100);
+/// Throttling is reported if commits were held back for over a quarter of a period of this length.
+const PERIOD: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Debug, Default)]
+struct Queue {
+    /// Each with the time of its arrival.
+    commits: VecDeque<(Ticket, Transaction, Duration)>,
+    /// The work admitted from this queue since the other one was last empty.
+    served: u64,
 }
 
-/// A request that a round serves, and how many of its transactions may begin.
-pub(super) type Granted = (Ticket, u32);
+/// The commits that wait for admission.
+#[derive(Clone, Debug, Default)]
+pub(super) struct HeldCommits {
+    small: Queue,
+    large: Queue,
+    last_small: Duration,
+    period: Period,
+    pub(super) throttling: Option<Throttling>,
+}
+
+/// Statistics for [`HeldCommits::throttling`].
+#[derive(Clone, Debug, Default)]
+struct Period {
+    start: Duration,
+    admitted: u64,
+    held_for: Duration,
+    /// The stage that commits have been waiting for, and since when.
+    holding: Option<(StorageStage, Duration)>,
+    stage: Option<StorageStage>,
+}
+
+impl HeldCommits {
+    pub(super) fn len(&self) -> usize {
+        self.small.commits.len() + self.large.commits.len()
+    }
+
+    pub(super) fn push(&mut self, now: Duration, ticket: Ticket, transaction: Transaction) {
+        let is_small = transaction.work() <= SMALL_WORK;
+        let queue = if is_small { &mut self.small } else { &mut self.large };
+        queue.commits.push_back((ticket, transaction, now));
+    }
+
+    pub(super) fn into_tickets(self) -> impl Iterator<Item = Ticket> {
+        self.small.commits.into_iter().chain(self.large.commits).map(|(ticket, ..)| ticket)
+    }
+
+    /// Takes the next commit. The two queues get equal shares of the work.
+    fn pop(&mut self, now: Duration, is_full: bool) -> Option<(Ticket, Transaction)> {
+        if self.small.commits.is_empty() || self.large.commits.is_empty() {
+            (self.small.served, self.large.served) = (0, 0);
+        }
+        let takes_small = if is_full {
+            now >= self.last_small + TRICKLE
+        } else {
+            !self.small.commits.is_empty() && self.small.served <= self.large.served
+        };
+        let queue = match (takes_small, is_full) {
+            (true, _) => &mut self.small,
+            (false, false) => &mut self.large,
+            (false, true) => return None,
+        };
+        let (ticket, transaction, _) = queue.commits.pop_front()?;
+        queue.served += transaction.work();
+        if takes_small {
+            self.last_small = now;
+        }
+        self.period.admitted += 1;
+        Some((ticket, transaction))
+    }
+
+    fn measure(&mut self, now: Duration, waiting_for: Option<StorageStage>) {
+        let period = &mut self.period;
+        if let Some((stage, since)) = period.holding {
+            period.held_for += now - since;
+            period.stage = Some(stage);
+        }
+        period.holding = waiting_for.map(|stage| (stage, now));
+        let length = now - period.start;
+        if length >= PERIOD {
+            let per_second = (period.admitted as f64 / length.as_secs_f64()).ceil() as u64;
+            let stage = period.stage.filter(|_| period.held_for > length / 4);
+            self.throttling = stage.map(|stage| Throttling { stage, per_second });
+            *period = Period { start: now, holding: period.holding, ..Period::default() };
+        }
+    }
+}
 
 impl CommitProxy {
-    /// Sets how many transactions a second may begin. Answers how many have since the epoch began.
+    /// Takes the director's report of the storages.
     ///
     /// # Errors
-    /// The order comes from another epoch or another director.
-    pub fn set_rate(&mut self, rate: &Rate) -> Result<(u64, Vec<Command>), Refusal> {
+    /// The report comes from another epoch or another director.
+    pub fn set_rate(&mut self, rate: &Rate) -> Result<Vec<Command>, Refusal> {
         self.fence.holds(rate.epoch, rate.director)?;
         let now = self.now;
         let served = self.served_epoch(rate.epoch)?;
-        served.throttle.set(now, rate.per_second);
+        served.throttle.report(now, rate.progress);
         served.no_room.clone_from(&rate.no_room);
-        let begun = served.begun;
-        Ok((begun, self.tick()))
+        Ok(self.tick())
     }
 
-    /// Time has passed: lets begin what the rate lets begin, and refuses what has waited too long.
+    /// The state of admission control, for the director.
+    #[must_use]
+    pub fn rate_answer(&self) -> RateAnswer {
+        let served = self.served.as_ref();
+        RateAnswer {
+            begun: served.map_or(0, |served| served.begun),
+            needs_progress: served.is_some_and(|served| served.throttle.needs_report()),
+            throttling: served.and_then(|served| served.held.throttling),
+        }
+    }
+
+    /// Admits the commits that may proceed by now, and refuses those that have waited too long.
     pub fn tick(&mut self) -> Vec<Command> {
         let mut commands = Vec::new();
         let (now, limit) = (self.now, self.limits.rate_wait);
         if let Some(served) = &mut self.served {
             served.admit(now);
-        }
-        self.start_round(&mut commands);
-        if let Some(served) = &mut self.served {
             served.refuse_late(now, limit, &mut commands);
         }
         self.start_batches(&mut commands);
@@ -54,75 +143,39 @@ impl CommitProxy {
     #[must_use]
     pub fn next_tick(&self) -> Option<Duration> {
         let served = self.served.as_ref()?;
-        let waits =
-            !served.held.is_empty() || (served.round.is_none() && !served.waiting_reads.is_empty());
-        let admits = served.throttle.next().filter(|_| waits);
+        let HeldCommits { small, large, last_small, .. } = &served.held;
+        let trickles = small.commits.front().map(|_| *last_small + TRICKLE);
+        let oldest = [small, large].into_iter().filter_map(|queue| queue.commits.front());
+        let refuses = oldest.map(|(.., since)| *since + self.limits.rate_wait);
         let tells_logs = served.news_since.map(|since| since + self.limits.news_wait);
         let begins = served.waiting_since + self.limits.batch_wait;
         // Past that, it waits for something else than time.
         let begins = Some(begins).filter(|at| !served.waiting.is_empty() && *at > self.now);
-        admits.into_iter().chain(tells_logs).chain(begins).min()
+        refuses.chain(trickles).chain(tells_logs).chain(begins).min()
     }
 }
 
 impl ServedEpoch {
-    /// Lets commits begin, as many as the rate lets. Where requests for read versions wait too, each
-    /// kind gets its share.
+    /// Moves held commits on to the next batch while the windows have room.
     pub(super) fn admit(&mut self, now: Duration) {
-        let available = self.throttle.available(now);
-        let held = self.held.len() as u64;
-        let reads: u64 = self.waiting_reads.iter().map(|read| u64::from(read.count)).sum();
-        let mut share = available.saturating_mul(held).div_ceil((held + reads).max(1));
-        if available == 1 && held > 0 && reads > 0 {
-            // One at a time, they take turns.
-            self.reads_next = !self.reads_next;
-            share = u64::from(!self.reads_next);
-        }
-        for _ in 0..share.min(available).min(held) {
-            let Some((ticket, transaction, _)) = self.held.pop_front() else { break };
+        while let Some((ticket, transaction)) =
+            self.held.pop(now, self.throttle.full_stage().is_some())
+        {
+            self.held_bytes -= transaction.bytes;
             self.wait(now, ticket, transaction);
-            self.throttle.take(1);
-            self.begun += 1;
         }
+        let waiting_for = self.throttle.full_stage().filter(|_| self.held.len() > 0);
+        self.held.measure(now, waiting_for);
     }
 
-    /// The requests that the next round serves: as many as the rate lets begin.
-    pub(super) fn grant(&mut self, now: Duration) -> Vec<Granted> {
-        let mut granted = Vec::new();
-        let mut available = self.throttle.available(now);
-        while available > 0
-            && let Some(WaitingRead { ticket, count, .. }) = self.waiting_reads.pop_front()
-        {
-            let part = u32::try_from(available).unwrap_or(u32::MAX).min(count);
-            available -= u64::from(part);
-            self.throttle.take(u64::from(part));
-            self.begun += u64::from(part);
-            granted.push((ticket, part));
-        }
-        granted
-    }
-
-    /// Tells requests that have waited too long to retry.
-    pub(super) fn refuse_late(
-        &mut self,
-        now: Duration,
-        limit: Duration,
-        commands: &mut Vec<Command>,
-    ) {
-        let Some(per_second) = self.throttle.per_second() else { return };
-        let late = |since: Duration| since + limit <= now;
-        while self.held.front().is_some_and(|(_, _, since)| late(*since))
-            && let Some((ticket, transaction, _)) = self.held.pop_front()
-        {
-            self.waiting_bytes -= transaction.bytes;
-            let result = Err(Refusal::Throttled { per_second });
-            commands.push(Command::AnswerCommit { ticket, result });
-        }
-        while self.waiting_reads.front().is_some_and(|read| late(read.since))
-            && let Some(WaitingRead { ticket, .. }) = self.waiting_reads.pop_front()
-        {
-            let result = Err(Refusal::Throttled { per_second });
-            commands.push(Command::AnswerRead { ticket, result });
+    fn refuse_late(&mut self, now: Duration, limit: Duration, commands: &mut Vec<Command>) {
+        for queue in [&mut self.held.small, &mut self.held.large] {
+            while let Some((ticket, transaction, _)) =
+                queue.commits.pop_front_if(|(.., since)| *since + limit <= now)
+            {
+                self.held_bytes -= transaction.bytes;
+                commands.push(Command::AnswerCommit { ticket, result: Err(Refusal::Throttled) });
+            }
         }
     }
 }

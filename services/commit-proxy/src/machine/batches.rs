@@ -102,6 +102,9 @@ impl ServedEpoch {
         if self.waiting.is_empty() {
             self.waiting_since = now;
         }
+        self.throttle.admit(transaction.work());
+        self.waiting_bytes += transaction.bytes;
+        self.begun += u64::from(transaction.begins);
         self.waiting.push_back((ticket, transaction));
     }
 

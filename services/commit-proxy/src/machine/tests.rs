@@ -108,7 +108,7 @@ struct Play {
     commands: VecDeque<Command>,
     next: Version,
     answers: BTreeMap<Ticket, Result<Committed, Refusal>>,
-    reads: BTreeMap<Ticket, Result<(Version, u32), Refusal>>,
+    reads: BTreeMap<Ticket, Result<Version, Refusal>>,
     exits: Vec<String>,
 }
 
@@ -296,7 +296,7 @@ fn the_only_proxy_answers_without_the_sequencer() {
     assert!(play.commands.is_empty(), "nothing is reported");
     let commands = play.proxy.read(round, None);
     play.take(commands);
-    assert_eq!(play.reads[&Ticket(8)], Ok((FIRST.plus(10), 1)));
+    assert_eq!(play.reads[&Ticket(8)], Ok(FIRST.plus(10)));
 }
 
 #[test]
@@ -522,7 +522,7 @@ fn a_round_serves_only_requests_that_came_before_it() {
     let Command::AskReadVersion { round, .. } = first else { panic!() };
     let commands = play.proxy.read(round, Some(FIRST));
     play.take(commands);
-    assert_eq!(play.reads[&Ticket(1)], Ok((FIRST, 1)));
+    assert_eq!(play.reads[&Ticket(1)], Ok(FIRST));
     assert_eq!(tickets(&play.call()), [2, 3]);
     assert!(play.proxy.read(round, Some(FIRST)).is_empty(), "a round ends once");
 }

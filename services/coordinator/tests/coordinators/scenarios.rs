@@ -196,6 +196,7 @@ async fn an_ended_epoch_names_the_cause_and_the_suspects() {
         let (world, first, _told, _) = ready_world().await;
         let (second, told) = with_director(&world, 2).await;
         let epoch_end = EpochEnded {
+            faulty_nodes: vec![],
             epoch: Epoch(1),
             director: first.pid().incarnation,
             reason: "log-1@node-2 is gone".to_owned(),
@@ -219,6 +220,7 @@ async fn the_next_epoch_is_above_what_a_director_was_told_of() {
         let (world, first, _told, _) = ready_world().await;
         let (second, _) = with_director(&world, 2).await;
         let epoch_end = EpochEnded {
+            faulty_nodes: vec![],
             epoch: Epoch(1),
             director: first.pid().incarnation,
             reason: "a log is locked by a later epoch".to_owned(),
@@ -293,6 +295,7 @@ async fn every_director_that_is_not_appointed_again_is_dismissed() {
         let (second, also_told) = with_director(&world, 2).await;
         // It serves another epoch, so far as it can be seen from here.
         let appointment = Appointment {
+            faulty_nodes: vec![],
             epoch: Epoch(77),
             director: second.pid().incarnation,
             cause: "a test".to_owned(),

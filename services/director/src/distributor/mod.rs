@@ -290,7 +290,8 @@ async fn look(
     let gone = history.note_gone(&named, &processes, now);
     history.unable.retain(|_, until| *until > now);
     let whole = history.note_whole(&plan, &statuses, now);
-    let unable = history.unable.keys().cloned().collect();
+    let mut unable: BTreeSet<NodeId> = history.unable.keys().cloned().collect();
+    unable.extend(ctx.faulty_nodes().excluded().map(|(node, _)| node.clone()));
     let unfit = history.advances.unfit(now);
     let retired = |store: &StoreId| history.retired.contains(store) && !named.contains_key(store);
     let recruits = statuses.iter().filter(|(store, status)| {

@@ -1,8 +1,9 @@
 //! One epoch of one director: what all its phases share.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use plinth_api::check::CheckStatus;
@@ -12,7 +13,7 @@ use plinth_api::{CallError, Endpoint, Nothing, Target, coordinator};
 use plinth_service::{Context, KnownCoordinators};
 use plinth_system_config::{Parameters, RecoveryPhase, ShardMap};
 use plinth_telemetry::{record_epoch, record_error, set_parent_from_traceparent, step_span};
-use plinth_types::Epoch;
+use plinth_types::{Epoch, NodeId, ServiceKind};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
@@ -26,6 +27,7 @@ use crate::config::{
 use crate::epoch::change_queue::ChangeQueue;
 use crate::epoch::coordinators::Coordinators;
 use crate::epoch::fatal::Fatal;
+use crate::epoch::faulty_nodes::FaultyNodes;
 use crate::epoch::handle::DirectorHandle;
 use crate::epoch::live::Live;
 use crate::epoch::progress::Progress;
@@ -81,6 +83,8 @@ impl EpochContext {
         let epoch = accepted.appointment.epoch;
         context.set_epoch(epoch);
         progress.appointed(epoch);
+        *progress.faulty_nodes() =
+            FaultyNodes::inherit(&accepted.appointment.faulty_nodes, accepted.at);
         let coordinators = Arc::new(Coordinators::new(context.clone(), coordinators));
         let (nodes, registry) = watch::channel(Arc::default());
         let follow = follow(Arc::clone(&coordinators), epoch, nodes, live.clone());
@@ -120,6 +124,18 @@ impl EpochContext {
     /// The registry as it was last seen.
     pub(crate) fn nodes(&self) -> Arc<Registry> {
         Arc::clone(&self.registry.borrow())
+    }
+
+    /// The nodes that this epoch and earlier ones had trouble with.
+    pub(crate) fn faulty_nodes(&self) -> MutexGuard<'_, FaultyNodes> {
+        self.progress.faulty_nodes()
+    }
+
+    /// The excluded nodes that the commit path can do without, among those that can run a log.
+    pub(crate) fn avoided_nodes(&self) -> BTreeSet<NodeId> {
+        let nodes = self.nodes();
+        let running = nodes.nodes().filter(|report| report.kinds.contains(&ServiceKind::Log));
+        self.faulty_nodes().avoided(&running.map(|report| &report.node).collect())
     }
 
     /// Ends the epoch. Only the first reason counts.

@@ -15,6 +15,8 @@ pub(crate) struct Fatal {
     pub(crate) reason: String,
     /// The services that did not answer.
     pub(crate) suspects: Vec<ServiceRef>,
+    /// The service that may be running without doing its work.
+    pub(crate) unresponsive: Option<Box<ServiceRef>>,
     /// Nothing is wrong, but a later epoch or another director has taken over.
     pub(crate) superseded: bool,
     /// A later epoch that somebody has served or was locked at. The coordinators may not know it:
@@ -29,6 +31,7 @@ impl Fatal {
         Fatal {
             reason: reason.into(),
             suspects: Vec::new(),
+            unresponsive: None,
             superseded: false,
             later: None,
             is_late: false,
@@ -55,6 +58,7 @@ impl Fatal {
     /// be cut off.
     pub(crate) fn exited(service: &ServiceRef, reason: &str, suspects: Vec<ServiceRef>) -> Fatal {
         let mut fatal = Fatal::of(service, format_args!("exited: {reason}"));
+        fatal.unresponsive = suspects.first().cloned().map(Box::new);
         fatal.suspects.extend(suspects);
         fatal
     }
@@ -68,7 +72,9 @@ impl Fatal {
         }
         let fatal =
             Fatal::of(&peer.service, format_args!("failed at {doing}: {}", RedactedError(error)));
-        Fatal { is_late: error.is_late(), ..fatal }
+        let is_cut_off = error.is_late() || error.code() == Some(ErrorCode::PeerUnavailable);
+        let unresponsive = is_cut_off.then(|| Box::new(peer.service.clone()));
+        Fatal { is_late: error.is_late(), unresponsive, ..fatal }
     }
 }
 

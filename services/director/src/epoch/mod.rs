@@ -4,6 +4,7 @@ pub(crate) mod change_queue;
 pub(crate) mod context;
 pub(crate) mod coordinators;
 pub(crate) mod fatal;
+pub(crate) mod faulty_nodes;
 pub(crate) mod handle;
 pub(crate) mod live;
 pub(crate) mod plan;

@@ -7,6 +7,8 @@ use plinth_api::director::{CopyProgress, DataEstimate, PhaseTime, RateStatus, St
 use plinth_system_config::{PhaseDuration, RecoveryPhase};
 use plinth_types::Epoch;
 
+use crate::epoch::faulty_nodes::FaultyNodes;
+
 /// The state shown before an appointment.
 pub(crate) const STANDBY: &str = "standby";
 
@@ -26,7 +28,7 @@ struct Timeline {
 
 /// The course of a recovery. Times count from the appointment.
 #[derive(Default)]
-pub(crate) struct Progress(Mutex<Timeline>);
+pub(crate) struct Progress(Mutex<Timeline>, Mutex<FaultyNodes>);
 
 fn ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
@@ -35,6 +37,10 @@ fn ms(duration: Duration) -> u64 {
 impl Progress {
     fn timeline(&self) -> MutexGuard<'_, Timeline> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn faulty_nodes(&self) -> MutexGuard<'_, FaultyNodes> {
+        self.1.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn appointed(&self, epoch: Epoch) {
@@ -97,6 +103,11 @@ impl Progress {
     pub(crate) fn status(&self) -> Status {
         let timeline = self.timeline();
         let phase = timeline.phases.last().map_or(STANDBY, |(phase, ..)| phase.as_str());
+        let faulty_nodes = self.faulty_nodes();
+        let excluded = faulty_nodes.excluded().map(|(node, reason)| {
+            format!("commits avoid {node} until it passes a test, because {reason}")
+        });
+        let others = timeline.degraded.iter().chain(&timeline.disks).chain(&timeline.damage);
         Status {
             epoch: timeline.epoch,
             phase: phase.to_owned(),
@@ -105,13 +116,7 @@ impl Progress {
             data: timeline.data,
             checked_unix_ms: timeline.checked_unix_ms,
             copies: timeline.copies.clone(),
-            degraded: timeline
-                .degraded
-                .iter()
-                .chain(&timeline.disks)
-                .chain(&timeline.damage)
-                .cloned()
-                .collect(),
+            degraded: excluded.chain(others.cloned()).collect(),
             phases: timeline
                 .phases
                 .iter()

@@ -15,6 +15,9 @@ use crate::epoch::fatal::Fatal;
 /// With less room on its disk than this, in bytes, no epoch ends for a worker's sake.
 const LEAST_ROOM: u64 = 64 << 20;
 
+/// A log that takes this long to sync would end an epoch with the default `peer_timeout_ms`.
+const SLOW_SYNC_MS: u64 = 1_000;
+
 /// How a worker stands by that no layout names: whether the next epoch would give it a seat, as far as that
 /// depends on the worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,6 +28,8 @@ pub(crate) enum Standby {
     /// It can't be used again, and runs all the same, to show the configuration that it keeps. Another one can
     /// be made beside it.
     Damaged,
+    /// It is a log whose last sync took this many milliseconds, too long for a commit.
+    Slow(u64),
     /// It can't be used now, as one whose disk is full.
     Useless(&'static str),
 }
@@ -41,6 +46,8 @@ pub(crate) async fn standby(ctx: &EpochContext, service: &ServiceRef, pid: &Pid)
         return Standby::Useless("its disk is nearly full");
     }
     let said = says(ctx, service, &target, PROBE_LIMIT).await;
+    // The lock below syncs again, so an old measurement does not count against the log.
+    let said = if matches!(said, Standby::Slow(_)) { Standby::Ready } else { said };
     if said != Standby::Ready || service.kind() != ServiceKind::Log {
         return said;
     }
@@ -63,6 +70,9 @@ pub(crate) async fn says(
     let (peers, epoch) = (ctx.service.peers(), Some(ctx.epoch));
     match peers.call(target, &log::STATUS, &Nothing {}, epoch, limit).await {
         Ok(status) if status.disk_full => Standby::Useless("its disk is full"),
+        Ok(status) if status.syncs.latest_ms() >= SLOW_SYNC_MS => {
+            Standby::Slow(status.syncs.latest_ms())
+        }
         Ok(_) => Standby::Ready,
         Err(error) => match error.code() {
             Some(ErrorCode::Damaged) => Standby::Damaged,

@@ -1,297 +1,266 @@
-//! How many transactions may begin, from what is seen of storages and logs. Pure.
+//! Decides which storages commits wait for. Pure.
 //!
-//! Nothing is limited while everybody keeps up. What counts of a storage is its delay: how long it
-//! will take for what waits for it, at the speed at which it gets things done. Once less than a
-//! second is left of the delay allowed, as many transactions may begin as it gets done, times a
-//! factor that is large there, 1 at the delay allowed and one half beyond it: so the delay settles
-//! there, and with it what logs and storages hold. The limit goes up by little at a time, lest
-//! what was held back comes in one burst, and ends when it limits nothing any more.
+//! Commits wait for the slowest *heeded* storage of each team to apply them, so that a read at any of these finds its
+//! version, and for a majority of them to flush, so that one slow disk delays nobody.
 //!
-//! What waits is counted in transactions, by how many had begun when a version was committed. A
-//! delay counts only once something has waited for a while: a cluster that was idle has no speed,
-//! and its versions jump.
-//!
-//! A storage counts from when it has caught up first until it is lost or its disk is full: one that was away, or never
-//! catches up, is a matter for the team and not for the rate. Of a tag that no storage keeps up
-//! with, the one that lags least counts, since it is the best copy that there is. One that does not
-//! answer does not count: a lost storage must not hold up commits.
+//! A storage is heeded from the moment it has caught up. If it then stops reporting, its last report stands, and
+//! writers stop once the proxies' windows are full. It is given up after [`PATIENCE`] without progress if a majority
+//! of its team is still advancing. Otherwise the cause is more likely the load than the storage, and it gets
+//! [`LONG_PATIENCE`]. If no storage of a team is heeded, the most advanced one is.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use plinth_api::commit_proxy::StorageProgress;
 use plinth_types::{ServiceRef, Tag, Version};
 
-/// The delay that is allowed. Read versions stay readable for 5 s, and a storage behind its logs holds
-/// in memory what it can't make durable.
-const TARGET: Duration = Duration::from_secs(2);
-/// How long before that the rate is limited.
-const SPRING: Duration = Duration::from_secs(1);
-/// A storage that lags more and gets nothing done is lost, as far as the rate goes.
-const LOST: Duration = Duration::from_secs(30);
-/// How long something must have waited before its delay is estimated.
-const WAITED: Duration = Duration::from_millis(500);
-/// How long looks are remembered.
+/// A storage that applies commits within this time has caught up.
+const CAUGHT_UP: Duration = Duration::from_millis(500);
+const PATIENCE: Duration = Duration::from_secs(1);
+const LONG_PATIENCE: Duration = Duration::from_secs(10);
+/// How far back lags can be measured.
 const MEMORY: Duration = Duration::from_secs(120);
-/// How much the limit goes up from one look to the next.
-const RISE: f64 = 1.1;
-/// What speeds are measured over, about.
-const MEASURED: Duration = Duration::from_secs(2);
-/// No less than this many transactions a second begin, whatever lags.
-const FLOOR: f64 = 10.0;
-/// The part of a queue's bound at which the rate begins to be limited.
-const QUEUE_FREE: f64 = 0.25;
 
-/// A look at a storage.
+/// The members of each tag's team.
+pub(crate) type Teams = BTreeMap<Tag, Vec<ServiceRef>>;
+
+/// A storage's status.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct StorageSeen {
-    /// What is durable of each tag.
-    pub(crate) durable: BTreeMap<Tag, Version>,
+pub(crate) struct Report {
+    pub(crate) tags: BTreeMap<Tag, StorageProgress>,
+    /// The newest version that it knows to be committed.
+    pub(crate) committed: Version,
     pub(crate) queue_bytes: u64,
-    /// Its disk takes nothing more.
     pub(crate) is_full: bool,
 }
 
-/// A look at a log.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct LogSeen {
-    pub(crate) committed: Version,
-    pub(crate) queue_bytes: u64,
-    /// Beyond this it takes no more; 0 where it does not say.
-    pub(crate) queue_limit_bytes: u64,
+impl Report {
+    fn applied(&self) -> Version {
+        self.tags.values().map(|tag| tag.applied).min().unwrap_or_default()
+    }
+
+    fn durable(&self) -> Version {
+        self.tags.values().map(|tag| tag.durable).min().unwrap_or_default()
+    }
 }
 
-/// What was seen at a time. A service that did not answer is missing.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Look {
-    /// Since some moment.
-    pub(crate) at: Duration,
-    /// Transactions that the proxies have let begin; none where one of them does not say.
-    pub(crate) begun: Option<u64>,
-    pub(crate) storages: BTreeMap<ServiceRef, StorageSeen>,
-    pub(crate) logs: BTreeMap<ServiceRef, LogSeen>,
+#[derive(Clone, Debug)]
+struct Storage {
+    report: Report,
+    reported_at: Duration,
+    /// When its applied version last rose.
+    advanced_at: Duration,
+    is_down: bool,
+    is_heeded: bool,
 }
 
-/// How a storage stands.
+/// A storage's load, for status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct StorageLoad {
+    /// The age of the oldest commit that it has not made durable.
     pub(crate) lag: Duration,
     pub(crate) queue_bytes: u64,
-    /// Whether the rate heeds it.
-    pub(crate) counts: bool,
+    pub(crate) is_heeded: bool,
+    pub(crate) is_silent: bool,
 }
 
-/// What follows from the looks so far.
+/// The versions that commits wait for, each with the storage that sets it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Verdict {
-    /// Transactions a second; none where nothing is limited.
-    pub(crate) per_second: Option<u64>,
-    /// The service that limits them, and why.
-    pub(crate) by: Option<(ServiceRef, String)>,
+    pub(crate) applied: Option<(Version, ServiceRef)>,
+    pub(crate) durable: Option<(Version, ServiceRef)>,
     pub(crate) loads: BTreeMap<ServiceRef, StorageLoad>,
 }
 
-/// What is remembered of a look.
-#[derive(Clone, Debug)]
-struct Past {
-    at: Duration,
-    committed: Version,
-    begun: u64,
-    durable: BTreeMap<ServiceRef, Version>,
+impl Verdict {
+    pub(crate) fn progress(&self) -> Option<StorageProgress> {
+        Some(StorageProgress {
+            applied: self.applied.as_ref()?.0,
+            durable: self.durable.as_ref()?.0,
+        })
+    }
 }
 
-/// Remembers looks and judges.
+/// Remembers the storages' reports. Times count from any fixed moment, and never go back.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Controller {
-    past: VecDeque<Past>,
-    keeps_up: BTreeSet<ServiceRef>,
-    limit: Option<f64>,
-    verdict: Verdict,
+    storages: BTreeMap<ServiceRef, Storage>,
+    /// When each newer committed version was first seen.
+    commits: VecDeque<(Duration, Version)>,
 }
 
 impl Controller {
-    /// Whether nobody is near a limit: the next look can wait.
-    pub(crate) fn is_calm(&self) -> bool {
-        let free = TARGET.saturating_sub(SPRING) / 2;
-        self.verdict.per_second.is_none()
-            && self.verdict.loads.values().all(|one| !one.counts || one.lag < free)
+    pub(crate) fn report(&mut self, now: Duration, service: ServiceRef, report: Report) {
+        if self.commits.back().is_none_or(|(_, newest)| *newest < report.committed) {
+            self.commits.push_back((now, report.committed));
+        }
+        while self.commits.get(1).is_some_and(|(at, _)| *at + MEMORY < now) {
+            self.commits.pop_front();
+        }
+        let before = self.storages.get(&service);
+        let stood_still = before.filter(|before| before.report.applied() >= report.applied());
+        let advanced_at = stood_still.map_or(now, |before| before.advanced_at);
+        let is_current = self.commits.back().is_none_or(|(_, newest)| report.applied() >= *newest);
+        let has_caught_up =
+            is_current || (advanced_at == now && self.lag(now, report.applied()) < CAUGHT_UP);
+        let is_heeded =
+            !report.is_full && (has_caught_up || before.is_some_and(|before| before.is_heeded));
+        let storage = Storage { report, reported_at: now, advanced_at, is_down: false, is_heeded };
+        self.storages.insert(service, storage);
     }
 
-    /// Judges by one more look. Looks come in the order of their times.
-    pub(crate) fn look(&mut self, look: &Look) -> Verdict {
-        let newest = look.logs.values().map(|log| log.committed).max().unwrap_or_default();
-        let before = self.past.back().map(|past| (past.committed, past.begun));
-        let (before, begun) = before.unwrap_or_default();
-        let committed = newest.max(before);
-        let begun = look.begun.unwrap_or(begun).max(begun);
-        let least = |seen: &StorageSeen| seen.durable.values().min().copied();
-        let durable = look.storages.iter();
-        let durable = durable.filter_map(|(who, seen)| Some((who.clone(), least(seen)?))).collect();
-        self.past.push_back(Past { at: look.at, committed, begun, durable });
-        while self.past.len() > 2
-            && self.past.get(1).is_some_and(|second| second.at + MEMORY < look.at)
-        {
-            self.past.pop_front();
+    /// Records that a storage's process is gone, which unlike silence is no sign of overload.
+    pub(crate) fn down(&mut self, service: &ServiceRef) {
+        if let Some(storage) = self.storages.get_mut(service) {
+            (storage.is_down, storage.is_heeded) = (true, false);
         }
-        let loads = self.loads(look);
-        let mut verdict = Verdict { loads, ..Verdict::default() };
-        let mut least: Option<f64> = None;
-        for (who, pressure, per_second, why) in self.limits(look, &verdict.loads) {
-            let limit = (per_second / pressure).max(FLOOR);
-            if least.is_none_or(|least| limit < least) {
-                least = Some(limit);
-                verdict.by = Some((who, why));
+    }
+
+    pub(crate) fn judge(&mut self, now: Duration, teams: &Teams) -> Verdict {
+        self.storages.retain(|service, _| teams.values().any(|team| team.contains(service)));
+        for team in teams.values() {
+            self.give_up_stalled(now, team);
+        }
+        let mut verdict = Verdict::default();
+        for (service, storage) in self.storages.iter().filter(|(_, storage)| !storage.is_down) {
+            let load = StorageLoad {
+                lag: self.lag(now, storage.report.durable()),
+                queue_bytes: storage.report.queue_bytes,
+                is_heeded: storage.is_heeded,
+                is_silent: now - storage.reported_at > 2 * PATIENCE,
+            };
+            verdict.loads.insert(service.clone(), load);
+        }
+        for (tag, team) in teams {
+            let members = team.iter().filter_map(|service| {
+                let storage = self.storages.get(service)?;
+                Some((service, storage, *storage.report.tags.get(tag)?))
+            });
+            let mut heeded: Vec<_> =
+                members.clone().filter(|(_, storage, _)| storage.is_heeded).collect();
+            if heeded.is_empty() {
+                heeded.extend(
+                    members
+                        .max_by_key(|(_, storage, progress)| (!storage.is_down, progress.applied)),
+                );
+            }
+            heeded.sort_by_key(|(.., progress)| progress.durable);
+            let applied = heeded
+                .iter()
+                .map(|(service, _, progress)| (progress.applied, (*service).clone()))
+                .min();
+            // With two members left, one slow disk is still no reason to wait.
+            let durable = heeded
+                .get(heeded.len() / 2)
+                .map(|(service, _, progress)| (progress.durable, (*service).clone()));
+            verdict.applied = verdict.applied.take().into_iter().chain(applied).min();
+            verdict.durable = verdict.durable.take().into_iter().chain(durable).min();
+            for (service, ..) in heeded {
+                verdict.loads.entry(service.clone()).and_modify(|load| load.is_heeded = true);
             }
         }
-        let limit = self.rising(least);
-        if limit.is_some() && verdict.by.is_none() {
-            verdict.by.clone_from(&self.verdict.by);
-        }
-        self.limit = limit;
-        verdict.per_second = limit.map(whole);
-        self.verdict = verdict.clone();
         verdict
     }
 
-    /// The limit, given what there should be one for: it goes up by little at a time.
-    fn rising(&self, wanted: Option<f64>) -> Option<f64> {
-        let Some(last) = self.limit else { return wanted };
-        let most = last * RISE;
-        match wanted {
-            Some(wanted) => Some(wanted.min(most)),
-            // It limits nothing any more.
-            None if self.begun_per_second().is_none_or(|begun| begun * 2.0 < most) => None,
-            None => Some(most),
-        }
-    }
-
-    fn loads(&mut self, look: &Look) -> BTreeMap<ServiceRef, StorageLoad> {
-        let mut best: BTreeMap<Tag, (Duration, &ServiceRef)> = BTreeMap::new();
-        let mut tags: BTreeMap<Tag, bool> = BTreeMap::new();
-        let mut loads = BTreeMap::new();
-        for (who, seen) in &look.storages {
-            let lag = seen.durable.values().map(|durable| self.lag(look.at, *durable)).max();
-            let lag = lag.unwrap_or_default();
-            let is_stuck = || self.done_per_second(who).is_none_or(|done| done <= 0.0);
-            if seen.is_full || (lag > LOST && is_stuck()) {
-                self.keeps_up.remove(who);
-            } else if lag < TARGET.saturating_sub(SPRING) {
-                self.keeps_up.insert(who.clone());
-            }
-            let counts = self.keeps_up.contains(who);
-            for (tag, durable) in &seen.durable {
-                *tags.entry(*tag).or_default() |= counts;
-                let here = (self.lag(look.at, *durable), who);
-                best.entry(*tag).and_modify(|best| *best = here.min(*best)).or_insert(here);
-            }
-            let queue_bytes = seen.queue_bytes;
-            loads.insert(who.clone(), StorageLoad { lag, queue_bytes, counts });
-        }
-        for (tag, (_, who)) in best {
-            if tags.get(&tag) == Some(&false)
-                && let Some(load) = loads.get_mut(who)
-            {
-                load.counts = true;
-            }
-        }
-        loads
-    }
-
-    /// How long ago something was first seen to be committed that is above this version.
-    fn lag(&self, now: Duration, durable: Version) -> Duration {
-        let first = self.past.iter().find(|past| past.committed > durable);
-        first.map_or(Duration::ZERO, |past| now.saturating_sub(past.at))
-    }
-
-    /// Each service that is near a limit: how near, what it gets done in transactions a second, and in words.
-    fn limits(
-        &self,
-        look: &Look,
-        loads: &BTreeMap<ServiceRef, StorageLoad>,
-    ) -> Vec<(ServiceRef, f64, f64, String)> {
-        let mut limits = Vec::new();
-        for (who, load) in loads.iter().filter(|(_, load)| load.counts) {
-            let Some(done) = self.done_per_second(who) else { continue };
-            let lag = load.lag.as_secs_f64();
-            let delay = if load.lag < WAITED { lag } else { lag.max(self.waiting(who) / done) };
-            let over = delay - TARGET.saturating_sub(SPRING).as_secs_f64();
-            let pressure = (over / SPRING.as_secs_f64()).min(2.0);
-            if pressure > 0.0 {
-                let why = format!(
-                    "{who} makes {done:.0} transactions a second durable, and is {lag:.1} s behind"
-                );
-                limits.push((who.clone(), pressure, done, why));
-            }
-        }
-        for (who, log) in &look.logs {
-            if log.queue_limit_bytes == 0 {
-                continue;
-            }
-            let full = log.queue_bytes as f64 / log.queue_limit_bytes as f64;
-            let pressure = ((full - QUEUE_FREE) / QUEUE_FREE).min(2.0);
-            if pressure > 0.0 {
-                let why = format!(
-                    "{who} holds {} of at most {} bytes in memory",
-                    log.queue_bytes, log.queue_limit_bytes
-                );
-                if let Some(begun) = self.begun_per_second() {
-                    limits.push((who.clone(), pressure, begun, why));
-                }
-            }
-        }
-        limits
-    }
-
-    /// The look that speeds are measured from.
-    fn measured_from(&self, has: impl Fn(&Past) -> bool) -> Option<&Past> {
-        let newest = self.past.back()?;
-        let fits = |past: &&Past| past.at + MEASURED >= newest.at && has(past);
-        self.past.iter().find(fits).filter(|past| past.at < newest.at)
-    }
-
-    fn begun_per_second(&self) -> Option<f64> {
-        let newest = self.past.back()?;
-        let from = self.measured_from(|_| true)?;
-        let begun = newest.begun.saturating_sub(from.begun);
-        Some(begun as f64 / newest.at.saturating_sub(from.at).as_secs_f64())
-    }
-
-    /// How many transactions a storage makes durable in a second.
-    fn done_per_second(&self, who: &ServiceRef) -> Option<f64> {
-        let newest = self.past.back()?;
-        let from = self.measured_from(|past| past.durable.contains_key(who))?;
-        let done = self.begun_by(*newest.durable.get(who)?);
-        let done = done - self.begun_by(*from.durable.get(who)?);
-        Some(done / newest.at.saturating_sub(from.at).as_secs_f64())
-    }
-
-    /// How many transactions wait for a storage to make them durable.
-    fn waiting(&self, who: &ServiceRef) -> f64 {
-        let durable = self.past.back().and_then(|newest| {
-            let durable = newest.durable.get(who)?;
-            Some(newest.begun as f64 - self.begun_by(*durable))
-        });
-        durable.unwrap_or_default().max(0.0)
-    }
-
-    /// How many transactions had begun when a version was committed, about: in proportion between two
-    /// looks, and before the first one as after it.
-    fn begun_by(&self, version: Version) -> f64 {
-        let after = self.past.iter().position(|past| past.committed >= version);
-        let after = after.unwrap_or(self.past.len().saturating_sub(1)).max(1);
-        let (Some(low), Some(high)) = (self.past.get(after - 1), self.past.get(after)) else {
-            return self.past.front().map_or(0.0, |past| past.begun as f64);
+    fn give_up_stalled(&mut self, now: Duration, team: &[ServiceRef]) {
+        let stalled_for = |service: &ServiceRef| {
+            let storage = self.storages.get(service).filter(|storage| storage.is_heeded)?;
+            Some(self.lag(now, storage.report.applied()).min(now - storage.advanced_at))
         };
-        let versions = high.committed.0.saturating_sub(low.committed.0).max(1) as f64;
-        let part = (version.0 as f64 - low.committed.0 as f64) / versions;
-        low.begun as f64 + part.min(1.0) * high.begun.saturating_sub(low.begun) as f64
+        let stalls: Vec<_> =
+            team.iter().filter_map(|service| Some((service, stalled_for(service)?))).collect();
+        let advancing = stalls.iter().filter(|(_, stalled)| *stalled < PATIENCE).count();
+        let patience = if advancing > team.len() / 2 { PATIENCE } else { LONG_PATIENCE };
+        for (service, _) in stalls.into_iter().filter(|(_, stalled)| *stalled >= patience) {
+            self.storages.entry(service.clone()).and_modify(|storage| storage.is_heeded = false);
+        }
     }
-}
 
-/// A rate in whole transactions. One far above what there is limits nothing.
-fn whole(per_second: f64) -> u64 {
-    per_second.clamp(FLOOR, 1e12) as u64
+    /// How long ago a version above this one was first seen to be committed.
+    fn lag(&self, now: Duration, version: Version) -> Duration {
+        let first = self.commits.partition_point(|(_, committed)| *committed <= version);
+        self.commits.get(first).map_or(Duration::ZERO, |(at, _)| now - *at)
+    }
 }
 
 #[cfg(test)]
-#[path = "controller_tests.rs"]
-mod tests;
+mod tests {
+    use super::*;
+    use crate::samples::service;
+
+    fn storage(number: usize) -> ServiceRef {
+        service(&format!("storage-1@node-{}", number + 1))
+    }
+
+    /// Reports each storage's applied and durable version, or nothing for a silent one, and returns those to wait for.
+    fn step(controller: &mut Controller, ms: u64, reports: [Option<(u64, u64)>; 3]) -> (u64, u64) {
+        let now = Duration::from_millis(ms);
+        for (number, report) in reports.into_iter().enumerate() {
+            let Some((applied, durable)) = report else { continue };
+            let progress = StorageProgress { applied: Version(applied), durable: Version(durable) };
+            let report = Report {
+                tags: [(Tag(1), progress)].into(),
+                committed: progress.applied,
+                ..Report::default()
+            };
+            controller.report(now, storage(number), report);
+        }
+        let teams = [(Tag(1), (0..3).map(storage).collect())].into();
+        let progress = controller.judge(now, &teams).progress().unwrap();
+        (progress.applied.0, progress.durable.0)
+    }
+
+    fn started() -> Controller {
+        let mut controller = Controller::default();
+        assert_eq!(step(&mut controller, 0, [Some((10, 10)); 3]), (10, 10));
+        controller
+    }
+
+    #[test]
+    fn commits_wait_for_all_to_apply_and_for_a_majority_to_flush() {
+        let mut controller = started();
+        for second in 1..60 {
+            let at = 100 * second;
+            let reports = [Some((at, at - 5)), Some((at - 1, at - 6)), Some((at - 50, 10))];
+            assert_eq!(step(&mut controller, 1_000 * second, reports), (at - 50, at - 6));
+        }
+    }
+
+    #[test]
+    fn one_silent_storage_holds_commits_for_a_second_and_is_heeded_again_once_it_has_caught_up() {
+        let mut controller = started();
+        let at = |version| Some((version, version));
+        assert_eq!(step(&mut controller, 100, [at(20), at(20), None]).0, 10);
+        assert_eq!(step(&mut controller, 1_000, [at(30), at(30), None]).0, 10);
+        assert_eq!(step(&mut controller, 1_100, [at(40), at(40), None]).0, 40);
+        assert_eq!(step(&mut controller, 5_000, [at(50), at(50), at(25)]).0, 50);
+        assert_eq!(step(&mut controller, 5_100, [at(60), at(60), at(55)]).0, 55);
+    }
+
+    #[test]
+    fn a_silent_majority_holds_commits_for_longer_and_a_silent_team_for_good() {
+        let mut controller = started();
+        assert_eq!(step(&mut controller, 100, [Some((20, 20)), None, None]).0, 10);
+        assert_eq!(step(&mut controller, 9_000, [Some((30, 30)), None, None]).0, 10);
+        assert_eq!(step(&mut controller, 11_000, [Some((40, 40)), None, None]).0, 40);
+        assert_eq!(step(&mut controller, 600_000, [None; 3]).0, 40);
+    }
+
+    #[test]
+    fn dead_storages_hold_nothing() {
+        let mut controller = started();
+        controller.down(&storage(1));
+        controller.down(&storage(2));
+        assert_eq!(step(&mut controller, 100, [Some((20, 15)), None, None]), (20, 15));
+    }
+
+    #[test]
+    fn idleness_is_no_stall() {
+        let mut controller = started();
+        step(&mut controller, 60_000, [Some((10, 10)); 3]);
+        assert_eq!(
+            step(&mut controller, 61_000, [Some((90, 10)), Some((90, 10)), Some((10, 10))]).0,
+            10
+        );
+    }
+}

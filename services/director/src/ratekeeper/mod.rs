@@ -1,171 +1,299 @@
-//! Backpressure: how many transactions may begin, and whether they may add data. Storages and logs tell how
-//! they stand, the controller judges, and the commit proxies apply it. Status shows what limits.
+//! Backpressure: relays the storages' progress to the commit proxies, which admit commits accordingly, and reports
+//! whether the disks have room for more data.
+//!
+//! A proxy holds its response until it needs a newer report. An idle cluster is therefore polled once a second, and a
+//! busy one as often as its windows require.
 
 mod controller;
 mod disks;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
-use plinth_api::commit_proxy::{RATE, Rate};
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
+use plinth_api::commit_proxy::{
+    Peer, RATE, Rate, RateAnswer, StorageProgress, StorageStage, Throttling,
+};
 use plinth_api::common::{DiskSpace, INFO};
 use plinth_api::director::{RateStatus, ServiceDisk, StorageStanding};
-use plinth_api::{Nothing, commit_proxy::Peer, log, storage};
-use plinth_types::ServiceRef;
-use tokio::time::{Instant, sleep};
+use plinth_api::{Nothing, storage};
+use plinth_types::{ServiceRef, Tag};
+use tokio::time::{Instant, sleep_until};
 
-use self::controller::{Controller, LogSeen, Look, StorageSeen, Verdict};
+use self::controller::{Controller, Report, StorageLoad, Teams, Verdict};
 use self::disks::DiskLimits;
 use crate::config_commit::CurrentPlan;
 use crate::epoch::context::EpochContext;
 use crate::epoch::plan::Plan;
 use crate::epoch::registry::WorkerStatus;
 
-/// Between two looks while everybody keeps up.
-const CALM: Duration = Duration::from_secs(1);
-/// The same while somebody lags.
-const BUSY: Duration = Duration::from_millis(200);
-/// How long a service may take to report its status. A slower one is ignored.
-const LOOK_LIMIT: Duration = Duration::from_millis(500);
+/// The time between two rounds unless a proxy asks for one.
+const PERIOD: Duration = Duration::from_secs(1);
+/// The period while a disk is nearly full.
+const PERIOD_NEARLY_FULL: Duration = Duration::from_millis(200);
+/// The shortest time between two rounds.
+const LEAST_PERIOD: Duration = Duration::from_millis(40);
+/// How long a round waits for the storages. A later response is used in the next round.
+const ROUND_PATIENCE: Duration = Duration::from_millis(100);
+/// How long a service may take to respond.
+const CALL_LIMIT: Duration = Duration::from_secs(2);
 
-/// Governs the rate until the epoch ends.
-pub(crate) fn start(ctx: &EpochContext, current: &CurrentPlan) {
-    let governing = govern(ctx.clone(), current.clone());
-    drop(ctx.service.scope().spawn("rate", governing));
+/// The result of a call.
+enum Response {
+    Storage(ServiceRef, Report),
+    /// The storage may be running, but did not respond in time.
+    Silent(ServiceRef),
+    Down(ServiceRef),
+    Disk(ServiceRef, Option<DiskSpace>),
+    Proxy(ServiceRef, Option<RateAnswer>),
 }
 
-async fn govern(ctx: EpochContext, current: CurrentPlan) {
-    let started = Instant::now();
-    let mut controller = Controller::default();
-    let mut told: Option<u64> = None;
-    let mut room = DiskLimits::default();
-    loop {
-        sleep(if controller.is_calm() && !room.is_close { CALM } else { BUSY }).await;
-        // A storage that is still joining a team serves no reads, and does not limit the rate.
-        let plan = Arc::clone(&current.borrow());
-        let (storages, logs, disks, begun) = tokio::join!(
-            look_at_storages(&ctx, &plan),
-            look_at_logs(&ctx, &plan),
-            look_at_disks(&ctx, &plan),
-            tell(&ctx, &plan, told, &room)
-        );
-        let at = started.elapsed();
-        let verdict = controller.look(&Look { at, begun, storages, logs });
-        show(&ctx, &verdict, &disks);
-        let next = room.next(&disks, plan.parameters().replication);
-        let has_changed = next.refusal.is_some() != room.refusal.is_some();
-        room = next;
-        ctx.progress.show_disks(room.short.clone());
-        if has_changed {
-            match &room.refusal {
-                Some(why) => tracing::error!(why, "commits that add data are refused"),
-                None => tracing::info!("there is room for data again"),
+struct Ratekeeper {
+    ctx: EpochContext,
+    started: Instant,
+    controller: Controller,
+    calls: FuturesUnordered<BoxFuture<'static, Response>>,
+    /// The storages with a call in flight.
+    asked: BTreeSet<ServiceRef>,
+    /// The services whose free space is being asked for.
+    asked_disks: BTreeSet<ServiceRef>,
+    disks: BTreeMap<ServiceRef, DiskSpace>,
+    disks_due: Instant,
+    room: DiskLimits,
+    throttling: BTreeMap<ServiceRef, Throttling>,
+    is_needed: bool,
+    was_throttling: bool,
+}
+
+/// Runs the ratekeeper until the epoch ends.
+pub(crate) fn start(ctx: &EpochContext, current: &CurrentPlan) {
+    let ratekeeper = Ratekeeper {
+        ctx: ctx.clone(),
+        started: Instant::now(),
+        controller: Controller::default(),
+        calls: FuturesUnordered::new(),
+        asked: BTreeSet::new(),
+        asked_disks: BTreeSet::new(),
+        disks: BTreeMap::new(),
+        disks_due: Instant::now(),
+        room: DiskLimits::default(),
+        throttling: BTreeMap::new(),
+        is_needed: false,
+        was_throttling: false,
+    };
+    drop(ctx.service.scope().spawn("rate", ratekeeper.run(current.clone())));
+}
+
+impl Ratekeeper {
+    async fn run(mut self, current: CurrentPlan) {
+        loop {
+            let began = Instant::now();
+            let plan = Arc::clone(&current.borrow());
+            let period = if self.room.is_close { PERIOD_NEARLY_FULL } else { PERIOD };
+
+            // A storage that still owes an earlier response is not waited for again.
+            let overdue = self.asked.clone();
+            self.ask_storages(&plan);
+            if began >= self.disks_due {
+                self.disks_due = began + period;
+                self.ask_disks(&plan);
             }
-            tell(&ctx, &plan, told, &room).await;
+            while !self.asked.is_subset(&overdue) && self.receive(began + ROUND_PATIENCE).await {}
+
+            let verdict = self.controller.judge(self.started.elapsed(), &teams(&plan));
+            self.judge_disks(&plan);
+            self.show(&verdict);
+            self.tell_proxies(&plan, verdict.progress(), period);
+            while self.receive(began + if self.is_needed { LEAST_PERIOD } else { period }).await {}
         }
-        if verdict.per_second != told {
-            match (&verdict.by, told) {
-                (Some((_, why)), None) => {
-                    tracing::warn!(
-                        per_second = verdict.per_second,
-                        why,
-                        "transactions are limited"
-                    );
+    }
+
+    /// Records the next response. Returns false if the deadline came first.
+    async fn receive(&mut self, deadline: Instant) -> bool {
+        let response = tokio::select! {
+            biased;
+            Some(response) = self.calls.next() => response,
+            () = sleep_until(deadline) => return false,
+        };
+        match response {
+            Response::Storage(service, report) => {
+                self.asked.remove(&service);
+                self.controller.report(self.started.elapsed(), service, report);
+            }
+            Response::Silent(service) => drop(self.asked.remove(&service)),
+            Response::Down(service) => {
+                self.asked.remove(&service);
+                self.controller.down(&service);
+            }
+            Response::Disk(service, disk) => {
+                self.asked_disks.remove(&service);
+                self.disks.remove(&service);
+                self.disks.extend(disk.map(|disk| (service, disk)));
+            }
+            Response::Proxy(service, answer) => {
+                self.is_needed |= answer.is_some_and(|answer| answer.needs_progress);
+                self.throttling.remove(&service);
+                self.throttling
+                    .extend(answer.and_then(|answer| Some((service, answer.throttling?))));
+            }
+        }
+        true
+    }
+
+    /// The members of the teams, each with its tags and, if it runs, its process.
+    fn storages(&self, plan: &Plan) -> Vec<(ServiceRef, Vec<Tag>, Option<Peer>)> {
+        let (nodes, directory) = (self.ctx.nodes(), self.ctx.live.directory());
+        let storages = plan.members().into_iter().map(|(store, service)| {
+            let pid = match nodes.find(&service, store) {
+                WorkerStatus::Up(pid) => Some(pid),
+                // Workers outlive their foreman.
+                WorkerStatus::Unknown => directory.pid_of(&service),
+                WorkerStatus::Coming | WorkerStatus::Lost(_) => None,
+            };
+            let peer = pid.map(|pid| Peer { service: service.clone(), pid: pid.clone() });
+            (service, plan.tags_held_by(store).into_iter().collect(), peer)
+        });
+        storages.collect()
+    }
+
+    fn ask_storages(&mut self, plan: &Plan) {
+        for (service, tags, peer) in self.storages(plan) {
+            match peer {
+                None => self.controller.down(&service),
+                Some(peer) if self.asked.insert(service) => {
+                    self.calls.push(ask_storage(self.ctx.clone(), peer, tags).boxed());
                 }
-                (None, Some(_)) => tracing::info!("transactions are limited no more"),
-                (_, _) => {}
+                Some(_) => {}
             }
-            told = verdict.per_second;
-            tell(&ctx, &plan, told, &room).await;
         }
+    }
+
+    fn ask_disks(&mut self, plan: &Plan) {
+        let storages = self.storages(plan).into_iter().filter_map(|(.., peer)| peer);
+        let peers: Vec<Peer> =
+            storages.chain(plan.recruits.logs.iter().map(|log| log.peer.clone())).collect();
+        self.disks.retain(|service, _| peers.iter().any(|peer| peer.service == *service));
+        for peer in peers.into_iter().filter(|peer| self.asked_disks.insert(peer.service.clone())) {
+            let ctx = self.ctx.clone();
+            self.calls.push(Box::pin(async move {
+                let info = ctx.call(&peer, INFO, &Nothing {}, CALL_LIMIT).await;
+                Response::Disk(peer.service, info.ok().and_then(|info| info.disk))
+            }));
+        }
+    }
+
+    fn judge_disks(&mut self, plan: &Plan) {
+        let next = self.room.next(&self.disks, plan.parameters().replication);
+        match (&next.refusal, &self.room.refusal) {
+            (Some(why), None) => tracing::error!(why, "commits that add data are refused"),
+            (None, Some(_)) => tracing::info!("there is room for data again"),
+            _ => {}
+        }
+        self.room = next;
+        self.ctx.progress.show_disks(self.room.short.clone());
+    }
+
+    fn tell_proxies(&mut self, plan: &Plan, progress: Option<StorageProgress>, wait: Duration) {
+        self.is_needed = false;
+        let rate = Rate {
+            epoch: self.ctx.epoch,
+            director: self.ctx.service.pid().incarnation,
+            per_second: None,
+            no_room: self.room.refusal.clone(),
+            progress,
+            wait_ms: u64::try_from(wait.as_millis()).unwrap_or(u64::MAX),
+        };
+        for proxy in plan.recruits.commit_proxies.iter().cloned() {
+            let (ctx, rate) = (self.ctx.clone(), rate.clone());
+            self.calls.push(Box::pin(async move {
+                // A proxy that does not respond ends the epoch through its monitor.
+                let answer = ctx.call(&proxy, RATE, &rate, wait + CALL_LIMIT).await;
+                Response::Proxy(proxy.service, answer.ok())
+            }));
+        }
+    }
+
+    fn show(&mut self, verdict: &Verdict) {
+        let cause = self.throttling.values().next().and_then(|it| cause(verdict, it.stage));
+        match &cause {
+            Some((_, why)) if !self.was_throttling => {
+                tracing::warn!(why, "commits are being slowed down")
+            }
+            None if self.was_throttling => tracing::info!("commits are no longer slowed down"),
+            _ => {}
+        }
+        self.was_throttling = cause.is_some();
+        let standing = |(service, load): (&ServiceRef, &StorageLoad)| StorageStanding {
+            service: service.clone(),
+            lag_ms: u64::try_from(load.lag.as_millis()).unwrap_or(u64::MAX),
+            queue_bytes: load.queue_bytes,
+            heeded: load.is_heeded,
+        };
+        let fullest = self.disks.iter().min_by_key(|(_, disk)| disk.free_bytes);
+        let fullest_disk = fullest.map(|(service, disk)| ServiceDisk {
+            service: service.clone(),
+            free_bytes: disk.free_bytes,
+            total_bytes: disk.total_bytes,
+        });
+        let per_second = self.throttling.values().map(|it| it.per_second).sum();
+        self.ctx.progress.rate(RateStatus {
+            per_second: cause.is_some().then_some(per_second),
+            limited_by: cause.as_ref().map(|(service, _)| service.clone()),
+            reason: cause.map(|(_, why)| why),
+            storages: verdict
+                .loads
+                .iter()
+                .filter(|(_, load)| !load.is_silent)
+                .map(standing)
+                .collect(),
+            fullest_disk,
+        });
     }
 }
 
-async fn look_at_disks(ctx: &EpochContext, plan: &Plan) -> BTreeMap<ServiceRef, DiskSpace> {
-    let nodes = ctx.nodes();
-    let storages = plan.members().into_iter().filter_map(|(store, service)| {
-        match nodes.find(&service, store) {
-            WorkerStatus::Up(pid) => Some(Peer { service: service.clone(), pid: pid.clone() }),
-            _ => None,
-        }
-    });
-    let peers = storages.chain(plan.recruits.logs.iter().map(|log| log.peer.clone()));
-    let looks = peers.map(async |peer| {
-        let info = ctx.call(&peer, INFO, &Nothing {}, LOOK_LIMIT).await.ok()?;
-        Some((peer.service, info.disk?))
-    });
-    join_all(looks).await.into_iter().flatten().collect()
+/// A storage that is still joining a team serves no reads, and does not limit commits.
+fn teams(plan: &Plan) -> Teams {
+    let teams = plan.layout().storage_teams.iter();
+    teams
+        .map(|team| (team.tag, team.members.iter().map(|member| member.service.clone()).collect()))
+        .collect()
 }
 
-async fn look_at_storages(ctx: &EpochContext, plan: &Plan) -> BTreeMap<ServiceRef, StorageSeen> {
-    let nodes = ctx.nodes();
-    let looks = plan.members().into_iter().map(async |(store, service)| {
-        let WorkerStatus::Up(pid) = nodes.find(&service, store) else { return None };
-        let peer = Peer { service: service.clone(), pid: pid.clone() };
-        let status = ctx.call(&peer, storage::STATUS, &Nothing {}, LOOK_LIMIT).await.ok()?;
-        let held = plan.tags_held_by(store);
-        let tags = status.tags.iter().filter(|tag| held.contains(&tag.tag));
-        let durable = tags.map(|tag| (tag.tag, tag.durable)).collect();
-        let seen =
-            StorageSeen { durable, queue_bytes: status.queue_bytes, is_full: status.is_full };
-        (status.epoch == ctx.epoch).then_some((service, seen))
-    });
-    join_all(looks).await.into_iter().flatten().collect()
-}
-
-async fn look_at_logs(ctx: &EpochContext, plan: &Plan) -> BTreeMap<ServiceRef, LogSeen> {
-    let looks = plan.recruits.logs.iter().map(async |log| {
-        let status = ctx.call(&log.peer, log::STATUS, &Nothing {}, LOOK_LIMIT).await.ok()?;
-        let seen = LogSeen {
-            committed: status.known_committed,
-            queue_bytes: status.queue_bytes,
-            queue_limit_bytes: status.queue_limit_bytes,
-        };
-        Some((log.peer.service.clone(), seen))
-    });
-    join_all(looks).await.into_iter().flatten().collect()
-}
-
-/// Tells the proxies the rate, each its part, and whether there is room. Answers how many transactions have begun at all of
-/// them, if all of them answer.
-async fn tell(
-    ctx: &EpochContext,
-    plan: &Plan,
-    per_second: Option<u64>,
-    room: &DiskLimits,
-) -> Option<u64> {
-    let proxies = &plan.recruits.commit_proxies;
-    let part = per_second.map(|rate| rate.div_ceil(proxies.len().max(1) as u64));
-    let director = ctx.service.pid().incarnation;
-    let no_room = room.refusal.clone();
-    let rate = Rate { epoch: ctx.epoch, director, per_second: part, no_room };
-    let told = proxies.iter().map(|proxy| ctx.call(proxy, RATE, &rate, LOOK_LIMIT));
-    // One that does not answer ends the epoch soon, and not because of this.
-    let begun = join_all(told).await.into_iter().map(|answer| Some(answer.ok()?.begun));
-    begun.sum()
-}
-
-fn show(ctx: &EpochContext, verdict: &Verdict, disks: &BTreeMap<ServiceRef, DiskSpace>) {
-    let load = |(service, load): (&ServiceRef, &controller::StorageLoad)| StorageStanding {
-        service: service.clone(),
-        lag_ms: u64::try_from(load.lag.as_millis()).unwrap_or(u64::MAX),
-        queue_bytes: load.queue_bytes,
-        heeded: load.counts,
+async fn ask_storage(ctx: EpochContext, peer: Peer, held: Vec<Tag>) -> Response {
+    let status = match ctx.call(&peer, storage::STATUS, &Nothing {}, CALL_LIMIT).await {
+        Ok(status) if status.epoch == ctx.epoch => status,
+        Err(error) if error.is_late() => return Response::Silent(peer.service),
+        Ok(_) | Err(_) => return Response::Down(peer.service),
     };
-    let fullest = disks.iter().min_by_key(|(_, disk)| disk.free_bytes);
-    let fullest_disk = fullest.map(|(service, disk)| ServiceDisk {
-        service: service.clone(),
-        free_bytes: disk.free_bytes,
-        total_bytes: disk.total_bytes,
-    });
-    let by = verdict.by.clone();
-    ctx.progress.rate(RateStatus {
-        per_second: verdict.per_second,
-        limited_by: by.as_ref().map(|(service, _)| service.clone()),
-        reason: by.map(|(_, why)| why),
-        storages: verdict.loads.iter().map(load).collect(),
-        fullest_disk,
-    });
+    let tags = || status.tags.iter().filter(|tag| held.contains(&tag.tag));
+    let report = Report {
+        tags: tags()
+            .map(|tag| (tag.tag, StorageProgress { applied: tag.version, durable: tag.durable }))
+            .collect(),
+        committed: tags().map(|tag| tag.known_committed).max().unwrap_or_default(),
+        queue_bytes: status.queue_bytes,
+        is_full: status.is_full,
+    };
+    Response::Storage(peer.service, report)
+}
+
+/// Returns the storage that commits wait for at a stage, and a sentence about it.
+fn cause(verdict: &Verdict, stage: StorageStage) -> Option<(ServiceRef, String)> {
+    let (limit, doing) = match stage {
+        StorageStage::Apply => (&verdict.applied, "apply commits"),
+        StorageStage::Flush => (&verdict.durable, "write commits to disk"),
+    };
+    let (_, service) = limit.as_ref()?;
+    let why = match verdict.loads.get(service) {
+        None => format!("{service} is down, and no other storage has its data"),
+        Some(load) if load.is_silent => format!("{service} is not responding"),
+        Some(load) => format!(
+            "{service} cannot {doing} any faster, and is {:.1} s behind",
+            load.lag.as_secs_f64()
+        ),
+    };
+    Some((service.clone(), why))
 }

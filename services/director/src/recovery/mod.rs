@@ -25,7 +25,7 @@ use crate::distributor::{self, assignments};
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::Fatal;
 use crate::epoch::plan::{Frame, Plan};
-use crate::{checker, ratekeeper};
+use crate::{checker, ratekeeper, watchdog};
 
 /// Recovers, and then tends the epoch until it ends. There is no other way into the writable state,
 /// and no way back: whatever fails ends the director.
@@ -56,6 +56,7 @@ pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
     let opening = accepting_commits::run(ctx, &plan);
     let recovery = ctx.phase(Phase::AcceptingCommits, opening).await?;
     ratekeeper::start(ctx, &current);
+    watchdog::start(ctx, &current);
     checker::start(ctx, &current);
     if let Some(last_recovery) = last_recovery {
         distributor::start(ctx, &current, Account { last_recovery, recovery });

@@ -67,9 +67,10 @@ async fn watch_one(
             Fatal::exited(&component.service, &reason, suspects)
         }
         MonitorEnd::Gone { .. } => Fatal::of(&component.service, "died"),
-        MonitorEnd::Silent { after } => {
-            Fatal::of(&component.service, format_args!("was silent for {} ms", after.as_millis()))
-        }
+        MonitorEnd::Silent { after } => Fatal {
+            unresponsive: Some(Box::new(component.service.clone())),
+            ..Fatal::of(&component.service, format_args!("was silent for {} ms", after.as_millis()))
+        },
     });
     // Keeps the channel open until the failure is noted.
     drop(first);

@@ -71,6 +71,7 @@ impl Director {
         let context = &director.context;
         let epoch = neighbours.appoint(context.service(), context.pid());
         let appointment = Appointment {
+            faulty_nodes: vec![],
             epoch,
             director: context.pid().incarnation,
             cause: "a test".to_owned(),

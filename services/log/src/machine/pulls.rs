@@ -8,7 +8,7 @@ use plinth_types::{Tag, Version};
 use super::{ENTRY_OVERHEAD, Held, Machine, entry_bytes, message_bytes};
 use crate::refusal::Refusal;
 
-/// The most entries that one pull reads from disk, which nothing else is done during.
+/// The most entries that one pull reads from disk.
 const READ_MOST: usize = 1_000;
 /// The most bytes that it reads there, of whatever tag; the last entry may go beyond.
 const READ_BYTES: u64 = 8 << 20;
@@ -20,6 +20,11 @@ pub trait Spilled {
     /// # Errors
     /// It can't be read.
     fn next(&self, after: Version, through: Version) -> Result<Option<Entry>, Refusal>;
+
+    /// Whether [`Spilled::next`] can answer for this range now. If not, the pull ends before it.
+    fn has(&self, _after: Version, _through: Version) -> bool {
+        true
+    }
 }
 
 /// An answer while it grows.
@@ -125,6 +130,10 @@ impl Machine {
             while !page.has_enough() {
                 let next = self.sizes.next(query.tag, after).filter(|next| *next <= through);
                 let entry = match next {
+                    Some(next) if !spilled.has(next.minus(1), through) => {
+                        let end = if page.walked == 0 { query.after } else { after };
+                        return Ok((page.entries, end));
+                    }
                     Some(next) => spilled.next(next.minus(1), through)?,
                     None => None,
                 };

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use plinth_api::log::{Assignment, Entry};
+use plinth_api::log::{Assignment, Entry, Generation};
 use plinth_types::{Tag, Version};
 
 use super::{AssignStep, Machine, Sizes};
@@ -17,16 +17,107 @@ pub struct Copied {
     pub tag: Tag,
     /// Everything up to here is durable in every member.
     pub popped: Version,
+    /// Entries up to here are in this log already, and the copy continues them. 0 for a whole copy.
+    pub after: Version,
     /// The newest known committed version of the other log.
     pub known_committed: Version,
-    /// The entries above `popped`, at least up to RV, with this tag's mutations only.
+    /// The entries above `popped` and `after`, at least up to RV, with this tag's mutations only.
     pub entries: Vec<Entry>,
 }
 
+/// What a log has before it copies, which decides how much it must copy.
+#[derive(Clone, Debug)]
+pub struct Holdings {
+    /// The newest generation that it took part in.
+    pub generation: Option<Generation>,
+    /// The tags that it received in that generation.
+    pub tags: BTreeSet<Tag>,
+    /// Its newest version.
+    pub end: Version,
+}
+
+/// Combines entries of single tags into whole entries, in order.
+pub fn merge_by_version(entries: impl IntoIterator<Item = Entry>) -> Vec<Entry> {
+    let mut merged: BTreeMap<Version, Entry> = BTreeMap::new();
+    for mut entry in entries {
+        if let Some(other) = merged.remove(&entry.version) {
+            entry.messages.extend(other.messages);
+            entry.messages.sort_by_key(|message| message.tag);
+        }
+        merged.insert(entry.version, entry);
+    }
+    merged.into_values().collect()
+}
+
 impl Machine {
+    /// What the log has now.
+    #[must_use]
+    pub fn holdings(&self) -> Holdings {
+        let assigned = self.tags.iter().filter(|(_, record)| record.assigned);
+        Holdings {
+            generation: self.generation(),
+            tags: assigned.map(|(tag, _)| *tag).collect(),
+            end: self.end,
+        }
+    }
+
+    /// Writes committed entries of a copy that is too large for memory straight to disk. The first page replaces
+    /// everything that the log had, so it must be of no use to any recovery.
+    ///
+    /// Until [`Machine::take_up`] the log has no generation and no tags. If it crashes before then, no recovery counts
+    /// it, and the next copy starts over.
+    ///
+    /// # Errors
+    /// As [`Machine::assign`].
+    pub fn stage(
+        &mut self,
+        assignment: &Assignment,
+        entries: Vec<Entry>,
+        is_first: bool,
+    ) -> Result<(), Refusal> {
+        if self.assign(assignment)? == AssignStep::Done {
+            return Ok(());
+        }
+        if is_first {
+            self.clear();
+            self.generations.clear();
+            (self.end, self.durable, self.known_committed) = Default::default();
+            self.truncations += 1;
+            self.queue(Row::State(self.state()));
+        }
+        for entry in entries {
+            assert!(entry.version > self.end, "pages come in order");
+            (self.end, self.spilled) = (entry.version, entry.version);
+            self.sizes.add(&entry);
+            self.queue(Row::Entry(Arc::new(entry)));
+        }
+        Ok(())
+    }
+
+    /// Whether [`Machine::take_up`] would merge these copies into the log's own entries, which must then be in memory.
+    #[must_use]
+    pub fn merges(&self, assignment: &Assignment, copied: &[Copied]) -> bool {
+        !copied.is_empty() && !continues(copied) && !self.is_obsolete(assignment)
+    }
+
+    /// Whether its entries come from an epoch whose end it missed, or from a copy that was interrupted.
+    fn is_obsolete(&self, assignment: &Assignment) -> bool {
+        self.end < assignment.generation.recovery_version
+            || !assignment.given_up.is_empty()
+            || (self.generations.is_empty() && self.end > Version::ZERO)
+    }
+
+    fn clear(&mut self) {
+        self.entries.clear();
+        (self.spilled, self.dropped) = Default::default();
+        self.bytes = 0;
+        self.sizes = Sizes::default();
+        self.tags.clear();
+        self.queue(Row::DropAbove(Version::ZERO));
+    }
+
     /// Takes up an epoch, with the copies that it asked for. Durable with what is queued now.
-    /// Copies are merged into what is held, so nothing may be spilled then: see
-    /// [`Machine::spilled`].
+    /// Nothing may be spilled if [`Machine::merges`].
     ///
     /// # Errors
     /// As [`Machine::assign`]; a later epoch may have locked the log while it copied.
@@ -36,17 +127,16 @@ impl Machine {
         }
         let generation = assignment.generation;
         let recovery_version = generation.recovery_version;
-        if self.end < recovery_version || !assignment.given_up.is_empty() {
-            // Its entries come from an epoch whose end it missed.
-            self.entries.clear();
-            self.spilled = Version::ZERO;
-            self.bytes = 0;
-            self.sizes = Sizes::default();
-            self.tags.clear();
-            self.queue(Row::DropAbove(Version::ZERO));
+        if continues(&copied) {
+            self.truncate(recovery_version);
+            self.extend(copied, recovery_version);
+        } else {
+            if self.is_obsolete(assignment) {
+                self.clear();
+            }
+            self.truncate(recovery_version);
+            self.merge(copied, recovery_version);
         }
-        self.truncate(recovery_version);
-        self.merge(copied, recovery_version);
         self.end = recovery_version;
         self.known_committed = self.known_committed.min(recovery_version);
         for extent in &assignment.given_up {
@@ -84,6 +174,24 @@ impl Machine {
         self.durable = self.durable.min(recovery_version);
         if !void.is_empty() {
             self.queue(Row::DropAbove(recovery_version));
+        }
+    }
+
+    /// Appends the rest of a history whose beginning the log has.
+    fn extend(&mut self, copied: Vec<Copied>, recovery_version: Version) {
+        // Other tags would have a gap from here on.
+        self.tags.retain(|tag, _| copied.iter().any(|copy| copy.tag == *tag));
+        for copy in &copied {
+            assert_eq!(copy.after, self.end, "a copy continues where the log ends");
+            self.tags
+                .entry(copy.tag)
+                .or_insert(TagRecord { popped: copy.popped, ..TagRecord::default() });
+            self.known_committed = self.known_committed.max(copy.known_committed);
+        }
+        let entries = copied.into_iter().flat_map(|copy| copy.entries);
+        for entry in merge_by_version(entries.filter(|entry| entry.version <= recovery_version)) {
+            self.sizes.add(&entry);
+            self.hold(Arc::new(entry));
         }
     }
 
@@ -128,4 +236,8 @@ impl Machine {
         // Entries have come in between others: they are counted anew, in their order.
         self.sizes = Sizes::of(self.entries.values().map(|held| &*held.entry), &self.tags);
     }
+}
+
+fn continues(copied: &[Copied]) -> bool {
+    copied.iter().any(|copy| copy.after > Version::ZERO)
 }

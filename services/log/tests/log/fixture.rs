@@ -200,7 +200,7 @@ impl Log {
         copied: Vec<Copied>,
     ) -> Result<(), Refusal> {
         if self.machine.assign(assignment)? == AssignStep::Copy {
-            if !copied.is_empty() {
+            if self.machine.merges(assignment, &copied) {
                 self.machine.take_back(&self.disk)?;
             }
             self.machine.take_up(assignment, copied)?;

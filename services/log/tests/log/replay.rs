@@ -24,7 +24,13 @@ fn copying(epoch: u64, recovery_version: Version, tags: &[Tag]) -> Assignment {
 
 fn copy(from: &Log, tag: Tag, popped: Version) -> Copied {
     let answer = from.pull(tag, 9, popped).unwrap();
-    Copied { tag, popped, known_committed: answer.known_committed, entries: answer.entries }
+    Copied {
+        tag,
+        popped,
+        after: Version::ZERO,
+        known_committed: answer.known_committed,
+        entries: answer.entries,
+    }
 }
 
 /// Failure 15: each tag comes from a log that holds it.
@@ -102,7 +108,13 @@ fn a_kept_log_takes_only_the_tag_that_it_lacks() {
     let mut assignment = copying(2, second, &[third]);
     assignment.tags.push(TagMembers { tag: third, members: MEMBERS.to_vec() });
     let entries = other.disk.0.entries.clone();
-    let copied = Copied { tag: third, popped: Version::ZERO, known_committed: first, entries };
+    let copied = Copied {
+        tag: third,
+        popped: Version::ZERO,
+        after: Version::ZERO,
+        known_committed: first,
+        entries,
+    };
     kept.take_up_with(&assignment, vec![copied]).unwrap();
     for _ in 0..2 {
         assert_eq!(versions(&kept.pull(USER, 2, Version::ZERO).unwrap()), [first]);
@@ -136,7 +148,13 @@ fn what_is_dropped_is_deleted_once_and_so_is_what_a_copy_brings_back() {
     let mut assignment = copying(2, end, &[third]);
     assignment.tags.push(TagMembers { tag: third, members: MEMBERS.to_vec() });
     let entries = other.disk.0.entries.clone();
-    let copied = Copied { tag: third, popped: Version::ZERO, known_committed: end, entries };
+    let copied = Copied {
+        tag: third,
+        popped: Version::ZERO,
+        after: Version::ZERO,
+        known_committed: end,
+        entries,
+    };
     kept.take_up_with(&assignment, vec![copied]).unwrap();
     assert_eq!(kept.disk.0.entries.len(), 4);
     MEMBERS.iter().for_each(|member| kept.pop(third, *member, end).unwrap());
@@ -176,4 +194,59 @@ fn a_copy_that_ends_after_a_later_lock_is_not_taken_up() {
     let copies = vec![copy(&there, USER, Version::ZERO), copy(&there, Tag::SYSTEM, Version::ZERO)];
     assert!(new.machine.take_up(&assignment, copies).is_err());
     assert_eq!(new.machine.end(), Version::ZERO);
+}
+
+/// The part of a copy above `after`.
+fn rest(from: &Log, tag: Tag, after: Version) -> Copied {
+    Copied { popped: Version::ZERO, after, ..copy(from, tag, after) }
+}
+
+#[test]
+fn a_log_that_missed_the_last_batches_keeps_the_others() {
+    let (mut late, mut there) = (Log::of_epoch_1(), Log::of_epoch_1());
+    let first = there.append(&[USER]);
+    late.append(&[USER]);
+    let second = there.append(&[USER, Tag::SYSTEM]);
+    late.lock(2).unwrap();
+    let copies = vec![rest(&there, USER, first), rest(&there, Tag::SYSTEM, first)];
+    late.take_up_with(&copying(2, second, &[USER, Tag::SYSTEM]), copies).unwrap();
+    for _ in 0..2 {
+        assert_eq!(versions(&late.pull(USER, 2, Version::ZERO).unwrap()), [first, second]);
+        assert_eq!(versions(&late.pull(Tag::SYSTEM, 2, Version::ZERO).unwrap()), [second]);
+        late.crash(0);
+    }
+}
+
+#[test]
+fn a_staged_copy_takes_no_memory_and_counts_only_when_it_is_complete() {
+    let mut there = Log::of_epoch_1();
+    let all: Vec<Version> = (0..4).map(|_| there.append(&[USER])).collect();
+    let assignment = copying(2, all[3], &[USER, Tag::SYSTEM]);
+    let staged = || {
+        let mut new = Log::new();
+        new.lock(2).unwrap();
+        for (index, page) in there.disk.0.entries[..3].chunks(2).enumerate() {
+            new.machine.stage(&assignment, page.to_vec(), index == 0).unwrap();
+            new.sync();
+        }
+        assert_eq!(new.machine.status().queue_bytes, 0);
+        new
+    };
+
+    let mut new = staged();
+    let copies = vec![rest(&there, USER, all[2]), rest(&there, Tag::SYSTEM, all[2])];
+    new.take_up_with(&assignment, copies).unwrap();
+    assert_eq!(versions(&new.pull(USER, 2, Version::ZERO).unwrap()), all[..3]);
+    assert_eq!(versions(&new.pull(USER, 2, all[2]).unwrap()), all[3..]);
+
+    let mut interrupted = staged();
+    interrupted.crash(0);
+    let answer = interrupted.lock(3).unwrap();
+    assert_eq!((answer.generation, answer.tags), (None, vec![]));
+    let copies = vec![copy(&there, USER, all[0]), copy(&there, Tag::SYSTEM, Version::ZERO)];
+    interrupted.take_up_with(&copying(3, all[1], &[USER, Tag::SYSTEM]), copies).unwrap();
+    assert_eq!(
+        interrupted.disk.0.entries.iter().map(|entry| entry.version).collect::<Vec<_>>(),
+        [all[1]]
+    );
 }

@@ -125,7 +125,11 @@ struct Attempt {
 
 async fn lock(ctx: &EpochContext, recorded: &Recorded) -> Result<Outcome, Fatal> {
     let appointment = &ctx.accepted.appointment;
-    let suspects: BTreeSet<ServiceRef> = appointment.suspects.iter().cloned().collect();
+    let mut suspects: BTreeSet<ServiceRef> = appointment.suspects.iter().cloned().collect();
+    for (node, _) in ctx.faulty_nodes().excluded() {
+        let logs = recorded.config.layout.logs.iter().map(|log| &log.service);
+        suspects.extend(logs.filter(|log| log.node == *node).cloned());
+    }
     let patience = Patience::new(recorded, Duration::from_millis(appointment.group_age_ms));
     let mut set = LockSet::new(recorded, &suspects, patience);
     set.miscount = miscount(ctx);

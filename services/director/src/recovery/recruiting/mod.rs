@@ -33,6 +33,7 @@ use crate::config::{
 };
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::{Fatal, is_superseded};
+use crate::epoch::faulty_nodes::slow_disk;
 use crate::epoch::plan::{LogRecruit, Recruits, first_storages, first_teams};
 use crate::epoch::registry::{Registry, WorkerStatus};
 use crate::epoch::standby::{Standby, lock, says};
@@ -65,8 +66,8 @@ pub(crate) async fn run(
     let mut probes = ProbeResults::default();
     loop {
         let nodes = registry.borrow_and_update().clone();
-        let sites = sites(ctx, &nodes, locked, &probes);
         let candidates = candidates(ctx, &nodes, locked, wanted, &mut probes).await;
+        let sites = sites(ctx, &nodes, locked, &probes);
         match place(wanted, &sites, &candidates) {
             Ok(placement) if placement.to_make().next().is_none() => {
                 ctx.stalled(None);
@@ -79,6 +80,7 @@ pub(crate) async fn run(
                             // Another one there would be on the same disk.
                             let why = format!("{log} can't be locked");
                             let until = Instant::now() + STUCK_PAUSE;
+                            ctx.faulty_nodes().warn(&log.node, why.clone(), Instant::now());
                             probes.unable.insert(log.node, (until, why));
                         }
                         continue;
@@ -223,7 +225,7 @@ fn sites(
     };
     let suspects: BTreeSet<&NodeId> =
         ctx.accepted.appointment.suspects.iter().map(|suspect| &suspect.node).collect();
-    let now = Instant::now();
+    let (now, avoided) = (Instant::now(), ctx.avoided_nodes());
     let site = |report: &NodeReport| {
         let made = probes.made.keys().filter(|made| made.node == report.node);
         // A storage that does not run may be one whose directory is damaged.
@@ -239,6 +241,7 @@ fn sites(
             makes: report.kinds.iter().copied().filter(|_| is_able).collect(),
             taken: up.map(|worker| worker.name).chain(made.map(|made| made.name)).collect(),
             suspect: suspects.contains(&report.node),
+            avoided: avoided.contains(&report.node),
             draining: node_state(&report.node) == NodeState::Draining,
         }
     };
@@ -323,7 +326,8 @@ async fn probe(ctx: &EpochContext, locked: &Locked, service: ServiceRef, worker:
         Some(log) if log.pid.incarnation == pid.incarnation => (false, log.tags.clone()),
         Some(_) => return Probed::Restarted(service),
         None => {
-            let is_suspect = ctx.accepted.appointment.suspects.contains(&service);
+            let is_suspect = ctx.accepted.appointment.suspects.contains(&service)
+                || ctx.avoided_nodes().contains(&service.node);
             let limit = if is_suspect { SUSPECT_PROBE_LIMIT } else { PROBE_LIMIT };
             let target = Target::from(&pid);
             let peers = ctx.service.peers();
@@ -337,6 +341,10 @@ async fn probe(ctx: &EpochContext, locked: &Locked, service: ServiceRef, worker:
                     }
                     match says(ctx, &service, &target, limit).await {
                         Standby::Ready => {}
+                        // It remains a candidate, in case there is no other.
+                        Standby::Slow(ms) => {
+                            ctx.faulty_nodes().exclude(&service.node, slow_disk(ms), Instant::now())
+                        }
                         Standby::Opening => return Probed::Opening(service),
                         Standby::Damaged => {
                             tracing::warn!(%service, "passed over, for it is damaged");

@@ -36,6 +36,8 @@ pub(crate) struct Site {
     pub(crate) taken: BTreeSet<ServiceName>,
     /// Whether a peer that the last exit named as unable to talk was on it.
     pub(crate) suspect: bool,
+    /// Whether it is slow or half-connected. It gets a seat only if no other node can fill it.
+    pub(crate) avoided: bool,
     /// Whether it is being drained: it gets something only where nobody else can have it.
     pub(crate) draining: bool,
 }
@@ -144,6 +146,7 @@ struct Seating<'a> {
 /// What makes one seat better than another; the least is the best.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
+    avoided: bool,
     /// Whether it would copy much before the epoch can begin.
     copies_much: bool,
     /// Whether its node is being drained, and there are enough others.
@@ -191,6 +194,7 @@ impl<'a> Seating<'a> {
     fn rank(&self, site: &Site, choice: Choice, service: ServiceRef) -> Rank {
         let durable = self.kind.is_durable();
         Rank {
+            avoided: site.avoided && self.kind != ServiceKind::Storage,
             leaves: site.draining && self.can_leave,
             copies_much: self.keeps_logs && choice != Choice::Kept,
             zone: if durable { self.by_zone.get(&site.zone).copied().unwrap_or(0) } else { 0 },
@@ -278,6 +282,7 @@ mod tests {
             makes: BTreeSet::from(WORKERS),
             taken: BTreeSet::new(),
             suspect: false,
+            avoided: false,
             draining: false,
         }
     }
@@ -314,6 +319,16 @@ mod tests {
             logs.iter().map(|name| candidate(name, &[0, 1])).collect();
         candidates.push(candidate("resolver-1@node-3", &[]));
         (sites, candidates)
+    }
+
+    #[test]
+    fn an_avoided_node_gets_no_seat_on_the_commit_path() {
+        let (mut sites, (_, candidates)) = (sites(), draining());
+        sites[2].avoided = true;
+        let placement = place(Wanted { keeps_logs: true, ..WANTED }, &sites, &candidates).unwrap();
+        let logs = ["log-1@node-1", "log-1@node-2", "make log-2@node-1"];
+        assert_eq!(names(&placement, ServiceKind::Log), logs);
+        assert_eq!(names(&placement, ServiceKind::Resolver), ["make resolver-1@node-1"]);
     }
 
     #[test]

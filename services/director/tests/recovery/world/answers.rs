@@ -200,6 +200,7 @@ impl World {
                 queue_bytes: 0,
                 queue_limit_bytes: 0,
                 disk_full: log.disk_full,
+                syncs: log::SyncTimes::default(),
                 backlogs: vec![],
                 config: None,
             })),

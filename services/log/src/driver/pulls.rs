@@ -1,0 +1,149 @@
+//! Pulls, which wait for new entries or for old ones to be read from the disk on another thread.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use plinth_api::log::{Entry, Generation, PullAnswer, PullQuery};
+use plinth_store::Store;
+use plinth_types::Version;
+use tokio::time::Instant;
+
+use super::{Driver, Reply, answer};
+use crate::config::LONGEST_WAIT;
+use crate::machine::{Spilled, entry_bytes};
+use crate::records::OnDisk;
+use crate::refusal::Refusal;
+
+/// The most entries that are read from the disk at a time.
+const READ_ENTRIES: usize = 1_000;
+
+pub(super) struct WaitingPull {
+    query: PullQuery,
+    pub(super) deadline: Instant,
+    reply: Reply<PullAnswer>,
+}
+
+/// The result of a read from the disk, with the pull that needs it.
+pub(super) struct DiskRead {
+    pull: WaitingPull,
+    /// The log's generation when the read began. Another one may have rewritten the entries.
+    generation: Option<Generation>,
+    result: Result<Fetched, Refusal>,
+}
+
+/// Every spilled entry above `after` and up to `through`.
+#[derive(Default)]
+struct Fetched {
+    after: Version,
+    through: Version,
+    entries: Vec<Entry>,
+    /// The range that a pull needed beyond that.
+    miss: Cell<Option<(Version, Version)>>,
+}
+
+impl Fetched {
+    /// Reads entries until they have about `bytes`. Blocks.
+    fn read(
+        store: &dyn Store,
+        after: Version,
+        mut through: Version,
+        bytes: u64,
+    ) -> Result<Fetched, Refusal> {
+        let (mut entries, mut last, mut read) = (Vec::new(), after, 0);
+        while let Some(entry) = OnDisk(store).next(last, through)? {
+            (last, read) = (entry.version, read + entry_bytes(&entry));
+            entries.push(entry);
+            if read >= bytes || entries.len() >= READ_ENTRIES {
+                through = last;
+                break;
+            }
+        }
+        Ok(Fetched { after, through, entries, miss: Cell::new(None) })
+    }
+
+    fn first_above(&self, after: Version) -> Option<&Entry> {
+        self.entries.get(self.entries.partition_point(|entry| entry.version <= after))
+    }
+}
+
+impl Spilled for Fetched {
+    fn next(&self, after: Version, through: Version) -> Result<Option<Entry>, Refusal> {
+        Ok(self.first_above(after).filter(|entry| entry.version <= through).cloned())
+    }
+
+    fn has(&self, after: Version, through: Version) -> bool {
+        let has =
+            after >= self.after && (through <= self.through || self.first_above(after).is_some());
+        if !has {
+            self.miss.set(Some((after, through)));
+        }
+        has
+    }
+}
+
+impl Driver {
+    pub(super) fn pull(&mut self, mut query: PullQuery, reply: Reply<PullAnswer>) {
+        if self.context.runtime().fault("log.forgets_newcomers") {
+            // It does not even say that something is missing.
+            query.after = query.after.max(self.machine.popped(query.tag));
+        }
+        if self.pulls.len() >= self.limits.pulls {
+            self.pulls.retain(|pull| !pull.reply.is_closed());
+        }
+        let deadline = Instant::now() + Duration::from_millis(query.wait_ms).min(LONGEST_WAIT);
+        self.serve(WaitingPull { query, deadline, reply }, &Fetched::default());
+    }
+
+    /// Answers a pull from memory and the fetched entries, or lets it wait.
+    fn serve(&mut self, pull: WaitingPull, fetched: &Fetched) {
+        let is_full = self.pulls.len() + self.disk_reads.len() >= self.limits.pulls;
+        let result = match (self.machine.pull(&pull.query, fetched), fetched.miss.get()) {
+            (Ok(Some(found)), Some(miss)) if found.end == pull.query.after && !is_full => {
+                return self.read_from_disk(pull, miss);
+            }
+            (Ok(Some(found)), miss) if miss.is_none() || found.end > pull.query.after => Ok(found),
+            (Ok(None), _) if pull.query.wait_ms == 0 => Ok(self.machine.nothing_new(&pull.query)),
+            (Ok(None), _) if !is_full => return self.pulls.push(pull),
+            (Ok(_), _) => Err(Refusal::Full { what: "pulls that wait" }),
+            (Err(refusal), _) => Err(refusal),
+        };
+        answer(pull.reply, result);
+    }
+
+    fn read_from_disk(&mut self, pull: WaitingPull, (after, through): (Version, Version)) {
+        let (runtime, store) = (self.context.runtime().clone(), Arc::clone(&self.store));
+        let (generation, bytes) =
+            (self.machine.generation(), pull.query.limit_bytes.min(self.limits.pull_bytes));
+        let read = async move {
+            let result =
+                runtime.unblock(move || Fetched::read(&*store, after, through, bytes)).await;
+            DiskRead { pull, generation, result }
+        };
+        self.disk_reads.push(read.boxed());
+    }
+
+    pub(super) fn resume_pull(&mut self, read: DiskRead) {
+        let DiskRead { pull, generation, result } = read;
+        self.note_damage(&result);
+        match result {
+            Ok(fetched) if generation == self.machine.generation() => self.serve(pull, &fetched),
+            Ok(_) => self.serve(pull, &Fetched::default()),
+            Err(refusal) => answer(pull.reply, Err(refusal)),
+        }
+    }
+
+    pub(super) fn end_pulls(&mut self) {
+        let now = Instant::now();
+        for pull in self.pulls.extract_if(.., |pull| pull.deadline <= now) {
+            answer(pull.reply, Ok(self.machine.nothing_new(&pull.query)));
+        }
+    }
+
+    pub(super) fn wake_pulls(&mut self) {
+        for pull in std::mem::take(&mut self.pulls) {
+            self.serve(pull, &Fetched::default());
+        }
+    }
+}
