@@ -8,6 +8,7 @@ mod connection;
 mod drill;
 mod keys;
 mod launch;
+mod size;
 mod users;
 
 use std::path::PathBuf;
@@ -33,7 +34,7 @@ pub use keys::{
 pub(crate) use launch::ANYWHERE;
 pub use launch::{
     ClusterArgs, DevArgs, DownArgs, ForemanArgs, JaegerArgs, LogFormat, NodeArgs, PlaintextArg,
-    ServiceArgs, StateReadsArg, TelemetryArgs, UpArgs,
+    ResourceArgs, ServiceArgs, StateReadsArg, TelemetryArgs, UpArgs,
 };
 pub use users::{AddIssuerArgs, GrantArgs, IssuerAction, UserAction, UsersArgs};
 

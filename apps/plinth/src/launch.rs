@@ -10,6 +10,7 @@ pub(crate) mod node;
 mod one_process;
 mod ports;
 pub(crate) mod process;
+mod resources;
 pub mod roster;
 pub mod settings;
 pub(crate) mod trace_store;

@@ -3,12 +3,12 @@
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use plinth_store_rocksdb::RocksDisk;
+use plinth_store_rocksdb::{RocksDisk, RocksOptions};
 
 /// A request makes many small allocations, which take it less time than glibc's allocator.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    plinth::main(|| Arc::new(RocksDisk::default()))
+    plinth::main(|memory| Arc::new(RocksDisk::new(RocksOptions::with_memory(memory))))
 }

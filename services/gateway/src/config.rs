@@ -62,4 +62,16 @@ impl Config {
             body_bytes: BODY_BUDGET,
         }
     }
+
+    /// Sets each of the four byte budgets, but none below its minimum.
+    #[must_use]
+    pub fn with_budgets(self, bytes: usize) -> Config {
+        Config {
+            transaction_bytes: bytes.max(10 << 20),
+            answer_bytes: bytes.max(40 << 20),
+            watch_bytes: bytes.max(64 << 20),
+            body_bytes: bytes.max(32 << 20),
+            ..self
+        }
+    }
 }

@@ -43,6 +43,8 @@ impl Plinth {
         let mut command = Command::new(executable);
         command
             .args(["up", "--nodes", "3", "--json", "--no-jaeger"])
+            // Less than the headline's data needs to be cached. Earlier releases ignore the variable.
+            .env("PLINTH_MEMORY", "1GiB")
             .arg("--data-dir")
             .arg(directory)
             .arg("--gateway-port")

@@ -44,6 +44,19 @@ pub struct TelemetryArgs {
     pub log: String,
 }
 
+/// The memory and processors that a node uses.
+#[derive(Args, Clone, Copy, Debug)]
+pub struct ResourceArgs {
+    /// Memory for each node's caches, queues and buffers, such as 4GiB; defaults to half of the machine's memory or the
+    /// cgroup's limit, whichever is less, divided among the nodes that this command starts
+    #[arg(long, value_name = "SIZE", env = "PLINTH_MEMORY", value_parser = super::size::memory)]
+    pub memory: Option<u64>,
+    /// Threads that serve requests in each gateway and storage process; defaults to half of a node's share of the
+    /// processors, at most 8
+    #[arg(long, value_name = "COUNT", env = "PLINTH_THREADS", value_parser = clap::value_parser!(u16).range(1..=256))]
+    pub threads: Option<u16>,
+}
+
 /// The files that say which cluster this is, and prove that one belongs to it.
 #[derive(Args, Clone, Debug)]
 pub struct ClusterArgs {
@@ -148,6 +161,9 @@ pub struct ServiceArgs {
     /// The cluster.
     #[command(flatten)]
     pub cluster: ClusterArgs,
+    /// Memory and threads.
+    #[command(flatten)]
+    pub resources: ResourceArgs,
     /// Traces and logs.
     #[command(flatten)]
     pub telemetry: TelemetryArgs,
@@ -237,6 +253,9 @@ pub struct UpArgs {
     /// Seconds to wait for the cluster to become ready
     #[arg(long, value_name = "SECONDS", default_value_t = 120)]
     pub ready_timeout: u64,
+    /// Memory and threads.
+    #[command(flatten)]
+    pub resources: ResourceArgs,
     /// Traces and logs. Without --otlp a trace store runs beside.
     #[command(flatten)]
     pub telemetry: TelemetryArgs,
@@ -271,6 +290,9 @@ pub struct DevArgs {
     /// Seconds to wait for the cluster to become ready
     #[arg(long, value_name = "SECONDS", default_value_t = 120)]
     pub ready_timeout: u64,
+    /// Memory and threads.
+    #[command(flatten)]
+    pub resources: ResourceArgs,
     /// Traces and logs. Without --otlp a trace store runs beside.
     #[command(flatten)]
     pub telemetry: TelemetryArgs,

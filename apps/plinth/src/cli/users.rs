@@ -37,7 +37,7 @@ pub enum UserAction {
         #[arg(long, value_name = "PER_SECOND", value_parser = clap::value_parser!(u32).range(1..))]
         rate: Option<u32>,
         /// How much it may store below the prefixes that it may write, such as 10GB
-        #[arg(long, value_name = "SIZE", value_parser = size)]
+        #[arg(long, value_name = "SIZE", value_parser = super::size::size)]
         storage: Option<u64>,
     },
     /// Lets a user do more
@@ -64,7 +64,7 @@ pub enum UserAction {
         #[arg(required_unless_present = "storage")]
         rate: Option<u32>,
         /// How much it may store below the prefixes that it may write, such as 10GB; 0 for any size
-        #[arg(long, value_name = "SIZE", value_parser = size)]
+        #[arg(long, value_name = "SIZE", value_parser = super::size::size)]
         storage: Option<u64>,
     },
     /// Gives a user another token, and prints it, this once
@@ -158,18 +158,6 @@ fn time(text: &str) -> Result<Duration, String> {
     seconds.map(Duration::from_secs).ok_or_else(|| "a time such as 30m, 12h or 90d".to_owned())
 }
 
-/// A size such as `500MB` or `10GB`.
-fn size(text: &str) -> Result<u64, String> {
-    let units =
-        [("TB", 1_000_000_000_000), ("GB", 1_000_000_000), ("MB", 1_000_000), ("kB", 1_000)];
-    let (number, unit) = units
-        .iter()
-        .find_map(|(name, bytes)| Some((text.strip_suffix(name)?, *bytes)))
-        .unwrap_or((text, 1));
-    let bytes = number.trim().parse::<u64>().ok().and_then(|number| number.checked_mul(unit));
-    bytes.ok_or_else(|| "a size such as 500MB, 10GB or 1TB, or a number of bytes".to_owned())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -179,14 +167,6 @@ mod tests {
         assert_eq!(time("90d"), Ok(Duration::from_secs(90 * 86_400)));
         for wrong in ["", "90", "0s", "-1h", "h", "1y"] {
             assert!(time(wrong).is_err(), "{wrong}");
-        }
-    }
-
-    #[test]
-    fn sizes_have_a_unit_or_are_bytes() {
-        assert_eq!((size("10GB"), size("0"), size("7 kB")), (Ok(10_000_000_000), Ok(0), Ok(7_000)));
-        for wrong in ["", "GB", "-1", "1.5GB", "99999999999TB", "1GiB"] {
-            assert!(size(wrong).is_err(), "{wrong}");
         }
     }
 }

@@ -16,6 +16,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::in_process::{InProcess, Running, Task};
 use super::process::{self, MakeDisk};
+use super::resources::Resources;
 use super::roster::World;
 use super::up::{self, prepare};
 use crate::cli::{ANYWHERE, DevArgs};
@@ -37,7 +38,9 @@ pub(crate) fn dev(disk: MakeDisk, args: &DevArgs) -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return output::failure(&error.into()),
     };
-    let result = runtime.block_on(run(process::real_world(disk), args, prepared, started));
+    let world =
+        process::real_world(disk, Resources::of(args.resources, prepared.cluster.nodes.len()));
+    let result = runtime.block_on(run(world, args, prepared, started));
     runtime.shutdown_background();
     match result {
         Ok(()) => ExitCode::SUCCESS,

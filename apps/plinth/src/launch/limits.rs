@@ -18,6 +18,8 @@ pub struct Tuning {
     pub log: plinth_log::Limits,
     /// Storages'.
     pub storage: plinth_storage::Limits,
+    /// Bytes for each of a gateway's four budgets: transactions, responses, watches and request bodies.
+    pub gateway_budget: usize,
 }
 
 impl Default for Tuning {
@@ -29,6 +31,7 @@ impl Default for Tuning {
             resolver: Default::default(),
             log: Default::default(),
             storage: Default::default(),
+            gateway_budget: 256 << 20,
         }
     }
 }

@@ -19,6 +19,7 @@ use tokio::net::unix::pipe;
 use super::certificate_handover::share_with_workers;
 use super::one_process::NodeTasks;
 use super::process::{self, MakeDisk, Threads};
+use super::resources::Resources;
 use super::roster::{self, ForemanLaunch, World, default_statics};
 use super::settings::{Launch, check_bind};
 use crate::cli::{ANYWHERE, ForemanArgs, LogFormat, NodeArgs};
@@ -219,6 +220,7 @@ fn worker_arguments(args: &NodeArgs, cluster: &ClusterFile, order: &WorkerOrder)
     if let Some(plaintext) = service.cluster.plaintext.to_possible_value() {
         flag("--plaintext", plaintext.get_name().into());
     }
+    line.extend(Resources::of(service.resources, 1).arguments().map(OsString::from));
     if service.cluster.insecure {
         line.push("--insecure".into());
     }

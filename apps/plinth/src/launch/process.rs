@@ -13,21 +13,18 @@ use plinth_types::{ServiceKind, ServiceRef};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::watch;
 
-use super::limits::Tuning;
+use super::resources::Resources;
 use super::roster::{self, World};
 use super::settings::Launch;
 use crate::cli::{LogFormat, ServiceArgs, TelemetryArgs};
 use crate::output::{failure, usage, with_sources};
 use crate::signals::stop_on_signals;
 
-/// Makes the disk that services keep their data on.
-pub type MakeDisk = fn() -> Arc<dyn Disk>;
+/// Makes the disk that services keep their data on, given the bytes of memory that its engine may use.
+pub type MakeDisk = fn(usize) -> Arc<dyn Disk>;
 
 /// How long an ending process tries to send the spans it still has.
 const FLUSH: Duration = Duration::from_millis(300);
-
-/// A log in a process of its own may block its thread for syncs that are shorter than this.
-const INLINE_SYNC: Duration = Duration::from_millis(3);
 
 /// Takes as many open files as the system allows: each connection is one, and the usual limit of 1,024 is meant
 /// for programs that use `select`. Whatever this process starts has them as well.
@@ -38,8 +35,9 @@ pub(crate) fn allow_open_files() {
 }
 
 /// The real world.
-pub(crate) fn real_world(disk: MakeDisk) -> World {
-    World { runtime: Runtime::real(), disk: disk(), tuning: Tuning::default() }
+pub(crate) fn real_world(disk: MakeDisk, resources: Resources) -> World {
+    let (tuning, engine_bytes) = resources.divide();
+    World { runtime: Runtime::real(), disk: disk(engine_bytes), tuning }
 }
 
 /// Bytes of stack of a thread that runs services: their futures are large where they are not optimised.
@@ -50,6 +48,8 @@ const STACK: usize = 8 << 20;
 pub(crate) enum Threads {
     /// For a single service, whose work hardly divides.
     One,
+    /// For a service that serves many connections.
+    Several(usize),
     /// One a processor.
     Many,
 }
@@ -57,19 +57,25 @@ pub(crate) enum Threads {
 impl Threads {
     pub(crate) fn runtime(self) -> std::io::Result<tokio::runtime::Runtime> {
         let mut builder = match self {
-            Threads::One => tokio::runtime::Builder::new_current_thread(),
-            Threads::Many => tokio::runtime::Builder::new_multi_thread(),
+            Threads::One | Threads::Several(..=1) => tokio::runtime::Builder::new_current_thread(),
+            Threads::Several(_) | Threads::Many => tokio::runtime::Builder::new_multi_thread(),
         };
+        if let Threads::Several(count @ 2..) = self {
+            builder.worker_threads(count);
+        }
         builder.enable_all().thread_stack_size(STACK).build()
     }
 }
 
 /// Runs a service, but a foreman, as this process.
 pub(crate) fn run(disk: MakeDisk, kind: ServiceKind, args: &ServiceArgs) -> ExitCode {
-    run_with(disk, kind, args, Threads::One, |mut world, launch| {
-        world.tuning.log.inline_sync = INLINE_SYNC;
-        roster::run(world, launch)
-    })
+    let threads = match kind {
+        ServiceKind::Gateway | ServiceKind::Storage => {
+            Threads::Several(Resources::of(args.resources, 1).threads)
+        }
+        _ => Threads::One,
+    };
+    run_with(disk, kind, args, threads, roster::run)
 }
 
 /// Runs whatever is made of a launch as this process.
@@ -100,7 +106,7 @@ where
         if let Err(error) = stop_on_signals(stop) {
             return Exit::failure(format!("signals can't be handled: {error}"));
         }
-        run(real_world(disk), launch).await
+        run(real_world(disk, Resources::of(args.resources, 1)), launch).await
     });
     // What blocks, such as a flush to disk, must not hold the end up.
     runtime.shutdown_background();

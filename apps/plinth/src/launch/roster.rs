@@ -200,7 +200,8 @@ async fn serve(world: World, launch: Launch, host: Host) -> Exit {
             plinth_storage::serve(host, config, disk).await
         }
         ServiceKind::Gateway => {
-            let config = plinth_gateway::Config::new(coordinators, foreman);
+            let config = plinth_gateway::Config::new(coordinators, foreman)
+                .with_budgets(tuning.gateway_budget);
             let config =
                 plinth_gateway::Config { traces, download_jwks: super::jwks::download, ..config };
             plinth_gateway::serve(host, config).await

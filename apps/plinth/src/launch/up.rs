@@ -71,7 +71,13 @@ async fn run(
 
     let jaeger = start_jaeger(&args.telemetry.otlp, jaeger_port, &cluster.data_dir).await?;
     let otlp = args.telemetry.otlp.clone().or_else(|| jaeger.as_ref().map(Jaeger::url));
-    let mut foremen = Foremen::start(&cluster, &args.telemetry, otlp.as_deref(), args.one_process)?;
+    let mut foremen = Foremen::start(
+        &cluster,
+        &args.telemetry,
+        otlp.as_deref(),
+        args.one_process,
+        args.resources,
+    )?;
     let limit = Duration::from_secs(args.ready_timeout);
     let outcome = tokio::select! {
         biased;

@@ -17,8 +17,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, ChildStdin, Command};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::cli::{LogFormat, TelemetryArgs};
+use crate::cli::{LogFormat, ResourceArgs, TelemetryArgs};
 use crate::launch::process;
+use crate::launch::resources::Resources;
 use crate::output::USAGE;
 
 use super::cluster::Cluster;
@@ -53,6 +54,7 @@ impl Foremen {
         telemetry: &TelemetryArgs,
         otlp: Option<&str>,
         one_process: bool,
+        resources: ResourceArgs,
     ) -> anyhow::Result<Foremen> {
         let executable = process::executable()?;
         let mut foremen = Vec::new();
@@ -62,6 +64,7 @@ impl Foremen {
                 .with_context(|| format!("{} can't be made", directory.display()))?;
             let log = directory.join("foreman-1.log");
             let mut arguments = arguments(cluster, node, *gateway_port, telemetry, otlp);
+            arguments.extend(Resources::of(resources, cluster.nodes.len()).arguments());
             if one_process {
                 arguments.push("--one-process".to_owned());
             }
