@@ -29,6 +29,8 @@ pub struct CertificateInfo {
     pub is_authority: bool,
     /// Whether its extended key usage permits server authentication.
     pub is_for_servers: bool,
+    /// How many intermediate authorities may follow it; unlimited if absent.
+    pub(crate) path_length: Option<u8>,
     pub(crate) public_key: Vec<u8>,
 }
 
@@ -52,6 +54,7 @@ impl CertificateInfo {
             names: names.iter().flat_map(|(_, names)| &names.0).filter_map(host).collect(),
             not_before_unix_ms: unix_ms(fields.validity.not_before),
             expires_unix_ms: unix_ms(fields.validity.not_after),
+            path_length: constraints.as_ref().and_then(|(_, it)| it.path_len_constraint),
             is_authority: constraints.is_some_and(|(_, constraints)| constraints.ca),
             is_for_servers: usages.is_none_or(|(_, usages)| usages.0.contains(&ID_KP_SERVER_AUTH)),
             public_key: fields.subject_public_key_info.subject_public_key.raw_bytes().to_vec(),
@@ -89,6 +92,20 @@ pub(crate) fn first_to_expire(chain: &[u8], bundle: &[u8]) -> Option<Certificate
     }
     // `min_by_key` returns the first of equals. Prefer the authority, since renewing the leaf would not help.
     path.into_iter().rev().min_by_key(|it| it.expires_unix_ms)
+}
+
+/// Returns the trusted authority of a chain if it forbids as many intermediates as the chain has. As with dates, rustls
+/// ignores this constraint of a trust anchor, but OpenSSL does not.
+pub(crate) fn exceeded_authority(chain: &[u8], bundle: &[u8]) -> Option<CertificateInfo> {
+    let authorities = CertificateInfo::all(bundle);
+    let anchored = CertificateInfo::all(chain).into_iter().enumerate().find_map(
+        |(intermediates, certificate)| {
+            let issuers = authorities.iter().filter(|it| it.subject == certificate.issuer);
+            Some((intermediates, issuers.max_by_key(|it| it.path_length.unwrap_or(u8::MAX))?))
+        },
+    );
+    let (intermediates, anchor) = anchored?;
+    anchor.path_length.is_some_and(|most| intermediates > most.into()).then(|| anchor.clone())
 }
 
 /// Formats milliseconds since 1970 like `2027-03-01T12:00:00Z`.

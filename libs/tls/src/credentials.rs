@@ -156,8 +156,9 @@ impl State {
         if let Some(host) = &self.host {
             next.check_host(host)?;
         }
+        self.identity.check_successor(&next)?;
         let directory = directory.display();
-        // Not refused: all nodes may be switching at once, and this process can't see its peers' files.
+        // Not refused: the new authority may have been added together with the certificate.
         if self.identity.verify_client(&next).is_err() {
             tracing::warn!(%directory, "the new certificate is from a new authority; nodes that do not trust it yet will refuse connections");
         }

@@ -68,6 +68,12 @@ impl PemFiles {
         Ok(PemFiles { names, ca, certificate, key })
     }
 
+    /// Returns the same certificate and key with other trusted authorities.
+    #[must_use]
+    pub fn with_authorities(self, ca: &[u8]) -> PemFiles {
+        PemFiles { ca: ca.into(), ..self }
+    }
+
     /// The certificate chain, in PEM.
     #[must_use]
     pub fn certificate(&self) -> &[u8] {

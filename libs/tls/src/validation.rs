@@ -15,7 +15,7 @@ use rustls::sign::{CertifiedKey, SigningKey, SingleCertAndKey};
 use rustls::{CertificateError, ClientConfig, Error, ServerConfig};
 
 use crate::CLUSTER_NAME;
-use crate::certificate::{CertificateInfo, first_to_expire, format_time};
+use crate::certificate::{CertificateInfo, exceeded_authority, first_to_expire, format_time};
 use crate::error::CredentialsError;
 use crate::files::PemFiles;
 use crate::verifier::{ClusterVerifier, provider, roots};
@@ -96,6 +96,15 @@ impl Identity {
             client_verifier,
         };
         identity.verify_client(&identity).map_err(|error| explain(&identity.files, &error))?;
+        let PemFiles { names, ca, certificate, .. } = &identity.files;
+        if let Some(authority) = exceeded_authority(certificate, ca) {
+            let cause = format!("has more intermediates than {} permits", authority.subject);
+            return Err(unusable(
+                names.certificate,
+                cause,
+                "have that authority sign the certificate directly",
+            ));
+        }
         if role == Role::Node {
             identity.check_server_usage()?;
         }
@@ -106,6 +115,26 @@ impl Identity {
     pub(crate) fn verify_client(&self, peer: &Identity) -> Result<(), Error> {
         let (leaf, intermediates) = (&peer.chain[0], &peer.chain[1..]);
         self.client_verifier.verify_client_cert(leaf, intermediates, UnixTime::now()).map(drop)
+    }
+
+    /// Refuses a replacement that would cut this node off: neither it nor the current files trust the other.
+    ///
+    /// An expired certificate may be replaced by any other, since nothing works with it anyway.
+    pub(crate) fn check_successor(&self, next: &Identity) -> Result<(), CredentialsError> {
+        if self.verify_client(self).is_err()
+            || self.verify_client(next).is_ok()
+            || next.verify_client(self).is_ok()
+        {
+            return Ok(());
+        }
+        let ca = next.files.names.ca;
+        Err(unusable(
+            next.files.names.certificate,
+            "is from an authority that has nothing in common with the one in use",
+            format!(
+                "first add the new authority to {ca} on every node, or restart all nodes together"
+            ),
+        ))
     }
 
     fn verify_server(&self, host: &ServerName<'_>) -> Result<(), Error> {

@@ -77,6 +77,7 @@ fn an_unusable_replacement_is_refused_with_its_cause() {
         ("does not name 127.0.0.1", leaf(&root, |it| it.subject_alt_names = elsewhere.clone())),
         ("is a CA", leaf(&root, |it| it.is_ca = IsCa::Ca(BasicConstraints::Unconstrained))),
         ("its issuer is CN=root", with(0, &ca("other", 3000, None).pem())),
+        ("nothing in common", leaf(&ca("other", 3000, None), |_| {})),
         ("ca.crt has no BEGIN CERTIFICATE", with(0, "")),
         ("tls.crt is truncated", with(1, &good[1][..100])),
         ("tls.key is not the key", with(2, &KeyPair::generate().unwrap().serialize_pem())),
@@ -94,6 +95,18 @@ fn an_unusable_replacement_is_refused_with_its_cause() {
     credentials.reload();
     assert_eq!(credentials.status().refusal, None);
     assert_eq!(credentials.files().certificate(), renewed[1].as_bytes());
+}
+
+#[test]
+fn an_authority_that_forbids_intermediates_is_obeyed() {
+    let mut params = CertificateParams::default();
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    let root = Ca::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+    validate(&pem_files(&leaf(&root, |_| {})), Role::Node).unwrap();
+    let [middle, certificate, key] = leaf(&ca("middle", 2500, Some(&root)), |_| {});
+    let error =
+        validate(&pem_files(&[root.pem(), certificate + &middle, key]), Role::Node).unwrap_err();
+    assert!(error.to_string().contains("more intermediates"), "{error}");
 }
 
 #[test]

@@ -78,18 +78,25 @@ const fn role_of(certificate: &CertificateInfo) -> Role {
 
 fn install(certificates: &[PendingCertificate]) -> anyhow::Result<ExitCode> {
     certificates.iter().try_for_each(PendingCertificate::install)?;
-    let rows: Vec<Row> = certificates.iter().map(|it| Row::of_holder(&it.directory)).collect();
+    let rows: Vec<Row> = certificates.iter().map(|it| Row::of_holder(&it.directory, &[])).collect();
     Ok(print(&rows, false))
 }
 
 fn show(directory: &Path, json: bool) -> anyhow::Result<ExitCode> {
     let bundle = directory.join(CA_FILE);
-    let authorities = CertificateInfo::all(&std::fs::read(&bundle).unwrap_or_default());
+    let trusted = std::fs::read(&bundle).unwrap_or_default();
+    let authorities = CertificateInfo::all(&trusted);
     let mut rows: Vec<Row> = authorities.iter().map(|it| Row::of_authority(&bundle, it)).collect();
-    if has_certificate(directory) {
-        rows.push(Row::of_holder(directory));
+    if rows.iter().any(|row| row.problem.is_none()) {
+        // An expired authority beside a valid one does no harm.
+        rows.iter_mut().for_each(|row| row.problem = None);
     }
-    rows.extend(holders(directory).iter().map(|it| Row::of_holder(&directory.join(it.as_str()))));
+    if has_certificate(directory) {
+        rows.push(Row::of_holder(directory, &[]));
+    }
+    rows.extend(
+        holders(directory).iter().map(|it| Row::of_holder(&directory.join(it.as_str()), &trusted)),
+    );
     ensure!(
         !rows.is_empty(),
         "{} has no certificates; name the cluster's directory or a node's --tls-dir with --dir",
@@ -129,11 +136,20 @@ impl Row {
         Row { problem, ..Row::new(path, "authority", Some(certificate)) }
     }
 
-    fn of_holder(directory: &Path) -> Row {
+    /// Validates a holder's files, also against the cluster's authorities unless `trusted` is empty.
+    fn of_holder(directory: &Path, trusted: &[u8]) -> Row {
         let files = PemFiles::read(directory);
         let leaf = files.iter().flat_map(|files| CertificateInfo::all(files.certificate())).next();
         let role = leaf.as_ref().map_or(Role::Node, role_of);
-        let problem = files.and_then(|files| validate(&files, role)).err().map(|it| it.to_string());
+        let validated = files.and_then(|files| {
+            validate(&files, role)?;
+            if trusted.is_empty() {
+                Ok(())
+            } else {
+                validate(&files.with_authorities(trusted), role)
+            }
+        });
+        let problem = validated.err().map(|it| it.to_string());
         let kind = if role == Role::Node { "node" } else { "client" };
         Row { problem, ..Row::new(directory, kind, leaf.as_ref()) }
     }

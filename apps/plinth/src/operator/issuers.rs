@@ -5,6 +5,7 @@ use std::path::Path;
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use plinth_api::issuers::{Issuers, KeyReport};
+use plinth_api::users::Users;
 use plinth_jwt::KeySet;
 use plinth_service::decode_text;
 use plinth_system_config::{Issuer, JwksSource};
@@ -28,6 +29,7 @@ pub(crate) fn issuers(args: &AskArgs, action: Option<&IssuerAction>) -> Result<(
             let settings = settings(add).map_err(|message| Refused::new(USAGE, message))?;
             let report: KeyReport = send(args, Method::PUT, &path(issuer), &settings)?;
             print_notes(issuer, &report);
+            warn_if_open(args);
             format!("tokens of {issuer} for {audience} are taken: {claim} names the user")
         }
         Some(IssuerAction::Remove { issuer }) => {
@@ -62,6 +64,16 @@ fn show(args: &AskArgs) -> Result<(), Refused> {
     say(&listing(["issuer", "keys", "audience", "user in", "JWKS URL", "mappings"], rows));
     keys.iter().for_each(|(issuer, report)| print_notes(issuer, report));
     Ok(())
+}
+
+/// An issuer alone protects nothing.
+fn warn_if_open(args: &AskArgs) {
+    let answer = exchange(args, "/v1/users", &Sent::Nothing, ANSWER);
+    if matches!(answer.and_then(|answer| answer.read()), Ok(Users { users }) if users.is_empty()) {
+        eprintln!(
+            "plinth: warning: the cluster has no users, so it stays open to everyone; add one with `plinth users add`"
+        );
+    }
 }
 
 fn print_notes(issuer: &str, report: &KeyReport) {

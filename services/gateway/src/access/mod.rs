@@ -104,8 +104,9 @@ impl Gatekeeper {
                 None => self.anonymous(&*self.topology(within).await?)?,
             },
         };
-        let is_full = matches!(&role, Role::User(user) if self.usage.is_full(user));
-        Ok(Principal::new(role, is_full))
+        let exhausted =
+            if let Role::User(user) = &role { self.usage.exhausted(user) } else { None };
+        Ok(Principal::new(role, exhausted))
     }
 
     /// Counts a request against the principal's rate limit.
@@ -128,7 +129,7 @@ impl Gatekeeper {
             Role::Open => None,
             Role::User(KnownUser { signed_token: Some(token), .. }) => {
                 let user = self.users.find_signed(&self.database, token.clone())?;
-                return Ok(Principal::new(Role::User(user), false));
+                return Ok(Principal::new(Role::User(user), None));
             }
             Role::User(known) => known.user.tokens.first(),
         };
@@ -145,7 +146,7 @@ impl Gatekeeper {
                 })?)
             }
         };
-        Ok(Principal::new(role, false))
+        Ok(Principal::new(role, None))
     }
 
     fn anonymous(&self, topology: &Topology) -> Result<Role, Failure> {

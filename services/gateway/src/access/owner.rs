@@ -35,10 +35,14 @@ impl Owner<'_> {
         self.claim(id) == id
     }
 
-    /// Returns the ranges of system keys that count towards the owner's quota.
-    pub(super) fn rows(self) -> [KeyRange; 3] {
-        let [records, keys] = Lease::rows_of(&self.tag());
-        [records, keys, IdempotencyId::rows_of(self.0)]
+    /// Returns the ranges of system keys that hold the owner's leases.
+    pub(super) fn lease_rows(self) -> Vec<KeyRange> {
+        Lease::rows_of(&self.tag()).into()
+    }
+
+    /// Returns the range of system keys that holds the owner's idempotency keys.
+    pub(super) fn idempotency_rows(self) -> KeyRange {
+        IdempotencyId::rows_of(self.0)
     }
 }
 

@@ -4,17 +4,18 @@ use plinth_api::ErrorCode;
 use plinth_api::leases::LeaseId;
 use plinth_service::{Failure, KnownUser};
 use plinth_system_config::Permission;
-use plinth_types::{Key, KeyRange, UserName};
+use plinth_types::{KeyRange, UserName};
 
 use super::owner::Owner;
+use super::quota::Stored;
 use crate::request::{Plan, range_of, system_key};
 
 /// An authenticated caller.
 #[derive(Clone, Debug)]
 pub(crate) struct Principal {
     role: Role,
-    /// True if the user has reached its storage quota.
-    is_full: bool,
+    /// The user's usage, if it has reached its storage quota.
+    exhausted: Option<Stored>,
 }
 
 #[derive(Clone, Debug)]
@@ -28,8 +29,8 @@ pub(super) enum Role {
 }
 
 impl Principal {
-    pub(super) const fn new(role: Role, is_full: bool) -> Principal {
-        Principal { role, is_full }
+    pub(super) const fn new(role: Role, exhausted: Option<Stored>) -> Principal {
+        Principal { role, exhausted }
     }
 
     pub(super) const fn role(&self) -> &Role {
@@ -72,7 +73,7 @@ impl Principal {
         }
         match self.restricted() {
             Some(known) if !known.user.may(permission, range) => {
-                Err(refused(&known.name, permission, &range.from))
+                Err(refused(&known.name, permission, &describe(range)))
             }
             _ => Ok(()),
         }
@@ -82,7 +83,7 @@ impl Principal {
     pub(crate) fn may_somewhere(&self, permission: Permission) -> Result<(), Failure> {
         match self.restricted() {
             Some(known) if !known.user.may_somewhere(permission) => {
-                Err(refused(&known.name, permission, &Key::default()))
+                Err(refused(&known.name, permission, "any key"))
             }
             _ => Ok(()),
         }
@@ -99,13 +100,17 @@ impl Principal {
 
     /// Requires free space in the storage quota.
     pub(crate) fn may_store(&self) -> Result<(), Failure> {
-        let (Role::User(known), true) = (&self.role, self.is_full) else { return Ok(()) };
+        let (Role::User(known), Some(stored)) = (&self.role, self.exhausted) else { return Ok(()) };
         let (name, limit) = (&known.name, known.user.storage_bytes.unwrap_or_default());
+        let Stored { keys, leases, idempotency_keys } = stored;
         let detail = format!(
-            "{name} has stored its quota of {limit} bytes in keys, leases and idempotency keys: remove some keys, \
-             or ask the administrator for more"
+            "{name} has reached its storage quota of {limit} bytes, with {keys} in keys, {leases} in leases and \
+             {idempotency_keys} in idempotency keys, which expire 24 hours after their write; free some, or ask the \
+             administrator for a larger quota"
         );
-        Err(Failure::new(ErrorCode::LimitExceeded, detail).with("limit", limit))
+        Err(Failure::new(ErrorCode::LimitExceeded, detail)
+            .with("limit", limit)
+            .with("actual", stored.total()))
     }
 
     /// Refuses a lease that belongs to the administrator or to another of `users`.
@@ -145,9 +150,22 @@ impl Principal {
     }
 }
 
-fn refused(name: &UserName, permission: Permission, key: &Key) -> Failure {
+fn describe(range: &KeyRange) -> String {
+    let users = KeyRange::user_keys();
+    match &range.to {
+        _ if *range == KeyRange::single(&range.from) => range.from.to_string(),
+        _ if range.covers(&users) => "all keys".to_owned(),
+        Some(to) if range.to != users.to => {
+            format!("every key from \"{}\" up to \"{to}\"", range.from)
+        }
+        _ => format!("every key from \"{}\" on", range.from),
+    }
+}
+
+fn refused(name: &UserName, permission: Permission, keys: &str) -> Failure {
     let permission = permission.as_str();
-    let detail = format!("{name} has no grant to {permission} {key}: the administrator gives one");
+    let detail =
+        format!("{name} has no grant to {permission} {keys}; ask the administrator for one");
     Failure::new(ErrorCode::Forbidden, detail).with("permission", permission)
 }
 
@@ -167,7 +185,7 @@ mod tests {
         let user = Arc::new(User { grants: grants.collect(), ..User::default() });
         Principal::new(
             Role::User(KnownUser { name: "a".parse().unwrap(), user, signed_token: None }),
-            false,
+            None,
         )
     }
 

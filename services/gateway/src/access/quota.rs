@@ -19,9 +19,23 @@ const WITHIN: Duration = Duration::from_secs(5);
 /// The pause after each part, as a multiple of the time that it took. This limits the load on storages.
 const REST: u32 = 9;
 
+/// The bytes that count towards a user's quota.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Stored {
+    pub(super) keys: u64,
+    pub(super) leases: u64,
+    pub(super) idempotency_keys: u64,
+}
+
+impl Stored {
+    pub(super) const fn total(self) -> u64 {
+        self.keys + self.leases + self.idempotency_keys
+    }
+}
+
 /// Bytes stored by each user with a storage quota.
 #[derive(Default)]
-pub(super) struct Usage(Mutex<BTreeMap<UserName, u64>>);
+pub(super) struct Usage(Mutex<BTreeMap<UserName, Stored>>);
 
 impl Usage {
     /// Measures for as long as the scope lives.
@@ -31,12 +45,13 @@ impl Usage {
         usage
     }
 
-    pub(super) fn is_full(&self, known: &KnownUser) -> bool {
-        let reaches = |limit| self.lock().get(&known.name).is_some_and(|stored| *stored >= limit);
-        known.user.storage_bytes.is_some_and(reaches)
+    /// Returns a user's usage if it has reached the quota.
+    pub(super) fn exhausted(&self, known: &KnownUser) -> Option<Stored> {
+        let limit = known.user.storage_bytes?;
+        self.lock().get(&known.name).copied().filter(|stored| stored.total() >= limit)
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<UserName, u64>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<UserName, Stored>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -52,7 +67,7 @@ impl Usage {
                 continue;
             }
             for (name, ranges) in users {
-                match stored(&database, ranges).await {
+                match stored(&database, &name, ranges).await {
                     Ok(bytes) => drop(self.lock().insert(name, bytes)),
                     Err(error) => tracing::debug!(%error, user = %name, "cannot measure storage"),
                 }
@@ -63,18 +78,27 @@ impl Usage {
     }
 }
 
-/// Returns each user with a quota, and the ranges that count towards it.
+/// Returns each user with a quota, and the ranges that it may write.
 fn charged_ranges(topology: &Topology) -> Vec<(UserName, Vec<KeyRange>)> {
     let users = topology.live.recorded.config.users.iter();
-    let charged = users.filter(|(_, user)| user.storage_bytes.is_some()).map(|(name, user)| {
-        let mut ranges = user.writable();
-        ranges.extend(Owner(name.as_str()).rows());
-        (name.clone(), ranges)
-    });
-    charged.collect()
+    let charged = users.filter(|(_, user)| user.storage_bytes.is_some());
+    charged.map(|(name, user)| (name.clone(), user.writable())).collect()
 }
 
-async fn stored(database: &Database, mut rest: Vec<KeyRange>) -> Result<u64, ClientError> {
+async fn stored(
+    database: &Database,
+    name: &UserName,
+    writable: Vec<KeyRange>,
+) -> Result<Stored, ClientError> {
+    let owner = Owner(name.as_str());
+    Ok(Stored {
+        keys: size(database, writable).await?,
+        leases: size(database, owner.lease_rows()).await?,
+        idempotency_keys: size(database, vec![owner.idempotency_rows()]).await?,
+    })
+}
+
+async fn size(database: &Database, mut rest: Vec<KeyRange>) -> Result<u64, ClientError> {
     let mut bytes = 0;
     while let Some(range) = rest.pop() {
         let began = Instant::now();
