@@ -144,6 +144,11 @@ enum Fault {
     NoOutgoing,
 }
 
+/// A node's log, and those that may replace it.
+fn logs_of(node: &NodeId) -> impl Iterator<Item = String> {
+    (1..10).map(move |number| format!("log-{number}@{node}"))
+}
+
 impl Fault {
     fn begin(
         self,
@@ -160,8 +165,10 @@ impl Fault {
             }
             Fault::OneWay => sim.partition_oneway(node.as_str(), next.as_str()),
             Fault::NoOutgoing => {
-                let log = cluster.wipe_log(node).expect("a log");
-                world.faults().switch_on_at(&log.to_string(), NO_OUTGOING, When::Always);
+                cluster.wipe_log(node).expect("a log");
+                for log in logs_of(node) {
+                    world.faults().switch_on_at(&log, NO_OUTGOING, When::Always);
+                }
             }
         }
     }
@@ -178,7 +185,7 @@ impl Fault {
             Fault::Disk(_) => cluster.set_disk(node, DiskDelays::default(), false),
             Fault::OneWay => sim.repair_oneway(node.as_str(), next.as_str()),
             Fault::NoOutgoing => {
-                world.faults().switch_off_at(&format!("log-1@{node}"), NO_OUTGOING)
+                logs_of(node).for_each(|log| world.faults().switch_off_at(&log, NO_OUTGOING));
             }
         }
     }
@@ -214,6 +221,10 @@ fn survive(seed: u64, fault: Fault) {
         gateway.ready(seconds(30)).await?;
         // A cluster that has just started waits longer for its logs.
         sleep(seconds(5)).await;
+        // These commits are still in the logs when the fault begins, so a new log has something to copy.
+        for _ in 0..10 {
+            gateway.put("key", "value").await;
+        }
         faulty.send_replace(true);
         let settled = Instant::now() + seconds(9);
         while Instant::now() < settled {

@@ -7,6 +7,7 @@ use futures::stream::FuturesUnordered;
 use plinth_api::config::PatchQuery;
 use plinth_api::{Answered, CallError, Endpoint, ErrorCode, Nothing, Target, coordinator};
 use plinth_service::{Condition, Failure, KnownCoordinators, Peers};
+use plinth_types::Epoch;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::interval;
@@ -35,7 +36,22 @@ impl Coordinators {
         &self,
         endpoint: &Endpoint<Nothing, T>,
     ) -> Result<Answered<T>, Failure> {
+        self.ask_until(endpoint, |_| true).await
+    }
+
+    /// Returns the status of a coordinator that has heard of `epoch`, if there is one. A coordinator whose disk has
+    /// stalled still responds, but with the epoch and the director of the moment it stalled.
+    pub(crate) async fn status(&self, epoch: Epoch) -> Result<coordinator::Status, Failure> {
+        Ok(self.ask_until(&coordinator::STATUS, |status| status.body.epoch >= epoch).await?.body)
+    }
+
+    async fn ask_until<T: DeserializeOwned>(
+        &self,
+        endpoint: &Endpoint<Nothing, T>,
+        is_current: impl Fn(&Answered<T>) -> bool,
+    ) -> Result<Answered<T>, Failure> {
         let mut last = Failure::new(ErrorCode::NoQuorum, "no coordinator is known");
+        let mut stale = None;
         let peers = &self.peers;
         let (named, others) = self.known.likely();
         let (mut left, mut others) = (named.iter(), others.iter());
@@ -48,7 +64,8 @@ impl Coordinators {
             tokio::select! {
                 biased;
                 Some(answer) = asked.next() => match answer {
-                    Ok(answer) => return Ok(answer),
+                    Ok(answer) if is_current(&answer) => return Ok(answer),
+                    Ok(answer) => stale = stale.or(Some(answer)),
                     Err(error) if goes_on(&error) => last = no_answer(&error),
                     Err(error) => return Err(error.into()),
                 },
@@ -58,7 +75,7 @@ impl Coordinators {
                         Some(target) => {
                             asked.push(peers.answered(target, endpoint, &Nothing {}, ASK));
                         }
-                        None => return Err(last),
+                        None => return stale.ok_or(last),
                     },
                     None => {}
                 },

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::extract::State;
 use plinth_api::check::{CheckSpeed, CheckStatus, SET_SPEED, STATUS};
-use plinth_api::{Endpoint, ErrorCode, Nothing, Target, coordinator};
+use plinth_api::{Endpoint, ErrorCode, Nothing, Target};
 use plinth_service::{Answer, Fails as _, Failure, Json, LED, Routes};
 use serde::Serialize;
 use utoipa_axum::routes;
@@ -44,7 +44,7 @@ async fn forward<Req: Serialize>(
     request: &Req,
 ) -> Answer<CheckStatus> {
     let not_ready = |detail: &str| Failure::new(ErrorCode::NotReady, detail);
-    let director = gateway.coordinators().ask(&coordinator::STATUS).await?.body.director;
+    let director = gateway.coordinators().status(gateway.context().epoch()).await?.director;
     let director = director.ok_or_else(|| not_ready("no director is appointed; retry shortly"))?;
     let target = Target::from(&director.pid);
     let status = gateway.context().peers().call(&target, endpoint, request, None, TIMEOUT).await;

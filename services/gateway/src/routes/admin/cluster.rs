@@ -69,16 +69,15 @@ impl Gateway {
     /// The live layout: as the appointed director tells it, else as it was last followed.
     async fn live(&self) -> Result<LiveLayout, Failure> {
         let followed = || self.readiness().topology().map(|topology| topology.live.clone());
-        let told =
-            match self.coordinators().ask(&coordinator::STATUS).await.map(|answer| answer.body) {
-                Ok(coordinator::Status { director: Some(appointed), .. }) => {
-                    let target = Target::from(&appointed.pid);
-                    let query = director::LayoutQuery::default();
-                    let peers = self.context().peers();
-                    peers.call(&target, &director::LAYOUT, &query, None, ASK).await.ok()
-                }
-                Ok(_) | Err(_) => None,
-            };
+        let told = match self.coordinators().status(self.context().epoch()).await {
+            Ok(coordinator::Status { director: Some(appointed), .. }) => {
+                let target = Target::from(&appointed.pid);
+                let query = director::LayoutQuery::default();
+                let peers = self.context().peers();
+                peers.call(&target, &director::LAYOUT, &query, None, ASK).await.ok()
+            }
+            Ok(_) | Err(_) => None,
+        };
         told.or_else(followed).ok_or_else(|| {
             Failure::new(
                 ErrorCode::NotReady,
@@ -92,8 +91,8 @@ impl Gateway {
 #[utoipa::path(get, path = "/v1/status", operation_id = "get_status", tag = "cluster", responses((status = 200, body = ClusterStatus)))]
 async fn status(State(gateway): State<Gateway>) -> Answer<ClusterStatus> {
     let mut problems = Vec::new();
-    let coordinator = match gateway.coordinators().ask(&coordinator::STATUS).await {
-        Ok(answer) => Some(answer.body),
+    let coordinator = match gateway.coordinators().status(gateway.context().epoch()).await {
+        Ok(status) => Some(status),
         Err(Failure(problem)) => {
             problems.push(problem.detail);
             None
