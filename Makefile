@@ -44,6 +44,7 @@ ifdef CRATE
 else
 	cargo build --workspace --all-targets
 	cargo nextest run --workspace --no-fail-fast
+	cargo test --quiet --doc --package plinth-features --package plinth-client
 endif
 
 # Of the same build as `make test`: a narrower one would choose other features and build anew.

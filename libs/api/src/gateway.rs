@@ -114,7 +114,7 @@ impl Operand {
     #[must_use]
     pub fn into_value(self) -> Value {
         match self {
-            Operand::Number(number) => Value::from(&number.to_le_bytes()[..]),
+            Operand::Number(number) => Value::from_counter(number),
             Operand::Bytes(value) => value,
         }
     }
@@ -183,7 +183,7 @@ pub struct Stamping {
     #[schema(value_type = ValueBytes)]
     pub value: Value,
     /// Where the ten bytes begin that the versionstamp replaces, in bytes. Without it the versionstamp is
-    /// appended.
+    /// appended, unless the cluster has `legacy_versionstamps`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offset: Option<u32>,
 }
@@ -242,7 +242,7 @@ pub struct AtomicRequest {
     /// The other side; for the versionstamped ones the value.
     pub operand: Operand,
     /// For the versionstamped ones: where the ten bytes begin that the versionstamp replaces. Without it the
-    /// versionstamp is appended.
+    /// versionstamp is appended, unless the cluster has `legacy_versionstamps`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offset: Option<u32>,
 }

@@ -3,8 +3,11 @@
 use std::fmt;
 use std::str::FromStr;
 
+use plinth_system_config::LONG_LEASES_LEVEL;
 use plinth_types::{Key, ParseError, Version};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::{ErrorCode, Problem};
 
 /// Which lease. In text 32 hexadecimal digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -48,14 +51,17 @@ impl utoipa::PartialSchema for LeaseId {
 }
 impl utoipa::ToSchema for LeaseId {}
 
-/// How long a lease lasts after it was granted or renewed, in seconds: 1 to 86,400. In text such as `30s`, `5m`, `1h`.
+/// How long a lease lasts after it was granted or renewed: 1 second to 366 days. In text such as `30s`, `5m`, `1h`, `7d`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ttl(u64);
 
+const DAY: u64 = 86_400;
+
 impl Ttl {
-    /// The longest, in seconds: a lease is for what lives, and only a process that has run for so long can tell that
-    /// it has ended.
-    pub const LONGEST: u64 = 86_400;
+    /// One second.
+    pub const SHORTEST: Ttl = Ttl(1);
+    /// The longest TTL, in seconds.
+    pub const LONGEST: u64 = 366 * DAY;
 
     /// So many seconds; none where that is out of bounds.
     #[must_use]
@@ -68,6 +74,21 @@ impl Ttl {
     pub const fn seconds(self) -> u64 {
         self.0
     }
+
+    /// Checks that every gateway of a cluster at this format level understands the TTL.
+    ///
+    /// # Errors
+    /// `unsatisfiable` for more than a day below [`LONG_LEASES_LEVEL`].
+    pub fn check_level(self, level: u32) -> Result<(), Box<Problem>> {
+        if self.0 <= DAY || level >= LONG_LEASES_LEVEL {
+            return Ok(());
+        }
+        let detail = format!(
+            "a ttl of more than 24h needs format level {LONG_LEASES_LEVEL}, and the cluster is at {level}: once every \
+             node runs this release, run `plinth config raise {LONG_LEASES_LEVEL}`"
+        );
+        Err(Box::new(Problem::new(ErrorCode::Unsatisfiable, detail)))
+    }
 }
 
 impl fmt::Display for Ttl {
@@ -79,12 +100,12 @@ impl fmt::Display for Ttl {
 impl FromStr for Ttl {
     type Err = ParseError;
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        let units = [("s", 1), ("m", 60), ("h", 3_600)];
+        let units = [("s", 1), ("m", 60), ("h", 3_600), ("d", DAY)];
         let seconds = units.iter().find_map(|(unit, seconds)| {
             let number: u64 = text.strip_suffix(unit)?.parse().ok()?;
             number.checked_mul(*seconds)
         });
-        let expected = "a time of 1s to 24h, such as 30s or 5m";
+        let expected = "a time of 1s to 366d, such as 30s or 5m";
         seconds.and_then(Ttl::new).ok_or_else(|| ParseError { text: text.to_owned(), expected })
     }
 }
@@ -105,7 +126,9 @@ impl utoipa::PartialSchema for Ttl {
     fn schema() -> utoipa::openapi::RefOr<utoipa::openapi::schema::Schema> {
         utoipa::openapi::schema::ObjectBuilder::new()
             .schema_type(utoipa::openapi::schema::Type::String)
-            .pattern(Some("^([1-9][0-9]{0,4}s|[1-9][0-9]{0,3}m|1[0-9]?h|2[0-4]?h|[3-9]h)$"))
+            .pattern(Some(
+                "^([1-9][0-9]{0,7}s|[1-9][0-9]{0,5}m|[1-9][0-9]{0,3}h|[1-9][0-9]{0,2}d)$",
+            ))
             .into()
     }
 }
@@ -129,7 +152,7 @@ pub enum KeyLease {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LeaseRequest {
-    /// How long it lasts after it was granted or renewed: `1s` to `24h`, such as `30s` or `5m`.
+    /// How long it lasts after it was granted or renewed: `1s` to `366d`, such as `30s` or `5m`.
     pub ttl: Ttl,
 }
 
@@ -153,8 +176,11 @@ pub struct LeaseStatus {
     pub ttl: Ttl,
     /// The version that it was last granted or renewed at.
     pub renewed: Version,
-    /// The keys that go with it: the first 1,000.
+    /// Up to 1,000 of its keys, in order.
     pub keys: Vec<Key>,
+    /// True if it may have further keys. Pass the last one as `after` to list them.
+    #[serde(default)]
+    pub more: bool,
 }
 
 #[cfg(test)]
@@ -171,13 +197,30 @@ mod tests {
     }
 
     #[test]
+    fn more_than_a_day_needs_the_level_at_which_all_gateways_understand_it() {
+        assert!(Ttl(DAY).check_level(7).is_ok() && Ttl(DAY + 1).check_level(8).is_ok());
+        assert_eq!(Ttl(DAY + 1).check_level(7).unwrap_err().code, ErrorCode::Unsatisfiable);
+    }
+
+    #[test]
     fn a_time_has_a_unit_and_bounds() {
-        for (text, seconds) in [("1s", 1), ("90s", 90), ("5m", 300), ("24h", 86_400)] {
+        for (text, seconds) in
+            [("1s", 1), ("90s", 90), ("5m", 300), ("24h", DAY), ("366d", Ttl::LONGEST)]
+        {
             assert_eq!(text.parse().map(Ttl::seconds), Ok(seconds), "{text}");
         }
-        for wrong in
-            ["", "s", "5", "0s", "25h", "86401s", "1.5s", "-1s", "500ms", "99999999999999999999h"]
-        {
+        for wrong in [
+            "",
+            "s",
+            "5",
+            "0s",
+            "367d",
+            "31622401s",
+            "1.5s",
+            "-1s",
+            "500ms",
+            "99999999999999999999h",
+        ] {
             assert!(wrong.parse::<Ttl>().is_err(), "{wrong}");
         }
     }

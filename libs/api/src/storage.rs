@@ -246,6 +246,10 @@ pub struct ChangesRequest {
     pub ranges: Vec<KeyRange>,
     /// Everything up to here is known.
     pub after: Version,
+    /// A version that the caller knows to be committed. The response reaches it if possible, even if the storage has
+    /// not yet learnt that from the logs.
+    #[serde(default)]
+    pub read_version: Version,
     /// How long to wait for a change, in milliseconds. At most 30,000.
     pub wait_ms: u64,
 }

@@ -1,28 +1,49 @@
 //! Following ranges of keys: every committed change, in order.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::storage::{CHANGES, ChangesAnswer, ChangesRequest};
 use plinth_api::{CallError, ErrorCode, Problem, Target};
-use plinth_types::{KeyRange, Pid, Version};
+use plinth_types::{KeyRange, Pid, VERSIONS_PER_SECOND, Version};
 
-use crate::attempts::{Attempts, Deadline};
-use crate::{ClientError, Database};
+use crate::attempts::{Attempt, Attempts, Deadline};
+use crate::{ClientError, Database, Topology};
 
 /// The longest that one storage is asked to wait; then another one may be.
 const POLL: Duration = Duration::from_secs(10);
 /// How much longer its answer may take.
 const GRACE: Duration = Duration::from_millis(1_500);
+/// The age up to which a cached read version spares a waiting call the request for a new one.
+const CACHED_AGE: Duration = Duration::from_secs(1);
 
 impl Database {
     /// The committed changes of ranges after a version, in order, once there are some. Where nothing changes within
     /// `wait` there are none in the answer, and its version says how far that is known. With no time to wait, what is
-    /// there is answered at once.
+    /// there is answered at once. On a quiet cluster that version reaches the read version.
     ///
     /// It goes on across epochs, and may be asked of any storage: each of them keeps the last changes.
     ///
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # use plinth_client::{ClientError, Database, KeyRange};
+    /// # async fn example(database: Database) -> Result<(), ClientError> {
+    /// let (wait, within) = (Duration::from_secs(30), Duration::from_secs(5));
+    /// let ranges = [KeyRange::of_prefix(&"jobs/".into())];
+    /// let mut position = database.read_version(within).await?;
+    /// loop {
+    ///     let answer = database.changes(&ranges, position, wait, within).await?;
+    ///     for change in answer.changes {
+    ///         println!("{} = {:?}", change.key, change.value);
+    ///     }
+    ///     position = answer.version;
+    /// }
+    /// # }
+    /// ```
+    ///
     /// # Errors
-    /// [`ClientError::Refused`] with `history_gone` where no storage keeps all of them any more;
+    /// [`ClientError::Refused`] with `history_gone` if no storage keeps all of the changes any more, or if `after` is
+    /// newer than the cluster's latest version;
     /// [`ClientError::Unavailable`] where none has answered within `within`.
     pub async fn changes(
         &self,
@@ -49,11 +70,19 @@ impl Database {
                 attempts.failed("no storage of the keys runs".to_owned());
                 continue;
             };
-            let waits = left.saturating_sub(within).min(POLL);
+            let read_version = match self.feed_version(&topology, after, wait, left).await? {
+                Attempt::Done(version) => version,
+                Attempt::Again(why) => {
+                    attempts.failed(why);
+                    continue;
+                }
+            };
+            let waits = deadline.left().saturating_sub(within).min(POLL);
             let request = ChangesRequest {
                 epoch,
                 ranges: ranges.to_vec(),
                 after: known.version,
+                read_version,
                 wait_ms: u64::try_from(waits.as_millis()).unwrap_or(u64::MAX),
             };
             let target = Target::from(replica);
@@ -91,6 +120,34 @@ impl Database {
             }
         }
     }
+
+    /// Returns the read version for a request for changes, and refuses a position beyond it.
+    async fn feed_version(
+        &self,
+        topology: &Arc<Topology>,
+        after: Version,
+        wait: Duration,
+        left: Duration,
+    ) -> Result<Attempt<Version>, ClientError> {
+        // On a busy cluster the position is usually a little ahead of the cached version.
+        let is_plausible = |cached: &Version| after <= cached.plus(VERSIONS_PER_SECOND);
+        let cached = self.shared.read_versions.recent(topology.epoch(), CACHED_AGE);
+        if let Some(cached) = cached.filter(|it| !wait.is_zero() && is_plausible(it)) {
+            return Ok(Attempt::Done(cached));
+        }
+        match self.try_read_version(topology, left).await? {
+            Attempt::Done(latest) if latest < after => Err(ahead(after, latest)),
+            attempt => Ok(attempt),
+        }
+    }
+}
+
+/// The caller has seen changes that no longer exist. It must read the keys again, as after any other gap in history.
+fn ahead(after: Version, latest: Version) -> ClientError {
+    let detail = format!(
+        "version {after} is newer than the cluster's latest, {latest}, as after a restore: read the keys again"
+    );
+    ClientError::Refused(Box::new(Problem::new(ErrorCode::HistoryGone, detail)))
 }
 
 /// Whether a storage no longer keeps what it was asked for.

@@ -10,6 +10,32 @@
 //!
 //! A program that is no part of the cluster begins with [`Database::connect`]; what it needs beside
 //! is given out again here, so that it depends on this crate alone. `examples/rust` has some.
+//!
+//! ```no_run
+//! use std::path::Path;
+//! use std::time::Duration;
+//!
+//! use plinth_client::{Database, Runtime, Secret, Transaction};
+//!
+//! const WITHIN: Duration = Duration::from_secs(5);
+//!
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! let secret = Secret::from_file(Path::new("data/secret"))?;
+//! let gateways = ["http://localhost:4000"];
+//! let database = Database::connect(&Runtime::real(), &gateways, Some(secret), WITHIN).await?;
+//!
+//! // The closure runs again after a conflict, so it must have no other side effects.
+//! let rename = database.run(WITHIN, async |transaction: Transaction| {
+//!     if let Some(value) = transaction.get(&"hello".into()).await? {
+//!         transaction.set(&"greeting".into(), &value)?;
+//!     }
+//!     transaction.clear(&"hello".into())
+//! });
+//! rename.await?;
+//!
+//! println!("{:?}", database.get(&"greeting".into(), WITHIN).await?.value);
+//! # Ok(()) }
+//! ```
 
 mod attempts;
 mod batching;
@@ -21,7 +47,7 @@ mod error;
 mod expiry;
 mod idempotency;
 mod key_reads;
-mod lease_expiry;
+mod leases;
 mod overlay;
 mod range_reads;
 mod read_versions;
@@ -37,12 +63,13 @@ pub use database::{Database, FirstRead, Freshness, Read, VersionedRead};
 pub use error::{ClientError, TransactionError};
 pub use expiry::{ATTEMPT_AGE, Ages, Forgetting, ID_AGE, forget_outcomes};
 pub use idempotency::{ID_LIMIT, IdempotencyId, Outcome, OutcomeRecord};
-pub use lease_expiry::{LeaseExpiry, expire_leases};
+pub use leases::rows::Lease;
+pub use leases::{LeaseExpiry, expire_leases};
 pub use range_reads::{RangeOptions, RangeResult};
 pub use selector::KeySelector;
 pub use sizes::SizedPart;
 pub use topology::{Followed, Topology, follow};
-pub use transaction::{Isolation, LEASED_KEY_LIMIT, Lease, Transaction};
+pub use transaction::{Isolation, LEASED_KEY_LIMIT, Transaction};
 
 pub use plinth_api::leases::{LeaseId, Ttl};
 pub use plinth_runtime::Runtime;

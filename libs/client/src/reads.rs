@@ -8,9 +8,11 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
-use plinth_api::storage::{KeyValue, READ, READ_BATCH_KEYS, RangeRead, ReadAnswer, ReadRequest};
+use plinth_api::storage::{
+    KeyValue, READ, READ_BATCH_KEYS, RangeAnswer, RangeRead, ReadAnswer, ReadRequest,
+};
 use plinth_api::{CallError, ErrorCode, Target};
-use plinth_types::{Key, KeyRange, Pid, Tag, Value, Version};
+use plinth_types::{Epoch, Key, KeyRange, Pid, Tag, Value, Version};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::attempts::{Attempt, Attempts, Deadline};
@@ -90,6 +92,35 @@ impl Database {
                     }
                     None => attempts.failed("a storage answers without the range".to_owned()),
                 },
+                Attempt::Again(why) => attempts.failed(why),
+            }
+        }
+    }
+
+    /// Reads several ranges at a version with one request. All of them must lie in one shard.
+    pub(crate) async fn ranges_at(
+        &self,
+        version: Version,
+        ranges: Vec<RangeRead>,
+        deadline: Deadline,
+    ) -> Result<Vec<RangeAnswer>, ClientError> {
+        let Some(key) = ranges.first().map(|read| read.range.from.clone()) else {
+            return Ok(Vec::new());
+        };
+        let mut request =
+            ReadRequest { epoch: Epoch::ZERO, version, newest: false, keys: Vec::new(), ranges };
+        let mut attempts = Attempts::new(&self.shared.followed, deadline);
+        loop {
+            let (topology, left) = attempts.next().await?;
+            let Some(tag) = topology.tag_of(key.as_bytes()) else {
+                return Err(ClientError::NoStorage { key, version });
+            };
+            request.epoch = topology.epoch();
+            match self.ask_team(&topology, tag, &request, left).await? {
+                Attempt::Done(answer) if answer.ranges.len() == request.ranges.len() => {
+                    return Ok(answer.ranges);
+                }
+                Attempt::Done(_) => attempts.failed("a storage left out a range".to_owned()),
                 Attempt::Again(why) => attempts.failed(why),
             }
         }

@@ -1,5 +1,6 @@
 //! A transaction: reads at one version, writes kept here until the commit, and what conflicts.
 
+mod counters;
 mod leases;
 mod outcomes;
 mod versions;
@@ -9,6 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use plinth_api::commit_proxy::{Committed, StampPart, StampPlace};
+use plinth_api::leases::Ttl;
 use plinth_types::{
     AtomicOp, KEY_LIMIT, Key, KeyRange, Mutation, RangeSet, SYSTEM_KEYSPACE, TRANSACTION_APPENDS,
     TRANSACTION_LIMIT, TRANSACTION_PARTS, VALUE_LIMIT, Value, Version, Versionstamp,
@@ -20,8 +22,7 @@ use crate::overlay::{Known, Overlay, apply};
 use crate::range_reads::RangeProgress;
 use crate::{ClientError, Database, KeySelector, RangeOptions, RangeResult};
 
-pub(crate) use leases::Due;
-pub use leases::{LEASED_KEY_LIMIT, Lease};
+pub use leases::LEASED_KEY_LIMIT;
 
 /// Whether what is read conflicts with concurrent writes to it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -61,6 +62,8 @@ struct State {
     has_looked_up: bool,
     /// The expiries of what such ids stood for.
     expiries: Vec<Key>,
+    /// The shortest TTL of the leases that it grants or renews.
+    least_ttl: Option<Ttl>,
     reads_system: bool,
     ignores_own: bool,
     /// What a transaction sees of its own writes where it ignores them.
@@ -188,6 +191,17 @@ impl Transaction {
     }
 
     /// The keys of a range with their values.
+    ///
+    /// ```no_run
+    /// # use plinth_client::{ClientError, KeyRange, RangeOptions, Transaction};
+    /// # async fn example(transaction: Transaction) -> Result<(), ClientError> {
+    /// let last_ten = RangeOptions { limit: 10, reverse: true, ..RangeOptions::default() };
+    /// let page = transaction.get_range(&KeyRange::of_prefix(&"jobs/".into()), last_ten).await?;
+    /// for item in page.items {
+    ///     println!("{} = {}", item.key, item.value);
+    /// }
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// As [`Transaction::get`]; [`ClientError::InvertedRange`].

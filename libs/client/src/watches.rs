@@ -21,6 +21,19 @@ impl Database {
     ///
     /// A watch survives epochs: it begins again at the new one's storages.
     ///
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # use plinth_client::{ClientError, Database, Key};
+    /// # async fn example(database: Database) -> Result<(), ClientError> {
+    /// let (key, within) = (Key::from("leader"), Duration::from_secs(30));
+    /// let mut seen = database.get(&key, within).await?;
+    /// while seen.value.is_some() {
+    ///     seen = database.watch(&key, &seen, within).await?.unwrap_or(seen);
+    /// }
+    /// println!("there is no leader");
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// [`ClientError::Refused`] where the cluster will never serve it.
     pub async fn watch(

@@ -11,6 +11,7 @@ use plinth_types::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::migration::APPENDED_STAMPS_LEVEL;
 use crate::{Issuer, NodeState, User};
 
 /// A service as memory knows it.
@@ -151,6 +152,22 @@ pub struct Parameters {
     /// How long a storage must have been gone before another one is given a copy in its place. 1,000
     /// to 604,800,000 (a week). Applied live.
     pub storage_lost_ms: u64,
+    /// 1 if a versionstamp without an offset replaces the first ten bytes, 0 if it is appended. Format levels up to 4
+    /// always replace, and raising such a cluster sets this to 1. Left out if 0. Applied live.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub legacy_versionstamps: u32,
+}
+
+const fn is_zero(number: &u32) -> bool {
+    *number == 0
+}
+
+impl<S> SystemConfig<S> {
+    /// Returns true if a versionstamp without an offset replaces the first ten bytes instead of being appended.
+    #[must_use]
+    pub const fn has_legacy_versionstamps(&self) -> bool {
+        self.format_level < APPENDED_STAMPS_LEVEL || self.parameters.legacy_versionstamps != 0
+    }
 }
 
 impl Default for Parameters {
@@ -169,6 +186,7 @@ impl Default for Parameters {
             window_versions: 5_000_000,
             max_log_backlog_bytes: 1 << 30,
             storage_lost_ms: 30_000,
+            legacy_versionstamps: 0,
         }
     }
 }

@@ -151,12 +151,16 @@ impl Recorded {
         if nodes.is_empty() { Ok(()) } else { Err(LevelError::NotNow(nodes)) }
     }
 
-    /// The next configuration, which differs in its level alone.
+    /// The next configuration at another level. A default that the old level implied becomes a parameter, so that
+    /// programs keep their meaning.
     #[must_use]
     pub fn with_format_level(&self, level: u32) -> Recorded {
         let mut next = self.clone();
         next.config.config_version = self.config.config_version.next();
         next.config.format_level = level;
+        if self.config.has_legacy_versionstamps() && !next.config.has_legacy_versionstamps() {
+            next.config.parameters.legacy_versionstamps = 1;
+        }
         next
     }
 

@@ -25,6 +25,12 @@ pub const VERSIONS_LEVEL: u32 = 7;
 /// The level that has JWKS URLs, subject mappings, and user names such as e-mail addresses.
 pub const SUBJECTS_LEVEL: u32 = 8;
 
+/// The level whose gateways all understand leases of more than a day.
+pub const LONG_LEASES_LEVEL: u32 = 8;
+
+/// The first level of the releases that append a versionstamp without an offset.
+pub(crate) const APPENDED_STAMPS_LEVEL: u32 = 5;
+
 /// One level up or down.
 struct Step {
     up: fn(&mut Map<String, Value>) -> Result<(), String>,
@@ -37,7 +43,7 @@ const STEPS: [Step; FORMAT_LEVEL as usize] = [
     Step { up: from_1_to_2, down: from_2_to_1 },
     Step { up: from_2_to_3, down: from_3_to_2 },
     Step { up: from_3_to_4, down: from_4_to_3 },
-    Step { up: written_the_same, down: written_the_same },
+    Step { up: written_the_same, down: from_5_to_4 },
     Step { up: from_5_to_6, down: from_6_to_5 },
     Step { up: written_the_same, down: written_the_same },
     Step { up: written_the_same, down: from_8_to_7 },
@@ -162,6 +168,14 @@ fn from_4_to_3(config: &mut Map<String, Value>) -> Result<(), String> {
             let service = member.get("service").and_then(Value::as_str).unwrap_or("one");
             Err(format!("level 3 knows no addresses of coordinators, and {service} has one"))
         }
+        None => Ok(()),
+    }
+}
+
+/// Level 4 implies `legacy_versionstamps`, and does not store it.
+fn from_5_to_4(config: &mut Map<String, Value>) -> Result<(), String> {
+    match config.get("parameters").and_then(|all| all.get("legacy_versionstamps")) {
+        Some(_) => Err("level 4 implies legacy_versionstamps, and cannot store it".to_owned()),
         None => Ok(()),
     }
 }

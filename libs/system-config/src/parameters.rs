@@ -120,6 +120,7 @@ impl Parameters {
             "window_versions" => self.window_versions = value,
             "max_log_backlog_bytes" => self.max_log_backlog_bytes = value,
             "storage_lost_ms" => self.storage_lost_ms = value,
+            "legacy_versionstamps" => self.legacy_versionstamps = count,
             _ => return Err(ParameterError::Unknown { name: name.to_owned() }),
         }
         Ok(())
@@ -127,7 +128,7 @@ impl Parameters {
 
     /// Every parameter by name, in the order of the fields.
     #[must_use]
-    pub fn all(&self) -> [Parameter; 13] {
+    pub fn all(&self) -> [Parameter; 14] {
         // Taken apart by name, so that a new field can't be forgotten here.
         let Parameters {
             replication,
@@ -143,6 +144,7 @@ impl Parameters {
             window_versions,
             max_log_backlog_bytes,
             storage_lost_ms,
+            legacy_versionstamps,
         } = *self;
         [
             new_epoch("replication", replication.into(), 1, 5),
@@ -163,6 +165,7 @@ impl Parameters {
             new_epoch("window_versions", window_versions, 1_000_000, 60_000_000),
             live("max_log_backlog_bytes", max_log_backlog_bytes, MIB, TIB),
             live("storage_lost_ms", storage_lost_ms, 1_000, WEEK_MS),
+            live("legacy_versionstamps", legacy_versionstamps.into(), 0, 1),
         ]
     }
 
@@ -190,11 +193,11 @@ mod tests {
 
     #[test]
     fn names_are_those_of_the_json_fields() {
-        let defaults = Parameters::default();
-        let Value::Object(json) = serde_json::to_value(&defaults).unwrap() else {
+        let parameters = Parameters { legacy_versionstamps: 1, ..Parameters::default() };
+        let Value::Object(json) = serde_json::to_value(&parameters).unwrap() else {
             panic!("not an object")
         };
-        let listed: Map<String, Value> = defaults
+        let listed: Map<String, Value> = parameters
             .all()
             .into_iter()
             .map(|parameter| (parameter.name.to_owned(), parameter.value.into()))

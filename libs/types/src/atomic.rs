@@ -96,6 +96,20 @@ impl AtomicOp {
     }
 }
 
+impl Value {
+    /// Encodes a counter: eight bytes, little-endian, in two's complement.
+    #[must_use]
+    pub fn from_counter(number: i64) -> Value {
+        Value::from(&number.to_le_bytes()[..])
+    }
+
+    /// Decodes a counter. Returns `None` unless the value has exactly eight bytes.
+    #[must_use]
+    pub fn as_counter(&self) -> Option<i64> {
+        self.as_bytes().try_into().ok().map(i64::from_le_bytes)
+    }
+}
+
 /// The bytes of a number, cut or extended with zeros at its high end.
 fn resized(value: &Value, length: usize) -> impl Iterator<Item = u8> + '_ {
     value.as_bytes().iter().copied().chain(std::iter::repeat(0)).take(length)

@@ -1,12 +1,16 @@
 //! What has changed lately: the committed changes of users' keys, in memory, for those who follow a range of them.
 //!
 //! How much is kept is counted in bytes alone. A reader that asks for more than is kept is told so: nothing is ever left out.
+//! A summary of the evicted changes lets a reader of other keys continue however much has been written since.
+
+mod evicted;
 
 use std::collections::VecDeque;
 
 use plinth_api::storage::{ChangesAnswer, KeyChange};
 use plinth_types::{Key, KeyRange, Version};
 
+use self::evicted::Evicted;
 use crate::refusal::Refusal;
 
 /// What a change costs beside its bytes.
@@ -17,7 +21,9 @@ const OVERHEAD: usize = 160;
 pub struct History {
     changes: VecDeque<KeyChange>,
     bytes: usize,
+    /// Nothing is known of the changes up to this version.
     since: Version,
+    evicted: Evicted,
 }
 
 impl History {
@@ -37,8 +43,7 @@ impl History {
             && let Some(oldest) = self.changes.pop_front()
         {
             self.bytes -= size(&oldest);
-            // Of a version all changes are told or none.
-            self.since = oldest.version;
+            self.evicted.add(&oldest);
         }
     }
 
@@ -54,8 +59,9 @@ impl History {
         ranges: &[KeyRange],
         limit: usize,
     ) -> Result<ChangesAnswer, Refusal> {
-        if after < self.since {
-            return Err(Refusal::HistoryGone { asked: after, oldest: self.since });
+        if after < self.since || ranges.iter().any(|range| self.evicted.may_concern(range, after)) {
+            let oldest = self.since.max(self.evicted.newest());
+            return Err(Refusal::HistoryGone { asked: after, oldest });
         }
         let mut answer = ChangesAnswer { version: up_to.max(after), ..ChangesAnswer::default() };
         let first = self.changes.partition_point(|change| change.version <= after);
@@ -141,6 +147,22 @@ mod tests {
             let answer = history.after(Version(after), Version(25), &all, usize::MAX);
             assert_eq!(answer.is_ok(), is_kept, "after {after}");
         }
+    }
+
+    #[test]
+    fn a_quiet_range_can_be_followed_after_any_number_of_changes_elsewhere() {
+        let mut history = History::since(Version(5));
+        for version in 10..20_000 {
+            let key = format!("{}/{version}", ["blob", "data"][version as usize % 2]);
+            history.add(vec![change(version, &key)], 1_000);
+        }
+        history.add(vec![change(20_000, "config/a")], 1_000);
+        let ask = |prefix: &str| {
+            let ranges = [KeyRange::of_prefix(&prefix.into())];
+            history.after(Version(5), Version(20_000), &ranges, usize::MAX).map(told)
+        };
+        assert_eq!(ask("config/").unwrap(), (vec![(20_000, "config/a".to_owned())], 20_000, false));
+        assert!(ask("blob/10").is_err() && ask("").is_err());
     }
 
     #[test]

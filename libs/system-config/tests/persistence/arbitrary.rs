@@ -57,6 +57,7 @@ fn parameters() -> impl Strategy<Value = Parameters> {
             window_versions: window,
             max_log_backlog_bytes: backlog,
             storage_lost_ms: lost,
+            legacy_versionstamps: logs % 2,
         }
     })
 }
@@ -164,6 +165,9 @@ pub(crate) fn recorded() -> impl Strategy<Value = Recorded> {
             if format_level < USERS_LEVEL {
                 users.clear();
                 issuers.clear();
+            }
+            if format_level < 5 {
+                parameters.legacy_versionstamps = 0;
             }
             if format_level < MEMBERS_LEVEL {
                 next_coordinators.clear();

@@ -51,7 +51,9 @@ fn every_level_is_raised_to_every_higher_one_and_written_at_it() {
             let mut expected = before.clone();
             expected.config.config_version = before.config.config_version.next();
             expected.config.format_level = to;
+            expected.config.parameters.legacy_versionstamps = u32::from(from <= 4 && to > 4);
             assert_eq!(next, expected);
+            assert_eq!(next.config.has_legacy_versionstamps(), from <= 4, "{from} to {to}");
         }
     }
 }

@@ -190,7 +190,9 @@ mod tests {
     }
 
     fn may_change(actions: Vec<Action>) -> bool {
-        writer(&["jobs/"]).may_change(&Plan { checks: vec![], reads: vec![], actions }).is_ok()
+        let mut plan = Plan::of_changes(vec![], vec![]);
+        plan.actions = actions;
+        writer(&["jobs/"]).may_change(&plan).is_ok()
     }
 
     #[test]

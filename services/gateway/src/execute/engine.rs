@@ -1,5 +1,6 @@
 //! The state shared by all requests, and the handle that scopes it to one caller.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,6 +24,7 @@ pub(crate) struct Engine {
     pub(super) expiry: LeaseExpiry,
     pub(super) sessions: Sessions,
     pub(super) watches: Watches,
+    gatekeeper: Arc<Gatekeeper>,
     responses: ResponseBudget,
 }
 
@@ -42,7 +44,13 @@ impl Engine {
                 transactions: config.transactions,
                 bytes: config.transaction_bytes,
             }),
-            watches: Watches::start(context.scope(), database.clone(), gatekeeper, config),
+            watches: Watches::start(
+                context.scope(),
+                database.clone(),
+                Arc::clone(&gatekeeper),
+                config,
+            ),
+            gatekeeper,
             responses: ResponseBudget::new(config.answer_bytes),
             context,
             database,
@@ -68,7 +76,19 @@ impl Scoped<'_> {
         }
     }
 
-    pub(super) fn authorize(&self, plan: &Plan) -> Result<(), Failure> {
+    /// Applies the cluster's defaults to a plan and authorizes the result, which is the plan to run.
+    pub(super) async fn authorize<'p>(&self, plan: &'p Plan) -> Result<Cow<'p, Plan>, Failure> {
+        let mut plan = Cow::Borrowed(plan);
+        if plan.has_default_offsets() {
+            let topology = self.engine.gatekeeper.topology(self.engine.deadline).await?;
+            if topology.live.recorded.config.has_legacy_versionstamps() {
+                plan = Cow::Owned(plan.with_legacy_versionstamps());
+            }
+        }
+        self.check_grants(&plan).map(|()| plan)
+    }
+
+    fn check_grants(&self, plan: &Plan) -> Result<(), Failure> {
         plan.read_ranges().try_for_each(|range| self.authorize_read(&range))?;
         match self.principal.may_change(plan) {
             Err(_) if self.engine.context.runtime().fault("gateway.write_unchecked") => Ok(()),

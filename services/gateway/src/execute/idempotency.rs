@@ -24,6 +24,8 @@ const GIVEN_UP: serde_json::Value = serde_json::Value::Null;
 /// The state of an idempotency key, as one transaction sees it.
 pub(super) struct Lookup<'a> {
     key: &'a IdempotencyKey,
+    /// The form of the key's fingerprint that is stored.
+    fingerprint: &'a str,
     owner: Option<Owner<'a>>,
     /// True if the request's record is, or will be, in the shared namespace.
     is_shared: bool,
@@ -40,9 +42,22 @@ impl Scoped<'_> {
         key: &'a IdempotencyKey,
     ) -> Result<Lookup<'a>, BodyError> {
         let owner = self.principal.owner();
+        // During an upgrade, a retry may reach a gateway that knows only the legacy form.
+        let is_legacy = |_: &&String| {
+            let topology = self.engine.database.topology();
+            topology.is_some_and(|now| now.live.recorded.config.has_legacy_versionstamps())
+        };
+        let fingerprint =
+            key.legacy_fingerprint.as_ref().filter(is_legacy).unwrap_or(&key.fingerprint);
         let Some(Owner(name)) = owner else {
             let [shared] = transaction.outcome_records([&key.id]).await?;
-            return Ok(Lookup { key, owner, is_shared: true, earlier: replay(shared, key)? });
+            return Ok(Lookup {
+                key,
+                fingerprint,
+                owner,
+                is_shared: true,
+                earlier: replay(shared, key)?,
+            });
         };
         let [own, shared] = transaction.outcome_records([&key.id.owned_by(name), &key.id]).await?;
         let is_free = shared.as_ref().is_none_or(|record| record.outcome.answer == GIVEN_UP);
@@ -60,7 +75,7 @@ impl Scoped<'_> {
                         .is_none_or(|now| now.live.recorded.config.format_level < OWNED_LEVEL)
             }
         };
-        Ok(Lookup { key, owner, is_shared, earlier })
+        Ok(Lookup { key, fingerprint, owner, is_shared, earlier })
     }
 
     /// Returns true if the outcome of a request without mutations may be stored. If not, a retry reads again.
@@ -98,7 +113,7 @@ impl Lookup<'_> {
         answer: serde_json::Value,
     ) -> Result<(), ClientError> {
         let (id, outcome) =
-            (&self.key.id, Outcome { fingerprint: self.key.fingerprint.clone(), answer });
+            (&self.key.id, Outcome { fingerprint: self.fingerprint.to_owned(), answer });
         let Some(Owner(name)) = self.owner else { return transaction.set_outcome(id, &outcome) };
         if self.is_shared {
             transaction.copy_outcome(id, &outcome)?;
@@ -113,7 +128,7 @@ fn replay(
     key: &IdempotencyKey,
 ) -> Result<Option<TransactionAnswer>, Failure> {
     let Some(OutcomeRecord { versionstamp, outcome, .. }) = record else { return Ok(None) };
-    let is_same = outcome.fingerprint == key.fingerprint;
+    let is_same = key.matches(&outcome.fingerprint);
     if outcome.answer == GIVEN_UP {
         return if is_same { Err(ended()) } else { Ok(None) };
     }

@@ -3,6 +3,8 @@
 //! An interactive transaction lives in the memory of one gateway, which its id names. It is lost with that gateway or
 //! when it expires, without effect unless its commit was in flight. An idempotency key resolves that case.
 
+use std::borrow::Cow;
+
 use plinth_api::Outcome;
 use plinth_api::gateway::{Begun, DeletePreview, KeyAnswer, Page, ReadResult, TransactionAnswer};
 use plinth_client::Transaction;
@@ -65,13 +67,19 @@ impl Scoped<'_> {
         Ok(Begun { transaction: id.to_string(), expires_in_ms })
     }
 
-    pub(crate) async fn step(&self, id: &str, step: Step) -> Result<Routed<StepResult>, Failure> {
-        match &step {
+    pub(crate) async fn step(
+        &self,
+        id: &str,
+        mut step: Step,
+    ) -> Result<Routed<StepResult>, Failure> {
+        match &mut step {
             Step::Get(key) => self.authorize_read(&KeyRange::single(key))?,
             Step::List(listing) => self.authorize_read(&listing.range)?,
             Step::Preview(range) => self.authorize_read(range)?,
             Step::Apply(plan) => {
-                self.authorize(plan)?;
+                if let Cow::Owned(with_defaults) = self.authorize(plan).await? {
+                    *plan = with_defaults;
+                }
                 if plan.stores() {
                     self.principal.may_store()?;
                 }
@@ -109,6 +117,7 @@ impl Scoped<'_> {
         transaction: &Transaction,
         plan: &Plan,
     ) -> Result<Vec<ReadResult>, BodyError> {
+        self.engine.expiry.admit(plan.grants()).await?;
         operations::check(transaction, &plan.checks).await?;
         let reads = operations::read(transaction, &plan.reads).await?;
         self.check_leases(transaction, &plan.actions).await?;

@@ -11,14 +11,15 @@ use plinth_api::leases::{KeyLease, LeaseAnswer, LeaseId, LeaseStatus, Ttl};
 use plinth_client::Transaction;
 use plinth_service::Failure;
 use plinth_system_config::{LEASES_LEVEL, Permission};
-use plinth_types::KeyRange;
+use plinth_types::{Key, KeyRange};
 
 use super::engine::Scoped;
 use super::operations::BodyError;
+use super::writes::before_lookup;
 use crate::request::{IdempotencyKey, failed, outcome_unknown};
 
 fn ended(id: LeaseId) -> Failure {
-    let detail = format!("there is no lease {id}: it has ended, and its keys are gone");
+    let detail = format!("there is no lease {id}: it has expired or been revoked");
     Failure::new(ErrorCode::NotFound, detail)
 }
 
@@ -31,6 +32,11 @@ impl Scoped<'_> {
         self.principal.may_somewhere(Permission::Write)?;
         self.principal.may_store()?;
         self.require_lease_level()?;
+        if let Some(topology) = self.engine.database.topology() {
+            let level = topology.live.recorded.config.format_level;
+            ttl.check_level(level).map_err(|problem| Failure::from(*problem))?;
+        }
+        self.engine.expiry.admit(1).await.map_err(failed).map_err(before_lookup(key))?;
         let lease = key.map_or_else(|| self.new_lease(), |key| self.claim(key.lease()));
         let granted =
             self.engine.database.run(self.engine.deadline, async |transaction: Transaction| {
@@ -64,7 +70,6 @@ impl Scoped<'_> {
                 Ok::<_, BodyError>((transaction, ttl))
             });
         let (transaction, ttl) = renewed.await?;
-        self.engine.expiry.granted();
         Ok(LeaseAnswer {
             lease: id,
             ttl,
@@ -72,17 +77,35 @@ impl Scoped<'_> {
         })
     }
 
-    /// Returns a lease with those of its keys that the caller may read.
-    pub(crate) async fn lease(&self, id: LeaseId) -> Result<LeaseStatus, Failure> {
+    /// Returns a lease with a page of the keys that the caller may read. The page is empty only if it is the last.
+    pub(crate) async fn lease(
+        &self,
+        id: LeaseId,
+        after: Option<Key>,
+    ) -> Result<LeaseStatus, Failure> {
         self.authorize_lease(Permission::Read, id)?;
         let read =
             self.engine.database.run(self.engine.deadline, async |transaction: Transaction| {
                 let lease = transaction.lease(id).await?.ok_or_else(|| ended(id))?;
-                Ok::<_, BodyError>((lease, transaction.keys_of_lease(id).await?.0))
+                let mut rest = KeyRange::user_keys();
+                rest.from = after.as_ref().map(Key::successor).unwrap_or_default();
+                loop {
+                    let (mut keys, more) = transaction.keys_of_lease_in(id, &rest).await?;
+                    rest.from = keys.last().map(Key::successor).unwrap_or_default();
+                    keys.retain(|key| self.authorize_read(&KeyRange::single(key)).is_ok());
+                    if !more || !keys.is_empty() {
+                        let (ttl, renewed) = (lease.ttl, lease.renewed.version);
+                        return Ok::<_, BodyError>(LeaseStatus {
+                            lease: id,
+                            ttl,
+                            renewed,
+                            keys,
+                            more,
+                        });
+                    }
+                }
             });
-        let (lease, mut keys) = read.await?;
-        keys.retain(|key| self.authorize_read(&KeyRange::single(key)).is_ok());
-        Ok(LeaseStatus { lease: id, ttl: lease.ttl, renewed: lease.renewed.version, keys })
+        Ok(read.await?)
     }
 
     /// Ends a lease and removes its keys, provided that the caller may write all of them.
@@ -91,8 +114,7 @@ impl Scoped<'_> {
         let (database, within) = (&self.engine.database, self.engine.deadline);
         let checked = database.run(within, async |transaction: Transaction| {
             for range in self.principal.unwritable() {
-                let (keys, more) = transaction.keys_of_lease_in(id, &range).await?;
-                if more || !keys.is_empty() {
+                if !transaction.keys_of_lease_in(id, &range).await?.0.is_empty() {
                     let detail = format!("lease {id} has keys outside your write grants");
                     return Err(BodyError::from(Failure::new(ErrorCode::Forbidden, detail)));
                 }
@@ -123,7 +145,6 @@ impl Scoped<'_> {
                 self.authorize_lease(Permission::Write, id)?;
                 Box::pin(transaction.lease(id)).await?.ok_or_else(|| ended(id))?;
             }
-            self.engine.expiry.granted();
         }
         Ok(())
     }

@@ -17,4 +17,4 @@ mod writes;
 pub(crate) use budget::{Reservation, ResponseBudget};
 pub(crate) use engine::{Engine, Scoped};
 pub(crate) use interactive::{Remote, Routed, StepResult};
-pub(crate) use watch::{Fragment, KeyWatch, RangeWatch};
+pub(crate) use watch::{Contact, Fragment, KeyWatch, RangeWatch};

@@ -1,5 +1,6 @@
 //! Transactions that are contained in one request.
 
+use std::borrow::Cow;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use plinth_api::Retry;
@@ -13,7 +14,7 @@ use super::budget::Reservation;
 use super::engine::Scoped;
 use super::idempotency::Lookup;
 use super::operations::{BodyError, change, check, read};
-use crate::request::{IdempotencyKey, Plan, outcome_unknown};
+use crate::request::{IdempotencyKey, Plan, failed, outcome_unknown};
 
 impl Scoped<'_> {
     /// Commits a plan that may have reads.
@@ -22,10 +23,8 @@ impl Scoped<'_> {
         plan: &Plan,
         key: Option<&IdempotencyKey>,
     ) -> Result<(TransactionAnswer, Reservation), Failure> {
-        self.authorize(plan)?;
-        let reservation = self.reserve(plan.max_bytes()).await;
-        let reservation = reservation
-            .map_err(|failure| if key.is_some() { outcome_unknown(failure) } else { failure })?;
+        let plan = &*self.admit(plan).await.map_err(before_lookup(key))?;
+        let reservation = self.reserve(plan.max_bytes()).await.map_err(before_lookup(key))?;
         Ok((self.commit_plan(plan, key, false).await?.0, reservation))
     }
 
@@ -35,7 +34,7 @@ impl Scoped<'_> {
         plan: &Plan,
         key: Option<&IdempotencyKey>,
     ) -> Result<Written, Failure> {
-        self.authorize(plan)?;
+        let plan = &*self.admit(plan).await.map_err(before_lookup(key))?;
         let (grants_lease, existing) = match plan.actions.as_slice() {
             [Action::SetLeased(_, _, KeyLease::New { .. })] => (true, None),
             [Action::SetLeased(_, _, KeyLease::Granted(id))] => (false, Some(*id)),
@@ -44,6 +43,13 @@ impl Scoped<'_> {
         let (answer, granted) = self.commit_plan(plan, key, grants_lease).await?;
         let versionstamp = answer.versionstamp.unwrap_or_default();
         Ok(Written { version: answer.version, versionstamp, lease: granted.or(existing) })
+    }
+
+    /// Authorizes a plan, and delays it if it grants leases while their expiry is behind.
+    async fn admit<'p>(&self, plan: &'p Plan) -> Result<Cow<'p, Plan>, Failure> {
+        let plan = self.authorize(plan).await?;
+        self.engine.expiry.admit(plan.grants()).await.map_err(failed)?;
+        Ok(plan)
     }
 
     /// Commits an authorized plan exactly once, retrying after conflicts. With `reports_lease`, also returns the id of
@@ -114,11 +120,23 @@ impl Scoped<'_> {
             }
             failure
         })?;
+        if plan.grants() > 0 {
+            self.engine.expiry.granted();
+        }
         if let Some(stamp) = transaction.versionstamp() {
             answer.version = stamp.version;
             answer.versionstamp = Some(stamp);
         }
         Ok((answer, lease))
+    }
+}
+
+/// Maps a failure that occurs before the idempotency key is looked up. A temporary one does not rule out that an
+/// earlier attempt has committed.
+pub(super) fn before_lookup(key: Option<&IdempotencyKey>) -> impl Fn(Failure) -> Failure {
+    move |failure| match key {
+        Some(_) if failure.0.retryable => outcome_unknown(failure),
+        _ => failure,
     }
 }
 

@@ -14,6 +14,8 @@ mod tests;
 mod writes;
 
 pub(crate) use input::{IDEMPOTENCY_KEY, Parsed};
-pub(crate) use reads::{Format, GetKey, GetKeys, KeyRead, KeyWatchRequest, RangeWatchRequest};
+pub(crate) use reads::{
+    AfterKey, Format, GetKey, GetKeys, KeyRead, KeyWatchRequest, RangeWatchRequest,
+};
 pub(crate) use sessions::{Envelope, InSession, SessionRead, SessionWrite};
 pub(crate) use writes::{Atomic, Delete, IdempotencyHeader, Put};

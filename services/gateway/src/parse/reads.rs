@@ -14,6 +14,15 @@ use crate::request::{Expected, Listing, invalid};
 const LONGEST: Duration = Duration::from_secs(30);
 const EVENT_STREAM: &str = "text/event-stream";
 
+/// The key after which the listing of a lease's keys continues.
+pub(crate) struct AfterKey(pub(crate) Option<Key>);
+
+impl Parse for AfterKey {
+    fn parse(input: &mut Input<'_>) -> Result<AfterKey, Failure> {
+        Ok(AfterKey(input.bytes("after").map(Key::from)))
+    }
+}
+
 /// The form in which a value is returned, and the conditions for returning it.
 #[derive(Default)]
 pub(crate) struct Format {

@@ -109,7 +109,7 @@ impl Atomic {
             id.as_deref(),
             &("atomic", &key, Operation { op, operand, offset }),
         )?;
-        Ok((Plan::write(checks, Action::from(request.into_change(key))), id))
+        Ok((Plan::of_changes(checks, vec![request.into_change(key)]), id))
     }
 }
 

@@ -64,21 +64,16 @@ impl Expected {
     }
 }
 
-/// Compares a value with an operand. For a number, a missing value counts as 0, as it does for `add`.
+/// Compares a value with an operand. For a number, a missing value counts as 0, as it does for `add`, and a value
+/// that is not a counter satisfies only `!=`.
 fn compares(value: Option<&Value>, comparison: Comparison, operand: &Operand) -> bool {
     let order = match operand {
         Operand::Bytes(bytes) => value.map(|value| value.cmp(bytes)),
-        Operand::Number(number) => counter(value).map(|counter| counter.cmp(number)),
+        Operand::Number(number) => {
+            value.map_or(Some(0), Value::as_counter).map(|counter| counter.cmp(number))
+        }
     };
     order.map_or(comparison == Comparison::Other, |order| comparison.holds(order))
-}
-
-/// Decodes a signed little-endian counter of at most eight bytes.
-fn counter(value: Option<&Value>) -> Option<i64> {
-    let bytes = value.map_or(&[][..], Value::as_bytes);
-    let mut number = [0; 8];
-    number.get_mut(..bytes.len())?.copy_from_slice(bytes);
-    Some(i64::from_le_bytes(number))
 }
 
 #[cfg(test)]
@@ -93,6 +88,19 @@ mod tests {
         assert!(!unchanged(Version(7)).holds(Some(&value), Some(Version(8))));
         assert!(unchanged(Version::ZERO).holds(None, None), "there is no such key");
         assert!(!unchanged(Version::ZERO).holds(Some(&value), None));
+    }
+
+    #[test]
+    fn a_number_is_compared_only_with_a_counter() {
+        let holds = |value: Option<Value>, comparison, number| {
+            compares(value.as_ref(), comparison, &Operand::Number(number))
+        };
+        assert!(holds(Some(Value::from_counter(-1)), Comparison::Less, 0));
+        assert!(holds(None, Comparison::Equal, 0));
+        for text in ["", "50", "123456789"] {
+            assert!(!holds(Some(text.into()), Comparison::AtLeast, i64::MIN), "{text}");
+            assert!(holds(Some(text.into()), Comparison::Other, 0), "{text}");
+        }
     }
 
     #[test]

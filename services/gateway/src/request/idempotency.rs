@@ -9,11 +9,15 @@ use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 
 use super::errors::{failed, invalid};
+use super::plan::missing_offset;
 
 /// A caller's idempotency key with the fingerprint of its request.
 pub(crate) struct IdempotencyKey {
     pub(crate) id: IdempotencyId,
     pub(crate) fingerprint: String,
+    /// The fingerprint that releases up to format level 4 computed, if it differs. They serialized a missing
+    /// versionstamp offset as 0.
+    pub(crate) legacy_fingerprint: Option<String>,
 }
 
 impl IdempotencyKey {
@@ -22,11 +26,16 @@ impl IdempotencyKey {
     pub(crate) fn new(id: Option<&str>, request: &impl Serialize) -> Result<Option<Self>, Failure> {
         let Some(id) = id else { return Ok(None) };
         let id = IdempotencyId::new(id).map_err(failed)?;
-        let request = serde_json::to_vec(request)
-            .map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?;
-        let fingerprint =
-            Sha256::digest(&request).iter().map(|byte| format!("{byte:02x}")).collect();
-        Ok(Some(IdempotencyKey { id, fingerprint }))
+        Ok(Some(IdempotencyKey {
+            id,
+            fingerprint: fingerprint(request)?,
+            legacy_fingerprint: None,
+        }))
+    }
+
+    /// Returns true if any release would have stored this fingerprint for the request.
+    pub(crate) fn matches(&self, stored: &str) -> bool {
+        self.fingerprint == stored || self.legacy_fingerprint.as_deref() == Some(stored)
     }
 
     /// Takes the id out of a one-shot transaction, so that the fingerprint is the same wherever the id was sent.
@@ -35,7 +44,16 @@ impl IdempotencyKey {
         header: Option<&str>,
     ) -> Result<Option<Self>, Failure> {
         let body = request.idempotency_id.take();
-        Self::new(single_id(body.as_deref(), header)?, request)
+        let Some(mut key) = Self::new(single_id(body.as_deref(), header)?, request)? else {
+            return Ok(None);
+        };
+        if request.mutations.iter_mut().any(|change| missing_offset(change).is_some()) {
+            let mut legacy = request.clone();
+            let offsets = legacy.mutations.iter_mut().filter_map(missing_offset);
+            offsets.for_each(|offset| *offset = Some(0));
+            key.legacy_fingerprint = Some(fingerprint(&legacy)?);
+        }
+        Ok(Some(key))
     }
 
     /// Returns the key of an interactive transaction's commit.
@@ -53,6 +71,12 @@ impl IdempotencyKey {
         let id = digest.first_chunk().map_or(0, |id| u128::from_be_bytes(*id));
         LeaseId(id)
     }
+}
+
+fn fingerprint(request: &impl Serialize) -> Result<String, Failure> {
+    let request = serde_json::to_vec(request)
+        .map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?;
+    Ok(Sha256::digest(&request).iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
 fn single_id<'a>(
@@ -90,6 +114,22 @@ mod tests {
         assert_eq!(print(None, None, "a").unwrap(), None);
         assert!(print(Some("i"), Some("j"), "a").is_err());
         assert!(print(Some(""), None, "a").is_err());
+    }
+
+    #[test]
+    fn a_versionstamp_without_an_offset_matches_the_records_of_every_release() {
+        let json = |offset: &str| {
+            let stamp =
+                format!(r#"{{"set_versionstamped_value":{{"key":"k","value":"v"{offset}}}}}"#);
+            format!(r#"{{"checks":[],"reads":[],"mutations":[{stamp}]}}"#)
+        };
+        let stored = |offset| -> String {
+            Sha256::digest(json(offset)).iter().map(|byte| format!("{byte:02x}")).collect()
+        };
+        let mut request = serde_json::from_str(&json("")).unwrap();
+        let key = IdempotencyKey::of_transaction(&mut request, Some("i")).unwrap().unwrap();
+        assert!(key.matches(&stored("")) && key.matches(&stored(r#","offset":0"#)));
+        assert!(!key.matches(&stored(r#","offset":1"#)));
     }
 
     #[test]

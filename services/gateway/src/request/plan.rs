@@ -2,9 +2,10 @@
 
 use plinth_api::ErrorCode;
 use plinth_api::gateway::{Action, Change, Checking, Comparison, Reading, Setting};
+use plinth_api::leases::KeyLease;
 use plinth_client::FirstRead;
 use plinth_service::Failure;
-use plinth_types::{Key, KeyRange, VALUE_LIMIT};
+use plinth_types::{Key, KeyRange, VALUE_LIMIT, Value};
 
 use super::condition::Expected;
 use super::errors::invalid;
@@ -37,6 +38,8 @@ pub(crate) struct Plan {
     pub(crate) checks: Vec<(Key, Expected)>,
     pub(crate) reads: Vec<ReadSpec>,
     pub(crate) actions: Vec<Action>,
+    /// Indexes of the versionstamped actions that came without an offset. Their versionstamps are appended.
+    default_offsets: Vec<usize>,
 }
 
 impl Plan {
@@ -86,12 +89,47 @@ impl Plan {
             .enumerate()
             .map(|(index, read)| read_spec(read, &format!("reads[{index}]")));
         let reads = reads.collect::<Result<_, Failure>>()?;
-        Ok(Plan { checks, reads, actions: mutations.into_iter().map(Action::from).collect() })
+        Ok(Plan { reads, ..Plan::of_changes(checks, mutations) })
+    }
+
+    /// Returns a plan without reads.
+    pub(crate) fn of_changes(checks: Vec<(Key, Expected)>, mut changes: Vec<Change>) -> Plan {
+        let indexed = changes.iter_mut().enumerate();
+        let default_offsets =
+            indexed.filter_map(|(index, change)| missing_offset(change).map(|_| index)).collect();
+        let actions = changes.into_iter().map(Action::from).collect();
+        Plan { checks, reads: Vec::new(), actions, default_offsets }
     }
 
     /// Returns a plan with one mutation, applied only if `checks` hold.
     pub(crate) fn write(checks: Vec<(Key, Expected)>, action: Action) -> Plan {
-        Plan { checks, reads: Vec::new(), actions: vec![action] }
+        Plan { checks, reads: Vec::new(), actions: vec![action], default_offsets: Vec::new() }
+    }
+
+    /// Returns true if the plan's meaning depends on the parameter `legacy_versionstamps`.
+    pub(crate) fn has_default_offsets(&self) -> bool {
+        !self.default_offsets.is_empty()
+    }
+
+    /// Returns the plan in which versionstamps without an offset replace the first ten bytes.
+    pub(crate) fn with_legacy_versionstamps(&self) -> Plan {
+        let mut plan = self.clone();
+        for index in std::mem::take(&mut plan.default_offsets) {
+            if let Action::StampedKey(Key(bytes), offset, _)
+            | Action::StampedValue(_, Value(bytes), offset) = &mut plan.actions[index]
+            {
+                // Remove the room that was appended for the versionstamp.
+                bytes.truncate(std::mem::take(offset));
+            }
+        }
+        plan
+    }
+
+    /// Returns the number of leases that the plan grants.
+    pub(crate) fn grants(&self) -> usize {
+        let grants =
+            |action: &&Action| matches!(action, Action::SetLeased(.., KeyLease::New { .. }));
+        self.actions.iter().filter(grants).count()
     }
 
     /// Returns every range whose contents the response can reveal. A check reveals its key.
@@ -145,6 +183,16 @@ impl Plan {
             && self.reads.iter().all(|read| read.key().is_some());
         let is_checked = reads_keys && !self.actions.is_empty() && !has_lease;
         if is_checked { FirstRead::Cached } else { FirstRead::Latest }
+    }
+}
+
+/// Returns the offset of a versionstamped change if it was left out.
+pub(super) fn missing_offset(change: &mut Change) -> Option<&mut Option<u32>> {
+    match change {
+        Change::SetVersionstampedKey(stamping) | Change::SetVersionstampedValue(stamping) => {
+            Some(&mut stamping.offset).filter(|offset| offset.is_none())
+        }
+        _ => None,
     }
 }
 
@@ -206,6 +254,21 @@ fn size(action: &Action) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_legacy_default_changes_only_versionstamps_without_an_offset() {
+        let plan = |first: &str, second: &str| {
+            let json = format!(
+                r#"[{{"set_versionstamped_key": {{"key": "0123456789/a", "value": "v"{first}}}}},
+                    {{"set_versionstamped_value": {{"key": "b", "value": "v/0123456789"{second}}}}}]"#
+            );
+            Plan::new(vec![], vec![], serde_json::from_str(&json).unwrap()).unwrap()
+        };
+        let (zero, two) = (r#", "offset": 0"#, r#", "offset": 2"#);
+        assert_eq!(plan("", "").with_legacy_versionstamps().actions, plan(zero, zero).actions);
+        assert_eq!(plan("", two).with_legacy_versionstamps().actions, plan(zero, two).actions);
+        assert!(!plan(zero, two).has_default_offsets());
+    }
 
     #[test]
     fn requests_of_the_wrong_form_name_the_field() {

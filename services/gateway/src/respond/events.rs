@@ -8,11 +8,12 @@ use axum::body::Body;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse as _, Response};
 use plinth_api::ErrorCode;
+use plinth_api::gateway::{RangeChanges, WatchEvent};
 use plinth_service::Failure;
 use serde::Serialize;
 use tokio::time::sleep;
 
-use crate::execute::{Fragment, KeyWatch, RangeWatch};
+use crate::execute::{Contact, Fragment, KeyWatch, RangeWatch};
 
 /// How long each wait for a key's next value lasts.
 const KEY_POLL: Duration = Duration::from_secs(30);
@@ -37,22 +38,49 @@ fn json(value: &impl Serialize) -> String {
     serde_json::to_string(value).unwrap_or_default()
 }
 
+/// The data of an `unavailable` event. It extends the data of the stream's ordinary events, so that a client which
+/// ignores the event's name sees only its current position repeated.
+#[derive(Serialize)]
+struct Unavailable<'a, T> {
+    #[serde(flatten)]
+    position: &'a T,
+    unavailable: &'a str,
+}
+
 /// Streams each new value of a key, across recoveries.
-pub(crate) async fn values(mut watch: KeyWatch) -> Result<Response, Failure> {
-    let mut next = opened(watch.next(KEY_POLL).await)?;
+pub(crate) async fn values(mut watch: KeyWatch, mut contact: Contact) -> Result<Response, Failure> {
+    let mut next = opened(watch.next(KEY_POLL).await)?.map(Some);
     let stream = async_stream::stream! {
+        let (mut last, mut is_reported) = (None, false);
         loop {
             match next {
-                Ok(value) if value.changed => {
-                    let event = Event::default().event("value").id(value.version.to_string());
-                    let event = event.data(json(&value));
-                    yield Ok::<_, Infallible>(event);
+                Ok(Some(value)) => {
+                    // After an `unavailable` event, even the same value shows that the stream is current again.
+                    let has_resumed = is_reported && contact.lost().is_none();
+                    is_reported &= !has_resumed;
+                    if has_resumed || value.changed {
+                        let event = Event::default().event("value").id(value.version.to_string());
+                        yield Ok::<_, Infallible>(event.data(json(&value)));
+                    }
+                    last = Some(WatchEvent { changed: false, ..value });
                 }
-                Ok(_) => {}
+                Ok(None) => {}
                 Err(failure) if failure.0.retryable => sleep(RETRY).await,
                 Err(_) => return,
             }
-            next = watch.next(KEY_POLL).await;
+            if let Some(position) = last.as_ref().filter(|_| !is_reported)
+                && let Some(reason) = contact.lost()
+            {
+                is_reported = true;
+                let data = json(&Unavailable { position, unavailable: &reason });
+                yield Ok(Event::default().event("unavailable").data(data));
+            }
+            // A cancelled call makes the next one read the key again.
+            next = tokio::select! {
+                biased;
+                () = contact.changed() => Ok(None),
+                next = watch.next(KEY_POLL) => next.map(Some),
+            };
         }
     };
     Ok(([UNBUFFERED], Sse::new(stream).keep_alive(KeepAlive::new().interval(KEEP_ALIVE)))
@@ -61,19 +89,19 @@ pub(crate) async fn values(mut watch: KeyWatch) -> Result<Response, Failure> {
 
 /// Streams the changes of a range as one event per version. The event's id is the version, so a client that resumes
 /// from it misses and repeats nothing.
-pub(crate) async fn changes(mut watch: RangeWatch) -> Result<Response, Failure> {
-    // A client that is cut off before the first change needs a `progress` event to resume from.
-    let mut ready = Ok(opened(watch.wait(Duration::ZERO).await)?.unwrap_or(false));
+pub(crate) async fn changes(
+    mut watch: RangeWatch,
+    mut contact: Contact,
+) -> Result<Response, Failure> {
+    // The first wait returns at once, because a client that is cut off before any change needs an id to resume from.
+    let mut ready = opened(watch.wait(Duration::ZERO).await)?;
     let stream = async_stream::stream! {
         loop {
             match ready {
                 Ok(true) => {}
-                Ok(false) => {
-                    let empty = Fragment { version: watch.version(), changes: Vec::new(), is_last: true };
-                    yield Ok(encode("progress", empty, &mut true));
-                }
+                Ok(false) => yield Ok(position(&watch, contact.lost())),
                 Err(Failure(problem)) if problem.retryable => {
-                    yield Ok(":\n\n".to_owned());
+                    yield Ok(position(&watch, Some(problem.detail)));
                     sleep(RETRY).await;
                 }
                 Err(Failure(problem)) => {
@@ -87,7 +115,7 @@ pub(crate) async fn changes(mut watch: RangeWatch) -> Result<Response, Failure> 
             let mut is_first = true;
             while let Some(read) = watch.read(FRAGMENT_BYTES).transpose() {
                 match read {
-                    Ok(fragment) => yield Ok(encode("changes", fragment, &mut is_first)),
+                    Ok(fragment) => yield Ok(encode(fragment, &mut is_first)),
                     // Break the connection. The client discards the incomplete event and resumes before it.
                     Err(Failure(problem)) => {
                         yield Err(io::Error::other(problem.detail));
@@ -95,7 +123,11 @@ pub(crate) async fn changes(mut watch: RangeWatch) -> Result<Response, Failure> 
                     }
                 }
             }
-            ready = watch.wait(KEEP_ALIVE).await;
+            ready = tokio::select! {
+                biased;
+                () = contact.changed() => Ok(false),
+                ready = watch.wait(KEEP_ALIVE) => ready,
+            };
         }
     };
     let headers =
@@ -103,12 +135,22 @@ pub(crate) async fn changes(mut watch: RangeWatch) -> Result<Response, Failure> 
     Ok((headers, Body::from_stream(stream)).into_response())
 }
 
+/// Encodes an event without changes: `progress`, or `unavailable` if the stream cannot keep up with the cluster.
+fn position(watch: &RangeWatch, unavailable: Option<String>) -> String {
+    let position = &RangeChanges { changes: Vec::new(), version: watch.version() };
+    let (kind, data) = match &unavailable {
+        None => ("progress", json(position)),
+        Some(unavailable) => ("unavailable", json(&Unavailable { position, unavailable })),
+    };
+    format!("event: {kind}\nid: {}\ndata: {data}\n\n", position.version)
+}
+
 /// Encodes part of an event whose data is a `RangeChanges`. `is_first` tracks whether the next fragment begins one.
-fn encode(kind: &str, fragment: Fragment, is_first: &mut bool) -> String {
+fn encode(fragment: Fragment, is_first: &mut bool) -> String {
     let Fragment { version, changes, is_last } = fragment;
     let mut text = String::new();
     if *is_first {
-        text = format!("event: {kind}\nid: {version}\ndata: {{\"changes\":[");
+        text = format!("event: changes\nid: {version}\ndata: {{\"changes\":[");
     }
     for change in changes {
         if !std::mem::take(is_first) {
@@ -125,7 +167,6 @@ fn encode(kind: &str, fragment: Fragment, is_first: &mut bool) -> String {
 
 #[cfg(test)]
 mod tests {
-    use plinth_api::gateway::RangeChanges;
     use plinth_api::storage::KeyChange;
     use plinth_types::Version;
 
@@ -138,11 +179,7 @@ mod tests {
             KeyChange { version, key: "a\n".into(), value: None, previous: None, to: None };
         let mut is_first = true;
         let parts = [false, true].map(|is_last| {
-            encode(
-                "changes",
-                Fragment { version, changes: vec![change.clone(); 2], is_last },
-                &mut is_first,
-            )
+            encode(Fragment { version, changes: vec![change.clone(); 2], is_last }, &mut is_first)
         });
         let whole = json(&RangeChanges { changes: vec![change; 4], version });
         assert_eq!(parts.concat(), format!("event: changes\nid: 7\ndata: {whole}\n\n"));

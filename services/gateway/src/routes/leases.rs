@@ -8,14 +8,18 @@ use utoipa_axum::routes;
 use super::admission::Admitted;
 use super::codes::{COMMIT, ONCE, READ};
 use super::state::Gateway;
-use crate::parse::{IdempotencyHeader, Parsed};
+use crate::parse::{AfterKey, IdempotencyHeader, Parsed};
 use crate::request::IdempotencyKey;
 
 pub(crate) fn routes() -> Routes<Gateway> {
     let unknown = &[ErrorCode::NotFound, ErrorCode::Unsatisfiable];
-    Routes::new()
-        .user(routes!(grant).fails(READ).fails(ONCE).fails(COMMIT).fails(unknown))
-        .user(routes!(lease, renew, revoke).fails(READ).fails(COMMIT).fails(unknown))
+    Routes::new().user(routes!(grant).fails(READ).fails(ONCE).fails(COMMIT).fails(unknown)).user(
+        routes!(lease, renew, revoke)
+            .fails(READ)
+            .fails(COMMIT)
+            .fails(unknown)
+            .fails(&[ErrorCode::DeadlineExceeded]),
+    )
 }
 
 /// Grants a lease. Keys that are written with it go when it ends: soon after its time, never before it.
@@ -40,16 +44,22 @@ async fn renew(admitted: Admitted, Path(id): Path<String>, _: Parsed<()>) -> Ans
     admitted.authenticate(&()).await?.renew_lease(id).await.map(Json)
 }
 
-/// A lease and its keys.
+/// A lease and a page of its keys.
 #[utoipa::path(get, path = "/v1/leases/{lease}", operation_id = "get_lease", tag = "leases",
-    params(("lease" = LeaseId, Path, description = "the lease")),
+    params(("lease" = LeaseId, Path, description = "the lease"),
+        ("after" = Option<String>, Query, description = "lists the keys after this one")),
     responses((status = 200, body = LeaseStatus)))]
-async fn lease(admitted: Admitted, Path(id): Path<String>, _: Parsed<()>) -> Answer<LeaseStatus> {
+async fn lease(
+    admitted: Admitted,
+    Path(id): Path<String>,
+    Parsed(AfterKey(after)): Parsed<AfterKey>,
+) -> Answer<LeaseStatus> {
     let id = parsed(&id)?;
-    admitted.authenticate(&()).await?.lease(id).await.map(Json)
+    admitted.authenticate(&()).await?.lease(id, after).await.map(Json)
 }
 
-/// Ends a lease at once, and removes its keys.
+/// Ends a lease at once, and responds when its keys are removed. After `deadline_exceeded` the lease has ended, and
+/// repeating the request waits for the remaining keys.
 #[utoipa::path(delete, path = "/v1/leases/{lease}", operation_id = "revoke_lease", tag = "leases",
     params(("lease" = LeaseId, Path, description = "the lease")),
     responses((status = 200, description = "it has ended", body = Nothing)))]

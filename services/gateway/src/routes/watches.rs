@@ -12,8 +12,9 @@ pub(super) async fn key(
     request: KeyWatchRequest,
 ) -> Result<Response, Failure> {
     let KeyWatchRequest { key, seen, wait } = request;
-    let watch = admitted.authenticate(&key).await?.watch_key(key, seen)?;
-    let Some(wait) = wait else { return events::values(watch).await };
+    let scoped = admitted.authenticate(&key).await?;
+    let watch = scoped.watch_key(key, seen)?;
+    let Some(wait) = wait else { return events::values(watch, scoped.contact()).await };
     let event = watch.poll(wait).await?;
     Ok(respond::json(event.version, event))
 }
@@ -25,7 +26,7 @@ pub(super) async fn range(
     let RangeWatchRequest { range, after, previous, wait } = request;
     let scoped = admitted.authenticate(&range).await?;
     let watch = scoped.watch_range(range, after, previous).await?;
-    let Some(wait) = wait else { return events::changes(watch).await };
+    let Some(wait) = wait else { return events::changes(watch, scoped.contact()).await };
     let (changes, reservation) = scoped.poll(watch, wait).await?;
     Ok(respond::until_sent(reservation, respond::json(changes.version, changes)))
 }

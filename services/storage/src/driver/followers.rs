@@ -4,17 +4,23 @@ use std::time::Duration;
 
 use plinth_api::storage::{ChangesAnswer, ChangesRequest};
 use plinth_service::{Failure, Reply};
+use plinth_types::{Key, KeyRange};
 use tokio::time::Instant;
 
 use super::{Driver, LONGEST_WAIT};
 use crate::reads;
 use crate::refusal::Refusal;
 
+/// How long a response may be held beyond its wait, for the stream to reach the request's read version.
+const CATCH_UP: Duration = Duration::from_millis(500);
+
 /// A request that waits for a change.
 pub(super) struct Follower {
     request: ChangesRequest,
     reply: Reply<ChangesAnswer>,
     deadline: Instant,
+    /// True once the request's own wait is over.
+    is_catching_up: bool,
 }
 
 impl Driver {
@@ -24,13 +30,22 @@ impl Driver {
             return drop(reply.send(Err(refusal.into())));
         }
         let deadline = Instant::now() + Duration::from_millis(request.wait_ms).min(LONGEST_WAIT);
-        self.tell(Follower { request, reply, deadline });
+        self.tell(Follower { request, reply, deadline, is_catching_up: false });
     }
 
     /// Answers a follower where there is something to tell, or where its time is over.
     fn tell(&mut self, mut follower: Follower) {
-        match self.changes(&follower.request) {
-            Ok(answer) if answer.changes.is_empty() && Instant::now() < follower.deadline => {
+        let now = Instant::now();
+        if now >= follower.deadline && !follower.is_catching_up {
+            (follower.is_catching_up, follower.deadline) = (true, now + CATCH_UP);
+        }
+        let Follower { request, deadline, is_catching_up, .. } = &follower;
+        let waits_on = |answer: &ChangesAnswer| {
+            let is_current = *is_catching_up && answer.version >= request.read_version;
+            answer.changes.is_empty() && now < *deadline && !is_current
+        };
+        match self.changes(request, *is_catching_up) {
+            Ok(answer) if waits_on(&answer) => {
                 // Up to there nothing concerns it, and need not be looked at again.
                 follower.request.after = answer.version;
                 self.followers.push(follower);
@@ -39,11 +54,28 @@ impl Driver {
         }
     }
 
-    fn changes(&self, request: &ChangesRequest) -> Result<ChangesAnswer, Refusal> {
-        self.fence.serves(request.epoch)?;
-        let first = request.ranges.first().map(|range| range.from.clone()).unwrap_or_default();
+    /// Returns the changes known to be committed. With `catch_up`, an empty response extends to the request's read
+    /// version if the stream has applied it. On a quiet cluster that is the closing empty batch, and no later batch
+    /// reports it as committed.
+    fn changes(&self, request: &ChangesRequest, catch_up: bool) -> Result<ChangesAnswer, Refusal> {
+        let ChangesRequest { epoch, ranges, after, read_version, .. } = request;
+        self.fence.serves(*epoch)?;
+        let first = ranges.first().map(|range| range.from.clone()).unwrap_or_default();
         let stream = reads::holder(&self.streams, &first).ok_or(Refusal::WrongShard(first))?;
-        stream.changes(&request.ranges, request.after)
+        let mut answer = stream.changes(ranges, *after)?;
+        let is_applied = answer.version < *read_version && *read_version <= stream.version();
+        if catch_up && is_applied && answer.changes.is_empty() {
+            let rest = stream.newly_committed(answer.version, *read_version, *read_version);
+            let is_changed = |range: &KeyRange| {
+                !range.is_empty()
+                    && (rest.values.range::<Key, _>(range.bounds()).next().is_some()
+                        || rest.cleared.iter().any(|cleared| cleared.intersection(range).is_some()))
+            };
+            if !ranges.iter().any(is_changed) {
+                answer.version = *read_version;
+            }
+        }
+        Ok(answer)
     }
 
     /// Looks for each follower whether there is something to tell now.

@@ -5,7 +5,7 @@ use anyhow::{Context as _, ensure};
 use plinth_api::Problem;
 use plinth_api::coordinator::Nodes;
 use plinth_api::director::LiveLayout;
-use plinth_system_config::{Envelope, FORMAT_LEVEL, NodeState, SystemConfig};
+use plinth_system_config::{Envelope, FORMAT_LEVEL, NodeState, Parameters, SystemConfig};
 use plinth_test_processes::added::operate;
 use plinth_test_processes::golden::Expected;
 use plinth_test_processes::{Cluster, eventually, golden, stores};
@@ -195,7 +195,9 @@ fn a_directory_of_level_1_is_raised_to_the_newest_level_and_takes_an_order_that_
     is_listed(&cluster)?;
     let config = config(&cluster)?;
     ensure!(config.format_level == FORMAT_LEVEL, "{config:#?}");
-    ensure!(config.parameters == expected.config.parameters, "{config:#?}");
+    // The old level's meaning of versionstamps has become a parameter.
+    let parameters = Parameters { legacy_versionstamps: 1, ..expected.config.parameters.clone() };
+    ensure!(config.parameters == parameters, "{config:#?}");
     let listed = ordered(&cluster, "node-3")?.context("the order is forgotten")?;
     ensure!(listed.standing == NodeState::Draining, "{listed:?}");
     is_complete(&cluster, &expected)?;

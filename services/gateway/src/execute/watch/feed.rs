@@ -17,8 +17,10 @@ use super::buffers::{Batch, Buffers, size};
 
 /// Batches that may be queued for one watcher.
 const QUEUE: usize = 64;
-/// How long a storage waits for a change.
-const POLL: Duration = Duration::from_secs(30);
+/// How long a storage waits for a change. The positions of quiet watchers advance this often.
+const POLL: Duration = Duration::from_secs(1);
+/// The wait of the request that follows a new subscription.
+const BRIEF: Duration = Duration::from_millis(1);
 /// The time limit for a storage's response, beyond any wait.
 pub(super) const WITHIN: Duration = Duration::from_secs(5);
 /// The pause before retrying after no storage responded.
@@ -127,16 +129,23 @@ impl Feed {
     }
 
     pub(super) async fn run(self, database: Database, buffers: Arc<Buffers>) {
+        let mut was_cancelled = false;
         loop {
             let Some(Demand { after, ranges, newest }) = self.demand() else {
                 self.0.subscribed.notified().await;
                 continue;
             };
+            // A new subscriber may watch other keys, so it cancels the request. The next one must complete, or a steady
+            // flow of subscribers would keep the others from ever advancing.
+            let is_brief = std::mem::take(&mut was_cancelled);
+            let wait = if is_brief { BRIEF } else { POLL };
             let response = tokio::select! {
                 biased;
-                // The new subscriber may watch other keys.
-                () = self.0.subscribed.notified() => continue,
-                response = database.changes(&ranges, after, POLL, WITHIN) => response,
+                () = self.0.subscribed.notified(), if !is_brief => {
+                    was_cancelled = true;
+                    continue;
+                }
+                response = database.changes(&ranges, after, wait, WITHIN) => response,
             };
             match response {
                 Ok(answer) => {

@@ -1,6 +1,7 @@
 //! Watches of keys and ranges.
 
 mod buffers;
+mod contact;
 mod feed;
 mod key;
 mod permit;
@@ -15,6 +16,8 @@ use plinth_service::Failure;
 use plinth_types::{Key, KeyRange, Value, Version};
 
 use buffers::Buffers;
+pub(crate) use contact::Contact;
+use contact::ContactMonitor;
 use feed::Feed;
 pub(crate) use feed::Fragment;
 pub(crate) use key::KeyWatch;
@@ -32,6 +35,7 @@ pub(super) struct Watches {
     permits: WatchPermits,
     buffers: Arc<Buffers>,
     feed: Feed,
+    contact: ContactMonitor,
 }
 
 impl Watches {
@@ -47,8 +51,14 @@ impl Watches {
             "following ranges of keys",
             feed.clone().run(database.clone(), Arc::clone(&buffers)),
         ));
+        let contact = ContactMonitor::default();
+        drop(scope.spawn("probing for streams", contact.clone().run(database.clone())));
         let permits = WatchPermits::new(gatekeeper, config.watches);
-        Watches { database, deadline: config.deadline, permits, buffers, feed }
+        Watches { database, deadline: config.deadline, permits, buffers, feed, contact }
+    }
+
+    pub(super) fn contact(&self) -> Contact {
+        self.contact.subscribe()
     }
 
     pub(super) fn key(

@@ -1,8 +1,11 @@
-//! Access control, tested through the gateways of a simulated cluster.
+//! The public API, tested through the gateways of a simulated cluster.
 
 #![expect(clippy::expect_used, reason = "a failed expectation fails the test")]
 
 mod harness;
 mod isolation;
+mod leases;
 mod ownership;
 mod shapes;
+mod versionstamps;
+mod watches;

@@ -122,7 +122,15 @@ async fn attempt(
 async fn protected(administrator: &Client, may_write: bool, foreign: &Target) -> Vec<Value> {
     let ranges: &[&str] = match may_write {
         true => &["to=a/", "from=a0"],
-        false => &["prefix=", "prefix=%ff/leases/", "prefix=%ff/idempotency/id/"],
+        // The rows of the lease clock change by themselves.
+        false => &[
+            "prefix=",
+            "prefix=%ff/leases/due/",
+            "prefix=%ff/leases/id/",
+            "prefix=%ff/leases/keys/",
+            "prefix=%ff/leases/of/",
+            "prefix=%ff/idempotency/id/",
+        ],
     };
     let mut state = Vec::new();
     for range in ranges {

@@ -8,8 +8,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use plinth_api::TimeLimit;
+use plinth_client::Database;
 use plinth_runtime::{Random, Scope};
-use plinth_service::{Sender, Transport};
+use plinth_service::{Peers, Sender, Transport};
 use plinth_simulation::{Options, Simulation, When};
 use plinth_test_simulation::{Cluster, Shape, log_if_asked};
 use serde_json::{Value, json};
@@ -47,6 +48,7 @@ pub(crate) struct Client {
     gateways: Vec<String>,
     gateway: usize,
     headers: Vec<(String, String)>,
+    body_time: Duration,
 }
 
 impl Client {
@@ -60,6 +62,11 @@ impl Client {
         client
     }
 
+    /// Returns a client that asks for event streams and reads each for so long.
+    pub(crate) fn listening(&self, body_time: Duration) -> Client {
+        Client { body_time, ..self.with("accept", "text/event-stream") }
+    }
+
     /// Sends a request such as `PUT /v1/keys/a body`.
     pub(crate) async fn send(&self, request: &str) -> Reply {
         let (method, rest) = request.split_once(' ').expect("a method");
@@ -71,7 +78,7 @@ impl Client {
             self.headers.iter().fold(request, |request, (name, value)| request.header(name, value));
         let request = request.body(Bytes::from(body.to_owned())).expect("a request");
         let Ok(mut response) = self.transport.open(request).await else { return Reply::default() };
-        let (mut body, deadline) = (Vec::new(), Instant::now() + BODY_TIME);
+        let (mut body, deadline) = (Vec::new(), Instant::now() + self.body_time);
         while let Ok(Some(Ok(frame))) = timeout_at(deadline, response.frame()).await {
             body.extend(frame.into_data().unwrap_or_default());
         }
@@ -107,7 +114,9 @@ pub(crate) struct Testbed {
     /// Has the cluster secret, like a gateway of an earlier release that forwards a request.
     pub(crate) service: Client,
     random: Arc<dyn Random>,
+    /// One bit for each node that has power.
     powered: Rc<Cell<usize>>,
+    connect: Box<dyn Fn() -> Database>,
 }
 
 impl Testbed {
@@ -117,7 +126,20 @@ impl Testbed {
 
     /// Gives power to the first `nodes` nodes and takes it from the others.
     pub(crate) async fn power(&self, nodes: usize) {
-        self.powered.set(nodes);
+        self.switch((1 << nodes) - 1).await;
+    }
+
+    pub(crate) async fn power_off(&self, node: usize) {
+        self.switch(self.powered.get() & !(1 << node)).await;
+    }
+
+    /// Returns a client that bypasses the gateways.
+    pub(crate) fn database(&self) -> Database {
+        (self.connect)()
+    }
+
+    async fn switch(&self, powered: usize) {
+        self.powered.set(powered);
         // Let the simulation take a step.
         sleep(Duration::from_millis(10)).await;
     }
@@ -158,7 +180,8 @@ pub(crate) fn simulate(
     let service =
         Sender { service: "gateway-99@user".parse().ok(), secrets: cluster.secrets().clone() };
     let (runtime, random) = (world.runtime("user"), world.random("requests"));
-    let powered = Rc::new(Cell::new(nodes.len()));
+    let powered = Rc::new(Cell::new(usize::MAX));
+    let coordinators: Vec<_> = cluster.coordinators().into_iter().map(|(_, at)| at).collect();
     let switch = Rc::clone(&powered);
     sim.client("user", async move {
         let (scope, _guard) = Scope::new();
@@ -167,13 +190,17 @@ pub(crate) fn simulate(
             gateways: gateways.clone(),
             gateway: 0,
             headers: Vec::new(),
+            body_time: BODY_TIME,
         });
         anonymous.until_served().await;
-        Ok(test(&Testbed { anonymous, service, random, powered: switch }).await?)
+        let peers = Peers::new(service.transport.clone());
+        let connect =
+            Box::new(move || Database::new(&runtime, &scope, peers.clone(), coordinators.clone()));
+        Ok(test(&Testbed { anonymous, service, random, powered: switch, connect }).await?)
     });
     while !sim.step().map_err(|error| format!("seed {seed}: {error}"))? {
         for (index, node) in nodes.iter().enumerate() {
-            if index < powered.get() {
+            if powered.get() & (1 << index) != 0 {
                 cluster.power_back(&mut sim, node);
             } else {
                 cluster.power_loss(&mut sim, node, false);

@@ -1,0 +1,255 @@
+//! Runs the leader's scans and removals.
+//!
+//! Removals run in two lanes with separate slots. Bulk writes and the keys of large leases go into the bulk lane, so
+//! they never delay a lock.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
+use plinth_api::storage::RangeAnswer;
+use plinth_types::{Key, KeyRange};
+use tokio::sync::watch;
+
+use super::removal::{self, Leftover};
+use super::rows::Due;
+use super::schedule::{Overdue, Scan, Schedule};
+use super::timeline::Timeline;
+use super::{Shared, WITHIN};
+use crate::attempts::Deadline;
+use crate::{ClientError, Database};
+
+/// Leases removed by one transaction.
+const BATCH: usize = 256;
+/// Concurrent jobs in each lane.
+const SLOTS: usize = 4;
+/// A batch that conflicts or has too many keys is split into this many parts.
+const PARTS: usize = 8;
+/// Immediate retries for one lease that conflicts. Further ones wait for the next tick of the clock.
+const RETRIES: u32 = 3;
+
+#[derive(Clone, Copy)]
+enum Lane {
+    Urgent,
+    Bulk,
+}
+
+enum Work {
+    /// Removes leases.
+    Leases(Vec<Due>),
+    /// Reads a range of `due/` rows that are all due.
+    Rows(KeyRange),
+    /// Removes the keys of an ended lease, from this one on.
+    Keys(Due, Key),
+}
+
+struct Job {
+    work: Work,
+    /// The earliest deadline of its leases. `None` if fewer grants would not speed the job up, so that it is no lag.
+    deadline_ms: Option<u64>,
+    conflicts: u32,
+}
+
+enum Progress {
+    /// Smaller jobs replace the job.
+    Split(Vec<Work>),
+    /// The lease has ended, and its keys from this one on remain.
+    Ended(Due, Key),
+}
+
+enum Event {
+    Scanned(Scan, Result<Vec<RangeAnswer>, ClientError>),
+    Finished(Lane, Job, Result<Progress, ClientError>),
+}
+
+#[derive(Default)]
+struct Queue {
+    waiting: VecDeque<Job>,
+    /// Failed jobs, which are retried at the next tick.
+    postponed: Vec<Job>,
+    running: usize,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scanner {
+    Ready,
+    Running,
+    Failed,
+}
+
+struct Reaper<'a> {
+    database: &'a Database,
+    schedule: Schedule,
+    scanner: Scanner,
+    queues: [Queue; 2],
+    running: FuturesUnordered<BoxFuture<'a, Event>>,
+}
+
+/// Removes due leases whenever this process has a timeline. Each term as leader begins with an empty schedule, which
+/// finds whatever an earlier leader left unfinished.
+pub(super) async fn run(
+    database: Database,
+    shared: Arc<Shared>,
+    mut timelines: watch::Receiver<Option<Timeline>>,
+) {
+    while timelines.wait_for(Option::is_some).await.is_ok() {
+        let mut reaper = Reaper {
+            database: &database,
+            schedule: Schedule::new(),
+            scanner: Scanner::Ready,
+            queues: Default::default(),
+            running: FuturesUnordered::new(),
+        };
+        let mut event = None;
+        loop {
+            match (&*timelines.borrow(), event) {
+                (None, _) => break,
+                (Some(timeline), Some(event)) => reaper.handle(event, timeline),
+                (Some(timeline), None) => {
+                    shared.lag_ms.store(reaper.tick(timeline.now_ms()), Ordering::Relaxed);
+                }
+            }
+            event = tokio::select! {
+                biased;
+                changed = timelines.changed() => match changed {
+                    Ok(()) => None,
+                    Err(_) => return,
+                },
+                Some(event) = reaper.running.next() => Some(event),
+            };
+        }
+    }
+}
+
+impl Reaper<'_> {
+    /// Retries what has failed, and returns the lag.
+    fn tick(&mut self, now_ms: u64) -> u64 {
+        if self.scanner == Scanner::Failed {
+            self.scanner = Scanner::Ready;
+        }
+        for queue in &mut self.queues {
+            queue.waiting.extend(queue.postponed.drain(..));
+        }
+        self.start(now_ms);
+        let waiting = self.queues.iter().flat_map(|queue| &queue.waiting);
+        let oldest =
+            waiting.filter_map(|job| job.deadline_ms).chain(self.schedule.oldest_ms()).min();
+        oldest.map_or(0, |oldest| now_ms.saturating_sub(oldest))
+    }
+
+    fn handle(&mut self, event: Event, timeline: &Timeline) {
+        match event {
+            Event::Scanned(scan, Ok(pages)) => {
+                self.scanner = Scanner::Ready;
+                let Overdue { leases, bulk } = self.schedule.apply(scan, pages, timeline);
+                for batch in leases.chunks(BATCH) {
+                    let work = Work::Leases(batch.iter().map(|(due, _)| *due).collect());
+                    self.enqueue(Lane::Urgent, work, batch.iter().map(|(_, at)| *at).min());
+                }
+                for (rows, deadline_ms) in bulk {
+                    self.enqueue(Lane::Bulk, Work::Rows(rows), Some(deadline_ms));
+                }
+            }
+            Event::Scanned(_, Err(error)) => {
+                tracing::debug!(%error, "cannot scan for due leases");
+                self.scanner = Scanner::Failed;
+            }
+            Event::Finished(lane, job, result) => self.finished(lane, job, result),
+        }
+        self.start(timeline.now_ms());
+    }
+
+    fn enqueue(&mut self, lane: Lane, work: Work, deadline_ms: Option<u64>) {
+        self.queues[lane as usize].waiting.push_back(Job { work, deadline_ms, conflicts: 0 });
+    }
+
+    fn finished(&mut self, lane: Lane, job: Job, result: Result<Progress, ClientError>) {
+        let queue = &mut self.queues[lane as usize];
+        queue.running -= 1;
+        let parts = match (result, &job.work) {
+            (Ok(Progress::Split(parts)), _) => parts,
+            (Ok(Progress::Ended(due, from)), _) => {
+                return self.enqueue(Lane::Bulk, Work::Keys(due, from), None);
+            }
+            // Isolate the leases whose keys are being written, so that the others can go.
+            (Err(ClientError::Conflict), Work::Leases(leases)) if leases.len() > 1 => {
+                split(leases, leases.len())
+            }
+            (Err(ClientError::Conflict), _) => {
+                let job = Job { deadline_ms: None, conflicts: job.conflicts + 1, ..job };
+                if job.conflicts.is_multiple_of(RETRIES + 1) {
+                    return queue.postponed.push(job);
+                }
+                return queue.waiting.push_back(job);
+            }
+            (Err(error), _) => {
+                tracing::debug!(%error, "cannot remove due leases");
+                return queue.postponed.push(job);
+            }
+        };
+        for work in parts.into_iter().rev() {
+            queue.waiting.push_front(Job { work, deadline_ms: job.deadline_ms, conflicts: 0 });
+        }
+    }
+
+    fn start(&mut self, now_ms: u64) {
+        let database = self.database;
+        for lane in [Lane::Urgent, Lane::Bulk] {
+            let queue = &mut self.queues[lane as usize];
+            while queue.running < SLOTS
+                && let Some(job) = queue.waiting.pop_front()
+            {
+                queue.running += 1;
+                let finished = async move {
+                    let result = perform(database, &job.work).await;
+                    Event::Finished(lane, job, result)
+                };
+                self.running.push(finished.boxed());
+            }
+        }
+        // Scanning only on demand bounds the queue, and lets a short lease overtake a backlog of longer ones.
+        if self.scanner == Scanner::Ready
+            && self.queues[Lane::Urgent as usize].waiting.is_empty()
+            && let Some(scan) = self.schedule.plan(now_ms)
+        {
+            self.scanner = Scanner::Running;
+            let scanned = async move {
+                let deadline = Deadline::after(WITHIN);
+                let pages = match database.read_version_by(deadline).await {
+                    Ok(version) => database.ranges_at(version, scan.reads.clone(), deadline).await,
+                    Err(error) => Err(error),
+                };
+                Event::Scanned(scan, pages)
+            };
+            self.running.push(scanned.boxed());
+        }
+    }
+}
+
+/// Splits leases from a batch of `size` into smaller batches.
+fn split(leases: &[Due], size: usize) -> Vec<Work> {
+    leases.chunks(size.div_ceil(PARTS)).map(|part| Work::Leases(part.to_vec())).collect()
+}
+
+async fn perform(database: &Database, work: &Work) -> Result<Progress, ClientError> {
+    let deadline = Deadline::after(WITHIN);
+    let (leases, from) = match work {
+        Work::Leases(leases) => (leases.as_slice(), Key::default()),
+        Work::Keys(due, from) => (std::slice::from_ref(due), from.clone()),
+        Work::Rows(range) => {
+            let version = database.read_version_by(deadline).await?;
+            let chunk = database.chunk_at(version, range, SLOTS * BATCH, false, deadline).await?;
+            let leases: Vec<Due> =
+                chunk.items.iter().filter_map(|row| Due::from_key(&row.key)).collect();
+            let batches = leases.chunks(BATCH).map(|batch| Work::Leases(batch.to_vec()));
+            return Ok(Progress::Split(batches.chain(chunk.rest.map(Work::Rows)).collect()));
+        }
+    };
+    Ok(match removal::expire(database, leases, from, deadline).await? {
+        Leftover::Leases(rest) => Progress::Split(split(&rest, leases.len())),
+        Leftover::Keys(due, from) => Progress::Ended(due, from),
+    })
+}

@@ -1,0 +1,215 @@
+//! Transactions that end leases and remove their keys.
+//!
+//! A lease of up to [`KEYS`] keys ends atomically with all of them. A larger one ends with its first transaction, and
+//! its `due/` row remains until further transactions have removed the rest.
+
+use std::time::Duration;
+
+use plinth_api::commit_proxy::{StampPart, StampPlace};
+use plinth_api::leases::{LeaseId, Ttl};
+use plinth_api::storage::{RangeAnswer, RangeRead};
+use plinth_api::{ErrorCode, Problem};
+use plinth_types::{Key, KeyRange, Mutation, Value, Version, Versionstamp};
+use tokio::time::sleep;
+
+use super::rows::{self, Due, Lease};
+use crate::attempts::Deadline;
+use crate::commit::Commit;
+use crate::{ClientError, Database};
+
+/// Keys removed by one transaction.
+const KEYS: usize = 1_024;
+/// Bytes of those keys, approximately. Each key occurs several times in the transaction.
+const KEY_BYTES: usize = 1 << 20;
+/// The longest pause before a revocation retries after a conflict.
+const RETRY: Duration = Duration::from_millis(10);
+/// The same once the lease has ended. The conflict then usually means that the leader is removing the same keys.
+const YIELD: Duration = Duration::from_millis(200);
+
+/// The work that a transaction has left.
+pub(super) enum Leftover {
+    /// Leases that did not fit and are unchanged.
+    Leases(Vec<Due>),
+    /// The transaction's only lease has ended, and its keys from this one on remain.
+    Keys(Due, Key),
+}
+
+/// A transaction under construction.
+struct Removal<'a> {
+    database: &'a Database,
+    deadline: Deadline,
+    version: Version,
+    /// The keys that are considered.
+    range: KeyRange,
+    commit: Commit,
+    /// Keys whose listing is removed. Each key itself is removed only if it still has that lease.
+    listed: Vec<(LeaseId, Key)>,
+    bytes: usize,
+}
+
+impl<'a> Removal<'a> {
+    /// Reads each lease's record and its share of listed keys, from `from` on.
+    async fn begin(
+        database: &'a Database,
+        ids: &[LeaseId],
+        from: Key,
+        deadline: Deadline,
+    ) -> Result<(Removal<'a>, Vec<(Option<Lease>, RangeAnswer)>), ClientError> {
+        let version = database.read_version_by(deadline).await?;
+        let range = KeyRange { from, to: None };
+        let limit = KEYS.div_ceil(ids.len().max(1)) as u32;
+        let read =
+            |id: &LeaseId| RangeRead { range: rows::listing(*id, &range), limit, reverse: false };
+        let records: Vec<Key> = ids.iter().copied().map(rows::record_key).collect();
+        let (records, pages) = futures::try_join!(
+            database.get_many_at(version, &records, deadline),
+            database.ranges_at(version, ids.iter().map(read).collect(), deadline),
+        )?;
+        let leases = records.iter().map(|record| record.as_ref().and_then(Lease::from_value));
+        let commit = Commit { read_version: Some(version), ..Commit::default() };
+        let removal =
+            Removal { database, deadline, version, range, commit, listed: Vec::new(), bytes: 0 };
+        Ok((removal, leases.zip(pages).collect()))
+    }
+
+    fn clear(&mut self, key: Key) {
+        self.commit.mutations.push(Mutation::Clear { key });
+    }
+
+    /// Ends a lease and takes as many of its listed keys as fit. Returns the key to continue from, if any remain.
+    fn end(&mut self, id: LeaseId, page: &RangeAnswer) -> Option<Key> {
+        // Conflict with a renewal, and with a write that attaches another key. Later ones find no record and fail.
+        self.commit.reads.push(KeyRange::single(&rows::record_key(id)));
+        self.commit.reads.push(rows::listing(id, &self.range));
+        self.clear(rows::record_key(id));
+        for row in &page.items {
+            let key = rows::listed_key(&row.key);
+            if self.bytes > KEY_BYTES {
+                return Some(key);
+            }
+            self.bytes += row.key.0.len();
+            self.clear(row.key.clone());
+            self.listed.push((id, key));
+        }
+        page.items.last().filter(|_| page.more).map(|row| rows::listed_key(&row.key).successor())
+    }
+
+    /// Removes the listed keys that still have their lease, and commits.
+    async fn commit(mut self) -> Result<Versionstamp, ClientError> {
+        let of: Vec<Key> = self.listed.iter().map(|(_, key)| key.lease_row()).collect();
+        let leases = self.database.get_many_at(self.version, &of, self.deadline).await?;
+        for ((id, key), lease) in std::mem::take(&mut self.listed).into_iter().zip(leases) {
+            if rows::is_attached(lease.as_ref(), id) {
+                // A concurrent write detaches the key, and must not be lost.
+                self.commit.reads.push(KeyRange::single(&key));
+                self.clear(key);
+            }
+        }
+        Ok(self.database.commit_once(self.commit, self.deadline).await?.versionstamp())
+    }
+}
+
+/// Ends due leases in one transaction, skipping those that were renewed. Keys before `from` must be gone already.
+pub(super) async fn expire(
+    database: &Database,
+    leases: &[Due],
+    from: Key,
+    deadline: Deadline,
+) -> Result<Leftover, ClientError> {
+    let ids: Vec<LeaseId> = leases.iter().map(|due| due.id).collect();
+    let (mut removal, states) = Removal::begin(database, &ids, from, deadline).await?;
+    // Repeating the transaction is harmless, so it needs no marker.
+    removal.commit.is_marked = true;
+    let (mut unchanged, mut unfinished) = (Vec::new(), None);
+    for (due, (record, page)) in leases.iter().zip(states) {
+        let bytes: usize = page.items.iter().map(|row| row.key.0.len()).sum();
+        if record.is_some_and(|lease| lease != due.lease) {
+            // The lease was renewed, or its id was granted again, which leaves the earlier row behind.
+            removal.clear(due.key());
+        } else if leases.len() > 1 && (page.more || removal.bytes + bytes > KEY_BYTES) {
+            unchanged.push(*due);
+        } else if let Some(next) = removal.end(due.id, &page) {
+            unfinished = Some(Leftover::Keys(*due, next));
+        } else {
+            removal.clear(due.key());
+        }
+    }
+    if !removal.commit.mutations.is_empty() {
+        removal.commit().await?;
+    }
+    Ok(unfinished.unwrap_or(Leftover::Leases(unchanged)))
+}
+
+/// Ends a lease in one transaction. Returns `None` if neither the lease nor any of its keys exists.
+async fn revoke(
+    database: &Database,
+    id: LeaseId,
+    deadline: Deadline,
+) -> Result<Option<Leftover>, ClientError> {
+    let (mut removal, mut states) =
+        Removal::begin(database, &[id], Key::default(), deadline).await?;
+    let exists =
+        |(record, page): &(Option<Lease>, RangeAnswer)| record.is_some() || !page.items.is_empty();
+    let Some((record, page)) = states.pop().filter(exists) else { return Ok(None) };
+    let mut due = Due { id, lease: Lease { ttl: Ttl::SHORTEST, renewed: Versionstamp::default() } };
+    // A lease that has ended already has its `due/` row. Another would only start a competing removal.
+    let Some(lease) = record else { return Ok(Some(Leftover::Keys(due, Key::default()))) };
+    removal.clear(Due { id, lease }.key());
+    let Some(next) = removal.end(id, &page) else {
+        removal.commit().await?;
+        return Ok(Some(Leftover::Leases(Vec::new())));
+    };
+    // Make the remaining keys due in a second, so that they are removed even if this process stops.
+    let Commit { mutations, stamps, .. } = &mut removal.commit;
+    let (mutation, offset) = (mutations.len() as u32, Due::STAMP_OFFSET as u32);
+    stamps.push(StampPlace { mutation, part: StampPart::Key, offset });
+    mutations.push(Mutation::Set { key: due.key(), value: Value::default() });
+    mutations.push(rows::lower_least_ttl(Ttl::SHORTEST));
+    due.lease.renewed = removal.commit().await?;
+    Ok(Some(Leftover::Keys(due, next)))
+}
+
+impl Database {
+    /// Ends a lease before its time, and returns once its keys are removed. Returns false if the lease and its keys
+    /// were gone already.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`] with `deadline_exceeded` if the lease has ended but some keys remain after `within`.
+    /// The gateways then remove them, and another call waits for that. Otherwise as [`Database::run`].
+    pub async fn revoke_lease(&self, id: LeaseId, within: Duration) -> Result<bool, ClientError> {
+        let deadline = Deadline::after(within);
+        let mut leftover = loop {
+            match revoke(self, id, deadline).await {
+                Ok(Some(leftover)) => break leftover,
+                Ok(None) => return Ok(false),
+                Err(error) => self.pause_to_retry(error, RETRY, deadline).await?,
+            }
+        };
+        while let Leftover::Keys(due, from) = &leftover {
+            match expire(self, &[*due], from.clone(), deadline).await {
+                Ok(rest) => leftover = rest,
+                Err(error) => self.pause_to_retry(error, YIELD, deadline).await.map_err(|_| {
+                    let detail = format!(
+                        "lease {id} has ended, and its keys are still being removed: repeat the request to wait for them"
+                    );
+                    ClientError::Refused(Box::new(Problem::new(ErrorCode::DeadlineExceeded, detail)))
+                })?,
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns the error unless another attempt may succeed before the deadline.
+    async fn pause_to_retry(
+        &self,
+        error: ClientError,
+        pause: Duration,
+        deadline: Deadline,
+    ) -> Result<(), ClientError> {
+        if !error.is_retryable() || deadline.left() <= pause {
+            return Err(error);
+        }
+        sleep(pause / 2 + self.jitter(pause / 2)).await;
+        Ok(())
+    }
+}

@@ -1,0 +1,224 @@
+//! The rows below `\xff/leases/`.
+//!
+//! | key | value |
+//! |---|---|
+//! | `id/` id | the lease's record: the versionstamp of its grant or last renewal, then its TTL |
+//! | `due/` TTL, that versionstamp, id | empty; leases with one TTL are sorted in the order in which they expire |
+//! | `keys/` id, key | empty; every key that was written with the lease |
+//! | `of/` key | the id of the key's current lease; storages drop the row when the key is set or cleared |
+//! | `least_ttl` | a lower bound on all TTLs, little-endian; absent if there are no leases |
+//! | `clock` | a [`ClockRecord`] |
+//! | `clock/` version | the time of a [`Mark`] |
+//!
+//! Numbers are eight bytes and big-endian, TTLs are in seconds, and times are in milliseconds. A lease has ended once
+//! its record is gone. A `due/` row remains until the last of its keys is removed, so that any process can finish.
+//!
+//! Format levels 5 to 7 define the first four kinds. Their gateways ignore the others and expire leases on their own.
+
+use plinth_api::leases::{LeaseId, Ttl};
+use plinth_types::{AtomicOp, Key, KeyRange, LEASE_KEYS, Mutation, Value, Version, Versionstamp};
+
+use super::timeline::Mark;
+
+const IDS: &[u8] = b"id/";
+const DUES: &[u8] = b"due/";
+const KEYS: &[u8] = b"keys/";
+const MARKS: &[u8] = b"clock/";
+const ID_BYTES: usize = 16;
+
+/// A lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Lease {
+    /// How long the lease lasts after its grant or last renewal.
+    pub ttl: Ttl,
+    /// The commit that granted or last renewed it.
+    pub renewed: Versionstamp,
+}
+
+impl Lease {
+    /// Returns the ranges that hold the records and key lists of all leases whose id begins with `prefix`.
+    #[must_use]
+    pub fn rows_of(prefix: &[u8]) -> [KeyRange; 2] {
+        [IDS, KEYS].map(|kind| KeyRange::of_prefix(&below(kind, &[prefix])))
+    }
+
+    pub(crate) fn to_value(self) -> Value {
+        [&self.renewed.to_bytes()[..], &self.ttl.seconds().to_be_bytes()].concat().into()
+    }
+
+    pub(crate) fn from_value(value: &Value) -> Option<Lease> {
+        let renewed = Versionstamp::from_prefix(value.as_bytes())?;
+        let ttl = number(value.as_bytes().get(Versionstamp::LENGTH..)?)?;
+        Some(Lease { ttl: Ttl::new(ttl)?, renewed })
+    }
+}
+
+/// A row below `due/`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Due {
+    pub(crate) id: LeaseId,
+    pub(crate) lease: Lease,
+}
+
+impl Due {
+    /// The position of the versionstamp in the key.
+    pub(crate) const STAMP_OFFSET: usize = LEASE_KEYS.len() + DUES.len() + 8;
+
+    pub(crate) fn key(&self) -> Key {
+        let Lease { ttl, renewed } = self.lease;
+        below(DUES, &[&ttl.seconds().to_be_bytes(), &renewed.to_bytes(), &self.id.0.to_be_bytes()])
+    }
+
+    pub(super) fn from_key(key: &Key) -> Option<Due> {
+        let rest = key.as_bytes().strip_prefix(LEASE_KEYS)?.strip_prefix(DUES)?;
+        let (ttl, rest) = rest.split_first_chunk()?;
+        let renewed = Versionstamp::from_prefix(rest)?;
+        let id = <[u8; ID_BYTES]>::try_from(rest.get(Versionstamp::LENGTH..)?).ok()?;
+        let lease = Lease { ttl: Ttl::new(u64::from_be_bytes(*ttl))?, renewed };
+        Some(Due { id: LeaseId(u128::from_be_bytes(id)), lease })
+    }
+
+    /// Returns the key that precedes all rows with a TTL of at least `seconds`.
+    pub(super) fn start(seconds: u64) -> Key {
+        below(DUES, &[&seconds.to_be_bytes()])
+    }
+
+    /// Returns the key that follows all rows with this TTL and versionstamp.
+    pub(super) fn end_of_commit(lease: Lease) -> Key {
+        Due { id: LeaseId(u128::MAX), lease }.key().successor()
+    }
+}
+
+/// The stored state of the lease clock.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct ClockRecord {
+    /// A random number that identifies the process that advances the clock.
+    pub(super) leader: u64,
+    pub(super) time_ms: u64,
+    /// How long the oldest due lease had waited.
+    pub(super) lag_ms: u64,
+}
+
+impl ClockRecord {
+    pub(super) fn key() -> Key {
+        below(b"clock", &[])
+    }
+
+    pub(super) fn to_value(self) -> Value {
+        [self.leader, self.time_ms, self.lag_ms].map(u64::to_be_bytes).concat().into()
+    }
+
+    /// Ignores trailing bytes, which a later release may add.
+    pub(super) fn from_value(value: &Value) -> Option<ClockRecord> {
+        let mut numbers = value.as_bytes().chunks(8).map(number);
+        let mut next = || numbers.next().flatten();
+        Some(ClockRecord { leader: next()?, time_ms: next()?, lag_ms: next()? })
+    }
+}
+
+impl Mark {
+    pub(super) fn rows() -> KeyRange {
+        KeyRange::of_prefix(&below(MARKS, &[]))
+    }
+
+    pub(super) fn key(self) -> Key {
+        below(MARKS, &[&self.version.0.to_be_bytes()])
+    }
+
+    pub(super) fn to_value(self) -> Value {
+        Value::from(&self.time_ms.to_be_bytes()[..])
+    }
+
+    pub(super) fn from_row(key: &Key, value: &Value) -> Option<Mark> {
+        let version = number(key.as_bytes().strip_prefix(LEASE_KEYS)?.strip_prefix(MARKS)?)?;
+        Some(Mark { version: Version(version), time_ms: number(value.as_bytes())? })
+    }
+}
+
+pub(super) fn least_ttl_key() -> Key {
+    below(b"least_ttl", &[])
+}
+
+pub(super) fn least_ttl_value(ttl: Ttl) -> Value {
+    Value::from(&ttl.seconds().to_le_bytes()[..])
+}
+
+pub(super) fn least_ttl(value: &Value) -> Option<Ttl> {
+    Ttl::new(u64::from_le_bytes(value.as_bytes().try_into().ok()?))
+}
+
+/// Returns the mutation that must accompany a new `due/` row, so that the clock runs and is saved often enough.
+pub(crate) fn lower_least_ttl(ttl: Ttl) -> Mutation {
+    Mutation::Atomic { key: least_ttl_key(), op: AtomicOp::Min, operand: least_ttl_value(ttl) }
+}
+
+pub(crate) fn record_key(id: LeaseId) -> Key {
+    below(IDS, &[&id.0.to_be_bytes()])
+}
+
+/// Returns the row that lists `key` under a lease.
+pub(crate) fn listing_key(id: LeaseId, key: &Key) -> Key {
+    below(KEYS, &[&id.0.to_be_bytes(), key.as_bytes()])
+}
+
+/// Returns the rows that list a range of keys under a lease.
+pub(crate) fn listing(id: LeaseId, keys: &KeyRange) -> KeyRange {
+    let end = keys.to.clone().unwrap_or(Key::from_static(b"\xff"));
+    KeyRange::new(listing_key(id, &keys.from), listing_key(id, &end))
+}
+
+/// The inverse of [`listing_key`].
+pub(crate) fn listed_key(row: &Key) -> Key {
+    Key(row.0.slice(LEASE_KEYS.len() + KEYS.len() + ID_BYTES..))
+}
+
+/// Returns true if the value of an `of/` row names this lease.
+pub(crate) fn is_attached(row: Option<&Value>, id: LeaseId) -> bool {
+    row.is_some_and(|value| value.0 == id.0.to_be_bytes()[..])
+}
+
+fn below(kind: &[u8], parts: &[&[u8]]) -> Key {
+    Key::from([&[LEASE_KEYS, kind][..], parts].concat().concat())
+}
+
+fn number(bytes: &[u8]) -> Option<u64> {
+    bytes.try_into().ok().map(u64::from_be_bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use plinth_types::LEASED_KEYS;
+
+    use super::*;
+
+    const ID: &[u8] = b"\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x09";
+    const TTL: &[u8] = b"\0\0\0\0\0\0\0\x1e";
+    const STAMP: &[u8] = b"\0\0\0\0\0\0\x01\x02\0\x07";
+
+    #[test]
+    fn leases_have_the_rows_of_format_level_5() {
+        let renewed = Versionstamp { version: Version(0x102), index: 7 };
+        let due = Due { id: LeaseId(9), lease: Lease { ttl: Ttl::new(30).unwrap(), renewed } };
+        assert_eq!(due.key().as_bytes(), [b"\xff/leases/due/", TTL, STAMP, ID].concat());
+        assert!(due.key().as_bytes()[Due::STAMP_OFFSET..].starts_with(STAMP));
+        assert_eq!(Due::from_key(&due.key()), Some(due));
+        assert_eq!(record_key(due.id).as_bytes(), [b"\xff/leases/id/", ID].concat());
+        assert_eq!(due.lease.to_value().as_bytes(), [STAMP, TTL].concat());
+        assert_eq!(Lease::from_value(&due.lease.to_value()), Some(due.lease));
+        let row = listing_key(due.id, &"k".into());
+        assert_eq!(row.as_bytes(), [b"\xff/leases/keys/", ID, b"k"].concat());
+        assert_eq!(listed_key(&row), "k".into());
+    }
+
+    /// A storage that finds a row from `of/` on assumes that keys have leases, and does extra work for each write.
+    #[test]
+    fn the_rows_of_the_clock_precede_the_leases_of_keys() {
+        let mark = Mark { version: Version(u64::MAX), time_ms: 5 };
+        for key in [ClockRecord::key(), least_ttl_key(), mark.key()] {
+            assert!(key.as_bytes() < LEASED_KEYS, "{key}");
+        }
+        assert_eq!(Mark::from_row(&mark.key(), &mark.to_value()), Some(mark));
+        let record = ClockRecord { leader: 1, time_ms: 2, lag_ms: 3 };
+        assert_eq!(ClockRecord::from_value(&record.to_value()), Some(record));
+    }
+}
