@@ -183,7 +183,7 @@ impl Gateway {
         self.request(Method::POST, path, body).await
     }
 
-    async fn request(
+    pub(crate) async fn request(
         &self,
         method: Method,
         path: &str,

@@ -143,6 +143,8 @@ controls! {
     a_storage_that_does_not_wake_watches: "storage.forget_watches" within 1..=16 by ["watches"];
     a_storage_that_tells_watches_what_is_not_committed:
         "storage.watch_uncommitted" within 1..=16 by ["watches"];
+    a_lease_clock_that_runs_fast: "leases.fast_clock" within 4..=24 by ["leases"];
+    a_lease_clock_that_runs_slow: "leases.slow_clock" within 4..=24 by ["leases"];
     a_client_whose_selectors_miss_by_one: "client.selector_off_by_one" within 3..=18 by ["selectors"];
     a_coordinator_whose_votes_are_not_persisted:
         "coordinator.vote_not_persisted" among "kill", "kill several", "power loss", "blackout" within 3..=18

@@ -4,6 +4,7 @@
 mod check;
 mod config;
 mod counters;
+mod leases;
 mod members;
 mod nodes;
 mod parameters;
@@ -45,6 +46,8 @@ pub struct Workloads {
     singles: Vec<&'static str>,
     transactions: Vec<&'static str>,
     other: Option<&'static str>,
+    /// Whether keys are written with leases.
+    leases: bool,
     /// Whether parameters are changed.
     changes: bool,
     /// Whether nodes are drained and removed.
@@ -53,6 +56,8 @@ pub struct Workloads {
     joins: bool,
 }
 
+/// The workload of keys that expire.
+const LEASES: &str = "leases";
 /// The workload that changes parameters.
 const PARAMETERS: &str = "parameters";
 /// The workload that drains and removes nodes.
@@ -78,7 +83,8 @@ impl Workloads {
         let singles = some(random, SINGLES.to_vec(), SINGLE);
         let changes = random.next_u64().is_multiple_of(CHANGING);
         let other = OTHERS.get(other).copied();
-        Workloads { singles, transactions, other, changes, drains: false, joins: false }
+        let leases = random.next_u64().is_multiple_of(3);
+        Workloads { singles, transactions, other, leases, changes, drains: false, joins: false }
     }
 
     /// The same, with or without changes of parameters.
@@ -110,7 +116,7 @@ impl Workloads {
         let changes = self.changes.then_some(PARAMETERS);
         let both = self.singles.iter().chain(&self.transactions).chain(&self.other).copied();
         let orders = [self.drains.then_some(DRAINING), self.joins.then_some(MEMBERS)];
-        both.chain(changes).chain(orders.into_iter().flatten())
+        both.chain(self.leases.then_some(LEASES)).chain(changes).chain(orders.into_iter().flatten())
     }
 
     /// Everything that users do. Each task ends by itself once they no longer work.
@@ -142,6 +148,10 @@ impl Workloads {
             if let Some(workload) = histories::by_name(name) {
                 tasks.extend((workload.start)(user.clone()).into_iter().map(|task| (*name, task)));
             }
+        }
+        if self.leases {
+            let users = (0..leases::USERS).map(|user| leases::run(scene.clone(), user));
+            tasks.extend(users.map(|task| (LEASES, task.boxed())));
         }
         if self.changes {
             tasks.push((PARAMETERS, parameters::run(scene.clone()).boxed()));
