@@ -68,6 +68,9 @@ def test_a_counter_is_added_to(db: Any) -> None:
     db.add("visits", 5)
     db.add("visits", -7)
     assert db.get_int("visits") == -2
+    db.put("visits", "50")
+    with pytest.raises(ValueError, match="a counter has 8"):
+        db.get_int("visits")
 
 
 def test_a_named_write_takes_effect_once(db: Any) -> None:

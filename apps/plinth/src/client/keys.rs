@@ -12,8 +12,8 @@ use std::process::ExitCode;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use plinth_api::ErrorCode;
 use plinth_api::gateway::{
-    Change, Checking, Clearing, DeletePreview, Item, KeyAnswer, Operand, Operating, Page,
-    RangeClearing, ReadResult, Reading, Setting, TransactionAnswer, TransactionRequest,
+    Change, Checking, Clearing, Comparison, DeletePreview, Item, KeyAnswer, Operand, Operating,
+    Page, RangeClearing, ReadResult, Reading, Setting, TransactionAnswer, TransactionRequest,
 };
 use plinth_runtime::Runtime;
 use plinth_service::decode_text;
@@ -198,7 +198,7 @@ pub(crate) fn get(args: &GetArgs) -> Result<(), Stop> {
     let mut output = Output::new(&args.common);
     match (args.number, args.common.ask.json) {
         (true, json) => {
-            let number = number(read.value.as_bytes()).ok_or_else(|| {
+            let number = read.value.as_counter().ok_or_else(|| {
                 let length = read.value.as_bytes().len();
                 let shown = escape(key.as_bytes());
                 Refused::new(FAILURE, format!("{shown} has {length} bytes, and a counter has 8"))
@@ -215,7 +215,7 @@ fn print_number(
     output: &mut Output<'_>,
     as_json: bool,
     key: &Key,
-    number: u64,
+    number: i64,
     version: Version,
 ) -> io::Result<()> {
     if as_json {
@@ -224,22 +224,26 @@ fn print_number(
     writeln!(output.to, "{number}")
 }
 
-/// The number that a counter's value stands for.
-fn number(value: &[u8]) -> Option<u64> {
-    Some(u64::from_le_bytes(value.try_into().ok()?))
-}
-
 /// Adds to a counter and prints the sum.
 pub(crate) fn add(args: &AddArgs) -> Result<(), Stop> {
     let key = Key::from(bytes_of(&args.key, &args.common)?);
     let operand = Operand::Number(args.number);
     let added = operand.clone().into_value();
+    // Every counter passes this check, and no other value does.
+    let (op, value) = (Some(Comparison::AtLeast), Some(Operand::Number(i64::MIN)));
     let transaction = TransactionRequest {
+        checks: vec![Checking { key: key.clone(), op, value, mod_version: None, absent: None }],
         reads: vec![Reading { key: Some(key.clone()), ..Reading::default() }],
         mutations: vec![Change::Add(Operating { key: key.clone(), operand })],
         ..TransactionRequest::default()
     };
-    let answer = commit(&args.common.ask, transaction)?;
+    let answer = commit(&args.common.ask, transaction).map_err(|refused| {
+        if !refused.is(ErrorCode::CheckFailed) {
+            return refused;
+        }
+        let shown = escape(key.as_bytes());
+        Refused::new(FAILURE, format!("{shown} is not a counter of 8 bytes: delete it first"))
+    })?;
     let Some(ReadResult::Key { value, .. }) = answer.reads.first() else {
         return Err(
             Refused::new(FAILURE, "the answer does not say what was there".to_owned()).into()
@@ -247,7 +251,7 @@ pub(crate) fn add(args: &AddArgs) -> Result<(), Stop> {
     };
     // As the gateway has added them.
     let sum = AtomicOp::Add.apply(value.as_ref(), &added);
-    let sum = sum.and_then(|sum| number(sum.as_bytes())).unwrap_or_default();
+    let sum = sum.and_then(|sum| sum.as_counter()).unwrap_or_default();
     let mut output = Output::new(&args.common);
     print_number(&mut output, args.common.ask.json, &key, sum, answer.version)?;
     output.finish()
@@ -402,12 +406,6 @@ mod tests {
         assert_eq!(end(b"a\xff\xff"), b"b");
         assert_eq!(end(b""), b"\xff");
         assert_eq!(end(b"\xff"), b"\xff\xff\xff\xff");
-    }
-
-    #[test]
-    fn a_counter_has_eight_bytes() {
-        assert_eq!(number(&[1, 2, 0, 0, 0, 0, 0, 0]), Some(513));
-        assert_eq!(number(b"12"), None);
     }
 
     #[test]

@@ -75,5 +75,7 @@ def range_query(start: bytes, end: bytes) -> str:
 
 
 def to_int(value: bytes | None) -> int:
-    """Decodes a counter: a signed little-endian number, or 0 if the key is absent."""
+    """Decodes a counter: a signed little-endian number of eight bytes, or 0 if the key is absent."""
+    if value is not None and len(value) != 8:
+        raise ValueError(f"the value has {len(value)} bytes, and a counter has 8")
     return int.from_bytes(value or b"", "little", signed=True)

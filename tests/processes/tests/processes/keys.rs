@@ -120,6 +120,9 @@ fn a_long_list_comes_whole() -> Outcome {
 fn counters_and_transactions() -> Outcome {
     let directory = tempfile::tempdir()?;
     let cluster = Cluster::start_with(directory.path(), &["--no-jaeger"])?;
+    ensure!(printed(&cluster, &["add", "debt", "-5"])? == "-5\n");
+    printed(&cluster, &["put", "text", "10"])?;
+    fails(&cluster, &["add", "text", "1"], 1, "text is not a counter")?;
     ensure!(printed(&cluster, &["add", "hits", "5"])? == "5\n");
     ensure!(printed(&cluster, &["add", "hits", "-2"])? == "3\n");
     ensure!(printed(&cluster, &["get", "hits", "--number"])? == "3\n");

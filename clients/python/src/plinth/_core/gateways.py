@@ -74,10 +74,14 @@ class Gateways:
             untrusted.add(gateway)
             kind = CertificateError if len(untrusted) == len(self.urls) else UnavailableError
             error = kind(error.code, f"{self.urls[gateway]}: {error.detail}")
-        # Another thread may have failed over already.
-        if isinstance(error, UnavailableError) and self.current == gateway:
-            self.current = (gateway + 1) % len(self.urls)
+        if isinstance(error, UnavailableError):
+            self.fail_over(gateway)
         return error
+
+    def fail_over(self, gateway: int) -> None:
+        """Moves on from a gateway, unless another thread has done so already."""
+        if self.current == gateway:
+            self.current = (gateway + 1) % len(self.urls)
 
     async def request(
         self,

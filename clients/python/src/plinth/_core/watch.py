@@ -19,6 +19,8 @@ T = TypeVar("T")
 
 # A healthy stream sends something every 10 s.
 SILENCE_SECONDS: Final = 25.0
+# The pause before trying the next gateway, all of which may have lost the cluster.
+FAIL_OVER_SECONDS: Final = 0.5
 
 
 class _Connection:
@@ -129,6 +131,12 @@ class Watcher(ABC, Generic[T]):
                 if "code" in event:
                     raise AbortedError(event["code"], event["detail"])
                 self._receive(event)
+                if "unavailable" in event and len(self._gateways.urls) > 1:
+                    # This gateway has lost the cluster, and another one may not have.
+                    self._gateways.fail_over(connection.gateway)
+                    await self._disconnect()
+                    await self._gateways.io.sleep(min(FAIL_OVER_SECONDS, self._remaining()))
+                    break
             return
         await self._disconnect()
         if not self._closed and self._remaining() > 0:
