@@ -5,6 +5,7 @@
 mod callers;
 mod documents;
 mod generated;
+mod link_bytes;
 mod linked;
 mod refusals;
 mod release;

@@ -1,0 +1,137 @@
+//! Golden bytes of every message that travels on links.
+//!
+//! Postcard identifies fields and variants by position, which the schemas in `linked.rs` do not show. Each sample here
+//! gives its fields by name and with distinct values, so that any reordering changes the bytes.
+
+use std::fmt::Write as _;
+
+use plinth_api::{Endpoint, LINK_LEVEL, commit_proxy, log, resolver, sequencer, storage};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+/// One line of hexadecimal digits for each sample.
+#[derive(Default)]
+struct Table(String);
+
+impl Table {
+    fn add<Req, Resp>(
+        &mut self,
+        endpoint: &Endpoint<Req, Resp>,
+        requests: &[Value],
+        response: Value,
+    ) where
+        Req: Serialize + DeserializeOwned,
+        Resp: Serialize + DeserializeOwned,
+    {
+        let route = format!("{} {}", endpoint.method, endpoint.path);
+        for request in requests {
+            self.line::<Req>(&format!("{route} request"), request);
+        }
+        self.line::<Resp>(&format!("{route} response"), &response);
+    }
+
+    fn line<T: Serialize + DeserializeOwned>(&mut self, name: &str, sample: &Value) {
+        let message: T = serde_json::from_value(sample.clone()).expect(name);
+        let bytes = postcard::to_allocvec(&message).expect(name);
+        let decoded: T = postcard::from_bytes(&bytes).expect(name);
+        assert_eq!(json!(decoded), *sample, "{name}: the sample must give every field");
+        let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        writeln!(self.0, "{name}: {hex}").expect("a string");
+    }
+}
+
+fn range(from: &str, to: &str) -> Value {
+    json!({"from": from, "to": to})
+}
+
+fn mutations() -> Vec<Value> {
+    let ops = ["add", "min", "max", "and", "or", "xor", "append_if_fits", "compare_and_clear"];
+    assert_eq!(ops.len(), plinth_types::AtomicOp::ALL.len());
+    let mut all = vec![
+        json!({"set": {"key": "k", "value": "v"}}),
+        json!({"clear": {"key": "c"}}),
+        json!({"clear_range": range("e", "f")}),
+    ];
+    all.extend(ops.map(|op| json!({"atomic": {"key": "n", "op": op, "operand": "o"}})));
+    all
+}
+
+fn add_commit_path(table: &mut Table) {
+    // Three flags need two samples to be told apart.
+    let commits = [(true, false), (false, true)].map(|(system, begins)| {
+        json!({
+            "epoch": 1, "read_version": "2", "reads": [range("a", "b")], "writes": [{"from": "d", "to": null}],
+            "mutations": mutations(),
+            "stamps": [{"mutation": 3, "part": "key", "offset": 4}, {"mutation": 5, "part": "value", "offset": 6}],
+            "system": system, "begins": begins, "has_attempt": false,
+        })
+    });
+    table.add(&commit_proxy::COMMIT, &commits, json!({"version": "1", "index": 2}));
+    table.add(
+        &commit_proxy::READ_VERSION,
+        &[json!({"epoch": 1, "count": 2})],
+        json!({"version": "1", "granted": 2}),
+    );
+    table.add(
+        &sequencer::COMMIT_VERSION,
+        &[json!({"epoch": 1, "proxy": "0000000000000002", "request": 3, "reserve": 4})],
+        json!({"prev": "1", "version": "2", "reserved": "3"}),
+    );
+    table.add(
+        &sequencer::COMMITTED,
+        &[json!({"epoch": 1, "version": "2"})],
+        json!({"version": "3"}),
+    );
+    table.add(&sequencer::READ_VERSION, &[json!({"epoch": 1})], json!({"version": "2"}));
+    let footprint =
+        json!({"read_version": "4", "reads": [range("a", "b")], "writes": [range("c", "d")]});
+    table.add(
+        &resolver::RESOLVE,
+        &[json!({"epoch": 1, "prev": "2", "version": "3", "transactions": [footprint]})],
+        json!({"verdicts": ["too_old", "conflict", "commit"]}),
+    );
+}
+
+fn add_logs(table: &mut Table) {
+    let entry = json!({
+        "epoch": 1, "prev": "2", "version": "3", "known_committed": "4",
+        "messages": [{"tag": 5, "mutations": mutations()}], "traceparent": "t",
+    });
+    table.add(&log::PUSH, std::slice::from_ref(&entry), json!({"durable": "1"}));
+    let generation = json!({"epoch": 8, "recovery_version": "9", "first_version": "10"});
+    table.add(
+        &log::PULL,
+        &[json!({"tag": 1, "epoch": 2, "after": "3", "known_committed": "4", "wait_ms": 5, "limit_bytes": 6})],
+        json!({"entries": [entry], "end": "6", "known_committed": "7", "generation": generation}),
+    );
+    let pop = json!({"epoch": 1, "tag": 2, "store": format!("{:032x}", 3), "version": "4"});
+    table.add(&log::POP, &[pop], json!({}));
+    table.add(&log::CONFIRM, &[json!({"epoch": 1})], json!({}));
+}
+
+fn add_storages(table: &mut Table) {
+    let read = json!({"range": range("a", "b"), "limit": 3, "reverse": true});
+    let page = json!({"items": [{"key": "a", "value": "x"}], "more": true});
+    table.add(
+        &storage::READ,
+        &[json!({"epoch": 4, "version": "2", "newest": true, "keys": ["k"], "ranges": [read]})],
+        json!({"version": "3", "values": ["v", null], "ranges": [page]}),
+    );
+    table.add(
+        &storage::READ_BATCH,
+        &[json!({"epoch": 3, "reads": [{"version": "2", "newest": true, "keys": ["k"]}]})],
+        json!({"reads": [{"version": "3", "values": ["v", null], "problem": null}]}),
+    );
+}
+
+/// Never edit the snapshot of a released level: raise `LINK_LEVEL`, and replace the file with the new level's.
+#[test]
+fn messages_have_the_bytes_of_their_link_level() {
+    let mut table = Table::default();
+    add_commit_path(&mut table);
+    add_logs(&mut table);
+    add_storages(&mut table);
+    let Table(bytes) = table;
+    insta::assert_snapshot!(format!("level-{LINK_LEVEL}"), bytes);
+}
