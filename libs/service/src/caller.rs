@@ -1,18 +1,14 @@
 //! Authentication and authorization of callers.
 
-use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use axum::extract::FromRequestParts;
 use futures::future::BoxFuture;
-use http::request::Parts;
-use http::{Extensions, HeaderMap, header};
+use http::{HeaderMap, header};
 use plinth_api::{ErrorCode, HEADER_FROM, HEADER_SECRET};
 use plinth_system_config::User;
 use plinth_types::UserName;
 
-use crate::shell::RequestInfo;
 use crate::{Failure, Secrets};
 
 /// The sender of a request, as far as it proved itself. An extractor.
@@ -187,29 +183,6 @@ pub(crate) fn identify(
 pub(crate) fn bearer(value: &[u8]) -> Option<&[u8]> {
     let (scheme, token) = value.split_at_checked(7)?;
     scheme.eq_ignore_ascii_case(b"bearer ").then(|| token.trim_ascii())
-}
-
-impl Caller {
-    /// The sender of the request that has these extensions.
-    #[must_use]
-    pub fn of(extensions: &Extensions) -> Caller {
-        extensions.get::<RequestInfo>().map_or(Caller::Anonymous, |info| info.caller)
-    }
-}
-
-impl KnownUser {
-    /// The user whose token the request with these extensions has.
-    #[must_use]
-    pub fn of(extensions: &Extensions) -> Option<KnownUser> {
-        extensions.get::<RequestInfo>()?.user.clone()
-    }
-}
-
-impl<S: Sync> FromRequestParts<S> for Caller {
-    type Rejection = Infallible;
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
-        Ok(Caller::of(&parts.extensions))
-    }
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use futures::future::BoxFuture;
 use http::{HeaderMap, header};
@@ -17,29 +17,12 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
 use crate::caller::{FindUser, RefreshKeys, bearer};
-use crate::serve::Connections;
+use crate::cluster_cell::ClusterCell;
+use crate::connections::Connections;
 use crate::{Exit, Failure, KnownUser, Peers, Secrets, Transport};
 
 /// Monitor streams that a service serves at a time.
 const MONITOR_LIMIT: usize = 512;
-
-/// The cluster that a service belongs to, once it is known.
-#[derive(Debug, Default)]
-pub(crate) struct ClusterCell(RwLock<Option<ClusterId>>);
-
-impl ClusterCell {
-    pub(crate) fn new(cluster: Option<ClusterId>) -> Self {
-        ClusterCell(RwLock::new(cluster))
-    }
-
-    pub(crate) fn get(&self) -> Option<ClusterId> {
-        *self.0.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn set(&self, cluster: ClusterId) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = Some(cluster);
-    }
-}
 
 /// Tries what a check of `/readyz` says, and sets that check.
 type Trial = Box<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>;

@@ -21,8 +21,8 @@ use tokio::time::timeout;
 
 use crate::budget::Share;
 use crate::fields::field_names;
-use crate::shell::RequestInfo;
-use crate::{BODY_LIMIT, Caller, Failure, SERVICE_BODY_LIMIT, decode_text};
+use crate::request_info::RequestInfo;
+use crate::{BODY_LIMIT, Caller, Failure, Json, SERVICE_BODY_LIMIT, decode_text};
 
 /// The time a body may take to arrive.
 const BODY_TIME: Duration = Duration::from_secs(20);
@@ -32,11 +32,6 @@ const DISCARD_LIMIT: usize = 2 * BODY_LIMIT;
 
 /// Headers that an answer has in the end.
 const USUAL_HEADERS: usize = 8;
-
-/// A JSON body, in a request or an answer. Fields that it does not know are refused, unless a service
-/// sends them: a person's typing error must not pass for a default.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Json<T>(pub T);
 
 /// A body of any bytes. A request has at most [`BODY_LIMIT`] bytes, of services [`SERVICE_BODY_LIMIT`].
 #[derive(Clone, Debug, Default)]

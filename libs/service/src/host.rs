@@ -16,11 +16,12 @@ use plinth_types::{ClusterId, Incarnation, Pid, ServiceRef};
 use tokio::time::timeout;
 
 use crate::caller::{StateIsOpen, StateReads};
-use crate::context::{ClusterCell, Parts};
+use crate::cluster_cell::ClusterCell;
+use crate::context::Parts;
 use crate::serve::serve;
 use crate::shell::ShellOptions;
 use crate::{
-    BODY_BUDGET, BODY_LIMIT, Context, Peers, Routes, Secrets, Sender, Transport, announce,
+    BODY_BUDGET, BODY_LIMIT, Context, Exit, Peers, Routes, Secrets, Sender, Transport, announce,
 };
 
 /// The time that a service has to end by itself after it was asked to, where its main part waits
@@ -79,50 +80,6 @@ fn hint(error: &io::Error) -> &'static str {
         io::ErrorKind::PermissionDenied => "the port needs more rights than this process has",
         io::ErrorKind::InvalidInput => "it is not of the form host:port",
         _ => "the system refuses the address",
-    }
-}
-
-/// How a service ended.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Exit {
-    /// The exit status that a process of its own would have: 0 is well.
-    pub status: u8,
-    /// Why.
-    pub reason: String,
-    /// Which other services have not answered it.
-    pub suspects: Vec<ServiceRef>,
-}
-
-impl Exit {
-    /// The status of a panic.
-    pub const PANIC: u8 = 101;
-
-    /// An end of this status that nobody else is suspected of.
-    #[must_use]
-    pub fn new(status: u8, reason: impl Into<String>) -> Exit {
-        Exit { status, reason: reason.into(), suspects: Vec::new() }
-    }
-
-    /// It was asked to stop, or had nothing left to do.
-    #[must_use]
-    pub fn clean() -> Exit {
-        Exit::new(0, "stopped")
-    }
-
-    /// It failed.
-    #[must_use]
-    pub fn failure(reason: impl Into<String>) -> Exit {
-        Exit::new(1, reason)
-    }
-
-    /// It was started wrongly: bad options, a foreign directory.
-    #[must_use]
-    pub fn usage(reason: impl Into<String>) -> Exit {
-        Exit::new(2, reason)
-    }
-
-    fn panic(task: &str, message: &str) -> Exit {
-        Exit::new(Exit::PANIC, format!("{task} panicked: {message}"))
     }
 }
 

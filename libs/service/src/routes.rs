@@ -9,12 +9,10 @@ use utoipa::openapi::{InfoBuilder, OpenApi, OpenApiBuilder};
 use utoipa_axum::router::UtoipaMethodRouter;
 
 use crate::caller::Access;
-use crate::document::{self, LazyDocument, Statuses};
-use crate::link::{LinkRoutes, LinkServer};
-use crate::request_metrics::RequestMetrics;
-use crate::router::{Handler, Router};
-use crate::shell::{Shell, ShellOptions};
-use crate::{Answer, Context, docs, health};
+use crate::document;
+use crate::failure::Answer;
+use crate::link::LinkRoutes;
+use crate::router::Handler;
 
 /// Routes that are made once a process, without their state. To declare them takes longer than all else
 /// that a service does at its start, and in a process of many services each starts again and again.
@@ -23,10 +21,10 @@ pub type SharedRoutes<S> = LazyLock<Routes<S>>;
 /// Routes with their document. `S` is the state that their handlers still lack.
 #[derive(Clone)]
 pub struct Routes<S = ()> {
-    handlers: Vec<Handler<S>>,
-    document: Arc<OpenApi>,
-    links: LinkRoutes<S>,
-    browsable: bool,
+    pub(crate) handlers: Vec<Handler<S>>,
+    pub(crate) document: Arc<OpenApi>,
+    pub(crate) links: LinkRoutes<S>,
+    pub(crate) browsable: bool,
 }
 
 impl<S: Clone + Send + Sync + 'static> Default for Routes<S> {
@@ -140,44 +138,5 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
             Handler { path, method, access, service: service.with_state(state.clone()) }
         });
         Routes { handlers: handlers.collect(), document, links, browsable }
-    }
-
-    /// The OpenAPI document of these routes and of those that every service has.
-    #[must_use]
-    pub fn openapi(&self) -> OpenApi {
-        document::finish(&self.parts())
-    }
-
-    /// The parts of the document: it is whole once it is finished.
-    fn parts(&self) -> Vec<Arc<OpenApi>> {
-        let mut parts = vec![Arc::clone(&self.document), Arc::clone(&health::ROUTES.document)];
-        parts.extend(self.browsable.then(|| Arc::clone(&docs::ROUTES.document)));
-        parts
-    }
-}
-
-impl Routes<()> {
-    /// What serves these routes and every service's, by HTTP and on links.
-    pub(crate) fn serve(
-        self,
-        context: Context,
-        options: ShellOptions,
-    ) -> Result<(Arc<Shell>, Arc<LinkServer>), String> {
-        let parts = self.parts();
-        let metrics = RequestMetrics::new(context.metrics(), Statuses::of(&parts));
-        let metrics = Arc::new(metrics.map_err(|error| error.to_string())?);
-        let links = Arc::new(LinkServer {
-            context: context.clone(),
-            routes: self.links,
-            metrics: Arc::clone(&metrics),
-        });
-        let common =
-            health::Common::new(context.clone(), LazyDocument::new(parts), Arc::clone(&links));
-        let mut handlers = self.handlers;
-        handlers.extend(health::ROUTES.clone().with_state(common).handlers);
-        if self.browsable {
-            handlers.extend_from_slice(&docs::ROUTES.handlers);
-        }
-        Ok((Arc::new(Shell::new(context, Router::new(handlers)?, metrics, options)), links))
     }
 }

@@ -10,17 +10,16 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use plinth_runtime::{Listener, Stream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::Context;
+use crate::connections::{CONNECTIONS, Connections};
 use crate::shell::Shell;
 use crate::write_timeout::WriteTimeout;
 
-/// Connections served at a time; more wait in the system's queue.
-const CONNECTIONS: usize = 4096;
 /// The time that the head of a request may take, and that a connection may be idle between two.
 const HEAD_TIME: Duration = Duration::from_secs(30);
 /// The time that a caller may take to read what is written to it.
@@ -29,32 +28,6 @@ const STALL_LIMIT: Duration = Duration::from_secs(30);
 const HEAD_LIMIT: usize = 64 << 10;
 /// The pause after an error of accepting, such as too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-
-/// The connections of a service that others have made.
-#[derive(Clone)]
-pub(crate) struct Connections {
-    closing: CancellationToken,
-    slots: Arc<Semaphore>,
-}
-
-impl Connections {
-    pub(crate) fn new() -> Connections {
-        Connections {
-            closing: CancellationToken::new(),
-            slots: Arc::new(Semaphore::new(CONNECTIONS)),
-        }
-    }
-
-    /// Waits until no more is taken from them: what is under way is finished.
-    pub(crate) async fn closing(&self) {
-        self.closing.cancelled().await;
-    }
-
-    /// The place of a connection that has become something else than HTTP.
-    pub(crate) fn slot(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.slots).try_acquire_owned().ok()
-    }
-}
 
 /// A running server.
 pub(crate) struct Server {

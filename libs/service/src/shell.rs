@@ -2,13 +2,10 @@
 //! problem documents, metrics.
 
 use std::net::SocketAddr;
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::FromRequestParts;
 use axum::response::{IntoResponse as _, Response};
-use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, header};
 use http_body::Body as _;
 use http_body_util::{BodyExt as _, Limited};
@@ -27,84 +24,15 @@ use crate::budget::{Budget, Share};
 use crate::caller::{Access, Identity, StateIsOpen, identify};
 use crate::failure::{PROBLEM_JSON, code_of_status, document};
 use crate::rebinding::refuse_foreign_page;
+use crate::request_info::{REQUEST_ID, RequestId, RequestInfo};
 use crate::request_metrics::RequestMetrics;
 use crate::router::{Operation, Router, unhandled};
-use crate::{Caller, Context, Failure, KnownUser, SMALL_BODY};
+use crate::{Caller, Context, Failure, SMALL_BODY};
 
 /// The time a handler may take until its answer begins: more than any long poll waits.
 const HANDLER_LIMIT: Duration = Duration::from_secs(60);
-/// The longest request id that is taken from a caller.
-const REQUEST_ID_LIMIT: usize = 128;
 /// How much of a plain-text error becomes a problem's detail, in bytes.
 const DETAIL_LIMIT: usize = 1 << 10;
-
-tokio::task_local! {
-    static REQUEST_ID: HeaderValue;
-}
-
-/// The id of the request that this task is handling, if it is.
-pub(crate) fn current_request_id() -> Option<HeaderValue> {
-    REQUEST_ID.try_with(Clone::clone).ok()
-}
-
-/// The request's id, as its caller gave it or as the shell made it. An extractor.
-#[derive(Clone, Debug)]
-pub struct RequestId(HeaderValue);
-
-impl RequestId {
-    /// The id as text.
-    #[must_use]
-    pub fn as_str(&self) -> &str {
-        // Only visible ASCII is taken or made.
-        self.0.to_str().unwrap_or_default()
-    }
-
-    /// The caller's, where it is one, or a new one.
-    fn of(headers: &HeaderMap, context: &Context) -> RequestId {
-        let given = headers.get(HEADER_REQUEST_ID).filter(|value| {
-            (1..=REQUEST_ID_LIMIT).contains(&value.len())
-                && value.as_bytes().iter().all(u8::is_ascii_graphic)
-        });
-        let made = || {
-            HeaderValue::from_maybe_shared(bytes::Bytes::from_owner(hex(context
-                .runtime()
-                .random_u64())))
-            .unwrap_or(HeaderValue::from_static("0"))
-        };
-        RequestId(given.cloned().unwrap_or_else(made))
-    }
-}
-
-fn hex(number: u64) -> [u8; 16] {
-    std::array::from_fn(|place| b"0123456789abcdef"[(number >> (60 - 4 * place)) as usize & 0xf])
-}
-
-impl<S: Sync> FromRequestParts<S> for RequestId {
-    type Rejection = Failure;
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Failure> {
-        Ok(RequestInfo::of(parts)?.id.clone())
-    }
-}
-
-/// What the shell has found out about a request; among its extensions.
-#[derive(Clone)]
-pub(crate) struct RequestInfo {
-    id: RequestId,
-    pub(crate) caller: Caller,
-    pub(crate) user: Option<KnownUser>,
-    /// What its body holds of the budget, if that counts.
-    pub(crate) share: Option<Share>,
-    /// Where in the path its first parameter stands.
-    pub(crate) parameter: Range<usize>,
-}
-
-impl RequestInfo {
-    pub(crate) fn of(parts: &Parts) -> Result<&RequestInfo, Failure> {
-        parts.extensions.get().ok_or_else(|| {
-            Failure::new(ErrorCode::Internal, "the request came without passing the shell")
-        })
-    }
-}
 
 /// The shell's access rules and limits.
 #[derive(Clone, Copy)]
@@ -160,7 +88,7 @@ impl Shell {
     /// Answers a request.
     pub(crate) async fn answer(&self, request: Request<Incoming>, from: SocketAddr) -> Response {
         let (started, context) = (Instant::now(), &self.context);
-        let id = RequestId::of(request.headers(), context);
+        let id = RequestId::of(request.headers(), context.runtime());
         let method = request.method().clone();
         let (route, parameter) = self.router.find(request.uri().path()).unzip();
         let operation = route.and_then(|route| route.operation(&method));

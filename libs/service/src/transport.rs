@@ -26,10 +26,10 @@ use tokio::time::{Instant, timeout_at};
 use tracing::{Instrument as _, Span};
 
 use crate::Secrets;
-use crate::context::ClusterCell;
+use crate::cluster_cell::ClusterCell;
 use crate::link::{Link, LinkPool, LinkServer, REQUEST_LIMIT, neighbour};
 use crate::pool::{Connection, Pool, detail};
-use crate::shell::current_request_id;
+use crate::request_info::current_request_id;
 
 /// The time a request may take that does not say.
 const DEFAULT_LIMIT: Duration = Duration::from_secs(10);

@@ -21,7 +21,7 @@ pub(crate) async fn call(
 ) -> Result<LinkedAnswer, TransportError> {
     let (name, traceparent) = (route.join(" "), traceparent.to_owned());
     let request = Bytes::copy_from_slice(request);
-    let scope = server.context.scope().clone();
+    let scope = server.scope.clone();
     let began = Instant::now();
     let handling = async move { handle(&server, &name, &traceparent, request).await };
     let task = AbortOnDropHandle::new(scope.spawn("call", handling));

@@ -12,19 +12,24 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use http::{Method, StatusCode, header};
 use hyper_util::rt::TokioIo;
+use plinth_api::common::MonitorLine;
 use plinth_api::{Endpoint, ErrorCode, LINK_LEVEL, LINK_PROTOCOL, Problem};
+use plinth_runtime::{Runtime, Scope};
 use plinth_telemetry::ServerCall;
+use plinth_types::ServiceRef;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
 use super::frame::{self, Call, Frame, Kind};
 use super::outbox::Outbox;
 use super::{REQUEST_LIMIT, make_room};
+use crate::connections::Connections;
 use crate::request_metrics::{RequestMetrics, SuccessSeries};
-use crate::{Answer, Context, Failure, Json};
+use crate::{Answer, Failure, Json};
 
 /// The most calls of a link that are worked on at a time. The rest waits in the connection.
 const CALLS: usize = 4096;
@@ -113,7 +118,12 @@ impl<S: Clone + Send + Sync + 'static> LinkRoutes<S> {
 
 /// What links of a service are served by.
 pub(crate) struct LinkServer {
-    pub(crate) context: Context,
+    pub(crate) service: ServiceRef,
+    pub(crate) runtime: Runtime,
+    pub(crate) scope: Scope,
+    pub(crate) connections: Connections,
+    /// The service's current epoch and state.
+    pub(crate) line: watch::Receiver<MonitorLine>,
     pub(crate) routes: LinkRoutes<()>,
     pub(crate) metrics: Arc<RequestMetrics>,
 }
@@ -146,7 +156,7 @@ pub(crate) async fn link(
             }
         }
     };
-    drop(server.context.scope().spawn("connection", task));
+    drop(server.scope.spawn("connection", task));
     let headers = [
         (header::CONNECTION, "upgrade".to_owned()),
         (header::UPGRADE, format!("{LINK_PROTOCOL}/{LINK_LEVEL}")),
@@ -156,7 +166,7 @@ pub(crate) async fn link(
 
 /// Serves until the connection ends, or the service does: then what is under way is finished.
 async fn serve(server: &LinkServer, connection: impl AsyncRead + AsyncWrite) {
-    let _slot = server.context.connections().slot();
+    let _slot = server.connections.slot();
     let (reader, writer) = tokio::io::split(connection);
     let outbox = Outbox::default();
     let error = tokio::select! {
@@ -175,7 +185,7 @@ async fn answer(
     let mut running = FuturesUnordered::new();
     let mut aborts: BTreeMap<u64, AbortHandle> = BTreeMap::new();
     let mut buffer = BytesMut::new();
-    let mut closing = std::pin::pin!(server.context.connections().closing());
+    let mut closing = std::pin::pin!(server.connections.closing());
     let mut is_closing = false;
     loop {
         let takes_more = !is_closing && running.len() < CALLS;
@@ -268,11 +278,11 @@ pub(super) async fn handle(
     let answer = if traceparent.is_empty() {
         handling.await
     } else {
-        let service = &server.context.service().to_string();
+        let service = &server.service.to_string();
         let call = ServerCall { method, route: path, service, request_id: "" };
         let span = plinth_telemetry::server_span(call);
         plinth_telemetry::set_parent_from_traceparent(&span, traceparent);
-        plinth_telemetry::record_epoch(&span, server.context.epoch().0);
+        plinth_telemetry::record_epoch(&span, server.line.borrow().epoch.0);
         handling.instrument(span).await
     };
     let status = match &answer {
@@ -287,6 +297,6 @@ pub(super) async fn handle(
 }
 
 fn mark(server: &LinkServer, problem: &Problem) {
-    let kind = server.context.service().kind();
-    server.context.runtime().mark(format_args!("{kind}.answers.{}", problem.code.as_str()));
+    let kind = server.service.kind();
+    server.runtime.mark(format_args!("{kind}.answers.{}", problem.code.as_str()));
 }

@@ -1,0 +1,59 @@
+//! Combines a service's own routes with those that every service has.
+
+use std::sync::Arc;
+
+use utoipa::openapi::OpenApi;
+
+use crate::context::Context;
+use crate::document::{self, LazyDocument, Statuses};
+use crate::link::LinkServer;
+use crate::request_metrics::RequestMetrics;
+use crate::router::Router;
+use crate::routes::Routes;
+use crate::shell::{Shell, ShellOptions};
+use crate::{docs, health};
+
+impl<S> Routes<S> {
+    /// The OpenAPI document of these routes and of those that every service has.
+    #[must_use]
+    pub fn openapi(&self) -> OpenApi {
+        document::finish(&self.parts())
+    }
+
+    /// The parts of the document: it is whole once it is finished.
+    fn parts(&self) -> Vec<Arc<OpenApi>> {
+        let mut parts = vec![Arc::clone(&self.document), Arc::clone(&health::ROUTES.document)];
+        parts.extend(self.browsable.then(|| Arc::clone(&docs::ROUTES.document)));
+        parts
+    }
+}
+
+impl Routes<()> {
+    /// What serves these routes and every service's, by HTTP and on links.
+    pub(crate) fn serve(
+        self,
+        context: Context,
+        options: ShellOptions,
+    ) -> Result<(Arc<Shell>, Arc<LinkServer>), String> {
+        let parts = self.parts();
+        let metrics = RequestMetrics::new(context.metrics(), Statuses::of(&parts));
+        let metrics = Arc::new(metrics.map_err(|error| error.to_string())?);
+        let links = Arc::new(LinkServer {
+            service: context.service().clone(),
+            runtime: context.runtime().clone(),
+            scope: context.scope().clone(),
+            connections: context.connections().clone(),
+            line: context.lines(),
+            routes: self.links,
+            metrics: Arc::clone(&metrics),
+        });
+        let common =
+            health::Common::new(context.clone(), LazyDocument::new(parts), Arc::clone(&links));
+        let mut handlers = self.handlers;
+        handlers.extend(health::ROUTES.clone().with_state(common).handlers);
+        if self.browsable {
+            handlers.extend_from_slice(&docs::ROUTES.handlers);
+        }
+        Ok((Arc::new(Shell::new(context, Router::new(handlers)?, metrics, options)), links))
+    }
+}
