@@ -2,15 +2,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
-use openraft::ChangeMembers;
+use openraft::{ChangeMembers, ServerState};
+use plinth_api::coordinator::Founding;
 use plinth_runtime::Runtime;
 use plinth_service::{Host, HostOptions, Secrets};
 use plinth_store::{Disk as _, DiskDelays, SimulatedDisk};
 use plinth_types::{ClusterId, GroupId, Version};
+use tokio::time::timeout;
 
 use super::*;
 use crate::TABLES;
 use crate::creation::Acceptor;
+use crate::raft::Member;
 use crate::records::Part;
 
 /// Where the store is.
