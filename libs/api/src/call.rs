@@ -27,6 +27,8 @@ pub const HEADER_SECRET: &str = "plinth-secret";
 pub const HEADER_REQUEST_ID: &str = "x-request-id";
 /// The service that served a forwarded request.
 pub const HEADER_SERVED_BY: &str = "served-by";
+/// The URL at which the trace of a sampled request is shown.
+pub const HEADER_TRACE: &str = "plinth-trace";
 /// The version of what is answered.
 pub const HEADER_VERSION: &str = "plinth-version";
 

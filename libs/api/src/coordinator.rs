@@ -8,6 +8,7 @@ use plinth_types::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::diagnosis::Census;
 use crate::director::PhaseTime;
 use crate::foreman::{NodeOrders, NodeReport};
 use crate::nodes::ListedNode;
@@ -76,7 +77,7 @@ pub struct Status {
     pub ready: bool,
     /// The recorded configuration's number.
     pub config_version: ConfigVersion,
-    /// Why nothing goes on, where something is missing.
+    /// Why the cluster cannot make progress.
     #[serde(default)]
     pub problem: Option<String>,
     /// Conditions that need an operator but do not affect service yet, such as a certificate that expires soon.
@@ -146,7 +147,7 @@ pub struct ReadyRequest {
     pub recovery: Recovery,
 }
 
-/// A recovery, as it is told afterwards.
+/// A completed recovery.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Recovery {
     /// The epoch.
@@ -159,13 +160,13 @@ pub struct Recovery {
     pub started_unix_ms: u64,
     /// From the appointment to accepted commits, in milliseconds.
     pub duration_ms: u64,
-    /// RV.
+    /// The recovery version: commits up to it were kept.
     pub recovery_version: Version,
     /// The epoch's first version.
     pub first_version: Version,
-    /// Logs and storages taken up again.
+    /// Logs and storages that were reused.
     pub reused: Vec<ServiceRef>,
-    /// Logs and storages made.
+    /// Logs and storages that were created.
     pub made: Vec<ServiceRef>,
     /// The phases with their times.
     pub phases: Vec<PhaseTime>,
@@ -211,10 +212,10 @@ pub struct Begun {
     pub superseded: Epoch,
 }
 
-/// What an operator may have done where the cluster can't go on by itself.
+/// A manual recovery, for a cluster that cannot recover by itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct RecoveryPlan {
-    /// Names this plan and no other one: it changes with anything in it.
+    /// Identifies the plan; it changes whenever the plan does.
     pub id: String,
     /// What the cluster waits for, or can't decide.
     pub problem: String,
@@ -227,7 +228,7 @@ pub struct RecoveryPlan {
     pub storage: Option<ServiceRef>,
     /// The members of the coordinators' group.
     pub coordinators: Vec<ServiceRef>,
-    /// What may be lost, each in a sentence. Where it is empty, nothing is.
+    /// What may be lost, one sentence per risk. Empty if nothing is at risk.
     pub risks: Vec<String>,
     /// The configuration that the cluster goes on from; none where it begins anew.
     #[serde(default)]
@@ -237,7 +238,7 @@ pub struct RecoveryPlan {
 /// Has a plan carried out.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CarryOut {
-    /// The plan's id. If the plan is another one by now, nothing is done.
+    /// The plan's id. The request is refused if the plan has changed.
     #[schema(min_length = 1, max_length = 64)]
     pub id: String,
 }
@@ -249,19 +250,21 @@ pub struct CarriedOut {
     pub action: String,
 }
 
-/// What the cluster can still bear. Counted in nodes, the worst choice of them each time.
+/// How many more node failures the cluster tolerates, in the worst case.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ClusterHealth {
     /// Whether commits are accepted and nothing is missing.
     pub healthy: bool,
-    /// How many nodes may be lost for good, their disks included, without a loss of data. None where
-    /// it is not known, or where some data has no living copy now.
+    /// How many nodes can be lost permanently, with their disks, without losing data. Null if this is unknown, or if some
+    /// data has no running copy.
     pub may_lose_for_data: Option<u32>,
-    /// How many nodes may be lost with commits accepted again after a recovery. None where they are
-    /// not accepted now.
+    /// How many nodes can fail without stopping commits for longer than a recovery. Null if commits have stopped.
     pub may_lose_for_availability: Option<u32>,
     /// What is wrong, in words.
     pub reasons: Vec<String>,
+    /// The nodes and services that are missing; absent until a configuration is recorded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub census: Option<Census>,
 }
 
 /// A director tells why it exits, before it does.

@@ -566,7 +566,7 @@ pub struct RangeChanges {
     pub version: Version,
 }
 
-/// `GET /v1/status`: the cluster in one look.
+/// `GET /v1/status`: a summary of the cluster.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ClusterStatus {
     /// `ready`; `degraded` where commits are accepted but copies are lacking or not spread over zones;
@@ -578,10 +578,13 @@ pub struct ClusterStatus {
     pub phase: String,
     /// Whether commits are accepted.
     pub ready: bool,
-    /// What is wrong, in words.
+    /// Each finding as one sentence.
     pub problems: Vec<String>,
-    /// As the coordinator tells it.
+    /// What is wrong, root cause first.
+    #[serde(default)]
+    pub findings: Vec<crate::diagnosis::Finding>,
+    /// The status of a coordinator.
     pub coordinator: Option<crate::coordinator::Status>,
-    /// As the director tells it.
+    /// The status of the director.
     pub director: Option<crate::director::Status>,
 }

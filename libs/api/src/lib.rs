@@ -12,6 +12,7 @@ pub mod common;
 pub mod config;
 pub mod config_change;
 pub mod coordinator;
+pub mod diagnosis;
 pub mod director;
 pub mod foreman;
 pub mod gateway;
@@ -27,8 +28,8 @@ pub mod users;
 
 pub use call::{
     Answered, CallError, Client, Endpoint, HEADER_CLUSTER, HEADER_EPOCH, HEADER_FROM,
-    HEADER_INCARNATION, HEADER_REQUEST_ID, HEADER_SECRET, HEADER_SERVED_BY, HEADER_VERSION,
-    Nothing, Route, Target, TimeLimit, TransportError,
+    HEADER_INCARNATION, HEADER_REQUEST_ID, HEADER_SECRET, HEADER_SERVED_BY, HEADER_TRACE,
+    HEADER_VERSION, Nothing, Route, Target, TimeLimit, TransportError,
 };
 pub use epoch_fence::{Acceptance, EpochFence, FenceError};
 pub use error::{ErrorCode, Outcome, Problem, Retry};

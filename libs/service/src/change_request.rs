@@ -25,35 +25,42 @@ pub struct ChangeRequest {
     condition: Option<Condition>,
     /// Only say what would be done.
     pub dry_run: bool,
+    /// The sampled span in which the request arrived, for the task that carries it out.
+    pub traceparent: Option<String>,
 }
 
 impl From<OrderNode> for ChangeRequest {
     fn from(order: OrderNode) -> Self {
         let dry_run = order.dry_run;
-        ChangeRequest { change: ConfigChange::Node(order), condition: None, dry_run }
+        ChangeRequest::new(ConfigChange::Node(order), None, dry_run)
     }
 }
 
 impl From<ChangeUser> for ChangeRequest {
     fn from(order: ChangeUser) -> Self {
-        ChangeRequest { change: ConfigChange::User(order), condition: None, dry_run: false }
+        ChangeRequest::new(ConfigChange::User(order), None, false)
     }
 }
 
 impl From<ChangeIssuer> for ChangeRequest {
     fn from(order: ChangeIssuer) -> Self {
-        ChangeRequest { change: ConfigChange::Issuer(order), condition: None, dry_run: false }
+        ChangeRequest::new(ConfigChange::Issuer(order), None, false)
     }
 }
 
 impl From<RecordMembers> for ChangeRequest {
     fn from(order: RecordMembers) -> Self {
         let change = ConfigChange::Coordinators(order);
-        ChangeRequest { change, condition: None, dry_run: false }
+        ChangeRequest::new(change, None, false)
     }
 }
 
 impl ChangeRequest {
+    fn new(change: ConfigChange, condition: Option<Condition>, dry_run: bool) -> ChangeRequest {
+        let traceparent = plinth_telemetry::current_traceparent();
+        ChangeRequest { change, condition, dry_run, traceparent }
+    }
+
     /// A change that may be made only of the configuration that `If-Match` names.
     ///
     /// # Errors
@@ -64,7 +71,7 @@ impl ChangeRequest {
         query: PatchQuery,
     ) -> Result<ChangeRequest, Failure> {
         let condition = Some(Condition::of(headers)?);
-        Ok(ChangeRequest { change, condition, dry_run: query.dry_run })
+        Ok(ChangeRequest::new(change, condition, query.dry_run))
     }
 
     /// Judges the change by the configuration that is recorded and by the nodes that report.

@@ -24,7 +24,7 @@ use crate::{Exit, Failure, KnownUser, Peers, Secrets, Transport};
 /// Monitor streams that a service serves at a time.
 const MONITOR_LIMIT: usize = 512;
 
-/// Tries what a check of `/readyz` says, and sets that check.
+/// Updates checks or metrics just before they are reported.
 type Trial = Box<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// A service's surroundings. Cheap to clone.
@@ -48,6 +48,8 @@ struct Inner {
     version: AtomicU64,
     checks: Mutex<BTreeMap<&'static str, Result<(), String>>>,
     trial: OnceLock<Trial>,
+    before_metrics: OnceLock<Trial>,
+    trace_ui: OnceLock<String>,
     certificate: Mutex<Option<CertificateStatus>>,
     stop: watch::Sender<bool>,
     stop_is_awaited: AtomicBool,
@@ -91,6 +93,8 @@ impl Context {
             version: AtomicU64::new(0),
             checks: Mutex::default(),
             trial: OnceLock::new(),
+            before_metrics: OnceLock::new(),
+            trace_ui: OnceLock::new(),
             certificate: Mutex::default(),
             stop: watch::Sender::new(false),
             stop_is_awaited: AtomicBool::new(false),
@@ -232,6 +236,30 @@ impl Context {
         if let Some(trial) = self.0.trial.get() {
             trial().await;
         }
+    }
+
+    /// Runs `update` before each response of `/metrics`. It must take a limited time, and must not keep this context
+    /// alive. Only the first call has an effect.
+    pub fn before_metrics(
+        &self,
+        update: impl Fn() -> BoxFuture<'static, ()> + Send + Sync + 'static,
+    ) {
+        let _ = self.0.before_metrics.set(Box::new(update));
+    }
+
+    pub(crate) async fn update_metrics(&self) {
+        if let Some(update) = self.0.before_metrics.get() {
+            update().await;
+        }
+    }
+
+    /// Sets the base URL of the Jaeger UI, so that responses link to their traces. Only the first call has an effect.
+    pub fn set_trace_ui(&self, url: &str) {
+        let _ = self.0.trace_ui.set(url.trim_end_matches('/').to_owned());
+    }
+
+    pub(crate) fn trace_ui(&self) -> Option<&str> {
+        self.0.trace_ui.get().map(String::as_str)
     }
 
     /// Waits until the service is asked to stop. A service that waits here is given

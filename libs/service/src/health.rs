@@ -18,7 +18,7 @@ use crate::{
     monitor,
 };
 
-/// Which release it is.
+/// The release of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ReleaseInfo {
     /// Always `plinth`.
@@ -81,7 +81,7 @@ fn routes() -> Routes<Common> {
 /// Which checks are told.
 #[derive(Debug, Default, Deserialize, utoipa::IntoParams)]
 struct ReadyQuery {
-    /// Also tell the checks that hold: `?verbose`, or `?verbose=true`.
+    /// Also list the checks that pass: `?verbose`, or `?verbose=true`.
     #[serde(default)]
     #[param(pattern = "^(|true|false)$")]
     verbose: Option<String>,
@@ -100,13 +100,13 @@ impl ReadyQuery {
     }
 }
 
-#[utoipa::path(get, path = "/livez", tag = "process", summary = "Whether the process lives; asks nobody else",
+#[utoipa::path(get, path = "/livez", tag = "process", summary = "Liveness of this process, without contacting other services",
     responses((status = 200, body = Nothing)))]
 async fn livez() -> Json<Nothing> {
     Json(Nothing {})
 }
 
-#[utoipa::path(get, path = "/readyz", tag = "process", summary = "Whether the service can do its work, and which checks fail",
+#[utoipa::path(get, path = "/readyz", tag = "process", summary = "Readiness of the service, with the checks that fail",
     params(ReadyQuery),
     responses(
         (status = 200, body = Readiness),
@@ -142,7 +142,7 @@ fn told(check: &Check) -> String {
     format!("{}: {}", check.name, check.detail.as_deref().unwrap_or("fails"))
 }
 
-#[utoipa::path(get, path = "/readyz/{check}", tag = "process", summary = "One check of readiness",
+#[utoipa::path(get, path = "/readyz/{check}", tag = "process", summary = "One readiness check",
     params(("check" = String, Path, description = "The name of a check")),
     responses((status = 200, body = Check)))]
 async fn readyz_check(State(context): State<Context>, Path(name): Path<String>) -> Answer<Check> {
@@ -159,7 +159,7 @@ async fn readyz_check(State(context): State<Context>, Path(name): Path<String>) 
     }
 }
 
-#[utoipa::path(get, path = "/version", tag = "process", summary = "Which release it is", responses((status = 200, body = ReleaseInfo)))]
+#[utoipa::path(get, path = "/version", tag = "process", summary = "The release", responses((status = 200, body = ReleaseInfo)))]
 async fn version() -> Json<ReleaseInfo> {
     Json(ReleaseInfo { name: "plinth".to_owned(), version: env!("CARGO_PKG_VERSION").to_owned() })
 }
@@ -167,6 +167,7 @@ async fn version() -> Json<ReleaseInfo> {
 #[utoipa::path(get, path = "/metrics", tag = "process", summary = "Metrics in Prometheus' text format",
     responses((status = 200, content_type = "text/plain", body = String)))]
 async fn metrics(State(context): State<Context>) -> Response {
+    context.update_metrics().await;
     let kind = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
     ([(header::CONTENT_TYPE, kind)], context.metrics().render()).into_response()
 }
@@ -178,7 +179,7 @@ async fn openapi(State(common): State<Common>) -> Response {
     ([(header::CONTENT_TYPE, json)], common.document.text().to_owned()).into_response()
 }
 
-#[utoipa::path(get, path = "/v1/info", tag = "process", summary = "Which service and process this is",
+#[utoipa::path(get, path = "/v1/info", tag = "process", summary = "The identity of this service and process",
     responses((status = 200, body = Info)))]
 async fn info(State(context): State<Context>) -> Json<Info> {
     Json(context.info())

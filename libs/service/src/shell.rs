@@ -12,9 +12,9 @@ use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
 use plinth_api::{
     ErrorCode, HEADER_CLUSTER, HEADER_EPOCH, HEADER_INCARNATION, HEADER_REQUEST_ID,
-    HEADER_SERVED_BY, Problem,
+    HEADER_SERVED_BY, HEADER_TRACE, Problem,
 };
-use plinth_telemetry::ServerCall;
+use plinth_telemetry::{Sampling, ServerCall};
 use plinth_types::{ClusterId, Incarnation};
 use tokio::time::{Instant, timeout};
 use tracing::{Instrument as _, Span};
@@ -95,7 +95,12 @@ impl Shell {
         // Routes are few; paths are as many as callers like to make up.
         let name = route.map_or("unknown", |route| &route.path);
         let random = || context.runtime().random_u64();
-        let span = if plinth_telemetry::is_traced(request.headers(), name, random) {
+        let sampling = match operation.map(|operation| operation.access) {
+            Some(Access::User) => Sampling::Share,
+            Some(Access::Administrator) if !method.is_safe() => Sampling::Always,
+            _ => Sampling::Never,
+        };
+        let span = if plinth_telemetry::is_traced(request.headers(), sampling, random) {
             self.span(&request, name, id.as_str())
         } else {
             Span::none()
@@ -192,6 +197,11 @@ impl Shell {
         let traceparent = plinth_telemetry::traceparent(span);
         if let Some(value) = traceparent.and_then(|text| HeaderValue::try_from(text).ok()) {
             headers.insert("traceparent", value);
+            let link = self.context.trace_ui().zip(plinth_telemetry::trace_id(span));
+            let link = link.map(|(ui, id)| HeaderValue::try_from(format!("{ui}/trace/{id}")));
+            if let Some(Ok(link)) = link {
+                headers.insert(HEADER_TRACE, link);
+            }
         }
         plinth_telemetry::record_status(span, status, false);
     }

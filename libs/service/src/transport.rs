@@ -4,6 +4,7 @@
 //! and the trace. It takes no longer than its [`TimeLimit`], connecting included.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context as Task, Poll};
 use std::time::Duration;
 
@@ -56,6 +57,7 @@ struct Identity {
     from: Option<HeaderValue>,
     secrets: Secrets,
     cluster: Arc<ClusterCell>,
+    uses_links: AtomicBool,
 }
 
 /// Sends requests and collects their answers. Cheap to clone; clones share the connections.
@@ -83,6 +85,11 @@ impl Transport {
         let pool = Pool::new(runtime.clone(), scope);
         let identity = Arc::new(Identity::new(sender, cluster));
         Transport { pool, links: Arc::default(), runtime, identity }
+    }
+
+    /// Sends all later calls as HTTP and JSON, even to services in the same process.
+    pub fn disable_links(&self) {
+        self.identity.uses_links.store(false, Ordering::Relaxed);
     }
 
     /// Sends a request and gives its answer's head as soon as it is there. The body streams; the
@@ -231,7 +238,7 @@ impl Identity {
         let name = sender.service.as_ref().map(ToString::to_string);
         let from = name.as_ref().and_then(|name| HeaderValue::try_from(name).ok());
         let name = name.unwrap_or_else(|| OUTSIDE.to_owned());
-        Identity { name, from, secrets: sender.secrets.clone(), cluster }
+        Identity { name, from, secrets: sender.secrets.clone(), cluster, uses_links: true.into() }
     }
 
     /// Says who sends, with the proof as it is now.
@@ -273,6 +280,9 @@ impl Transport {
         &self,
         call: LinkedCall<'_>,
     ) -> Option<Result<LinkedAnswer, TransportError>> {
+        if !self.identity.uses_links.load(Ordering::Relaxed) {
+            return None;
+        }
         let LinkedCall { target, method, path, body, epoch, limit } = call;
         let Target { address: peer, incarnation } = target;
         let process = (*incarnation).filter(|_| body.len() <= REQUEST_LIMIT)?;

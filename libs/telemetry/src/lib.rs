@@ -6,8 +6,8 @@
 //! [`set_parent`]), or as text inside a log entry ([`current_traceparent`],
 //! [`set_parent_from_traceparent`]) where the work happens later.
 //!
-//! What is sampled is decided where a trace begins, and everybody else follows: recoveries always,
-//! user requests at a ratio, health checks and monitoring never.
+//! What is sampled is decided where a trace begins, and everybody else follows: recoveries and
+//! configuration changes always, users' requests at a ratio, heartbeats and monitoring never.
 //!
 //! Telemetry must not hurt the service. An unreachable collector costs a bounded queue and one
 //! line of log; no request and no exit ever waits for it longer than the caller says.
@@ -29,16 +29,16 @@ mod spans;
 pub use log_file::LOG_FILE;
 pub use metrics::{
     Counter, CounterVec, Gauge, GaugeVec, Histogram, HistogramVec, LATENCY_SECONDS, MetricError,
-    Metrics,
+    Metrics, Series,
 };
 pub use opentelemetry::Context;
 pub use propagation::{
     current_trace_id, current_traceparent, extract, inject, inject_from, set_parent,
     set_parent_from_traceparent, trace_id, traceparent,
 };
-pub use sampler::{QUIET_ROUTES, RECOVERY, is_traced};
+pub use sampler::{CONFIG_CHANGE, QUIET_ROUTES, RECOVERY, Sampling, is_traced};
 pub use setup::{FlushError, InitError, LogFormat, Options, Telemetry, build, init};
 pub use spans::{
-    ClientCall, ServerCall, client_span, deferred_span, record_epoch, record_error, record_status,
-    record_version, recovery_span, server_span, step_span,
+    ClientCall, ServerCall, client_span, config_change_span, deferred_span, record_epoch,
+    record_error, record_status, record_version, recovery_span, server_span, step_span,
 };

@@ -1,6 +1,6 @@
 //! Prometheus metrics of one service instance.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use plinth_types::ServiceRef;
@@ -27,6 +27,17 @@ pub const LATENCY_SECONDS: [f64; 16] = [
     0.0001, 0.000_25, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
     5.0, 10.0,
 ];
+
+/// One series of a counter or histogram.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Series {
+    /// Label values by name.
+    pub labels: BTreeMap<String, String>,
+    /// A counter's value, or a histogram's number of observations.
+    pub count: u64,
+    /// A histogram's cumulative count for each upper bound.
+    pub buckets: Vec<u64>,
+}
 
 /// The metrics of one service instance: every one is named `plinth_…` and bears the labels
 /// `service` and `node`. Cheap to clone; clones share the metrics.
@@ -134,6 +145,24 @@ impl Metrics {
     fn register<M: Collector + Clone + 'static>(&self, metric: M) -> Result<M, MetricError> {
         self.registry.register(Box::new(metric.clone()))?;
         Ok(metric)
+    }
+
+    /// Returns the current value of each series of the counter or histogram `plinth_<name>`.
+    #[must_use]
+    pub fn series(&self, name: &str) -> Vec<Series> {
+        let families = self.registry.gather();
+        let named = families.iter().filter(|it| it.name().strip_prefix("plinth_") == Some(name));
+        let series = named.flat_map(|family| family.get_metric()).map(|metric| {
+            let labels = metric.get_label().iter();
+            let histogram = metric.get_histogram();
+            let buckets = histogram.get_bucket().iter();
+            Series {
+                labels: labels.map(|it| (it.name().to_owned(), it.value().to_owned())).collect(),
+                count: metric.get_counter().get_value() as u64 + histogram.get_sample_count(),
+                buckets: buckets.map(|bucket| bucket.cumulative_count()).collect(),
+            }
+        });
+        series.collect()
     }
 
     /// All metrics in Prometheus' text format (`text/plain; version=0.0.4`), ordered by name.

@@ -16,6 +16,9 @@ use crate::spans::HTTP_ROUTE;
 /// begins with it and a dot, is always sampled.
 pub const RECOVERY: &str = "recovery";
 
+/// The name of the span that covers a change of the configuration. A root span of this name is always sampled.
+pub const CONFIG_CHANGE: &str = "config_change";
+
 /// Routes that many callers ask all the time and that say nothing about a user's request. A trace
 /// that begins at one of them, or below it, is never sampled.
 pub const QUIET_ROUTES: [&str; 7] =
@@ -24,15 +27,16 @@ pub const QUIET_ROUTES: [&str; 7] =
 /// How a trace begins, as far as sampling cares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Root {
-    Recovery,
+    /// A recovery or a change of the configuration.
+    SystemTransaction,
     Request,
     Background,
 }
 
 fn classify(name: &str, kind: &SpanKind, attributes: &[KeyValue]) -> Root {
     let below_recovery = name.strip_prefix(RECOVERY).is_some_and(|rest| rest.starts_with('.'));
-    if name == RECOVERY || below_recovery {
-        return Root::Recovery;
+    if name == RECOVERY || name == CONFIG_CHANGE || below_recovery {
+        return Root::SystemTransaction;
     }
     let route = attributes
         .iter()
@@ -59,14 +63,29 @@ pub(crate) fn set_request_ratio(ratio: f64) {
     REQUESTS.store((ratio * u64::MAX as f64) as u64, Ordering::Relaxed);
 }
 
-/// Whether a request that has come is worth a span: it belongs to a trace, or is one of those that begin one.
-/// Everything that a span costs is saved for all the others. `random` is asked for where that decides.
-pub fn is_traced(headers: &HeaderMap, route: &str, random: impl FnOnce() -> u64) -> bool {
+/// When a request that is not part of a trace begins one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sampling {
+    /// For heartbeats and polling, which would bury the other traces.
+    Never,
+    /// For a share of the requests.
+    Share,
+    /// Whenever traces are exported.
+    Always,
+}
+
+/// Returns true if an incoming request belongs to a trace or begins one. Other requests need no span. `random` is called
+/// only if it decides the result.
+pub fn is_traced(headers: &HeaderMap, sampling: Sampling, random: impl FnOnce() -> u64) -> bool {
     if headers.contains_key("traceparent") {
         return true;
     }
     let share = REQUESTS.load(Ordering::Relaxed);
-    share > 0 && !is_quiet(route) && random() <= share
+    match sampling {
+        Sampling::Never => false,
+        Sampling::Share => share > 0 && random() <= share,
+        Sampling::Always => share > 0,
+    }
 }
 
 /// Follows the parent; a root is sampled by what it is. Which requests begin a trace was decided by [`is_traced`].
@@ -90,7 +109,7 @@ impl ShouldSample for RootSampler {
             Some(parent) if parent.is_sampled() => SamplingDecision::RecordAndSample,
             Some(_) => SamplingDecision::Drop,
             None => match classify(name, span_kind, attributes) {
-                Root::Recovery | Root::Request => SamplingDecision::RecordAndSample,
+                Root::SystemTransaction | Root::Request => SamplingDecision::RecordAndSample,
                 Root::Background => SamplingDecision::Drop,
             },
         };
@@ -132,8 +151,8 @@ mod tests {
     }
 
     #[test]
-    fn a_recovery_is_always_sampled() {
-        for name in ["recovery", "recovery.lock_logs"] {
+    fn a_system_transaction_is_always_sampled() {
+        for name in ["recovery", "recovery.lock_logs", CONFIG_CHANGE] {
             assert_eq!(
                 decide(None, name, SpanKind::Internal, None),
                 SamplingDecision::RecordAndSample
@@ -145,16 +164,17 @@ mod tests {
     #[test]
     fn a_share_of_the_requests_begins_a_trace_and_traced_requests_continue_theirs() {
         let is_traced =
-            |headers: &HeaderMap, route, random: u64| is_traced(headers, route, || random);
+            |headers: &HeaderMap, sampling, random: u64| is_traced(headers, sampling, || random);
         let none = HeaderMap::new();
         let mut traced = HeaderMap::new();
         traced.insert("traceparent", http::HeaderValue::from_static("00-1-2-00"));
         for (ratio, least, most) in [(0.0, false, false), (0.5, true, false), (1.0, true, true)] {
             set_request_ratio(ratio);
-            assert_eq!(is_traced(&none, "/v1/keys", 0), least, "{ratio}");
-            assert_eq!(is_traced(&none, "/v1/keys", u64::MAX), most, "{ratio}");
-            assert!(!is_traced(&none, "/readyz", 0));
-            assert!(is_traced(&traced, "/v1/keys", u64::MAX));
+            assert_eq!(is_traced(&none, Sampling::Share, 0), least, "{ratio}");
+            assert_eq!(is_traced(&none, Sampling::Share, u64::MAX), most, "{ratio}");
+            assert!(!is_traced(&none, Sampling::Never, 0));
+            assert_eq!(is_traced(&none, Sampling::Always, u64::MAX), least, "{ratio}");
+            assert!(is_traced(&traced, Sampling::Never, u64::MAX));
         }
         let route = Some("/v1/commit");
         let decided = decide(None, "POST /v1/commit", SpanKind::Server, route);

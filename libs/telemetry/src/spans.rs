@@ -86,6 +86,19 @@ pub fn recovery_span(service: &str, epoch: u64) -> Span {
     )
 }
 
+/// The span of a change of the configuration. It is the root of an always sampled trace, unless
+/// [`crate::set_parent_from_traceparent`] attaches it to the request that asked for the change.
+#[must_use]
+pub fn config_change_span(service: &str, epoch: u64, change: &str) -> Span {
+    info_span!(
+        parent: None,
+        "config_change",
+        plinth.service = service,
+        plinth.epoch = signed(epoch),
+        plinth.change = change,
+    )
+}
+
 /// A named step inside a service: a recovery's phase, an fsync, the application of a batch. Child
 /// of the span that is entered here.
 #[must_use]

@@ -1,8 +1,10 @@
-//! What the cluster can still bear: a pure function of what is recorded and of who runs.
+//! Computes how many failures the cluster still tolerates, from the configuration and the nodes' reports.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use plinth_api::coordinator::ClusterHealth;
+use plinth_api::diagnosis::Census;
 use plinth_api::foreman::{NodeReport, WorkerState};
 use plinth_system_config::{Layout, NodeEntry, SystemConfig};
 use plinth_types::{NodeId, ServiceKind, ServiceRef, StoreId};
@@ -17,6 +19,10 @@ pub(crate) struct Seen<'a> {
     pub(crate) config: Option<&'a SystemConfig<ServiceRef>>,
     /// Whether commits are accepted, and if not, why.
     pub(crate) ready: Result<(), String>,
+    /// The time since an epoch was last ready, unless one is ready.
+    pub(crate) recovering: Option<Duration>,
+    /// False while this coordinator has just started and may not have heard from every node.
+    pub(crate) is_settled: bool,
 }
 
 /// Services that do the same, of which some must live.
@@ -52,6 +58,42 @@ impl Group {
 }
 
 impl Seen<'_> {
+    fn reports(&self, node: &NodeId) -> bool {
+        self.nodes.iter().any(|report| report.node == *node)
+    }
+
+    fn census(&self, config: &SystemConfig<ServiceRef>) -> Census {
+        let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
+        let is_up = |service: &ServiceRef, store| !self.is_settled || self.is_up(service, store);
+        let reporting = self.nodes.iter().map(|report| &report.node);
+        let nodes: BTreeSet<&NodeId> = expected_nodes(config).chain(reporting).collect();
+        let down = nodes.iter().filter(|node| self.is_settled && !self.reports(node));
+        let layout = &config.layout;
+        let logs = layout.logs.iter().map(|log| (&log.service, Some(log.store)));
+        let members = layout.storage_teams.iter().flat_map(|team| &team.members);
+        let stopped: BTreeSet<&ServiceRef> = (self.voters.iter().map(|voter| (voter, None)))
+            .chain(logs)
+            .chain(members.map(|member| (&member.service, Some(member.store))))
+            .filter(|(service, store)| self.reports(&service.node) && !is_up(service, *store))
+            .map(|(service, _)| service)
+            .collect();
+        let write_nodes = layout.storage_teams.iter().map(|team| {
+            let running =
+                layout.logs_of(team.tag).filter(|log| is_up(&log.service, Some(log.store)));
+            running.map(|log| &log.service.node).collect::<BTreeSet<_>>().len()
+        });
+        Census {
+            down: down.map(|node| NodeId::clone(node)).collect(),
+            nodes: nodes.into_iter().cloned().collect(),
+            stopped: stopped.into_iter().cloned().collect(),
+            coordinators: count(self.voters.len()),
+            coordinators_up: count(self.voters.iter().filter(|voter| is_up(voter, None)).count()),
+            replication: config.parameters.replication,
+            write_nodes: count(write_nodes.min().unwrap_or(0)),
+            recovering_ms: self.recovering.map(|time| time.as_millis() as u64),
+        }
+    }
+
     fn is_up(&self, service: &ServiceRef, store: Option<StoreId>) -> bool {
         self.nodes.iter().filter(|report| report.node == service.node).any(|report| {
             report.workers.iter().any(|worker| {
@@ -62,7 +104,7 @@ impl Seen<'_> {
         })
     }
 
-    /// A group of named services. Each missing one becomes a reason.
+    /// A group of named services. Each missing one becomes a reason, unless its whole node is missing.
     fn group<'s>(
         &self,
         name: String,
@@ -74,8 +116,8 @@ impl Seen<'_> {
         for (service, store) in services {
             if self.is_up(service, store) {
                 *living.entry(service.node.clone()).or_default() += 1;
-            } else {
-                let reason = format!("{service} does not run");
+            } else if self.reports(&service.node) {
+                let reason = format!("{service} is not running");
                 if !reasons.contains(&reason) {
                     reasons.push(reason);
                 }
@@ -116,19 +158,32 @@ impl Seen<'_> {
             directors.insert(report.node.clone(), living);
         }
         if directors.values().sum::<usize>() == 1 {
-            reasons.push("no director stands by".to_owned());
+            reasons.push("there is no standby director".to_owned());
         }
         let foremen = self.nodes.iter().map(|report| (report.node.clone(), 1)).collect();
         vec![
             self.group("coordinators".to_owned(), majority(self.voters.len()), voters, reasons),
-            self.group("the config team".to_owned(), majority(team.len()), members, reasons),
+            self.group(
+                "storages of the configuration".to_owned(),
+                majority(team.len()),
+                members,
+                reasons,
+            ),
             Group { name: "directors".to_owned(), needed: 1, living: directors },
             Group { name: "foremen".to_owned(), needed: 1, living: foremen },
         ]
     }
 }
 
-/// Says what the cluster can still bear.
+/// The nodes that should be running. A drained node may be switched off.
+fn expected_nodes(config: &SystemConfig<ServiceRef>) -> impl Iterator<Item = &NodeId> {
+    let is_expected = |(node, entry): &(&NodeId, &NodeEntry)| {
+        entry.standing.is_in_use() || !config.remaining_on(node).is_empty()
+    };
+    config.nodes.iter().filter(is_expected).map(|(node, _)| node)
+}
+
+/// Computes how many failures the cluster still tolerates.
 pub(crate) fn assess(seen: &Seen<'_>) -> ClusterHealth {
     let mut reasons: Vec<String> = seen.ready.as_ref().err().cloned().into_iter().collect();
     let Some(config) = seen.config else {
@@ -138,21 +193,16 @@ pub(crate) fn assess(seen: &Seen<'_>) -> ClusterHealth {
             may_lose_for_data: None,
             may_lose_for_availability: None,
             reasons,
+            census: None,
         };
     };
-    // A drained node may be switched off.
-    let wanted = |(node, entry): &(&NodeId, &NodeEntry)| {
-        entry.standing.is_in_use() || !config.remaining_on(node).is_empty()
-    };
-    for (node, _) in config.nodes.iter().filter(wanted) {
-        if !seen.nodes.iter().any(|report| report.node == *node) {
-            reasons.push(format!("{node} does not report"));
-        }
+    for node in expected_nodes(config).filter(|node| !seen.reports(node)) {
+        reasons.push(format!("{node} does not report"));
     }
     for team in &config.layout.storage_teams {
         for newcomer in &team.joining {
             let (service, tag) = (&newcomer.service, team.tag);
-            reasons.push(format!("{service} is being given a copy of tag {tag}"));
+            reasons.push(format!("{service} is receiving a copy of tag {tag}"));
         }
     }
     let copies = usize::try_from(config.parameters.replication).unwrap_or(usize::MAX);
@@ -160,7 +210,7 @@ pub(crate) fn assess(seen: &Seen<'_>) -> ClusterHealth {
     for group in &data {
         let living: usize = group.living.values().sum();
         if living < copies {
-            reasons.push(format!("{living} {} of {copies} that should be", group.name));
+            reasons.push(format!("only {living} of {copies} {} are running", group.name));
         }
     }
     let spare = |groups: &[Group]| {
@@ -169,7 +219,7 @@ pub(crate) fn assess(seen: &Seen<'_>) -> ClusterHealth {
     let may_lose_for_data = spare(&data);
     let others = seen.availability(config, &mut reasons);
     for group in others.iter().filter(|group| group.spare().is_none()) {
-        reasons.push(format!("too few of {}", group.name));
+        reasons.push(format!("too few {} are running", group.name));
     }
     let available = match (may_lose_for_data, spare(&others)) {
         (Some(data), Some(others)) if seen.ready.is_ok() => Some(data.min(others)),
@@ -180,6 +230,7 @@ pub(crate) fn assess(seen: &Seen<'_>) -> ClusterHealth {
         may_lose_for_data,
         may_lose_for_availability: available,
         reasons,
+        census: Some(seen.census(config)),
     }
 }
 

@@ -14,6 +14,7 @@ use plinth_service::{Context, Failure};
 use plinth_types::{ConfigVersion, Epoch, Incarnation};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
+use tracing::Instrument as _;
 
 use crate::config::ClusterFile;
 use crate::contacts::Contacts;
@@ -81,6 +82,8 @@ pub(crate) struct Node {
     pub(crate) group: watch::Sender<Option<Group>>,
     /// When it started.
     pub(crate) since: Instant,
+    /// When the last ready epoch ended, or this process started; none while an epoch is ready.
+    pub(crate) recovering_since: watch::Sender<Option<Instant>>,
     /// What it shows at `/metrics`.
     pub(crate) meters: Meters,
     /// Where coordinators answer, as far as it has heard.
@@ -145,6 +148,7 @@ impl Node {
             records: tokio::sync::Mutex::new(records),
             group: watch::Sender::new(None),
             since: Instant::now(),
+            recovering_since: watch::Sender::new(Some(Instant::now())),
             registry: Mutex::new(Registry::default()),
             broken: watch::Sender::new(None),
         })
@@ -170,7 +174,7 @@ impl Node {
         name: &'static str,
         work: impl Future<Output = Result<T, Failure>> + Send + 'static,
     ) -> Result<T, Failure> {
-        match self.context.scope().spawn(name, work).await {
+        match self.context.scope().spawn(name, work.in_current_span()).await {
             Ok(Some(result)) => result,
             Ok(None) | Err(_) => {
                 Err(Failure::new(ErrorCode::NotReady, "the coordinator is about to end"))

@@ -40,6 +40,9 @@ pub fn serve(host: Host, config: Config) -> Serving {
 async fn run(host: Host, mut config: Config) -> Exit {
     let host = host.with_body_budget(config.body_bytes);
     let context = host.context();
+    if let Some(traces) = &config.traces {
+        context.set_trace_ui(traces);
+    }
     if let Some(foreman) = config.foreman.clone() {
         config.coordinators = config.coordinators.with_news(announce(&context, foreman, None));
     }

@@ -158,6 +158,12 @@ pub struct ServiceArgs {
     /// Address of the node's foreman, with which the service registers
     #[arg(long, value_name = "URL", env = "PLINTH_FOREMAN")]
     pub foreman: Option<String>,
+    /// Call other services only by HTTP and JSON, without binary links
+    #[arg(long, env = "PLINTH_NO_LINKS", value_parser = clap::builder::BoolishValueParser::new())]
+    pub no_links: bool,
+    /// Base URL of the Jaeger UI that responses and the status page link to, if it differs from --otlp
+    #[arg(long, value_name = "URL", env = "PLINTH_TRACE_UI", value_parser = otlp_url)]
+    pub trace_ui: Option<String>,
     /// The cluster.
     #[command(flatten)]
     pub cluster: ClusterArgs,

@@ -141,6 +141,7 @@ impl InProcess {
             state_reads: self.state_reads,
             insecure: true,
             tls: None,
+            no_links: false,
             traces: None,
             stop: stopped,
         };

@@ -115,6 +115,9 @@ pub(crate) async fn bind(world: &World, launch: &Launch) -> Result<Host, Exit> {
     let host = Host::bind(runtime, options).await.map_err(|error| refused(&error))?;
     let host = host.with_state_reads(launch.state_reads);
     let context = host.context();
+    if launch.no_links {
+        context.transport().disable_links();
+    }
     if let Some(tls) = &launch.tls {
         super::certificate_monitor::monitor(&context, tls.credentials.clone())
             .map_err(|error| refused(&error))?;

@@ -43,6 +43,8 @@ pub struct Launch {
     pub insecure: bool,
     /// What its connections are encrypted with; none where they are not.
     pub tls: Option<Tls>,
+    /// True if it calls other services only by HTTP.
+    pub no_links: bool,
     /// Where people look at traces, as far as that is known.
     pub traces: Option<String>,
     /// Becomes true when it is to stop.
@@ -115,7 +117,9 @@ impl Launch {
             state_reads: args.cluster.state_reads.into(),
             insecure: args.cluster.insecure,
             tls,
-            traces: args.telemetry.otlp.clone().filter(|otlp| shows_traces(otlp)),
+            no_links: args.no_links,
+            traces: (args.trace_ui.clone())
+                .or_else(|| args.telemetry.otlp.clone().filter(|otlp| shows_traces(otlp))),
             stop,
         })
     }

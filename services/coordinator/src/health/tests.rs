@@ -107,7 +107,14 @@ fn health(change: impl FnOnce(&mut Vec<NodeReport>)) -> ClusterHealth {
     let mut nodes: Vec<NodeReport> = (1..=3).map(report).collect();
     change(&mut nodes);
     let voters: Vec<ServiceRef> = (1..=3).map(|n| service(ServiceKind::Coordinator, n)).collect();
-    assess(&Seen { nodes: &nodes, voters: &voters, config: Some(&config()), ready: Ok(()) })
+    assess(&Seen {
+        nodes: &nodes,
+        voters: &voters,
+        config: Some(&config()),
+        ready: Ok(()),
+        recovering: None,
+        is_settled: true,
+    })
 }
 
 fn stop(nodes: &mut [NodeReport], number: u32, kind: ServiceKind) {
@@ -126,6 +133,14 @@ fn three_whole_nodes_bear_the_loss_of_two_for_data_and_of_one_to_go_on() {
             may_lose_for_data: Some(2),
             may_lose_for_availability: Some(1),
             reasons: vec![],
+            census: Some(Census {
+                nodes: (1..=3).map(node).collect(),
+                coordinators: 3,
+                coordinators_up: 3,
+                replication: 3,
+                write_nodes: 3,
+                ..Census::default()
+            }),
         }
     );
 }
@@ -136,15 +151,20 @@ fn what_is_missing_is_named_and_counted() {
     let none: &[(u32, ServiceKind)] = &[];
     let table = [
         (none, Some(2), Some(1), ""),
-        (&[(1, Storage)], Some(1), Some(0), "storage-1@node-1 does not run"),
-        (&[(1, Log)], Some(1), Some(1), "2 logs of tag 1 of 3 that should be"),
-        (&[(1, Log), (2, Log)], Some(0), Some(0), "log-1@node-2 does not run"),
-        (&[(1, Log), (2, Log), (3, Log)], None, None, "0 logs of tag 1 of 3 that should be"),
-        (&[(1, Coordinator)], Some(2), Some(0), "coordinator-1@node-1 does not run"),
-        (&[(1, Coordinator), (2, Coordinator)], Some(2), None, "too few of coordinators"),
+        (&[(1, Storage)], Some(1), Some(0), "storage-1@node-1 is not running"),
+        (&[(1, Log)], Some(1), Some(1), "only 2 of 3 logs of tag 1 are running"),
+        (&[(1, Log), (2, Log)], Some(0), Some(0), "log-1@node-2 is not running"),
+        (&[(1, Log), (2, Log), (3, Log)], None, None, "only 0 of 3 logs of tag 1 are running"),
+        (&[(1, Coordinator)], Some(2), Some(0), "coordinator-1@node-1 is not running"),
+        (&[(1, Coordinator), (2, Coordinator)], Some(2), None, "too few coordinators are running"),
         (&[(1, Director)], Some(2), Some(1), ""),
-        (&[(1, Director), (3, Director)], Some(2), Some(0), "no director stands by"),
-        (&[(1, Storage), (2, Storage)], Some(0), None, "too few of the config team"),
+        (&[(1, Director), (3, Director)], Some(2), Some(0), "there is no standby director"),
+        (
+            &[(1, Storage), (2, Storage)],
+            Some(0),
+            None,
+            "too few storages of the configuration are running",
+        ),
     ];
     for (stopped, data, availability, reason) in table {
         let found = health(|nodes| {
@@ -170,12 +190,31 @@ fn a_silent_node_and_an_empty_directory_count_as_nothing() {
 }
 
 #[test]
+fn the_census_blames_a_missing_node_and_not_its_services() {
+    let found = health(|nodes| {
+        nodes.remove(0);
+        stop(nodes, 2, ServiceKind::Coordinator);
+    });
+    let census = found.census.unwrap();
+    assert!(!census.has_quorum());
+    assert_eq!((census.nodes.len(), census.down, census.write_nodes), (3, vec![node(1)], 2));
+    assert_eq!(census.stopped, [service(ServiceKind::Coordinator, 2)]);
+}
+
+#[test]
 fn what_is_not_ready_or_not_recorded_promises_nothing() {
     let nodes: Vec<NodeReport> = (1..=3).map(report).collect();
     let config = config();
     let voters: Vec<ServiceRef> = (1..=3).map(|n| service(ServiceKind::Coordinator, n)).collect();
     let ready = || Err("no".to_owned());
-    let seen = |config| Seen { nodes: &nodes, voters: &voters, config, ready: ready() };
+    let seen = |config| Seen {
+        nodes: &nodes,
+        voters: &voters,
+        config,
+        ready: ready(),
+        recovering: None,
+        is_settled: true,
+    };
     let found = assess(&seen(Some(&config)));
     assert_eq!((found.may_lose_for_data, found.may_lose_for_availability), (Some(2), None));
     assert_eq!((found.healthy, found.reasons), (false, vec!["no".to_owned()]));

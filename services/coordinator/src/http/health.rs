@@ -1,4 +1,4 @@
-//! What the cluster can still bear.
+//! How many failures the cluster still tolerates.
 
 use axum::extract::State;
 use plinth_api::Nothing;
@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use super::status::own_status;
 use super::{PassedOn, Served, Shared, served};
+use crate::config::REPORT_LIFE;
 use crate::health::{Seen, assess};
 use crate::node::Place;
 
@@ -16,7 +17,7 @@ use crate::node::Place;
     get,
     path = "/v1/cluster/health",
     tag = "status",
-    summary = "How many nodes may still be lost, and what is wrong",
+    summary = "How many node failures the cluster tolerates, and what is missing",
     responses((status = 200, body = ClusterHealth))
 )]
 pub(super) async fn health(
@@ -33,9 +34,7 @@ pub(super) async fn health(
     let status = own_status(&node, group.as_ref());
     let ready = match place {
         Err(Failure(problem)) => Err(problem.detail),
-        Ok(Place::There(leader)) => {
-            Err(format!("{}, which leads, does not answer", leader.service))
-        }
+        Ok(Place::There(leader)) => Err(format!("the leader {} does not respond", leader.service)),
         Ok(Place::Here(_)) if status.ready => Ok(()),
         Ok(Place::Here(_)) => {
             let why = status.problem.map(|problem| format!(": {problem}")).unwrap_or_default();
@@ -49,6 +48,8 @@ pub(super) async fn health(
         voters: &status.members,
         config: recorded.as_ref().map(|recorded| &recorded.config),
         ready,
+        recovering: node.recovering_since.borrow().map(|since| since.elapsed()),
+        is_settled: node.since.elapsed() >= REPORT_LIFE,
     });
     Ok(served(node.context.service(), health))
 }

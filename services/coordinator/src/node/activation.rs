@@ -97,7 +97,12 @@ async fn follow(node: Arc<Node>, group: Group) {
     let mut states = group.states.clone();
     let mut metrics = group.raft.metrics();
     loop {
-        node.context.set_epoch(states.borrow_and_update().epoch);
+        let state = Arc::clone(&states.borrow_and_update());
+        node.context.set_epoch(state.epoch);
+        node.recovering_since.send_modify(|since| {
+            let is_recovering = state.ready_director().is_none();
+            *since = is_recovering.then(|| since.unwrap_or_else(Instant::now));
+        });
         let is_current = node.active().is_some_and(|active| active.is(&group));
         {
             let metrics = metrics.borrow_and_update();

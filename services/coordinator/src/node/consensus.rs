@@ -89,7 +89,11 @@ impl Node {
         };
         match timeout(READ_LIMIT, confirm).await {
             Ok(Ok(_)) => Ok(group.state()),
-            Ok(Err(error)) => Err(no_quorum(format!("this is not the leader any more: {error}"))),
+            Ok(Err(error)) => {
+                // openraft's message contains a debug dump of the membership.
+                tracing::debug!(error, "leadership could not be confirmed");
+                Err(no_quorum("this coordinator could not confirm its leadership with a majority"))
+            }
             Err(_) => Err(no_quorum("no majority of the coordinators answers the leader")),
         }
     }

@@ -27,8 +27,10 @@ use std::time::Duration;
 use plinth_api::commit_proxy::Peer;
 use plinth_api::coordinator::{Recovery, TeamChange};
 use plinth_system_config::{LastRecovery, Recorded};
+use plinth_telemetry::{config_change_span, record_error, set_parent_from_traceparent, step_span};
 use tokio::sync::watch;
 use tokio::time::Instant;
+use tracing::Instrument as _;
 
 use self::mark_ready::mark_ready;
 use self::persist::persist;
@@ -51,8 +53,35 @@ pub(crate) struct Account {
     pub(crate) recovery: Recovery,
 }
 
-/// Puts a configuration in the place of the one that is in force. `what` says why, for people.
+/// Replaces the configuration on the director's own initiative, in a trace of its own. `what` describes the change.
 pub(crate) async fn commit_config(
+    ctx: &EpochContext,
+    current: &CurrentPlan,
+    account: &mut Account,
+    next: Recorded,
+    what: String,
+) -> Result<(), Fatal> {
+    commit_traced(ctx, current, account, next, what, None).await
+}
+
+/// Replaces the configuration, in the trace of `traceparent` if there is one.
+async fn commit_traced(
+    ctx: &EpochContext,
+    current: &CurrentPlan,
+    account: &mut Account,
+    next: Recorded,
+    what: String,
+    traceparent: Option<&str>,
+) -> Result<(), Fatal> {
+    let span = config_change_span(&ctx.service.service().to_string(), ctx.epoch.0, &what);
+    if let Some(traceparent) = traceparent {
+        set_parent_from_traceparent(&span, traceparent);
+    }
+    let result = commit(ctx, current, account, next, what).instrument(span.clone()).await;
+    result.inspect_err(|fatal| record_error(&span, fatal))
+}
+
+async fn commit(
     ctx: &EpochContext,
     current: &CurrentPlan,
     account: &mut Account,
@@ -77,7 +106,8 @@ pub(crate) async fn commit_config(
     let timeout = Duration::from_millis(plan.parameters().system_transaction_timeout_ms);
     let ready = Some(&before.recorded);
     let deadline = Instant::now() + timeout;
-    persist(ctx, &plan, &account.last_recovery, ready, deadline).await?;
+    let span = step_span("system_transaction", &ctx.service.service().to_string());
+    persist(ctx, &plan, &account.last_recovery, ready, deadline).instrument(span).await?;
 
     let config_version = plan.recorded.config.config_version;
     let unix_ms = ctx.service.runtime().unix_ms();

@@ -9,7 +9,7 @@
 use plinth_api::config::PatchState;
 use plinth_api::config_change::ConfigChange;
 
-use crate::config_commit::{Account, CurrentPlan, commit_config};
+use crate::config_commit::{Account, CurrentPlan, commit_traced};
 use crate::epoch::change_queue::WaitingChange;
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::Fatal;
@@ -40,7 +40,7 @@ pub(crate) async fn carry_out(
         ConfigChange::Parameters(_) => format!("parameters: {what}"),
         _ => what.clone(),
     };
-    commit_config(ctx, current, account, next, told).await?;
+    commit_traced(ctx, current, account, next, told, request.traceparent.as_deref()).await?;
     let _ = reply.send(Ok(judged.answer(PatchState::Durable, ctx.epoch)));
     if judged.begins_epoch {
         return Err(Fatal::new(format!("parameters were changed: {what}")));

@@ -329,7 +329,7 @@ pub(crate) fn degraded(view: &View<'_>) -> Vec<String> {
         let tag = team.tag;
         let (here, wanted) = (view.here(team).count(), view.copies(tag));
         if here < wanted {
-            words.push(format!("{here} of {wanted} copies of tag {tag} are there"));
+            words.push(format!("{here} of {wanted} copies of tag {tag} are available"));
         }
         for (zone, count) in view.zones_of(team) {
             if count > 1 {

@@ -1,7 +1,14 @@
 //! The gateway's view of the cluster's control plane. Nothing here returns keys or values.
 
 mod coordinators;
+mod diagnosis;
+mod metrics;
+mod observer;
 mod readiness;
+mod traffic;
 
 pub(crate) use coordinators::{ASK, CHANGE, Coordinators};
+pub(crate) use metrics::export_diagnosis;
+pub(crate) use observer::Observer;
 pub(crate) use readiness::Readiness;
+pub(crate) use traffic::TrafficHistory;

@@ -63,7 +63,7 @@ impl Readiness {
 
     async fn try_serving(&self) -> Result<(), String> {
         let Some(topology) = self.database.topology() else {
-            return Err("no director tells the layout".to_owned());
+            return Err("the layout is not available".to_owned());
         };
         if !topology.live.accepting_commits {
             return Err(format!("epoch {} does not accept commits yet", topology.epoch()));

@@ -8,7 +8,7 @@ use plinth_service::{Context, Failure};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::access::Gatekeeper;
-use crate::cluster::{Coordinators, Readiness};
+use crate::cluster::{Coordinators, Observer, Readiness, TrafficHistory, export_diagnosis};
 use crate::config::Config;
 use crate::execute::{Engine, ResponseBudget};
 
@@ -23,8 +23,8 @@ struct Inner {
     config: Config,
     gatekeeper: Arc<Gatekeeper>,
     engine: Engine,
-    coordinators: Coordinators,
-    readiness: Arc<Readiness>,
+    observer: Arc<Observer>,
+    traffic: TrafficHistory,
     requests: Arc<Semaphore>,
     /// Separate from the engine's budget, so that two gateways that forward to each other cannot deadlock.
     forwarded: ResponseBudget,
@@ -34,15 +34,20 @@ impl Gateway {
     pub(crate) fn start(context: Context, database: Database, config: Config) -> Gateway {
         let gatekeeper =
             Arc::new(Gatekeeper::start(&context, database.clone(), config.download_jwks));
-        Gateway(Arc::new(Inner {
-            engine: Engine::start(
-                context.clone(),
-                database.clone(),
-                Arc::clone(&gatekeeper),
-                &config,
-            ),
+        let engine =
+            Engine::start(context.clone(), database.clone(), Arc::clone(&gatekeeper), &config);
+        let tokens = Arc::clone(&gatekeeper);
+        let observer = Arc::new(Observer {
+            context: context.clone(),
             coordinators: Coordinators::new(context.peers().clone(), config.coordinators.clone()),
             readiness: Readiness::start(context.clone(), database),
+            issuers: Box::new(move || tokens.signed_tokens().problems()),
+        });
+        export_diagnosis(&observer);
+        Gateway(Arc::new(Inner {
+            engine,
+            observer,
+            traffic: TrafficHistory::start(context.clone()),
             requests: Arc::new(Semaphore::new(config.requests)),
             forwarded: ResponseBudget::new(config.answer_bytes),
             gatekeeper,
@@ -68,11 +73,19 @@ impl Gateway {
     }
 
     pub(super) fn coordinators(&self) -> &Coordinators {
-        &self.0.coordinators
+        &self.0.observer.coordinators
     }
 
     pub(super) fn readiness(&self) -> &Readiness {
-        &self.0.readiness
+        &self.0.observer.readiness
+    }
+
+    pub(super) fn observer(&self) -> &Observer {
+        &self.0.observer
+    }
+
+    pub(super) fn traffic(&self) -> &TrafficHistory {
+        &self.0.traffic
     }
 
     pub(super) fn forwarding_budget(&self) -> &ResponseBudget {

@@ -178,7 +178,7 @@ fn nothing_is_done_where_all_is_well_or_nobody_is_lost_yet() {
     assert_eq!(scene.next(), None);
     assert_eq!(
         scene.look(degraded),
-        ["2 of 3 copies of tag 0 are there", "2 of 3 copies of tag 1 are there"]
+        ["2 of 3 copies of tag 0 are available", "2 of 3 copies of tag 1 are available"]
     );
 }
 

@@ -12,13 +12,14 @@ use plinth_api::config::{
 use plinth_api::coordinator::{
     BeginRecovery, Begun, CarriedOut, CarryOut, ClusterHealth, Processes, Recoveries, RecoveryPlan,
 };
+use plinth_api::diagnosis::{Traffic, TrafficQuery};
 use plinth_api::director::LiveLayout;
 use plinth_api::gateway::ClusterStatus;
 use plinth_api::{ErrorCode, Nothing, Target, coordinator, director};
 use plinth_service::{
     Answer, Condition, Fails as _, Failure, Json, LED, Query, Routes, changed, tagged,
 };
-use plinth_system_config::{RecoveryPhase, SystemConfig};
+use plinth_system_config::SystemConfig;
 use plinth_types::ServiceRef;
 use utoipa_axum::routes;
 
@@ -49,6 +50,7 @@ pub(crate) fn routes() -> Routes<Gateway> {
     Routes::new()
         .observer(routes!(status))
         .observer(routes!(health))
+        .observer(routes!(traffic))
         .observer(routes!(config).fails(LED))
         .administrator(routes!(patch_config).fails(LED).fails(PATCH_REFUSALS))
         .administrator(
@@ -81,84 +83,34 @@ impl Gateway {
         told.or_else(followed).ok_or_else(|| {
             Failure::new(
                 ErrorCode::NotReady,
-                "no director tells the layout yet; /v1/status says what is in the way",
+                "the layout is not available yet; see /v1/status for the cause",
             )
         })
     }
 }
 
-/// The cluster in one look. It answers during outages too.
+/// Returns a summary of the cluster and a diagnosis of its problems. Also works during an outage.
 #[utoipa::path(get, path = "/v1/status", operation_id = "get_status", tag = "cluster", responses((status = 200, body = ClusterStatus)))]
 async fn status(State(gateway): State<Gateway>) -> Answer<ClusterStatus> {
-    let mut problems = Vec::new();
-    let coordinator = match gateway.coordinators().status(gateway.context().epoch()).await {
-        Ok(status) => Some(status),
-        Err(Failure(problem)) => {
-            problems.push(problem.detail);
-            None
-        }
-    };
-    let appointed = coordinator.as_ref().and_then(|status| status.director.as_ref());
-    let director = match appointed {
-        None => None,
-        Some(appointed) => {
-            let target = Target::from(&appointed.pid);
-            let peers = gateway.context().peers();
-            match peers.call(&target, &director::STATUS, &Nothing {}, None, ASK).await {
-                Ok(status) => Some(status),
-                Err(error) => {
-                    problems.push(format!("the director does not answer: {error}"));
-                    None
-                }
-            }
-        }
-    };
-    let phase = match (&director, &coordinator) {
-        (Some(director), _) => director.phase.clone(),
-        (None, Some(coordinator)) => coordinator.phase.clone(),
-        (None, None) => "unknown".to_owned(),
-    };
-    problems.extend(director.as_ref().and_then(|director| director.stalled.clone()));
-    problems.extend(director.iter().flat_map(|director| director.degraded.iter().cloned()));
-    problems.extend(coordinator.as_ref().and_then(|coordinator| coordinator.problem.clone()));
-    problems.extend(coordinator.iter().flat_map(|coordinator| coordinator.warnings.clone()));
-    problems.extend(gateway.gatekeeper().signed_tokens().problems());
-    let rate = director.as_ref().and_then(|director| director.rate.as_ref());
-    if let Some((per_second, reason)) =
-        rate.and_then(|rate| Some((rate.per_second?, rate.reason.as_ref()?)))
-    {
-        problems.push(format!("transactions are limited to {per_second} a second: {reason}"));
-    }
-    // The coordinators know an epoch as ready just before its proxies open; clients go by the latter.
-    let accepting = director
-        .as_ref()
-        .is_some_and(|status| status.phase.parse().is_ok_and(RecoveryPhase::is_ready));
-    let mut ready = accepting && coordinator.as_ref().is_some_and(|status| status.ready);
-    let is_recovering = coordinator.is_some() && !ready;
-    if ready && let Err(why) = gateway.readiness().serves().await {
-        problems.push(format!("this gateway can't serve: {why}"));
-        ready = false;
-    }
-    let is_degraded = director.as_ref().is_some_and(|director| !director.degraded.is_empty());
-    let health = match ready {
-        true if is_degraded => "degraded",
-        true => "ready",
-        false if is_recovering => "recovering",
-        false => "unavailable",
-    };
-    // Without a coordinator, the newest one that this gateway has heard of, as in /v1/info.
-    let followed = gateway.context().epoch();
-    let epoch = coordinator.as_ref().map_or(followed, |status| status.epoch);
-    let health = health.to_owned();
-    Ok(Json(ClusterStatus { health, epoch, phase, ready, problems, coordinator, director }))
+    Ok(Json(gateway.observer().observe().await.into_status()))
 }
 
-/// The configuration as the coordinators hold it, with its number as ETag.
+/// Returns the rates of requests for keys and transactions over the last five minutes, summed over all gateways.
+#[utoipa::path(get, path = "/v1/traffic", operation_id = "get_traffic", tag = "cluster", params(TrafficQuery), responses((status = 200, body = Traffic)))]
+async fn traffic(
+    State(gateway): State<Gateway>,
+    Query(query): Query<TrafficQuery>,
+) -> Json<Traffic> {
+    let history = gateway.traffic();
+    Json(if query.local { history.local() } else { history.cluster(gateway.coordinators()).await })
+}
+
+/// Returns the configuration. The ETag is its number.
 #[utoipa::path(
     get, path = "/v1/config", operation_id = "get_config", tag = "cluster",
     responses(
         (status = 200, body = SystemConfig<ServiceRef>),
-        (status = 304, description = "It is the one of If-None-Match"),
+        (status = 304, description = "The configuration matches If-None-Match"),
     )
 )]
 async fn config(State(gateway): State<Gateway>, asked: HeaderMap) -> Result<Response, Failure> {
@@ -167,15 +119,14 @@ async fn config(State(gateway): State<Gateway>, asked: HeaderMap) -> Result<Resp
     Ok(tagged(&asked, &tag, served(answer)))
 }
 
-/// Changes parameters, as a whole or not at all: what is named gets its value, what is not stays. The
-/// director makes the change, or the coordinators' leader while no epoch is ready.
+/// Changes the given parameters atomically. Other parameters keep their values.
 #[utoipa::path(
     patch, path = "/v1/config", tag = "cluster",
-    params(PatchQuery, ("If-Match" = String, Header, description = "The ETag of the configuration that is changed, or *")),
+    params(PatchQuery, ("If-Match" = String, Header, description = "The ETag of the current configuration, or *")),
     request_body = ConfigPatch,
     responses(
-        (status = 200, description = "It is made, and in storage; or would be, or is so already", body = ConfigPatched),
-        (status = 202, description = "No epoch is ready: the coordinators have it, and the next epoch brings it into storage", body = ConfigPatched),
+        (status = 200, description = "The change is durable, was not needed, or passed a dry run", body = ConfigPatched),
+        (status = 202, description = "No epoch is ready. The coordinators recorded the change, and the next epoch will store it", body = ConfigPatched),
     )
 )]
 async fn patch_config(
@@ -191,15 +142,14 @@ async fn patch_config(
     Ok(changed(answer.served_by, answer.body))
 }
 
-/// Raises the level that the configuration is written at, once every node runs a release that reads it.
-/// It never goes back.
+/// Raises the format level. Every node must support the new level, and it cannot be lowered again.
 #[utoipa::path(
     put, path = "/v1/format_level", tag = "cluster",
-    params(PatchQuery, ("If-Match" = String, Header, description = "The ETag of the configuration that is changed, or *")),
+    params(PatchQuery, ("If-Match" = String, Header, description = "The ETag of the current configuration, or *")),
     request_body = RaiseLevel,
     responses(
-        (status = 200, description = "It is raised, and in storage; or would be, or is so already", body = LevelRaised),
-        (status = 202, description = "No epoch is ready: the coordinators have it, and the next epoch brings it into storage", body = LevelRaised),
+        (status = 200, description = "The change is durable, was not needed, or passed a dry run", body = LevelRaised),
+        (status = 202, description = "No epoch is ready. The coordinators recorded the change, and the next epoch will store it", body = LevelRaised),
     )
 )]
 async fn raise_format_level(
@@ -215,7 +165,7 @@ async fn raise_format_level(
     Ok(changed(answer.served_by, answer.body))
 }
 
-/// Who does what now, with processes.
+/// Returns the services of the current epoch and their processes.
 #[utoipa::path(get, path = "/v1/layout", operation_id = "get_layout", tag = "cluster", responses((status = 200, body = LiveLayout)))]
 async fn layout(State(gateway): State<Gateway>) -> Answer<LiveLayout> {
     gateway.live().await.map(Json)
@@ -227,7 +177,7 @@ async fn recoveries(State(gateway): State<Gateway>) -> Result<Response, Failure>
     gateway.coordinators().ask(&coordinator::RECOVERIES).await.map(served)
 }
 
-/// Begins a new epoch. The answer comes before its recovery is over: `/v1/status` shows it.
+/// Starts a recovery, and returns without waiting for it. `/v1/status` shows its progress.
 #[utoipa::path(
     post, path = "/v1/recoveries", tag = "cluster", request_body = BeginRecovery,
     responses((status = 200, body = Begun))
@@ -239,8 +189,7 @@ async fn begin_recovery(
     gateway.coordinators().order(&coordinator::BEGIN_RECOVERY, &request, ORDER).await.map(served)
 }
 
-/// What an operator may have done where the cluster can't go on by itself: where the coordinators can't
-/// know which configuration is the newest, or a majority of the storages that hold it never returns.
+/// Returns a manual recovery plan and its risks, if the cluster cannot recover by itself.
 #[utoipa::path(
     get, path = "/v1/recovery_plan", operation_id = "get_recovery_plan", tag = "cluster",
     responses((status = 200, body = RecoveryPlan))
@@ -253,8 +202,7 @@ async fn recovery_plan(State(gateway): State<Gateway>) -> Result<Response, Failu
         .map(served)
 }
 
-/// Carries the recovery plan out, if it still is the one that `id` names. `/v1/status` shows what comes
-/// of it.
+/// Applies the recovery plan, provided that it still has this `id`. `/v1/status` shows the progress.
 #[utoipa::path(
     post, path = "/v1/recovery_plan", operation_id = "carry_out_recovery_plan", tag = "cluster",
     request_body = CarryOut,
@@ -273,7 +221,7 @@ async fn processes(State(gateway): State<Gateway>) -> Result<Response, Failure> 
     gateway.coordinators().ask(&coordinator::PROCESSES).await.map(served)
 }
 
-/// How many nodes may still be lost, and what is wrong. It answers during outages too.
+/// Returns how many node failures the cluster tolerates, and what is missing. Also works during an outage.
 #[utoipa::path(get, path = "/v1/cluster/health", operation_id = "get_cluster_health", tag = "cluster", responses((status = 200, body = ClusterHealth)))]
 async fn health(State(gateway): State<Gateway>) -> Response {
     match gateway.coordinators().ask(&coordinator::HEALTH).await {
@@ -293,6 +241,7 @@ async fn health(State(gateway): State<Gateway>) -> Response {
             may_lose_for_data: None,
             may_lose_for_availability: None,
             reasons: vec![problem.detail],
+            census: None,
         })
         .into_response(),
     }

@@ -27,20 +27,19 @@ pub(crate) fn routes() -> Routes<Gateway> {
         .administrator(routes!(remove).fails(LED).fails(REFUSALS))
 }
 
-/// The nodes and their workers, and what is ordered about nodes.
+/// Returns the running nodes with their workers, and the nodes that are draining or removed.
 #[utoipa::path(get, path = "/v1/nodes", operation_id = "list_nodes", tag = "cluster", responses((status = 200, body = Nodes)))]
 async fn nodes(State(gateway): State<Gateway>) -> Result<Response, Failure> {
     gateway.coordinators().ask(&coordinator::NODES).await.map(served)
 }
 
-/// Has everything that is on a node move to other nodes, and gives it nothing new. `GET /v1/nodes` shows
-/// under `ordered` what is still there.
+/// Moves all services and data off a node. `ordered` in `GET /v1/nodes` shows what remains.
 #[utoipa::path(
     post, path = "/v1/nodes/{node}/drain", operation_id = "drain_node", tag = "cluster",
     params(("node" = NodeId, Path, description = "Such as node-4"), PatchQuery),
     responses(
-        (status = 200, description = "It is ordered, and in storage; or would be, or is so already", body = NodeOrdered),
-        (status = 202, description = "No epoch is ready: the coordinators have it, and the next epoch brings it into storage", body = NodeOrdered),
+        (status = 200, description = "The change is durable, was not needed, or passed a dry run", body = NodeOrdered),
+        (status = 202, description = "No epoch is ready. The coordinators recorded the change, and the next epoch will store it", body = NodeOrdered),
     )
 )]
 async fn drain(
@@ -51,13 +50,13 @@ async fn drain(
     gateway.stand(node, NodeState::Draining, query).await
 }
 
-/// Uses a node again that is being drained, or was removed.
+/// Returns a draining or removed node to service.
 #[utoipa::path(
     delete, path = "/v1/nodes/{node}/drain", operation_id = "use_node_again", tag = "cluster",
     params(("node" = NodeId, Path, description = "Such as node-4"), PatchQuery),
     responses(
-        (status = 200, description = "It is ordered, and in storage; or would be, or is so already", body = NodeOrdered),
-        (status = 202, description = "No epoch is ready: the coordinators have it, and the next epoch brings it into storage", body = NodeOrdered),
+        (status = 200, description = "The change is durable, was not needed, or passed a dry run", body = NodeOrdered),
+        (status = 202, description = "No epoch is ready. The coordinators recorded the change, and the next epoch will store it", body = NodeOrdered),
     )
 )]
 async fn use_again(
@@ -73,8 +72,8 @@ async fn use_again(
     delete, path = "/v1/nodes/{node}", operation_id = "remove_node", tag = "cluster",
     params(("node" = NodeId, Path, description = "Such as node-4"), PatchQuery),
     responses(
-        (status = 200, description = "It is ordered, and in storage; or would be, or is so already", body = NodeOrdered),
-        (status = 202, description = "No epoch is ready: the coordinators have it, and the next epoch brings it into storage", body = NodeOrdered),
+        (status = 200, description = "The change is durable, was not needed, or passed a dry run", body = NodeOrdered),
+        (status = 202, description = "No epoch is ready. The coordinators recorded the change, and the next epoch will store it", body = NodeOrdered),
     )
 )]
 async fn remove(

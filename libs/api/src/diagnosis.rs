@@ -1,0 +1,103 @@
+//! What is wrong with a cluster, and how busy it is.
+
+use std::fmt;
+
+use plinth_types::{NodeId, ServiceRef};
+use serde::{Deserialize, Serialize};
+
+use crate::Endpoint;
+
+/// One problem: its cause, its effect and its remedy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Finding {
+    /// A stable name, such as `node_down` or `no_quorum`. Later releases may add names.
+    pub kind: String,
+    /// `critical` if service has stopped or data is at risk, `warning` if an operator should act, and `info` if the
+    /// cluster resolves it by itself.
+    pub severity: String,
+    /// The nodes that cause it, if known.
+    pub nodes: Vec<NodeId>,
+    /// What has happened.
+    pub cause: String,
+    /// What it means for clients and data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub effect: Option<String>,
+    /// What an operator should do.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub action: Option<String>,
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.cause)?;
+        self.effect.iter().chain(&self.action).try_for_each(|part| write!(f, "; {part}"))
+    }
+}
+
+/// The nodes and services that a coordinator expects, compared with those that report to it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Census {
+    /// All nodes that report or should report.
+    pub nodes: Vec<NodeId>,
+    /// The nodes that have not reported for 3 s.
+    pub down: Vec<NodeId>,
+    /// Coordinators, logs and storages that are not running, although their node is.
+    pub stopped: Vec<ServiceRef>,
+    /// The number of voting coordinators.
+    pub coordinators: u32,
+    /// The number of those that are running.
+    pub coordinators_up: u32,
+    /// The `replication` parameter.
+    pub replication: u32,
+    /// The number of running nodes whose disks receive each write before it is acknowledged.
+    pub write_nodes: u32,
+    /// Milliseconds since an epoch was last ready; absent while one is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovering_ms: Option<u64>,
+}
+
+impl Census {
+    /// Returns true if a majority of the coordinators is running.
+    #[must_use]
+    pub const fn has_quorum(&self) -> bool {
+        self.coordinators_up > self.coordinators / 2
+    }
+}
+
+/// Requests for keys and transactions over the last five minutes.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Traffic {
+    /// The number of gateways whose requests are included.
+    pub gateways: u32,
+    /// The length of each sample, in milliseconds.
+    pub interval_ms: u64,
+    /// Consecutive samples, newest first.
+    pub samples: Vec<TrafficSample>,
+}
+
+/// The requests of one interval.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct TrafficSample {
+    /// Reads per second.
+    pub reads: f64,
+    /// Writes and transactions per second.
+    pub writes: f64,
+    /// Conflicts and failed conditions per second.
+    pub conflicts: f64,
+    /// Requests per second that failed with status 429 or 5xx.
+    pub errors: f64,
+    /// An upper bound for the 99th percentile of write latency in milliseconds, capped at 10,000; 0 without writes.
+    pub write_p99_ms: f64,
+}
+
+/// Selects the gateways whose traffic is reported.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, utoipa::IntoParams)]
+pub struct TrafficQuery {
+    /// Report only the requests of this gateway.
+    #[serde(default)]
+    #[param(required = false)]
+    pub local: bool,
+}
+
+/// `GET /v1/traffic`.
+pub const TRAFFIC: Endpoint<TrafficQuery, Traffic> = Endpoint::get("/v1/traffic");

@@ -1,0 +1,338 @@
+//! Turns what the coordinators and the director report into findings, root cause first. No I/O.
+//!
+//! `/v1/status`, `plinth status`, the status page, metrics and alerts all show these findings. A symptom is left out if an
+//! earlier finding explains it: a node that is down also has missing copies, but only the node is reported.
+
+use plinth_api::coordinator::{self, ClusterHealth};
+use plinth_api::diagnosis::{Census, Finding};
+use plinth_api::director;
+use plinth_api::gateway::ClusterStatus;
+use plinth_system_config::RecoveryPhase;
+use plinth_types::{Epoch, NodeId};
+
+/// A recovery is routine for this many milliseconds. After that, status reports what it is waiting for.
+const ROUTINE_MS: u64 = 5_000;
+
+const CRITICAL: &str = "critical";
+const WARNING: &str = "warning";
+const INFO: &str = "info";
+
+const STOPPED: &str = "commits are not accepted";
+
+/// Everything that a gateway has found out about the cluster.
+#[derive(Clone, Debug)]
+pub(crate) struct Observation {
+    /// The gateway's own node.
+    pub(crate) node: NodeId,
+    /// The newest epoch that the gateway has seen.
+    pub(crate) epoch: Epoch,
+    /// None if no coordinator responds.
+    pub(crate) coordinator: Option<coordinator::Status>,
+    pub(crate) health: Option<ClusterHealth>,
+    /// None if no director is appointed, or if it does not respond.
+    pub(crate) director: Option<director::Status>,
+    /// The result of the gateway's own read; none if it was not worth trying.
+    pub(crate) probe: Option<Result<(), String>>,
+    /// Problems with identity providers.
+    pub(crate) issuers: Vec<String>,
+}
+
+/// How the director describes a shortcoming of a running epoch.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Shortcoming {
+    Redundancy,
+    Disk,
+    Damage,
+    Node,
+}
+
+impl Shortcoming {
+    /// Directors of all releases report these as sentences. Any other sentence is about a slow or partly connected node.
+    fn of(sentence: &str) -> Shortcoming {
+        let has = |phrases: &[&str]| phrases.iter().any(|phrase| sentence.contains(phrase));
+        if has(&[" copies of tag ", " logs of tag "]) {
+            Shortcoming::Redundancy
+        } else if has(&[" MiB left"]) {
+            Shortcoming::Disk
+        } else if has(&[" cannot read part of ", " differs from "]) {
+            Shortcoming::Damage
+        } else {
+            Shortcoming::Node
+        }
+    }
+}
+
+impl Observation {
+    pub(crate) fn census(&self) -> Option<&Census> {
+        self.health.as_ref()?.census.as_ref()
+    }
+
+    pub(crate) fn has_lost_quorum(&self) -> bool {
+        self.census().is_some_and(|census| !census.has_quorum())
+    }
+
+    /// Returns true if the director has opened the commit proxies.
+    pub(crate) fn is_open(&self) -> bool {
+        self.director.as_ref().is_some_and(|director| is_ready_phase(&director.phase))
+    }
+
+    /// Returns true if the director and the coordinators agree that the epoch is ready.
+    pub(crate) fn is_epoch_ready(&self) -> bool {
+        self.is_open() && self.coordinator.as_ref().is_some_and(|status| status.ready)
+    }
+
+    /// Returns true if the gateway has just shown that it can serve.
+    pub(crate) fn serves(&self) -> bool {
+        self.probe == Some(Ok(()))
+    }
+
+    pub(crate) fn into_status(self) -> ClusterStatus {
+        let findings = self.findings();
+        let ready = self.is_epoch_ready() && self.serves();
+        let is_degraded = self.director.as_ref().is_some_and(|it| !it.degraded.is_empty());
+        let health = if self.serves() {
+            if is_degraded || self.has_lost_quorum() { "degraded" } else { "ready" }
+        } else if self.coordinator.is_none() || self.has_lost_quorum() || self.is_epoch_ready() {
+            "unavailable"
+        } else {
+            "recovering"
+        };
+        ClusterStatus {
+            health: health.to_owned(),
+            epoch: self.coordinator.as_ref().map_or(self.epoch, |status| status.epoch),
+            phase: self.phase().to_owned(),
+            ready,
+            problems: findings.iter().map(ToString::to_string).collect(),
+            findings,
+            coordinator: self.coordinator,
+            director: self.director,
+        }
+    }
+
+    fn phase(&self) -> &str {
+        match (&self.director, &self.coordinator) {
+            (Some(director), _) => &director.phase,
+            // Without a majority, a coordinator still has the last phase of a director that is gone.
+            (None, Some(coordinator)) if !is_ready_phase(&coordinator.phase) => &coordinator.phase,
+            _ => "unknown",
+        }
+    }
+
+    fn findings(&self) -> Vec<Finding> {
+        let mut findings = Vec::new();
+        findings.extend(self.unreachable());
+        findings.extend(self.missing());
+        let is_explained = !findings.is_empty();
+        findings.extend(self.recovery());
+        findings.extend(self.cut_off().filter(|_| !self.has_lost_quorum()));
+        findings.extend(self.damage());
+        findings.extend(self.disks());
+        for sentence in self.shortcomings(Shortcoming::Node) {
+            let action = "check the node's disk, CPU and network";
+            findings.push(self.finding("node_impaired", WARNING, sentence).action(action));
+        }
+        findings.extend(self.overload());
+        findings.extend(self.redundancy().filter(|_| !is_explained));
+        if self.is_epoch_ready() {
+            let stalled = self.director.iter().flat_map(|director| &director.stalled);
+            let problem = self.coordinator.iter().flat_map(|status| &status.problem);
+            findings.extend(stalled.chain(problem).map(|it| self.finding("waiting", INFO, it)));
+        }
+        let certificates = self.coordinator.iter().flat_map(|status| &status.warnings);
+        findings.extend(certificates.map(|it| self.finding("certificate", WARNING, it)));
+        findings.extend(self.issuers.iter().map(|it| self.finding("issuer", WARNING, it)));
+        findings
+    }
+
+    /// Creates a finding about the nodes that `cause` names.
+    fn finding(&self, kind: &str, severity: &str, cause: impl Into<String>) -> Finding {
+        let cause = cause.into();
+        let is_separator = |c: char| c.is_whitespace() || "@,;:()'".contains(c);
+        let is_named = |node: &&NodeId| cause.split(is_separator).any(|word| word == node.as_str());
+        let known = self.census().into_iter().flat_map(|census| &census.nodes);
+        let nodes = known.filter(is_named).cloned().collect();
+        let (kind, severity) = (kind.to_owned(), severity.to_owned());
+        Finding { kind, severity, nodes, cause, effect: None, action: None }
+    }
+
+    fn shortcomings(&self, wanted: Shortcoming) -> Vec<&str> {
+        let all = self.director.iter().flat_map(|director| &director.degraded);
+        all.map(String::as_str).filter(|sentence| Shortcoming::of(sentence) == wanted).collect()
+    }
+
+    fn unreachable(&self) -> Option<Finding> {
+        let node = &self.node;
+        self.coordinator.is_none().then(|| {
+            let cause = format!("{node} cannot reach any coordinator");
+            let finding = self.finding("coordinators_unreachable", CRITICAL, cause);
+            Finding { nodes: vec![node.clone()], ..finding }
+                .effect("the state of the cluster is unknown")
+                .action("ask another gateway, then start the coordinators or repair the network")
+        })
+    }
+
+    /// Reports nodes and services that are not running.
+    fn missing(&self) -> Option<Finding> {
+        let census = self.census()?;
+        let mut causes = Vec::new();
+        if !census.down.is_empty() {
+            causes.push(format!("{} down or unreachable", are(&census.down)));
+        }
+        if !census.stopped.is_empty() {
+            causes.push(format!("{} not running", are(&census.stopped)));
+        }
+        let cause = (!causes.is_empty()).then(|| causes.join(", and "))?;
+        let action = match census.down.as_slice() {
+            [] => "run `plinth nodes` for the last exit reason".to_owned(),
+            [node] if census.has_quorum() => {
+                format!(
+                    "start {node}; if it is lost, replace it and run `plinth nodes drain {node}`"
+                )
+            }
+            nodes => format!("start {}, or repair the network", list(nodes)),
+        };
+        if !census.has_quorum() {
+            let Census { coordinators, coordinators_up, .. } = census;
+            let commits =
+                if self.serves() { "the next failure will stop commits" } else { STOPPED };
+            let effect = format!(
+                "{commits}, because the coordinators have no majority ({coordinators_up} of {coordinators})"
+            );
+            return Some(self.finding("no_quorum", CRITICAL, cause).effect(effect).action(action));
+        }
+        let kind = if census.down.is_empty() { "service_down" } else { "node_down" };
+        let effect = self.serves().then(|| self.remaining_safety(census));
+        Some(Finding { effect, ..self.finding(kind, WARNING, cause).action(action) })
+    }
+
+    fn remaining_safety(&self, census: &Census) -> String {
+        let Census { write_nodes, replication, .. } = census;
+        let mut effect = "commits continue".to_owned();
+        if write_nodes < replication {
+            let noun = if *write_nodes == 1 { "node" } else { "nodes" };
+            effect +=
+                &format!(", but each is stored on {write_nodes} {noun} instead of {replication}");
+        }
+        if self.health.as_ref().is_some_and(|it| it.may_lose_for_availability == Some(0)) {
+            effect += ", and another node failure can stop them";
+        }
+        effect
+    }
+
+    fn recovery(&self) -> Option<Finding> {
+        let coordinator = self.coordinator.as_ref()?;
+        if self.is_epoch_ready() || self.has_lost_quorum() {
+            return None;
+        }
+        let is_recent = |census: &Census| census.recovering_ms.is_some_and(|ms| ms < ROUTINE_MS);
+        let is_routine = self.census().is_some_and(is_recent);
+        let stalled = self.director.iter().flat_map(|director| &director.stalled);
+        let obstacles: Vec<&str> =
+            stalled.chain(&coordinator.problem).map(String::as_str).collect();
+        if !is_routine && !obstacles.is_empty() {
+            let finding = self.finding("recovery_stalled", CRITICAL, obstacles.join("; "));
+            return Some(finding.effect(STOPPED));
+        }
+        let cause = match &coordinator.director {
+            Some(director) if coordinator.ready_epoch == coordinator.epoch => {
+                if self.director.is_some() {
+                    format!("epoch {} is about to accept commits", director.epoch)
+                } else {
+                    format!("{} does not respond", director.service)
+                }
+            }
+            Some(director) => format!("epoch {} is starting ({})", director.epoch, director.cause),
+            None => "the coordinators are appointing a director".to_owned(),
+        };
+        Some(self.finding("recovering", INFO, cause).effect("commits wait for the recovery"))
+    }
+
+    fn cut_off(&self) -> Option<Finding> {
+        let error = self.probe.as_ref()?.as_ref().err()?;
+        let node = &self.node;
+        let cause = format!("the gateway on {node} cannot read from the cluster ({error})");
+        let finding = self.finding("gateway_cut_off", CRITICAL, cause);
+        let action = format!("use another gateway, and check the network of {node}");
+        Some(finding.effect("requests to this gateway fail").action(action))
+    }
+
+    fn damage(&self) -> Option<Finding> {
+        let damaged = self.shortcomings(Shortcoming::Damage);
+        (!damaged.is_empty()).then(|| {
+            self.finding("replica_damaged", CRITICAL, damaged.join("; "))
+                .effect("the replica is rebuilt if a verified copy exists")
+                .action("check the node's hardware, then run `plinth check`")
+        })
+    }
+
+    fn disks(&self) -> Option<Finding> {
+        let full = self.shortcomings(Shortcoming::Disk);
+        // The director tolerates one full node unless it has the only copy.
+        let tolerated = usize::from(self.census().is_none_or(|census| census.replication > 1));
+        let (severity, effect) = match full.len() {
+            0 => return None,
+            nodes if nodes > tolerated => (CRITICAL, "commits that add data are refused"),
+            _ => (WARNING, "commits that add data will be refused if a second disk fills up"),
+        };
+        let finding = self.finding("disk_full", severity, full.join("; "));
+        Some(finding.effect(effect).action("delete keys or add disk space"))
+    }
+
+    fn overload(&self) -> Option<Finding> {
+        let rate = self.director.as_ref()?.rate.as_ref()?;
+        let (limit, reason) = (rate.per_second?, rate.reason.as_ref()?);
+        let finding = self.finding("overloaded", WARNING, reason);
+        let effect = format!("transactions are limited to {limit} per second");
+        Some(finding.effect(effect).action("reduce the load, or use faster hardware"))
+    }
+
+    fn redundancy(&self) -> Option<Finding> {
+        let lacking = self.shortcomings(Shortcoming::Redundancy);
+        let is_copying = self.director.as_ref().is_some_and(|it| !it.copies.is_empty());
+        let action = match is_copying {
+            true => "wait for the copy that is in progress",
+            false => "if this persists, start a node in another zone",
+        };
+        (!lacking.is_empty()).then(|| {
+            self.finding("under_replicated", WARNING, lacking.join(", "))
+                .effect("the data survives fewer failures than configured")
+                .action(action)
+        })
+    }
+}
+
+trait Advice {
+    fn effect(self, effect: impl Into<String>) -> Self;
+    fn action(self, action: impl Into<String>) -> Self;
+}
+
+impl Advice for Finding {
+    fn effect(self, effect: impl Into<String>) -> Finding {
+        Finding { effect: Some(effect.into()), ..self }
+    }
+
+    fn action(self, action: impl Into<String>) -> Finding {
+        Finding { action: Some(action.into()), ..self }
+    }
+}
+
+fn is_ready_phase(phase: &str) -> bool {
+    phase.parse().is_ok_and(RecoveryPhase::is_ready)
+}
+
+/// Formats names as `a, b and c`.
+fn list(names: &[impl ToString]) -> String {
+    let names: Vec<String> = names.iter().map(ToString::to_string).collect();
+    match names.split_last() {
+        Some((last, others)) if !others.is_empty() => format!("{} and {last}", others.join(", ")),
+        _ => names.concat(),
+    }
+}
+
+/// Formats names as `a is` or `a and b are`.
+fn are(names: &[impl ToString]) -> String {
+    format!("{} {}", list(names), if names.len() == 1 { "is" } else { "are" })
+}
+
+#[cfg(test)]
+mod tests;

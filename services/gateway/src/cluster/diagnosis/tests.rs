@@ -1,0 +1,233 @@
+use plinth_api::director::RateStatus;
+use serde_json::json;
+
+use super::*;
+
+fn nodes(numbers: &[u32]) -> Vec<NodeId> {
+    numbers.iter().map(|number| format!("node-{number}").parse().unwrap()).collect()
+}
+
+/// Three healthy nodes, seen from node-1.
+fn healthy() -> Observation {
+    let pid =
+        json!({"node": "node-2", "os_pid": 1, "incarnation": "00000000000000ff", "address": "a:1"});
+    let coordinator = json!({
+        "service": "coordinator-1@node-1", "cluster": "0123456789abcdef0123456789abcdef",
+        "group": null, "leader": "coordinator-1@node-1", "is_leader": true, "term": 1,
+        "members": [], "epoch": 7, "ready_epoch": 7, "phase": "fully_recovered", "ready": true,
+        "director": {"epoch": 7, "service": "director-1@node-2", "pid": pid, "cause": "a test"},
+        "config_version": 9,
+        "bootstrap": {"source": "raft", "epoch": 1, "config_version": 1, "rejected": []},
+    });
+    let director = json!({"epoch": 7, "phase": "fully_recovered", "phases": []});
+    let census = Census {
+        nodes: nodes(&[1, 2, 3]),
+        coordinators: 3,
+        coordinators_up: 3,
+        replication: 3,
+        write_nodes: 3,
+        ..Census::default()
+    };
+    Observation {
+        node: "node-1".parse().unwrap(),
+        epoch: Epoch(7),
+        coordinator: Some(serde_json::from_value(coordinator).unwrap()),
+        health: Some(ClusterHealth {
+            healthy: true,
+            may_lose_for_data: Some(2),
+            may_lose_for_availability: Some(1),
+            reasons: Vec::new(),
+            census: Some(census),
+        }),
+        director: Some(serde_json::from_value(director).unwrap()),
+        probe: Some(Ok(())),
+        issuers: Vec::new(),
+    }
+}
+
+fn census(seen: &mut Observation) -> &mut Census {
+    seen.health.as_mut().unwrap().census.as_mut().unwrap()
+}
+
+fn degrade(seen: &mut Observation, sentence: &str) {
+    seen.director.as_mut().unwrap().degraded.push(sentence.to_owned());
+}
+
+fn lose(seen: &mut Observation, down: &[u32]) {
+    let up = 3 - down.len() as u32;
+    *census(seen) =
+        Census { down: nodes(down), coordinators_up: up, write_nodes: up, ..census(seen).clone() };
+    seen.health.as_mut().unwrap().may_lose_for_availability = Some(0);
+    degrade(seen, "2 of 3 copies of tag 0 are available");
+    degrade(seen, "2 logs of tag 1 are in zone node-1");
+}
+
+fn fill(seen: &mut Observation, node: u32) {
+    let disk =
+        format!("the disk of log-1@node-{node} has 9 MiB left, of which 64 MiB are a reserve");
+    degrade(seen, &disk);
+}
+
+fn recover(seen: &mut Observation, ms: u64) {
+    census(seen).recovering_ms = Some(ms);
+    let coordinator = seen.coordinator.as_mut().unwrap();
+    (coordinator.ready, coordinator.ready_epoch) = (false, Epoch(6));
+    let director = seen.director.as_mut().unwrap();
+    director.phase = "locking".to_owned();
+    director.stalled = Some("log-1@node-3 has not answered; see `plinth recover`".to_owned());
+    seen.probe = None;
+}
+
+/// A name, a change to a healthy cluster, the expected health, each finding as `severity kind nodes`, and a phrase of
+/// the first problem.
+type Situation =
+    (&'static str, fn(&mut Observation), &'static str, &'static [&'static str], &'static str);
+
+const SITUATIONS: &[Situation] = &[
+    ("healthy", |_| {}, "ready", &[], ""),
+    (
+        "node down",
+        |seen| lose(seen, &[3]),
+        "degraded",
+        &["warning node_down node-3"],
+        "node-3 is down or unreachable; commits continue, but each is stored on 2 nodes instead of 3, \
+         and another node failure can stop them; start node-3",
+    ),
+    (
+        "majority down",
+        |seen| {
+            lose(seen, &[2, 3]);
+            (seen.director, seen.probe) = (None, None);
+        },
+        "unavailable",
+        &["critical no_quorum node-2 node-3"],
+        "node-2 and node-3 are down or unreachable; commits are not accepted",
+    ),
+    (
+        "only the coordinators of two nodes down",
+        |seen| {
+            let stopped = ["coordinator-1@node-2", "coordinator-1@node-3"];
+            census(seen).stopped = stopped.map(|name| name.parse().unwrap()).into();
+            census(seen).coordinators_up = 1;
+        },
+        "degraded",
+        &["critical no_quorum node-2 node-3"],
+        "the next failure will stop commits",
+    ),
+    (
+        "storage down",
+        |seen| {
+            census(seen).stopped = vec!["storage-1@node-2".parse().unwrap()];
+            degrade(seen, "2 of 3 copies of tag 1 are available");
+        },
+        "degraded",
+        &["warning service_down node-2"],
+        "storage-1@node-2 is not running; commits continue; run `plinth nodes`",
+    ),
+    (
+        "slow disk",
+        |seen| degrade(seen, "the disk of node-2 takes 900 ms per sync"),
+        "degraded",
+        &["warning node_impaired node-2"],
+        "the disk of node-2 takes 900 ms per sync",
+    ),
+    ("one full disk", |seen| fill(seen, 2), "degraded", &["warning disk_full node-2"], "a second"),
+    (
+        "two full disks",
+        |seen| [1, 2].into_iter().for_each(|node| fill(seen, node)),
+        "degraded",
+        &["critical disk_full node-1 node-2"],
+        "commits that add data are refused; delete keys",
+    ),
+    (
+        "partitioned from the coordinators",
+        |seen| {
+            (seen.coordinator, seen.health, seen.director, seen.probe) = (None, None, None, None)
+        },
+        "unavailable",
+        &["critical coordinators_unreachable node-1"],
+        "node-1 cannot reach any coordinator",
+    ),
+    (
+        "partitioned from the commit proxy",
+        |seen| seen.probe = Some(Err("timed out".to_owned())),
+        "unavailable",
+        &["critical gateway_cut_off node-1"],
+        "use another gateway",
+    ),
+    (
+        "overload",
+        |seen| {
+            let rate =
+                json!({"per_second": 250, "reason": "storage-1@node-3 lags", "storages": []});
+            let rate: RateStatus = serde_json::from_value(rate).unwrap();
+            seen.director.as_mut().unwrap().rate = Some(rate);
+        },
+        "ready",
+        &["warning overloaded node-3"],
+        "storage-1@node-3 lags; transactions are limited to 250 per second",
+    ),
+    (
+        "damaged replica",
+        |seen| degrade(seen, "storage-1@node-2 differs from the majority of tag 1"),
+        "degraded",
+        &["critical replica_damaged node-2"],
+        "plinth check",
+    ),
+    (
+        "copies in one zone",
+        |seen| degrade(seen, "2 copies of tag 1 are in zone rack-1"),
+        "degraded",
+        &["warning under_replicated"],
+        "another zone",
+    ),
+    (
+        "routine recovery",
+        |seen| recover(seen, 300),
+        "recovering",
+        &["info recovering"],
+        "epoch 7 is starting (a test); commits wait for the recovery",
+    ),
+    (
+        "stalled recovery",
+        |seen| recover(seen, 60_000),
+        "recovering",
+        &["critical recovery_stalled node-3"],
+        "see `plinth recover`; commits are not accepted",
+    ),
+    (
+        "coordinator of an older release",
+        |seen| {
+            lose(seen, &[3]);
+            seen.health.as_mut().unwrap().census = None;
+        },
+        "degraded",
+        &["warning under_replicated"],
+        "2 of 3 copies",
+    ),
+];
+
+#[test]
+fn each_situation_is_reported_by_its_root_cause() {
+    for (name, arrange, health, findings, phrase) in SITUATIONS {
+        let mut seen = healthy();
+        arrange(&mut seen);
+        let status = seen.into_status();
+        let summary = |finding: &Finding| {
+            let nodes = finding.nodes.iter().map(NodeId::as_str);
+            [&*finding.severity, &*finding.kind]
+                .into_iter()
+                .chain(nodes)
+                .collect::<Vec<_>>()
+                .join(" ")
+        };
+        let found: Vec<String> = status.findings.iter().map(summary).collect();
+        assert_eq!(found, *findings, "{name}");
+        assert_eq!(status.health, *health, "{name}");
+        assert_eq!(status.ready, matches!(*health, "ready" | "degraded"), "{name}");
+        let first = status.problems.first().map_or("", String::as_str);
+        assert!(first.contains(phrase), "{name}: {first}");
+        assert_eq!(first.contains("plinth recover"), *name == "stalled recovery", "{name}");
+        assert!(*name != "majority down" || status.phase == "unknown", "{}", status.phase);
+    }
+}

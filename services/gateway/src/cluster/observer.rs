@@ -1,0 +1,49 @@
+//! Collects the observations that the diagnosis needs.
+
+use std::sync::Arc;
+
+use plinth_api::{Nothing, Target, coordinator, director};
+use plinth_service::Context;
+
+use super::coordinators::{ASK, Coordinators};
+use super::diagnosis::Observation;
+use super::readiness::Readiness;
+
+pub(crate) struct Observer {
+    pub(crate) context: Context,
+    pub(crate) coordinators: Coordinators,
+    pub(crate) readiness: Arc<Readiness>,
+    /// Returns the current problems with identity providers.
+    pub(crate) issuers: Box<dyn Fn() -> Vec<String> + Send + Sync>,
+}
+
+impl Observer {
+    /// Queries the coordinators and the director, and tries a read. Every step has a time limit.
+    pub(crate) async fn observe(&self) -> Observation {
+        let statuses = async {
+            let coordinator = self.coordinators.status(self.context.epoch()).await.ok();
+            let Some(appointed) = coordinator.as_ref().and_then(|it| it.director.as_ref()) else {
+                return (coordinator, None);
+            };
+            let (peers, target) = (self.context.peers(), Target::from(&appointed.pid));
+            let director = peers.call(&target, &director::STATUS, &Nothing {}, None, ASK).await;
+            (coordinator, director.ok())
+        };
+        let ((coordinator, director), health) =
+            futures::future::join(statuses, self.coordinators.ask(&coordinator::HEALTH)).await;
+        let mut seen = Observation {
+            node: self.context.service().node.clone(),
+            epoch: self.context.epoch(),
+            coordinator,
+            health: health.ok().map(|response| response.body),
+            director,
+            probe: None,
+            issuers: (self.issuers)(),
+        };
+        // An open epoch goes on serving without the coordinators.
+        if seen.is_epoch_ready() || seen.is_open() && seen.has_lost_quorum() {
+            seen.probe = Some(self.readiness.serves().await);
+        }
+        seen
+    }
+}
