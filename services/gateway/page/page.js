@@ -56,146 +56,161 @@ const ago = (unix) => {
   return new Date(unix).toISOString().slice(0, 16).replace('T', ' ');
 };
 
+const spaced = (name) => name.replaceAll('_', ' ');
+const plural = (count, noun) => `${count} ${noun}${count === 1 ? '' : 's'}`;
+/** The last response, unless the latest request failed. */
+const current = (name) => (heard[name]?.error ? undefined : value(name));
+
 function drawStatus() {
   const status = value('status');
   const lost = heard.status?.error;
   if (!status && !lost) return;
-  const health = lost ? 'this gateway does not answer' : status.health;
+  const health = lost ? 'status unavailable' : status.health;
   const tone = { ready: 'good', degraded: 'warn', recovering: 'warn' }[health] ?? 'bad';
   $('health').textContent = health;
   $('health').className = `pill ${tone}`;
   document.title = `${health} · Plinth`;
+  const findings = lost ? [{ severity: 'critical', cause: `This gateway did not return the status: ${lost}` }] : status.findings;
+  $('problems').hidden = findings.length === 0;
+  show('problem-list', ...findings.map(({ severity, cause, effect, action }) => el('div',
+    { className: `finding ${{ critical: 'bad', warning: 'warn' }[severity] ?? 'soft'}` },
+    el('b', {}, cause),
+    effect && el('p', {}, el('span', { className: 'soft' }, 'Effect: '), effect),
+    action && el('p', {}, el('span', { className: 'soft' }, 'Action: '), ...withCode(action)))));
   if (!status) return;
-  const bearing = value('bearing');
-  // Without a majority of the coordinators nothing is lost, and nothing goes on.
-  const spare = bearing?.may_lose_for_availability;
-  const known = knownNodes();
-  const here = known.filter((node) => node.report).length;
-  const words = [`${here} of ${known.length} nodes`];
-  if (spare !== undefined && spare !== null) words.push(spare === 0 ? 'none may be lost now' : `${spare} may be lost`);
-  words.push(`epoch ${status.epoch}`, status.phase.replaceAll('_', ' '));
-  $('summary').textContent = words.join(' · ') + (lost ? ` · as heard ${ago(heard.status.at)}` : '');
-  const problems = [...new Set([...status.problems, ...(bearing?.reasons ?? [])])];
-  $('problems').hidden = problems.length === 0;
-  show('problem-list', ...problems.map((problem) => el('li', {}, problem)));
+  const { census, may_lose_for_availability: spare } = current('resilience') ?? {};
+  const words = [];
+  if (census) words.push(`${census.nodes.length - census.down.length} of ${census.nodes.length} nodes up`);
+  if (Number.isInteger(spare)) words.push(spare === 0 ? 'tolerates no further failure' : `tolerates ${plural(spare, 'failure')}`);
+  words.push(`epoch ${status.epoch}`);
+  if (health === 'recovering') words.push(spaced(status.phase));
+  if (lost) words.push(`as of ${ago(heard.status.at)}`);
+  $('summary').textContent = words.join(' · ');
   drawFigures();
 }
 
-/** The nodes that the configuration knows or that report, in the order of their names. */
-function knownNodes() {
-  const reports = new Map((value('nodes')?.nodes ?? []).map((report) => [report.node, report]));
-  const entries = value('config')?.config?.nodes ?? value('config')?.nodes ?? {};
-  const names = new Set([...reports.keys(), ...Object.keys(entries)]);
-  return [...names].sort().map((name) => ({ name, report: reports.get(name), entry: entries[name] }))
-    .filter((node) => node.report || node.entry?.standing !== 'removed');
+/** Renders the parts of a sentence between backticks as code. */
+const withCode = (sentence) => sentence.split('`').map((part, at) => (at % 2 ? el('code', {}, part) : part));
+
+/** The services that the current epoch uses. Other sequencers, proxies, resolvers, logs and storages are on standby. */
+function servicesInUse() {
+  const layout = value('config')?.layout;
+  if (!layout) return null;
+  const storages = layout.storage_teams.flatMap((team) => [...team.members, ...(team.joining ?? [])]);
+  const entries = [...layout.resolvers, ...layout.logs, ...storages].map((entry) => entry.service);
+  return new Set([layout.director, layout.sequencer, ...layout.commit_proxies, ...entries]);
+}
+
+function roleOf(worker, node, inUse) {
+  const service = `${worker.name}@${node}`;
+  const status = value('status');
+  if (worker.state !== 'up') return worker.state;
+  if (worker.name.startsWith('coordinator')) {
+    const hasQuorum = !status?.findings.some((finding) => finding.kind === 'no_quorum');
+    return !hasQuorum ? 'no quorum' : service === status?.coordinator?.leader ? 'leader' : 'follower';
+  }
+  if (!status?.ready || !inUse) return 'running';
+  return worker.name.startsWith('gateway') || inUse.has(service) ? 'serving' : 'standby';
 }
 
 function drawNodes() {
-  const ordered = new Map((value('nodes')?.ordered ?? []).map((node) => [node.node, node]));
-  const leader = value('status')?.coordinator?.leader;
-  const director = value('status')?.coordinator?.director?.service;
-  show('node-list', ...knownNodes().map(({ name, report }) => {
-    const order = ordered.get(name)?.standing;
-    const state = !report ? 'silent' : order && order !== 'in_use' ? order : 'up';
+  const reports = new Map((value('nodes')?.nodes ?? []).map((report) => [report.node, report]));
+  const ordered = new Map((value('nodes')?.ordered ?? []).map((node) => [node.node, node.standing]));
+  const names = new Set([...reports.keys(), ...(value('resilience')?.census?.nodes ?? [])]);
+  const inUse = servicesInUse();
+  show('node-list', ...[...names].sort().map((name) => {
+    const report = reports.get(name);
+    const state = !current('nodes') ? 'unknown' : !report ? 'down' : ordered.get(name) ?? 'up';
     const workers = (report?.workers ?? []).map((worker) => {
-      const service = `${worker.name}@${name}`;
-      const role = service === leader ? 'leader' : service === director ? 'active' : worker.state;
-      return el('li', {}, worker.name, el('span', { className: worker.state === 'up' ? 'soft' : 'bad' }, role));
+      const role = roleOf(worker, name, inUse);
+      const className = { serving: 'good', leader: 'good', down: 'bad', 'no quorum': 'bad' }[role] ?? 'soft';
+      return el('li', {}, worker.name, el('span', { className }, role));
     });
     return el('article', { className: 'node' },
-      el('h3', {}, name, el('span', { className: { up: 'good', silent: 'bad' }[state] ?? 'warn' }, state)),
-      el('p', { className: 'soft' }, report ? `zone ${report.zone}` : 'It has not reported lately: start it, or replace it.'),
+      el('h3', {}, name, el('span', { className: { up: 'good', down: 'bad' }[state] ?? 'warn' }, state)),
+      el('p', { className: 'soft' }, report ? `zone ${report.zone}` : 'This node does not report to the coordinators.'),
       el('ul', {}, ...workers));
   }));
   drawStatus();
 }
 
-/** Counters of this gateway, by route and status, and the latencies of what users do. */
-function readMetrics(text) {
-  const read = { reads: 0, writes: 0, conflicts: 0, buckets: new Map() };
-  for (const line of text.split('\n')) {
-    const found = /^plinth_http_(requests_total|request_seconds_bucket)\{(.*)\} (\S+)$/.exec(line);
-    if (!found) continue;
-    const labels = Object.fromEntries([...found[2].matchAll(/(\w+)="([^"]*)"/g)].map((match) => match.slice(1)));
-    if (!/^\/v1\/(keys|transactions)/.test(labels.route)) continue;
-    const count = Number(found[3]);
-    const isRead = labels.method === 'GET';
-    if (found[1] === 'request_seconds_bucket') {
-      if (!isRead) read.buckets.set(labels.le, (read.buckets.get(labels.le) ?? 0) + count);
-    } else {
-      read[isRead ? 'reads' : 'writes'] += count;
-      if (labels.status === '409' || labels.status === '412') read.conflicts += count;
-    }
-  }
-  return read;
+const figure = (title, content, ...rest) => el('div', { className: 'figure' }, title, el('b', {}, content), ...rest);
+const note = (content) => el('span', { className: 'soft' }, content);
+
+function svg(name, attributes, ...children) {
+  const element = document.createElementNS('http://www.w3.org/2000/svg', name);
+  for (const [key, content] of Object.entries(attributes)) element.setAttribute(key, content);
+  element.append(...children);
+  return element;
 }
 
-/** The least bound that 99 of 100 writes were within since the last look. */
-function p99(before, now) {
-  const bounds = [...now.keys()].map((le) => [le === '+Inf' ? Infinity : Number(le), now.get(le) - (before.get(le) ?? 0)]);
-  bounds.sort((a, b) => a[0] - b[0]);
-  const all = bounds.at(-1)?.[1] ?? 0;
-  const bound = bounds.find(([, count]) => count >= 0.99 * all);
-  return all > 0 && bound ? (bound[0] === Infinity ? '> 10 s' : `≤ ${ms(bound[0] * 1000)}`) : '–';
+const CHART_MS = 300_000;
+
+/** An area chart of values that come newest first, with the present at the right edge. */
+function chart(title, values, intervalMs, format) {
+  const peak = Math.max(0, ...values);
+  const x = (age) => 100 - (100 * age * intervalMs) / CHART_MS;
+  const points = values.map((sample, age) => `${x(age)},${100 - (95 * sample) / (peak || 1)}`).join(' ');
+  return figure(title, values.length ? format(values[0]) : '–',
+    svg('svg', { viewBox: '0 0 100 100', preserveAspectRatio: 'none', role: 'img', 'aria-label': `${title} over five minutes` },
+      svg('polygon', { points: `100,100 ${points} ${x(Math.max(values.length - 1, 0))},100` }),
+      svg('polyline', { points })),
+    note(`peak ${format(peak)}`));
 }
 
-let last = null;
-let rates = null;
-
-async function measure() {
-  try {
-    const now = { ...readMetrics(await (await ask('/metrics')).text()), at: performance.now() };
-    if (last) {
-      const seconds = (now.at - last.at) / 1000;
-      const rate = (name) => Math.round(Math.max(0, now[name] - last[name]) / seconds);
-      rates = { reads: rate('reads'), writes: rate('writes'), conflicts: rate('conflicts'), p99: p99(last.buckets, now.buckets) };
-    }
-    last = now;
-  } catch {
-    rates = null;
-  }
-  drawFigures();
+function drawCharts() {
+  const { samples = [], interval_ms: intervalMs = 0, gateways } = current('traffic') ?? {};
+  $('load-note').textContent = gateways ? `last five minutes, ${plural(gateways, 'gateway')}` : '';
+  const of = (title, name, format) => chart(title, samples.map((sample) => sample[name]), intervalMs, format);
+  const rate = (count) => `${number(Math.ceil(count))}/s`;
+  show('charts',
+    of('Reads', 'reads', rate),
+    of('Writes', 'writes', rate),
+    of('Write latency, p99', 'write_p99_ms', (bound) => (bound ? `≤ ${number(bound)} ms` : '–')),
+    of('Conflicts', 'conflicts', rate),
+    of('Errors', 'errors', rate));
 }
 
 function drawFigures() {
-  const rate = value('status')?.director?.rate;
+  const rate = current('status')?.director?.rate;
   const disk = rate?.fullest_disk;
   const lag = Math.max(0, ...(rate?.storages ?? []).map((storage) => storage.lag_ms));
-  const figure = (title, content, note) => el('div', { className: 'figure' }, title, el('b', {}, content), el('span', { className: 'soft' }, note));
   show('figures',
-    figure('Reads', rates ? number(rates.reads) : '–', 'a second at this gateway'),
-    figure('Writes', rates ? number(rates.writes) : '–', 'a second at this gateway'),
-    figure('99 % of writes', rates?.p99 ?? '–', 'at this gateway'),
-    figure('Conflicts', rates ? number(rates.conflicts) : '–', 'a second at this gateway'),
-    figure('Slowest storage', rate ? ms(lag) : '–', 'behind the logs'),
-    figure('Fullest disk', disk ? `${Math.floor((100 * disk.free_bytes) / disk.total_bytes)} % free` : '–', disk ? `${number(Math.floor(disk.free_bytes / 2 ** 30))} GB on ${disk.service.split('@')[1]}` : 'of logs and storages'),
-    figure('Limit', rate?.per_second ? `${number(rate.per_second)} /s` : 'none', rate?.reason ?? 'of transactions'));
+    figure('Storage lag', rate ? ms(lag) : '–', note('of the slowest storage')),
+    figure('Fullest disk', disk ? `${Math.floor((100 * disk.free_bytes) / disk.total_bytes)}% free` : '–',
+      note(disk ? `${number(Math.floor(disk.free_bytes / 2 ** 30))} GiB on ${disk.service.split('@')[1]}` : 'of logs and storages')),
+    figure('Rate limit', rate?.per_second ? `${number(rate.per_second)}/s` : rate ? 'none' : '–', note('for new transactions')));
 }
+
+const isTimed = (phase) => phase.duration_ms !== null && phase.name !== 'fully_recovered';
 
 function drawRecoveries() {
   const recoveries = value('recoveries')?.recoveries ?? [];
   const traces = value('settings')?.traces;
+  const names = [...new Set(recoveries.flatMap((recovery) => recovery.phases.filter(isTimed).map((phase) => phase.name)))];
+  const colour = (name) => PHASE_COLOURS[names.indexOf(name) % PHASE_COLOURS.length];
+  show('phase-legend', ...names.map((name) => el('li', {}, el('span', { style: { background: colour(name) } }), spaced(name))));
   show('recovery-list', ...recoveries.slice(0, 12).map((recovery) => {
-    const phases = recovery.phases.filter((phase) => phase.duration_ms !== null && phase.name !== 'fully_recovered');
+    const phases = recovery.phases.filter(isTimed);
     const trace = recovery.trace_id && (traces
       ? el('a', { href: `${traces}/trace/${encodeURIComponent(recovery.trace_id)}` }, 'trace')
       : `trace ${recovery.trace_id}`);
     const longest = [...phases].sort((a, b) => b.duration_ms - a.duration_ms).slice(0, 3);
     return el('li', {},
       el('b', {}, `Epoch ${recovery.epoch}`), ` · ${ms(recovery.duration_ms)} · ${ago(recovery.started_unix_ms)} · ${recovery.cause} `, trace,
-      el('div', { className: 'phases', role: 'img', 'aria-label': phases.map((phase) => `${phase.name.replaceAll('_', ' ')} ${ms(phase.duration_ms)}`).join(', ') },
-        ...phases.map((phase, at) => el('span', {
-          title: `${phase.name.replaceAll('_', ' ')}: ${ms(phase.duration_ms)}`,
-          style: { flexGrow: Math.max(phase.duration_ms, 1), background: PHASE_COLOURS[at % PHASE_COLOURS.length] },
+      el('div', { className: 'phases', role: 'img', 'aria-label': phases.map((phase) => `${spaced(phase.name)} ${ms(phase.duration_ms)}`).join(', ') },
+        ...phases.map((phase) => el('span', {
+          title: `${spaced(phase.name)}: ${ms(phase.duration_ms)}`,
+          style: { flexGrow: Math.max(phase.duration_ms, 1), background: colour(phase.name) },
         }))),
-      el('span', { className: 'soft' }, 'Longest: ', longest.map((phase) => `${phase.name.replaceAll('_', ' ')} ${ms(phase.duration_ms)}`).join(', ')));
+      el('span', { className: 'soft' }, 'Longest: ', longest.map((phase) => `${spaced(phase.name)} ${ms(phase.duration_ms)}`).join(', ')));
   }));
   const changes = recoveries.flatMap((recovery) => recovery.changes).sort((a, b) => b.unix_ms - a.unix_ms);
   show('changes', ...(changes.length ? changes.slice(0, 20).map((change) => el('li', {}, el('b', {}, `${change.config_version}`), ` · ${change.what} · `, el('span', { className: 'soft' }, ago(change.unix_ms)))) : [el('li', {}, 'none')]));
 }
 
 function drawConfig() {
-  const config = value('config')?.config ?? value('config');
+  const config = value('config');
   if (!config) return;
   $('config-number').textContent = config.config_version;
   show('parameters', ...Object.entries(config.parameters).map(([name, set]) => el('tr', {}, el('th', { scope: 'row' }, name), el('td', {}, number(set)))));
@@ -205,8 +220,8 @@ function drawConfig() {
 /** Names a key in a query, whatever it has. */
 const named = (key) => `/v1/keys?key_b64=${encodeURIComponent(btoa(String.fromCharCode(...new TextEncoder().encode(key))))}`;
 
-/** Keys and values are text, or `{"b64": …}` where they are no UTF-8. */
-const text = (bytes) => (typeof bytes === 'string' ? bytes : bytes?.b64 !== undefined ? `base64:${bytes.b64}` : JSON.stringify(bytes));
+/** Keys and values are text, or `{"b64": …}` if they are not UTF-8. Those are shown with `\xNN` escapes. */
+const text = (bytes) => (typeof bytes === 'string' ? bytes : bytes?.b64 !== undefined ? atob(bytes.b64).replace(/[^ -[\]-~]/g, (byte) => `\\x${byte.charCodeAt(0).toString(16).padStart(2, '0')}`) : JSON.stringify(bytes));
 const LONGEST = 400;
 let cursor = null;
 
@@ -236,16 +251,17 @@ function row(item) {
 }
 
 async function browse(isMore) {
-  const prefix = $('browse').elements.prefix.value;
-  const query = isMore ? `cursor=${encodeURIComponent(cursor)}` : `limit=50&prefix=${encodeURIComponent(prefix)}`;
+  const { prefix, system } = $('browse').elements;
+  const query = isMore ? `cursor=${encodeURIComponent(cursor)}` : `limit=50&prefix=${system.checked ? '%FF%2Fsystem%2F' : ''}${encodeURIComponent(prefix.value)}`;
   try {
     const page = await json(`/v1/keys?${query}`, { headers: { accept: 'application/json' } });
     if (!isMore) show('key-list');
     $('key-list').append(...page.items.map(row));
     cursor = page.cursor ?? null;
     $('more').hidden = cursor === null;
-    $('browse-note').textContent = $('key-list').children.length ? '' : 'No key begins so.';
+    $('browse-note').textContent = $('key-list').children.length ? '' : 'No keys have this prefix.';
   } catch (error) {
+    if (!isMore) show('key-list');
     $('browse-note').textContent = error.message;
   }
 }
@@ -254,6 +270,7 @@ $('browse').addEventListener('submit', (event) => {
   event.preventDefault();
   browse(false);
 });
+$('browse').elements.system.addEventListener('change', () => browse(false));
 $('more').addEventListener('click', () => browse(true));
 $('write').addEventListener('submit', async (event) => {
   event.preventDefault();
@@ -272,11 +289,11 @@ const mayDo = (grant) => (grant.permission === 'administer' ? 'administer' : `${
 async function drawUsers() {
   try {
     const { users } = await json('/v1/users');
-    $('users-note').textContent = users.length ? '' : 'None: anyone who reaches a gateway may read and write all keys. From the first one on, requests need a token.';
+    $('users-note').textContent = users.length ? '' : 'None: anyone who reaches a gateway may read and write all keys. Once a user exists, requests need a token.';
     show('user-list', ...users.map((user) => {
       const remove = el('button', { type: 'button', 'aria-label': `Remove ${user.name}` }, 'Remove');
       remove.addEventListener('click', async () => {
-        if (!confirm(`Remove ${user.name}? Its tokens count no more.`)) return;
+        if (!confirm(`Remove ${user.name}? Its tokens will no longer be valid.`)) return;
         try {
           await ask(`/v1/users/${user.name}`, { method: 'DELETE' });
         } catch (error) {
@@ -290,7 +307,7 @@ async function drawUsers() {
     }));
   } catch (error) {
     show('user-list');
-    $('users-note').textContent = `Only the administrator sees them: ${error.message}`;
+    $('users-note').textContent = `Cannot list users: ${error.message}`;
   }
 }
 
@@ -301,7 +318,7 @@ $('add-user').addEventListener('submit', async (event) => {
   try {
     const headers = { 'content-type': 'application/json' };
     const added = await json('/v1/users', { method: 'POST', headers, body: JSON.stringify({ name: name.value, grants }) });
-    $('new-token').textContent = added.token ? `The token of ${added.user.name}, told this once: ${added.token}` : `A client without a token may ${added.user.grants.map(mayDo).join(', ') || 'do nothing'}.`;
+    $('new-token').textContent = added.token ? `The token of ${added.user.name}, shown only once: ${added.token}` : `A client without a token may ${added.user.grants.map(mayDo).join(', ') || 'do nothing'}.`;
     event.target.reset();
     drawUsers();
   } catch (error) {
@@ -319,17 +336,17 @@ $('access').addEventListener('submit', (event) => {
 });
 
 function refresh() {
-  hear('status', '/v1/status', drawStatus);
-  hear('bearing', '/v1/cluster/health', drawStatus);
+  hear('status', '/v1/status', drawNodes);
+  hear('resilience', '/v1/cluster/health', drawNodes);
   hear('nodes', '/v1/nodes', drawNodes);
   hear('config', '/v1/config', drawConfig);
   hear('recoveries', '/v1/recoveries', drawRecoveries);
-  measure();
+  hear('traffic', '/v1/traffic', drawCharts);
 }
 
 hear('settings', '/page/settings.json', drawRecoveries);
 json('/v1/info').then((info) => {
-  $('source').textContent = `As ${info.service} sees it. The same page is at every gateway.`;
+  $('source').textContent = `Served by ${info.service}. Every gateway serves this page.`;
 });
 refresh();
 browse(false);

@@ -68,6 +68,9 @@ def look(page: Page) -> None:
     page.until("the cluster is ready", lambda: page.text("health") == "ready")
     page.until("three nodes are up", lambda: page.text("node-list").count("up") >= 3)
     page.until("a recovery is linked to its trace", lambda: "trace" in page.text("recovery-list"))
+    page.until("the phases have a legend", lambda: "system transaction" in page.text("phase-legend"))
+    page.until("all gateways are charted", lambda: "3 gateways" in page.text("load-note"))
+    page.until("spare services are marked", lambda: "standby" in page.text("node-list"))
     for width in [400, 1400]:
         for scheme in ["light", "dark"]:
             page.driver.execute_cdp_cmd(
@@ -94,6 +97,8 @@ def users(page: Page, token: str) -> None:
     page.tab_to("token", "access").send_keys(token, Keys.ENTER)
     page.until("the users are shown", lambda: "None" in page.text("users-note"))
     page.driver.execute_script("document.activeElement.blur(); window.scrollTo(0, 0)")
+    page.tab_to("system", "browse").send_keys(Keys.SPACE)
+    page.until("system keys are listed", lambda: "\\xff/system/parameters/logs" in page.text("key-list"))
     page.tab_to("name", "add-user").send_keys("reader")
     page.tab_to("Add", "add-user").send_keys(Keys.ENTER)
     page.until("a token is told", lambda: "plinth-" in page.text("new-token"))
