@@ -20,10 +20,14 @@ tests:
         values: 0x240
       - series: 'plinth_storage_durable_lag_versions{instance="storage"}'
         values: 5000000x240
+      - series: 'plinth_cluster_finding{kind="none"}'
+        values: 0x240
       - series: 'up{job="plinth", instance="storage"}'
         values: 1x240
     alert_rule_test:
       - {eval_time: 50m, alertname: PlinthDown}
+      - {eval_time: 50m, alertname: PlinthCritical}
+      - {eval_time: 50m, alertname: PlinthDegraded}
       - {eval_time: 50m, alertname: PlinthEpochsFail}
       - {eval_time: 50m, alertname: PlinthProcessDown}
       - {eval_time: 50m, alertname: PlinthRecoversOften}
@@ -44,9 +48,7 @@ tests:
           - exp_labels: {severity: page}
             exp_annotations:
               summary: The cluster accepts no commits.
-              description: >-
-                `plinth status` says which phase of the recovery waits, and for whom. Where too many nodes are lost,
-                `plinth recover` says what can be done.
+              description: '`plinth status` shows the cause and what to do.'
 
   - name: a proxy that commits under a limit is told from one that stands by
     interval: 15s
@@ -61,7 +63,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, instance: proxy}
             exp_annotations:
-              summary: Only 250 transactions a second may begin.
+              summary: Only 250 transactions per second may begin.
               description: A storage or log can't keep up. `plinth status` names it.
 
   - name: a damaged replica, even if it was rebuilt at once
@@ -96,7 +98,7 @@ tests:
           - exp_labels: {severity: page}
             exp_annotations:
               summary: 10% of the requests for keys and transactions fail.
-              description: The gateways' logs and `/v1/status` of any gateway say why.
+              description: See `plinth status` and the gateways' logs.
 
   - name: certificates raise one alert per node, 30 days ahead and when refused
     interval: 1m
@@ -125,3 +127,30 @@ tests:
             exp_annotations:
               summary: node-1 refused its new certificate and would fail to restart.
               description: '`plinth status` shows the cause and the remedy.'
+
+  - name: a lost node is one ticket however many gateways report it, and a lost majority is a page
+    interval: 15s
+    input_series:
+      - series: 'plinth_cluster_finding{node="node-1", kind="node_down", level="warning", subject="node-3"}'
+        values: 1x40 stale
+      - series: 'plinth_cluster_finding{node="node-2", kind="node_down", level="warning", subject="node-3"}'
+        values: 1x40 stale
+      - series: 'plinth_cluster_finding{node="node-1", kind="no_quorum", level="critical", subject="node-2"}'
+        values: _x41 1x20
+    alert_rule_test:
+      - {eval_time: 4m, alertname: PlinthDegraded}
+      - {eval_time: 6m, alertname: PlinthCritical}
+      - eval_time: 6m
+        alertname: PlinthDegraded
+        exp_alerts:
+          - exp_labels: {severity: ticket, kind: node_down, subject: node-3}
+            exp_annotations:
+              summary: 'node-3: node_down'
+              description: '`plinth status` shows the cause, its effect and what to do.'
+      - eval_time: 12m
+        alertname: PlinthCritical
+        exp_alerts:
+          - exp_labels: {severity: page, kind: no_quorum, subject: node-2}
+            exp_annotations:
+              summary: 'node-2: no_quorum'
+              description: '`plinth status` shows the cause, its effect and what to do.'

@@ -1,4 +1,4 @@
-# `page` is for what an operator must see to now, `ticket` for what can wait until the morning.
+# `page` needs an operator now; `ticket` can wait until the morning.
 groups:
   - name: plinth
     rules:
@@ -9,9 +9,24 @@ groups:
         labels: {severity: page}
         annotations:
           summary: The cluster accepts no commits.
-          description: >-
-            `plinth status` says which phase of the recovery waits, and for whom. Where too many nodes are lost,
-            `plinth recover` says what can be done.
+          description: '`plinth status` shows the cause and what to do.'
+
+      # The next two alerts report the findings of `plinth status`, as the gateways export them.
+      - alert: PlinthCritical
+        expr: max by (kind, subject) (plinth_cluster_finding{level="critical"}) > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: '{{ $labels.subject }}: {{ $labels.kind }}'
+          description: '`plinth status` shows the cause, its effect and what to do.'
+
+      - alert: PlinthDegraded
+        expr: max by (kind, subject) (plinth_cluster_finding{level="warning", kind!~"overloaded|certificate"}) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: '{{ $labels.subject }}: {{ $labels.kind }}'
+          description: '`plinth status` shows the cause, its effect and what to do.'
 
       - alert: PlinthRequestsFail
         expr: |
@@ -21,22 +36,22 @@ groups:
         labels: {severity: page}
         annotations:
           summary: '{{ $value | humanizePercentage }} of the requests for keys and transactions fail.'
-          description: The gateways' logs and `/v1/status` of any gateway say why.
+          description: See `plinth status` and the gateways' logs.
 
       - alert: PlinthEpochsFail
         expr: max(plinth_coordinator_backoff_milliseconds) > 0
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: Epochs keep failing, and the next one waits.
-          description: '`plinth status` and `/v1/recoveries` say what each has failed of.'
+          summary: Epochs keep failing, so recoveries are being delayed.
+          description: '`plinth status` and `/v1/recoveries` show the cause of each failure.'
 
       - alert: PlinthConfigurationDamaged
         expr: plinth_storage_config_damaged > 0 or plinth_coordinator_rejected_configurations > 0
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: '{{ $labels.service }} on {{ $labels.node }} has a configuration that can not be used.'
+          summary: '{{ $labels.service }} on {{ $labels.node }} has an unusable configuration.'
           description: Its log names the reason. docs/persistent-configuration.md says what to do.
 
       - alert: PlinthReplicaDamaged
@@ -53,7 +68,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: '{{ $labels.instance }} does not answer.'
-          description: '`plinth layout` and `plinth nodes` say what runs there. Another loss may stop the cluster.'
+          description: '`plinth layout` and `plinth nodes` show what runs there. Another failure may stop the cluster.'
 
       - alert: PlinthRecoversOften
         # A recovery takes commits away for a moment. Each has a cause that can be removed.
@@ -71,7 +86,7 @@ groups:
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: Only {{ $value | humanize }} transactions a second may begin.
+          summary: Only {{ $value | humanize }} transactions per second may begin.
           description: A storage or log can't keep up. `plinth status` names it.
 
       - alert: PlinthStorageLags
@@ -80,7 +95,7 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: '{{ $labels.service }} on {{ $labels.node }} has not made durable what is older than a minute.'
+          summary: '{{ $labels.service }} on {{ $labels.node }} is more than a minute behind on disk.'
           description: Its disk is full or too slow. Logs keep the changes until it has them.
 
       - alert: PlinthLogDiskSlow
