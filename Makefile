@@ -122,7 +122,7 @@ profile: setup
 	tools/bench/profile
 
 release: setup
-	library=$$(tools/rocksdb) && ROCKSDB_LIB_DIR=$$library cargo build --locked --release --package plinth
+	library=$$(tools/rocksdb) && ROCKSDB_LIB_DIR=$$library cargo build --locked --release --package plinth --features editor
 
 test-rocksdb: setup-test
 	library=$$(tools/rocksdb) && ROCKSDB_LIB_DIR=$$library \
