@@ -6,6 +6,8 @@ mod check;
 mod configuration;
 mod connection;
 mod drill;
+mod environment;
+mod help;
 mod keys;
 mod launch;
 mod size;
@@ -13,7 +15,7 @@ mod users;
 
 use std::path::PathBuf;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use plinth_types::NodeId;
 
 use crate::files::cluster_file::CoordinatorEntry;
@@ -27,7 +29,7 @@ pub use configuration::{
 };
 pub(crate) use connection::GATEWAY;
 pub use connection::{AskArgs, HealthArgs};
-pub use drill::{DrillAction, DrillArgs, FaultArgs, FreezeArgs};
+pub use drill::{DrillAction, DrillArgs, FaultArgs, FreezeArgs, LocalClusterArgs};
 pub use keys::{
     AddArgs, DeleteArgs, GetArgs, KeyArgs, ListArgs, PutArgs, TransactionArgs, WatchArgs,
 };
@@ -47,22 +49,32 @@ pub struct Cli {
     pub command: Command,
 }
 
+/// Parses the process's arguments, or exits with a usage error.
+pub(crate) fn parse() -> Cli {
+    let command = help::grouped(Cli::command());
+    let variables = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    for warning in environment::misspelt(&command, variables) {
+        eprintln!("plinth: warning: {warning}");
+    }
+    Cli::from_arg_matches(&command.get_matches()).unwrap_or_else(|error| error.exit())
+}
+
 /// What to do.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Starts a cluster on this machine, every service a process of its own
+    /// Starts a cluster on this machine
     Up(UpArgs),
-    /// Stops the cluster that `plinth up` runs in a directory
+    /// Stops the cluster that `plinth up` started
     Down(DownArgs),
-    /// Runs a whole cluster in this one process
+    /// Runs a whole cluster in one process
     Dev(DevArgs),
-    /// Runs one machine's share: a foreman, which starts what the machine needs
+    /// Runs one node of a cluster
     Node(NodeArgs),
     /// Runs a coordinator
     Coordinator(ServiceArgs),
     /// Runs a director
     Director(ServiceArgs),
-    /// Runs a foreman that starts only what directors ask for
+    /// Runs a foreman, which starts workers on request
     Foreman(ForemanArgs),
     /// Runs a sequencer
     Sequencer(ServiceArgs),
@@ -76,75 +88,74 @@ pub enum Command {
     Storage(ServiceArgs),
     /// Runs a gateway
     Gateway(ServiceArgs),
-    /// Runs a trace store with the Jaeger UI, which takes OTLP over HTTP
+    /// Runs a trace store with the Jaeger UI
     Jaeger(JaegerArgs),
-    /// Makes the files that the services of a cluster share, unless they are there
+    /// Creates the files for a cluster on several machines
     Init(InitArgs),
-    /// Issues, renews and shows the TLS certificates of a cluster
+    /// Issues, renews and lists TLS certificates
     Certs(CertsArgs),
-    /// Asks one service whether it can do its work; exits with 0 if so
+    /// Checks one service; exits with 0 if it is ready
     Health(HealthArgs),
-    /// Shows the cluster in one look
+    /// Shows the cluster's health, problems and load
     Status(AskArgs),
-    /// Compares all replicas of the data; exits with 1 if one is damaged or unavailable
+    /// Compares all replicas; exits with 1 if one is damaged or unavailable
     Check(CheckArgs),
-    /// Shows the cluster's configuration, or changes its parameters or its format level
+    /// Shows or changes the configuration
     Config(ConfigArgs),
-    /// Shows who does what
+    /// Shows the services of the current epoch
     Layout(AskArgs),
-    /// Shows the cluster's nodes, or has one drained or removed
+    /// Lists, drains or removes nodes
     Nodes(NodesArgs),
-    /// Shows the coordinators, or lets one into their group or takes one out
+    /// Lists, adds or removes coordinators
     Members(MembersArgs),
-    /// Decides what the cluster can't: how it goes on where data or configuration may be lost by it
+    /// Shows or applies a manual recovery plan, which may lose data
     Recover(RecoverArgs),
-    /// Shows who may use the cluster, or adds, changes and removes users
+    /// Manages users, grants and tokens
     Users(UsersArgs),
-    /// Loads a cluster and measures how it does
+    /// Generates load and measures throughput and latency
     Bench(BenchArgs),
     /// Writes a key
     Put(PutArgs),
-    /// Prints the value of a key; exits with 1 where it has none
+    /// Prints the value of a key; exits with 1 if there is none
     Get(GetArgs),
-    /// Removes a key, or all that begin with a prefix
+    /// Deletes a key, or all keys with a prefix
     Delete(DeleteArgs),
-    /// Prints the keys that begin with a prefix, and their values
+    /// Prints the keys with a prefix, and their values
     List(ListArgs),
-    /// Prints the value of a key, and every later one
+    /// Prints the value of a key and each change to it
     Watch(WatchArgs),
-    /// Adds to a counter, and prints the sum
+    /// Adds to a counter and prints the sum
     Add(AddArgs),
-    /// Commits a transaction that is described in JSON, as POST /v1/transactions takes it
+    /// Commits a transaction given as JSON
     Transaction(TransactionArgs),
-    /// Reads and writes keys line by line, in transactions that stay open, as fdbcli does
+    /// Opens an interactive shell with transactions
     Shell(ShellArgs),
-    /// Prints a script that completes commands and flags in a shell
+    /// Prints a shell completion script
     Completions(CompletionsArgs),
     /// Prints the manual page
     Man,
-    /// Prints the versions of Plinth and of the RocksDB that it contains
+    /// Prints the versions of Plinth and RocksDB
     Version,
-    /// Has a process or a node of a cluster on this machine fail, and measures how long commits wait
+    /// Injects a failure into a local cluster and measures the outage
     Drill(DrillArgs),
 }
 
 /// The flags of `plinth init`.
 #[derive(Args, Clone, Debug)]
 pub struct InitArgs {
-    /// Where the files are made: cluster.json, secret, admin-token
+    /// Directory in which to create cluster.json, secret and admin-token
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
     /// The coordinators, separated by commas, each as coordinator-1@node-1=http://host:port
     #[arg(long, required = true, value_delimiter = ',', value_name = "COORDINATORS")]
     pub coordinators: Vec<CoordinatorEntry>,
-    /// The nodes that must all be heard before the cluster may be taken for a new one, separated by
-    /// commas
+    /// The initial nodes, separated by commas. A new cluster starts only when all of them are running
     #[arg(long, required = true, value_delimiter = ',', value_name = "NODES")]
     pub nodes: Vec<NodeId>,
-    /// Also make a certificate authority in DIR/tls, and a certificate for each node in DIR/tls/NODE
+    /// Also create a certificate authority in DIR/tls, and a certificate for each node in DIR/tls/NODE
     #[arg(long)]
     pub tls: bool,
-    /// Names and addresses under which people reach the nodes, separated by commas, for the certificates
+    /// Host names and addresses that clients use, separated by commas, to include in the certificates
     #[arg(long, value_delimiter = ',', value_name = "NAMES", requires = "tls")]
     pub tls_names: Vec<String>,
 }
@@ -160,7 +171,7 @@ pub struct ShellArgs {
 /// The flags of `plinth completions`.
 #[derive(Args, Clone, Debug)]
 pub struct CompletionsArgs {
-    /// For which shell
+    /// The shell to generate completions for
     pub shell: clap_complete::Shell,
 }
 
@@ -170,10 +181,10 @@ pub struct RecoverArgs {
     /// Which cluster to ask, and how to print
     #[command(flatten)]
     pub ask: AskArgs,
-    /// Only show what would be done, and what may be lost by it, as without --plan
+    /// Only show the plan and its risks, which is the default
     #[arg(long)]
     pub dry_run: bool,
-    /// Do it, if this is still the plan that was shown
+    /// Apply the plan with this id, unless it has changed
     #[arg(long, value_name = "ID", conflicts_with = "dry_run")]
     pub plan: Option<String>,
 }

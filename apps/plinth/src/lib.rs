@@ -20,10 +20,9 @@ mod version;
 
 use std::process::ExitCode;
 
-use clap::Parser as _;
 use plinth_types::ServiceKind;
 
-use cli::{Cli, Command};
+use cli::Command;
 use client::{bench, keys, shell, watch};
 use launch::{dev, node, process, trace_store, up};
 use operator::{certs, check, configuration, drill, init, recover, status, summary, users};
@@ -36,7 +35,7 @@ pub use launch::{in_process, limits, roster};
 #[must_use]
 pub fn main(disk: MakeDisk) -> ExitCode {
     process::allow_open_files();
-    match &Cli::parse().command {
+    match &cli::parse().command {
         Command::Up(args) => up::up(args),
         Command::Down(args) => up::down(args),
         Command::Dev(args) => dev::dev(disk, args),
@@ -57,17 +56,17 @@ pub fn main(disk: MakeDisk) -> ExitCode {
         Command::Status(args) => status::status(args),
         Command::Check(args) => check::check(args),
         Command::Config(args) => match &args.action {
-            None => configuration::ask(&args.ask, "/v1/config", None),
+            None => configuration::ask(&args.ask, "/v1/config", |_| None),
             Some(cli::ConfigAction::Set(set)) => configuration::set(&args.ask, set),
             Some(cli::ConfigAction::Raise(raise)) => configuration::raise(&args.ask, raise),
         },
-        Command::Layout(args) => configuration::ask(args, "/v1/layout", Some(summary::layout)),
+        Command::Layout(args) => configuration::ask(args, "/v1/layout", summary::layout),
         Command::Nodes(args) => match &args.action {
-            None => configuration::ask(&args.ask, "/v1/nodes", Some(summary::nodes)),
+            None => status::nodes(&args.ask),
             Some(action) => configuration::order(&args.ask, action),
         },
         Command::Members(args) => match &args.action {
-            None => configuration::ask(&args.ask, "/v1/members", Some(summary::members)),
+            None => configuration::ask(&args.ask, "/v1/members", summary::members),
             Some(action) => configuration::order_member(&args.ask, action),
         },
         Command::Recover(args) => recover::recover(args),

@@ -1,6 +1,7 @@
 //! Commands that inspect and administer a cluster.
 
 pub(crate) mod certs;
+mod change;
 pub(crate) mod check;
 pub(crate) mod configuration;
 pub(crate) mod drill;

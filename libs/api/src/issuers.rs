@@ -24,8 +24,8 @@ impl ChangeIssuer {
     pub fn describe(&self) -> String {
         let name = &self.name;
         match &self.issuer {
-            Some(_) => format!("tokens of {name} are taken"),
-            None => format!("tokens of {name} are taken no more"),
+            Some(_) => format!("tokens from {name} are accepted"),
+            None => format!("tokens from {name} are no longer accepted"),
         }
     }
 }

@@ -77,7 +77,7 @@ impl MemberOrdered {
         let count = members.len();
         let note = count.is_multiple_of(2).then(|| {
             format!(
-                "{count} coordinators bear the loss of no more than {} do: add or remove one",
+                "{count} coordinators tolerate no more failures than {}; add or remove one",
                 count - 1
             )
         });

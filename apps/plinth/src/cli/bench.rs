@@ -7,7 +7,7 @@ use clap::{Args, ValueEnum};
 /// The flags of `plinth bench`.
 #[derive(Args, Clone, Debug)]
 pub struct BenchArgs {
-    /// Where to send, separated by commas; connections are spread over them in turn
+    /// Servers, separated by commas; connections are distributed round-robin
     #[arg(
         long,
         value_name = "URLS",
@@ -16,19 +16,19 @@ pub struct BenchArgs {
         env = "PLINTH_URL"
     )]
     pub url: Vec<String>,
-    /// Directory with a node's certificate, for gateways that take TLS; for a cluster on this machine it is found there
+    /// Directory with a node's certificate, for gateways that use TLS; found automatically for a local cluster
     #[arg(long, value_name = "DIR", env = "PLINTH_TLS_DIR")]
     pub tls_dir: Option<PathBuf>,
     /// File with a user's token
     #[arg(long, value_name = "FILE", env = "PLINTH_TOKEN_FILE")]
     pub token_file: Option<PathBuf>,
-    /// File with the cluster secret, for `--target rust-client`; for a cluster on this machine it is found there
+    /// File with the cluster secret, for `--target rust-client`; found automatically for a local cluster
     #[arg(long, value_name = "FILE", env = "PLINTH_SECRET_FILE")]
     pub secret_file: Option<PathBuf>,
-    /// What answers there
+    /// The kind of server
     #[arg(long, value_enum, default_value_t)]
     pub target: BenchTarget,
-    /// Connections; one carries one request at a time
+    /// Number of connections, each with one request in flight
     #[arg(long, default_value_t = 64)]
     pub connections: usize,
     /// How long to measure, in seconds
@@ -37,8 +37,8 @@ pub struct BenchArgs {
     /// How long to send before measuring, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 1.0, value_parser = seconds)]
     pub warm_up: f64,
-    /// Open loop: requests a second that are due whether answers come or not, latency counted from
-    /// then. Without it a closed loop: each connection sends as soon as it has its answer
+    /// Open loop: send this many requests per second, and measure latency from the scheduled time. By default each
+    /// connection sends as soon as it has a response
     #[arg(long, value_name = "PER_SECOND")]
     pub rate: Option<f64>,
     /// The share of linearizable reads of one key, in proportion to the other operations
@@ -56,7 +56,7 @@ pub struct BenchArgs {
     /// The share of transactions that read ten keys and write them
     #[arg(long, value_name = "WEIGHT", default_value_t = 0)]
     pub update: u32,
-    /// How many keys there are
+    /// Number of keys
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub keys: u64,
     /// Write every key once before anything else, so that reads find them
@@ -77,7 +77,7 @@ pub struct BenchArgs {
     /// How long a request may take, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 10.0, value_parser = seconds)]
     pub timeout: f64,
-    /// The same seed draws the same operations, keys and values
+    /// Seed for the choice of operations, keys and values
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
     /// Processes of the servers on this machine, separated by commas, to measure their processor time
@@ -91,10 +91,10 @@ pub struct BenchArgs {
 /// What `plinth bench` loads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum BenchTarget {
-    /// A gateway of Plinth's
+    /// A Plinth gateway
     #[default]
     Plinth,
-    /// Plinth through its Rust client, past the gateway; each connection is a task of one client
+    /// Plinth through its Rust client, bypassing the gateway; each connection is a task of one client
     RustClient,
     /// ZooKeeper's client port
     Zookeeper,
@@ -118,6 +118,6 @@ pub enum FillOrder {
 fn seconds(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(seconds) if (0.0..=86_400.0).contains(&seconds) => Ok(seconds),
-        _ => Err("a number of seconds from 0 to 86400".to_owned()),
+        _ => Err("expected a number of seconds from 0 to 86400".to_owned()),
     }
 }

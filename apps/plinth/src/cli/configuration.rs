@@ -19,10 +19,9 @@ pub struct ConfigArgs {
 /// What `plinth config` does beside showing.
 #[derive(Clone, Debug, Subcommand)]
 pub enum ConfigAction {
-    /// Changes parameters, all of them or none
+    /// Changes parameters atomically
     Set(SetArgs),
-    /// Raises the level that the configuration is written at, once every node runs a release that
-    /// reads it. It never goes back
+    /// Raises the format level after all nodes have been upgraded. This cannot be undone
     Raise(RaiseArgs),
 }
 
@@ -32,7 +31,7 @@ pub struct SetArgs {
     /// Parameters with their new values, such as logs=5 replication=3
     #[arg(required = true, value_name = "NAME=VALUE", value_parser = assignment)]
     pub assignments: Vec<(String, u64)>,
-    /// Only say what would be done
+    /// Validate and show the change without applying it
     #[arg(long)]
     pub dry_run: bool,
 }
@@ -40,13 +39,13 @@ pub struct SetArgs {
 /// The flags of `plinth config raise`.
 #[derive(Args, Clone, Debug)]
 pub struct RaiseArgs {
-    /// The format level, such as 3
+    /// The format level; defaults to the newest that the nodes support
     #[arg(value_name = "LEVEL")]
-    pub level: u32,
-    /// Nodes that may be silent, separated by commas: they never come back with an older release
+    pub level: Option<u32>,
+    /// Nodes that may be down, separated by commas. They must never restart with an older release
     #[arg(long, value_delimiter = ',', value_name = "NODES")]
     pub without: Vec<NodeId>,
-    /// Only say what would be done
+    /// Validate and show the change without applying it
     #[arg(long)]
     pub dry_run: bool,
 }
@@ -65,12 +64,12 @@ pub struct NodesArgs {
 /// What `plinth nodes` does beside showing.
 #[derive(Clone, Debug, Subcommand)]
 pub enum NodesAction {
-    /// Has everything on a node move to other nodes, and gives it nothing new
+    /// Moves all services and data off a node
     Drain(OrderArgs),
-    /// Uses a node again that is being drained, or was removed
+    /// Returns a draining or removed node to service
     #[command(alias = "use")]
     Undrain(OrderArgs),
-    /// Removes a node that is drained
+    /// Removes a drained node
     Remove(OrderArgs),
 }
 
@@ -80,7 +79,7 @@ pub struct OrderArgs {
     /// The node, such as node-4
     #[arg(value_name = "NODE")]
     pub on: NodeId,
-    /// Only say what would be done
+    /// Validate and show the change without applying it
     #[arg(long)]
     pub dry_run: bool,
 }
@@ -99,21 +98,21 @@ pub struct MembersArgs {
 /// What `plinth members` does beside showing.
 #[derive(Clone, Debug, Subcommand)]
 pub enum MembersAction {
-    /// Lets a coordinator into the group that runs and waits for it
+    /// Adds a coordinator, which must already be running
     Add {
         /// The coordinator, such as coordinator-1@node-4
         service: ServiceRef,
-        /// Where it answers, host:port
+        /// Its address, as host:port
         address: String,
-        /// Only say what would be done
+        /// Validate and show the change without applying it
         #[arg(long)]
         dry_run: bool,
     },
-    /// Takes a coordinator out of the group
+    /// Removes a coordinator
     Remove {
         /// The coordinator, such as coordinator-1@node-1
         service: ServiceRef,
-        /// Only say what would be done
+        /// Validate and show the change without applying it
         #[arg(long)]
         dry_run: bool,
     },
@@ -126,5 +125,5 @@ fn assignment(text: &str) -> Result<(String, u64), String> {
         (!name.is_empty()).then_some(())?;
         Some((name.to_owned(), value.trim().parse().ok()?))
     });
-    parsed.ok_or_else(|| "it must be a name and a whole number, such as logs=5".to_owned())
+    parsed.ok_or_else(|| "expected NAME=INTEGER, such as logs=5".to_owned())
 }

@@ -10,16 +10,16 @@ pub(crate) const GATEWAY: &str = "http://127.0.0.1:4000";
 /// The flags of `plinth health`.
 #[derive(Args, Clone, Debug)]
 pub struct HealthArgs {
-    /// The service
+    /// Address of the service
     #[arg(long, value_name = "URL", default_value = GATEWAY, env = "PLINTH_URL")]
     pub url: String,
-    /// File with the authorities that are trusted, in PEM
+    /// PEM file with the trusted certificate authorities
     #[arg(long, value_name = "FILE", env = "PLINTH_CA")]
     pub ca: Option<PathBuf>,
-    /// Directory with a node's certificate, by which services are asked that talk to services alone
+    /// Directory with a node's certificate, for services that require one
     #[arg(long, value_name = "DIR", env = "PLINTH_TLS_DIR")]
     pub tls_dir: Option<PathBuf>,
-    /// How long it may take to answer, in seconds
+    /// Seconds to wait for a response
     #[arg(long, value_name = "SECONDS", default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=60))]
     pub timeout: u64,
 }
@@ -27,8 +27,7 @@ pub struct HealthArgs {
 /// The flags of the commands that ask a cluster.
 #[derive(Args, Clone, Debug, Default)]
 pub struct AskArgs {
-    /// A gateway or coordinator, as http://host:port or host:port, or several separated by commas: the next is
-    /// asked where one does not answer
+    /// Gateway or coordinator, as a URL or host:port. Several, separated by commas, are tried in order
     #[arg(
         long,
         global = true,
@@ -37,15 +36,14 @@ pub struct AskArgs {
         env = "PLINTH_URL"
     )]
     pub url: String,
-    /// File with the authorities that are trusted for https, in PEM. For the cluster of plinth-data or data on this
-    /// machine it is found there
+    /// PEM file with the trusted certificate authorities; found automatically for a local cluster in plinth-data or data
     #[arg(long, global = true, value_name = "FILE", env = "PLINTH_CA")]
     pub ca: Option<PathBuf>,
     /// File with a user's token
     #[arg(long, global = true, value_name = "FILE", env = "PLINTH_TOKEN_FILE")]
     pub token_file: Option<PathBuf>,
-    /// File with the administrator's token, which changes need, and reading away from loopback. For the cluster of
-    /// plinth-data or data on this machine it is found there
+    /// File with the administrator's token, required for changes and for remote status queries; found automatically for a
+    /// local cluster in plinth-data or data
     #[arg(long, global = true, value_name = "FILE", env = "PLINTH_ADMIN_TOKEN_FILE")]
     pub admin_token_file: Option<PathBuf>,
     /// Print JSON

@@ -17,26 +17,23 @@ pub struct DrillArgs {
 pub enum DrillAction {
     /// Kills a process with SIGKILL
     Kill(FaultArgs),
-    /// Freezes a process with SIGSTOP, and lets it go on with SIGCONT
+    /// Freezes a process with SIGSTOP, then resumes it with SIGCONT
     Freeze(FreezeArgs),
-    /// Kills all processes of a node at once. What was written and not synced outlives that, unlike a loss of power:
-    /// `make test-power` tests one
+    /// Kills all processes of a node at once. Unlike a real power loss, this keeps unsynced writes
     PowerCut(FaultArgs),
+    /// Kills every coordinator and deletes its data, so that the cluster restarts from the configuration in its storage
+    Wipe(LocalClusterArgs),
 }
 
 /// Where, and what.
 #[derive(Args, Clone, Debug)]
 pub struct FaultArgs {
-    /// The process: a kind such as sequencer or log, or a service such as log-1@node-2. For power-cut the node that
-    /// it runs on, or a node such as node-2
+    /// A kind of service such as sequencer, or a service such as log-1@node-2. power-cut also accepts a node
     #[arg(value_name = "KIND", default_value = "sequencer")]
     pub target: String,
-    /// The directory of the cluster; by default plinth-data, or data where a cluster is there
-    #[arg(long, value_name = "DIR", env = "PLINTH_DATA_DIR")]
-    pub data_dir: Option<PathBuf>,
-    /// Print JSON
-    #[arg(long)]
-    pub json: bool,
+    /// The cluster and the output format.
+    #[command(flatten)]
+    pub cluster: LocalClusterArgs,
 }
 
 /// The flags of `plinth drill freeze`.
@@ -45,7 +42,18 @@ pub struct FreezeArgs {
     /// As for the others
     #[command(flatten)]
     pub fault: FaultArgs,
-    /// For how long
+    /// Duration of the freeze
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub seconds: u64,
+}
+
+/// The flags that all drills share.
+#[derive(Args, Clone, Debug)]
+pub struct LocalClusterArgs {
+    /// Data directory of the cluster; defaults to plinth-data or data, whichever contains one
+    #[arg(long, value_name = "DIR", env = "PLINTH_DATA_DIR")]
+    pub data_dir: Option<PathBuf>,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
 }

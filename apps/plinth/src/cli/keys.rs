@@ -14,7 +14,7 @@ pub struct KeyArgs {
     /// Which cluster to ask, and how to print
     #[command(flatten)]
     pub ask: AskArgs,
-    /// Take and print \xNN for a byte that is no text, \n, \t and \\, as fdbcli does
+    /// Use the escapes \xNN, \n, \t and \\ in arguments and output
     #[arg(long, short)]
     pub escaped: bool,
 }
@@ -27,13 +27,13 @@ pub struct PutArgs {
     pub common: KeyArgs,
     /// The key
     pub key: OsString,
-    /// Its new value; - reads standard input
+    /// The value; - reads standard input
     #[arg(allow_hyphen_values = true, required_unless_present = "file", conflicts_with = "file")]
     pub value: Option<OsString>,
-    /// Take the value from a file, as it is
+    /// Read the value from a file
     #[arg(long, value_name = "FILE")]
     pub file: Option<PathBuf>,
-    /// The key goes after this time, such as 30s, unless it is written again before
+    /// Expire the key after this time, such as 30s, unless it is overwritten first
     #[arg(long, value_name = "TIME")]
     pub ttl: Option<Ttl>,
 }
@@ -57,9 +57,9 @@ pub struct DeleteArgs {
     /// As for all
     #[command(flatten)]
     pub common: KeyArgs,
-    /// The key, or with --prefix what keys begin with
+    /// The key, or the prefix with --prefix
     pub key: OsString,
-    /// Remove every key that begins so
+    /// Delete all keys with this prefix
     #[arg(long)]
     pub prefix: bool,
     /// Only print how many keys --prefix would remove
@@ -73,18 +73,21 @@ pub struct ListArgs {
     /// As for all
     #[command(flatten)]
     pub common: KeyArgs,
-    /// What the keys begin with; by default all are listed
+    /// The prefix; by default all keys are listed
     #[arg(default_value = "")]
     pub prefix: OsString,
-    /// Print so many keys at most
+    /// Maximum number of keys to print
     #[arg(long, value_name = "KEYS")]
     pub limit: Option<u64>,
-    /// Print no values
+    /// Print only the keys
     #[arg(long)]
     pub keys_only: bool,
-    /// Begin with the last key
+    /// List in descending order
     #[arg(long)]
     pub reverse: bool,
+    /// Fail if the listing cannot be read at one version, instead of continuing at a later one with a warning
+    #[arg(long)]
+    pub consistent: bool,
 }
 
 /// The flags of `plinth watch`.
@@ -93,12 +96,12 @@ pub struct WatchArgs {
     /// As for all
     #[command(flatten)]
     pub common: KeyArgs,
-    /// The key, or with --prefix what keys begin with
+    /// The key, or the prefix with --prefix
     pub key: OsString,
-    /// Print every change of all keys that begin so, from now on
+    /// Print every future change to the keys with this prefix
     #[arg(long)]
     pub prefix: bool,
-    /// End after so many values, the present one included; by default at Ctrl-C. With 1 it waits until there is one
+    /// Exit after this many values, including the current one. With 1, wait until the key has a value
     #[arg(long, value_name = "VALUES", value_parser = clap::value_parser!(u64).range(1..))]
     pub count: Option<u64>,
 }
@@ -109,9 +112,9 @@ pub struct AddArgs {
     /// As for all
     #[command(flatten)]
     pub common: KeyArgs,
-    /// The counter's key; its value is a number of eight bytes, little-endian
+    /// The counter's key; its value is a 64-bit little-endian integer
     pub key: OsString,
-    /// What is added; a negative number subtracts
+    /// The amount to add; a negative number subtracts
     #[arg(allow_negative_numbers = true)]
     pub number: i64,
 }

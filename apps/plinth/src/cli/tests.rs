@@ -1,10 +1,51 @@
 use super::*;
-use clap::CommandFactory as _;
 use plinth_types::ServiceKind;
 
 #[test]
 fn the_command_line_is_consistent() {
     Cli::command().debug_assert();
+}
+
+#[test]
+fn the_help_lists_every_command_in_one_group() {
+    let command = Cli::command();
+    let mut all: Vec<&str> = command.get_subcommands().map(clap::Command::get_name).collect();
+    let mut grouped = help::GROUPS.map(|(_, names)| names).concat();
+    all.sort_unstable();
+    grouped.sort_unstable();
+    assert_eq!(grouped, all);
+    let text = help::grouped(Cli::command()).render_help().to_string();
+    assert!(text.contains("Data:\n  get "), "{text}");
+}
+
+#[test]
+fn a_misspelt_variable_is_named() {
+    let names =
+        ["PLINTH_GATEWAY_BNID", "PLINTH_ZONE", "PLINTH_TEST_ROUNDS", "PLINTH_TOKEN", "HOME"];
+    assert_eq!(
+        environment::misspelt(&Cli::command(), names.map(str::to_owned).into_iter()),
+        ["unknown variable PLINTH_GATEWAY_BNID ignored; did you mean PLINTH_GATEWAY_BIND?"]
+    );
+}
+
+/// Covers the commands that need other machines too, which the tests of real processes cannot run.
+#[test]
+fn every_command_in_the_manual_parses() {
+    let root = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let docs = std::fs::read_dir(root.join("docs")).unwrap().map(|entry| entry.unwrap().path());
+    let mut parsed = 0;
+    for page in docs.chain([root.join("README.md")]).filter(|path| path.is_file()) {
+        let text = std::fs::read_to_string(&page).unwrap().replace("\\\n", "");
+        let code = text.lines().filter(|line| line.starts_with("    ") && !line.contains('…'));
+        for line in code.map(str::trim).filter(|line| line.starts_with("plinth ")) {
+            let words = shlex::split(line).unwrap_or_else(|| panic!("{line}"));
+            let is_operator = |word: &String| word.starts_with(['|', '>', '&']);
+            let result = Cli::try_parse_from(words.into_iter().take_while(|it| !is_operator(it)));
+            assert!(result.is_ok(), "{}: {line}: {result:?}", page.display());
+            parsed += 1;
+        }
+    }
+    assert!(parsed > 50, "only {parsed} commands were found");
 }
 
 #[test]
@@ -33,9 +74,10 @@ fn the_format_level_is_raised_to_a_number() {
     let Command::Config(args) = parsed.command else { panic!("another command") };
     let Some(ConfigAction::Raise(raise)) = args.action else { panic!("another action") };
     let without: Vec<&str> = raise.without.iter().map(NodeId::as_str).collect();
-    assert_eq!((raise.level, raise.dry_run), (3, true));
+    assert_eq!((raise.level, raise.dry_run), (Some(3), true));
     assert_eq!(without, ["node-3", "node-4"]);
-    for wrong in [&[][..], &["-1"], &["newest"], &["3", "4"]] {
+    assert!(parse(&[]).is_ok());
+    for wrong in [&["-1"][..], &["newest"], &["3", "4"]] {
         assert!(parse(wrong).is_err(), "{wrong:?}");
     }
 }

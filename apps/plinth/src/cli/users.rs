@@ -22,25 +22,25 @@ pub struct UsersArgs {
 /// What `plinth users` does beside showing.
 #[derive(Clone, Debug, Subcommand)]
 pub enum UserAction {
-    /// Adds a user and prints its token, this once. Once there is a user, a caller without a token may only do what the
-    /// user anonymous may
+    /// Adds a user and prints its token, which cannot be shown again. Once any user exists, clients without a token have
+    /// only the grants of the user anonymous
     Add {
         /// The user, such as billing; anonymous stands for callers without a token
         name: UserName,
         /// What it may do
         #[command(flatten)]
         grants: GrantArgs,
-        /// How long its token counts, such as 12h or 90d
+        /// Lifetime of the token, such as 12h or 90d
         #[arg(long, value_name = "TIME", value_parser = time)]
         expires_in: Option<Duration>,
-        /// Requests a second that each gateway takes of it
+        /// Maximum requests per second at each gateway
         #[arg(long, value_name = "PER_SECOND", value_parser = clap::value_parser!(u32).range(1..))]
         rate: Option<u32>,
-        /// How much it may store below the prefixes that it may write, such as 10GB
+        /// Storage quota for its writable prefixes, such as 10GB
         #[arg(long, value_name = "SIZE", value_parser = super::size::size)]
         storage: Option<u64>,
     },
-    /// Lets a user do more
+    /// Adds grants to a user
     Grant {
         /// The user
         name: UserName,
@@ -48,7 +48,7 @@ pub enum UserAction {
         #[command(flatten)]
         grants: GrantArgs,
     },
-    /// Takes from a user what it was granted
+    /// Revokes grants from a user
     Revoke {
         /// The user
         name: UserName,
@@ -56,31 +56,31 @@ pub enum UserAction {
         #[command(flatten)]
         grants: GrantArgs,
     },
-    /// Limits the requests of a user, or what it stores
+    /// Sets a user's rate limit or storage quota
     Limit {
         /// The user
         name: UserName,
-        /// Requests a second that each gateway takes of it; 0 for any number
+        /// Maximum requests per second at each gateway; 0 for no limit
         #[arg(required_unless_present = "storage")]
         rate: Option<u32>,
-        /// How much it may store below the prefixes that it may write, such as 10GB; 0 for any size
+        /// Storage quota for its writable prefixes, such as 10GB; 0 for no limit
         #[arg(long, value_name = "SIZE", value_parser = super::size::size)]
         storage: Option<u64>,
     },
-    /// Gives a user another token, and prints it, this once
+    /// Rotates a user's token and prints the new one
     Token {
         /// The user
         name: UserName,
-        /// The last token goes on to count until there is another new one
+        /// Keep the previous token valid until the next rotation
         #[arg(long)]
         keep_last: bool,
     },
-    /// Removes a user: its tokens count no more
+    /// Removes a user and invalidates its tokens
     Remove {
         /// The user
         name: UserName,
     },
-    /// Shows or changes whose signed tokens (JWT) prove users
+    /// Lists or changes the identity providers whose tokens (JWT) are accepted
     Issuer {
         /// What to do; by default show them
         #[command(subcommand)]
@@ -93,7 +93,7 @@ pub enum UserAction {
 pub enum IssuerAction {
     /// Accepts the tokens of an identity provider. Adding it again replaces all of its settings
     Add(AddIssuerArgs),
-    /// Takes the tokens of an issuer no more
+    /// Stops accepting the tokens of an identity provider
     Remove {
         /// The issuer
         issuer: String,
@@ -134,16 +134,16 @@ fn mapping(text: &str) -> Result<(String, UserName), String> {
 /// Grants, each for the keys with a prefix. Without one it is for all keys.
 #[derive(Args, Clone, Debug, Default)]
 pub struct GrantArgs {
-    /// Read keys; --read=jobs/ those that begin with jobs/
+    /// Read all keys, or those with a prefix, as in --read=jobs/
     #[arg(long, value_name = "PREFIX", num_args = 0..=1, require_equals = true, default_missing_value = "")]
     pub read: Vec<String>,
     /// Write and remove keys
     #[arg(long, value_name = "PREFIX", num_args = 0..=1, require_equals = true, default_missing_value = "")]
     pub write: Vec<String>,
-    /// Be told of changes
+    /// Watch keys
     #[arg(long, value_name = "PREFIX", num_args = 0..=1, require_equals = true, default_missing_value = "")]
     pub watch: Vec<String>,
-    /// Do all that the administrator may
+    /// Grant all rights of the administrator
     #[arg(long)]
     pub administer: bool,
 }
@@ -155,7 +155,9 @@ fn time(text: &str) -> Result<Duration, String> {
         text.strip_suffix(unit)?.parse::<u32>().ok().map(|number| u64::from(number) * seconds)
     });
     let seconds = seconds.filter(|seconds| *seconds > 0);
-    seconds.map(Duration::from_secs).ok_or_else(|| "a time such as 30m, 12h or 90d".to_owned())
+    seconds
+        .map(Duration::from_secs)
+        .ok_or_else(|| "expected a duration such as 30m, 12h or 90d".to_owned())
 }
 
 #[cfg(test)]

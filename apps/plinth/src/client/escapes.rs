@@ -56,7 +56,7 @@ pub(crate) fn unescape(text: &[u8]) -> Result<Vec<u8>, String> {
         };
         let Some(escaped) = escaped else {
             let shown = String::from_utf8_lossy(text);
-            return Err(format!("{shown}: after a backslash comes xNN, n, r, t or a backslash"));
+            return Err(format!("{shown}: invalid escape; use \\xNN, \\n, \\r, \\t or \\\\"));
         };
         bytes.push(escaped);
         rest = &rest[length..];

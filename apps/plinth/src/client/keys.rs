@@ -8,6 +8,7 @@ use std::io::{self, BufWriter, IsTerminal as _, Read as _, StdoutLock, Write as 
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::process::ExitCode;
+use std::sync::mpsc;
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use plinth_api::ErrorCode;
@@ -25,11 +26,13 @@ use super::escapes::{escape, unescape};
 use crate::cli::{
     AddArgs, AskArgs, DeleteArgs, GetArgs, KeyArgs, ListArgs, PutArgs, TransactionArgs,
 };
-use crate::connection::request::{Refused, Sent, insist};
+use crate::connection::request::{ANSWER, Refused, Sent, exchange, insist};
 use crate::output::{FAILURE, USAGE};
 
 /// Keys of a page, where more are wanted.
 const PAGE: u64 = 1_000;
+/// Pages that `list` buffers for a slow consumer.
+const READ_AHEAD: usize = 100;
 
 /// Why a command ends early.
 pub(crate) enum Stop {
@@ -155,8 +158,9 @@ pub(crate) fn commit(
     mut transaction: TransactionRequest,
 ) -> Result<TransactionAnswer, Refused> {
     transaction.idempotency_id = Some(new_name());
-    let body = serde_json::to_value(transaction)
-        .map_err(|error| Refused::new(FAILURE, format!("it can't be written as JSON: {error}")))?;
+    let body = serde_json::to_value(transaction).map_err(|error| {
+        Refused::new(FAILURE, format!("cannot encode the transaction: {error}"))
+    })?;
     insist(ask, "/v1/transactions", &Sent::Named(&body))?.read()
 }
 
@@ -201,7 +205,10 @@ pub(crate) fn get(args: &GetArgs) -> Result<(), Stop> {
             let number = read.value.as_counter().ok_or_else(|| {
                 let length = read.value.as_bytes().len();
                 let shown = escape(key.as_bytes());
-                Refused::new(FAILURE, format!("{shown} has {length} bytes, and a counter has 8"))
+                Refused::new(
+                    FAILURE,
+                    format!("{shown} is not a counter: its value has {length} bytes instead of 8"),
+                )
             })?;
             print_number(&mut output, json, &key, number, read.version)?;
         }
@@ -245,9 +252,11 @@ pub(crate) fn add(args: &AddArgs) -> Result<(), Stop> {
         Refused::new(FAILURE, format!("{shown} is not a counter of 8 bytes: delete it first"))
     })?;
     let Some(ReadResult::Key { value, .. }) = answer.reads.first() else {
-        return Err(
-            Refused::new(FAILURE, "the answer does not say what was there".to_owned()).into()
-        );
+        return Err(Refused::new(
+            FAILURE,
+            "the response lacks the counter's previous value".to_owned(),
+        )
+        .into());
     };
     // As the gateway has added them.
     let sum = AtomicOp::Add.apply(value.as_ref(), &added);
@@ -296,12 +305,7 @@ fn preview(args: &DeleteArgs, prefix: &Key) -> Result<(), Stop> {
     let encode = |key: &Key| percent_encode(key.as_bytes(), NON_ALPHANUMERIC).to_string();
     let (from, to) = (encode(prefix), encode(&end_of(prefix)));
     let path = format!("/v1/keys?from={from}&to={to}&dry_run=true");
-    let answer = crate::connection::request::exchange(
-        &args.common.ask,
-        &path,
-        &Sent::Delete,
-        crate::connection::request::ANSWER,
-    )?;
+    let answer = exchange(&args.common.ask, &path, &Sent::Delete, ANSWER)?;
     let preview: DeletePreview = answer.read()?;
     let mut output = Output::new(&args.common);
     if args.common.ask.json {
@@ -314,72 +318,110 @@ fn preview(args: &DeleteArgs, prefix: &Key) -> Result<(), Stop> {
     output.finish()
 }
 
-/// Prints the keys that begin with a prefix.
+/// Prints the keys with a prefix.
+///
+/// The cluster keeps a version for a few seconds only, so a thread reads ahead of a slow consumer.
 pub(crate) fn list(args: &ListArgs) -> Result<(), Stop> {
     let prefix = Key::from(bytes_of(&args.prefix, &args.common)?);
-    let mut output = Output::new(&args.common);
-    pages(&args.common.ask, &prefix, args.limit, args.reverse, |item| {
-        if args.common.ask.json && args.keys_only {
-            return output.json(&json!({ "key": item.key }));
+    let listing = Listing::new(&args.common.ask, &prefix, args.limit, args.reverse);
+    let (sender, pages) = mpsc::sync_channel(READ_AHEAD);
+    std::thread::scope(|scope| {
+        scope.spawn(move || listing.map(|page| sender.send(page)).all(|sent| sent.is_ok()));
+        let mut output = Output::new(&args.common);
+        for page in pages {
+            let ListedPage { items, is_newer } = page?;
+            if let Some(first) = items.first().filter(|_| is_newer) {
+                let key = escape(first.key.as_bytes());
+                let message = format!("the listing took too long to read at one version, at {key}");
+                if args.consistent {
+                    return Err(Refused::new(FAILURE, message).into());
+                }
+                eprintln!("plinth: warning: {message}; keys from there on are read at a later one");
+            }
+            items.iter().try_for_each(|item| print_item(&mut output, item, args.keys_only))?;
         }
-        if args.common.ask.json {
-            return output.json(&item);
-        }
-        output.bytes(item.key.as_bytes())?;
-        if !args.keys_only {
-            output.to.write_all(b"\t")?;
-            output.bytes(item.value.as_bytes())?;
-        }
-        output.line()
-    })?;
-    output.finish()
+        output.finish()
+    })
 }
 
-/// Reads what begins with a prefix, a page at a time. All pages are read at one version as long as that is kept;
-/// where the reader takes longer, the rest is read at a later one.
-pub(crate) fn pages(
-    ask: &AskArgs,
-    prefix: &Key,
-    limit: Option<u64>,
-    reverse: bool,
-    mut each: impl FnMut(Item) -> io::Result<()>,
-) -> Result<(), Stop> {
-    let encode = |key: &Key| percent_encode(key.as_bytes(), NON_ALPHANUMERIC).to_string();
-    let (mut from, mut to) = (prefix.clone(), end_of(prefix));
-    let mut left = limit.unwrap_or(u64::MAX);
-    let mut cursor: Option<String> = None;
-    while left > 0 {
-        let wanted = left.min(PAGE);
-        let place = match &cursor {
-            Some(cursor) => format!("cursor={cursor}"),
-            None => format!("from={}&to={}&reverse={reverse}", encode(&from), encode(&to)),
-        };
-        let path = format!("/v1/keys?{place}&limit={wanted}");
-        let page: Page = match insist(ask, &path, &Sent::Nothing) {
-            Err(refused) if cursor.is_some() && refused.is(ErrorCode::TransactionTooOld) => {
-                cursor = None;
-                continue;
-            }
-            page => page?.read()?,
-        };
-        if let Some(last) = page.items.last() {
-            // From there it goes on if the cursor's version is gone.
-            if reverse { to = last.key.clone() } else { from = last.key.successor() }
-        }
-        left -= u64::try_from(page.items.len()).unwrap_or(left).min(left);
-        page.items.into_iter().try_for_each(&mut each)?;
-        cursor = page.cursor;
-        if cursor.is_none() {
-            break;
-        }
+fn print_item(output: &mut Output<'_>, item: &Item, keys_only: bool) -> io::Result<()> {
+    match (output.common.ask.json, keys_only) {
+        (true, true) => return output.json(&json!({ "key": item.key })),
+        (true, false) => return output.json(item),
+        (false, _) => output.bytes(item.key.as_bytes())?,
     }
-    Ok(())
+    if !keys_only {
+        output.to.write_all(b"\t")?;
+        output.bytes(item.value.as_bytes())?;
+    }
+    output.line()
+}
+
+/// The pages of the keys with a prefix. It ends after an error.
+pub(crate) struct Listing<'a> {
+    ask: &'a AskArgs,
+    /// The range that has not been read yet.
+    from: Key,
+    to: Key,
+    reverse: bool,
+    left: u64,
+    cursor: Option<String>,
+}
+
+pub(crate) struct ListedPage {
+    pub(crate) items: Vec<Item>,
+    /// True if the version of the previous pages has expired, so that this one was read at a later version.
+    is_newer: bool,
+}
+
+impl<'a> Listing<'a> {
+    pub(crate) fn new(ask: &'a AskArgs, prefix: &Key, limit: Option<u64>, reverse: bool) -> Self {
+        let left = limit.unwrap_or(u64::MAX);
+        Listing { ask, from: prefix.clone(), to: end_of(prefix), reverse, left, cursor: None }
+    }
+
+    fn read(&self, cursor: Option<&str>) -> Result<Page, Refused> {
+        let encode = |key: &Key| percent_encode(key.as_bytes(), NON_ALPHANUMERIC).to_string();
+        let Listing { from, to, reverse, .. } = self;
+        let start = match cursor {
+            Some(cursor) => format!("cursor={cursor}"),
+            None => format!("from={}&to={}&reverse={reverse}", encode(from), encode(to)),
+        };
+        let path = format!("/v1/keys?{start}&limit={}", self.left.min(PAGE));
+        insist(self.ask, &path, &Sent::Nothing)?.read()
+    }
+
+    fn advance(&mut self) -> Result<ListedPage, Refused> {
+        let (page, is_newer) = match self.read(self.cursor.as_deref()) {
+            Err(refused) if self.cursor.is_some() && refused.is(ErrorCode::TransactionTooOld) => {
+                (self.read(None)?, true)
+            }
+            page => (page?, false),
+        };
+        match page.items.last() {
+            Some(last) if self.reverse => self.to = last.key.clone(),
+            Some(last) => self.from = last.key.successor(),
+            None => {}
+        }
+        self.cursor = page.cursor;
+        let left = self.left.saturating_sub(page.items.len() as u64);
+        self.left = if self.cursor.is_some() { left } else { 0 };
+        Ok(ListedPage { items: page.items, is_newer })
+    }
+}
+
+impl Iterator for Listing<'_> {
+    type Item = Result<ListedPage, Refused>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        (self.left > 0).then(|| self.advance().inspect_err(|_| self.left = 0))
+    }
 }
 
 /// Commits a transaction that is described in JSON, and prints the answer.
 pub(crate) fn transaction(args: &TransactionArgs) -> Result<(), Stop> {
     let shown = args.file.display();
-    let wrong = |error| usage(format!("{shown} is no transaction: {error}"));
+    let wrong = |error| usage(format!("{shown} is not a valid transaction: {error}"));
     let text = contents(&args.file)?;
     let mut body: serde_json::Value = serde_json::from_str(
         &decode_text(&text).ok_or_else(|| wrong("it is not text".to_owned()))?,
@@ -398,6 +440,7 @@ pub(crate) fn transaction(args: &TransactionArgs) -> Result<(), Stop> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::connection::request::tests::serve;
 
     #[test]
     fn a_prefix_ends_where_other_keys_begin() {
@@ -406,6 +449,26 @@ mod tests {
         assert_eq!(end(b"a\xff\xff"), b"b");
         assert_eq!(end(b""), b"\xff");
         assert_eq!(end(b"\xff"), b"\xff\xff\xff\xff");
+    }
+
+    #[test]
+    fn a_listing_reports_that_its_version_expired() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let ask = AskArgs { url: listener.local_addr().unwrap().to_string(), ..AskArgs::default() };
+        let page = |key: &str, cursor: Option<&str>| {
+            let items = [json!({"key": key, "value": ""})];
+            let page = json!({"version": "1", "items": items, "cursor": cursor});
+            Some((200, page))
+        };
+        let expired = Some((409, json!({"code": "transaction_too_old"})));
+        let responses = [page("a", Some("1")), page("b", Some("2")), expired, page("c", None)];
+        std::thread::scope(|scope| {
+            let server = scope.spawn(|| serve(&listener, &responses));
+            let pages = Listing::new(&ask, &Key::default(), None, false);
+            let newer: Vec<bool> = pages.map(|page| page.unwrap().is_newer).collect();
+            assert_eq!(newer, [false, false, true]);
+            assert!(server.join().unwrap()[3].contains("from=b%00&"));
+        });
     }
 
     #[test]

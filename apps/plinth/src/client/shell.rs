@@ -39,7 +39,11 @@ pub(crate) fn shell(args: &ShellArgs) -> ExitCode {
         }
     }
     if session.reset().is_ok() {
-        eprintln!("plinth: the open transaction was not committed");
+        if !input.is_terminal() {
+            eprintln!("error: the script ended without commit; its transaction was discarded");
+            return ExitCode::from(FAILURE);
+        }
+        eprintln!("plinth: the open transaction was discarded");
     }
     ExitCode::SUCCESS
 }
@@ -84,7 +88,7 @@ fn show(read: &ReadResult) {
         ReadResult::Range { items, more, .. } => {
             items.iter().for_each(|item| line(&item.key, &item.value));
             if *more {
-                say(&"there are more");
+                say(&"more keys follow; raise the limit to see them");
             }
         }
     }
@@ -97,7 +101,6 @@ fn quoted(bytes: &[u8]) -> String {
 
 fn help() -> String {
     let rows = COMMANDS.map(|(name, takes, does)| [format!("{name} {takes}"), does.to_owned()]);
-    let words =
-        "Quote what has spaces. \\xNN is a byte. Without begin each line is committed at once.";
+    let words = "Quote words that contain spaces; JSON needs no quotes. \\xNN is a byte. Outside a transaction, each command commits at once.";
     format!("{}\n{words}", crate::output::columns(rows))
 }

@@ -23,9 +23,10 @@ pub(crate) fn running(data_dir: &Path) -> Option<String> {
     gateways.retain(|row| row.service.starts_with("gateway-"));
     let urls: Vec<String> = gateways.into_iter().map(|row| row.url).collect();
     let at = if urls.is_empty() { String::new() } else { format!(" at {}", urls.join(", ")) };
-    let shown = data_dir.display();
+    let shown = data_dir.to_string_lossy();
+    let quoted = shlex::try_quote(&shown).ok()?;
     Some(format!(
-        "a cluster runs in {shown} already{at} (process {}): stop it with `plinth down --data-dir {shown}`, or name another --data-dir",
+        "a cluster already runs in {shown}{at} (process {}); stop it with `plinth down --data-dir {quoted}`, or use another --data-dir",
         pid.trim()
     ))
 }

@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader};
 use std::time::Duration;
 
-use plinth_api::ErrorCode;
+use plinth_api::{ErrorCode, HEADER_TRACE};
 use plinth_service::decode_text;
 use reqwest::blocking::{Client, RequestBuilder};
 use reqwest::{Method, StatusCode};
@@ -69,15 +69,16 @@ impl Sent<'_> {
 #[derive(Debug)]
 pub(crate) struct Answer {
     pub(crate) tag: Option<String>,
+    /// The URL of the request's trace, if it has one.
+    pub(crate) trace: Option<String>,
     pub(crate) document: Value,
 }
 
 impl Answer {
     /// The document as what it should be.
     pub(crate) fn read<T: DeserializeOwned>(self) -> Result<T, Refused> {
-        serde_json::from_value(self.document).map_err(|error| {
-            Refused::new(FAILURE, format!("the answer can't be understood: {error}"))
-        })
+        serde_json::from_value(self.document)
+            .map_err(|error| Refused::new(FAILURE, format!("cannot parse the response: {error}")))
     }
 }
 
@@ -179,26 +180,10 @@ pub(crate) fn exchange(
             answer => return answer,
         }
     }
-    Err(silent.unwrap_or_else(|| Refused::new(USAGE, "--url names nobody".to_owned())))
+    Err(silent.unwrap_or_else(|| Refused::new(USAGE, "--url is empty".to_owned())))
 }
 
-/// The text that the first service answers that answers.
-pub(crate) fn text(args: &AskArgs, path: &str) -> Result<String, Refused> {
-    let asked = Asked::new(args, ANSWER)?;
-    let mut silent = Refused::new(USAGE, "--url names nobody".to_owned());
-    for base in &asked.bases {
-        let request = asked.with_token(asked.client.get(asked.url(base, path)?));
-        let answer = request.send().and_then(|answer| answer.error_for_status()?.text());
-        match answer {
-            Ok(text) => return Ok(text),
-            Err(error) => silent = unreachable(base, false, error),
-        }
-    }
-    Err(silent)
-}
-
-/// The same for a read, or a write that has an idempotency id: it is sent again for as long as the cluster may answer
-/// it yet, as after a recovery.
+/// Sends a read, or a write with an idempotency key, and retries transient failures such as a recovery.
 pub(crate) fn insist(args: &AskArgs, path: &str, sent: &Sent<'_>) -> Result<Answer, Refused> {
     debug_assert!(sent.is_repeatable(), "it would be done twice");
     let deadline = Instant::now() + ANSWER;
@@ -251,7 +236,7 @@ pub(crate) fn events(
         }
         return Ok(Streamed::Cut);
     }
-    Err(silent.unwrap_or_else(|| Refused::new(USAGE, "--url names nobody".to_owned())))
+    Err(silent.unwrap_or_else(|| Refused::new(USAGE, "--url is empty".to_owned())))
 }
 
 /// Why a stream has ended.
@@ -290,7 +275,7 @@ impl Asked<'_> {
         let read = |file: &std::path::PathBuf| {
             let cannot = |error: &dyn std::fmt::Display| {
                 let shown = file.display();
-                Refused::new(USAGE, format!("the token file {shown} can't be read: {error}"))
+                Refused::new(USAGE, format!("cannot read the token file {shown}: {error}"))
             };
             let bytes = std::fs::read(file).map_err(|error| cannot(&error))?;
             let text = decode_text(&bytes).ok_or_else(|| cannot(&"it is not text"))?;
@@ -361,19 +346,20 @@ impl Asked<'_> {
         let unreachable = |error| unreachable(base, changes, error);
         let answer = request.send().map_err(unreachable)?;
         let status = answer.status();
-        let tag = answer.headers().get("etag").and_then(|tag| Some(tag.to_str().ok()?.to_owned()));
+        let header = |name| Some(answer.headers().get(name)?.to_str().ok()?.to_owned());
+        let (tag, trace) = (header("etag"), header(HEADER_TRACE));
         let text = answer.text().map_err(unreachable)?;
         let document: Value = serde_json::from_str(&text).map_err(|_| {
             let message = if text.starts_with(plinth_tls::PLAINTEXT_REFUSAL) {
                 let secure = base.replacen("http", "https", 1);
                 format!("{base} requires TLS; use {secure}, and name its authority with --ca")
             } else {
-                format!("{base}{path} answers {status} and not in JSON")
+                format!("{base}{path} returned {status} with a non-JSON body")
             };
             Refused { answer: Some((status, Value::Null)), ..Refused::new(FAILURE, message) }
         })?;
         if status.is_success() {
-            return Ok(Answer { tag, document });
+            return Ok(Answer { tag, trace, document });
         }
         Err(refusal(self.args, status, document))
     }
@@ -381,12 +367,12 @@ impl Asked<'_> {
 
 fn refusal(args: &AskArgs, status: StatusCode, document: Value) -> Refused {
     let detail = document.get("detail").and_then(Value::as_str).unwrap_or("no detail");
-    let mut message = format!("the cluster says {status}: {detail}");
+    let mut message = format!("{detail} ({status})");
     if status == StatusCode::UNAUTHORIZED
         && args.token_file.is_none()
         && args.admin_token_file.is_none()
     {
-        message += "; here by --token-file FILE or --admin-token-file FILE";
+        message += "; use --token-file FILE or --admin-token-file FILE";
     }
     Refused { answer: Some((status, document)), ..Refused::new(FAILURE, message) }
 }
@@ -395,17 +381,17 @@ fn unreachable(base: &str, changes: bool, error: reqwest::Error) -> Refused {
     // If the connection failed, the request was never sent.
     let silence = if error.is_connect() { Silence::Unreached } else { Silence::Cut };
     let advice = if changes && silence == Silence::Cut {
-        "what was asked for may have been done: look before you ask again"
+        "the request may have been applied; check before you retry"
     } else {
-        "is the cluster up? Name a gateway or coordinator with --url or PLINTH_URL"
+        "is the cluster up? Select a gateway or coordinator with --url or PLINTH_URL"
     };
     let why = crate::output::with_sources(&error.without_url());
-    let message = format!("{base} does not answer: {why}; {advice}");
+    let message = format!("no response from {base}: {why}; {advice}");
     Refused { silence: Some(silence), ..Refused::new(FAILURE, message) }
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::io::{Read as _, Write as _};
     use std::net::{Ipv4Addr, TcpListener};
 
@@ -433,14 +419,14 @@ mod tests {
             (ask(&Sent::Nothing), ask(&Sent::Delete))
         });
         assert!(read.message.contains("is the cluster up?"), "{}", read.message);
-        assert!(change.message.contains("may have been done"), "{}", change.message);
+        assert!(change.message.contains("may have been applied"), "{}", change.message);
         drop(listener);
         let refused = ask(&Sent::Delete);
         assert!(refused.message.contains("is the cluster up?"), "{}", refused.message);
     }
 
     /// Answers one request for each of these bodies, or closes the connection where there is none.
-    fn serve(listener: &TcpListener, answers: &[Option<(u16, Value)>]) -> Vec<String> {
+    pub(crate) fn serve(listener: &TcpListener, answers: &[Option<(u16, Value)>]) -> Vec<String> {
         let answer = |answer: &Option<(u16, Value)>| {
             let (mut connection, _) = listener.accept().unwrap();
             let mut request = vec![0; 4096];

@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
 use std::str::FromStr;
+use std::sync::Once;
 
 use anyhow::{Context as _, bail, ensure};
 use plinth_api::Target;
@@ -70,10 +71,28 @@ impl ClusterFile {
             .with_context(|| format!("the cluster file {shown} can't be read"))?;
         let text = plinth_service::decode_text(&text)
             .with_context(|| format!("the cluster file {shown} is not text in UTF-8"))?;
-        let file: ClusterFile = serde_json::from_str(&text)
+        let (file, unknown) = ClusterFile::parse(&text)
             .with_context(|| format!("the cluster file {shown} is not what `plinth up` writes"))?;
+        if !unknown.is_empty() {
+            // A command may read the file several times.
+            static WARNING: Once = Once::new();
+            let names = unknown.join(", ");
+            WARNING.call_once(|| {
+                eprintln!("plinth: warning: {shown}: unknown setting ignored: {names}")
+            });
+        }
         file.check().with_context(|| format!("the cluster file {shown} can't be used"))?;
         Ok(file)
+    }
+
+    /// Also returns the settings that this release does not know. They are no error, because a newer release may have
+    /// written them.
+    fn parse(text: &str) -> serde_json::Result<(ClusterFile, Vec<String>)> {
+        let mut unknown = Vec::new();
+        let mut json = serde_json::Deserializer::from_str(text);
+        let file = serde_ignored::deserialize(&mut json, |path| unknown.push(path.to_string()))?;
+        json.end()?;
+        Ok((file, unknown))
     }
 
     /// Every coordinator as a target of calls.
@@ -157,6 +176,15 @@ impl ClusterFile {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn misspelt_settings_are_named() {
+        let text = r#"{"cluster": "0123456789abcdef0123456789abcdef", "coordinators": [],
+            "initial_nodes": [], "parameters": {"replicaton": 5, "logs": 4}, "zones": 1}"#;
+        let (file, unknown) = ClusterFile::parse(text).unwrap();
+        assert_eq!(unknown, ["parameters.replicaton", "zones"]);
+        assert_eq!(file.parameters.logs, 4);
+    }
 
     fn file(coordinators: &[(&str, &str)]) -> ClusterFile {
         ClusterFile {

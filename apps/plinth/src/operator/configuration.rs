@@ -5,15 +5,15 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use plinth_api::coordinator::{NODES, Nodes};
+use plinth_system_config::FORMAT_LEVEL;
 use reqwest::Method;
 use serde_json::Value;
 
-use super::summary::Summary;
 use crate::cli::{AskArgs, HealthArgs, MembersAction, NodesAction, OrderArgs, RaiseArgs, SetArgs};
 use crate::connection::request::{ANSWER, Answer, Refused, Sent, exchange, failed, request};
 use crate::connection::tls;
-use crate::output::columns;
-use crate::output::{FAILURE, USAGE, say};
+use crate::output::{FAILURE, USAGE, columns, say};
 
 /// The same for a change: the director waits until it is in storage.
 const CHANGE: Duration = Duration::from_secs(25);
@@ -23,14 +23,17 @@ const MEMBERS: Duration = Duration::from_secs(60);
 const TRIES: u32 = 5;
 
 /// Asks for a document and prints it: as it is, summed up, or one row a fact.
-pub(crate) fn ask(args: &AskArgs, path: &str, summary: Option<Summary>) -> ExitCode {
+pub(crate) fn ask(
+    args: &AskArgs,
+    path: &str,
+    summary: impl FnOnce(&Value) -> Option<String>,
+) -> ExitCode {
     match request(args, path, None, ANSWER) {
         Ok(document) => {
             if args.json {
                 say(&document);
             } else {
-                let summary = summary.and_then(|summary| summary(&document));
-                say(&summary.unwrap_or_else(|| table(&document)));
+                say(&summary(&document).unwrap_or_else(|| table(&document)));
             }
             ExitCode::SUCCESS
         }
@@ -40,19 +43,33 @@ pub(crate) fn ask(args: &AskArgs, path: &str, summary: Option<Summary>) -> ExitC
 
 /// Changes parameters, and prints what became of it.
 pub(crate) fn set(args: &AskArgs, set: &SetArgs) -> ExitCode {
-    match change(args, set) {
-        Ok(document) if args.json => say(&document),
-        Ok(document) => say(&outcome(&document)),
+    report(args, change(args, set), outcome)
+}
+
+/// Prints the result of a change, with a link to the trace of its system transaction.
+fn report(
+    args: &AskArgs,
+    result: Result<Answer, Refused>,
+    describe: fn(&Value) -> String,
+) -> ExitCode {
+    match result {
+        Ok(Answer { document, .. }) if args.json => say(&document),
+        Ok(Answer { document, trace, .. }) => {
+            say(&describe(&document));
+            if let Some(trace) = trace.filter(|_| document["state"] == "durable") {
+                say(&format_args!("trace: {trace}"));
+            }
+        }
         Err(refused) => return failed(refused.into()),
     }
     ExitCode::SUCCESS
 }
 
-fn change(args: &AskArgs, set: &SetArgs) -> Result<Value, Refused> {
+fn change(args: &AskArgs, set: &SetArgs) -> Result<Answer, Refused> {
     let mut parameters = serde_json::Map::new();
     for (name, value) in &set.assignments {
         if parameters.insert(name.clone(), (*value).into()).is_some() {
-            return Err(Refused::new(USAGE, format!("{name} is named twice")));
+            return Err(Refused::new(USAGE, format!("{name} is given twice")));
         }
     }
     let body = serde_json::json!({ "parameters": parameters });
@@ -67,31 +84,36 @@ fn upon_what_is_read(
     method: &Method,
     path: &str,
     body: &Value,
-) -> Result<Value, Refused> {
+) -> Result<Answer, Refused> {
     let mut tries = 1;
     loop {
         let tag = exchange(args, "/v1/config", &Sent::Nothing, ANSWER)?.tag;
         let tag = tag.ok_or_else(|| {
-            Refused::new(FAILURE, "the configuration comes without an ETag".to_owned())
+            Refused::new(FAILURE, "the configuration was returned without an ETag".to_owned())
         })?;
         match exchange(args, path, &Sent::Change { method, tag: &tag, body }, CHANGE) {
             Err(refused) if refused.has_changed() && tries < TRIES => tries += 1,
-            answer => return answer.map(|answer| answer.document),
+            answer => return answer,
         }
     }
 }
 
 /// Raises the format level, and prints what became of it.
 pub(crate) fn raise(args: &AskArgs, raise: &RaiseArgs) -> ExitCode {
-    let body = serde_json::json!({ "level": raise.level, "without": raise.without });
+    let level = match raise.level.map_or_else(|| newest_level(args), Ok) {
+        Ok(level) => level,
+        Err(refused) => return failed(refused.into()),
+    };
+    let body = serde_json::json!({ "level": level, "without": raise.without });
     let query = if raise.dry_run { "?dry_run=true" } else { "" };
     let path = format!("/v1/format_level{query}");
-    match upon_what_is_read(args, &Method::PUT, &path, &body) {
-        Ok(document) if args.json => say(&document),
-        Ok(document) => say(&raised(&document)),
-        Err(refused) => return failed(refused.into()),
-    }
-    ExitCode::SUCCESS
+    report(args, upon_what_is_read(args, &Method::PUT, &path, &body), raised)
+}
+
+/// Returns the highest level that any node supports, so that the cluster names the nodes that still need an upgrade.
+fn newest_level(args: &AskArgs) -> Result<u32, Refused> {
+    let Nodes { nodes, .. } = exchange(args, NODES.path, &Sent::Nothing, ANSWER)?.read()?;
+    Ok(nodes.iter().filter_map(|node| node.format_level).max().unwrap_or(FORMAT_LEVEL))
 }
 
 /// What became of the raising of the format level, for people.
@@ -100,16 +122,16 @@ fn raised(document: &Value) -> String {
     let (from, level, configuration) = (number("from"), number("level"), number("config_version"));
     match document.get("state").and_then(Value::as_str).unwrap_or_default() {
         "dry_run" => {
-            format!("the format level would go from {from} to {level}; nothing was done")
+            format!("the format level would be raised from {from} to {level}; nothing was done")
         }
         "unchanged" => {
-            format!("the format level is {level} already, in configuration {configuration}")
+            format!("the format level is already {level} in configuration {configuration}")
         }
         "recorded" => format!(
-            "the format level is {level} in configuration {configuration}, which the coordinators have recorded; no epoch was ready, and the next one brings it into storage"
+            "the format level is {level} in configuration {configuration}, which the coordinators have recorded; no epoch was ready, so the next one will store it"
         ),
         _ => format!(
-            "the format level went from {from} to {level}; configuration {configuration} is durable"
+            "the format level was raised from {from} to {level}; configuration {configuration} is durable"
         ),
     }
 }
@@ -136,9 +158,9 @@ fn outcome(document: &Value) -> String {
     let words = match text("state").as_str() {
         "dry_run" if changed.is_none_or(Vec::is_empty) => "nothing would change".to_owned(),
         "dry_run" => format!("this would change configuration {number}; nothing was done"),
-        "unchanged" => format!("all is so already, in configuration {number}"),
+        "unchanged" => format!("no change: configuration {number} already has these values"),
         "recorded" => format!(
-            "configuration {number} is recorded by the coordinators; no epoch was ready, and the next one brings it into storage"
+            "configuration {number} is recorded by the coordinators; no epoch was ready, so the next one will store it"
         ),
         _ => format!("configuration {number} is durable"),
     };
@@ -154,12 +176,7 @@ pub(crate) fn order(args: &AskArgs, action: &NodesAction) -> ExitCode {
         NodesAction::Remove(order) => (order, "", Sent::Delete),
     };
     let query = if *dry_run { "?dry_run=true" } else { "" };
-    match exchange(args, &format!("/v1/nodes/{on}{drain}{query}"), &sent, CHANGE) {
-        Ok(Answer { document, .. }) if args.json => say(&document),
-        Ok(Answer { document, .. }) => say(&ordered(&document)),
-        Err(refused) => return failed(refused.into()),
-    }
-    ExitCode::SUCCESS
+    report(args, exchange(args, &format!("/v1/nodes/{on}{drain}{query}"), &sent, CHANGE), ordered)
 }
 
 /// What became of an order, for people.
@@ -170,15 +187,19 @@ fn ordered(document: &Value) -> String {
     let node_state = text("standing").replace('_', " ");
     let words = match text("state") {
         "dry_run" => format!("{node} would be {node_state}; nothing was done"),
-        "unchanged" => format!("{node} is {node_state} already, in configuration {number}"),
+        "unchanged" => format!("{node} is already {node_state} in configuration {number}"),
         "recorded" => format!(
-            "{node} is {node_state} in configuration {number}, which the coordinators have recorded; no epoch was ready, and the next one brings it into storage"
+            "{node} is {node_state} in configuration {number}, which the coordinators have recorded; no epoch was ready, so the next one will store it"
         ),
         _ => format!("{node} is {node_state}; configuration {number} is durable"),
     };
     let remaining = document.get("remaining").and_then(Value::as_array).cloned();
     let names: Vec<&str> = remaining.iter().flatten().filter_map(Value::as_str).collect();
-    if names.is_empty() { words } else { format!("{words}\nstill there: {}", names.join(", ")) }
+    if names.is_empty() {
+        words
+    } else {
+        format!("{words}\nstill on the node: {}", names.join(", "))
+    }
 }
 
 /// Lets a coordinator into the group or takes one out, and prints what became of it.
@@ -194,12 +215,7 @@ pub(crate) fn order_member(args: &AskArgs, action: &MembersAction) -> ExitCode {
             (format!("/v1/members/{service}{}", query(*dry_run)), Sent::Delete)
         }
     };
-    match exchange(args, &path, &sent, MEMBERS) {
-        Ok(Answer { document, .. }) if args.json => say(&document),
-        Ok(Answer { document, .. }) => say(&member_ordered(&document)),
-        Err(refused) => return failed(refused.into()),
-    }
-    ExitCode::SUCCESS
+    report(args, exchange(args, &path, &sent, MEMBERS), member_ordered)
 }
 
 /// What became of an order about the membership, for people.
@@ -208,12 +224,12 @@ fn member_ordered(document: &Value) -> String {
     let number = document.get("config_version").map(Value::to_string).unwrap_or_default();
     let service = text("service");
     let is_member = document.get("member").and_then(Value::as_bool).unwrap_or_default();
-    let is = if is_member { "a member" } else { "no member" };
+    let (is, verb) = if is_member { ("a member", "added") } else { ("not a member", "removed") };
     let words = match text("state") {
-        "dry_run" => format!("{service} would be {is}; nothing was done"),
-        "unchanged" => format!("{service} is {is} already, in configuration {number}"),
+        "dry_run" => format!("{service} would be {verb}; nothing was done"),
+        "unchanged" => format!("no change: {service} is {is} in configuration {number}"),
         "recorded" => format!(
-            "{service} is {is} in configuration {number}, which the coordinators have recorded; the next epoch brings it into storage"
+            "{service} is {is} in configuration {number}, which the coordinators have recorded; the next epoch will store it"
         ),
         _ => format!("{service} is {is}; configuration {number} is durable"),
     };
@@ -256,7 +272,7 @@ pub(crate) fn health(args: &HealthArgs) -> ExitCode {
             Err(error) => last = (base, crate::output::with_sources(&error.without_url())),
         }
     }
-    say(&format_args!("{}: does not answer: {}", last.0, last.1));
+    say(&format_args!("{}: no response: {}", last.0, last.1));
     ExitCode::from(FAILURE)
 }
 
@@ -272,11 +288,11 @@ fn ready(client: &reqwest::blocking::Client, base: &str) -> reqwest::Result<Opti
 fn refusal(status: u16, text: &str) -> String {
     let document = serde_json::from_str::<Value>(text).ok();
     let detail = document.as_ref().and_then(|problem| problem.get("detail")?.as_str());
-    format!("answers {status}: {}", detail.unwrap_or("no detail"))
+    format!("returned {status}: {}", detail.unwrap_or("no detail"))
 }
 
 /// A document as a table for people: one row a fact, its path and its value.
-fn table(document: &Value) -> String {
+pub(super) fn table(document: &Value) -> String {
     let mut facts = Vec::new();
     collect(document, String::new(), &mut facts);
     columns(facts.into_iter().map(|(path, value)| [path, value]))
@@ -310,8 +326,8 @@ mod tests {
 
     #[test]
     fn a_refusal_says_what_the_problem_says() {
-        assert_eq!(refusal(503, r#"{"detail": "not open yet"}"#), "answers 503: not open yet");
-        assert_eq!(refusal(404, "<html>"), "answers 404: no detail");
+        assert_eq!(refusal(503, r#"{"detail": "not open yet"}"#), "returned 503: not open yet");
+        assert_eq!(refusal(404, "<html>"), "returned 404: no detail");
     }
 
     #[test]
@@ -331,7 +347,10 @@ mod tests {
         assert_eq!(lines[2].join(" "), "configuration 8 is durable");
         assert!(told("dry_run", &changed).ends_with("nothing was done"));
         assert_eq!(told("dry_run", &json!([])), "nothing would change");
-        assert_eq!(told("unchanged", &json!([])), "all is so already, in configuration 8");
+        assert_eq!(
+            told("unchanged", &json!([])),
+            "no change: configuration 8 already has these values"
+        );
         assert!(told("recorded", &changed).contains("no epoch was ready"));
     }
 
@@ -342,10 +361,10 @@ mod tests {
         };
         assert_eq!(
             told("durable"),
-            "the format level went from 1 to 3; configuration 8 is durable"
+            "the format level was raised from 1 to 3; configuration 8 is durable"
         );
         assert!(told("dry_run").ends_with("from 1 to 3; nothing was done"));
-        assert_eq!(told("unchanged"), "the format level is 3 already, in configuration 8");
+        assert_eq!(told("unchanged"), "the format level is already 3 in configuration 8");
         assert!(told("recorded").contains("no epoch was ready"));
     }
 
@@ -357,10 +376,10 @@ mod tests {
         };
         assert_eq!(
             told("durable", "draining", &["log-1@node-4", "storage-1@node-4"]),
-            "node-4 is draining; configuration 8 is durable\nstill there: log-1@node-4, storage-1@node-4"
+            "node-4 is draining; configuration 8 is durable\nstill on the node: log-1@node-4, storage-1@node-4"
         );
         assert_eq!(told("dry_run", "removed", &[]), "node-4 would be removed; nothing was done");
-        assert!(told("unchanged", "in_use", &[]).starts_with("node-4 is in use already"));
+        assert!(told("unchanged", "in_use", &[]).starts_with("node-4 is already in use"));
         assert!(told("recorded", "draining", &[]).contains("no epoch was ready"));
     }
 
@@ -375,8 +394,8 @@ mod tests {
             told("durable", true, Some("think")),
             "coordinator-1@node-4 is a member; configuration 8 is durable\nmembers: coordinator-1@node-1\nthink"
         );
-        assert!(told("dry_run", false, None).contains("would be no member; nothing was done"));
-        assert!(told("unchanged", false, None).contains("is no member already"));
+        assert!(told("dry_run", false, None).contains("would be removed; nothing was done"));
+        assert!(told("unchanged", false, None).contains("is not a member in"));
     }
 
     #[test]

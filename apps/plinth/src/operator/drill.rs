@@ -1,51 +1,52 @@
-//! `plinth drill`: has a part of a cluster on this machine fail, and measures how long commits wait.
+//! `plinth drill`: injects a failure into a cluster on this machine, and measures how long commits wait.
 
 mod handle;
+mod writers;
 
 use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::mpsc;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, bail};
-use plinth_api::coordinator::ProcessRow;
+use anyhow::{Context as _, anyhow, bail, ensure};
+use plinth_api::coordinator::{ProcessRow, Recoveries};
 use plinth_api::director::LiveLayout;
-use plinth_api::gateway::{Change, Operand, Operating, TransactionRequest};
-use plinth_runtime::Runtime;
-use plinth_types::{Key, Value};
+use plinth_api::gateway::ClusterStatus;
 use rustix::process::Signal;
+use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::cli::{AskArgs, DrillAction, DrillArgs, FaultArgs};
+use crate::cli::{AskArgs, DrillAction, DrillArgs, LocalClusterArgs};
 use crate::connection::local;
-use crate::connection::request::{Answer, Sent, exchange};
+use crate::connection::request::{Sent, exchange};
 use crate::files::data_dir;
 use crate::output::{self, say};
 use crate::signals;
 
 use handle::Handle;
+use writers::{ATTEMPT, Outage, Writers};
 
-/// How long commits may wait.
+/// How long the cluster may take to recover.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// How long one attempt to commit may take: longer than a gateway tries.
-const ATTEMPT: Duration = Duration::from_secs(8);
-/// The pause before the next attempt.
-const PAUSE: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long commits are observed after a fault, in addition to the time that the cluster may need to detect it.
+const SETTLE: Duration = Duration::from_secs(1);
 
-/// What a kill does not show.
-const NO_POWER_CUT: &str = "This is not what a loss of power does to a disk: what the processes had written and not \
-                            synced is still there. `make test-power` cuts the power of a real file system's disk.";
+const NO_POWER_CUT: &str =
+    "Unlike a real power loss, this kept unsynced writes. `make test-power` tests a real one.";
 
-/// Has something fail, and says how long it took until the next commit was acknowledged.
+/// Runs a drill and prints its result.
 pub(crate) fn drill(args: &DrillArgs) -> ExitCode {
     let result = match &args.action {
-        DrillAction::Kill(fault) => fail(fault, Fault::Kill),
-        DrillAction::Freeze(freeze) => {
-            fail(&freeze.fault, Fault::Freeze(Duration::from_secs(freeze.seconds)))
+        DrillAction::Kill(args) => run(&args.cluster, &args.target, Fault::Kill),
+        DrillAction::Freeze(args) => {
+            let fault = Fault::Freeze(Duration::from_secs(args.seconds));
+            run(&args.fault.cluster, &args.fault.target, fault)
         }
-        DrillAction::PowerCut(fault) => fail(fault, Fault::PowerCut),
+        DrillAction::PowerCut(args) => run(&args.cluster, &args.target, Fault::PowerCut),
+        DrillAction::Wipe(args) => run(args, "coordinator", Fault::Wipe),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -58,63 +59,137 @@ enum Fault {
     Kill,
     Freeze(Duration),
     PowerCut,
+    Wipe,
 }
 
-fn fail(args: &FaultArgs, fault: Fault) -> anyhow::Result<()> {
-    let data_dir = data_dir::meant(args.data_dir.as_deref());
-    let shown = data_dir.display();
-    let rows = local::processes(&data_dir)
-        .with_context(|| format!("the cluster of {shown} does not say what runs"))?;
-    let gateways: Vec<AskArgs> = rows
-        .iter()
-        .filter(|row| kind_of(row) == "gateway")
-        .map(|row| AskArgs {
+/// A running cluster on this machine.
+struct Cluster {
+    data_dir: PathBuf,
+    rows: Vec<ProcessRow>,
+}
+
+impl Cluster {
+    /// Returns the gateways that satisfy `filter`.
+    fn gateways(&self, filter: impl Fn(&ProcessRow) -> bool) -> Vec<AskArgs> {
+        let rows = self.rows.iter().filter(|row| kind_of(row) == "gateway" && filter(row));
+        let ask = |row: &ProcessRow| AskArgs {
             url: row.url.clone(),
-            admin_token_file: Some(data_dir::token_path(&data_dir)),
-            ca: data_dir::authority(&data_dir),
+            admin_token_file: Some(data_dir::token_path(&self.data_dir)),
+            ca: data_dir::authority(&self.data_dir),
             ..AskArgs::default()
-        })
-        .collect();
-    // A cluster that does not work now would show nothing.
-    next_commit(&gateways).recv_timeout(ATTEMPT).map_err(|_| {
-        anyhow!("the cluster of {shown} does not accept commits now, so nothing was done")
-    })?;
-    let at_work = at_work(&gateways);
-    let row = chosen(&args.target, fault, &rows, &at_work).ok_or_else(|| {
-        let kinds: BTreeSet<&str> = rows.iter().map(kind_of).collect();
-        let kinds = kinds.into_iter().collect::<Vec<_>>().join(", ");
-        anyhow!("no {} runs in {shown}; there are: {kinds}", args.target)
-    })?;
-    let failing = rows.iter().filter(|other| match fault {
-        Fault::PowerCut => other.node == row.node,
-        Fault::Kill | Fault::Freeze(_) => *other == row,
-    });
-    let mut failing = failing
-        .map(|row| Handle::new(row.clone(), &data_dir))
-        .collect::<anyhow::Result<Vec<Handle>>>()?;
-    // The foreman first, or it would start others again meanwhile.
-    failing.sort_by_key(|handle| kind_of(&handle.row) != "foreman");
-    let waited = match fault {
-        Fault::Kill | Fault::PowerCut => {
-            failing.iter().try_for_each(|handle| handle.signal(Signal::KILL))?;
-            next_commit(&gateways).recv_timeout(PATIENCE).ok()
+        };
+        rows.map(ask).collect()
+    }
+
+    fn get<T: DeserializeOwned>(&self, path: &str) -> Option<T> {
+        let get = |gateway| exchange(gateway, path, &Sent::Nothing, ATTEMPT).ok()?.read().ok();
+        self.gateways(|_| true).iter().find_map(get)
+    }
+
+    fn wait_for(&self, is_reached: impl Fn(&ClusterStatus) -> bool) -> Option<ClusterStatus> {
+        let deadline = Instant::now() + PATIENCE;
+        while Instant::now() < deadline {
+            if let Some(status) = self.get("/v1/status").filter(&is_reached) {
+                return Some(status);
+            }
+            std::thread::park_timeout(POLL_INTERVAL);
         }
-        Fault::Freeze(time) => freeze(&failing, time, &gateways)?,
-    };
-    tell(args, fault, &failing, waited)
+        None
+    }
+
+    /// Takes hold of the processes that the fault affects.
+    fn victims(
+        &self,
+        target: &str,
+        fault: Fault,
+        layout: &LiveLayout,
+    ) -> anyhow::Result<Vec<Handle>> {
+        let at_work = layout.directory.iter().map(|placed| placed.service.to_string()).collect();
+        let row = chosen(target, fault, &self.rows, &at_work).ok_or_else(|| {
+            let kinds: BTreeSet<&str> = self.rows.iter().map(kind_of).collect();
+            let kinds = kinds.into_iter().collect::<Vec<_>>().join(", ");
+            anyhow!("no {target} is running in {}; choose from: {kinds}", self.data_dir.display())
+        })?;
+        let affected = self.rows.iter().filter(|other| match fault {
+            Fault::PowerCut => other.node == row.node,
+            Fault::Wipe => kind_of(other) == kind_of(row),
+            Fault::Kill | Fault::Freeze(_) => *other == row,
+        });
+        let mut victims = affected
+            .map(|row| Handle::new(row.clone(), &self.data_dir))
+            .collect::<anyhow::Result<Vec<Handle>>>()?;
+        // The foreman goes first, or it would restart the others.
+        victims.sort_by_key(|handle| kind_of(&handle.row) != "foreman");
+        Ok(victims)
+    }
 }
 
-/// Freezes processes for this time, or until the command is asked to stop: none is left frozen.
-fn freeze(
-    failing: &[Handle],
-    time: Duration,
-    gateways: &[AskArgs],
-) -> anyhow::Result<Option<Duration>> {
+fn run(args: &LocalClusterArgs, target: &str, fault: Fault) -> anyhow::Result<()> {
+    let data_dir = data_dir::meant(args.data_dir.as_deref());
+    let rows = local::processes(&data_dir)
+        .with_context(|| format!("cannot list the processes of {}", data_dir.display()))?;
+    let cluster = Cluster { data_dir, rows };
+    let not_ready = "the cluster is not accepting commits, so the drill was not started";
+    let layout: LiveLayout = cluster.get("/v1/layout").context(not_ready)?;
+    let victims = cluster.victims(target, fault, &layout)?;
+    // A client of a failed gateway would switch to another one.
+    let survivors = cluster.gateways(|row| victims.iter().all(|it| it.row.os_pid != row.os_pid));
+    let gateways = if survivors.is_empty() { cluster.gateways(|_| true) } else { survivors };
+    let writers = Writers::start(&gateways);
+    ensure!(writers.have_committed_after(Instant::now(), ATTEMPT), not_ready);
+    if fault == Fault::Wipe {
+        // The configuration can be restored only from logs and storages that respond.
+        let down = cluster.get::<ClusterStatus>("/v1/status").context(not_ready)?.findings;
+        let down = down.iter().find(|it| it.kind.ends_with("_down") || it.severity == "critical");
+        if let Some(finding) = down {
+            bail!("{}, so the drill was not started", finding.cause);
+        }
+    }
+    let began = Instant::now();
+    match fault {
+        Fault::Kill | Fault::PowerCut => signal(&victims, Signal::KILL)?,
+        Fault::Freeze(time) => freeze(&victims, time)?,
+        Fault::Wipe => wipe(&victims, &cluster.data_dir)?,
+    }
+    let config = &layout.recorded.config;
+    let settled = began + Duration::from_millis(config.parameters.failure_timeout_ms) + SETTLE;
+    let status = cluster.wait_for(|status| {
+        let group = status.coordinator.as_ref().and_then(|coordinator| coordinator.group);
+        let is_restored = fault != Fault::Wipe || group != Some(config.group_id);
+        status.ready && is_restored && Instant::now() >= settled
+    });
+    let has_resumed = status.is_some() && writers.have_committed_after(Instant::now(), PATIENCE);
+    let outage = writers.outage(began).filter(|_| has_resumed);
+    let restored = status.filter(|_| fault == Fault::Wipe).and_then(|_| restoration(&cluster));
+    report(args, fault, &victims, outage, restored);
+    let limit = PATIENCE.as_secs();
+    ensure!(has_resumed, "commits did not resume within {limit} s; see `plinth status`");
+    Ok(())
+}
+
+fn signal(victims: &[Handle], signal: Signal) -> anyhow::Result<()> {
+    victims.iter().try_for_each(|handle| handle.signal(signal))
+}
+
+/// Deletes the coordinators' directories while all are frozen, so that none can pass its state on to a restarted one.
+fn wipe(coordinators: &[Handle], data_dir: &Path) -> anyhow::Result<()> {
+    let delete = |Handle { row, .. }: &Handle| {
+        let directory = data_dir::node_directory(data_dir, &row.node).join(&row.service);
+        std::fs::remove_dir_all(&directory)
+            .with_context(|| format!("cannot delete {}", directory.display()))
+    };
+    let deleted =
+        signal(coordinators, Signal::STOP).and_then(|()| coordinators.iter().try_for_each(delete));
+    // Kill all of them even after an error, so that none stays frozen.
+    coordinators.iter().map(|handle| handle.signal(Signal::KILL)).fold(deleted, Result::and)
+}
+
+/// Freezes processes for this time, or until the command is interrupted. None is left frozen.
+fn freeze(victims: &[Handle], time: Duration) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (stop, mut stopped) = watch::channel(false);
     runtime.block_on(async { signals::stop_on_signals(stop) })?;
-    failing.iter().try_for_each(|handle| handle.signal(Signal::STOP))?;
-    let commit = next_commit(gateways);
+    signal(victims, Signal::STOP)?;
     let was_stopped = runtime.block_on(async {
         tokio::select! {
             biased;
@@ -122,49 +197,35 @@ fn freeze(
             () = tokio::time::sleep(time) => false,
         }
     });
-    // One that was killed meanwhile, because it did not answer, is gone.
-    let _ = failing.iter().try_for_each(|handle| handle.signal(Signal::CONT));
-    if was_stopped {
-        bail!("stopped early; what was frozen goes on");
-    }
-    Ok(commit.recv_timeout(PATIENCE).ok())
+    // The foreman may have killed an unresponsive process in the meantime.
+    let _ = signal(victims, Signal::CONT);
+    ensure!(!was_stopped, "interrupted; the frozen process was resumed");
+    Ok(())
 }
 
-/// Tells how long it took from now until a gateway has acknowledged a commit. All are asked at once, since any may be
-/// what has failed. The commit changes nothing.
-fn next_commit(gateways: &[AskArgs]) -> mpsc::Receiver<Duration> {
-    let (done, first) = mpsc::channel();
-    let started = Instant::now();
-    let operand = Runtime::real().random_u128().to_le_bytes();
-    let nothing = Change::CompareAndClear(Operating {
-        key: Key::from("plinth/drill"),
-        operand: Operand::Bytes(Value::from(&operand[..])),
-    });
-    let transaction = TransactionRequest { mutations: vec![nothing], ..Default::default() };
-    let body = serde_json::to_value(transaction).unwrap_or_default();
-    for gateway in gateways {
-        let (gateway, done, body) = (gateway.clone(), done.clone(), body.clone());
-        std::thread::spawn(move || {
-            while started.elapsed() < PATIENCE {
-                let sent = Sent::Post(&body);
-                if exchange(&gateway, "/v1/transactions", &sent, ATTEMPT).is_ok() {
-                    // Only the first is waited for.
-                    let _ = done.send(started.elapsed());
-                    return;
-                }
-                std::thread::park_timeout(PAUSE);
-            }
-        });
-    }
-    first
+/// How the cluster came back after a wipe.
+#[derive(serde::Serialize)]
+struct Restoration {
+    source: String,
+    trace: Option<String>,
 }
 
-/// The services that the latest epoch works with, as `service@node`; others of their kinds stand by.
-fn at_work(gateways: &[AskArgs]) -> BTreeSet<String> {
-    let ask = |gateway| exchange(gateway, "/v1/layout", &Sent::Nothing, ATTEMPT).ok();
-    let layout = gateways.iter().find_map(ask).and_then(|answer: Answer| answer.read().ok());
-    let directory = layout.map(|layout: LiveLayout| layout.directory).unwrap_or_default();
-    directory.into_iter().map(|placed| placed.service.to_string()).collect()
+fn restoration(cluster: &Cluster) -> Option<Restoration> {
+    // A coordinator that restarted late has joined the others, and reports `peers`.
+    let coordinators = local::coordinators(&cluster.data_dir).ok()?;
+    let source = |url: &str| {
+        let ask = AskArgs { url: url.to_owned(), ..coordinators.clone() };
+        let status = exchange(&ask, "/v1/status", &Sent::Nothing, ATTEMPT).ok()?.document;
+        Some(status["bootstrap"]["source"].as_str()?.to_owned())
+    };
+    let sources = coordinators.url.split(',').filter_map(source);
+    let source = sources.min_by_key(|source| matches!(source.as_str(), "peers" | "deciding"))?;
+    let trace = || {
+        let settings: serde_json::Value = cluster.get("/page/settings.json")?;
+        let latest = cluster.get::<Recoveries>("/v1/recoveries")?.recoveries.into_iter().next()?;
+        Some(format!("{}/trace/{}", settings["traces"].as_str()?, latest.trace_id?))
+    };
+    Some(Restoration { source, trace: trace() })
 }
 
 fn kind_of(row: &ProcessRow) -> &str {
@@ -191,42 +252,43 @@ fn chosen<'a>(
     meant.first().copied()
 }
 
-/// Says what was done, and how long commits have waited.
-fn tell(
-    args: &FaultArgs,
+fn report(
+    args: &LocalClusterArgs,
     fault: Fault,
-    failed: &[Handle],
-    waited: Option<Duration>,
-) -> anyhow::Result<()> {
-    let name = match fault {
-        Fault::Kill => "kill",
-        Fault::Freeze(_) => "freeze",
-        Fault::PowerCut => "power-cut",
+    victims: &[Handle],
+    outage: Option<Outage>,
+    restored: Option<Restoration>,
+) {
+    let (name, done) = match fault {
+        Fault::Kill => ("kill", "killed".to_owned()),
+        Fault::Freeze(time) => ("freeze", format!("froze for {} s", time.as_secs())),
+        Fault::PowerCut => ("power-cut", "killed".to_owned()),
+        Fault::Wipe => ("wipe", "killed and wiped".to_owned()),
     };
-    let ms = waited.map(|waited| waited.as_millis());
+    let longest_ms = outage.map(|outage| outage.longest_wait.as_millis());
     if args.json {
-        let rows: Vec<&ProcessRow> = failed.iter().map(|handle| &handle.row).collect();
-        say(&json!({ "fault": name, "processes": rows, "next_commit_ms": ms }));
-    } else {
-        let done = match fault {
-            Fault::Kill | Fault::PowerCut => "killed".to_owned(),
-            Fault::Freeze(time) => format!("froze for {} s", time.as_secs()),
-        };
-        for Handle { row: ProcessRow { service, node, os_pid, .. }, is_node, .. } in failed {
-            let all =
-                if *is_node { format!(", in which all of {node} runs") } else { String::new() };
-            say(&format_args!("{done}: {service}@{node}, process {os_pid}{all}"));
-        }
-        if let Some(ms) = ms {
-            say(&format_args!("the next commit was acknowledged after {ms} ms"));
-        }
-        if fault == Fault::PowerCut {
-            say(&NO_POWER_CUT);
-        }
+        return say(&json!({
+            "fault": name,
+            "processes": victims.iter().map(|handle| &handle.row).collect::<Vec<_>>(),
+            "next_commit_ms": outage.map(|outage| outage.next_commit.as_millis()),
+            "longest_wait_ms": longest_ms,
+            "bootstrap": restored,
+        }));
     }
-    waited.map(drop).with_context(|| {
-        format!("no commit was acknowledged for {} s: see `plinth status`", PATIENCE.as_secs())
-    })
+    for Handle { row: ProcessRow { service, node, os_pid, .. }, is_node, .. } in victims {
+        let all = if *is_node { format!(", which runs all of {node}") } else { String::new() };
+        say(&format_args!("{done}: {service}@{node}, process {os_pid}{all}"));
+    }
+    if let Some(Restoration { source, trace }) = restored {
+        say(&format_args!("the coordinators restored the configuration; source: {source}"));
+        trace.iter().for_each(|trace| say(&format_args!("trace: {trace}")));
+    }
+    if let Some(ms) = longest_ms {
+        say(&format_args!("the longest wait for a commit was {ms} ms"));
+    }
+    if fault == Fault::PowerCut {
+        say(&NO_POWER_CUT);
+    }
 }
 
 #[cfg(test)]

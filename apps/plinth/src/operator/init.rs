@@ -18,7 +18,11 @@ use crate::output;
 pub(crate) fn init(args: &InitArgs) -> ExitCode {
     match make(args, &Runtime::real()) {
         Ok(file) => {
-            eprintln!("plinth: {} has the files of cluster {}", args.dir.display(), file.cluster);
+            eprintln!(
+                "plinth: {} contains the files of cluster {}",
+                args.dir.display(),
+                file.cluster
+            );
             ExitCode::SUCCESS
         }
         Err(error) => output::usage(&error),
@@ -36,7 +40,7 @@ fn make(args: &InitArgs, runtime: &Runtime) -> anyhow::Result<ClusterFile> {
         ensure!(
             file.coordinators == args.coordinators
                 && (file.initial_nodes == args.nodes || adds_nodes),
-            "{} names other coordinators or nodes: give those that it names, or another --dir",
+            "{} names other coordinators or nodes; pass the same ones, or use another --dir",
             path.display()
         );
         file

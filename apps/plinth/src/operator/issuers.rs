@@ -11,7 +11,7 @@ use plinth_service::decode_text;
 use plinth_system_config::{Issuer, JwksSource};
 use reqwest::Method;
 
-use super::users::{CHANGE, send};
+use super::change::{CHANGE, send};
 use crate::cli::{AddIssuerArgs, AskArgs, IssuerAction};
 use crate::connection::request::{ANSWER, Refused, Sent, exchange};
 use crate::output::listing;
@@ -30,11 +30,13 @@ pub(crate) fn issuers(args: &AskArgs, action: Option<&IssuerAction>) -> Result<(
             let report: KeyReport = send(args, Method::PUT, &path(issuer), &settings)?;
             print_notes(issuer, &report);
             warn_if_open(args);
-            format!("tokens of {issuer} for {audience} are taken: {claim} names the user")
+            format!(
+                "tokens from {issuer} for {audience} are accepted; the claim {claim} identifies the user"
+            )
         }
         Some(IssuerAction::Remove { issuer }) => {
             exchange(args, &path(issuer), &Sent::Delete, CHANGE)?;
-            format!("tokens of {issuer} are taken no more")
+            format!("tokens from {issuer} are no longer accepted")
         }
     };
     if !args.json {
@@ -51,7 +53,7 @@ fn show(args: &AskArgs) -> Result<(), Refused> {
     }
     let Issuers { issuers, keys } = answer.read()?;
     if issuers.is_empty() {
-        say(&"there are no issuers: only tokens of `plinth users` count");
+        say(&"there are no issuers: only tokens from `plinth users` are accepted");
         return Ok(());
     }
     let rows = issuers.into_iter().map(|(name, issuer)| {
@@ -61,7 +63,7 @@ fn show(args: &AskArgs) -> Result<(), Refused> {
         let mappings = mappings.collect::<Vec<_>>().join("\n");
         [name, count.to_string(), issuer.audience, issuer.claim, url, mappings]
     });
-    say(&listing(["issuer", "keys", "audience", "user in", "JWKS URL", "mappings"], rows));
+    say(&listing(["issuer", "keys", "audience", "claim", "JWKS URL", "mappings"], rows));
     keys.iter().for_each(|(issuer, report)| print_notes(issuer, report));
     Ok(())
 }

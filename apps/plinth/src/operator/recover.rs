@@ -26,13 +26,13 @@ pub(crate) fn recover(args: &RecoverArgs) -> ExitCode {
 fn try_to_recover(args: &RecoverArgs) -> Result<(), Failed> {
     let document = request(&args.ask, RECOVERY_PLAN.path, None, PLANNING)?;
     let plan: RecoveryPlan = serde_json::from_value(document.clone())
-        .map_err(|error| (FAILURE, format!("the plan can't be understood: {error}")))?;
+        .map_err(|error| (FAILURE, format!("cannot parse the plan: {error}")))?;
     let Some(id) = args.plan.clone() else {
         if args.ask.json {
             say(&document);
         } else {
             say(&format_args!(
-                "{}\nNothing is done. To have it done: plinth recover --plan {} --url {} --admin-token-file FILE",
+                "{}\nNothing was changed. To apply this plan, run: plinth recover --plan {} --url {} --admin-token-file FILE",
                 in_words(&plan),
                 plan.id,
                 args.ask.url
@@ -49,7 +49,7 @@ fn try_to_recover(args: &RecoverArgs) -> Result<(), Failed> {
     if args.ask.json {
         say(&json!({ "plan": document, "done": done }));
     } else {
-        say(&"\nDone. `plinth status` shows how the cluster goes on.");
+        say(&"\nThe plan was applied. Follow the recovery with `plinth status`.");
     }
     Ok(())
 }
@@ -62,7 +62,7 @@ fn in_words(plan: &RecoveryPlan) -> String {
     text += &format!("source: {source}{}\n", keeper.unwrap_or_default());
     match &plan.recorded {
         Some(recorded) => text += &format!("configuration: {}\n", recorded.stamp()),
-        None => text += "configuration: none; the cluster begins with defaults\n",
+        None => text += "configuration: none; the cluster starts with defaults\n",
     }
     if plan.risks.is_empty() {
         text += "risks: none\n";

@@ -4,64 +4,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_api::coordinator::{Members, Nodes};
-use plinth_api::director::{CopyProgress, LiveLayout};
+use plinth_api::director::LiveLayout;
 use plinth_api::foreman::{Worker, WorkerState};
-use plinth_api::gateway::ClusterStatus;
 use plinth_api::nodes::ListedNode;
 use plinth_system_config::NodeState;
 use plinth_types::{NodeId, Pid, ServiceKind, ServiceRef};
 use serde::Deserialize as _;
 use serde_json::Value;
 
-use crate::output::{columns, listing};
-
-/// Sums up a document; none where it is another one than is expected, as a coordinator's own status is.
-pub(crate) type Summary = fn(&Value) -> Option<String>;
+use crate::output::listing;
 
 fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
     items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
 }
 
-/// The cluster in one look: how it is, who leads it, and what is wrong.
-pub(crate) fn status(document: &Value) -> Option<String> {
-    status_rows(document).map(columns)
-}
-
-/// The same, a fact and its name a row.
-pub(crate) fn status_rows(document: &Value) -> Option<Vec<[String; 2]>> {
-    let status = ClusterStatus::deserialize(document).ok()?;
-    let mut rows = Vec::new();
-    let mut say = |name: &str, value: String| rows.push([name.to_owned(), value]);
-    say("health", status.health);
-    say("epoch", format!("{}, {}", status.epoch, status.phase));
-    if let Some(coordinator) = status.coordinator {
-        if let Some(director) = coordinator.director {
-            say("cause", director.cause);
-            say("director", format!("{}, {}", director.service, director.pid.address));
-        }
-        let leads = |member: &ServiceRef| coordinator.leader.as_ref() == Some(member);
-        let member = |member| format!("{member}{}", if leads(member) { " (leads)" } else { "" });
-        say("coordinators", list(coordinator.members.iter().map(member)));
-        say("configuration", coordinator.config_version.to_string());
-        say("cluster", coordinator.cluster.to_string());
-    }
-    for copy in status.director.iter().flat_map(|director| &director.copies) {
-        say("copy", copying(copy));
-    }
-    for problem in status.problems {
-        say("problem", problem);
-    }
-    Some(rows)
-}
-
-fn copying(copy: &CopyProgress) -> String {
-    let CopyProgress { tag, service, keys, bytes, state, .. } = copy;
-    let state = state.replace('_', " ");
-    format!("{service} takes tag {tag}: {state}, {keys} keys, {bytes} bytes")
-}
-
-/// The nodes, what is ordered about them, and what runs there.
-pub(crate) fn nodes(document: &Value) -> Option<String> {
+/// Lists the nodes with their state and workers. `down` are the nodes that should report and do not.
+pub(crate) fn nodes(document: &Value, down: &[NodeId]) -> Option<String> {
     let nodes = Nodes::deserialize(document).ok()?;
     let mut ordered: BTreeMap<NodeId, ListedNode> =
         nodes.ordered.into_iter().map(|ordered| (ordered.node.clone(), ordered)).collect();
@@ -76,12 +34,22 @@ pub(crate) fn nodes(document: &Value) -> Option<String> {
             list(node.workers.iter().map(worker)),
         ]);
     }
-    for (node, ordered) in ordered {
-        let nothing = || "-".to_owned();
-        let silent = "does not report".to_owned();
-        rows.push([node.to_string(), nothing(), stands(&ordered), nothing(), silent]);
+    let mut absent: BTreeMap<&NodeId, String> =
+        down.iter().map(|node| (node, "down".to_owned())).collect();
+    absent.extend(ordered.iter().map(|(node, ordered)| (node, stands(ordered))));
+    for (node, state) in absent {
+        if rows.iter().all(|[listed, ..]| listed != node.as_str()) {
+            let nothing = || "-".to_owned();
+            rows.push([
+                node.to_string(),
+                nothing(),
+                state,
+                nothing(),
+                "does not report".to_owned(),
+            ]);
+        }
     }
-    Some(listing(["node", "zone", "standing", "foreman", "workers"], rows))
+    Some(listing(["node", "zone", "state", "foreman", "workers"], rows))
 }
 
 fn stands(ordered: &ListedNode) -> String {
@@ -134,7 +102,8 @@ pub(crate) fn layout(document: &Value) -> Option<String> {
         rows.push([service.to_string(), process, address, has]);
     }
     let text = listing(["service", "process", "address", "tags"], rows);
-    let commits = if live.accepting_commits { "commits are accepted" } else { "no commits yet" };
+    let commits =
+        if live.accepting_commits { "commits are accepted" } else { "commits are not accepted" };
     Some(format!("{text}\n epoch {}, {commits}", layout.epoch))
 }
 
@@ -145,8 +114,8 @@ pub(crate) fn members(document: &Value) -> Option<String> {
     let newcomers = next_members.iter().filter(|next| !members.contains(next));
     let rows = members.iter().chain(newcomers).map(|member| {
         let state = match (members.contains(member), next_members.contains(member)) {
-            (false, _) => "joins",
-            (true, false) if changes => "leaves",
+            (false, _) => "joining",
+            (true, false) if changes => "leaving",
             (true, _) => "member",
         };
         [member.service.to_string(), member.address.clone(), state.to_owned()]
@@ -172,42 +141,6 @@ mod tests {
     }
 
     #[test]
-    fn the_status_says_who_leads_and_what_is_wrong() {
-        let cluster = "0123456789abcdef0123456789abcdef";
-        let status = json!({
-            "health": "degraded", "epoch": 7, "phase": "fully_recovered", "ready": true,
-            "problems": ["there are two logs of three", "a zone has two copies"],
-            "coordinator": {
-                "service": "coordinator-1@a", "cluster": cluster, "group": null,
-                "leader": "coordinator-1@b", "is_leader": false, "term": 1,
-                "members": ["coordinator-1@a", "coordinator-1@b"], "epoch": 7,
-                "director": {"epoch": 7, "service": "director-1@a", "pid": pid(5), "cause": "a test"},
-                "ready_epoch": 7, "phase": "fully_recovered", "ready": true, "config_version": 9,
-                "bootstrap": {"source": "raft", "epoch": 1, "config_version": 1, "rejected": []},
-            },
-            "director": {
-                "epoch": 7, "phase": "fully_recovered", "phases": [],
-                "copies": [{"tag": 1, "service": "storage-1@a", "keys": 3, "bytes": 40,
-                    "store": cluster, "backlog_bytes": 0, "state": "catching_up"}],
-            },
-        });
-        let expected = [
-            "health degraded",
-            "epoch 7, fully_recovered",
-            "cause a test",
-            "director director-1@a, a:1",
-            "coordinators coordinator-1@a, coordinator-1@b (leads)",
-            "configuration 9",
-            &format!("cluster {cluster}"),
-            "copy storage-1@a takes tag 1: catching up, 3 keys, 40 bytes",
-            "problem there are two logs of three",
-            "problem a zone has two copies",
-        ];
-        assert_eq!(words(&super::status(&status).unwrap()), expected);
-        assert_eq!(super::status(&status["coordinator"]), None, "it is told as it is");
-    }
-
-    #[test]
     fn nodes_are_listed_with_what_is_ordered_about_them() {
         let worker = |name: &str, state: &str, last_exit: Option<&str>| {
             json!({"name": name, "state": state, "pid": null, "store": null, "announced": false,
@@ -228,12 +161,13 @@ mod tests {
             ],
         });
         let expected = [
-            "node zone standing foreman workers",
+            "node zone state foreman workers",
             "a z in use a:1 log-1, storage-1 (down: no room)",
             "b z draining, 1 left a:1 log-1 (starting)",
             "c - removed - does not report",
+            "d - down - does not report",
         ];
-        assert_eq!(words(&super::nodes(&nodes).unwrap()), expected);
+        assert_eq!(words(&super::nodes(&nodes, &["d".parse().unwrap()]).unwrap()), expected);
     }
 
     #[test]
@@ -251,8 +185,8 @@ mod tests {
             told(&[member(stays), member(comes)]),
             [
                 "coordinator-1@a a:1 member",
-                "coordinator-1@b a:1 leaves",
-                "coordinator-1@c a:1 joins"
+                "coordinator-1@b a:1 leaving",
+                "coordinator-1@c a:1 joining"
             ]
         );
     }

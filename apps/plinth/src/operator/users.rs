@@ -2,24 +2,18 @@
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use plinth_api::users::{ListedUser, NewUser, UserRemoved, UserToken, Users};
 use plinth_runtime::Runtime;
 use plinth_system_config::{Amendment, Grant, Permission};
 use plinth_types::{Key, UserName};
 use reqwest::Method;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 
+use super::change::{CHANGE, send};
 use super::issuers;
 use crate::cli::{AskArgs, GrantArgs, UserAction, UsersArgs};
 use crate::connection::request::{ANSWER, Refused, Sent, exchange, failed};
-use crate::output::listing;
-use crate::output::{FAILURE, USAGE, say};
-
-/// How long a change may take: the director waits until it is in storage.
-pub(crate) const CHANGE: Duration = Duration::from_secs(25);
+use crate::output::{USAGE, listing, say};
 
 /// Shows users or changes one, and prints what became of it.
 pub(crate) fn users(args: &UsersArgs) -> ExitCode {
@@ -50,7 +44,7 @@ fn show(args: &AskArgs) -> Result<(), Refused> {
         let storage = or_none(user.storage_bytes.map(bytes));
         [user.name.to_string(), grants(user), rate, storage, or_none(expiry(user))]
     });
-    say(&listing(["user", "may", "limit", "storage", "expires"], rows));
+    say(&listing(["user", "grants", "rate limit", "storage", "expires"], rows));
     Ok(())
 }
 
@@ -67,7 +61,7 @@ fn grants(user: &ListedUser) -> String {
 
 fn expiry(user: &ListedUser) -> Option<String> {
     let left = user.expires_unix_ms?.checked_sub(Runtime::real().unix_ms());
-    let Some(minutes) = left.map(|ms| ms / 60_000) else { return Some("is over".to_owned()) };
+    let Some(minutes) = left.map(|ms| ms / 60_000) else { return Some("expired".to_owned()) };
     Some(match minutes {
         0..=119 => format!("in {minutes} min"),
         120..=2_879 => format!("in {} h", minutes / 60),
@@ -126,7 +120,7 @@ fn act(args: &AskArgs, action: &UserAction) -> Result<(), Refused> {
                 eprintln!("plinth: warning: {warning}");
             }
             if !args.json {
-                say(&format_args!("{name} is removed: its tokens count no more"));
+                say(&format_args!("removed {name}; its tokens are no longer valid"));
             }
             Ok(())
         }
@@ -143,7 +137,7 @@ fn told(args: &AskArgs, added: &UserToken) -> Result<(), Refused> {
     let user = &added.user;
     match &added.token {
         Some(token) => {
-            eprintln!("plinth: {} may {}; its token is told this once:", user.name, grants(user));
+            eprintln!("plinth: {} may {}; its token is shown only once:", user.name, grants(user));
             say(token);
         }
         None => say(&format_args!("a client without a token may {}", grants(user))),
@@ -159,18 +153,6 @@ fn amend(args: &AskArgs, name: &UserName, amendment: &Amendment) -> Result<(), R
         say(&format_args!("{name} may {}", grants(&user)));
     }
     Ok(())
-}
-
-pub(crate) fn send<T: DeserializeOwned>(
-    args: &AskArgs,
-    method: Method,
-    path: &str,
-    body: &impl Serialize,
-) -> Result<T, Refused> {
-    let body = serde_json::to_value(body)
-        .map_err(|error| Refused::new(FAILURE, format!("this can't be sent: {error}")))?;
-    // None of them depends on what the configuration is.
-    exchange(args, path, &Sent::Change { method: &method, tag: "*", body: &body }, CHANGE)?.read()
 }
 
 fn granted(args: &GrantArgs) -> BTreeSet<Grant> {
@@ -192,7 +174,7 @@ fn granted(args: &GrantArgs) -> BTreeSet<Grant> {
 fn wanted(args: &GrantArgs) -> Result<BTreeSet<Grant>, Refused> {
     let grants = granted(args);
     if grants.is_empty() {
-        let words = "say what: --read, --write or --watch, each with =PREFIX or for all keys, or --administer";
+        let words = "specify --read, --write or --watch, optionally with =PREFIX, or --administer";
         return Err(Refused::new(USAGE, words.to_owned()));
     }
     Ok(grants)

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context as _, ensure};
-use plinth_test_processes::cluster::{Cluster, gone, up};
+use plinth_test_processes::cluster::{Cluster, free_port, gone, up};
 use plinth_test_processes::{eventually, executable, has_ended};
 use serde_json::Value;
 
@@ -32,7 +32,7 @@ fn a_part_of_a_cluster_fails_and_commits_go_on() -> Outcome {
     let drill = |line: &[&str]| -> anyhow::Result<Value> {
         let line = [&["drill"], line, &["--json", "--data-dir", path]].concat();
         let done: Value = serde_json::from_str(&done(&run_in(directory.path(), &line)?)?)?;
-        ensure!(done["next_commit_ms"].is_u64(), "{done}");
+        ensure!(done["next_commit_ms"].is_u64() && done["longest_wait_ms"].is_u64(), "{done}");
         Ok(done)
     };
     let epoch = cluster.epoch()?;
@@ -58,6 +58,24 @@ fn a_part_of_a_cluster_fails_and_commits_go_on() -> Outcome {
     let said = String::from_utf8_lossy(&none.stderr);
     ensure!(none.status.code() == Some(1) && said.contains("sequencer"), "{none:?}");
     cluster.stop()
+}
+
+#[test]
+fn the_printed_commands_work_in_a_directory_with_a_quote_in_its_name() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    let (data, port) = ("ada's data", free_port()?.to_string());
+    let flags =
+        ["--detach", "--nodes=1", "--no-jaeger", "--data-dir", data, "--gateway-port", &port];
+    let printed = done(&run_in(directory.path(), &[&["up"], &flags[..]].concat())?)?;
+    let commands = printed.lines().filter_map(|line| line.find("curl ").map(|at| &line[at..]));
+    let outputs: Vec<_> = commands
+        .map(|line| {
+            Command::new("sh").args(["-c", &format!("{line} --fail --noproxy '*'")]).output()
+        })
+        .collect();
+    done(&run_in(directory.path(), &["down", "--data-dir", data])?)?;
+    ensure!(outputs.len() == 3, "{printed}");
+    outputs.into_iter().try_for_each(|output| done(&output?).map(drop))
 }
 
 #[test]

@@ -151,7 +151,7 @@ fn a_node_with_a_coordinator_leaves_for_another_one_while_puts_go_on() -> Outcom
         done(&cluster, &add, "coordinator-1@node-4 is a member")?;
         are(&cluster, &[1, 2, 3, 4])?;
         are_in_storage(&cluster, &[1, 2, 3, 4])?;
-        done(&cluster, &add, "is a member already")?;
+        done(&cluster, &add, "no change")?;
 
         eventually("the director knows the added node", || {
             done(&cluster, &["nodes", "drain", "node-3", "--dry-run"], "nothing was done")
@@ -161,10 +161,10 @@ fn a_node_with_a_coordinator_leaves_for_another_one_while_puts_go_on() -> Outcom
         let remove = ["nodes", "remove", "node-3"];
         refused(&cluster, &remove, "coordinator-1@node-3 is still there")?;
         let member = ["members", "remove", "coordinator-1@node-3"];
-        done(&cluster, &member, "coordinator-1@node-3 is no member")?;
+        done(&cluster, &member, "coordinator-1@node-3 is not a member")?;
         are(&cluster, &[1, 2, 4])?;
         are_in_storage(&cluster, &[1, 2, 4])?;
-        done(&cluster, &member, "is no member already")?;
+        done(&cluster, &member, "no change")?;
         left(&cluster, "node-3", &[])?;
         done(&cluster, &remove, "is removed")
     })?;
@@ -210,7 +210,7 @@ fn a_change_survives_the_end_of_the_leader_and_of_the_director_at_any_step() -> 
         for round in 0..2 * rounds()? {
             let (order, words, expected): (&[&str], _, &[u32]) = match round % 2 {
                 0 => (&add, "is a member", &[1, 2, 3, 4]),
-                _ => (&remove, "is no member", &[1, 2, 3]),
+                _ => (&remove, "is not a member", &[1, 2, 3]),
             };
             std::thread::scope(|scope| -> Outcome {
                 let first = scope.spawn(|| operate(&cluster, order));
@@ -242,7 +242,7 @@ fn a_cluster_whose_first_coordinators_are_all_gone_starts_again() -> Outcome {
     eventually("the newcomer is let in", || done(&cluster, &add, "is a member"))?;
     for node in 1..=3 {
         let service = format!("coordinator-1@node-{node}");
-        done(&cluster, &["members", "remove", &service], "is no member")?;
+        done(&cluster, &["members", "remove", &service], "is not a member")?;
     }
     are(&cluster, &[4])?;
     refused(&cluster, &["members", "remove", NEWCOMER], "is the last coordinator")?;

@@ -177,7 +177,7 @@ fn a_live_change_begins_no_epoch_and_what_can_not_be_is_refused() -> Outcome {
     ensure!(!made.begins_epoch && made.parameters.failure_timeout_ms == 700, "{made:?}");
     is_stored(&cluster, &made.parameters)?;
     let (status, said) = set(&cluster, &["failure_timeout_ms=700"])?;
-    ensure!(status == 0 && said.contains("so already"), "{said}");
+    ensure!(status == 0 && said.contains("no change"), "{said}");
 
     // By any coordinator, too.
     let number = config(&cluster)?.config_version;

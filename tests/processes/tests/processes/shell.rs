@@ -45,7 +45,7 @@ fn a_transaction_stays_open_until_it_is_committed() -> Outcome {
     ensure!(said[2].starts_with("committed at") && said[3] == said[1], "{output:?}");
 
     // Without a commit nothing has happened, and a line that fails ends a script.
-    ensure!(carried_out(&cluster, "begin\nset b 1\n")?.status.success());
+    ensure!(carried_out(&cluster, "begin\nset b 1\n")?.status.code() == Some(1));
     let failed = carried_out(&cluster, "nonsense\nset b 1\n")?;
     ensure!(failed.status.code() == Some(1), "{failed:?}");
     ensure!(cluster.get(gateway, "b")?.is_none());

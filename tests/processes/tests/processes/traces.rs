@@ -173,6 +173,34 @@ fn a_users_commit_is_traced_through_the_pipeline() -> Outcome {
     cluster.stop()
 }
 
+#[test]
+fn a_change_of_the_configuration_is_one_trace_through_the_pipeline() -> Outcome {
+    let receiver = Receiver::start()?;
+    let directory = tempfile::tempdir()?;
+    let cluster = Cluster::start_with(directory.path(), &["--otlp", receiver.url()])?;
+    let token = std::fs::read_to_string(directory.path().join("admin-token"))?;
+    let request = cluster.http().patch(format!("{}/v1/config", cluster.gateway()?));
+    let body = serde_json::json!({"parameters": {"storage_lost_ms": 31_000}});
+    let response = request.bearer_auth(token.trim()).header("if-match", "*").json(&body).send()?;
+    let link = response.error_for_status_ref()?.headers().get(plinth_api::HEADER_TRACE);
+    let (_, id) = link.context("no link")?.to_str()?.split_once("/trace/").context("no id")?;
+    let epoch = cluster.epoch()?;
+    eventually("the trace of the change", || {
+        let trace = receiver.trace(id)?;
+        let root = trace.root()?;
+        ensure!(root.is_at("gateway"), "{root:?}");
+        is_whole(&trace, root, None)?;
+        check_spans(&trace, &cluster.ready.processes)?;
+        check_commit(&trace, trace.the("system_transaction")?, epoch, false)
+    })?;
+    let spans = receiver.spans()?;
+    let roots = spans.iter().filter(|span| span.parent.is_none());
+    let expected = ["recovery", "config_change", "PATCH /v1/config"];
+    let others: Vec<&Span> = roots.filter(|span| !expected.contains(&&*span.name)).collect();
+    ensure!(others.is_empty(), "heartbeats began traces: {others:#?}");
+    cluster.stop()
+}
+
 /// Two of the three storages are frozen, so that the next recovery stops in `system_transaction`;
 /// there a component is killed. So the failure comes at a known step, however fast the machine is.
 #[test]

@@ -4,6 +4,7 @@ use plinth_api::gateway::{
     Change, Clearing, Operand, Operating, RangeClearing, Reading, Setting, Steps,
 };
 use plinth_types::{Key, Value};
+use serde::de::IgnoredAny;
 
 use crate::client::escapes::unescape;
 
@@ -11,23 +12,23 @@ use crate::client::escapes::unescape;
 const RANGE: u32 = 25;
 
 /// The commands, each with what follows it and what it does.
-pub(super) const COMMANDS: [(&str, &str, &str); 12] = [
-    ("begin", "", "opens a transaction: what follows is committed at once, or not at all"),
-    ("commit", "", "commits the open transaction"),
-    ("reset", "", "gives the open transaction up"),
+pub(super) const COMMANDS: [(&str, &str, &str); 16] = [
     ("get", "KEY", "shows a value"),
-    (
-        "getrange",
-        "FROM [TO] [LIMIT]",
-        "shows keys up to TO, or all that begin with FROM; 25 at most",
-    ),
-    ("set", "KEY VALUE", "writes a value"),
+    ("put", "KEY VALUE", "writes a value"),
+    ("delete", "KEY", "deletes a key"),
+    ("list", "[PREFIX] [LIMIT]", "shows the keys with a prefix, 25 by default"),
     ("add", "KEY NUMBER", "adds to a counter"),
-    ("clear", "KEY", "removes a key"),
-    ("clearrange", "FROM TO", "removes the keys from FROM up to TO, without TO itself"),
-    ("help", "", "shows this"),
-    ("exit", "", "ends the shell; what is not committed is given up"),
-    ("quit", "", "the same"),
+    ("begin", "", "opens a transaction"),
+    ("commit", "", "commits the open transaction"),
+    ("rollback", "", "discards the open transaction"),
+    ("getrange", "FROM [TO] [LIMIT]", "shows the keys from FROM up to TO, or with the prefix FROM"),
+    ("clearrange", "FROM TO", "deletes the keys from FROM up to, but excluding, TO"),
+    ("set", "KEY VALUE", "same as put"),
+    ("clear", "KEY", "same as delete"),
+    ("reset", "", "same as rollback"),
+    ("help", "", "shows this list"),
+    ("exit", "", "discards the open transaction and exits"),
+    ("quit", "", "same as exit"),
 ];
 
 /// A line that was understood.
@@ -51,17 +52,22 @@ pub(super) fn parse(line: &str) -> Result<Option<Command>, String> {
     let Some((name, arguments)) = words.split_first() else { return Ok(None) };
     let name = String::from_utf8_lossy(name).to_lowercase();
     let Some((_, takes, _)) = COMMANDS.iter().find(|(known, ..)| *known == name) else {
-        return Err(format!("there is no command {name}: help shows those that there are"));
+        return Err(format!("unknown command {name}; type help for a list"));
     };
     let command = match (&*name, arguments) {
         ("begin", []) => Command::Begin,
         ("commit", []) => Command::Commit,
-        ("reset", []) => Command::Reset,
+        ("rollback" | "reset", []) => Command::Reset,
         ("help", _) => Command::Help,
         ("exit" | "quit", []) => Command::Exit,
         ("get", [key]) => read(Reading { key: Some(key_of(key)), ..Reading::default() }),
+        ("list", [] | [_] | [_, _]) => {
+            let prefix = arguments.first().map_or(&[][..], Vec::as_slice);
+            let limit = arguments.get(1).map_or(Ok(RANGE), |it| parsed(it, "a number of keys"))?;
+            read(Reading { prefix: Some(key_of(prefix)), limit: Some(limit), ..Reading::default() })
+        }
         ("getrange", [from, rest @ ..]) if rest.len() <= 2 => range(from, rest)?,
-        ("set", [key, value]) => {
+        ("put" | "set", [key, value]) => {
             let value = Value::from(value.clone());
             change(Change::Set(Setting::new(key_of(key), value)))
         }
@@ -69,11 +75,11 @@ pub(super) fn parse(line: &str) -> Result<Option<Command>, String> {
             let operand = Operand::Number(parsed(number, "a whole number")?);
             change(Change::Add(Operating { key: key_of(key), operand }))
         }
-        ("clear", [key]) => change(Change::Clear(Clearing { key: key_of(key) })),
+        ("delete" | "clear", [key]) => change(Change::Clear(Clearing { key: key_of(key) })),
         ("clearrange", [from, to]) => {
             change(Change::ClearRange(RangeClearing { from: key_of(from), to: key_of(to) }))
         }
-        _ => return Err(format!("it is {}", format!("{name} {takes}").trim_end())),
+        _ => return Err(format!("usage: {}", format!("{name} {takes}").trim_end())),
     };
     Ok(Some(command))
 }
@@ -108,36 +114,55 @@ fn parsed<T: std::str::FromStr>(word: &[u8], what: &str) -> Result<T, String> {
     text.parse().map_err(|_| format!("{text} is not {what}"))
 }
 
-/// The words of a line. Quotes keep spaces, and `\xNN` is a byte.
+/// Splits a line into words. A word is a JSON object or array, which is kept verbatim, or else text with escapes such as
+/// `\xNN`, optionally in quotes.
 fn words(line: &str) -> Result<Vec<Vec<u8>>, String> {
     let mut words = Vec::new();
-    let mut word: Option<String> = None;
-    let mut quote = None;
-    let mut characters = line.chars();
-    while let Some(character) = characters.next() {
-        match character {
-            '\\' => {
-                let word = word.get_or_insert_default();
-                word.push(character);
-                word.extend(characters.next());
-            }
-            _ if quote == Some(character) => quote = None,
-            '"' | '\'' if quote.is_none() => {
-                quote = Some(character);
-                word.get_or_insert_default();
-            }
-            '#' if quote.is_none() && word.is_none() => break,
-            space if space.is_whitespace() && quote.is_none() => {
-                words.extend(word.take().map(|word| unescape(word.as_bytes())));
-            }
-            other => word.get_or_insert_default().push(other),
+    let mut rest = line.trim_start();
+    while !rest.is_empty() && !rest.starts_with('#') {
+        let (word, after) = match json_word(rest) {
+            Some((json, after)) => (json.as_bytes().to_vec(), after),
+            None => text_word(rest)?,
+        };
+        words.push(word);
+        rest = after.trim_start();
+    }
+    Ok(words)
+}
+
+fn ends_word(rest: &str) -> bool {
+    rest.chars().next().is_none_or(char::is_whitespace)
+}
+
+/// Splits off a leading JSON object or array.
+fn json_word(text: &str) -> Option<(&str, &str)> {
+    let mut values = serde_json::Deserializer::from_str(text).into_iter::<IgnoredAny>();
+    let is_json = text.starts_with(['{', '[']) && values.next()?.is_ok();
+    is_json.then(|| text.split_at(values.byte_offset())).filter(|(_, rest)| ends_word(rest))
+}
+
+/// Splits off a leading word, and removes its quotes and escapes.
+fn text_word(text: &str) -> Result<(Vec<u8>, &str), String> {
+    let quote = text.chars().next().filter(|first| matches!(first, '"' | '\''));
+    let body = &text[usize::from(quote.is_some())..];
+    let mut characters = body.char_indices();
+    while let Some((at, character)) = characters.next() {
+        let rest = &body[at + character.len_utf8()..];
+        let is_end = quote.map_or(character.is_whitespace(), |quote| character == quote);
+        if character == '\\' {
+            characters.next();
+        } else if is_end && (quote.is_none() || ends_word(rest)) {
+            return Ok((unescape(&body.as_bytes()[..at])?, rest));
+        } else if is_end || quote.is_none() && matches!(character, '"' | '\'') {
+            return Err(format!(
+                "unexpected quote inside a word; quote the whole word, or write \\{character}"
+            ));
         }
     }
-    if let Some(quote) = quote {
-        return Err(format!("a {quote} is not closed"));
+    match quote {
+        Some(quote) => Err(format!("the quote {quote} is not closed")),
+        None => Ok((unescape(body.as_bytes())?, "")),
     }
-    words.extend(word.map(|word| unescape(word.as_bytes())));
-    words.into_iter().collect()
 }
 
 #[cfg(test)]
@@ -154,6 +179,17 @@ mod tests {
     }
 
     #[test]
+    fn quotes_are_never_dropped_from_inside_a_word() {
+        for json in [r#"{"a":"x"}"#, r#"{"a": "it's \"x\"\n", "b": [1, 2]}"#, r#"["a"]"#] {
+            let split = words(&format!("put k {json} # a comment")).unwrap();
+            assert_eq!(split, [b"put", &b"k"[..], json.as_bytes()]);
+        }
+        for line in [r#"{"a":x}"#, r#"{"a":"x"}y"#, r#"a"b""#, r#""a"b"#, "it's"] {
+            assert!(words(line).unwrap_err().contains("quote"), "{line}");
+        }
+    }
+
+    #[test]
     fn lines_are_commands() {
         let steps = |line| match parse(line) {
             Ok(Some(Command::Steps(steps))) => *steps,
@@ -166,14 +202,17 @@ mod tests {
         assert_eq!((&range.to, range.limit), (&Some("b".into()), Some(3)));
         let set = Change::Set(Setting::new("a".into(), "b c".into()));
         assert_eq!(steps("set a 'b c'").mutations, [set]);
+        assert_eq!(steps("put a b"), steps("set a b"));
+        assert_eq!(steps("delete a"), steps("clear a"));
+        assert_eq!(steps("list a"), steps("getrange a"));
         assert_eq!(parse(" # nothing").unwrap(), None);
         assert_eq!(parse("begin").unwrap(), Some(Command::Begin));
         for (wrong, words) in [
-            ("set a", "it is set KEY VALUE"),
-            ("begin now", "it is begin"),
-            ("sett a b", "no command sett"),
+            ("set a", "usage: set KEY VALUE"),
+            ("begin now", "usage: begin"),
+            ("sett a b", "unknown command sett"),
             ("add a b", "b is not a whole number"),
-            ("getrange a b c d", "it is getrange FROM"),
+            ("getrange a b c d", "usage: getrange FROM"),
         ] {
             let error = parse(wrong).unwrap_err();
             assert!(error.contains(words), "{error}");

@@ -4,7 +4,7 @@ use plinth_types::Key;
 
 use crate::cli::AskArgs;
 use crate::client::escapes::{escape, unescape};
-use crate::client::keys::pages;
+use crate::client::keys::Listing;
 
 use super::command::COMMANDS;
 
@@ -19,15 +19,12 @@ pub(super) fn complete(ask: &AskArgs, line: &str) -> (usize, Vec<String>) {
         let names = COMMANDS.iter().map(|(name, ..)| format!("{name} "));
         return (start, names.filter(|name| name.starts_with(&word.to_lowercase())).collect());
     }
-    let mut found = Vec::new();
-    if let Ok(prefix) = unescape(word.as_bytes()) {
-        // Where the cluster does not answer there is nothing to offer.
-        let _ = pages(ask, &Key::from(prefix), Some(KEYS), false, |item| {
-            found.push(escape(item.key.as_bytes()).replace(' ', "\\ "));
-            Ok(())
-        });
-    }
-    (start, found)
+    // Nothing is offered if the cluster does not respond.
+    let prefix = unescape(word.as_bytes()).map(Key::from);
+    let pages = prefix.iter().flat_map(|prefix| Listing::new(ask, prefix, Some(KEYS), false));
+    let items = pages.flatten().flat_map(|page| page.items);
+    let quote = |key: String| key.replace(' ', "\\ ").replace('"', "\\\"").replace('\'', "\\'");
+    (start, items.map(|item| quote(escape(item.key.as_bytes()))).collect())
 }
 
 /// Where the last word of a line begins. One in quotes is not completed, since its end is not known.

@@ -51,7 +51,7 @@ impl Session<'_> {
     /// Opens a transaction.
     pub(super) fn begin(&mut self) -> Result<(), Refused> {
         if self.is_open() {
-            return Err(wrong("a transaction is open: commit or reset it first"));
+            return Err(wrong("a transaction is already open; commit or rollback first"));
         }
         self.open = Some(Open::default());
         Ok(())
@@ -124,7 +124,7 @@ impl Open {
         for (steps, before) in &self.steps {
             if operate(ask, &begun.transaction, steps)? != *before {
                 return Err(wrong(
-                    "what the transaction has read was changed by others meanwhile: begin it again",
+                    "the transaction read data that was since changed by others; begin it again",
                 ));
             }
         }

@@ -1,6 +1,8 @@
 //! What `plinth up` reports to a person at a terminal, or to the process that waits until the
 //! cluster is ready and then returns (`--detach`).
 
+use std::path::Path;
+
 use plinth_api::coordinator::ProcessRow;
 use serde::Serialize;
 
@@ -16,6 +18,9 @@ pub(crate) struct Report {
     pub(crate) gateways: Vec<String>,
     /// The trace store's URL.
     pub(crate) jaeger: Option<String>,
+    /// The id of the trace of the latest recovery.
+    #[serde(skip)]
+    pub(crate) recovery_trace: Option<String>,
     /// Every process.
     pub(crate) processes: Vec<ProcessRow>,
 }
@@ -89,7 +94,14 @@ impl Voice {
 /// What `curl` must be told to trust the cluster.
 fn trust(cluster: &Cluster) -> String {
     let ca = cluster.tls.as_ref().map(|tls| tls.join(plinth_tls::CA_FILE));
-    ca.map(|ca| format!("--cacert '{}' ", ca.display())).unwrap_or_default()
+    ca.map(|ca| format!("--cacert {} ", quoted(&ca))).unwrap_or_default()
+}
+
+/// Quotes a path for a POSIX shell.
+fn quoted(path: &Path) -> String {
+    let path = path.to_string_lossy();
+    // Only a NUL byte cannot be quoted, and no path has one.
+    shlex::try_quote(&path).unwrap_or_default().into_owned()
 }
 
 /// The table for people.
@@ -106,8 +118,11 @@ fn table(report: &Report, cluster: &Cluster) -> String {
     line("gateways", &report.gateways.join("  "));
     if let Some(jaeger) = &report.jaeger {
         line("traces", jaeger);
+        if let Some(id) = &report.recovery_trace {
+            line("bootstrap", &format!("{jaeger}/trace/{id}"));
+        }
     }
-    line("logs", &format!("{}/*/*.log", cluster.data_dir.display()));
+    line("logs", &format!("{}/*/*.log", quoted(&cluster.data_dir)));
     if let Some(gateway) = report.gateways.first() {
         let trust = trust(cluster);
         line("try", &format!("curl {trust}{gateway}/v1/status"));
@@ -118,9 +133,9 @@ fn table(report: &Report, cluster: &Cluster) -> String {
         line(
             "admin",
             &format!(
-                "curl {}-H \"Authorization: Bearer $(cat '{}')\" -H 'content-type: application/json' -d '{{\"reason\":\"a test\"}}' {}/v1/recoveries",
+                "curl {}-H \"Authorization: Bearer $(cat {})\" -H 'content-type: application/json' -d '{{\"reason\":\"a test\"}}' {}/v1/recoveries",
                 trust(cluster),
-                cluster.token_path().display(),
+                quoted(&cluster.token_path()),
                 cluster.url(&coordinator.address())
             ),
         );

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
-use plinth_api::coordinator::{ProcessRow, Processes};
+use plinth_api::coordinator::{ProcessRow, Processes, Recoveries};
 use plinth_api::gateway::ClusterStatus;
 use tokio::time::{Instant, sleep};
 
@@ -24,6 +24,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 pub(crate) struct Ready {
     processes: Vec<ProcessRow>,
     gateways: Vec<String>,
+    recovery_trace: Option<String>,
 }
 
 impl Ready {
@@ -34,6 +35,7 @@ impl Ready {
             ready_ms: u64::try_from(took.as_millis()).unwrap_or(u64::MAX),
             gateways: self.gateways,
             jaeger,
+            recovery_trace: self.recovery_trace,
             processes: self.processes,
         }
     }
@@ -65,7 +67,8 @@ pub(crate) async fn wait(
                     // By their addresses: where the coordinators refuse these nodes, they list others.
                     let listed = processes.iter().filter(|row| gateways.contains(&row.url)).count();
                     if listed >= gateways.len() || listed > 0 && serving.elapsed() > OTHERS {
-                        return Ok(Ready { processes, gateways });
+                        let recovery_trace = recovery_trace(&client, &gateways).await;
+                        return Ok(Ready { processes, gateways, recovery_trace });
                     }
                     "waiting for the other gateways".to_owned()
                 }
@@ -108,6 +111,11 @@ async fn look(client: &reqwest::Client, gateways: &[String]) -> Option<ClusterSt
     None
 }
 
+async fn recovery_trace(client: &reqwest::Client, gateways: &[String]) -> Option<String> {
+    let all: Recoveries = get(client, gateways.first()?, "/v1/recoveries").await.ok()?;
+    all.recoveries.into_iter().next()?.trace_id
+}
+
 async fn processes(
     client: &reqwest::Client,
     gateways: &[String],
@@ -133,9 +141,11 @@ async fn get<T: serde::de::DeserializeOwned>(
 
 fn describe(status: &ClusterStatus) -> String {
     let mut text = format!("epoch {}: {}", status.epoch, status.phase);
-    if !status.problems.is_empty() {
+    let obstacles = status.findings.iter().filter(|finding| finding.kind != "recovering");
+    let causes: Vec<&str> = obstacles.map(|finding| finding.cause.as_str()).collect();
+    if !causes.is_empty() {
         text.push_str(" (");
-        text.push_str(&status.problems.join("; "));
+        text.push_str(&causes.join("; "));
         text.push(')');
     }
     text

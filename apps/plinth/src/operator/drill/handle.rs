@@ -35,7 +35,7 @@ impl Handle {
         let is_node = is_whole_node(&line, &row, &directory);
         ensure!(
             is_node || belongs_to(&line, &row, &directory),
-            "{shown} is no process of its own that was started in {}: nothing was done",
+            "{shown} is not a separate process started in {}, so the drill was not started",
             data_dir.display()
         );
         Ok(Handle { row, is_node, process })
