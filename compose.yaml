@@ -10,9 +10,8 @@
 
 x-plinth: &plinth
   image: ${PLINTH_IMAGE:-plinth:local}
-  build:
-    context: .
-    target: final
+  # The service `secret` builds the image, or pulls it.
+  pull_policy: never
   restart: unless-stopped
   read_only: true
   cap_drop: [ALL]
@@ -27,6 +26,7 @@ x-plinth: &plinth
     # Each service takes its node's certificate from there.
     PLINTH_TLS_DIR: /cluster/tls
     PLINTH_OTLP: http://jaeger:4318
+    PLINTH_TRACE_UI: http://localhost:${PLINTH_JAEGER_PORT:-16686}
     # For `plinth health`, and for `plinth status` in the gateway's container.
     PLINTH_URL: https://127.0.0.1:7000
     PLINTH_CA: /cluster/tls/ca.pem
@@ -44,6 +44,10 @@ services:
   # Fills the volume `cluster` with the cluster's file, secrets and certificates, once.
   secret:
     <<: *plinth
+    build:
+      context: .
+      target: final
+    pull_policy: if_not_present
     restart: "no"
     network_mode: none
     healthcheck: {disable: true}
@@ -130,12 +134,13 @@ services:
     ports: ["127.0.0.1:${PLINTH_GATEWAY_PORT:-4000}:7000"]
 
   jaeger:
-    image: jaegertracing/all-in-one:1.74.0
+    image: jaegertracing/jaeger:2.15.0
+    command: [--config, /etc/jaeger/config.yaml]
+    volumes: ["./monitoring/jaeger.yaml:/etc/jaeger/config.yaml:ro"]
+    mem_limit: 1g
     restart: unless-stopped
-    environment:
-      COLLECTOR_OTLP_ENABLED: "true"
     healthcheck:
-      test: ["CMD", "wget", "--quiet", "--spider", "http://localhost:16686"]
+      test: ["CMD", "wget", "--quiet", "--spider", "http://127.0.0.1:16686"]
       interval: 5s
       timeout: 5s
       retries: 3

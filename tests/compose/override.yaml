@@ -3,7 +3,8 @@
 services:
   jaeger:
     image: plinth-test-compose:recorder
-    entrypoint: [/usr/local/bin/otlp-recorder, "0.0.0.0:4318", "0.0.0.0:16686"]
+    entrypoint: [/usr/local/bin/otlp-recorder]
+    command: ["0.0.0.0:4318", "0.0.0.0:16686"]
     healthcheck:
       test: ["CMD", "plinth", "health", "--url=http://127.0.0.1:4318"]
 

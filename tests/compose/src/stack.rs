@@ -11,7 +11,7 @@ use rustix::fs::{FlockOperation, flock};
 use serde::de::DeserializeOwned;
 
 use crate::docker::{Container, docker, run};
-use crate::{eventually, image, repository};
+use crate::{PATIENCE, eventually, image, repository};
 
 /// The name under which Compose knows it. Fixed, so that what a killed run left is found again.
 pub const PROJECT: &str = "plinth-test-compose";
@@ -72,17 +72,31 @@ impl Stack {
     /// # Errors
     /// It fails.
     pub fn compose(&self, args: &[&str]) -> anyhow::Result<String> {
-        let root = repository()?;
         let [program, first @ ..] = self.compose.as_slice() else { bail!("no Compose") };
+        run(Stack::command(program)?.args(first).args(args))
+    }
+
+    /// Runs lines of the guide as a script, against this stack's project and port.
+    ///
+    /// # Errors
+    /// A line fails, or the script takes too long.
+    pub fn script(&self, lines: &[String]) -> anyhow::Result<String> {
+        let script = (lines.join("\n").replace("docker compose", &self.compose_name()))
+            .replace("localhost:4000", &self.published("gateway", 7000)?)
+            .replace("curl ", "curl --fail --silent --show-error --noproxy '*' ");
+        let limit = PATIENCE.as_secs().to_string();
+        run(Stack::command("timeout")?.args([&limit, "bash", "-ec", &script]))
+    }
+
+    /// Prepares a command whose environment makes Compose use this stack.
+    fn command(program: &str) -> anyhow::Result<Command> {
         let mut command = Command::new(program);
-        command.args(first).args(["--project-name", PROJECT]);
-        for file in ["compose.yaml", "tests/compose/override.yaml"] {
-            command.arg("--file").arg(root.join(file));
-        }
+        command.env("COMPOSE_PROJECT_NAME", PROJECT);
+        command.env("COMPOSE_FILE", "compose.yaml:tests/compose/override.yaml");
         // Port 0: any that is free.
         command.env("PLINTH_GATEWAY_PORT", "0").env("PLINTH_JAEGER_PORT", "0");
-        command.env("PLINTH_IMAGE", image::PLINTH).current_dir(root);
-        run(command.args(args))
+        command.env("PLINTH_IMAGE", image::PLINTH).current_dir(repository()?);
+        Ok(command)
     }
 
     /// Starts everything that does not run, and waits until all is well.

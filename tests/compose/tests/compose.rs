@@ -26,7 +26,7 @@ type Outcome = anyhow::Result<()>;
 type Step = fn(&Stack) -> Outcome;
 
 /// One cluster, step after step: each begins with what the one before it left.
-const STEPS: [(&str, Step); 8] = [
+const STEPS: [(&str, Step); 9] = [
     ("every container comes up healthy", every_container_comes_up_healthy),
     ("containers are confined", containers_are_confined),
     ("the guide's commands", the_guides_commands),
@@ -34,6 +34,7 @@ const STEPS: [(&str, Step); 8] = [
     ("the active director's container is killed", the_active_director_is_killed),
     ("the sequencer's process is killed", the_sequencer_is_killed),
     ("down and up again", down_and_up_again),
+    ("the tour", the_tour),
     // The last: the logs of a cut-off node are replaced, and with it back they may change again.
     ("cuts around each node, and around director and leader together", cuts_in_turn),
 ];
@@ -141,7 +142,7 @@ fn container_of_instance(service: &str, node: &str) -> String {
 /// Every curl of `docs/containers.md` as it stands there, but for the port.
 fn the_guides_commands(stack: &Stack) -> Outcome {
     let text = std::fs::read_to_string(repository()?.join("docs/containers.md"))?;
-    let commands = readme::commands(&text)?;
+    let commands = readme::commands(&text, "Start and use it")?;
     let gateway = stack.published("gateway", 7000)?;
     stack.ready_above(0)?;
     let mut answers = Vec::new();
@@ -166,6 +167,17 @@ fn the_guides_commands(stack: &Stack) -> Outcome {
     let recoveries: Recoveries = serde_json::from_value(json("/v1/recoveries")?)?;
     ensure!(!recoveries.recoveries.is_empty());
     Ok(())
+}
+
+fn the_tour(stack: &Stack) -> Outcome {
+    let text = std::fs::read_to_string(repository()?.join("docs/containers.md"))?;
+    let before = stack.ready_above(0)?.epoch.0;
+    let output = stack.script(&readme::commands(&text, "The tour")?)?;
+    let (change, wipe) = output.split_once("source: ").context(output.clone())?;
+    ensure!(change.contains("plinth-trace: ") && wipe.contains("45000"), "{output}");
+    stack.wait_until_well()?;
+    stack.ready_above(before + 1_000_000)?;
+    serves(stack, &[("hello", "world")])
 }
 
 fn a_recovery_is_one_trace(stack: &Stack) -> Outcome {
