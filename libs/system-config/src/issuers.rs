@@ -86,8 +86,7 @@ pub enum IssuerError {
     Subject(String),
     /// Releases of before do not know them.
     #[error(
-        "this issuer needs format level {needed}, and the cluster is at {level}: once every node runs this release, \
-         `plinth config raise {needed}`"
+        "this issuer needs format level {needed}, but the cluster is at {level}; upgrade every node, then run `plinth config raise {needed}`"
     )]
     Level {
         /// The cluster's level.
@@ -120,7 +119,7 @@ impl Recorded {
             }
         }
         if issuers.len() > ISSUERS {
-            return Err(IssuerError::Limit { what: "there would be more issuers", limit: ISSUERS });
+            return Err(IssuerError::Limit { what: "too many issuers", limit: ISSUERS });
         }
         if *issuers == self.config.issuers {
             return Ok(None);
@@ -161,14 +160,17 @@ impl Issuer {
     pub fn check(&self, name: &str) -> Result<(), IssuerError> {
         let Issuer { keys, audience, claim, jwks, subjects } = self;
         if keys.len() > KEYS {
-            return Err(IssuerError::Limit { what: "it would have more keys", limit: KEYS });
+            return Err(IssuerError::Limit { what: "the issuer has too many keys", limit: KEYS });
         }
         let texts = || keys.iter().chain([audience, claim]).map(String::as_str).chain([name]);
         if (keys.is_empty() && jwks.is_none()) || texts().any(str::is_empty) {
             return Err(IssuerError::Incomplete);
         }
         if texts().any(|text| text.len() > TEXT) {
-            return Err(IssuerError::Limit { what: "a part of it has more bytes", limit: TEXT });
+            return Err(IssuerError::Limit {
+                what: "a field of the issuer has too many bytes",
+                limit: TEXT,
+            });
         }
         if serde_json::to_vec(&(jwks, subjects)).is_ok_and(|json| json.len() > SETTINGS_BYTES) {
             let what = "its JWKS settings and subject mappings have too many bytes";

@@ -34,7 +34,7 @@ pub enum NotReading {
     Unsaid,
     /// Nobody knows what it would read when it comes back.
     #[error(
-        "does not report: start it, or name it under `without` if it never comes back with an older release"
+        "does not report; start it, or list it in `without` if it will never restart with an older release"
     )]
     Silent,
 }

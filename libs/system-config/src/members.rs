@@ -61,10 +61,10 @@ pub enum MembersError {
     #[error("{0} is on a node that was removed; DELETE /v1/nodes/{node}/drain takes it back", node = .0.node)]
     RemovedNode(ServiceRef),
     /// Nobody would be left.
-    #[error("{0} is the last coordinator: without one there is no cluster. Add another one first")]
+    #[error("{0} is the last coordinator; add another one first")]
     Last(ServiceRef),
     /// There are enough.
-    #[error("there are {members} coordinators: more than {MOST_MEMBERS} are not taken")]
+    #[error("there are already {members} coordinators; the limit is {MOST_MEMBERS}")]
     TooMany {
         /// How many there are.
         members: usize,
@@ -78,13 +78,11 @@ pub enum MembersError {
         to: String,
     },
     /// Raft has begun to change.
-    #[error(
-        "{0} can't be kept out any more: the change has gone too far. Remove it once it is a member"
-    )]
+    #[error("it is too late to cancel adding {0}; remove it once it is a member")]
     TooFar(ServiceRef),
     /// The members after the change could not go on.
     #[error(
-        "{answering} of the {members} coordinators that there would be answer, and {needed} are needed: {silent} not"
+        "only {answering} of the {members} resulting coordinators respond, and {needed} are needed; not responding: {silent}"
     )]
     NoMajority {
         /// How many answer.

@@ -90,9 +90,7 @@ pub enum NodeStateError {
         problems: Vec<ChangeError>,
     },
     /// No other node runs one.
-    #[error(
-        "the cluster can't do without {node}: no other node in use reports that can run a {kind}"
-    )]
+    #[error("the cluster can't do without {node}: no other running node can host a {kind}")]
     NoOther {
         /// The node.
         node: NodeId,

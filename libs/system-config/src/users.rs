@@ -216,7 +216,7 @@ pub struct Amendment {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UserError {
     /// The name is taken.
-    #[error("there is a user {0} already")]
+    #[error("user {0} already exists")]
     Exists(UserName),
     /// There is none.
     #[error("there is no user {0}")]
@@ -242,8 +242,7 @@ pub enum UserError {
     },
     /// Releases of before would let everybody in.
     #[error(
-        "this user needs format level {needed}, and the cluster is at {level}: once every node runs this release, \
-         `plinth config raise {needed}`"
+        "this user needs format level {needed}, but the cluster is at {level}; upgrade every node, then run `plinth config raise {needed}`"
     )]
     Level {
         /// The cluster's level.
@@ -294,10 +293,7 @@ impl Recorded {
             return Ok(None);
         }
         if next.config.users.len() > USERS {
-            return Err(UserError::TooMany {
-                what: "there would be more users".to_owned(),
-                limit: USERS,
-            });
+            return Err(UserError::TooMany { what: "too many users".to_owned(), limit: USERS });
         }
         let needed = if name.is_simple() { USERS_LEVEL } else { SUBJECTS_LEVEL };
         next.number_after(self).map_err(|level| UserError::Level { level, needed })?;
@@ -331,7 +327,9 @@ fn check(name: &UserName, user: &User) -> Result<(), UserError> {
     let of_all =
         |grant: &&Grant| grant.permission == Permission::Administer && !is_empty(&grant.prefix);
     if user.grants.iter().any(|grant| of_all(&grant)) {
-        return Err(UserError::Grant("administer has no prefix: it is about the whole cluster"));
+        return Err(UserError::Grant(
+            "administer applies to the whole cluster, and takes no prefix",
+        ));
     }
     if user.grants.iter().any(|grant| grant.prefix.is_system()) {
         return Err(UserError::Grant(

@@ -132,7 +132,7 @@ impl Round<'_> {
             Decision::Wait { missing } => {
                 let mut what = list(&missing);
                 if self.since.elapsed() > OPERATORS_TURN && recovery_option(&inputs).is_ok() {
-                    what += "; if that never comes, decide with `plinth recover`";
+                    what += "; if that will never happen, run `plinth recover`";
                 }
                 self.wait(&what, &rejected);
             }

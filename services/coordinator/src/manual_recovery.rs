@@ -57,7 +57,7 @@ pub(crate) async fn carry_out(node: &Arc<Node>, id: &str) -> Result<CarriedOut, 
     let (plan, act) = draw_up(node).await?;
     if plan.id != id {
         let detail =
-            format!("the plan is another one by now ({}): look at it, and decide again", plan.id);
+            format!("the plan has changed (it is now {}); review it and decide again", plan.id);
         return Err(Failure::new(ErrorCode::Superseded, detail));
     }
     tracing::warn!(id, action = plan.action, risks = ?plan.risks, "an operator has decided");
@@ -140,7 +140,7 @@ fn to_found(inputs: &Inputs, option: RecoveryOption) -> (RecoveryPlan, Act) {
     let problem = match decide(inputs).decision {
         Decision::Unready { obstacle } => obstacle.to_string(),
         Decision::Wait { missing } => format!("waiting for {}", list(&missing)),
-        _ => "no majority of the coordinators is there".to_owned(),
+        _ => "a majority of the coordinators is unavailable".to_owned(),
     };
     let members = names(&option.members);
     let action = match (&option.recorded, option.source) {
@@ -267,8 +267,7 @@ fn without_members(change: Change) -> Forced {
         .iter()
         .map(|member| {
             format!(
-                "{} (store {}) holds the configuration no more: should it come back, what it has of \
-                 it is not asked for",
+                "{} (store {}) will no longer hold the configuration; if it returns, its copy is ignored",
                 member.service, member.store
             )
         })
@@ -280,7 +279,7 @@ fn without_members(change: Change) -> Forced {
     Forced {
         expected,
         recorded,
-        problem: "no majority of the storages that hold the configuration is there".to_owned(),
+        problem: "a majority of the storages that hold the configuration is unavailable".to_owned(),
         action: format!("keep the configuration on {stay} alone, and begin a new epoch"),
         risks,
     }

@@ -185,7 +185,7 @@ pub(crate) fn unknown(failure: Failure) -> Failure {
         return Failure(problem);
     }
     let detail = format!(
-        "it may have begun, and goes on by itself then ({}): see /v1/members, or give the order again",
+        "the change may have begun, in which case it continues by itself ({}); see /v1/members, or retry",
         problem.detail
     );
     Failure::new(ErrorCode::CommitUnknownResult, detail)
@@ -260,7 +260,7 @@ async fn carry_out(
             }
         }
         if is_late {
-            let detail = "it is not carried out yet: the same order again goes on with it";
+            let detail = "the change is not complete; repeat the request to continue it";
             return Err(Failure::new(ErrorCode::DeadlineExceeded, detail));
         }
         sleep(MEMBERS_LOOK).await;
@@ -283,7 +283,7 @@ fn goes_on(order: &OrderMember) -> Failure {
 }
 
 fn not_ready() -> Failure {
-    let detail = "no epoch is ready: who the coordinators are must be in storage before it changes; /v1/status tells what is in the way";
+    let detail = "no epoch is ready, and a membership change must be stored first; /v1/status shows the cause";
     Failure::new(ErrorCode::NotReady, detail)
 }
 
@@ -442,11 +442,11 @@ async fn find(
 
 fn is_waiting(group: &Group, service: &ServiceRef, report: &BootstrapReport) -> Result<(), String> {
     if report.service != *service {
-        return Err(format!("it is {} that answers there, not {service}", report.service));
+        return Err(format!("the service at that address is {}, not {service}", report.service));
     }
     if report.joining != Some(group.id) {
         return Err(format!(
-            "{service} does not wait to be let into this group: see the /v1/status of its own for what it waits for"
+            "{service} does not wait to be let into this group: its own /v1/status shows what it is waiting for"
         ));
     }
     Ok(())

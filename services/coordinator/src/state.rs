@@ -143,6 +143,10 @@ pub(crate) enum Command {
     },
 }
 
+fn number(version: Option<ConfigVersion>) -> String {
+    version.map_or_else(|| "none".to_owned(), |version| version.to_string())
+}
+
 /// Why a command changed nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub(crate) enum Refusal {
@@ -163,7 +167,7 @@ pub(crate) enum Refusal {
         latest: Epoch,
     },
     /// The configuration that it builds on is no longer the recorded one.
-    #[error("it builds on configuration {expected:?}, but {recorded:?} is recorded")]
+    #[error("it builds on configuration {}, but {} is recorded", number(*.expected), number(*.recorded))]
     Changed {
         /// What it builds on.
         expected: Option<ConfigVersion>,

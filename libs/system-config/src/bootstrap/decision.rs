@@ -230,9 +230,7 @@ pub enum Obstacle {
     },
     /// The cluster's workers are there, but nobody has a configuration that can be read.
     #[error(
-        "there are {workers} durable workers, but no configuration can be read anywhere: what they \
-         have still tells the layout, but not the parameters; see what there is with \
-         `plinth recover`, and have it done with `plinth recover --plan ID`"
+        "there are {workers} durable workers, but no configuration can be read anywhere: the layout can be rebuilt from their data, but not the parameters; review the plan with `plinth recover`, and apply it with `plinth recover --plan ID`"
     )]
     NothingReadable {
         /// How many.
@@ -246,8 +244,7 @@ pub enum Obstacle {
     UnrecordedWorkers(ServiceRef),
     /// A node has belonged to a cluster.
     #[error(
-        "{node} has belonged to cluster {cluster_id}, so this is no new cluster, but nobody has a \
-         configuration: bring the coordinators or storages back, or choose with `plinth recover`"
+        "{node} has belonged to cluster {cluster_id}, so this is not a new cluster, but no configuration was found: bring the coordinators or storages back, or choose with `plinth recover`"
     )]
     NodeInUse {
         /// The node.

@@ -43,7 +43,7 @@ pub(super) fn rebuild(
     let all_logs = workers(inputs, ServiceKind::Log);
     let newest = all_logs.iter().map(|(_, held)| held.generation).max().unwrap_or_default();
     if newest == Epoch::ZERO {
-        return Err("no log that says what it has was ever part of an epoch".to_owned());
+        return Err("no responding log was ever part of an epoch".to_owned());
     }
     let (logs, older): (Vec<_>, Vec<_>) =
         all_logs.into_iter().partition(|(_, held)| held.generation == newest);
@@ -56,10 +56,10 @@ pub(super) fn rebuild(
     let shards = shards(&storages, &tags)?;
     for tag in tags.iter().copied().chain(shards.tags()) {
         if !logs.iter().any(|(_, held)| held.tags.contains(&tag)) {
-            return Err(format!("no log of epoch {newest} that says what it has holds tag {tag}"));
+            return Err(format!("no responding log of epoch {newest} holds tag {tag}"));
         }
         if !tags.contains(&tag) {
-            return Err(format!("no storage that says what it has holds tag {tag}"));
+            return Err(format!("no responding storage holds tag {tag}"));
         }
     }
     let furthest = storages.iter().map(|(_, held)| held.generation).max().unwrap_or_default();

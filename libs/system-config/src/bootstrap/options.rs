@@ -75,17 +75,17 @@ impl fmt::Display for Doubt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Doubt::Unheard(missing) => {
-                write!(f, "{missing} has not answered: what it has is not taken into account")
+                write!(f, "{missing} has not responded, so its data is ignored")
             }
             Doubt::LeftOut(service) => write!(
                 f,
-                "{service} has not answered and will be no member of the new group; it joins when it \
+                "{service} has not answered and will not be a member of the new group; it joins when it \
                  comes back, and must not be started while the new members are down"
             ),
             Doubt::GivenUp(group) => {
                 write!(
                     f,
-                    "the coordinators' group {group} is given up, with all it has agreed upon"
+                    "the coordinators' group {group} is abandoned, and everything that it recorded is lost"
                 )
             }
             Doubt::TeamLost { valid, members } => write!(
@@ -100,11 +100,10 @@ impl fmt::Display for Doubt {
             ),
             Doubt::LaterEpoch { service, epoch } => write!(
                 f,
-                "{service} has taken part in epoch {epoch}, after the configuration's: what that one \
-                 has recorded is lost"
+                "{service} took part in epoch {epoch}, which is newer than this configuration; changes recorded in that epoch will be lost"
             ),
             Doubt::Ambiguous(stamp) => {
-                write!(f, "another configuration has {stamp} as well; the one shown is taken")
+                write!(f, "another configuration also has {stamp}; the one shown will be used")
             }
             Doubt::DefaultParameters => {
                 f.write_str("every parameter goes back to its default, and policies too")
@@ -130,7 +129,7 @@ impl fmt::Display for Doubt {
                  were added later and are down now are not counted, and what they hold will be orphaned"
             ),
             Doubt::BeginsAnew => f.write_str(
-                "nobody who has answered has anything to go on from: the cluster begins with defaults \
+                "no responding service has any state, so the cluster starts with defaults \
                  and without data; it has no users, so it is open to everyone",
             ),
         }
@@ -163,10 +162,10 @@ pub struct RecoveryOption {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoOption {
     /// A majority of the coordinators is there.
-    #[error("a majority of the coordinators' group {0} is there: it goes on by itself")]
+    #[error("a majority of the coordinators' group {0} is running, and will recover by itself")]
     Alive(GroupId),
     /// The coordinators decide by themselves.
-    #[error("the coordinators are about to go on by themselves")]
+    #[error("the coordinators are about to recover by themselves")]
     Decided,
     /// There is no configuration, and none can be made.
     #[error("no configuration can be read anywhere, and none can be made: {0}")]

@@ -26,11 +26,11 @@ pub(super) const REFUSALS: &[ErrorCode] = &[
     operation_id = "patch_config",
     tag = "status",
     summary = "Changes parameters",
-    params(PatchQuery, ("If-Match" = String, Header, description = "The ETag of the configuration that is changed, or *")),
+    params(PatchQuery, ("If-Match" = String, Header, description = "The ETag of the current configuration, or *")),
     request_body = ConfigPatch,
     responses(
-        (status = 200, description = "It is made, and in storage; or would be, or is so already", body = ConfigPatched),
-        (status = 202, description = "No epoch is ready: the coordinators have it, and the next epoch brings it into storage", body = ConfigPatched),
+        (status = 200, description = "The change is durable, was not needed, or passed a dry run", body = ConfigPatched),
+        (status = 202, description = "No epoch is ready. The coordinators recorded the change, and the next epoch will store it", body = ConfigPatched),
     )
 )]
 pub(super) async fn patch(

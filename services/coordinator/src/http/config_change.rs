@@ -98,7 +98,7 @@ async fn apply(
                 }
             }
             (None, None) => {
-                let detail = "no configuration is recorded yet: what a new cluster begins with stands in its cluster file";
+                let detail = "no configuration is recorded yet; a new cluster takes its parameters from the cluster file";
                 return Err(Failure::new(ErrorCode::NotReady, detail));
             }
         }

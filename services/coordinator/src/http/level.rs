@@ -26,12 +26,12 @@ pub(super) const REFUSALS: &[ErrorCode] = &[
     path = "/v1/format_level",
     operation_id = "raise_format_level",
     tag = "status",
-    summary = "Raises the level that the configuration is written at, for ever",
-    params(PatchQuery, ("If-Match" = String, Header, description = "The ETag of the configuration that is changed, or *")),
+    summary = "Raises the format level, irreversibly",
+    params(PatchQuery, ("If-Match" = String, Header, description = "The ETag of the current configuration, or *")),
     request_body = RaiseLevel,
     responses(
-        (status = 200, description = "It is raised, and in storage; or would be, or is so already", body = LevelRaised),
-        (status = 202, description = "No epoch is ready: the coordinators have it, and the next epoch brings it into storage", body = LevelRaised),
+        (status = 200, description = "The change is durable, was not needed, or passed a dry run", body = LevelRaised),
+        (status = 202, description = "No epoch is ready. The coordinators recorded the change, and the next epoch will store it", body = LevelRaised),
     )
 )]
 pub(super) async fn raise(

@@ -14,7 +14,7 @@ use crate::node::Place;
     get,
     path = "/v1/recovery_plan",
     tag = "status",
-    summary = "What an operator may have done where the cluster can't go on by itself",
+    summary = "A manual recovery plan, if the cluster cannot recover by itself",
     responses((status = 200, body = RecoveryPlan))
 )]
 pub(super) async fn recovery_plan(
@@ -37,7 +37,7 @@ pub(super) async fn recovery_plan(
     post,
     path = "/v1/recovery_plan",
     tag = "status",
-    summary = "Carries the recovery plan out",
+    summary = "Applies the recovery plan",
     request_body = CarryOut,
     responses((status = 200, body = CarriedOut))
 )]

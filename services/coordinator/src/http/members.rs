@@ -62,10 +62,10 @@ async fn read(node: &Node, group: &Group) -> Result<Members, Failure> {
     path = "/v1/members",
     operation_id = "add_member",
     tag = "members",
-    summary = "Lets a coordinator into the group that runs and waits for it",
+    summary = "Adds a running coordinator to the group",
     params(PatchQuery),
     request_body = AddMember,
-    responses((status = 200, description = "It is a member, and in storage as one; or would be, or is so already", body = MemberOrdered))
+    responses((status = 200, description = "The change is durable, was not needed, or passed a dry run", body = MemberOrdered))
 )]
 pub(super) async fn add(
     State(node): State<Shared>,
@@ -89,9 +89,9 @@ pub(super) async fn add(
     path = "/v1/members/{service}",
     operation_id = "remove_member",
     tag = "members",
-    summary = "Takes a coordinator out of the group",
+    summary = "Removes a coordinator from the group",
     params(("service" = ServiceRef, Path, description = "Such as coordinator-1@node-1"), PatchQuery),
-    responses((status = 200, description = "It is no member, nor in storage one; or would be, or is so already", body = MemberOrdered))
+    responses((status = 200, description = "The change is durable, was not needed, or passed a dry run", body = MemberOrdered))
 )]
 pub(super) async fn remove(
     State(node): State<Shared>,
@@ -109,9 +109,9 @@ pub(super) async fn remove(
     path = "/v1/members",
     operation_id = "order_member",
     tag = "members",
-    summary = "Orders that a coordinator be a member or none; what gateways and coordinators pass on",
+    summary = "Adds or removes a coordinator, as forwarded by a gateway or coordinator",
     request_body = OrderMember,
-    responses((status = 200, description = "It is so, and in storage; or would be, or is so already", body = MemberOrdered))
+    responses((status = 200, description = "The change is durable, was not needed, or passed a dry run", body = MemberOrdered))
 )]
 pub(super) async fn order(
     State(node): State<Shared>,

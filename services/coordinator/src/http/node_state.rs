@@ -22,11 +22,11 @@ pub(super) const REFUSALS: &[ErrorCode] =
     path = "/v1/nodes/{node}/drain",
     operation_id = "drain_node",
     tag = "nodes",
-    summary = "Has everything that is on a node move to other nodes, and gives it nothing new",
+    summary = "Moves all services and data off a node",
     params(("node" = NodeId, Path, description = "Such as node-4"), PatchQuery),
     responses(
-        (status = 200, description = "It is ordered, and in storage; or would be, or is so already", body = NodeOrdered),
-        (status = 202, description = "No epoch is ready: the coordinators have it, and the next epoch brings it into storage", body = NodeOrdered),
+        (status = 200, description = "The change is durable, was not needed, or passed a dry run", body = NodeOrdered),
+        (status = 202, description = "No epoch is ready. The coordinators recorded the change, and the next epoch will store it", body = NodeOrdered),
     )
 )]
 pub(super) async fn drain(
@@ -44,11 +44,11 @@ pub(super) async fn drain(
     path = "/v1/nodes/{node}/drain",
     operation_id = "use_node_again",
     tag = "nodes",
-    summary = "Uses a node again that is being drained, or was removed",
+    summary = "Returns a draining or removed node to service",
     params(("node" = NodeId, Path, description = "Such as node-4"), PatchQuery),
     responses(
-        (status = 200, description = "It is ordered, and in storage; or would be, or is so already", body = NodeOrdered),
-        (status = 202, description = "No epoch is ready: the coordinators have it, and the next epoch brings it into storage", body = NodeOrdered),
+        (status = 200, description = "The change is durable, was not needed, or passed a dry run", body = NodeOrdered),
+        (status = 202, description = "No epoch is ready. The coordinators recorded the change, and the next epoch will store it", body = NodeOrdered),
     )
 )]
 pub(super) async fn use_again(
@@ -66,11 +66,11 @@ pub(super) async fn use_again(
     path = "/v1/nodes/{node}",
     operation_id = "remove_node",
     tag = "nodes",
-    summary = "Removes a node that is drained: nothing is put on it any more, whatever it reports",
+    summary = "Removes a drained node, which is then not used even if it reports",
     params(("node" = NodeId, Path, description = "Such as node-4"), PatchQuery),
     responses(
-        (status = 200, description = "It is ordered, and in storage; or would be, or is so already", body = NodeOrdered),
-        (status = 202, description = "No epoch is ready: the coordinators have it, and the next epoch brings it into storage", body = NodeOrdered),
+        (status = 200, description = "The change is durable, was not needed, or passed a dry run", body = NodeOrdered),
+        (status = 202, description = "No epoch is ready. The coordinators recorded the change, and the next epoch will store it", body = NodeOrdered),
     )
 )]
 pub(super) async fn remove(
@@ -88,11 +88,11 @@ pub(super) async fn remove(
     path = "/v1/standing",
     operation_id = "order_node",
     tag = "nodes",
-    summary = "Orders how a node is to stand; what gateways and coordinators pass on",
+    summary = "Changes the state of a node, as forwarded by a gateway or coordinator",
     request_body = OrderNode,
     responses(
-        (status = 200, description = "It is ordered, and in storage; or would be, or is so already", body = NodeOrdered),
-        (status = 202, description = "No epoch is ready: the coordinators have it, and the next epoch brings it into storage", body = NodeOrdered),
+        (status = 200, description = "The change is durable, was not needed, or passed a dry run", body = NodeOrdered),
+        (status = 202, description = "No epoch is ready. The coordinators recorded the change, and the next epoch will store it", body = NodeOrdered),
     )
 )]
 pub(super) async fn order(

@@ -43,7 +43,7 @@ fn contacts(recorded: &Recorded) -> Vec<CoordinatorContact> {
     get,
     path = "/v1/nodes",
     tag = "nodes",
-    summary = "The nodes that have reported lately, and what is ordered about nodes",
+    summary = "The running nodes, and those that are draining or removed",
     responses((status = 200, body = Nodes))
 )]
 pub(super) async fn nodes(

@@ -66,7 +66,7 @@ pub(super) fn own_status(node: &Node, group: Option<&Group>) -> Status {
     let cause = state.appointed.as_ref().map(|appointed| &appointed.cause);
     let failing = cause
         .filter(|_| !is_ready && state.failed_epochs() > 1)
-        .map(|cause| format!("the epoch before this one has failed: {cause}"));
+        .map(|cause| format!("the previous epoch failed: {cause}"));
     let no_leader = leader.is_none().then(|| "the coordinators have no leader".to_owned());
     Status {
         service,
@@ -133,7 +133,7 @@ async fn recorded(node: &Node, passed_on: bool) -> Result<(ServiceRef, Recorded)
     let recorded = coordinated.recorded.ok_or_else(|| {
         Failure::new(
             ErrorCode::NotReady,
-            "no configuration is recorded yet: /v1/status tells what is missing",
+            "no configuration is recorded yet; /v1/status shows what is missing",
         )
     })?;
     Ok((by, recorded))
@@ -145,7 +145,7 @@ async fn recorded(node: &Node, passed_on: bool) -> Result<(ServiceRef, Recorded)
     path = "/v1/config",
     tag = "status",
     summary = "The recorded configuration",
-    responses((status = 200, body = SystemConfig<ServiceRef>), (status = 304, description = "It is the one of If-None-Match"))
+    responses((status = 200, body = SystemConfig<ServiceRef>), (status = 304, description = "The configuration matches If-None-Match"))
 )]
 pub(super) async fn config(
     State(node): State<Shared>,
@@ -213,7 +213,7 @@ pub(super) async fn begin_recovery(
 ) -> Served<Begun> {
     let length = request.reason.chars().count();
     if !(1..=REASON_LIMIT).contains(&length) {
-        let detail = format!("reason: say why in 1 to {REASON_LIMIT} characters, not {length}");
+        let detail = format!("reason: must have 1 to {REASON_LIMIT} characters, but has {length}");
         return Err(Failure::new(ErrorCode::InvalidRequest, detail).with("field", "reason"));
     }
     match node.place(passed_on)? {

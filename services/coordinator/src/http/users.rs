@@ -15,9 +15,9 @@ use super::{PassedOn, Shared};
     path = "/v1/users",
     operation_id = "change_user",
     tag = "users",
-    summary = "Adds, changes or removes a user; what gateways pass on",
+    summary = "Adds, changes or removes a user, as forwarded by a gateway",
     request_body = ChangeUser,
-    responses((status = 200, description = "It is made, and in storage; or is so already", body = UserChanged))
+    responses((status = 200, description = "The change is durable, or was not needed", body = UserChanged))
 )]
 pub(super) async fn change(
     State(node): State<Shared>,
@@ -33,9 +33,9 @@ pub(super) async fn change(
     path = "/v1/issuers",
     operation_id = "change_issuer",
     tag = "users",
-    summary = "Adds, changes or removes an issuer of users' tokens; what gateways pass on",
+    summary = "Adds, changes or removes an issuer of users' tokens, as forwarded by a gateway",
     request_body = ChangeIssuer,
-    responses((status = 200, description = "It is made, and in storage; or is so already", body = IssuerChanged))
+    responses((status = 200, description = "The change is durable, or was not needed", body = IssuerChanged))
 )]
 pub(super) async fn change_issuer(
     State(node): State<Shared>,

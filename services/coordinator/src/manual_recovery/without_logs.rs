@@ -42,7 +42,7 @@ pub(super) async fn ask(node: &Node, state: &ClusterState) -> Result<Told, Strin
     let teams = state.recorded.iter().flat_map(|recorded| &recorded.config.layout.storage_teams);
     for StorageMember { service, .. } in teams.clone().flat_map(|team| &team.members) {
         if node.registry().is_coming(Instant::now(), &service.node) {
-            return Err(format!("{} is still starting: ask again", service.node));
+            return Err(format!("{} is still starting; retry shortly", service.node));
         }
     }
     let named: BTreeMap<StoreId, (&ServiceRef, &Pid)> = teams
@@ -54,7 +54,7 @@ pub(super) async fn ask(node: &Node, state: &ClusterState) -> Result<Told, Strin
         match peers.call(&target, &storage::STATUS, &Nothing {}, None, ASK).await {
             Ok(told) if told.store == store => Ok(Some((store, told.tags))),
             Err(error) if error.code() == Some(ErrorCode::NotReady) => {
-                Err(format!("{service} has not opened its store yet: ask again"))
+                Err(format!("{service} has not opened its store yet; retry shortly"))
             }
             Ok(_) | Err(_) => Ok(None),
         }
@@ -69,10 +69,12 @@ pub(super) async fn ask(node: &Node, state: &ClusterState) -> Result<Told, Strin
     for member in teams.filter(is_nowhere).flat_map(|team| &team.members) {
         let (service, store) = (&member.service, &member.store);
         if !node.registry().has_reported(Instant::now(), &service.node) {
-            return Err(format!("{} does not report: start it, or ask again", service.node));
+            return Err(format!("{} does not report; start it, or retry shortly", service.node));
         }
         if running.contains_key(store) {
-            return Err(format!("{service} runs and does not say what it has: ask again"));
+            return Err(format!(
+                "{service} is running but has not reported its data; retry shortly"
+            ));
         }
     }
     Ok(told)
@@ -140,7 +142,7 @@ pub(super) fn change(state: &ClusterState, problem: &str, told: &Told) -> Result
         let gone = team.members.iter().filter(|member| !stay.contains(member));
         for member in gone.cloned().collect::<Vec<_>>() {
             risks.push(format!(
-                "{} (store {}) is left out: what it has of tag {tag} is not asked for any more",
+                "{} (store {}) is left out: its copy of tag {tag} will be ignored",
                 member.service, member.store
             ));
             team.drop_member(member.store);
@@ -150,7 +152,7 @@ pub(super) fn change(state: &ClusterState, problem: &str, told: &Told) -> Result
     }
     for log in std::mem::take(&mut layout.logs) {
         risks.push(format!(
-            "{} (store {}) is given up: should it still have more, bring it back instead",
+            "{} (store {}) is abandoned; if it may have newer data, bring it back instead",
             log.service, log.store
         ));
     }

@@ -123,6 +123,7 @@ impl Observation {
         findings.extend(self.unreachable());
         findings.extend(self.missing());
         let is_explained = !findings.is_empty();
+        let blamed: Vec<NodeId> = findings.iter().flat_map(|it| &it.nodes).cloned().collect();
         findings.extend(self.recovery());
         findings.extend(self.cut_off().filter(|_| !self.has_lost_quorum()));
         findings.extend(self.damage());
@@ -136,7 +137,9 @@ impl Observation {
         if self.is_epoch_ready() {
             let stalled = self.director.iter().flat_map(|director| &director.stalled);
             let problem = self.coordinator.iter().flat_map(|status| &status.problem);
-            findings.extend(stalled.chain(problem).map(|it| self.finding("waiting", INFO, it)));
+            let waiting = stalled.chain(problem).map(|it| self.finding("waiting", INFO, it));
+            findings
+                .extend(waiting.filter(|it| !it.nodes.iter().any(|node| blamed.contains(node))));
         }
         let certificates = self.coordinator.iter().flat_map(|status| &status.warnings);
         findings.extend(certificates.map(|it| self.finding("certificate", WARNING, it)));

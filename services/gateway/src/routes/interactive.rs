@@ -142,7 +142,7 @@ async fn get_keys_in(
     params(("id" = String, Path, description = "the transaction"),
         ("key" = String, Path, description = "the key, percent-encoded"), KeyQuery),
     request_body(content = String, description = "the value: any bytes", content_type = "application/octet-stream"),
-    responses((status = 200, description = "noted", body = Nothing))
+    responses((status = 200, description = "buffered until the commit", body = Nothing))
 )]
 async fn put_in(
     admitted: Admitted,
@@ -154,12 +154,12 @@ async fn put_in(
     run_step(admitted, envelope, step, Format::default(), StepBody::Value(body)).await
 }
 
-/// Writes, in the transaction, a key that stands in the query.
+/// Writes, in the transaction, a key given in the query.
 #[utoipa::path(
     put, path = "/v1/transactions/{id}/keys", operation_id = "put_key_b64_in_transaction", tag = "transactions",
     params(("id" = String, Path, description = "the transaction"), KeyQuery),
     request_body(content = String, description = "the value: any bytes", content_type = "application/octet-stream"),
-    responses((status = 200, description = "noted", body = Nothing))
+    responses((status = 200, description = "buffered until the commit", body = Nothing))
 )]
 async fn put_key_b64_in(
     admitted: Admitted,
@@ -174,7 +174,7 @@ async fn put_key_b64_in(
     delete, path = "/v1/transactions/{id}/keys/{*key}", operation_id = "delete_key_in_transaction", tag = "transactions",
     params(("id" = String, Path, description = "the transaction"),
         ("key" = String, Path, description = "the key, percent-encoded"), KeyQuery),
-    responses((status = 200, description = "noted", body = Nothing))
+    responses((status = 200, description = "buffered until the commit", body = Nothing))
 )]
 async fn delete_in(
     admitted: Admitted,
@@ -189,11 +189,11 @@ async fn delete_in(
     run_step(admitted, envelope, step, Format::default(), StepBody::Empty).await
 }
 
-/// Removes, in the transaction, a range of keys, or a key that stands in the query.
+/// Removes, in the transaction, a range of keys, or a key given in the query.
 #[utoipa::path(
     delete, path = "/v1/transactions/{id}/keys", operation_id = "delete_keys_in_transaction", tag = "transactions",
     params(("id" = String, Path, description = "the transaction"), DeleteQuery),
-    responses((status = 200, description = "noted, or what would be deleted", body = DeletionInTransaction))
+    responses((status = 200, description = "buffered until the commit, or the result of a dry run", body = DeletionInTransaction))
 )]
 async fn delete_keys_in(
     admitted: Admitted,
@@ -259,11 +259,11 @@ async fn commit(
     }
 }
 
-/// Gives the transaction up.
+/// Rolls the transaction back.
 #[utoipa::path(
     delete, path = "/v1/transactions/{id}", operation_id = "abort_transaction", tag = "transactions",
     params(("id" = String, Path, description = "the transaction")),
-    responses((status = 200, description = "given up", body = Nothing))
+    responses((status = 200, description = "rolled back", body = Nothing))
 )]
 async fn abort(
     admitted: Admitted,

@@ -84,14 +84,14 @@ async fn get_keys(
     }
 }
 
-/// Writes a key, with `If-Match` and `If-None-Match` only where it has what they say.
+/// Writes a key, subject to `If-Match` and `If-None-Match`.
 #[utoipa::path(
     put, path = "/v1/keys/{*key}", tag = "keys",
     params(
         ("key" = String, Path, description = "the key, percent-encoded"), PutQuery,
         ("If-Match" = Option<String>, Header, description = "only if the key has a value with one of these entity tags; `*`: any value"),
         ("If-None-Match" = Option<String>, Header, description = "only if it has none with one of these; `*`: only if there is no such key"),
-        ("Idempotency-Key" = Option<String>, Header, description = "the request's name: it is carried out once"),
+        ("Idempotency-Key" = Option<String>, Header, description = "makes the request take effect only once, however often it is sent"),
     ),
     request_body(content = String, description = "the value: any bytes", content_type = "application/octet-stream"),
     responses((status = 200, description = "committed", body = Written))
@@ -106,14 +106,14 @@ async fn put_key(
     respond::written(scoped.write(&plan, key.as_ref()).await)
 }
 
-/// Writes a key that stands in the query.
+/// Writes a key given in the query.
 #[utoipa::path(
     put, path = "/v1/keys", tag = "keys",
     params(
         PutQuery,
         ("If-Match" = Option<String>, Header, description = "only if the key has a value with one of these entity tags; `*`: any value"),
         ("If-None-Match" = Option<String>, Header, description = "only if it has none with one of these; `*`: only if there is no such key"),
-        ("Idempotency-Key" = Option<String>, Header, description = "the request's name: it is carried out once"),
+        ("Idempotency-Key" = Option<String>, Header, description = "makes the request take effect only once, however often it is sent"),
     ),
     request_body(content = String, description = "the value: any bytes", content_type = "application/octet-stream"),
     responses((status = 200, description = "committed", body = Written))
@@ -132,7 +132,7 @@ async fn put_key_b64(
     params(
         ("key" = String, Path, description = "the key, percent-encoded"), KeyQuery,
         ("If-Match" = Option<String>, Header, description = "only if the key has a value with one of these entity tags; `*`: any value"),
-        ("Idempotency-Key" = Option<String>, Header, description = "the request's name: it is carried out once"),
+        ("Idempotency-Key" = Option<String>, Header, description = "makes the request take effect only once, however often it is sent"),
     ),
     responses((status = 200, description = "committed", body = Written))
 )]
@@ -140,12 +140,12 @@ async fn delete_key(admitted: Admitted, delete: Parsed<Delete>) -> Result<Respon
     delete_keys(admitted, delete).await
 }
 
-/// Removes a range of keys, or a key that stands in the query.
+/// Removes a range of keys, or a key given in the query.
 #[utoipa::path(
     delete, path = "/v1/keys", tag = "keys",
     params(
         DeleteQuery,
-        ("Idempotency-Key" = Option<String>, Header, description = "the request's name: it is carried out once"),
+        ("Idempotency-Key" = Option<String>, Header, description = "makes the request take effect only once, however often it is sent"),
     ),
     responses((status = 200, description = "committed, or what would be", body = Deletion))
 )]
@@ -165,14 +165,14 @@ async fn delete_keys(
     }
 }
 
-/// Makes a key's value of what it is at the commit: the path is the key's, then `/atomic`.
+/// Applies an atomic operation to a key's value at commit time.
 #[utoipa::path(
     post, path = "/v1/keys/{*key}", operation_id = "atomic_operation", tag = "keys",
     params(
         ("key" = String, Path, description = "the key, percent-encoded"), KeyQuery,
         ("If-Match" = Option<String>, Header, description = "only if the key has a value with one of these entity tags; `*`: any value"),
         ("If-None-Match" = Option<String>, Header, description = "only if it has none with one of these; `*`: only if there is no such key"),
-        ("Idempotency-Key" = Option<String>, Header, description = "the request's name: it is carried out once"),
+        ("Idempotency-Key" = Option<String>, Header, description = "makes the request take effect only once, however often it is sent"),
     ),
     request_body = AtomicRequest,
     responses((status = 200, description = "committed", body = Written))

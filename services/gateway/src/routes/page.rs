@@ -38,7 +38,7 @@ fn served(kind: &'static str, text: &'static str) -> Response {
     (headers, text).into_response()
 }
 
-/// The cluster as a page for people: nodes, recoveries, configuration, keys.
+/// The status page: nodes, recoveries, configuration, keys.
 #[utoipa::path(get, path = "/", operation_id = "get_page", tag = "cluster",
     responses((status = 200, description = "The page", content_type = "text/html", body = String)))]
 async fn index() -> Response {
@@ -53,7 +53,7 @@ pub(crate) struct PageSettings {
     traces: Option<String>,
 }
 
-/// What the page has to know of where it is served.
+/// Settings for the status page.
 #[utoipa::path(get, path = "/page/settings.json", operation_id = "get_page_settings", tag = "cluster",
     responses((status = 200, body = PageSettings)))]
 async fn settings(State(gateway): State<Gateway>) -> Json<PageSettings> {

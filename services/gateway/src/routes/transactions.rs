@@ -21,8 +21,7 @@ pub(crate) fn routes() -> Routes<Gateway> {
     ]))
 }
 
-/// Commits a transaction at one version, or not at all. It is run again inside until it does not
-/// conflict.
+/// Commits a transaction at one version, or not at all. The gateway retries it after a conflict.
 #[utoipa::path(
     post, path = "/v1/transactions", tag = "transactions", request_body = TransactionRequest,
     params(("Idempotency-Key" = Option<String>, Header, description = "the header form of `idempotency_id`")),

@@ -55,10 +55,12 @@ fn status_nodes_and_metrics_name_the_nodes_that_are_down() -> Outcome {
 
     machines.stop(2)?;
     expect("unavailable", &["no_quorum"], r#"kind="no_quorum""#)?;
-    let status = plinth("status")?;
-    for words in ["node-2 and node-3 are down", "commits are not accepted", "1 of 3 up"] {
-        ensure!(status.contains(words), "no {words:?} in {status}");
-    }
-    ensure!(!status.contains("accepting commits") && !status.contains('{'), "{status}");
-    Ok(())
+    eventually("the command line", || {
+        let status = plinth("status")?;
+        for words in ["node-2 and node-3 are down", "commits are not accepted", "1 of 3 up"] {
+            ensure!(status.contains(words), "no {words:?} in {status}");
+        }
+        ensure!(!status.contains("accepting commits") && !status.contains('{'), "{status}");
+        Ok(())
+    })
 }

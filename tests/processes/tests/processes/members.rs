@@ -146,7 +146,7 @@ fn a_node_with_a_coordinator_leaves_for_another_one_while_puts_go_on() -> Outcom
     let keys = meanwhile(&cluster, || {
         let add = add(&machine);
         let dry = [&add[..], &["--dry-run"]].concat();
-        eventually("the newcomer waits", || done(&cluster, &dry, "would be a member"))?;
+        eventually("the newcomer waits", || done(&cluster, &dry, "would be added"))?;
         are(&cluster, &[1, 2, 3])?;
         done(&cluster, &add, "coordinator-1@node-4 is a member")?;
         are(&cluster, &[1, 2, 3, 4])?;
@@ -204,7 +204,7 @@ fn a_change_survives_the_end_of_the_leader_and_of_the_director_at_any_step() -> 
     let machine = Machine::start(directory.path(), None)?;
     let add = add(&machine);
     let dry = [&add[..], &["--dry-run"]].concat();
-    eventually("the newcomer waits", || done(&cluster, &dry, "would be a member"))?;
+    eventually("the newcomer waits", || done(&cluster, &dry, "would be added"))?;
     let remove = ["members", "remove", NEWCOMER];
     let keys = meanwhile(&cluster, || {
         for round in 0..2 * rounds()? {

@@ -60,6 +60,7 @@ fn lose(seen: &mut Observation, down: &[u32]) {
     seen.health.as_mut().unwrap().may_lose_for_availability = Some(0);
     degrade(seen, "2 of 3 copies of tag 0 are available");
     degrade(seen, "2 logs of tag 1 are in zone node-1");
+    seen.director.as_mut().unwrap().stalled = Some("storage-1@node-3 has not caught up".to_owned());
 }
 
 fn fill(seen: &mut Observation, node: u32) {
@@ -202,7 +203,7 @@ const SITUATIONS: &[Situation] = &[
             seen.health.as_mut().unwrap().census = None;
         },
         "degraded",
-        &["warning under_replicated"],
+        &["warning under_replicated", "info waiting"],
         "2 of 3 copies",
     ),
 ];

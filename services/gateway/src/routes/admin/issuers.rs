@@ -27,7 +27,7 @@ impl Gateway {
     }
 }
 
-/// The issuers whose signed tokens (JWT) prove users.
+/// Lists the identity providers whose tokens (JWT) are accepted.
 #[utoipa::path(get, path = "/v1/issuers", operation_id = "list_issuers", tag = "users", responses((status = 200, body = Issuers)))]
 async fn issuers(State(gateway): State<Gateway>) -> Answer<Issuers> {
     let topology = gateway.started().await?;
@@ -38,9 +38,9 @@ async fn issuers(State(gateway): State<Gateway>) -> Answer<Issuers> {
 /// Adds an issuer or replaces its settings. Every given key must be usable, and a JWKS URL must yield a usable key.
 #[utoipa::path(
     put, path = "/v1/issuers/{issuer}", operation_id = "put_issuer", tag = "users",
-    params(("issuer" = String, Path, description = "What its tokens say in `iss`, percent-encoded")),
+    params(("issuer" = String, Path, description = "The `iss` claim of its tokens, percent-encoded")),
     request_body = Issuer,
-    responses((status = 200, description = "It is in storage. Other gateways know it within a second", body = KeyReport))
+    responses((status = 200, description = "The change is durable, and reaches other gateways within a second", body = KeyReport))
 )]
 async fn put(
     State(gateway): State<Gateway>,
@@ -66,11 +66,11 @@ async fn put(
     Ok(Json(key_report(&configured, fetched.as_ref())))
 }
 
-/// Takes the tokens of an issuer no more.
+/// Stops accepting the tokens of an identity provider.
 #[utoipa::path(
     delete, path = "/v1/issuers/{issuer}", operation_id = "remove_issuer", tag = "users",
-    params(("issuer" = String, Path, description = "What its tokens say in `iss`, percent-encoded")),
-    responses((status = 200, description = "It is in storage. Other gateways know it within a second", body = Nothing))
+    params(("issuer" = String, Path, description = "The `iss` claim of its tokens, percent-encoded")),
+    responses((status = 200, description = "The change is durable, and reaches other gateways within a second", body = Nothing))
 )]
 async fn remove(State(gateway): State<Gateway>, Path(name): Path<String>) -> Answer<Nothing> {
     gateway.change_issuer(name, None).await

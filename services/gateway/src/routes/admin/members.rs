@@ -35,13 +35,12 @@ async fn members(State(gateway): State<Gateway>) -> Result<Response, Failure> {
     gateway.coordinators().ask(&coordinator::MEMBERS).await.map(served)
 }
 
-/// Lets a coordinator into the group that runs and waits for it. The answer comes once it is a member, and in
-/// storage as one.
+/// Adds a running coordinator to the group, and returns when the change is durable.
 #[utoipa::path(
     post, path = "/v1/members", operation_id = "add_member", tag = "cluster",
     params(PatchQuery),
     request_body = AddMember,
-    responses((status = 200, description = "It is a member; or would be, or is so already", body = MemberOrdered))
+    responses((status = 200, description = "The change is durable, was not needed, or passed a dry run", body = MemberOrdered))
 )]
 async fn add(
     State(gateway): State<Gateway>,
@@ -58,11 +57,11 @@ async fn add(
     gateway.coordinators().order(&ORDER_MEMBER, &order, LIMIT).await.map(served)
 }
 
-/// Takes a coordinator out of the group. The answer comes once it is no member, nor in storage one.
+/// Removes a coordinator from the group, and returns when the change is durable.
 #[utoipa::path(
     delete, path = "/v1/members/{service}", operation_id = "remove_member", tag = "cluster",
     params(("service" = ServiceRef, Path, description = "Such as coordinator-1@node-1"), PatchQuery),
-    responses((status = 200, description = "It is no member; or would be none, or is so already", body = MemberOrdered))
+    responses((status = 200, description = "The change is durable, was not needed, or passed a dry run", body = MemberOrdered))
 )]
 async fn remove(
     State(gateway): State<Gateway>,

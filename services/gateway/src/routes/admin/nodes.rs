@@ -67,7 +67,7 @@ async fn use_again(
     gateway.stand(node, NodeState::InUse, query).await
 }
 
-/// Removes a node that is drained: nothing is put on it any more, whatever it reports.
+/// Removes a drained node, which is then not used even if it reports.
 #[utoipa::path(
     delete, path = "/v1/nodes/{node}", operation_id = "remove_node", tag = "cluster",
     params(("node" = NodeId, Path, description = "Such as node-4"), PatchQuery),

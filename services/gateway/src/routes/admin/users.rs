@@ -41,18 +41,18 @@ fn gone(user: Option<ListedUser>) -> Result<ListedUser, Failure> {
     user.ok_or_else(|| Failure::new(ErrorCode::NotFound, "the user was removed meanwhile"))
 }
 
-/// The users and what they may do. Tokens are not told.
+/// Lists the users and their grants, without tokens.
 #[utoipa::path(get, path = "/v1/users", operation_id = "list_users", tag = "users", responses((status = 200, body = ListedUsers)))]
 async fn users(State(gateway): State<Gateway>) -> Answer<ListedUsers> {
     let topology = gateway.started().await?;
     Ok(Json(ListedUsers { users: ListedUser::all(&topology.live.recorded) }))
 }
 
-/// Adds a user, and tells its token, this once. From the first user on, a client without a token may only do what the user
-/// `anonymous` may.
+/// Adds a user and returns its token, which cannot be shown again. Once any user exists, clients without a token have
+/// only the grants of the user `anonymous`.
 #[utoipa::path(
     post, path = "/v1/users", operation_id = "add_user", tag = "users", request_body = NewUser,
-    responses((status = 200, description = "It is in storage. Other gateways know it within a second", body = UserToken))
+    responses((status = 200, description = "The change is durable, and reaches other gateways within a second", body = UserToken))
 )]
 async fn add(State(gateway): State<Gateway>, Json(new): Json<NewUser>) -> Answer<UserToken> {
     let NewUser { name, grants, expires_unix_ms, requests_per_second, storage_bytes } = new;
@@ -66,12 +66,12 @@ async fn add(State(gateway): State<Gateway>, Json(new): Json<NewUser>) -> Answer
     Ok(Json(UserToken { user, token: (!is_anonymous).then_some(token) }))
 }
 
-/// Grants a user more, revokes what it has, or limits its requests.
+/// Changes a user's grants or limits.
 #[utoipa::path(
     patch, path = "/v1/users/{name}", operation_id = "amend_user", tag = "users",
     params(("name" = UserName, Path, description = "Such as billing")),
     request_body = AmendUser,
-    responses((status = 200, description = "It is in storage. Other gateways know it within a second", body = ListedUser))
+    responses((status = 200, description = "The change is durable, and reaches other gateways within a second", body = ListedUser))
 )]
 async fn amend(
     State(gateway): State<Gateway>,
@@ -85,7 +85,7 @@ async fn amend(
 #[utoipa::path(
     delete, path = "/v1/users/{name}", operation_id = "remove_user", tag = "users",
     params(("name" = UserName, Path, description = "Such as billing")),
-    responses((status = 200, description = "It is in storage. Other gateways know it within a second", body = UserRemoved))
+    responses((status = 200, description = "The change is durable, and reaches other gateways within a second", body = UserRemoved))
 )]
 async fn remove(State(gateway): State<Gateway>, Path(name): Path<UserName>) -> Answer<UserRemoved> {
     gateway.change_user(name.clone(), UserChange::Remove).await?;
@@ -110,11 +110,11 @@ struct RenewQuery {
     keep_last: bool,
 }
 
-/// Gives a user another token, and tells it, this once.
+/// Rotates a user's token and returns the new one, which cannot be shown again.
 #[utoipa::path(
     post, path = "/v1/users/{name}/token", operation_id = "renew_token", tag = "users",
     params(("name" = UserName, Path, description = "Such as billing"), RenewQuery),
-    responses((status = 200, description = "It is in storage. Other gateways know it within a second", body = UserToken))
+    responses((status = 200, description = "The change is durable, and reaches other gateways within a second", body = UserToken))
 )]
 async fn renew(
     State(gateway): State<Gateway>,
