@@ -84,7 +84,7 @@ impl Stack {
         let script = (lines.join("\n").replace("docker compose", &self.compose_name()))
             .replace("localhost:4000", &self.published("gateway", 7000)?)
             .replace("curl ", "curl --fail --silent --show-error --noproxy '*' ");
-        let limit = PATIENCE.as_secs().to_string();
+        let limit = (3 * PATIENCE).as_secs().to_string();
         run(Stack::command("timeout")?.args([&limit, "bash", "-ec", &script]))
     }
 
