@@ -179,7 +179,7 @@ function drawFigures() {
     figure('Storage lag', rate ? ms(lag) : '–', note('of the slowest storage')),
     figure('Fullest disk', disk ? `${Math.floor((100 * disk.free_bytes) / disk.total_bytes)}% free` : '–',
       note(disk ? `${number(Math.floor(disk.free_bytes / 2 ** 30))} GiB on ${disk.service.split('@')[1]}` : 'of logs and storages')),
-    figure('Rate limit', rate?.per_second ? `${number(rate.per_second)}/s` : rate ? 'none' : '–', note('for new transactions')));
+    figure('Rate limit', rate?.per_second ? `${number(rate.per_second)}/s` : rate ? 'none' : '–', note('for commits')));
 }
 
 const isTimed = (phase) => phase.duration_ms !== null && phase.name !== 'fully_recovered';

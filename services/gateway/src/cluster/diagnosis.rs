@@ -285,7 +285,7 @@ impl Observation {
         let rate = self.director.as_ref()?.rate.as_ref()?;
         let (limit, reason) = (rate.per_second?, rate.reason.as_ref()?);
         let finding = self.finding("overloaded", WARNING, reason);
-        let effect = format!("transactions are limited to {limit} per second");
+        let effect = format!("commits are limited to {limit} per second");
         Some(finding.effect(effect).action("reduce the load, or use faster hardware"))
     }
 

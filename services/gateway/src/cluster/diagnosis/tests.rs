@@ -166,7 +166,7 @@ const SITUATIONS: &[Situation] = &[
         },
         "ready",
         &["warning overloaded node-3"],
-        "storage-1@node-3 lags; transactions are limited to 250 per second",
+        "storage-1@node-3 lags; commits are limited to 250 per second",
     ),
     (
         "damaged replica",
