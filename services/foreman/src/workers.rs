@@ -285,7 +285,10 @@ impl Workers {
                 *heard = now
             }
             Life::Down | Life::Waiting { .. } | Life::Foreign { .. } => {
-                if let Some((known, given)) = another {
+                // A coordinator that has lost its disk rejoins Raft under a new identity, so it keeps its name.
+                let is_replacement =
+                    name.kind == ServiceKind::Coordinator && matches!(entry.life, Life::Down);
+                if let Some((known, given)) = another.filter(|_| !is_replacement) {
                     return Err(Refusal::OtherStore { name, known, given });
                 }
                 entry.life = Life::Foreign { pid: given.pid.clone(), heard: now };

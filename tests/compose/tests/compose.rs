@@ -34,9 +34,9 @@ const STEPS: [(&str, Step); 9] = [
     ("the active director's container is killed", the_active_director_is_killed),
     ("the sequencer's process is killed", the_sequencer_is_killed),
     ("down and up again", down_and_up_again),
-    ("the tour", the_tour),
-    // The last: the logs of a cut-off node are replaced, and with it back they may change again.
+    // After the steps that compare logs: the logs of a cut-off node are replaced, and with it back they may change again.
     ("cuts around each node, and around director and leader together", cuts_in_turn),
+    ("the tour", the_tour),
 ];
 
 #[test]

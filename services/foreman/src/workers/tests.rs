@@ -144,6 +144,17 @@ fn a_worker_of_ours_that_comes_up_with_another_directory_is_taken_as_what_it_is(
 }
 
 #[test]
+fn an_external_coordinator_that_lost_its_disk_keeps_its_name_once_the_old_one_is_silent() {
+    let mut workers = workers();
+    workers.announce(at(0), &announcement("coordinator-1", 1, 1, Some(1))).unwrap();
+    let wiped = announcement("coordinator-1", 2, 1, Some(2));
+    assert!(matches!(workers.announce(at(0), &wiped), Err(Refusal::OtherStore { .. })));
+    workers.tick(at(60_000));
+    assert_eq!(workers.announce(at(60_000), &wiped), Ok(Some(StoreId(1))));
+    assert_eq!(workers.list()[0].state, WorkerState::Up);
+}
+
+#[test]
 fn another_store_or_process_under_a_name_is_refused() {
     let mut workers = workers();
     workers.know(name("storage-1"), StoreId(1));
