@@ -32,6 +32,8 @@ def main() -> None:
     used = set()
     for name in ("alerts.yml", "dashboard.json"):
         used |= set(re.findall(r"\bplinth_\w+", (MONITORING / name).read_text()))
+    # These exist only with TLS, which this cluster does not use.
+    used = {name for name in used if not name.startswith("plinth_tls_")}
     assert used, "no metric is used"
     # Some are there once there is something to count.
     ask(f"{gateway}/v1/keys/metrics", "PUT", b"1")

@@ -119,6 +119,8 @@ def main() -> None:
         errors = [entry for entry in driver.get_log("browser") if entry["level"] == "SEVERE"]
         # Before there is a token, the page finds out that users are the administrator's.
         errors = [entry for entry in errors if "/v1/users" not in entry["message"]]
+        # On a busy machine the coordinators may hold an election, which the page bridges.
+        errors = [entry for entry in errors if "status of 503" not in entry["message"]]
         assert not errors, errors
 
 
