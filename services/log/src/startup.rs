@@ -1,5 +1,6 @@
 //! From the start of the process to a log that works: the directory, the announcement, the store.
 
+use std::error::Error;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,12 +61,7 @@ pub(crate) async fn run(
     let mut found = match meanwhile(reading, commands, &starting, None).await {
         Ok(found) => found,
         Err(error) => {
-            let mut detail = error.to_string();
-            let mut source = std::error::Error::source(&error);
-            while let Some(cause) = source {
-                detail = format!("{detail}: {cause}");
-                source = cause.source();
-            }
+            let detail = with_causes(&error);
             return serve_damaged(&context, Some(&*store), detail, commands, |_| false).await;
         }
     };
@@ -100,6 +96,12 @@ pub(crate) async fn run(
             serving.await
         }
     }
+}
+
+/// Returns an error's message, followed by those of its causes.
+fn with_causes(error: &(dyn Error + 'static)) -> String {
+    let chain = std::iter::successors(Some(error), |error| (*error).source());
+    chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
 /// Since when a log has been asked for a lock without a pause. Directors go on asking only while nobody else

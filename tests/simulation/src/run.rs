@@ -223,25 +223,7 @@ pub fn run(seed: u64, setup: &Setup) -> anyhow::Result<(Report, Simulation)> {
         ..Options::default()
     };
     let world = Simulation::new(seed, options);
-    if setup.changes_parameters == Some(true) {
-        // So that the leader often makes a change itself, past a director that recovers.
-        world.faults().switch_on("coordinator.impatient", When::OneIn(2));
-    }
-    // Where a recovery takes long, more of what happens happens meanwhile.
-    if world.random("lingering").next_u64().is_multiple_of(3) {
-        world.faults().switch_on("director.lingers", When::OneIn(4));
-    }
-    // Simulated stores have everything cached, so storages are told to pretend otherwise.
-    if world.random("cache").next_u64().is_multiple_of(3) {
-        world.faults().switch_on("storage.cache_miss", When::OneIn(2));
-        world.faults().switch_on("storage.slow_read", When::OneIn(8));
-    }
-    for (control, when) in &setup.controls {
-        match control.split_once('@') {
-            Some((point, service)) => world.faults().switch_on_at(service, point, *when),
-            None => world.faults().switch_on(control, *when),
-        }
-    }
+    switch_on_faults(&world, setup);
     let mut sim = world.sim();
     let mut shape = setup.shape.clone();
     let turned =
@@ -288,6 +270,29 @@ pub fn run(seed: u64, setup: &Setup) -> anyhow::Result<(Report, Simulation)> {
     let simulated = sim.elapsed();
     let report = seen.report(seed, setup, nemesis, simulated)?;
     Ok((report, seen.world))
+}
+
+/// Switches on the fault points that the seed and the setup select.
+fn switch_on_faults(world: &Simulation, setup: &Setup) {
+    if setup.changes_parameters == Some(true) {
+        // So that the leader often makes a change itself, past a director that recovers.
+        world.faults().switch_on("coordinator.impatient", When::OneIn(2));
+    }
+    // Where a recovery takes long, more of what happens happens meanwhile.
+    if world.random("lingering").next_u64().is_multiple_of(3) {
+        world.faults().switch_on("director.lingers", When::OneIn(4));
+    }
+    // Simulated stores have everything cached, so storages are told to pretend otherwise.
+    if world.random("cache").next_u64().is_multiple_of(3) {
+        world.faults().switch_on("storage.cache_miss", When::OneIn(2));
+        world.faults().switch_on("storage.slow_read", When::OneIn(8));
+    }
+    for (control, when) in &setup.controls {
+        match control.split_once('@') {
+            Some((point, service)) => world.faults().switch_on_at(service, point, *when),
+            None => world.faults().switch_on(control, *when),
+        }
+    }
 }
 
 /// What a run is steered and judged by.
