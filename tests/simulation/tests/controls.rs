@@ -4,16 +4,18 @@
 #![expect(clippy::expect_used, reason = "a failed expectation fails the test")]
 
 use std::collections::BTreeSet;
-use std::ops::RangeInclusive;
 use std::path::Path;
 
 use plinth_test_simulation::Violation;
 use plinth_test_simulation::campaign::{Campaign, Outcome};
 
+/// The number of seeds to try after the first.
+const MORE_SEEDS: u64 = 200;
+
 /// Runs seeds until one notices the fault by one of `by` (an invariant's or a check's name, or what it
 /// begins with). `among` are the kinds of what befalls the cluster meanwhile.
-fn is_noticed(control: &str, among: &[&str], seeds: RangeInclusive<u64>, by: &[&str]) {
-    is_noticed_in(campaign().with_faults(among), control, seeds, by);
+fn is_noticed(control: &str, among: &[&str], first: u64, by: &[&str]) {
+    is_noticed_in(campaign().with_faults(among), control, first, by);
 }
 
 /// One seed at a time: usually the first is enough. Controls run beside each other instead.
@@ -21,10 +23,10 @@ fn campaign() -> Campaign {
     Campaign { jobs: 1, ..Campaign::new(Path::new(env!("CARGO_BIN_EXE_simulate"))) }
 }
 
-/// The same in a campaign of another kind. To save time, the seeds begin at or just before one that notices the fault. A change of
-/// the protocol changes which do: `--success-output immediate` shows them.
-fn is_noticed_in(campaign: Campaign, control: &str, seeds: RangeInclusive<u64>, by: &[&str]) {
-    let campaign = campaign.with_control(control);
+/// Like [`is_noticed`], in any campaign. To save time, `first` is a seed that notices the fault. A change to the protocol
+/// changes which seeds do, and then the test only takes longer; `--success-output immediate` shows the new one.
+fn is_noticed_in(campaign: Campaign, control: &str, first: u64, by: &[&str]) {
+    let (campaign, seeds) = (campaign.with_control(control), first..=first + MORE_SEEDS);
     let (mut noticed, mut fired, mut others) = (false, 0, BTreeSet::new());
     let note = |outcome: Outcome| {
         if let Outcome::Ran(report) = outcome {
@@ -51,8 +53,8 @@ fn is_noticed_in(campaign: Campaign, control: &str, seeds: RangeInclusive<u64>, 
 }
 
 macro_rules! controls {
-    ($($name:ident: $control:literal $(among $($among:literal),+)? within $first:literal..=$last:literal by $by:expr;)*) => {
-        $(#[test] fn $name() { is_noticed($control, &[$($($among),+)?], $first..=$last, &$by); })*
+    ($($name:ident: $control:literal $(among $($among:literal),+)? from $first:literal by $by:expr;)*) => {
+        $(#[test] fn $name() { is_noticed($control, &[$($($among),+)?], $first, &$by); })*
     };
 }
 
@@ -77,80 +79,80 @@ const STALE: [&str; 4] = ["sideband", "increment", "versions_follow_real_time", 
 
 controls! {
     a_log_that_acknowledges_before_it_syncs:
-        "log.ack_before_sync" among "power loss", "blackout" within 1..=8
+        "log.ack_before_sync" among "power loss", "blackout" from 1
         by ["found by a service", "locks_never_go_back"];
-    a_log_that_loses_an_entry: "log.lose_entry=10" within 7..=22 by ["replicas_are_identical", "registers", "replay"];
-    a_log_whose_locks_are_not_persisted: "log.lock_not_persisted" within 6..=16 by ["locks_never_go_back"];
+    a_log_that_loses_an_entry: "log.lose_entry=10" from 7 by ["replicas_are_identical", "registers", "replay"];
+    a_log_whose_locks_are_not_persisted: "log.lock_not_persisted" from 6 by ["locks_never_go_back"];
     a_locked_log_that_confirms_an_earlier_epoch:
-        "log.confirm_stale" within 1..=4 by ["locked_logs_confirm_nothing_earlier"];
+        "log.confirm_stale" from 1 by ["locked_logs_confirm_nothing_earlier"];
     a_log_that_copies_nothing:
-        "log.copy_nothing" within 9..=16 by ["replicas_are_identical", "registers", "replay"];
-    a_locked_log_that_takes_pushes: "log.locked_takes_pushes" among "kill" within 9..=32 by LOST;
+        "log.copy_nothing" from 9 by ["replicas_are_identical", "registers", "replay"];
+    a_locked_log_that_takes_pushes: "log.locked_takes_pushes" among "kill" from 9 by LOST;
     a_proxy_that_skips_a_log:
-        "commit_proxy.skip_log" among "kill" within 11..=24 by ["replicas_are_identical"];
+        "commit_proxy.skip_log" among "kill" from 11 by ["replicas_are_identical"];
     a_proxy_that_answers_before_the_logs_have:
-        "commit_proxy.answer_before_logged" within 1..=8 by LOST;
+        "commit_proxy.answer_before_logged" from 1 by LOST;
     a_proxy_that_skips_the_confirmation:
-        "commit_proxy.skip_confirmation" among "isolate" within 45..=84
+        "commit_proxy.skip_confirmation" among "isolate" from 45
         by ["sideband", "increment", "versions_follow_real_time", "real time", "watches", "lists"];
     a_proxy_that_takes_itself_for_the_only_one:
-        "commit_proxy.as_the_only_one" within 9..=32 by STALE;
+        "commit_proxy.as_the_only_one" from 9 by STALE;
     a_proxy_that_ignores_what_resolvers_say:
-        "commit_proxy.ignore_verdicts" within 1..=8 by UNSERIALIZABLE;
+        "commit_proxy.ignore_verdicts" from 1 by UNSERIALIZABLE;
     a_proxy_whose_atomic_operations_conflict_with_nobody:
-        "commit_proxy.atomics_do_not_conflict" within 1..=8 by ["bank", "lists", "replay"];
+        "commit_proxy.atomics_do_not_conflict" from 1 by ["bank", "lists", "replay"];
     a_proxy_that_tells_a_conflict_where_nobody_knows:
-        "commit_proxy.conflict_for_unknown" within 11..=19
+        "commit_proxy.conflict_for_unknown" from 11
         by ["refused is not there", "replay", "lists: duplicate", "each id once", "registers", "increment"];
-    a_resolver_that_ignores_reads: "resolver.ignore_reads=10" within 1..=8 by UNSERIALIZABLE;
-    a_resolver_that_judges_what_is_too_old: "resolver.judge_too_old" within 7..=22 by UNSERIALIZABLE;
-    a_client_that_reuses_a_read_version: "client.old_read_version" within 1..=4 by STALE;
+    a_resolver_that_ignores_reads: "resolver.ignore_reads=10" from 1 by UNSERIALIZABLE;
+    a_resolver_that_judges_what_is_too_old: "resolver.judge_too_old" from 7 by UNSERIALIZABLE;
+    a_client_that_reuses_a_read_version: "client.old_read_version" from 1 by STALE;
     a_client_whose_marks_are_not_read:
-        "client.mark_not_read" within 22..=45 by ["replay", "lists: duplicate"];
+        "client.mark_not_read" from 22 by ["replay", "lists: duplicate"];
     a_client_whose_ids_are_not_read:
-        "client.id_not_read" among "drop replies", "kill" within 44..=75 by ["each id once", "replay"];
+        "client.id_not_read" among "drop replies", "kill" from 44 by ["each id once", "replay"];
     a_client_that_tells_a_conflict_where_it_does_not_know:
-        "client.conflict_for_unknown" within 11..=22 by ["refused is not there", "replay", "lists"];
-    a_storage_that_skips_an_entry: "storage.skip_entry=100" within 1..=4 by LOST;
+        "client.conflict_for_unknown" from 11 by ["refused is not there", "replay", "lists"];
+    a_storage_that_skips_an_entry: "storage.skip_entry=100" from 1 by LOST;
     a_storage_that_reads_too_early:
-        "storage.read_too_early" among "hold", "delay", "isolate" within 1..=24
+        "storage.read_too_early" among "hold", "delay", "isolate" from 1
         by ["replay", "cycle", "lists", "registers", "sideband", "increment"];
-    a_storage_that_reads_the_newest: "storage.read_newest" within 1..=8 by ["replay", "registers"];
+    a_storage_that_reads_the_newest: "storage.read_newest" from 1 by ["replay", "registers"];
     a_storage_that_takes_written_for_durable:
-        "storage.durable_before_sync" among "power loss", "kill" within 1..=8
+        "storage.durable_before_sync" among "power loss", "kill" from 1
         by ["dropped_is_durable"];
     a_storage_that_pops_what_is_not_durable:
-        "storage.pop_above_durable" within 1..=4 by ["dropped_is_durable"];
+        "storage.pop_above_durable" from 1 by ["dropped_is_durable"];
     a_storage_that_keeps_what_is_void:
-        "storage.keep_void" within 6..=24 by ["replicas_are_identical", "sideband", "acknowledged", "increment"];
+        "storage.keep_void" from 6 by ["replicas_are_identical", "sideband", "acknowledged", "increment"];
     a_storage_that_takes_all_for_committed:
-        "storage.take_all_for_committed" within 6..=13 by ["found by a service"];
+        "storage.take_all_for_committed" from 6 by ["found by a service"];
     a_director_that_recovers_only_to_what_is_known_committed:
-        "director.recover_to_known_committed" among "kill" within 1..=8 by LOST;
+        "director.recover_to_known_committed" among "kill" from 1 by LOST;
     a_director_that_skips_the_system_transaction:
-        "director.skip_system_transaction" within 1..=4
+        "director.skip_system_transaction" from 1
         by ["stored_config_is_recorded", "ready_is_stored"];
-    a_proxy_that_sends_no_empty_batch: "commit_proxy.no_empty_batch" within 1..=4 by ["starts"];
+    a_proxy_that_sends_no_empty_batch: "commit_proxy.no_empty_batch" from 1 by ["starts"];
     a_director_that_counts_logs_by_name:
-        "director.counts_logs_by_name" among "wipe log", "kill" within 1..=8
+        "director.counts_logs_by_name" among "wipe log", "kill" from 1
         by ["found by a service", "layouts_follow_each_other"];
     a_director_that_takes_what_is_committed_for_stored:
-        "director.believes_the_commit" among "slow disk", "power loss" within 31..=46
+        "director.believes_the_commit" among "slow disk", "power loss" from 31
         by ["ready_is_stored"];
     a_disk_that_does_not_notice_damage:
-        "disk.unnoticed_block" among "corrupt block", "power loss" within 3..=26
+        "disk.unnoticed_block" among "corrupt block", "power loss" from 3
         by ["replicas_are_identical", "replay", "registers", "found by a service"];
-    a_storage_that_does_not_wake_watches: "storage.forget_watches" within 1..=16 by ["watches"];
+    a_storage_that_does_not_wake_watches: "storage.forget_watches" from 1 by ["watches"];
     a_storage_that_tells_watches_what_is_not_committed:
-        "storage.watch_uncommitted" within 1..=16 by ["watches"];
-    a_lease_clock_that_runs_fast: "leases.fast_clock" within 4..=24 by ["leases"];
-    a_lease_clock_that_runs_slow: "leases.slow_clock" within 4..=24 by ["leases"];
-    a_client_whose_selectors_miss_by_one: "client.selector_off_by_one" within 3..=18 by ["selectors"];
+        "storage.watch_uncommitted" from 1 by ["watches"];
+    a_lease_clock_that_runs_fast: "leases.fast_clock" from 4 by ["leases"];
+    a_lease_clock_that_runs_slow: "leases.slow_clock" from 4 by ["leases"];
+    a_client_whose_selectors_miss_by_one: "client.selector_off_by_one" from 3 by ["selectors"];
     a_coordinator_whose_votes_are_not_persisted:
-        "coordinator.vote_not_persisted" among "kill", "kill several", "power loss", "blackout" within 3..=18
+        "coordinator.vote_not_persisted" among "kill", "kill several", "power loss", "blackout" from 3
         by ["panic", "epochs_have_one_director"];
     a_coordinator_that_takes_silence_for_none:
-        "coordinator.unknown_is_none" among "blackout" within 1..=24
+        "coordinator.unknown_is_none" among "blackout" from 1
         by ["epochs_have_one_director", "config_never_goes_back", "acknowledged", "found by a service"];
 }
 
@@ -158,34 +160,34 @@ controls! {
 #[test]
 fn a_proxy_that_answers_before_the_sequencer_knows() {
     let campaign = campaign().with_control("commit_proxy.as_one_of_several");
-    is_noticed_in(campaign, "commit_proxy.answer_before_reported", 1..=4, &STALE);
+    is_noticed_in(campaign, "commit_proxy.answer_before_reported", 1, &STALE);
 }
 
 #[test]
 fn a_sequencer_that_forgets_a_report() {
     let campaign = campaign().with_control("commit_proxy.as_one_of_several");
-    is_noticed_in(campaign, "sequencer.forget_report=20", 1..=4, &STALE);
+    is_noticed_in(campaign, "sequencer.forget_report=20", 1, &STALE);
 }
 
 /// A newcomer that says that its copy is whole while pages of it are as of different versions.
 #[test]
 fn a_newcomer_that_is_a_member_before_it_has_caught_up() {
     let by = ["replicas_are_identical", "registers", "increment", "replay", "acknowledged"];
-    is_noticed_in(campaign().losing_a_node(), "storage.whole_too_early", 15..=38, &by);
+    is_noticed_in(campaign().losing_a_node(), "storage.whole_too_early", 15, &by);
 }
 
 /// Logs that do not keep the tag for a newcomer, and do not say so when it asks.
 #[test]
 fn logs_that_keep_nothing_for_a_newcomer() {
     let by = ["dropped_is_durable", "replicas_are_identical", "registers", "increment", "replay"];
-    is_noticed_in(campaign().losing_a_node(), "log.forgets_newcomers", 5..=28, &by);
+    is_noticed_in(campaign().losing_a_node(), "log.forgets_newcomers", 5, &by);
 }
 
 /// Failure 23: a director that goes on from the parameters that it was started with.
 #[test]
 fn a_director_that_writes_old_parameters_back() {
     let campaign = campaign().changing_parameters();
-    is_noticed_in(campaign, "director.write_old_parameters_back", 3..=18, &["config_identity"]);
+    is_noticed_in(campaign, "director.write_old_parameters_back", 3, &["config_identity"]);
 }
 
 /// Failure 18: parameters are changed past a recovery, which can't record its layout then.
@@ -193,21 +195,21 @@ fn a_director_that_writes_old_parameters_back() {
 fn a_director_that_goes_on_without_a_recorded_layout() {
     let campaign = campaign().changing_parameters().with_faults(&["kill", "isolate"]);
     let by = ["kept_is_recorded", "config_identity"];
-    is_noticed_in(campaign, "director.goes_on_unrecorded", 65..=80, &by);
+    is_noticed_in(campaign, "director.goes_on_unrecorded", 65, &by);
 }
 
 /// Failure 7: as many logs are waited for as are desired since a change, more than there are.
 #[test]
 fn a_director_that_counts_desired_logs() {
     let campaign = campaign().changing_parameters();
-    is_noticed_in(campaign, "director.counts_desired_logs", 19..=26, &["convergence"]);
+    is_noticed_in(campaign, "director.counts_desired_logs", 19, &["convergence"]);
 }
 
 /// An order about the coordinators' membership that is answered once it has begun, and not once it is done.
 #[test]
 fn a_coordinator_that_answers_what_has_only_begun() {
     let by = ["members_are_as_ordered"];
-    is_noticed_in(campaign().changing_members(), "coordinator.answers_begun", 11..=24, &by);
+    is_noticed_in(campaign().changing_members(), "coordinator.answers_begun", 11, &by);
 }
 
 /// One of the logs has lost its last batch each time that it opens its store, as after a power cut, and says so.
@@ -217,7 +219,7 @@ const TORN: &str = "log.tear_end@log-1@node-1";
 #[test]
 fn a_director_that_recovers_only_to_a_torn_end() {
     let campaign = campaign().with_control(TORN).with_faults(&["kill several", "blackout"]);
-    is_noticed_in(campaign, "director.counts_torn_logs", 11..=34, &LOST);
+    is_noticed_in(campaign, "director.counts_torn_logs", 11, &LOST);
 }
 
 /// The same logs, and a director that goes by the others: nothing is lost.
@@ -246,7 +248,7 @@ const ORDERED_AWAY: &str = "director.retires_members";
 #[test]
 fn a_foreman_that_removes_what_it_is_told_to() {
     let by = ["convergence", "serves", "acknowledged"];
-    is_noticed_in(campaign().with_control(ORDERED_AWAY), "foreman.retire_unread", 1..=16, &by);
+    is_noticed_in(campaign().with_control(ORDERED_AWAY), "foreman.retire_unread", 1, &by);
 }
 
 /// Whether all that is wrong is that logs share a node: such orders remove logs that nobody names, too, and
@@ -279,5 +281,5 @@ fn foremen_that_read_what_is_recorded_remove_no_member() {
 fn a_director_that_uses_version_numbers_again() {
     let campaign = campaign().changing_parameters();
     let by = ["layouts_follow_each_other"];
-    is_noticed_in(campaign, "director.forgets_first_version", 27..=50, &by);
+    is_noticed_in(campaign, "director.forgets_first_version", 27, &by);
 }
