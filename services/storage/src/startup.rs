@@ -9,6 +9,7 @@
 use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt as _;
 use plinth_api::log::Kept;
@@ -16,6 +17,7 @@ use plinth_service::{Context, Exit, StoreAnnouncement, WorkerDirectory};
 use plinth_store::record::RecordError;
 use plinth_store::{Disk, Store, StoreError};
 use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
 
 use crate::config::Config;
 use crate::driver::{Command, Driver};
@@ -23,6 +25,8 @@ use crate::records::{self, Found, ReadError, TABLES};
 
 /// The check of `/readyz` that says whether the store is open.
 const CHECK: &str = "store";
+/// How long to wait for a locked store.
+const RELEASE_LIMIT: Duration = Duration::from_secs(1);
 
 /// Takes the directory, opens the store, and works until the disk fails.
 pub(crate) async fn run(
@@ -91,7 +95,7 @@ async fn open(
 ) -> Result<(Arc<dyn Store>, Found), Unusable> {
     const REASON: &str = "the storage is opening its store";
     let path = directory.path().display().to_string();
-    let mut lost = None;
+    let (mut lost, deadline) = (None, Instant::now() + RELEASE_LIMIT);
     let store = loop {
         let opening = disk.open(&directory.store_path(), &TABLES);
         match meanwhile(opening, commands, REASON, false).await {
@@ -99,6 +103,10 @@ async fn open(
             Err(StoreError::Corrupt { detail, .. }) if lost.is_none() => lost = Some(detail),
             Err(error @ StoreError::Corrupt { .. }) => {
                 return Err(Unusable::Damaged(error.to_string()));
+            }
+            // The directory is ours, so the holder is an earlier storage of this process that is finishing a disk read.
+            Err(StoreError::Locked { .. }) if Instant::now() < deadline => {
+                sleep(RELEASE_LIMIT / 100).await;
             }
             Err(error) => {
                 return Err(Unusable::Exit(Exit::failure(format!("can't open {path}: {error}"))));
