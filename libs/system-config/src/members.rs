@@ -294,7 +294,6 @@ pub fn check_majority(
     if answering >= needed {
         return Ok(());
     }
-    let verb = if silent.len() == 1 { "does" } else { "do" };
-    let silent = format!("{} {verb}", list(&silent));
+    let silent = list(&silent);
     Err(MembersError::NoMajority { answering, members: members.len(), needed, silent })
 }

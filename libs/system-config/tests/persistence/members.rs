@@ -118,10 +118,10 @@ fn too_few_that_answer_are_no_majority() {
     let four = members(&[1, 2, 3, 4]);
     assert_eq!(check_majority(&four, &names(&[1, 2, 4])), Ok(()));
     let error = check_majority(&four, &names(&[1, 2])).unwrap_err();
-    let words = "2 of the 4 coordinators that there would be answer, and 3 are needed: coordinator-1@node-3, coordinator-1@node-4 do not";
+    let words = "only 2 of the 4 resulting coordinators respond, and 3 are needed; not responding: coordinator-1@node-3, coordinator-1@node-4";
     assert_eq!(error.to_string(), words);
     let one = check_majority(&members(&[1, 2]), &names(&[1, 9])).unwrap_err();
-    assert!(one.to_string().ends_with("coordinator-1@node-2 does not"), "{one}");
+    assert!(one.to_string().ends_with("not responding: coordinator-1@node-2"), "{one}");
 }
 
 #[test]

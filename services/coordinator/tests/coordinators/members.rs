@@ -374,7 +374,7 @@ async fn what_must_not_be_is_refused() {
             (unknown, ErrorCode::NotFound, "no coordinator coordinator-1@node-9 is known"),
             (elsewhere, ErrorCode::Unsatisfiable, "is a member already"),
             (not_there, ErrorCode::Unsatisfiable, "no coordinator answers at 127.0.0.1:1"),
-            (another, ErrorCode::Unsatisfiable, "it is coordinator-1@node-4 that answers there"),
+            (another, ErrorCode::Unsatisfiable, "at that address is coordinator-1@node-4"),
         ] {
             let refused = insist(async || scene.give(1, &order).await).await.unwrap_err();
             assert_eq!(refused.code(), Some(code), "{refused}");
