@@ -218,7 +218,7 @@ fn a_disk_that_is_nearly_full_takes_deletions_and_has_room_again() -> Outcome {
     let cluster = Cluster::run(command, directory.path())?;
     let gateway = cluster.gateway()?;
     takes_writes(&cluster, gateway, "before")?;
-    let (size, mut written) = (LARGE.1, 0);
+    let (size, mut written, mut interruptions) = (LARGE.1, 0, 0);
     let refusal = loop {
         ensure!(written < 10_000, "the disk never fills");
         let url = format!("{gateway}/v1/keys/bulk/{written:05}");
@@ -226,6 +226,8 @@ fn a_disk_that_is_nearly_full_takes_deletions_and_has_room_again() -> Outcome {
         let answer = cluster.http().put(url).body(random(written, size)).send()?;
         match answer.status().as_u16() {
             200 => written += 1,
+            // If the three stores compact at once, their temporary files can fill the shared disk for a moment.
+            409 | 503 if interruptions < 10 => interruptions += 1,
             _ => break answer,
         }
     };
