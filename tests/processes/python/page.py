@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from selenium import webdriver
-from selenium.common.exceptions import StaleElementReferenceException
+from selenium.common.exceptions import StaleElementReferenceException, TimeoutException
 from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.remote.webelement import WebElement
@@ -42,7 +42,12 @@ class Page:
 
     def until(self, what: str, holds: Callable[[], bool]) -> None:
         wait = WebDriverWait(self.driver, PATIENCE_S, ignored_exceptions=[StaleElementReferenceException])
-        wait.until(lambda _: holds(), what)
+        try:
+            wait.until(lambda _: holds(), what)
+        except TimeoutException:
+            shown = self.driver.find_element(By.TAG_NAME, "body").text
+            print(shown[:2000], self.driver.get_log("browser"), file=sys.stderr)
+            raise
 
     def text(self, element: str) -> str:
         return self.driver.find_element(By.ID, element).text
