@@ -212,7 +212,7 @@ impl SimulatedDisk {
         self.state.lock().flip_bit(path, random)
     }
 
-    /// Makes one row of a store unreadable, to [`Store::get`] and to any scan that meets it. Answers
+    /// Makes one row of a store unreadable, to lookups and to any scan that meets it. Answers
     /// whether there is such a row. Writing or removing the row heals it.
     pub fn corrupt_row(&self, directory: &Path, table: Table, key: &[u8]) -> bool {
         self.state.lock().corrupt_row(directory, table, key)

@@ -4,7 +4,8 @@ use http::HeaderValue;
 use plinth_api::config::{LevelRaised, PatchQuery, PatchState, RAISE_LEVEL, RaiseLevel};
 use plinth_api::{CallError, ErrorCode, Target};
 use plinth_system_config::{
-    Envelope, FORMAT_LEVEL, Recorded, decode_stored, encode_stored, keys, recorded_from_rows,
+    Envelope, FORMAT_LEVEL, Parameters, Recorded, decode_stored, encode_stored, keys,
+    recorded_from_rows,
 };
 use plinth_types::ConfigVersion;
 
@@ -94,7 +95,9 @@ async fn a_level_is_raised_in_storage_before_it_is_answered_and_every_later_dire
     let director = Director::appointed(&neighbours, &[]).await;
     let live = director.until_ready().await;
     assert_eq!(live.recorded.config.format_level, FORMAT_LEVEL);
-    assert_eq!(live.recorded.config.parameters, before.config.parameters);
+    // A cluster that began at an early level keeps its versionstamps' default.
+    let parameters = Parameters { legacy_versionstamps: 1, ..before.config.parameters };
+    assert_eq!(live.recorded.config.parameters, parameters);
     assert_eq!(stored_levels(&neighbours), (FORMAT_LEVEL, FORMAT_LEVEL));
 }
 

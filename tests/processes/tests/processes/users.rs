@@ -293,7 +293,7 @@ fn a_user_stores_no_more_than_it_may_until_it_removes_something() -> Outcome {
     // It is counted every few seconds.
     eventually("a refusal", || {
         let (status, text) = ask(Method::PUT, "/v1/keys/jobs/2", 60_000)?;
-        ensure!(status == 413 && text.contains("has stored"), "{status}: {text}");
+        ensure!(status == 413 && text.contains("reached its storage quota"), "{status}: {text}");
         Ok(())
     })?;
     let (status, text) = ask(Method::DELETE, "/v1/keys/jobs/1", 0)?;
