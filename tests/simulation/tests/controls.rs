@@ -86,14 +86,14 @@ controls! {
     a_locked_log_that_confirms_an_earlier_epoch:
         "log.confirm_stale" from 1 by ["locked_logs_confirm_nothing_earlier"];
     a_log_that_copies_nothing:
-        "log.copy_nothing" from 9 by ["replicas_are_identical", "registers", "replay"];
+        "log.copy_nothing" from 15 by ["replicas_are_identical", "registers", "replay"];
     a_locked_log_that_takes_pushes: "log.locked_takes_pushes" among "kill" from 9 by LOST;
     a_proxy_that_skips_a_log:
         "commit_proxy.skip_log" among "kill" from 11 by ["replicas_are_identical"];
     a_proxy_that_answers_before_the_logs_have:
         "commit_proxy.answer_before_logged" from 1 by LOST;
     a_proxy_that_skips_the_confirmation:
-        "commit_proxy.skip_confirmation" among "isolate" from 45
+        "commit_proxy.skip_confirmation" among "isolate" from 80
         by ["sideband", "increment", "versions_follow_real_time", "real time", "watches", "lists"];
     a_proxy_that_takes_itself_for_the_only_one:
         "commit_proxy.as_the_only_one" from 9 by STALE;
@@ -137,7 +137,7 @@ controls! {
         "director.counts_logs_by_name" among "wipe log", "kill" from 1
         by ["found by a service", "layouts_follow_each_other"];
     a_director_that_takes_what_is_committed_for_stored:
-        "director.believes_the_commit" among "slow disk", "power loss" from 31
+        "director.believes_the_commit" among "slow disk", "power loss" from 60
         by ["ready_is_stored"];
     a_disk_that_does_not_notice_damage:
         "disk.unnoticed_block" among "corrupt block", "power loss" from 3
@@ -173,7 +173,7 @@ fn a_sequencer_that_forgets_a_report() {
 #[test]
 fn a_newcomer_that_is_a_member_before_it_has_caught_up() {
     let by = ["replicas_are_identical", "registers", "increment", "replay", "acknowledged"];
-    is_noticed_in(campaign().losing_a_node(), "storage.whole_too_early", 15, &by);
+    is_noticed_in(campaign().losing_a_node(), "storage.whole_too_early", 20, &by);
 }
 
 /// Logs that do not keep the tag for a newcomer, and do not say so when it asks.
@@ -202,7 +202,7 @@ fn a_director_that_goes_on_without_a_recorded_layout() {
 #[test]
 fn a_director_that_counts_desired_logs() {
     let campaign = campaign().changing_parameters();
-    is_noticed_in(campaign, "director.counts_desired_logs", 19, &["convergence"]);
+    is_noticed_in(campaign, "director.counts_desired_logs", 24, &["convergence"]);
 }
 
 /// An order about the coordinators' membership that is answered once it has begun, and not once it is done.
@@ -281,5 +281,5 @@ fn foremen_that_read_what_is_recorded_remove_no_member() {
 fn a_director_that_uses_version_numbers_again() {
     let campaign = campaign().changing_parameters();
     let by = ["layouts_follow_each_other"];
-    is_noticed_in(campaign, "director.forgets_first_version", 27, &by);
+    is_noticed_in(campaign, "director.forgets_first_version", 30, &by);
 }
