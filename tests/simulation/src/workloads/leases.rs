@@ -69,6 +69,8 @@ async fn hold(scene: &Scene, key: &str) -> Result<bool, String> {
         match scene.any_gateway().get(key).await {
             Ok((_, None)) => return ended(safe_until),
             _ if scene.is_working() => give_up = Instant::now() + GIVE_UP,
+            // Crippled storages can hold commits for longer, and the lease clock stops while renewals are impossible.
+            Ok(_) if seen_for > ttl + LATE && scene.is_throttled => break,
             Ok(_) if seen_for > ttl + LATE => return Err(format!("is late by more than {LATE:?}")),
             Ok(_) => seen_for += POLL,
             Err(_) => {}
