@@ -32,7 +32,7 @@ pub const HEADER_TRACE: &str = "plinth-trace";
 /// The version of what is answered.
 pub const HEADER_VERSION: &str = "plinth-version";
 
-/// A request or answer without content.
+/// An empty request or response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Nothing {}
 
@@ -158,7 +158,7 @@ pub enum TransportError {
         detail: String,
     },
     /// No answer in time.
-    #[error("{peer} did not answer within {after_ms} ms")]
+    #[error("{peer} did not respond within {after_ms} ms")]
     Timeout {
         /// `host:port`.
         peer: String,
@@ -185,7 +185,7 @@ pub enum CallError {
     #[error("{0}")]
     Problem(Box<Problem>),
     /// The answer does not have the agreed format.
-    #[error("unexpected answer of {peer}: {detail}")]
+    #[error("unexpected response from {peer}: {detail}")]
     Answer {
         /// `host:port`.
         peer: String,
@@ -193,7 +193,7 @@ pub enum CallError {
         detail: String,
     },
     /// The request can't be written.
-    #[error("the request can't be written: {0}")]
+    #[error("cannot encode the request: {0}")]
     Request(String),
 }
 

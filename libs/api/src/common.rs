@@ -8,32 +8,32 @@ use crate::{Endpoint, Nothing};
 /// The identity of a process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Info {
-    /// Which service.
+    /// The service's name.
     pub service: ServiceRef,
-    /// On which node.
+    /// The node that it runs on.
     pub node: NodeId,
-    /// Which process.
+    /// The process.
     pub pid: Pid,
-    /// The epoch it acts in; 0 outside of one.
+    /// The service's current epoch, or 0 if it has none.
     pub epoch: Epoch,
-    /// The newest commit version it knows, where that means something.
+    /// The newest commit version that the service knows, if it tracks one.
     pub version: Option<Version>,
-    /// The release that runs.
+    /// The release of Plinth.
     #[serde(default)]
     pub release: String,
     /// Milliseconds since it started.
     pub uptime_ms: u64,
-    /// The disk that it keeps its data on; absent where it keeps none.
+    /// The disk that holds the service's data; absent if it stores none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<DiskSpace>,
 }
 
-/// The room on a disk.
+/// The size and free space of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct DiskSpace {
-    /// Bytes that can still be written.
+    /// Free space, in bytes.
     pub free_bytes: u64,
-    /// Bytes that it has altogether.
+    /// Total size, in bytes.
     pub total_bytes: u64,
 }
 
@@ -43,17 +43,17 @@ pub const INFO: Endpoint<Nothing, Info> = Endpoint::get("/v1/info");
 /// The path of the monitor stream: one JSON object a line.
 pub const MONITOR_PATH: &str = "/v1/monitor";
 
-/// A line of the monitor stream, every 100 ms while the process lives.
+/// A line of the monitor stream, sent every 100 ms while the process runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct MonitorLine {
-    /// The epoch it acts in; 0 outside of one.
+    /// The service's current epoch, or 0 if it has none.
     pub epoch: Epoch,
-    /// What it is doing, such as a recovery phase.
+    /// The current state, such as a recovery phase.
     pub state: String,
-    /// In the last line: why it exits.
+    /// The reason for exiting; only in the last line.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exit: Option<String>,
-    /// In the last line: which services have not answered it.
+    /// The services that did not respond; only in the last line.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub suspects: Vec<ServiceRef>,
 }
@@ -71,9 +71,9 @@ impl MonitorLine {
 pub struct Check {
     /// Its name.
     pub name: String,
-    /// Whether it holds.
+    /// Whether the check passed.
     pub ok: bool,
-    /// Why not.
+    /// The reason for a failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
 }
@@ -81,8 +81,8 @@ pub struct Check {
 /// `GET /readyz`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Readiness {
-    /// Whether every check holds.
+    /// Whether every check passed.
     pub ready: bool,
-    /// The checks that fail; with `?verbose` those that hold too.
+    /// The failed checks, or all checks with `?verbose`.
     pub checks: Vec<Check>,
 }

@@ -11,7 +11,7 @@ use utoipa::openapi::{KnownFormat, RefOr, SchemaFormat, Type};
 
 use crate::{Endpoint, ErrorCode, Problem};
 
-/// Parameters by name, with the values that they are to have.
+/// New values of parameters, by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ParameterChanges(pub BTreeMap<String, u64>);
@@ -19,7 +19,7 @@ pub struct ParameterChanges(pub BTreeMap<String, u64>);
 impl utoipa::PartialSchema for ParameterChanges {
     fn schema() -> RefOr<Schema> {
         let mut object = ObjectBuilder::new()
-            .description(Some("Parameters by name, with the values that they are to have."))
+            .description(Some("New values of parameters, by name."))
             .min_properties(Some(1))
             .additional_properties(Some(AdditionalProperties::FreeForm(false)));
         // Bounds are said exactly as far as every number of JSON can say them.
@@ -41,14 +41,14 @@ impl utoipa::ToSchema for ParameterChanges {}
 /// `PATCH /v1/config`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ConfigPatch {
-    /// The parameters that are to be others. What is not named stays.
+    /// The parameters to change. Others keep their values.
     pub parameters: ParameterChanges,
 }
 
 /// How a change is asked for.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, utoipa::IntoParams)]
 pub struct PatchQuery {
-    /// Only say what would be done.
+    /// Validate the change without applying it.
     #[serde(default)]
     #[param(required = false)]
     pub dry_run: bool,
@@ -63,7 +63,7 @@ impl PatchQuery {
     }
 }
 
-/// How far a change has come when it is answered.
+/// The state of the change at the time of the response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum PatchState {
@@ -81,9 +81,9 @@ pub enum PatchState {
 
 /// What became of a change of the configuration, whatever it changes.
 pub trait Outcome {
-    /// How far it has come.
+    /// The state of the change at the time of the response.
     fn state(&self) -> PatchState;
-    /// The number of the configuration that is in force, or, of a dry run, would be changed: the ETag.
+    /// The number of the current configuration, which is also its ETag. A dry run does not change it.
     fn config_version(&self) -> ConfigVersion;
 }
 
@@ -105,20 +105,20 @@ pub(crate) use outcome;
 outcome!(ConfigPatched);
 outcome!(LevelRaised);
 
-/// What became of a change.
+/// The result of a change of parameters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ConfigPatched {
-    /// How far it has come.
+    /// The state of the change at the time of the response.
     pub state: PatchState,
-    /// The number of the configuration that is in force, or, of a dry run, would be changed: the ETag.
+    /// The number of the current configuration, which is also its ETag. A dry run does not change it.
     pub config_version: ConfigVersion,
-    /// The epoch that the change was made in.
+    /// The epoch in which the change was made.
     pub epoch: Epoch,
-    /// What is another, each with how it takes effect.
+    /// The changed parameters, and how each takes effect.
     pub changed: Vec<Changed>,
-    /// Whether the change begins an epoch, for a moment without commits.
+    /// Whether the change starts a new epoch, which briefly pauses commits.
     pub begins_epoch: bool,
-    /// Every parameter as it is after the change.
+    /// All parameters after the change.
     pub parameters: Parameters,
 }
 
@@ -149,13 +149,13 @@ pub fn refused(errors: &[ChangeError]) -> Problem {
     problem.with("field", field)
 }
 
-/// `PUT /v1/format_level`: raises the level that the configuration is written at.
+/// `PUT /v1/format_level`: raises the format level of the configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct RaiseLevel {
-    /// The level. Never below the one that is.
+    /// The new level, which must not be lower than the current one.
     pub level: u32,
-    /// Nodes that may be silent: none of them ever comes back with a release that does not read the
-    /// level. All others must report that they read it.
+    /// Nodes that may be down. They must never restart with a release that does not support the level. All other nodes
+    /// must report that they support it.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub without: BTreeSet<NodeId>,
 }
@@ -168,18 +168,18 @@ impl RaiseLevel {
     }
 }
 
-/// What became of the raising of the format level.
+/// The result of raising the format level.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct LevelRaised {
-    /// How far it has come.
+    /// The state of the change at the time of the response.
     pub state: PatchState,
-    /// The number of the configuration that is in force, or, of a dry run, would be changed: the ETag.
+    /// The number of the current configuration, which is also its ETag. A dry run does not change it.
     pub config_version: ConfigVersion,
-    /// The epoch that the change was made in.
+    /// The epoch in which the change was made.
     pub epoch: Epoch,
-    /// The level before.
+    /// The previous level.
     pub from: u32,
-    /// The level, or, of a dry run, what it would be.
+    /// The new level; in a dry run, the level that would result.
     pub level: u32,
 }
 

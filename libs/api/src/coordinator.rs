@@ -14,34 +14,35 @@ use crate::foreman::{NodeOrders, NodeReport};
 use crate::nodes::ListedNode;
 use crate::{Endpoint, Nothing};
 
-/// The latest appointment.
+/// The latest appointment of a director.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Appointed {
     /// The epoch.
     pub epoch: Epoch,
-    /// Which service.
+    /// The director's service.
     pub service: ServiceRef,
-    /// Which process.
+    /// The director's process.
     pub pid: Pid,
-    /// Why.
+    /// The reason for the appointment.
     pub cause: String,
 }
 
 /// How a coordinator started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Bootstrap {
-    /// `raft`, `peers`, `storage`, `default`, `manifests`; `deciding` before.
+    /// The source of the configuration: `raft`, `peers`, `storage`, `default` or `manifests`; `deciding` until one is
+    /// chosen.
     pub source: String,
-    /// The storage whose configuration was taken.
+    /// The storage that supplied the configuration.
     #[serde(default)]
     pub storage: Option<ServiceRef>,
-    /// The epoch of what was found.
+    /// The epoch of that configuration.
     pub epoch: Epoch,
-    /// The number of what was found.
+    /// The number of that configuration.
     pub config_version: ConfigVersion,
     /// Configurations that could not be used, and why.
     pub rejected: Vec<String>,
-    /// What it waits for, where it is not decided.
+    /// What the coordinator is waiting for, while the source is `deciding`.
     #[serde(default)]
     pub waiting_for: Option<String>,
 }
@@ -50,15 +51,15 @@ pub struct Bootstrap {
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[schema(as = CoordinatorStatus)]
 pub struct Status {
-    /// The coordinator that answers.
+    /// The coordinator that responds.
     pub service: ServiceRef,
     /// The cluster.
     pub cluster: ClusterId,
-    /// The founding of the Raft group; none before it.
+    /// The id of the Raft group; null until the group is founded.
     pub group: Option<GroupId>,
-    /// The Raft leader, where one is known.
+    /// The Raft leader, if known.
     pub leader: Option<ServiceRef>,
-    /// Whether the leader is this one.
+    /// Whether this coordinator is the leader.
     pub is_leader: bool,
     /// The Raft term.
     pub term: u64,
@@ -66,12 +67,12 @@ pub struct Status {
     pub members: Vec<ServiceRef>,
     /// The latest epoch.
     pub epoch: Epoch,
-    /// The latest appointment.
+    /// The latest appointment of a director.
     pub director: Option<Appointed>,
     /// The latest epoch that became ready.
     pub ready_epoch: Epoch,
-    /// The phase of the recovery, as the director last told; `accepting_commits` and
-    /// `fully_recovered` are ready.
+    /// The recovery phase that the director last reported. Commits are accepted in `accepting_commits` and
+    /// `fully_recovered`.
     pub phase: String,
     /// Whether the latest epoch is ready.
     pub ready: bool,
@@ -90,27 +91,26 @@ pub struct Status {
 /// The registry of nodes.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Nodes {
-    /// The nodes that have reported lately.
+    /// The nodes that have reported recently.
     pub nodes: Vec<NodeReport>,
-    /// The nodes that are being drained, are drained or were removed, whether they report or not.
+    /// The nodes that are draining, drained or removed, whether or not they report.
     #[serde(default)]
     pub ordered: Vec<ListedNode>,
 }
 
-/// What the coordinators hold, read linearizably.
+/// The coordinators' state, read linearizably.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CoordinatedState {
     /// The cluster.
     pub cluster: ClusterId,
-    /// The founding of the group.
+    /// The id of the Raft group.
     pub group: GroupId,
-    /// The Raft members, or those of before a change of the membership that is under way.
+    /// The Raft members; during a membership change, the old ones.
     pub coordinators: Vec<plinth_system_config::Coordinator>,
-    /// The members after that change; empty where none is under way. A configuration that is recorded
-    /// names both.
+    /// The new members during a membership change, otherwise empty. A recorded configuration lists both sets.
     #[serde(default)]
     pub next_coordinators: Vec<plinth_system_config::Coordinator>,
-    /// The latest appointment.
+    /// The latest appointment of a director.
     pub appointed: Option<Appointed>,
     /// The recorded configuration; none before the first recovery.
     pub recorded: Option<Recorded>,
@@ -140,7 +140,7 @@ pub struct ReadyRequest {
     pub epoch: Epoch,
     /// The director; it must be the latest appointed.
     pub director: Incarnation,
-    /// The configuration that was proved. Where another one is recorded by now, this comes late.
+    /// The configuration that was proved durable. The request is stale if another one has been recorded since.
     #[serde(default)]
     pub config_version: Option<ConfigVersion>,
     /// What happened.
@@ -154,9 +154,9 @@ pub struct Recovery {
     pub epoch: Epoch,
     /// Its director.
     pub director: ServiceRef,
-    /// Why it began.
+    /// The reason for the recovery.
     pub cause: String,
-    /// When, in milliseconds since 1970.
+    /// The start time, in Unix milliseconds.
     pub started_unix_ms: u64,
     /// From the appointment to accepted commits, in milliseconds.
     pub duration_ms: u64,
@@ -168,12 +168,12 @@ pub struct Recovery {
     pub reused: Vec<ServiceRef>,
     /// Logs and storages that were created.
     pub made: Vec<ServiceRef>,
-    /// The phases with their times.
+    /// The phases and their durations.
     pub phases: Vec<PhaseTime>,
-    /// The trace that shows it.
+    /// The id of the recovery's trace.
     #[serde(default)]
     pub trace_id: Option<String>,
-    /// How the storage teams have changed since, within the epoch, oldest first; the last 32.
+    /// The last 32 changes to storage teams within the epoch, oldest first.
     #[serde(default)]
     pub changes: Vec<TeamChange>,
 }
@@ -181,30 +181,30 @@ pub struct Recovery {
 /// A change of storage teams within an epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct TeamChange {
-    /// When it was recorded, in milliseconds since 1970.
+    /// The time at which the change was recorded, in Unix milliseconds.
     pub unix_ms: u64,
-    /// The configuration that it made.
+    /// The number of the resulting configuration.
     pub config_version: ConfigVersion,
-    /// What has changed, in words.
+    /// A description of the change.
     pub what: String,
 }
 
 /// The recoveries, newest first.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Recoveries {
-    /// At most the last 32.
+    /// The last 32 recoveries at most.
     pub recoveries: Vec<Recovery>,
 }
 
 /// Begins a new epoch.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct BeginRecovery {
-    /// Why. 1 to 512 characters.
+    /// The reason, in 1 to 512 characters.
     #[schema(min_length = 1, max_length = 512)]
     pub reason: String,
 }
 
-/// The epoch that was begun.
+/// The result of starting a recovery.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[schema(as = RecoveryBegun)]
 pub struct Begun {
@@ -217,25 +217,25 @@ pub struct Begun {
 pub struct RecoveryPlan {
     /// Identifies the plan; it changes whenever the plan does.
     pub id: String,
-    /// What the cluster waits for, or can't decide.
+    /// The problem that prevents automatic recovery.
     pub problem: String,
-    /// What is done, in words.
+    /// A description of what the plan does.
     pub action: String,
-    /// Where the configuration is from: `raft`, `storage`, `manifests`, or `default` for none.
+    /// The source of the configuration: `raft`, `storage`, `manifests`, or `default` if there is none.
     pub source: BootstrapSource,
-    /// The worker that keeps it, where a single one does.
+    /// The worker that holds the configuration, if only one does.
     #[serde(default)]
     pub storage: Option<ServiceRef>,
     /// The members of the coordinators' group.
     pub coordinators: Vec<ServiceRef>,
     /// What may be lost, one sentence per risk. Empty if nothing is at risk.
     pub risks: Vec<String>,
-    /// The configuration that the cluster goes on from; none where it begins anew.
+    /// The configuration from which the cluster would continue; null if it would start as a new cluster.
     #[serde(default)]
     pub recorded: Option<Recorded>,
 }
 
-/// Has a plan carried out.
+/// Applies a recovery plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CarryOut {
     /// The plan's id. The request is refused if the plan has changed.
@@ -243,10 +243,10 @@ pub struct CarryOut {
     pub id: String,
 }
 
-/// A plan was carried out. The cluster goes on by itself from here: `/v1/status` shows it.
+/// The result of applying a plan. The cluster then recovers by itself; `/v1/status` shows its progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CarriedOut {
-    /// What was done, in words.
+    /// A description of what was done.
     pub action: String,
 }
 
@@ -260,21 +260,21 @@ pub struct ClusterHealth {
     pub may_lose_for_data: Option<u32>,
     /// How many nodes can fail without stopping commits for longer than a recovery. Null if commits have stopped.
     pub may_lose_for_availability: Option<u32>,
-    /// What is wrong, in words.
+    /// Descriptions of the problems.
     pub reasons: Vec<String>,
     /// The nodes and services that are missing; absent until a configuration is recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub census: Option<Census>,
 }
 
-/// A director tells why it exits, before it does.
+/// A director's report of why it is about to exit.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct EpochEnded {
     /// Its epoch.
     pub epoch: Epoch,
     /// The director.
     pub director: Incarnation,
-    /// Why.
+    /// The reason.
     pub reason: String,
     /// Peers that did not answer.
     #[serde(default)]
@@ -282,7 +282,7 @@ pub struct EpochEnded {
     /// The nodes that this epoch and earlier ones had trouble with.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub faulty_nodes: Vec<crate::director::FaultyNode>,
-    /// A later epoch that somebody has served or was locked at.
+    /// A later epoch that a peer has served or been locked by.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub later: Option<Epoch>,
 }
@@ -296,27 +296,28 @@ pub struct ProcessRow {
     pub node: NodeId,
     /// The operating system's process id.
     pub os_pid: u32,
-    /// Where it answers.
+    /// The URL of its API.
     pub url: String,
-    /// `active` and `standby` directors, `leader` and `follower` coordinators, `serving` others.
+    /// `active` or `standby` for a director, `leader` or `follower` for a coordinator, and `serving` for other
+    /// services.
     pub role: String,
 }
 
 /// The processes of the cluster.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Processes {
-    /// In the order of node and name.
+    /// The processes, sorted by node and name.
     pub processes: Vec<ProcessRow>,
 }
 
-/// What a coordinator tells its peers while they decide what to start from.
+/// The state that a coordinator reports to its peers during bootstrap.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct BootstrapReport {
     /// The coordinator.
     pub service: ServiceRef,
-    /// Its identity in Raft, made with its store.
+    /// Its Raft identity, which is created with its store.
     pub raft_id: u64,
-    /// The group it belongs to; none where its Raft store is empty.
+    /// The group that it belongs to; null if its Raft store is empty.
     pub group: Option<GroupId>,
     /// What its Raft store records.
     pub recorded: Option<(Epoch, ConfigVersion)>,
@@ -324,25 +325,25 @@ pub struct BootstrapReport {
     pub epoch: Epoch,
     /// The highest ballot it has promised.
     pub promised: u64,
-    /// The founding it has accepted, where that is not its group yet.
+    /// The founding that it has accepted but not yet adopted.
     #[serde(default)]
     pub formatted: Option<GroupId>,
     /// Whether it has renounced its group, and never acts in it again.
     #[serde(default)]
     pub renounced: bool,
-    /// Whether it has voted or taken entries in its group.
+    /// Whether it has voted or accepted entries in its group.
     #[serde(default)]
     pub running: bool,
     /// The voting members of its group.
     #[serde(default)]
     pub members: Vec<ServiceRef>,
-    /// Those that the group is changing to; empty where it is not.
+    /// The new members during a membership change, otherwise empty.
     #[serde(default)]
     pub next_members: Vec<ServiceRef>,
-    /// The group that it waits to be let into.
+    /// The group that it is waiting to join.
     #[serde(default)]
     pub joining: Option<GroupId>,
-    /// The configuration that its Raft store records, entries included that are not applied yet.
+    /// The configuration in its Raft store, including unapplied entries.
     #[serde(default)]
     pub configuration: Option<Recorded>,
     /// The nodes that have reported to it lately.
@@ -373,7 +374,7 @@ pub struct Founding {
 /// A member of a founding.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct FoundingMember {
-    /// Which service.
+    /// The coordinator.
     pub service: ServiceRef,
     /// Its identity in Raft.
     pub raft_id: u64,
@@ -386,7 +387,7 @@ pub struct FoundingMember {
 pub struct PromiseRequest {
     /// The ballot.
     pub ballot: u64,
-    /// Groups that are lost for good: a coordinator that belongs to one renounces it, durably.
+    /// Groups that are permanently lost. A member of one renounces it durably.
     #[serde(default)]
     pub renounce: Vec<GroupId>,
 }
@@ -396,7 +397,7 @@ pub struct PromiseRequest {
 pub struct Promise {
     /// The highest ballot promised.
     pub promised: u64,
-    /// Whether that is the one asked for.
+    /// Whether that is the requested ballot.
     pub granted: bool,
     /// What was accepted in an earlier ballot.
     pub accepted: Option<(u64, Founding)>,
@@ -405,7 +406,7 @@ pub struct Promise {
     /// Its identity in Raft.
     #[serde(default)]
     pub raft_id: u64,
-    /// Every group that it was told is lost for good. It takes part in no founding of one.
+    /// Every group reported to it as permanently lost. It accepts no founding of these.
     #[serde(default)]
     pub void: BTreeSet<GroupId>,
 }
@@ -422,37 +423,37 @@ pub struct AcceptRequest {
 /// Whether it was accepted, durably.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Accepted {
-    /// Whether it was.
+    /// True if the founding was accepted.
     pub accepted: bool,
 }
 
 /// The members of the Raft group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Members {
-    /// The founding of the group.
+    /// The id of the Raft group.
     pub group: GroupId,
-    /// In the order of their names.
+    /// The members, sorted by name.
     pub members: Vec<FoundingMember>,
-    /// The members after a change that is under way; empty where none is.
+    /// The members after the change in progress; empty if there is none.
     #[serde(default)]
     pub next_members: Vec<FoundingMember>,
-    /// The recorded configuration, by which newer lists are told from older ones.
+    /// Identifies the recorded configuration, so that lists can be ordered by age.
     #[serde(default)]
     pub stamp: Stamp,
 }
 
-/// Where a coordinator answers.
+/// The address of a coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CoordinatorContact {
-    /// Which service.
+    /// The coordinator.
     pub service: ServiceRef,
-    /// `host:port`, the host resolved at each connect.
+    /// `host:port`. The host name is resolved for each connection.
     pub address: String,
 }
 
-/// A coordinator asks the group to know it: one that has lost its votes, under a new identity in place of
-/// the member of the same name; one that answers elsewhere than before, under the identity that it has;
-/// one that is to be let in, when it has a new identity.
+/// A coordinator's request to register with the group. One that has lost its votes replaces the member of the same name
+/// with a new identity. One that has moved updates its address. One that is waiting to be added reports its new
+/// identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct JoinRequest {
     /// The group.

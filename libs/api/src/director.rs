@@ -6,12 +6,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Endpoint, Nothing};
 
-/// Begins an epoch. A director serves one epoch in its life.
+/// Begins an epoch. A director process serves only one.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Appointment {
     /// The epoch, durable in Raft before the director hears of it.
     pub epoch: Epoch,
-    /// The director's process; another one refuses.
+    /// The director's process. Any other process refuses the request.
     pub director: Incarnation,
     /// Why the epoch begins.
     pub cause: String,
@@ -40,13 +40,13 @@ pub struct FaultyNode {
     pub remaining_ms: u64,
 }
 
-/// Ends a director whose epoch is over although it lives: it exits, and its foreman starts another.
+/// Dismisses a director that is still running after its epoch has ended. It exits, and its foreman starts another.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Dismissal {
-    /// The epoch that is over. A director of another one does nothing. One that stands by was meant to
-    /// have it, and is not appointed any more: it makes way, too.
+    /// The epoch that has ended. A director of another epoch ignores the request. A standby director, which missed its
+    /// appointment, exits too.
     pub epoch: Epoch,
-    /// The director's process; another one refuses.
+    /// The director's process. Any other process refuses the request.
     pub director: Incarnation,
     /// Why the epoch is over.
     pub reason: String,
@@ -59,7 +59,7 @@ pub struct PhaseTime {
     pub name: String,
     /// When it began, in milliseconds after the appointment.
     pub started_ms: u64,
-    /// How long it took; absent while it lasts.
+    /// The duration in milliseconds; absent while the phase is in progress.
     #[serde(default)]
     pub duration_ms: Option<u64>,
 }
@@ -68,19 +68,19 @@ pub struct PhaseTime {
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[schema(as = DirectorStatus)]
 pub struct Status {
-    /// The epoch; 0 while it stands by.
+    /// The epoch, or 0 on standby.
     pub epoch: Epoch,
-    /// The phase it is in; `standby` before an appointment.
+    /// The current phase, or `standby` before an appointment.
     pub phase: String,
-    /// Why it waits, where a phase lacks something.
+    /// The reason why the phase cannot proceed, if it is blocked.
     #[serde(default)]
     pub stalled: Option<String>,
     /// The phases so far.
     pub phases: Vec<PhaseTime>,
-    /// How many transactions may begin; absent until commits are accepted.
+    /// The state of commit throttling; absent until commits are accepted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rate: Option<RateStatus>,
-    /// Storages that are being given a copy.
+    /// Storages that are copying data.
     #[serde(default)]
     pub copies: Vec<CopyProgress>,
     /// The approximate amount of users' data; absent until the storages have reported it.
@@ -89,8 +89,7 @@ pub struct Status {
     /// When the replica check last finished a pass.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checked_unix_ms: Option<u64>,
-    /// Where there are fewer copies than there should be, where copies or logs share a zone, and which disks
-    /// have too little room, in words.
+    /// Descriptions of missing replicas, of replicas or logs that share a zone, and of disks that are low on space.
     #[serde(default)]
     pub degraded: Vec<String>,
 }
@@ -104,12 +103,12 @@ pub struct RateStatus {
     /// The service that limits them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limited_by: Option<ServiceRef>,
-    /// Why, in words.
+    /// The reason for the limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// How the storages that answer stand.
+    /// The state of each storage that responds.
     pub storages: Vec<StorageStanding>,
-    /// Of the disks of logs and storages the one with the least room.
+    /// The log or storage disk with the least free space.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fullest_disk: Option<ServiceDisk>,
 }
@@ -126,44 +125,44 @@ pub struct DataEstimate {
 /// The disk of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ServiceDisk {
-    /// Whose directory is on it.
+    /// The service whose directory is on the disk.
     pub service: ServiceRef,
-    /// Bytes that can still be written.
+    /// Free space, in bytes.
     pub free_bytes: u64,
-    /// Its size.
+    /// Total size, in bytes.
     pub total_bytes: u64,
 }
 
-/// How a storage stands.
+/// The lag and queue size of a storage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct StorageStanding {
-    /// Which.
+    /// The storage.
     pub service: ServiceRef,
-    /// For how long something has been committed that it has not made durable, in milliseconds.
+    /// The age of the oldest commit that the storage has not made durable, in milliseconds.
     pub lag_ms: u64,
     /// Bytes of versions that it holds in memory.
     pub queue_bytes: u64,
-    /// Whether commits wait for it. They do not while it catches up, or once it has stopped making progress.
+    /// Whether commits are throttled for this storage. False while it is catching up or has stopped making progress.
     pub heeded: bool,
 }
 
-/// How far a storage is that joins the team of a tag.
+/// The progress of a storage that is joining a team.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CopyProgress {
     /// The tag.
     pub tag: Tag,
-    /// The newcomer.
+    /// The joining storage.
     pub service: ServiceRef,
     /// Its directory.
     pub store: StoreId,
-    /// The member that leaves once the copy is whole; none where the team grows.
+    /// The member that leaves when the copy is complete; absent if the team is growing.
     #[serde(default)]
     pub replaces: Option<ServiceRef>,
-    /// Keys that have come, durably. With the bytes, 0 while the newcomer does not answer.
+    /// Keys copied durably. Both counts are 0 while the storage does not respond.
     pub keys: u64,
-    /// Bytes of keys and values that have come.
+    /// Bytes of keys and values copied.
     pub bytes: u64,
-    /// Bytes that the logs keep for it, about.
+    /// The approximate number of bytes that the logs retain for it.
     pub backlog_bytes: u64,
     /// `waiting`, `copying`, `catching_up` or `whole`.
     pub state: String,
@@ -172,22 +171,22 @@ pub struct CopyProgress {
 /// A service's reference and its process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Placed {
-    /// Which service.
+    /// The service.
     pub service: ServiceRef,
     /// The process.
     pub pid: Pid,
 }
 
-/// The layout as it lives: with Pids.
+/// The current layout, with the process of each service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct LiveLayout {
-    /// Changes with each change of the layout or of a Pid in it; long polls go by it.
+    /// A number that changes whenever the layout or one of its processes does, for long polling.
     pub index: u64,
     /// Whether commits are accepted.
     pub accepting_commits: bool,
-    /// The configuration with services as they are.
+    /// The configuration, with services identified by process.
     pub config: SystemConfig<Service>,
-    /// As it is recorded: the same with references.
+    /// The configuration as recorded, with services identified by name.
     pub recorded: Recorded,
     /// The service behind every Pid in `config`.
     pub directory: Vec<Placed>,
@@ -196,7 +195,7 @@ pub struct LiveLayout {
 /// Asks for the live layout.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema, utoipa::IntoParams)]
 pub struct LayoutQuery {
-    /// Answer once the index is another than this, or after `wait_ms`.
+    /// Respond when the index differs from this one, or after `wait_ms`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub index: Option<u64>,
     /// How long to wait, in milliseconds. At most 30,000.

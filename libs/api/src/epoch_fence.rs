@@ -33,7 +33,7 @@ pub enum FenceError {
         serving: Epoch,
     },
     /// Its epoch has not begun here.
-    #[error("epoch {asked} has not begun here: epoch {serving} is served; ask again shortly")]
+    #[error("epoch {asked} has not begun here: epoch {serving} is served; retry shortly")]
     NotBegun {
         /// The request's epoch.
         asked: Epoch,

@@ -21,7 +21,7 @@ pub enum Outcome {
     Unknown,
 }
 
-/// What is worth trying after a problem.
+/// How to retry after an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Retry {
@@ -36,7 +36,7 @@ pub enum Retry {
 
 macro_rules! codes {
     ($($(#[$doc:meta])* $variant:ident => $text:literal, $status:ident, $retryable:literal, $outcome:ident;)*) => {
-        /// Every problem code there is. Status, retryability and outcome are total functions of it.
+        /// A stable error code. Status, retryability and outcome are total functions of it.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
         pub enum ErrorCode {
             $($(#[$doc])* #[serde(rename = $text)] $variant,)*
@@ -71,21 +71,21 @@ macro_rules! codes {
 }
 
 codes! {
-    /// The request does not have the form that the endpoint takes.
+    /// The request is malformed or has an invalid parameter.
     InvalidRequest => "invalid_request", BAD_REQUEST, false, NotCommitted;
-    /// No proof of who calls, or a wrong one.
+    /// Credentials are missing or invalid.
     Unauthenticated => "unauthenticated", UNAUTHORIZED, false, NotCommitted;
-    /// This caller may not do this.
+    /// The caller lacks the required permission.
     Forbidden => "forbidden", FORBIDDEN, false, NotCommitted;
-    /// A user's request names a key of the system.
+    /// The request may not access a system key.
     SystemKey => "system_key", FORBIDDEN, false, NotCommitted;
     /// No such resource.
     NotFound => "not_found", NOT_FOUND, false, NotCommitted;
     /// No such key.
     KeyNotFound => "key_not_found", NOT_FOUND, false, NotCommitted;
-    /// The resource is there, the method is not.
+    /// The resource does not support this method.
     MethodNotAllowed => "method_not_allowed", METHOD_NOT_ALLOWED, false, NotCommitted;
-    /// The request is for another life of this process.
+    /// The request is for another incarnation of this process, which has restarted.
     WrongIncarnation => "wrong_incarnation", CONFLICT, true, NotCommitted;
     /// The request is for another cluster.
     WrongCluster => "wrong_cluster", CONFLICT, false, NotCommitted;
@@ -105,35 +105,35 @@ codes! {
     CheckFailed => "check_failed", CONFLICT, false, NotCommitted;
     /// A condition in a header does not hold.
     PreconditionFailed => "precondition_failed", PRECONDITION_FAILED, false, NotCommitted;
-    /// A write that needs a condition has none.
+    /// The request requires `If-Match`.
     PreconditionRequired => "precondition_required", PRECONDITION_REQUIRED, false, NotCommitted;
-    /// It can't be satisfied as things are: by the nodes that report, or before a node is drained.
+    /// The change is not possible in the cluster's current state, for example with too few nodes.
     Unsatisfiable => "unsatisfiable", CONFLICT, false, NotCommitted;
-    /// The idempotency id stands for another request.
+    /// The idempotency key was used for a different request.
     IdempotencyMismatch => "idempotency_mismatch", UNPROCESSABLE_ENTITY, false, NotCommitted;
-    /// The interactive transaction has been committed or given up, has expired, or is not known.
+    /// The interactive transaction was committed, rolled back or timed out, or is unknown.
     TransactionEnded => "transaction_ended", GONE, true, NotCommitted;
-    /// Changes that were asked for are no longer kept: a watch is too far behind.
+    /// The requested changes are no longer retained: the watch is too far behind.
     HistoryGone => "history_gone", GONE, false, NotCommitted;
-    /// The version asked for is not there yet.
+    /// The requested version is not available yet.
     FutureVersion => "future_version", SERVICE_UNAVAILABLE, true, NotCommitted;
     /// The storage does not hold that shard now.
     WrongShard => "wrong_shard", CONFLICT, true, NotCommitted;
     /// It is not known whether the transaction was committed.
     CommitUnknownResult => "commit_unknown_result", CONFLICT, true, Unknown;
-    /// Over a stated limit.
+    /// The request exceeds a limit.
     LimitExceeded => "limit_exceeded", PAYLOAD_TOO_LARGE, false, NotCommitted;
-    /// A body of a type that is not taken.
+    /// The body's content type is not supported.
     UnsupportedMediaType => "unsupported_media_type", UNSUPPORTED_MEDIA_TYPE, false, NotCommitted;
-    /// Too many requests are under way.
+    /// Too many requests are in flight.
     Overloaded => "overloaded", TOO_MANY_REQUESTS, true, NotCommitted;
-    /// Not built yet.
+    /// The operation is not implemented.
     NotImplemented => "not_implemented", NOT_IMPLEMENTED, false, NotCommitted;
-    /// No majority of the coordinators answers.
+    /// A majority of the coordinators is unavailable.
     NoQuorum => "no_quorum", SERVICE_UNAVAILABLE, true, NotCommitted;
     /// The cluster or the service is not ready for this.
     NotReady => "not_ready", SERVICE_UNAVAILABLE, true, NotCommitted;
-    /// A peer did not answer.
+    /// Another service did not respond.
     PeerUnavailable => "peer_unavailable", SERVICE_UNAVAILABLE, true, NotCommitted;
     /// The deadline passed; a write may still take effect.
     DeadlineExceeded => "deadline_exceeded", GATEWAY_TIMEOUT, true, Unknown;
@@ -164,7 +164,7 @@ impl utoipa::PartialSchema for ErrorCode {
     fn schema() -> utoipa::openapi::RefOr<utoipa::openapi::schema::Schema> {
         utoipa::openapi::ObjectBuilder::new()
             .schema_type(utoipa::openapi::schema::Type::String)
-            .description(Some("Every problem code there is."))
+            .description(Some("A stable error code."))
             .enum_values(Some(ErrorCode::ALL.iter().map(|code| code.as_str())))
             .into()
     }
@@ -177,7 +177,7 @@ pub struct Problem {
     /// `urn:plinth:problem:<code>`.
     #[serde(rename = "type")]
     pub kind: String,
-    /// The code in words.
+    /// A readable form of the code.
     pub title: String,
     /// The HTTP status.
     pub status: u16,
@@ -185,9 +185,9 @@ pub struct Problem {
     pub code: ErrorCode,
     /// What happened, and what to do.
     pub detail: String,
-    /// Whether another attempt may succeed; `retry` says of what.
+    /// Whether a retry may succeed; `retry` specifies how.
     pub retryable: bool,
-    /// What is worth trying. Absent in problems of earlier releases.
+    /// How to retry. Absent in responses of earlier releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry: Option<Retry>,
     /// Whether the request took effect.
@@ -195,10 +195,10 @@ pub struct Problem {
     /// The request's id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_id: Option<String>,
-    /// The trace that shows it, where it is sampled.
+    /// The id of the request's trace, if it was sampled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trace_id: Option<String>,
-    /// Facts that belong to the code, such as a limit and the actual size.
+    /// Details that depend on the code, such as a limit and the actual size.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub facts: BTreeMap<String, String>,
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::coordinator::CoordinatorContact;
 use crate::{Endpoint, Nothing};
 
-/// Where a worker stands.
+/// The state of a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum WorkerState {
@@ -26,41 +26,41 @@ pub enum WorkerState {
 pub struct Worker {
     /// Its name on the node.
     pub name: ServiceName,
-    /// Where it stands.
+    /// The worker's state.
     pub state: WorkerState,
-    /// The living process.
+    /// The running process.
     pub pid: Option<Pid>,
-    /// Its directory, for a durable one.
+    /// The id of its data directory, if it stores data.
     pub store: Option<StoreId>,
-    /// Whether something else than the foreman started it.
+    /// True if it was started externally and not by the foreman.
     pub announced: bool,
-    /// How often it has ended by itself since the foreman started.
+    /// The number of times that it has exited by itself since the foreman started.
     pub exits: u32,
-    /// The last words of the process before.
+    /// The exit reason of the previous process.
     pub last_exit: Option<String>,
-    /// The highest format level that the living process reads; none where it does not say.
+    /// The highest format level that the running process supports, if it reports one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format_level: Option<u32>,
 }
 
-/// What a node tells the coordinators, every second and at each change.
+/// The report that a node sends to the coordinators every second and after each change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct NodeReport {
     /// The node.
     pub node: NodeId,
-    /// What it fails together with.
+    /// The node's failure zone.
     pub zone: Zone,
     /// Its foreman.
     pub foreman: Pid,
-    /// The cluster id that stands in the foreman's directory.
+    /// The cluster id recorded in the foreman's directory.
     pub cluster: Option<ClusterId>,
-    /// The kinds of worker that the foreman can make.
+    /// The kinds of worker that the foreman can start.
     pub kinds: Vec<ServiceKind>,
     /// Its workers.
     pub workers: Vec<Worker>,
-    /// Whether every durable worker that has a directory here has announced itself or failed.
+    /// Whether every worker with a data directory on this node has registered or failed.
     pub settled: bool,
-    /// The highest format level that the foreman reads; none where it does not say.
+    /// The highest format level that the foreman supports, if it reports one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format_level: Option<u32>,
     /// The certificate that the foreman uses; absent without TLS.
@@ -104,7 +104,7 @@ impl NodeReport {
     }
 }
 
-/// What the coordinators answer to a report.
+/// The coordinators' response to a report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct NodeOrders {
     /// The cluster is founded: the foreman writes this id into its directory before it makes a
@@ -114,13 +114,13 @@ pub struct NodeOrders {
     /// The latest epoch.
     #[serde(default)]
     pub epoch: Epoch,
-    /// What the administrator has ordered about the node.
+    /// The node state that the administrator has requested.
     #[serde(default)]
     pub standing: NodeState,
-    /// The configuration that says so. One that was heard before a newer one counts no more.
+    /// The configuration that records this state. A newer one supersedes it.
     #[serde(default)]
     pub stamp: Stamp,
-    /// Where the coordinators answer, as the same configuration says; empty where it does not.
+    /// The coordinators' addresses in that configuration; empty if it has none.
     #[serde(default)]
     pub coordinators: Vec<CoordinatorContact>,
 }
@@ -136,46 +136,46 @@ pub struct WorkersQuery {
 /// A node's workers.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Workers {
-    /// In the order of their names.
+    /// The workers, sorted by name.
     pub workers: Vec<Worker>,
 }
 
-/// Makes a worker, or returns the one of this name.
+/// Starts a worker, or returns the existing one with this name.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CreateWorker {
     /// Its name.
     pub name: ServiceName,
-    /// The epoch that wants it.
+    /// The epoch that requests it.
     pub epoch: Epoch,
     /// How long to wait until it has announced itself, in milliseconds.
     #[serde(default)]
     pub wait_ms: u64,
 }
 
-/// Orders a durable worker away that no layout names any more. The foreman obeys only once it has
-/// read, linearizably, at the coordinators that the recorded layout does not name the directory and
-/// that this epoch is the latest. It renames the directory, and deletes it an hour later.
+/// Removes a durable worker that is no longer in the layout. The foreman first confirms, by a linearizable read at the
+/// coordinators, that the recorded layout does not list the directory and that this epoch is the latest. It renames the
+/// directory, and deletes it an hour later.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct RetireWorker {
     /// Its name.
     pub name: ServiceName,
-    /// Its directory: another one under its name is left alone.
+    /// The id of its directory. A different directory with the same name is not removed.
     pub store: StoreId,
     /// The epoch of the director that orders it.
     pub epoch: Epoch,
 }
 
-/// A worker makes itself known, every second and at each start.
+/// A worker's registration, sent at startup and then every second.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Announcement {
     /// Its name.
     pub name: ServiceName,
     /// The process.
     pub pid: Pid,
-    /// Its directory, for a durable one.
+    /// The id of its data directory, if it stores data.
     #[serde(default)]
     pub store: Option<StoreId>,
-    /// The highest format level that it reads; none where it does not say.
+    /// The highest format level that it supports, if it reports one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format_level: Option<u32>,
 }
@@ -195,7 +195,7 @@ pub struct AnnounceResponse {
     /// directory only once it is known.
     #[serde(default)]
     pub cluster: Option<ClusterId>,
-    /// Where the coordinators answer, as far as the foreman has heard; empty where it has not.
+    /// The coordinators' addresses as known to the foreman; empty if unknown.
     #[serde(default)]
     pub coordinators: Vec<CoordinatorContact>,
 }

@@ -10,7 +10,7 @@ use crate::Nothing;
 use crate::leases::{KeyLease, LeaseId, Ttl};
 use crate::storage::KeyChange;
 
-/// A value as JSON, where the caller asks for JSON.
+/// A key and its value, returned if the client accepts JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct KeyAnswer {
     /// The key.
@@ -18,61 +18,61 @@ pub struct KeyAnswer {
     /// Its value.
     #[schema(value_type = ValueBytes)]
     pub value: Value,
-    /// The version it was read at.
+    /// The read version.
     pub version: Version,
-    /// The version of its last change, which is also its ETag. Not there where that was before the cluster had format
-    /// level 7, nor where the transaction that reads it has written it.
+    /// The version of the key's last change, which is also its ETag. Absent if that change preceded format level 7, or
+    /// if the reading transaction has written the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mod_version: Option<Version>,
 }
 
-/// A write was committed.
+/// The result of a committed write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Written {
-    /// At this version.
+    /// The commit version.
     pub version: Version,
-    /// At this place in the order of commits.
+    /// The position in commit order.
     pub versionstamp: Versionstamp,
-    /// The lease that the key was written with.
+    /// The lease attached to the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseId>,
 }
 
-/// What a deletion would delete, had it not been a dry run.
+/// The result of a dry run of a deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct DeletePreview {
-    /// Keys. Where there are many, those that were counted: up to 10,000, or 8 MiB with their values.
+    /// The number of keys that would be deleted. Counting stops at 10,000 keys or 8 MiB of keys and values.
     pub would_delete: u64,
-    /// Whether there are more than were counted.
+    /// True if counting stopped before the end of the range.
     pub more: bool,
-    /// The version it was read at.
+    /// The read version.
     pub version: Version,
 }
 
-/// A deletion was committed, or shown.
+/// The result of a deletion or of its dry run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(untagged)]
 pub enum Deletion {
-    /// It was committed.
+    /// The deletion was committed.
     Written(Written),
-    /// It was a dry run.
+    /// Nothing was deleted, because this was a dry run.
     Preview(DeletePreview),
 }
 
-/// A deletion was noted in a transaction, or shown.
+/// The result of a deletion in a transaction, or of its dry run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(untagged)]
 pub enum DeletionInTransaction {
-    /// It was a dry run.
+    /// Nothing was deleted, because this was a dry run.
     Preview(DeletePreview),
-    /// It was noted.
+    /// The deletion takes effect when the transaction commits.
     Noted(Nothing),
 }
 
 /// `GET /v1/read_version`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ReadVersionAnswer {
-    /// No commit that was acknowledged before the request is above it.
+    /// A version that includes every commit acknowledged before the request.
     pub version: Version,
 }
 
@@ -89,17 +89,16 @@ pub struct Item {
 /// A page of a range.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Page {
-    /// The keys with their values, in the order asked for.
+    /// The keys and values, in the requested order.
     pub items: Vec<Item>,
-    /// Asks for the next page, at the same version; not there on the last one.
+    /// Pass this as `cursor` to read the next page at the same version. Absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cursor: Option<String>,
-    /// The version that every page is read at. It stays readable for 5 s.
+    /// The read version of all pages. It remains readable for 5 s.
     pub version: Version,
 }
 
-/// The other side of an operation: bytes, or a whole number, which stands for eight bytes, little
-/// endian.
+/// An operand: bytes, or an integer, which is encoded as eight little-endian bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(untagged, expecting = "expected a whole number, text, or {\"b64\": \"…\"} for other bytes")]
 pub enum Operand {
@@ -120,7 +119,7 @@ impl Operand {
     }
 }
 
-/// What a transaction does to a key.
+/// Sets a key to a value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Setting {
@@ -129,10 +128,10 @@ pub struct Setting {
     /// Its new value.
     #[schema(value_type = ValueBytes)]
     pub value: Value,
-    /// The key goes after this time, such as `30s`, unless it is written again before.
+    /// The key expires after this time, such as `30s`, unless it is overwritten first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl: Option<Ttl>,
-    /// The key goes with this lease, unless it is written again before.
+    /// The key expires with this lease, unless it is overwritten first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseId>,
 }
@@ -145,7 +144,7 @@ impl Setting {
     }
 }
 
-/// Names a key.
+/// Deletes a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Clearing {
@@ -153,13 +152,13 @@ pub struct Clearing {
     pub key: Key,
 }
 
-/// Names a range.
+/// Deletes a range of keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RangeClearing {
-    /// Its first key.
+    /// The start of the range, inclusive.
     pub from: Key,
-    /// The first key after it.
+    /// The end of the range, exclusive.
     pub to: Key,
 }
 
@@ -169,11 +168,11 @@ pub struct RangeClearing {
 pub struct Operating {
     /// The key.
     pub key: Key,
-    /// The other side.
+    /// The operand.
     pub operand: Operand,
 }
 
-/// A set with a place for the versionstamp.
+/// Sets a key, with the commit's versionstamp inserted into the key or the value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Stamping {
@@ -182,32 +181,32 @@ pub struct Stamping {
     /// Its new value.
     #[schema(value_type = ValueBytes)]
     pub value: Value,
-    /// Where the ten bytes begin that the versionstamp replaces, in bytes. Without it the versionstamp is
-    /// appended, unless the cluster has `legacy_versionstamps`.
+    /// The offset of the ten bytes that the versionstamp replaces. If omitted, the versionstamp is appended, unless the
+    /// cluster has `legacy_versionstamps`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offset: Option<u32>,
 }
 
-/// One change of a transaction.
+/// One mutation of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Change {
-    /// The key has this value.
+    /// Sets the key to the value.
     #[schema(title = "SetChange")]
     Set(Setting),
-    /// The key has no value.
+    /// Deletes the key.
     #[schema(title = "ClearChange")]
     Clear(Clearing),
-    /// No key of the range has a value.
+    /// Deletes all keys in the range.
     #[schema(title = "ClearRangeChange")]
     ClearRange(RangeClearing),
-    /// The sum of little-endian numbers.
+    /// Adds the operand to the value, as little-endian integers.
     #[schema(title = "AddChange")]
     Add(Operating),
-    /// The smaller number.
+    /// Stores the smaller of value and operand, as unsigned integers.
     #[schema(title = "MinChange")]
     Min(Operating),
-    /// The larger number.
+    /// Stores the larger of value and operand, as unsigned integers.
     #[schema(title = "MaxChange")]
     Max(Operating),
     /// Bitwise and.
@@ -219,16 +218,16 @@ pub enum Change {
     /// Bitwise exclusive or.
     #[schema(title = "XorChange")]
     Xor(Operating),
-    /// The operand is appended, if the whole is within the limit of values.
+    /// Appends the operand, unless the value would exceed the size limit.
     #[schema(title = "AppendIfFitsChange")]
     AppendIfFits(Operating),
-    /// No value, if it is the operand.
+    /// Deletes the key if its value equals the operand.
     #[schema(title = "CompareAndClearChange")]
     CompareAndClear(Operating),
-    /// A set whose key bears the versionstamp.
+    /// Sets a key that contains the versionstamp.
     #[schema(title = "SetVersionstampedKeyChange")]
     SetVersionstampedKey(Stamping),
-    /// A set whose value bears the versionstamp.
+    /// Sets a value that contains the versionstamp.
     #[schema(title = "SetVersionstampedValueChange")]
     SetVersionstampedValue(Stamping),
 }
@@ -237,11 +236,11 @@ pub enum Change {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AtomicRequest {
-    /// What to do.
+    /// The operation.
     pub op: AtomicName,
-    /// The other side; for the versionstamped ones the value.
+    /// The operand; for versionstamped operations, the value.
     pub operand: Operand,
-    /// For the versionstamped ones: where the ten bytes begin that the versionstamp replaces. Without it the
+    /// For versionstamped operations, the offset of the ten bytes that the versionstamp replaces. If omitted, the
     /// versionstamp is appended, unless the cluster has `legacy_versionstamps`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offset: Option<u32>,
@@ -251,11 +250,11 @@ pub struct AtomicRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum AtomicName {
-    /// The sum of little-endian numbers.
+    /// Adds the operand to the value, as little-endian integers.
     Add,
-    /// The smaller number.
+    /// Stores the smaller of value and operand, as unsigned integers.
     Min,
-    /// The larger number.
+    /// Stores the larger of value and operand, as unsigned integers.
     Max,
     /// Bitwise and.
     And,
@@ -263,13 +262,13 @@ pub enum AtomicName {
     Or,
     /// Bitwise exclusive or.
     Xor,
-    /// The operand is appended, if the whole is within the limit of values.
+    /// Appends the operand, unless the value would exceed the size limit.
     AppendIfFits,
-    /// No value, if it is the operand.
+    /// Deletes the key if its value equals the operand.
     CompareAndClear,
-    /// A set whose key bears the versionstamp.
+    /// Sets a key that contains the versionstamp.
     VersionstampedKey,
-    /// A set whose value bears the versionstamp.
+    /// Sets a value that contains the versionstamp.
     VersionstampedValue,
 }
 
@@ -366,49 +365,49 @@ fn stamp_room(bytes: Bytes, offset: Option<u32>) -> (Bytes, usize) {
     }
 }
 
-/// What a transaction reads: a key, a range or a prefix.
+/// A read in a transaction: of one key, a range or a prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Reading {
     /// A key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<Key>,
-    /// The first key of a range.
+    /// The start of the range, inclusive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<Key>,
-    /// The first key after the range.
+    /// The end of the range, exclusive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<Key>,
-    /// What the keys of a range begin with.
+    /// The prefix of the keys to read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prefix: Option<Key>,
-    /// At most so many keys of a range: 1 to 10,000, 1,000 by default.
+    /// The maximum number of keys: 1 to 10,000, by default 1,000.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<u32>,
-    /// A range from its end.
+    /// Return the keys in descending order.
     #[serde(default)]
     pub reverse: bool,
 }
 
-/// How a check compares.
+/// The comparison operator of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub enum Comparison {
     /// Less.
     #[serde(rename = "<")]
     Less,
-    /// Less or the same.
+    /// Less than or equal.
     #[serde(rename = "<=")]
     AtMost,
-    /// The same.
+    /// Equal.
     #[serde(rename = "=")]
     Equal,
-    /// Another one, or none.
+    /// Not equal, or absent.
     #[serde(rename = "!=")]
     Other,
-    /// More or the same.
+    /// Greater than or equal.
     #[serde(rename = ">=")]
     AtLeast,
-    /// More.
+    /// Greater.
     #[serde(rename = ">")]
     More,
 }
@@ -428,45 +427,45 @@ impl Comparison {
     }
 }
 
-/// A condition of a transaction: the key has this value, or none, or was last changed at this version.
+/// A condition on a key's value, existence or last change, which must hold for the transaction to commit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Checking {
     /// The key.
     pub key: Key,
-    /// The value that it must have, or that its value is compared with.
+    /// The value to compare with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<Operand>,
-    /// The version of its last change, its `mod_version`; 0 where it has none.
+    /// The version to compare the key's `mod_version` with. An absent key has `mod_version` 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mod_version: Option<Version>,
-    /// How it is compared with `value` or `mod_version`; without it, it must be the same.
+    /// The operator for `value` or `mod_version`; by default `=`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub op: Option<Comparison>,
-    /// `true`: it must have none. `false`: it must have any.
+    /// If true, the key must not exist. If false, it must exist.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub absent: Option<bool>,
 }
 
-/// `POST /v1/transactions`: committed at one version, or not at all.
+/// `POST /v1/transactions`: a transaction, which commits atomically at one version.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TransactionRequest {
-    /// What must hold.
+    /// Conditions that must all hold.
     #[serde(default)]
     pub checks: Vec<Checking>,
-    /// What to read, before anything is changed.
+    /// Reads, which are executed before the mutations.
     #[serde(default)]
     pub reads: Vec<Reading>,
-    /// What to change, in order.
+    /// Mutations, which are applied in order.
     #[serde(default)]
     pub mutations: Vec<Change>,
-    /// The transaction's name: however often it is asked for, it is committed once.
+    /// The idempotency key. Requests with the same key commit at most once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idempotency_id: Option<String>,
 }
 
-/// What was read.
+/// The result of one read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(untagged)]
 pub enum ReadResult {
@@ -475,102 +474,100 @@ pub enum ReadResult {
     Key {
         /// The key.
         key: Key,
-        /// Its value; null where it has none.
+        /// The value, or null if the key does not exist.
         #[schema(value_type = Option<ValueBytes>)]
         value: Option<Value>,
     },
     /// A range.
     #[schema(title = "RangeRead")]
     Range {
-        /// Its first key.
+        /// The start of the range, inclusive.
         from: Key,
-        /// The first key after it.
+        /// The end of the range, exclusive.
         to: Option<Key>,
-        /// The keys with their values, in the order asked for.
+        /// The keys and values, in the requested order.
         items: Vec<Item>,
-        /// Whether a limit cut it short.
+        /// True if a limit was reached before the end of the range.
         more: bool,
     },
 }
 
-/// A transaction was committed.
+/// The result of a committed transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct TransactionAnswer {
-    /// At this version; where it changed nothing, the version that it read at.
+    /// The commit version, or the read version if the transaction wrote nothing.
     pub version: Version,
-    /// At this place in the order of commits; not there where it changed nothing.
+    /// The position in commit order; absent if the transaction wrote nothing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub versionstamp: Option<Versionstamp>,
-    /// What was read, in the order asked for.
+    /// The results of the reads, in request order.
     pub reads: Vec<ReadResult>,
 }
 
 /// `POST /v1/transactions/begin`: an interactive transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Begun {
-    /// Its id, for `/v1/transactions/{id}/…` at any gateway.
+    /// The transaction's id, for `/v1/transactions/{id}/…` at any gateway.
     pub transaction: String,
-    /// It must have been committed by then, in milliseconds from now.
+    /// Milliseconds left in which to commit.
     pub expires_in_ms: u64,
 }
 
-/// `POST /v1/transactions/{id}/operations`: steps of an interactive transaction.
+/// `POST /v1/transactions/{id}/operations`: reads and mutations in an interactive transaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Steps {
-    /// What to read, before anything is changed. The transaction's own writes are seen.
+    /// Reads, which are executed before the mutations and see the transaction's earlier writes.
     #[serde(default)]
     pub reads: Vec<Reading>,
-    /// What to change, in order.
+    /// Mutations, which are applied in order.
     #[serde(default)]
     pub mutations: Vec<Change>,
 }
 
-/// What those steps came to.
+/// The results of the operations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct StepsAnswer {
-    /// What was read, in the order asked for.
+    /// The results of the reads, in request order.
     pub reads: Vec<ReadResult>,
 }
 
-/// `POST /v1/transactions/{id}/commit`. The body may be left out.
+/// `POST /v1/transactions/{id}/commit`. The body is optional.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CommitTransaction {
-    /// The commit's name: however often it is asked for, it takes effect once, and the answer is
-    /// the first one's.
+    /// The idempotency key. A commit that is retried with the same key takes effect once and returns the same response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idempotency_id: Option<String>,
 }
 
-/// What a watch tells.
+/// An event from a watch of one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct WatchEvent {
     /// The key.
     pub key: Key,
-    /// Its value; null where it has none.
+    /// The value, or null if the key does not exist.
     #[schema(value_type = Option<ValueBytes>)]
     pub value: Option<Value>,
-    /// The version that it was seen at.
+    /// The version at which the value was read.
     pub version: Version,
-    /// Whether it is another value than the caller had seen.
+    /// True if the value differs from the one that the client supplied.
     pub changed: bool,
 }
 
-/// What a watch of a range tells: committed changes in their order.
+/// Committed changes to a watched range, in commit order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct RangeChanges {
-    /// The changes; none where nothing has changed in time.
+    /// The changes; empty if the wait timed out.
     pub changes: Vec<KeyChange>,
-    /// Everything up to here has been told: watch on after it.
+    /// All changes up to this version have been returned. Pass it as `after` to continue.
     pub version: Version,
 }
 
 /// `GET /v1/status`: a summary of the cluster.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ClusterStatus {
-    /// `ready`; `degraded` where commits are accepted but copies are lacking or not spread over zones;
-    /// `recovering` or `unavailable`.
+    /// `ready`, `degraded` (commits are accepted with reduced redundancy or capacity), `recovering` or `unavailable`.
     pub health: String,
     /// The latest epoch.
     pub epoch: Epoch,

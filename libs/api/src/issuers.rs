@@ -9,12 +9,12 @@ use serde::{Deserialize, Serialize};
 use crate::config::PatchState;
 use crate::{Endpoint, ErrorCode, Problem};
 
-/// Has an issuer be so, or be no more: what gateways and coordinators pass on.
+/// A change to an issuer, as forwarded by gateways and coordinators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ChangeIssuer {
-    /// What its tokens say in `iss`.
+    /// The `iss` claim of its tokens.
     pub name: String,
-    /// The issuer from now on; none to remove it.
+    /// The new settings, or null to remove the issuer.
     pub issuer: Option<Issuer>,
 }
 
@@ -30,12 +30,12 @@ impl ChangeIssuer {
     }
 }
 
-/// What became of it.
+/// The result of the change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct IssuerChanged {
-    /// How far it has come.
+    /// The state of the change at the time of the response.
     pub state: PatchState,
-    /// The number of the configuration that is in force.
+    /// The number of the current configuration.
     pub config_version: ConfigVersion,
     /// The epoch that the change was made in.
     pub epoch: Epoch,
@@ -46,7 +46,7 @@ crate::config::outcome!(IssuerChanged);
 /// `GET /v1/issuers`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Issuers {
-    /// Each by what its tokens say in `iss`.
+    /// The issuers, by their `iss` claim.
     pub issuers: BTreeMap<String, Issuer>,
     /// The keys of each issuer at the gateway that responds.
     #[serde(default)]

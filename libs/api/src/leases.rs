@@ -152,29 +152,29 @@ pub enum KeyLease {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LeaseRequest {
-    /// How long it lasts after it was granted or renewed: `1s` to `366d`, such as `30s` or `5m`.
+    /// The time to live after the grant or a renewal: `1s` to `366d`, such as `30s` or `5m`.
     pub ttl: Ttl,
 }
 
-/// A lease was granted or renewed.
+/// The result of granting or renewing a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct LeaseAnswer {
-    /// Which.
+    /// The lease's id.
     pub lease: LeaseId,
-    /// It lasts so long from now on.
+    /// The time to live, counted from now.
     pub ttl: Ttl,
-    /// The version that it was granted or renewed at.
+    /// The version of the grant or renewal.
     pub version: Version,
 }
 
 /// `GET /v1/leases/{lease}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct LeaseStatus {
-    /// Which.
+    /// The lease's id.
     pub lease: LeaseId,
-    /// How long it lasts after it was granted or renewed.
+    /// The time to live after the grant or a renewal.
     pub ttl: Ttl,
-    /// The version that it was last granted or renewed at.
+    /// The version of the grant or last renewal.
     pub renewed: Version,
     /// Up to 1,000 of its keys, in order.
     pub keys: Vec<Key>,

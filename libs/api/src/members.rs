@@ -9,25 +9,25 @@ use crate::config::PatchState;
 use crate::coordinator::FoundingMember;
 use crate::{Endpoint, ErrorCode, Problem};
 
-/// `POST /v1/members`: a coordinator that runs and waits to be let in.
+/// `POST /v1/members`: adds a coordinator that is running and waiting to join.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct AddMember {
-    /// Which service, such as `coordinator-1@node-4`.
+    /// The coordinator, such as `coordinator-1@node-4`.
     pub service: ServiceRef,
-    /// Where it answers, `host:port`; the host is resolved at each connect.
+    /// Its address, as `host:port`. The host name is resolved for each connection.
     #[schema(min_length = 3, max_length = 261)]
     pub address: String,
 }
 
-/// Orders that a coordinator be a member of the group, or none.
+/// Adds a coordinator to the group, or removes one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct OrderMember {
-    /// Which service.
+    /// The coordinator.
     pub service: ServiceRef,
-    /// Where it answers, `host:port`. Without one it is to be no member.
+    /// Its address, as `host:port`. If omitted, the coordinator is removed.
     #[serde(default)]
     pub address: Option<String>,
-    /// Only say what would be done.
+    /// Validate the change without applying it.
     #[serde(default)]
     pub dry_run: bool,
 }
@@ -44,22 +44,22 @@ impl OrderMember {
     }
 }
 
-/// What became of an order about the membership.
+/// The result of a membership change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct MemberOrdered {
-    /// How far it has come.
+    /// The state of the change at the time of the response.
     pub state: PatchState,
-    /// The number of the configuration that is in force, or, of a dry run, would be changed.
+    /// The number of the current configuration. A dry run does not change it.
     pub config_version: ConfigVersion,
-    /// The epoch that the order was taken in.
+    /// The epoch in which the change was made.
     pub epoch: Epoch,
     /// The coordinator.
     pub service: ServiceRef,
-    /// Whether it is a member, or, of a dry run, would be one.
+    /// Whether it is a member after the change.
     pub member: bool,
-    /// The members, or, of a dry run, those that there would be.
+    /// The members after the change.
     pub members: Vec<FoundingMember>,
-    /// What to think of, where there is something.
+    /// A warning about the result, if any.
     #[serde(default)]
     pub note: Option<String>,
 }
@@ -103,23 +103,23 @@ pub fn as_member(coordinator: &Coordinator) -> FoundingMember {
     }
 }
 
-/// The coordinators' leader has the director of a ready epoch record who the members are.
+/// The leader's request that the director of a ready epoch record the membership.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct RecordMembers {
     /// The number of the configuration that is changed. Another one is refused.
     pub expected: ConfigVersion,
-    /// The members, or those of before a change.
+    /// The members; during a change, the old ones.
     pub coordinators: Vec<Coordinator>,
-    /// The members after the change that begins; empty where one is over.
+    /// The new members at the start of a change; empty at its end.
     pub next_coordinators: Vec<Coordinator>,
-    /// What is done, for people.
+    /// A description of the change.
     pub what: String,
 }
 
-/// It is recorded, and in storage.
+/// The membership is recorded and stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct MembersRecorded {
-    /// The number of the configuration that says so.
+    /// The number of the resulting configuration.
     pub config_version: ConfigVersion,
 }
 

@@ -7,14 +7,14 @@ use serde::{Deserialize, Serialize};
 use crate::config::PatchState;
 use crate::{Endpoint, ErrorCode, Problem};
 
-/// Orders how a node is to stand.
+/// Changes the state of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct OrderNode {
     /// The node.
     pub node: NodeId,
-    /// How it is to stand.
+    /// The requested state.
     pub standing: NodeState,
-    /// Only say what would be done.
+    /// Validate the change without applying it.
     #[serde(default)]
     pub dry_run: bool,
 }
@@ -31,7 +31,7 @@ impl OrderNode {
         }
     }
 
-    /// What has become of it, in the configuration that is in force or would be changed.
+    /// The result of the change, in the configuration that is in force or would be changed.
     #[must_use]
     pub fn answer(&self, state: PatchState, recorded: &Recorded, epoch: Epoch) -> NodeOrdered {
         NodeOrdered {
@@ -45,35 +45,35 @@ impl OrderNode {
     }
 }
 
-/// What became of an order about a node.
+/// The result of draining, undraining or removing a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct NodeOrdered {
-    /// How far it has come.
+    /// The state of the change at the time of the response.
     pub state: PatchState,
-    /// The number of the configuration that is in force, or, of a dry run, would be changed.
+    /// The number of the current configuration. A dry run does not change it.
     pub config_version: ConfigVersion,
-    /// The epoch that the order was taken in.
+    /// The epoch in which the change was made.
     pub epoch: Epoch,
     /// The node.
     pub node: NodeId,
-    /// How it stands, or, of a dry run, would stand.
+    /// The node's state after the change.
     pub standing: NodeState,
-    /// What the configuration names on it. A node that is being drained is drained once this is empty.
+    /// The services that the configuration still places on the node. Draining is complete when this is empty.
     pub remaining: Vec<ServiceRef>,
 }
 
 crate::config::outcome!(NodeOrdered);
 
-/// A node about which something is ordered.
+/// A node that is draining, drained or removed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ListedNode {
     /// The node.
     pub node: NodeId,
-    /// What is ordered.
+    /// The requested state.
     pub standing: NodeState,
-    /// Whether nothing is left on it.
+    /// True if no services remain on the node.
     pub drained: bool,
-    /// What the configuration still names on it.
+    /// The services that the configuration still places on the node.
     pub remaining: Vec<ServiceRef>,
 }
 

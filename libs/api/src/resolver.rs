@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Endpoint, Nothing};
 
-/// Takes up an epoch with an empty history.
+/// Starts an epoch with an empty history.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Assignment {
     /// The epoch.
@@ -16,16 +16,16 @@ pub struct Assignment {
     pub recovery_version: Version,
     /// The version of the first batch; reads below are too old.
     pub first_version: Version,
-    /// The keys it is asked about.
+    /// The key range that it is responsible for.
     pub range: KeyRange,
     /// Width of the conflict window, in versions.
     pub window_versions: u64,
 }
 
-/// What decides whether a transaction conflicts.
+/// A transaction's read version and conflict ranges.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Footprint {
-    /// The version at which it read; none where it read nothing.
+    /// The read version; null if the transaction read nothing.
     pub read_version: Option<Version>,
     /// What it read.
     pub reads: Vec<KeyRange>,
@@ -46,7 +46,7 @@ pub struct Resolution {
     pub transactions: Vec<Footprint>,
 }
 
-/// What becomes of a transaction. The order is that of the minimum over resolvers.
+/// The verdict on a transaction. With several resolvers, the lowest verdict applies.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema,
 )]
@@ -63,7 +63,7 @@ pub enum Verdict {
 /// The verdicts, in the order of the transactions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Verdicts {
-    /// One a transaction.
+    /// One verdict per transaction.
     pub verdicts: Vec<Verdict>,
 }
 

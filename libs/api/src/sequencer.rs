@@ -5,14 +5,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Endpoint, Nothing};
 
-/// Takes up an epoch.
+/// Starts an epoch.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Assignment {
     /// The epoch.
     pub epoch: Epoch,
     /// The director of the epoch.
     pub director: Incarnation,
-    /// RV.
+    /// The recovery version.
     pub recovery_version: Version,
     /// The version of the first batch.
     pub first_version: Version,
@@ -27,8 +27,8 @@ pub struct CommitVersionRequest {
     pub proxy: Incarnation,
     /// The proxy's requests are numbered from 1 without gaps.
     pub request: u64,
-    /// How many versions above this one the proxy wants to hand out by itself. Only for an epoch's only proxy:
-    /// another one's batches would come in between.
+    /// The number of later versions to reserve for the proxy. Allowed only if the epoch has one proxy, because the
+    /// batches of several interleave.
     #[serde(default)]
     pub reserve: u64,
 }

@@ -9,12 +9,12 @@ use serde::{Deserialize, Serialize};
 use crate::config::PatchState;
 use crate::{Endpoint, ErrorCode, Problem};
 
-/// Has a user be otherwise: what gateways and coordinators pass on.
+/// A change to a user, as forwarded by gateways and coordinators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ChangeUser {
     /// The user.
     pub name: UserName,
-    /// How.
+    /// The change.
     pub change: UserChange,
 }
 
@@ -27,42 +27,42 @@ impl ChangeUser {
             UserChange::Add(_) => format!("user {name} is added"),
             UserChange::Remove => format!("user {name} is removed"),
             UserChange::Token { .. } => format!("user {name} has a new token"),
-            UserChange::Amend(_) => format!("user {name} may do other things"),
+            UserChange::Amend(_) => format!("the grants or limits of user {name} are changed"),
         }
     }
 }
 
-/// What became of it.
+/// The result of the change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct UserChanged {
-    /// How far it has come.
+    /// The state of the change at the time of the response.
     pub state: PatchState,
-    /// The number of the configuration that is in force.
+    /// The number of the current configuration.
     pub config_version: ConfigVersion,
     /// The epoch that the change was made in.
     pub epoch: Epoch,
-    /// The user as it is now; none where there is none any more.
+    /// The user after the change; null if it was removed.
     pub user: Option<ListedUser>,
 }
 
 crate::config::outcome!(UserChanged);
 
-/// A user, without what proves it.
+/// A user, without its tokens.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ListedUser {
     /// The user's name.
     pub name: UserName,
-    /// What it may do.
+    /// The user's grants.
     pub grants: BTreeSet<Grant>,
-    /// How many tokens count: two while one is being replaced.
+    /// The number of valid tokens: two during a rotation.
     pub tokens: usize,
-    /// Until when they count, in milliseconds since 1970.
+    /// The expiry time of its tokens, in Unix milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_unix_ms: Option<u64>,
-    /// Requests a second that each gateway takes of it.
+    /// The maximum requests per second at each gateway.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests_per_second: Option<u32>,
-    /// Bytes of keys and values that may stand below the prefixes it may write.
+    /// The storage quota for its writable prefixes, in bytes of keys and values.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage_bytes: Option<u64>,
 }
@@ -91,7 +91,7 @@ impl ListedUser {
 /// `GET /v1/users`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Users {
-    /// All of them. Where there are none, everybody may read and write all keys.
+    /// The users. If there are none, every client may read and write all keys.
     pub users: Vec<ListedUser>,
 }
 
@@ -101,29 +101,28 @@ pub struct Users {
 pub struct NewUser {
     /// The user. `anonymous` stands for callers without a token.
     pub name: UserName,
-    /// What it may do.
+    /// The user's grants.
     #[serde(default)]
     pub grants: BTreeSet<Grant>,
-    /// Until when its tokens count, in milliseconds since 1970. For ever where it is left out.
+    /// The expiry time of its tokens, in Unix milliseconds. If omitted, they never expire.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_unix_ms: Option<u64>,
-    /// Requests a second that each gateway takes of it: 1 or more. Any number where it is left out.
+    /// The maximum requests per second at each gateway, at least 1. Unlimited if omitted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1)]
     pub requests_per_second: Option<u32>,
-    /// Bytes of keys and values that may stand below the prefixes it may write: 1 or more. Any number where it is left
-    /// out.
+    /// The storage quota for its writable prefixes, in bytes of keys and values, at least 1. Unlimited if omitted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1)]
     pub storage_bytes: Option<u64>,
 }
 
-/// A user has a new token. It is told this once, and kept nowhere.
+/// A user's new token. The cluster does not store it and cannot show it again.
 #[derive(Clone, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct UserToken {
     /// The user.
     pub user: ListedUser,
-    /// Sent as `Authorization: Bearer …`. None for `anonymous`.
+    /// The token, to be sent as `Authorization: Bearer …`. Absent for `anonymous`.
     pub token: Option<String>,
 }
 

@@ -47,7 +47,7 @@ pub struct BenchArgs {
     /// The share of writes of one key
     #[arg(long, value_name = "WEIGHT", default_value_t = 1)]
     pub put: u32,
-    /// The share of transactions: write one key if it has the value that is expected
+    /// The share of transactions: write one key if it has the expected value
     #[arg(long, value_name = "WEIGHT", default_value_t = 0)]
     pub transaction: u32,
     /// The share of reads of 100 keys
@@ -71,7 +71,7 @@ pub struct BenchArgs {
     /// The size of a value in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 100)]
     pub value_size: usize,
-    /// Choose keys by Zipf's law with this exponent, such as 0.99, and not uniformly
+    /// Choose keys from a Zipf distribution with this exponent, such as 0.99, instead of uniformly
     #[arg(long, value_name = "EXPONENT")]
     pub zipf: Option<f64>,
     /// How long a request may take, in seconds

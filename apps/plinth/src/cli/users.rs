@@ -44,7 +44,7 @@ pub enum UserAction {
     Grant {
         /// The user
         name: UserName,
-        /// What it may do from now on
+        /// The grants to add
         #[command(flatten)]
         grants: GrantArgs,
     },
@@ -52,7 +52,7 @@ pub enum UserAction {
     Revoke {
         /// The user
         name: UserName,
-        /// What it may do no more
+        /// The grants to revoke
         #[command(flatten)]
         grants: GrantArgs,
     },
@@ -137,7 +137,7 @@ pub struct GrantArgs {
     /// Read all keys, or those with a prefix, as in --read=jobs/
     #[arg(long, value_name = "PREFIX", num_args = 0..=1, require_equals = true, default_missing_value = "")]
     pub read: Vec<String>,
-    /// Write and remove keys
+    /// Write and delete keys
     #[arg(long, value_name = "PREFIX", num_args = 0..=1, require_equals = true, default_missing_value = "")]
     pub write: Vec<String>,
     /// Watch keys
