@@ -15,8 +15,8 @@ use plinth_types::{Epoch, KeyRange, Mutation, Version};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::rows::{self, ClockRecord, Due};
-use super::timeline::{Mark, PRECISION, Timeline};
+use super::rows::{self, ClockRecord, Due, Mark};
+use super::timeline::{PRECISION, Timeline};
 use super::{Shared, WITHIN};
 use crate::attempts::Deadline;
 use crate::commit::Commit;

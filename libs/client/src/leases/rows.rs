@@ -18,8 +18,6 @@
 use plinth_api::leases::{LeaseId, Ttl};
 use plinth_types::{AtomicOp, Key, KeyRange, LEASE_KEYS, Mutation, Value, Version, Versionstamp};
 
-use super::timeline::Mark;
-
 const IDS: &[u8] = b"id/";
 const DUES: &[u8] = b"due/";
 const KEYS: &[u8] = b"keys/";
@@ -114,6 +112,13 @@ impl ClockRecord {
         let mut next = || numbers.next().flatten();
         Some(ClockRecord { leader: next()?, time_ms: next()?, lag_ms: next()? })
     }
+}
+
+/// The clock's reading at a moment when `version` was already committed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Mark {
+    pub(super) version: Version,
+    pub(super) time_ms: u64,
 }
 
 impl Mark {

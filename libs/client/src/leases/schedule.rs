@@ -217,7 +217,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::super::rows::Lease;
-    use super::super::timeline::Mark;
+    use super::super::rows::Mark;
     use super::*;
 
     /// A schedule over rows in memory. The version of a commit is the time in milliseconds.

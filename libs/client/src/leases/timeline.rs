@@ -1,22 +1,14 @@
 //! Maps versions to readings of the lease clock. No I/O.
 
 use plinth_api::leases::Ttl;
-use plinth_types::Version;
 
-use super::rows::Lease;
+use super::rows::{Lease, Mark};
 
 /// Old marks are thinned out until their distance is this fraction of their age. A lease is therefore late by at
 /// most this fraction of its TTL, and a year takes about 20,000 marks.
 pub(super) const PRECISION: u64 = 1_024;
 /// New marks between two rounds of thinning.
 const THINNING_INTERVAL: usize = 256;
-
-/// The clock's reading at a moment when `version` was already committed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Mark {
-    pub(super) version: Version,
-    pub(super) time_ms: u64,
-}
 
 #[derive(Debug, Default)]
 pub(super) struct Timeline {
@@ -71,7 +63,7 @@ impl Timeline {
 
 #[cfg(test)]
 mod tests {
-    use plinth_types::Versionstamp;
+    use plinth_types::{Version, Versionstamp};
 
     use super::*;
 
