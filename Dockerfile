@@ -24,7 +24,8 @@ COPY tools/setup tools/install-packages tools/rocksdb tools/rustc-wrapper tools/
 COPY libs/store-rocksdb/source libs/store-rocksdb/source
 RUN tools/setup && tools/rocksdb
 COPY . .
-RUN ROCKSDB_LIB_DIR=$(tools/rocksdb) cargo build --locked --release --package plinth --features editor \
+RUN tools/jaeger-ui \
+ && ROCKSDB_LIB_DIR=$(tools/rocksdb) cargo build --locked --release --package plinth --features editor \
  && tools/require-rocksdb target/release/plinth \
  && cp target/release/plinth /usr/local/bin/plinth
 
