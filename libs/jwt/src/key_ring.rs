@@ -11,7 +11,7 @@ use quick_cache::sync::Cache;
 use sha2::{Digest as _, Sha256};
 
 use crate::key::PublicKey;
-use crate::key_set::KeySet;
+use crate::key_set::{KeySet, RefusedKey};
 use crate::token::{TokenError, UnverifiedToken, VerifiedToken};
 
 const CACHED_TOKENS: usize = 10_000;
@@ -36,6 +36,16 @@ impl IssuerKeys {
     pub fn usable(&self) -> impl Iterator<Item = &PublicKey> {
         let fetched = self.fetched.iter().flat_map(|set| &set.usable);
         self.configured.usable.iter().chain(fetched).chain(&self.interim)
+    }
+
+    /// Returns the refused key with this `kid`, unless a usable key has the same one.
+    fn refused(&self, key_id: Option<&str>) -> Option<&RefusedKey> {
+        let id = Some(key_id?);
+        if self.usable().any(|key| key.id.as_deref() == id) {
+            return None;
+        }
+        let fetched = self.fetched.iter().flat_map(|set| &set.refused);
+        self.configured.refused.iter().chain(fetched).find(|key| key.id.as_deref() == id)
     }
 
     fn may_be_outdated(&self) -> bool {
@@ -133,6 +143,12 @@ impl KeyRing {
             }
             Err(TokenError::UnknownKey { issuer, .. }) if keys.may_be_outdated() => {
                 Err(TokenError::KeysUnavailable { issuer })
+            }
+            Err(TokenError::UnknownKey { issuer, key_id }) => {
+                Err(match keys.refused(key_id.as_deref()) {
+                    Some(key) => TokenError::UnusableKey { issuer, key: key.clone() },
+                    None => TokenError::UnknownKey { issuer, key_id },
+                })
             }
             Err(error) => Err(error),
         }

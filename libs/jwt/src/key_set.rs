@@ -16,6 +16,8 @@ const PEM_START: &str = "-----BEGIN ";
 pub struct RefusedKey {
     /// Identifies the key by its `kid` or its position.
     pub name: String,
+    /// The key's `kid`, if it has one.
+    pub id: Option<String>,
     /// The reason.
     pub reason: KeyError,
 }
@@ -118,6 +120,6 @@ impl KeySet {
                 return;
             }
         };
-        self.refused.push(RefusedKey { name, reason });
+        self.refused.push(RefusedKey { name, id: id.map(str::to_owned), reason });
     }
 }

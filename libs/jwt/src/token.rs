@@ -7,6 +7,7 @@ use plinth_types::UserName;
 use serde_json::Value;
 
 use crate::key::PublicKey;
+use crate::key_set::RefusedKey;
 use crate::signatures;
 
 /// The tolerated difference between the issuer's clock and the gateway's.
@@ -25,6 +26,14 @@ pub enum TokenError {
         issuer: String,
         /// The token's `kid`.
         key_id: Option<String>,
+    },
+    /// The token names a key that its issuer publishes but that cannot be used, such as an RSA key of 1024 bits.
+    #[error("the token was refused: it names an unusable key of {issuer}: {key}")]
+    UnusableKey {
+        /// The token's `iss`.
+        issuer: String,
+        /// The key, and the reason why it is not used.
+        key: RefusedKey,
     },
     /// The token may be valid, but the issuer's current keys are unknown. The caller should retry.
     #[error(

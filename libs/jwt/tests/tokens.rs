@@ -172,6 +172,18 @@ fn unusable_keys_are_refused_by_name() {
 }
 
 #[test]
+fn a_token_of_a_weak_key_is_refused_with_the_reason() {
+    let weak = json!({"kty": "RSA", "kid": "old", "n": BASE64.encode([0xff; 128]), "e": "AQAB"});
+    let ring = ring_of(issuer(&[jwk(1), weak]));
+    let refusal = |id: &str| {
+        let token = sign(2, &message(&json!({"alg": "RS256", "kid": id}), &json!({})));
+        user(&ring, &token).unwrap_err().to_string()
+    };
+    assert!(refusal("old").contains("key \"old\" is of an unsupported type (RSA of 1024 bits)"));
+    assert!(refusal("other").contains("matches no key"));
+}
+
+#[test]
 fn fetched_keys_rotate_and_survive_an_outage() {
     let source = |path: &str| JwksSource { url: format!("{ISSUER}/{path}"), ca: None };
     let set = |id| Ok(KeySet::parse(&[jwk(id).to_string()]));

@@ -81,9 +81,9 @@ impl SignedTokens {
         self.current().ring.authenticate(token, now_unix_ms).map_err(|error| {
             let code = match error {
                 TokenError::KeysUnavailable { .. } => ErrorCode::NotReady,
-                TokenError::Invalid(_) | TokenError::UnknownKey { .. } => {
-                    ErrorCode::Unauthenticated
-                }
+                TokenError::Invalid(_)
+                | TokenError::UnknownKey { .. }
+                | TokenError::UnusableKey { .. } => ErrorCode::Unauthenticated,
             };
             Failure::new(code, error.to_string())
         })
@@ -100,9 +100,11 @@ impl SignedTokens {
             // A fetch has ended since the refusal.
             Ok(_) => return Some(std::future::ready(()).boxed()),
             Err(TokenError::Invalid(_)) => return None,
-            Err(TokenError::UnknownKey { issuer, .. } | TokenError::KeysUnavailable { issuer }) => {
-                issuer
-            }
+            Err(
+                TokenError::UnknownKey { issuer, .. }
+                | TokenError::UnusableKey { issuer, .. }
+                | TokenError::KeysUnavailable { issuer },
+            ) => issuer,
         };
         let (waiter, fetched) = oneshot::channel();
         state.fetchers.get(&issuer)?.1.try_send(waiter).ok()?;
