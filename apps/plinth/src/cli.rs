@@ -36,7 +36,7 @@ pub use keys::{
 pub(crate) use launch::ANYWHERE;
 pub use launch::{
     ClusterArgs, DevArgs, DownArgs, ForemanArgs, JaegerArgs, LogFormat, NodeArgs, PlaintextArg,
-    ResourceArgs, ServiceArgs, StateReadsArg, TelemetryArgs, UpArgs,
+    ResourceArgs, ServiceArgs, StartArgs, StateReadsArg, TelemetryArgs, UpArgs,
 };
 pub use users::{AddIssuerArgs, GrantArgs, IssuerAction, UserAction, UsersArgs};
 

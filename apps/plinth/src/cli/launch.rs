@@ -225,24 +225,41 @@ pub struct NodeArgs {
     pub lock_patience: u64,
 }
 
-/// The flags of `plinth up`.
+/// The flags that `plinth up` and `plinth dev` share.
 #[derive(Args, Clone, Debug)]
-pub struct UpArgs {
+pub struct StartArgs {
     /// Number of nodes; defaults to 3 for a new cluster
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub nodes: Option<u32>,
-    /// Data directory of the cluster
-    #[arg(long, value_name = "DIR", default_value = "plinth-data", env = "PLINTH_DATA_DIR")]
-    pub data_dir: PathBuf,
-    /// Print one line of JSON when the cluster is ready
-    #[arg(long)]
-    pub json: bool,
-    /// Return when the cluster is ready; `plinth down` stops it
-    #[arg(long)]
-    pub detach: bool,
     /// Port of the first gateway; defaults to 4000 or the next free port
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub gateway_port: Option<u16>,
+    /// Print one line of JSON when the cluster is ready
+    #[arg(long)]
+    pub json: bool,
+    /// Seconds to wait for the cluster to become ready
+    #[arg(long, value_name = "SECONDS", default_value_t = 120)]
+    pub ready_timeout: u64,
+    /// Memory and threads.
+    #[command(flatten)]
+    pub resources: ResourceArgs,
+    /// Traces and logs. Without --otlp, a trace store is started too.
+    #[command(flatten)]
+    pub telemetry: TelemetryArgs,
+}
+
+/// The flags of `plinth up`.
+#[derive(Args, Clone, Debug)]
+pub struct UpArgs {
+    /// The flags shared with `plinth dev`.
+    #[command(flatten)]
+    pub start: StartArgs,
+    /// Data directory of the cluster
+    #[arg(long, value_name = "DIR", default_value = "plinth-data", env = "PLINTH_DATA_DIR")]
+    pub data_dir: PathBuf,
+    /// Return when the cluster is ready; `plinth down` stops it
+    #[arg(long)]
+    pub detach: bool,
     /// Port of the trace store; defaults to 16686 or the next free port
     #[arg(long, value_name = "PORT", conflicts_with = "otlp", value_parser = clap::value_parser!(u16).range(1..))]
     pub jaeger_port: Option<u16>,
@@ -256,15 +273,6 @@ pub struct UpArgs {
     /// Run one process per node instead of one per service, which uses less memory and lowers latency
     #[arg(long)]
     pub one_process: bool,
-    /// Seconds to wait for the cluster to become ready
-    #[arg(long, value_name = "SECONDS", default_value_t = 120)]
-    pub ready_timeout: u64,
-    /// Memory and threads.
-    #[command(flatten)]
-    pub resources: ResourceArgs,
-    /// Traces and logs. Without --otlp a trace store runs beside.
-    #[command(flatten)]
-    pub telemetry: TelemetryArgs,
     /// Set by `--detach` for the process that stays
     #[arg(long, hide = true)]
     pub background: bool,
@@ -281,27 +289,12 @@ pub struct DownArgs {
 /// The flags of `plinth dev`.
 #[derive(Args, Clone, Debug)]
 pub struct DevArgs {
-    /// Number of nodes; defaults to 3 for a new cluster
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100))]
-    pub nodes: Option<u32>,
+    /// The flags shared with `plinth up`.
+    #[command(flatten)]
+    pub start: StartArgs,
     /// Data directory of the cluster
     #[arg(long, value_name = "DIR", default_value = "plinth-dev", env = "PLINTH_DATA_DIR")]
     pub data_dir: PathBuf,
-    /// Port of the first gateway; defaults to 4000 or the next free port
-    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
-    pub gateway_port: Option<u16>,
-    /// Print one line of JSON when the cluster is ready
-    #[arg(long)]
-    pub json: bool,
-    /// Seconds to wait for the cluster to become ready
-    #[arg(long, value_name = "SECONDS", default_value_t = 120)]
-    pub ready_timeout: u64,
-    /// Memory and threads.
-    #[command(flatten)]
-    pub resources: ResourceArgs,
-    /// Traces and logs. Without --otlp a trace store runs beside.
-    #[command(flatten)]
-    pub telemetry: TelemetryArgs,
 }
 
 /// The flags of `plinth jaeger`.

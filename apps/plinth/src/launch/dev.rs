@@ -38,8 +38,10 @@ pub(crate) fn dev(disk: MakeDisk, args: &DevArgs) -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return output::failure(&error.into()),
     };
-    let world =
-        process::real_world(disk, Resources::of(args.resources, prepared.cluster.nodes.len()));
+    let world = process::real_world(
+        disk,
+        Resources::of(args.start.resources, prepared.cluster.nodes.len()),
+    );
     let result = runtime.block_on(run(world, args, prepared, started));
     runtime.shutdown_background();
     match result {
@@ -55,11 +57,12 @@ async fn run(
     started: Instant,
 ) -> anyhow::Result<()> {
     let (stop, mut stopped) = watch::channel(false);
-    signals::stop_on_signals(stop).context("signals can't be handled")?;
+    signals::stop_on_signals(stop).context("cannot install signal handlers")?;
     let prepare::Prepared { cluster, jaeger_port, lock: _lock } = prepared;
     up::exclusive::check(&cluster).await?;
-    let jaeger = up::start_jaeger(&args.telemetry.otlp, jaeger_port, &cluster.data_dir).await?;
-    let mut telemetry = args.telemetry.clone();
+    let jaeger =
+        up::start_jaeger(&args.start.telemetry.otlp, jaeger_port, &cluster.data_dir).await?;
+    let mut telemetry = args.start.telemetry.clone();
     telemetry.otlp = telemetry.otlp.or_else(|| jaeger.as_ref().map(Jaeger::url));
     let mut options = plinth_telemetry::Options::new("plinth-dev", "dev", std::process::id());
     options.cluster = Some(cluster.file.cluster);
@@ -85,12 +88,12 @@ async fn run(
         .collect();
     let voice = up::Voice::new(false);
     let result = {
-        let limit = Duration::from_secs(args.ready_timeout);
+        let limit = Duration::from_secs(args.start.ready_timeout);
         let mut ends: FuturesUnordered<_> = nodes.iter_mut().map(Task::exit).collect();
         let work = async {
             let ready = up::wait(&cluster, limit, &voice).await?;
             let jaeger_url = jaeger.as_ref().map(Jaeger::url);
-            voice.ready(&ready.report(started.elapsed(), jaeger_url), &cluster, args.json);
+            voice.ready(&ready.report(started.elapsed(), jaeger_url), &cluster, args.start.json);
             std::future::pending::<anyhow::Result<()>>().await
         };
         tokio::select! {

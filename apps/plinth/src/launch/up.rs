@@ -64,21 +64,21 @@ async fn run(
     voice: &Voice,
 ) -> anyhow::Result<()> {
     let (stop, mut stopped) = watch::channel(false);
-    signals::stop_on_signals(stop).context("signals can't be handled")?;
+    signals::stop_on_signals(stop).context("cannot install signal handlers")?;
     let prepare::Prepared { cluster, jaeger_port, lock: _lock } = prepared;
     let cluster = Arc::new(cluster);
     exclusive::check(&cluster).await?;
 
-    let jaeger = start_jaeger(&args.telemetry.otlp, jaeger_port, &cluster.data_dir).await?;
-    let otlp = args.telemetry.otlp.clone().or_else(|| jaeger.as_ref().map(Jaeger::url));
+    let jaeger = start_jaeger(&args.start.telemetry.otlp, jaeger_port, &cluster.data_dir).await?;
+    let otlp = args.start.telemetry.otlp.clone().or_else(|| jaeger.as_ref().map(Jaeger::url));
     let mut foremen = Foremen::start(
         &cluster,
-        &args.telemetry,
+        &args.start.telemetry,
         otlp.as_deref(),
         args.one_process,
-        args.resources,
+        args.start.resources,
     )?;
-    let limit = Duration::from_secs(args.ready_timeout);
+    let limit = Duration::from_secs(args.start.ready_timeout);
     let outcome = tokio::select! {
         biased;
         _ = stopped.wait_for(|stop| *stop) => Ok(None),
@@ -97,7 +97,7 @@ async fn run(
         }
     };
     let jaeger_url = jaeger.as_ref().map(Jaeger::url);
-    voice.ready(&ready.report(started.elapsed(), jaeger_url), &cluster, args.json);
+    voice.ready(&ready.report(started.elapsed(), jaeger_url), &cluster, args.start.json);
     let outcome = tokio::select! {
         biased;
         _ = stopped.wait_for(|stop| *stop) => Ok(()),

@@ -54,7 +54,7 @@ fn start(args: &UpArgs) -> anyhow::Result<ExitCode> {
     for line in BufReader::new(output).lines() {
         let line = line?;
         if let Some(text) = line.strip_prefix(SAY) {
-            if args.json {
+            if args.start.json {
                 eprintln!("plinth: {text}");
             } else {
                 println!("{text}");
@@ -62,7 +62,7 @@ fn start(args: &UpArgs) -> anyhow::Result<ExitCode> {
         } else if let Some(text) = line.strip_prefix(ERROR) {
             eprintln!("error: {text}");
         } else if let Some(report) = line.strip_prefix(READY.trim_end()) {
-            if args.json {
+            if args.start.json {
                 println!("{}", report.trim_start());
             }
             return Ok(ExitCode::SUCCESS);

@@ -53,8 +53,10 @@ pub(crate) struct Prepared {
 /// # Errors
 /// What is wrong with the flags or the directory, and what to do.
 pub(crate) fn for_up(args: &UpArgs, runtime: &Runtime) -> anyhow::Result<Prepared> {
-    let jaeger = (args.telemetry.otlp.is_none() && !args.no_jaeger).then_some(args.jaeger_port);
-    let mut prepared = prepare(&args.data_dir, args.nodes, args.gateway_port, jaeger, runtime)?;
+    let jaeger =
+        (args.start.telemetry.otlp.is_none() && !args.no_jaeger).then_some(args.jaeger_port);
+    let mut prepared =
+        prepare(&args.data_dir, args.start.nodes, args.start.gateway_port, jaeger, runtime)?;
     let cluster = &mut prepared.cluster;
     let tls = data_dir::tls_path(&cluster.data_dir);
     if args.tls || tls.exists() {
@@ -70,8 +72,8 @@ pub(crate) fn for_up(args: &UpArgs, runtime: &Runtime) -> anyhow::Result<Prepare
 /// # Errors
 /// As for `up`.
 pub(crate) fn for_dev(args: &DevArgs, runtime: &Runtime) -> anyhow::Result<Prepared> {
-    let jaeger = args.telemetry.otlp.is_none().then_some(None);
-    prepare(&args.data_dir, args.nodes, args.gateway_port, jaeger, runtime)
+    let jaeger = args.start.telemetry.otlp.is_none().then_some(None);
+    prepare(&args.data_dir, args.start.nodes, args.start.gateway_port, jaeger, runtime)
 }
 
 fn prepare(
@@ -140,7 +142,10 @@ fn lock(data_dir: &Path) -> anyhow::Result<File> {
         })?;
     if flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
         let running = local::running(data_dir);
-        bail!(running.unwrap_or_else(|| format!("{} is being taken: try again", path.display())));
+        bail!(running.unwrap_or_else(|| format!(
+            "{} is being locked by another process; retry",
+            path.display()
+        )));
     }
     file.set_len(0)?;
     file.rewind()?;
