@@ -42,10 +42,8 @@ impl Share {
         let has = held.as_ref().map_or(0, HeldBytes::bytes);
         let Some(more) = self.budget.0.try_hold(bytes.saturating_sub(has)) else {
             let limit = self.budget.0.bytes();
-            let detail = format!(
-                "the requests that are under way here hold {limit} bytes of bodies, which is \
-                 all there is room for: try again shortly"
-            );
+            let detail =
+                format!("the buffer for request bodies ({limit} bytes) is full; retry shortly");
             return Err(Failure::new(ErrorCode::Overloaded, detail));
         };
         match held.as_mut() {

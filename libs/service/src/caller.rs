@@ -107,7 +107,7 @@ impl Access {
         match self {
             Access::Service => "only services of the cluster may do this",
             Access::Observer => {
-                "the cluster's state is for the administrator here: send the administrator's token as `Authorization: Bearer …`, or start the service with --state-reads=anyone"
+                "reading the cluster's state requires authentication: send the administrator's token as `Authorization: Bearer …`, or start the service with --state-reads=anyone"
             }
             _ => {
                 "only the administrator may do this: send the administrator's token as `Authorization: Bearer …`"
@@ -146,7 +146,7 @@ pub(crate) fn identify(
         return match &secrets.cluster {
             Some(secret) if !secret.matches(offered.as_bytes()) => Err(Failure::new(
                 ErrorCode::Unauthenticated,
-                "the cluster secret is not this cluster's: check the secret file of the caller",
+                "the cluster secret is wrong; check the caller's secret file",
             )),
             Some(_) | None => known(Caller::Service),
         };
@@ -165,7 +165,7 @@ pub(crate) fn identify(
                 let user = user.ok_or_else(|| {
                     Failure::new(
                         ErrorCode::Unauthenticated,
-                        "the token is not valid here: send a user's or the administrator's as `Authorization: Bearer …`",
+                        "the token is not valid; send a user's or the administrator's token as `Authorization: Bearer …`",
                     )
                 })?;
                 let administers = user.user.administers();

@@ -23,7 +23,7 @@ pub struct ChangeRequest {
     pub change: ConfigChange,
     /// Of which configuration it may be made; none where that does not matter.
     condition: Option<Condition>,
-    /// Only say what would be done.
+    /// Validate the change without applying it.
     pub dry_run: bool,
     /// The sampled span in which the request arrived, for the task that carries it out.
     pub traceparent: Option<String>,

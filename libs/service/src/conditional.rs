@@ -28,7 +28,7 @@ impl Condition {
             (Some(tags), None) if tags.to_str().is_ok() => Ok(Condition(tags.clone())),
             (None, _) => Err(failure(
                 ErrorCode::PreconditionRequired,
-                "send the ETag of what you have read as `If-Match`, or `If-Match: *` to change whatever is there",
+                "this request requires `If-Match`, with the ETag that you read or with * for an unconditional change",
             )),
             (Some(_), _) => Err(failure(
                 ErrorCode::InvalidRequest,
@@ -53,9 +53,8 @@ impl Condition {
         if text.split(',').map(str::trim).any(|wanted| wanted == "*" || wanted == tag) {
             return Ok(());
         }
-        let detail = format!(
-            "If-Match is {text}, and the ETag is {tag}: it has changed since; read it again"
-        );
+        let detail =
+            format!("If-Match is {text}, but the current ETag is {tag}; read the resource again");
         let failure = Failure::new(ErrorCode::PreconditionFailed, detail);
         Err(failure.with("field", "If-Match").with("etag", tag))
     }

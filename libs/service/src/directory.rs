@@ -57,7 +57,7 @@ pub enum DirectoryError {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// There is no directory yet, and no cluster is known that it could belong to.
-    #[error("{path} does not exist yet, and it can't be made before the cluster is founded")]
+    #[error("{path} does not exist yet, and cannot be created before the cluster is founded")]
     NoCluster {
         /// The directory.
         path: String,
@@ -214,7 +214,7 @@ impl WorkerDirectory {
                 if !disk.list(&path.join(STORE))?.is_empty()
                     || !disk.list(&path.join(JOURNAL))?.is_empty() =>
             {
-                let detail = format!("a store is there and {MANIFEST} is not");
+                let detail = format!("the store exists, but {MANIFEST} is missing");
                 return Err(DirectoryError::Damaged { path: text(), detail });
             }
             (None, None) => return Err(DirectoryError::NoCluster { path: text() }),

@@ -28,14 +28,14 @@ fn routes() -> Routes {
     Routes::new().anyone(routes!(docs)).anyone(routes!(file).fails(&[ErrorCode::NotFound]))
 }
 
-/// A page to browse this document with.
+/// Returns a page for browsing this API.
 #[utoipa::path(get, path = "/docs", tag = "process",
     responses((status = 303, description = "The page is at `/docs/index.html`", headers(("location" = String, description = "Where the page is")))))]
 async fn docs() -> Redirect {
     Redirect::to("/docs/index.html")
 }
 
-/// A file of that page.
+/// Returns a file of the API browser.
 #[utoipa::path(get, path = "/docs/{file}", tag = "process",
     params(("file" = String, Path, description = "Such as index.html")),
     responses((status = 200, description = "The file", content((Vec<u8> = "text/html"), (Vec<u8> = "text/css"), (Vec<u8> = "text/javascript"), (Vec<u8> = "image/png"), (Vec<u8> = "application/json")))))]

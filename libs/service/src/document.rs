@@ -113,9 +113,7 @@ fn declare(operation: &mut Operation, codes: &[ErrorCode]) {
         if matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS) {
             let seconds = HeaderBuilder::new()
                 .schema(Some(Object::with_type(SchemaType::Type(Type::Integer))))
-                .description(Some(
-                    "Seconds to wait before the next attempt, where one makes sense.",
-                ));
+                .description(Some("Seconds to wait before retrying, if a retry may succeed."));
             response.headers.insert("Retry-After".to_owned(), RefOr::T(seconds.build()));
         }
     }
@@ -193,7 +191,10 @@ pub(crate) fn finish(parts: &[Arc<OpenApi>]) -> OpenApi {
     for (name, schema) in schemas {
         components.schemas.entry(name).or_insert(schema);
     }
-    let secret = ApiKeyValue::with_description(HEADER_SECRET, "Proves a service of the cluster.");
+    let secret = ApiKeyValue::with_description(
+        HEADER_SECRET,
+        "The cluster secret, which authenticates a service.",
+    );
     let bearer = HttpBuilder::new()
         .scheme(HttpAuthScheme::Bearer)
         .description(Some("Proves the administrator."));

@@ -120,7 +120,7 @@ impl Uncollected {
                 failure.with("limit_bytes", limit).with("actual_bytes", actual)
             }
             Uncollected::Refused(failure) => failure,
-            Uncollected::BrokenOff => invalid("the body broke off"),
+            Uncollected::BrokenOff => invalid("the body is incomplete"),
         }
     }
 }
@@ -226,15 +226,14 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> (Option<T>, Option<String>) {
 }
 
 fn unknown_field(field: &str) -> Failure {
-    invalid(format!("field {field} is unknown: /openapi.json lists what there is"))
-        .with("field", field)
+    invalid(format!("field {field} is unknown: see /openapi.json")).with("field", field)
 }
 
 /// Parses once more, keeping account of the path: only who sends bad input pays for that.
 fn json_failure<T: DeserializeOwned>(body: &[u8]) -> Failure {
     let mut deserializer = serde_json::Deserializer::from_slice(body);
     match serde_path_to_error::deserialize::<_, T>(&mut deserializer) {
-        Ok(_) => invalid("the body has something after its JSON value"),
+        Ok(_) => invalid("the body has trailing characters after its JSON value"),
         Err(error) if error.inner().is_data() && error.path().iter().next().is_some() => {
             let field = error.path().to_string();
             invalid(format!("field {field}: {}", error.inner())).with("field", field)
@@ -272,7 +271,7 @@ fn json_response(body: serde_json::Result<Vec<u8>>) -> Response {
         Ok(body) => typed(const { HeaderValue::from_static("application/json") }, body.into()),
         Err(error) => {
             tracing::error!(%error, "an answer can't be written as JSON");
-            Failure::new(ErrorCode::Internal, "the answer can't be written").into_response()
+            Failure::new(ErrorCode::Internal, "cannot encode the response").into_response()
         }
     }
 }

@@ -27,7 +27,7 @@ pub struct ReleaseInfo {
     pub version: String,
 }
 
-/// A service that is not ready says so with a problem that has its checks as further members.
+/// The error of a service that is not ready: a problem document that also lists the checks.
 #[derive(Serialize, utoipa::ToSchema)]
 struct NotReady {
     #[serde(flatten)]

@@ -62,7 +62,7 @@ pub enum HostError {
     },
     /// Others can't connect to "every address".
     #[error(
-        "others can't reach {address}: say with --advertise under which name or address they can"
+        "other services cannot connect to {address}; specify a reachable host with --advertise"
     )]
     Unreachable {
         /// The address that is listened at.
@@ -77,7 +77,7 @@ fn hint(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::AddrInUse => "the port is in use by another process",
         io::ErrorKind::AddrNotAvailable => "the address is not one of this machine's",
-        io::ErrorKind::PermissionDenied => "the port needs more rights than this process has",
+        io::ErrorKind::PermissionDenied => "this process is not permitted to use the port",
         io::ErrorKind::InvalidInput => "it is not of the form host:port",
         _ => "the system refuses the address",
     }

@@ -28,8 +28,8 @@ const LINE_LIMIT: usize = 64 << 10;
     get,
     path = "/v1/monitor",
     tag = "process",
-    summary = "A line every 100 ms while the process lives",
-    responses((status = 200, description = "One JSON object a line; the last one bears the reason of an exit", content_type = "application/x-ndjson", body = MonitorLine))
+    summary = "Streams the process's state every 100 ms",
+    responses((status = 200, description = "One JSON object per line; the last one has the exit reason", content_type = "application/x-ndjson", body = MonitorLine))
 )]
 pub(crate) async fn monitor(State(context): State<Context>) -> Result<Response, Failure> {
     let slot = context.monitors().try_acquire_owned().map_err(|_| {

@@ -99,7 +99,7 @@ impl Router {
 /// The answer to a request that no operation is for.
 pub(crate) fn unhandled(route: Option<&Route>, method: &Method, path: &str) -> Response {
     let Some(route) = route else {
-        let detail = format!("there is no {path}: /openapi.json lists what there is");
+        let detail = format!("there is no {path}: see /openapi.json");
         return Failure::new(ErrorCode::NotFound, detail).into_response();
     };
     let methods = route.operations.iter().map(|operation| match operation.method.as_str() {
@@ -110,7 +110,7 @@ pub(crate) fn unhandled(route: Option<&Route>, method: &Method, path: &str) -> R
     if method == Method::OPTIONS {
         return (StatusCode::NO_CONTENT, allow).into_response();
     }
-    let detail = format!("{path} does not take {method}: the Allow header lists what it takes");
+    let detail = format!("{path} does not support {method}; the Allow header lists its methods");
     (allow, Failure::new(ErrorCode::MethodNotAllowed, detail)).into_response()
 }
 

@@ -181,7 +181,7 @@ impl fmt::Debug for Secret {
 /// What a service knows to tell callers apart.
 #[derive(Clone, Debug, Default)]
 pub struct Secrets {
-    /// Proves a service of the cluster. Without one, any caller that names itself is believed.
+    /// The cluster secret, which authenticates a service. Without one, any caller that names itself is believed.
     pub cluster: Option<Secret>,
     /// Proves the administrator. Without one nobody is, unless there is no cluster secret either.
     pub administrator: Option<Secret>,

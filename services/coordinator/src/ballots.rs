@@ -71,7 +71,7 @@ pub(crate) async fn accept(node: &Arc<Node>, request: AcceptRequest) -> Result<b
     node.finish("accept", work).await
 }
 
-/// Takes up a founding that all who must have accepted.
+/// Adopts a founding that the required coordinators have accepted.
 ///
 /// # Errors
 /// The disk's refusal, or Raft does not start.

@@ -201,10 +201,10 @@ impl Round<'_> {
                     Ok(_) => return self.let_in(outcome).await,
                     // Asked often enough by itself: an order or a change of the membership takes longer.
                     Err(CallError::Problem(problem)) if problem.code == ErrorCode::NotReady => {
-                        self.wait(&format!("to be let in: {}", problem.detail), &[]);
+                        self.wait(&format!("to be added as a member: {}", problem.detail), &[]);
                         return sleep(JOIN_PAUSE).await;
                     }
-                    Err(error) => self.wait(&format!("{service} to let it join: {error}"), &[]),
+                    Err(error) => self.wait(&format!("{service} to admit it: {error}"), &[]),
                 }
             }
         }
@@ -216,7 +216,7 @@ impl Round<'_> {
         let deadline = Instant::now() + FORWARD_LIMIT;
         while node.records.lock().await.part().is_joining {
             if Instant::now() >= deadline {
-                return self.wait("to hear that it was let in", &[]);
+                return self.wait("confirmation that it was added", &[]);
             }
             sleep(BOOTSTRAP_ROUND).await;
         }

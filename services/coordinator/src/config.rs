@@ -141,7 +141,7 @@ impl ClusterFile {
             return Err("the cluster file names no initial node".to_owned());
         }
         if me.kind() != ServiceKind::Coordinator {
-            return Err(format!("{me} is no coordinator"));
+            return Err(format!("{me} is not a coordinator"));
         }
         Ok(())
     }

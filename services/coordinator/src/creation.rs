@@ -78,7 +78,7 @@ impl Acceptor {
         true
     }
 
-    /// Takes up a founding that all who must have accepted, unless a higher ballot was promised or its group is
+    /// Adopts a founding that the required coordinators have accepted, unless a higher ballot was promised or its group is
     /// lost.
     pub(crate) fn choose(&mut self, ballot: u64, founding: &Founding) -> bool {
         if let Some(group) = self.active_group() {

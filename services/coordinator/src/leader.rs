@@ -244,7 +244,7 @@ impl Leader<'_> {
             Ok(_) => Ok(Some(span)),
             Err(error) => {
                 record_error(&span, &error);
-                Err(format!("{who} does not take the appointment: {error}"))
+                Err(format!("{who} did not accept the appointment: {error}"))
             }
         }
     }
@@ -453,7 +453,7 @@ impl Leader<'_> {
         };
         registry
             .candidate(now, &spent, &node.context.service().node, node_state)
-            .ok_or_else(|| "no director stands by: start one".to_owned())
+            .ok_or_else(|| "no standby director is running; start one".to_owned())
     }
 }
 

@@ -145,8 +145,7 @@ fn to_found(inputs: &Inputs, option: RecoveryOption) -> (RecoveryPlan, Act) {
     let members = names(&option.members);
     let action = match (&option.recorded, option.source) {
         (Some(recorded), BootstrapSource::Manifests) => format!(
-            "found the coordinators' group of {members} with a configuration of epoch {} that is \
-             rebuilt from what the workers have",
+            "found the coordinators' group of {members} with a configuration of epoch {} that is rebuilt from the workers' data",
             recorded.stamp().epoch
         ),
         (Some(recorded), _) => format!(
@@ -207,7 +206,7 @@ enum NoChange {
     #[error("{0}")]
     Nothing(String),
     /// Nobody is there.
-    #[error("no storage of the config team is there: {0} held it")]
+    #[error("no storage of the config team is available; its members were {0}")]
     Nobody(String),
 }
 
@@ -227,10 +226,13 @@ struct Forced {
 fn without_lost(state: &ClusterState, living: &BTreeSet<StoreId>) -> Result<Change, NoChange> {
     let nothing = |why: &str| Err(NoChange::Nothing(why.to_owned()));
     let Some(recorded) = &state.recorded else {
-        return nothing("no layout is recorded yet: the founding goes on by itself");
+        return nothing("no layout is recorded yet: the founding continues automatically");
     };
     if state.appointed.is_some() && state.ready_epoch == state.epoch {
-        return nothing(&format!("epoch {} is ready: nothing has to be decided", state.epoch));
+        return nothing(&format!(
+            "epoch {} is ready, so no manual recovery is needed",
+            state.epoch
+        ));
     }
     let is_there = |member: &StorageMember<ServiceRef>| living.contains(&member.store);
     let has_majority = |recorded: &Recorded| {
@@ -239,8 +241,7 @@ fn without_lost(state: &ClusterState, living: &BTreeSet<StoreId>) -> Result<Chan
     };
     if has_majority(recorded) && state.ready.as_ref().is_none_or(has_majority) {
         return nothing(
-            "a majority of the config team is there: recovery waits for nothing that could be \
-             decided, see /v1/status",
+            "a majority of the config team is available, so a manual recovery would not help; see /v1/status",
         );
     }
     let mut next = recorded.clone();
@@ -273,8 +274,7 @@ fn without_members(change: Change) -> Forced {
         })
         .collect();
     risks.push(format!(
-        "until others have been given a copy, only {stay} and the logs have the configuration: should \
-         they be lost together with the coordinators' disks, an older one could be taken for the newest"
+        "until it is copied again, only {stay} and the logs have the configuration; if they are lost together with the coordinators' disks, an older configuration could be mistaken for the newest"
     ));
     Forced {
         expected,

@@ -133,7 +133,7 @@ async fn change(
     match timeout(WRITE_LIMIT, group.raft.change_membership(change, true)).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(error)) => Err(no_quorum(format!("the membership can't be changed now: {error}"))),
-        Err(_) => Err(no_quorum("the change of the membership takes too long: try again")),
+        Err(_) => Err(no_quorum("the membership change timed out; retry it")),
     }
 }
 
@@ -272,13 +272,13 @@ fn taking_back(recorded: &Recorded, order: &OrderMember) -> RecordMembers {
         expected: recorded.config.config_version,
         coordinators: recorded.config.coordinators.clone(),
         next_coordinators: Vec::new(),
-        what: format!("{} does not become a coordinator after all", order.service),
+        what: format!("the addition of coordinator {} is cancelled", order.service),
     }
 }
 
 fn goes_on(order: &OrderMember) -> Failure {
     let what = order.describe();
-    let detail = format!("{what} is under way, and goes on by itself: see /v1/members");
+    let detail = format!("{what} is in progress and continues automatically; see /v1/members");
     Failure::new(ErrorCode::DeadlineExceeded, detail)
 }
 
@@ -446,7 +446,7 @@ fn is_waiting(group: &Group, service: &ServiceRef, report: &BootstrapReport) -> 
     }
     if report.joining != Some(group.id) {
         return Err(format!(
-            "{service} does not wait to be let into this group: its own /v1/status shows what it is waiting for"
+            "{service} is not waiting to join this group: its own /v1/status shows what it is waiting for"
         ));
     }
     Ok(())
@@ -501,7 +501,7 @@ pub(crate) async fn admit(
     let state = node.read(&group).await?;
     if state.group.is_none() {
         // A coordinator that joins has no founding, and could not enter it if it came to lead.
-        let detail = "what the group was founded with is not entered yet";
+        let detail = "the group's initial state is not recorded yet";
         return Err(Failure::new(ErrorCode::NotReady, detail));
     }
     let seats = group.seats();
@@ -524,10 +524,10 @@ pub(crate) async fn admit(
         if !seats.learners.iter().any(|known| known.raft_id == member.raft_id) {
             set_node(&node, &group, &member).await?;
         }
-        return Err(Failure::new(ErrorCode::NotReady, "it is being let in"));
+        return Err(Failure::new(ErrorCode::NotReady, "it is being added"));
     }
     let detail = format!(
-        "it is no member of the group: `plinth members add {} {}` lets it in",
+        "it is not a member of the group; add it with `plinth members add {} {}`",
         member.service, member.address
     );
     Err(Failure::new(ErrorCode::NotReady, detail))
@@ -547,7 +547,7 @@ async fn check_alone(node: &Node, known: &Seat, asks: &FoundingMember) -> Result
     match first {
         Some(first) if Some(first.incarnation) != second.map(|second| second.incarnation) => {
             let detail = format!(
-                "{} lives as process {} at {}: stop that one first, or give the node of the other one another name",
+                "{} is running as process {} at {}: stop that one first, or rename the node of the new one",
                 asks.service, first.os_pid, first.address
             );
             Err(Failure::new(ErrorCode::DuplicateName, detail))
@@ -579,6 +579,6 @@ async fn replace(node: &Node, group: &Group, member: FoundingMember) -> Result<(
     match timeout(WRITE_LIMIT, change).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(error)) => Err(no_quorum(format!("the membership can't be changed now: {error}"))),
-        Err(_) => Err(no_quorum("the change of the membership takes too long: try again")),
+        Err(_) => Err(no_quorum("the membership change timed out; retry it")),
     }
 }

@@ -108,7 +108,12 @@ async fn watch_over(node: Arc<Node>, group: Group) {
             }
             // It was let in by an entry that was never agreed upon, and has gone.
             (Place::Outside, true) if node.is_decided() => {
-                ballots::doubt(&node, &group, "the group has yet to let this coordinator in").await;
+                ballots::doubt(
+                    &node,
+                    &group,
+                    "this coordinator has not been added to the group yet",
+                )
+                .await;
             }
             (Place::Voter | Place::Unknown, _)
                 if in_the_dark

@@ -177,7 +177,7 @@ impl Node {
         match self.context.scope().spawn(name, work.in_current_span()).await {
             Ok(Some(result)) => result,
             Ok(None) | Err(_) => {
-                Err(Failure::new(ErrorCode::NotReady, "the coordinator is about to end"))
+                Err(Failure::new(ErrorCode::NotReady, "the coordinator is stopping"))
             }
         }
     }

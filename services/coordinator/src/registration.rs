@@ -69,7 +69,7 @@ fn refuse(node: &Node, report: &NodeReport, holder: &NodeReport) -> Failure {
         node.context.runtime().mark("coordinator.refused_second_foreman");
     }
     let detail = format!(
-        "the name {name} is taken: its foreman lives as process {} at {}. Stop that one first, or give this node another name and an empty directory; a copy of a data directory can't run beside the original",
+        "the name {name} is taken: its foreman is running as process {} at {}. Stop that one first, or give this node another name and an empty directory; a copy of a data directory can't run beside the original",
         foreman.os_pid, foreman.address
     );
     Failure::new(ErrorCode::DuplicateName, detail)

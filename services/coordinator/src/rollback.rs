@@ -74,7 +74,7 @@ async fn ask(node: Arc<Node>, group: Group, memberships: Vec<BTreeMap<u64, Optio
         answers = gather(&node, &group, &memberships) => {
             if let Some(second) = answers.iter().find_map(|answer| answer.second.as_ref()) {
                 return node.set_broken(format!(
-                    "{} lives as process {} at {}: stop that one first; a copy of a data directory can't run beside the original",
+                    "{} is running as process {} at {}: stop that one first; a copy of a data directory can't run beside the original",
                     node.context.service(), second.os_pid, second.address
                 ));
             }

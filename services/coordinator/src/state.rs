@@ -333,7 +333,7 @@ impl ClusterState {
         self.recorded = Some(forced);
         // A director that has read the one before can't record on top of it any more.
         self.appointed = None;
-        self.voided = Some("an operator has decided how to go on".to_owned());
+        self.voided = Some("an operator applied a recovery plan".to_owned());
         Ok(Applied::Done)
     }
 

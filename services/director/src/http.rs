@@ -122,19 +122,19 @@ async fn appoint(
         }
         serving => {
             let detail = format!(
-                "this director serves epoch {serving} and no other in its life: it exits now"
+                "this director serves epoch {serving} and cannot serve another; it is exiting"
             );
             Err(Failure::new(ErrorCode::Superseded, detail))
         }
     }
 }
 
-/// Ends this director where it serves the epoch that is over, so that another can be started.
+/// Stops this director if its epoch has ended, so that another can be started.
 #[utoipa::path(
     put,
     path = "/v1/dismissal",
     request_body = Dismissal,
-    responses((status = 200, description = "It has heard, and exits if it serves that epoch", body = Nothing))
+    responses((status = 200, description = "Acknowledged; the director exits if it serves that epoch", body = Nothing))
 )]
 async fn dismiss(
     State(handle): State<DirectorHandle>,
@@ -150,11 +150,11 @@ fn is_this(handle: &DirectorHandle, meant: Incarnation) -> Result<(), Failure> {
     if meant == me {
         return Ok(());
     }
-    let detail = format!("{meant} is meant, and this is {me}");
+    let detail = format!("the request is for {meant}, but this is {me}");
     Err(Failure::new(ErrorCode::WrongIncarnation, detail))
 }
 
-/// The layout with the processes as they are now. With `index`, once it is another.
+/// Returns the layout and its current processes. With `index`, waits until it changes.
 #[utoipa::path(
     get,
     path = "/v1/layout",
@@ -200,7 +200,7 @@ async fn make(
     operation_id = "patch_config",
     params(PatchQuery, ("If-Match" = String, Header, description = "The ETag of the configuration that is changed")),
     request_body = ConfigPatch,
-    responses((status = 200, description = "What has become of it", body = ConfigPatched))
+    responses((status = 200, description = "The result of the change", body = ConfigPatched))
 )]
 async fn change(
     State(handle): State<DirectorHandle>,
@@ -212,14 +212,14 @@ async fn change(
     make(&handle, ChangeRequest::conditional(change, &headers, query)?).await
 }
 
-/// Raises the level that the configuration is written at, in the same way.
+/// Raises the format level.
 #[utoipa::path(
     put,
     path = "/v1/format_level",
     operation_id = "raise_format_level",
     params(PatchQuery, ("If-Match" = String, Header, description = "The ETag of the configuration that is changed")),
     request_body = RaiseLevel,
-    responses((status = 200, description = "What has become of it", body = LevelRaised))
+    responses((status = 200, description = "The result of the change", body = LevelRaised))
 )]
 async fn raise_level(
     State(handle): State<DirectorHandle>,
@@ -231,13 +231,13 @@ async fn raise_level(
     make(&handle, ChangeRequest::conditional(change, &headers, query)?).await
 }
 
-/// Orders how a node is to stand, in the same way.
+/// Changes the state of a node.
 #[utoipa::path(
     put,
     path = "/v1/standing",
     operation_id = "order_node",
     request_body = OrderNode,
-    responses((status = 200, description = "What has become of it", body = NodeOrdered))
+    responses((status = 200, description = "The result of the change", body = NodeOrdered))
 )]
 async fn order_node(
     State(handle): State<DirectorHandle>,
@@ -246,13 +246,13 @@ async fn order_node(
     make(&handle, order).await
 }
 
-/// Adds, changes or removes a user, in the same way.
+/// Adds, changes or removes a user.
 #[utoipa::path(
     put,
     path = "/v1/users",
     operation_id = "change_user",
     request_body = ChangeUser,
-    responses((status = 200, description = "What has become of it", body = UserChanged))
+    responses((status = 200, description = "The result of the change", body = UserChanged))
 )]
 async fn change_user(
     State(handle): State<DirectorHandle>,
@@ -261,13 +261,13 @@ async fn change_user(
     make(&handle, order).await
 }
 
-/// Adds, changes or removes an issuer of users' tokens, in the same way.
+/// Adds, changes or removes an issuer of users' tokens.
 #[utoipa::path(
     put,
     path = "/v1/issuers",
     operation_id = "change_issuer",
     request_body = ChangeIssuer,
-    responses((status = 200, description = "What has become of it", body = IssuerChanged))
+    responses((status = 200, description = "The result of the change", body = IssuerChanged))
 )]
 async fn change_issuer(
     State(handle): State<DirectorHandle>,
@@ -276,7 +276,7 @@ async fn change_issuer(
     make(&handle, order).await
 }
 
-/// Records who the coordinators are, in the same way. Their leader asks for it.
+/// Records the coordinators' membership, at their leader's request.
 #[utoipa::path(
     put,
     path = "/v1/members",
@@ -295,7 +295,7 @@ async fn record_members(
 #[utoipa::path(
     get,
     path = "/v1/status",
-    responses((status = 200, description = "Where the director stands", body = Status))
+    responses((status = 200, description = "The director's status", body = Status))
 )]
 async fn status(State(handle): State<DirectorHandle>) -> Answer<Status> {
     Ok(Json(handle.progress.status()))

@@ -46,7 +46,7 @@ pub enum DirectoryError {
     },
     /// A file in it can't be understood.
     #[error(
-        "{path} is damaged ({detail}); put it back from a copy, or move the directory away if it holds nothing you need"
+        "{path} is damaged ({detail}); restore it from a copy, or move the directory away if it holds nothing you need"
     )]
     Damaged {
         /// The file.

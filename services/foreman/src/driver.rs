@@ -344,7 +344,7 @@ impl Driver {
         if node_state == before {
             return;
         }
-        let removed = "this node was removed from the cluster: nothing that is on it is used; DELETE /v1/nodes/{node}/drain takes it back";
+        let removed = "this node was removed from the cluster: its services are not used; `plinth nodes undrain` returns it to service";
         match node_state {
             NodeState::InUse => tracing::info!("this node is in use again"),
             NodeState::Draining => tracing::warn!("this node is being drained"),
@@ -401,7 +401,7 @@ impl Driver {
         let is_full = !unless_full(self.directory.keep(disk, &self.machine.records()))?;
         if is_full != self.is_full {
             self.is_full = is_full;
-            let full = "the node's disk is full: make room, or the workers that run now are not known after a restart";
+            let full = "the node's disk is full: free some space, or the running workers will be forgotten at the next restart";
             if is_full {
                 tracing::warn!("{full}");
             }

@@ -141,7 +141,7 @@ async fn show(State(handle): State<Handle>, Path(name): Path<String>) -> Answer<
     })
 }
 
-/// Makes a worker, or returns the one of this name.
+/// Starts a worker, or returns the existing one with this name.
 #[utoipa::path(post, path = "/v1/workers", tag = "foreman", request_body = CreateWorker,
     responses((status = 200, body = Worker)))]
 async fn create(State(handle): State<Handle>, Json(request): Json<CreateWorker>) -> Answer<Worker> {
@@ -162,12 +162,12 @@ async fn create(State(handle): State<Handle>, Json(request): Json<CreateWorker>)
         })
         .await;
     handle.worker(name).map(Json).ok_or_else(|| {
-        let detail = format!("{name} was made and is already gone; ask again");
+        let detail = format!("{name} was started but has already exited; retry");
         Failure::new(ErrorCode::NotReady, detail)
     })
 }
 
-/// Ends a stateless worker for good.
+/// Stops a stateless worker permanently.
 #[utoipa::path(delete, path = "/v1/workers/{name}", tag = "foreman",
     params(("name" = String, Path, description = "Such as sequencer-1")),
     responses((status = 200, body = Deleted)))]
@@ -177,8 +177,8 @@ async fn remove(State(handle): State<Handle>, Path(name): Path<String>) -> Answe
     Ok(Json(Nothing {}))
 }
 
-/// Removes a durable worker that the recorded layout names no more. The foreman makes sure of that at
-/// the coordinators; the directory is set aside, and deleted an hour later.
+/// Removes a durable worker, after confirming with the coordinators that the recorded layout no longer lists it. Its
+/// directory is renamed, and deleted an hour later.
 #[utoipa::path(post, path = "/v1/workers/retire", tag = "foreman", request_body = RetireWorker,
     responses((status = 200, body = Nothing)))]
 async fn retire(
@@ -190,7 +190,7 @@ async fn retire(
     Ok(Json(Nothing {}))
 }
 
-/// A worker makes itself known.
+/// Registers a worker.
 #[utoipa::path(post, path = "/v1/workers/announce", tag = "foreman", request_body = Announcement,
     responses((status = 200, body = AnnounceResponse)))]
 async fn announce(

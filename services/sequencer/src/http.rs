@@ -32,7 +32,7 @@ fn routes() -> Routes<Handle> {
         .linked(&READ_VERSION, |handle, query| read_version(State(handle), Query(query)))
 }
 
-/// Takes up an epoch. A lower one, and the same one of another director, are refused.
+/// Starts an epoch. Refuses a lower epoch, and the same epoch from another director.
 #[utoipa::path(put, path = "/v1/assignment", tag = "sequencer", request_body = Assignment,
     responses((status = 200, body = Nothing)))]
 async fn assign(
@@ -55,7 +55,7 @@ async fn commit_version(
     Ok(Json(given))
 }
 
-/// Notes a batch that every log has acknowledged, and answers the latest committed version.
+/// Records a batch that every log has acknowledged, and returns the latest committed version.
 #[utoipa::path(post, path = "/v1/committed_versions", tag = "sequencer", request_body = CommittedRequest,
     responses((status = 200, body = CommittedVersion)))]
 async fn report(
@@ -68,8 +68,8 @@ async fn report(
     Ok(Json(CommittedVersion { version }))
 }
 
-/// The latest committed version. It may only be read at once every log of the epoch has confirmed,
-/// after the asking began, that it still serves the epoch.
+/// Returns the latest committed version. It is valid as a read version only after every log has confirmed, since the
+/// request began, that it still serves the epoch.
 #[utoipa::path(get, path = "/v1/read_version", tag = "sequencer", params(ReadVersionQuery),
     responses((status = 200, body = CommittedVersion)))]
 async fn read_version(
@@ -80,7 +80,7 @@ async fn read_version(
     Ok(Json(CommittedVersion { version }))
 }
 
-/// Where the sequencer stands.
+/// Returns the sequencer's status.
 #[utoipa::path(get, path = "/v1/status", tag = "sequencer", responses((status = 200, body = Status)))]
 async fn status(State(handle): State<Handle>) -> Answer<Status> {
     handle.answer(Event::Status).await

@@ -70,7 +70,7 @@ fn follow(ask: &AskArgs, mut watched: impl Watched) -> Result<(), Stop> {
 
 fn parsed<T: DeserializeOwned>(event: &str) -> Result<T, Refused> {
     serde_json::from_str(event)
-        .map_err(|error| Refused::new(FAILURE, format!("the event can't be understood: {error}")))
+        .map_err(|error| Refused::new(FAILURE, format!("cannot parse the event: {error}")))
 }
 
 /// The values of one key.

@@ -72,7 +72,7 @@ impl ClusterFile {
         let text = plinth_service::decode_text(&text)
             .with_context(|| format!("the cluster file {shown} is not text in UTF-8"))?;
         let (file, unknown) = ClusterFile::parse(&text)
-            .with_context(|| format!("the cluster file {shown} is not what `plinth up` writes"))?;
+            .with_context(|| format!("the cluster file {shown} is not valid"))?;
         if !unknown.is_empty() {
             // A command may read the file several times.
             static WARNING: Once = Once::new();
@@ -127,7 +127,7 @@ impl ClusterFile {
     /// # Errors
     /// What it says can't be, or it can't be written.
     pub(crate) fn write(&self, path: &Path) -> anyhow::Result<()> {
-        self.check().with_context(|| format!("{} would be of no use", path.display()))?;
+        self.check().with_context(|| format!("{} would be invalid", path.display()))?;
         let text = serde_json::to_vec_pretty(self)?;
         let aside = path.with_extension("json.new");
         let write = || {
@@ -155,7 +155,7 @@ impl ClusterFile {
             let service = &entry.service;
             ensure!(
                 service.kind() == ServiceKind::Coordinator,
-                "{service} stands among the coordinators and is none: its name must be coordinator-<number>@<node>"
+                "{service} is listed as a coordinator, so its name must be coordinator-<number>@<node>"
             );
             let address = entry.address();
             let port = address.rsplit_once(':').map(|(_, port)| port.parse::<u16>());

@@ -80,11 +80,11 @@ pub(crate) fn make_directory(data_dir: &Path) -> anyhow::Result<()> {
     // It goes to the nodes' command lines and into JSON.
     ensure!(
         path.to_str().is_some(),
-        "--data-dir {} is no UTF-8 text: name another directory",
+        "--data-dir {} is not valid UTF-8; name another directory",
         path.display()
     );
     DirBuilder::new().recursive(true).mode(0o700).create(data_dir).with_context(|| {
-        format!("--data-dir {} can't be made; name a writable directory", data_dir.display())
+        format!("--data-dir {} can't be created; name a writable directory", data_dir.display())
     })
 }
 

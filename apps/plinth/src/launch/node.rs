@@ -74,7 +74,7 @@ pub(crate) fn foreman(disk: MakeDisk, args: &ForemanArgs) -> ExitCode {
 async fn run(world: World, launch: Launch, args: NodeArgs, statics: Vec<ServiceName>) -> Exit {
     let executable = match process::executable() {
         Ok(executable) => executable,
-        Err(error) => return Exit::failure(format!("the own executable is not found: {error}")),
+        Err(error) => return Exit::failure(format!("cannot find the plinth executable: {error}")),
     };
     let host = match bind_where_it_was(&world, &launch).await {
         Ok(host) => host,

@@ -29,7 +29,7 @@ impl Spawner for NodeTasks {
         let line = std::iter::once("plinth".into()).chain((self.arguments)(order));
         let cli = Cli::try_parse_from(line).map_err(|error| refused(error.to_string()))?;
         let (kind, args) = service(cli.command)
-            .ok_or_else(|| refused(format!("{} is no worker", order.service)))?;
+            .ok_or_else(|| refused(format!("{} is not a worker", order.service)))?;
         let (stop, stopped) = watch::channel(false);
         let launch = Launch::from_args(kind, &args, stopped)
             .map_err(|error| refused(format!("{error:#}")))?;

@@ -54,7 +54,7 @@ pub(crate) fn pick_kept(
         }
     }
     if picked.len() < count {
-        bail!("no {count} free ports were found between {} and {}", KEPT.start, KEPT.end);
+        bail!("could not find {count} free ports between {} and {}", KEPT.start, KEPT.end);
     }
     Ok(picked.into_iter().collect())
 }

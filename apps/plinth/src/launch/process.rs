@@ -104,7 +104,7 @@ where
     };
     let exit = runtime.block_on(async {
         if let Err(error) = stop_on_signals(stop) {
-            return Exit::failure(format!("signals can't be handled: {error}"));
+            return Exit::failure(format!("cannot install signal handlers: {error}"));
         }
         run(real_world(disk, Resources::of(args.resources, 1)), launch).await
     });

@@ -73,7 +73,7 @@ impl Launch {
         let is_named = kind != ServiceKind::Coordinator || cluster.address_of(&service).is_some();
         ensure!(
             is_named || is_told,
-            "the cluster file {} does not name {service} among its coordinators: say where it answers with --bind and --advertise, and have it let in with `plinth members add`, or start one that the file names",
+            "the cluster file {} does not name {service} among its coordinators: set its address with --bind and --advertise and add it with `plinth members add`, or start one that the file lists",
             args.cluster.cluster_file.display()
         );
         let secrets = read_secrets(&args.cluster)?;
@@ -164,7 +164,7 @@ pub(crate) fn check_bind(
         return Ok(());
     }
     bail!(
-        "{flag} {bind} lets other machines in, and there is no secret to tell friends by: name one with --secret-file, or give --insecure"
+        "{flag} {bind} is reachable from other machines, but no cluster secret is set; specify --secret-file or --insecure"
     )
 }
 

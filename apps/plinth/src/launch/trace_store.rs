@@ -24,7 +24,7 @@ pub(crate) fn run(args: &JaegerArgs) -> ExitCode {
                 return output::usage(&error);
             }
         };
-        eprintln!("plinth: traces are taken and shown at {}", jaeger.url());
+        eprintln!("plinth: the trace store is listening at {}", jaeger.url());
         tokio::select! {
             biased;
             _ = stopped.wait_for(|stop| *stop) => ExitCode::SUCCESS,

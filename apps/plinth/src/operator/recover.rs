@@ -44,7 +44,7 @@ fn try_to_recover(args: &RecoverArgs) -> Result<(), Failed> {
         say(&in_words(&plan).trim_end());
     }
     let request_body = serde_json::to_value(CarryOut { id })
-        .map_err(|error| (FAILURE, format!("the request can't be written: {error}")))?;
+        .map_err(|error| (FAILURE, format!("cannot encode the request: {error}")))?;
     let done = request(&args.ask, CARRY_OUT.path, Some(&request_body), CARRYING_OUT)?;
     if args.ask.json {
         say(&json!({ "plan": document, "done": done }));

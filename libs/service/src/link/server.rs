@@ -91,7 +91,7 @@ impl<S: Clone + Send + Sync + 'static> LinkRoutes<S> {
                 postcard::to_allocvec(&answer).map_err(|error| {
                     Failure::new(
                         ErrorCode::Internal,
-                        format!("the answer can't be written: {error}"),
+                        format!("cannot encode the response: {error}"),
                     )
                 })
             }
@@ -133,8 +133,8 @@ pub(crate) struct LinkServer {
     get,
     path = "/v1/link",
     tag = "process",
-    summary = "Makes the connection a link, on which services call each other in binary",
-    responses((status = 101, description = "The connection is a link from here on"))
+    summary = "Upgrades the connection to a binary link between services",
+    responses((status = 101, description = "The connection is now a link"))
 )]
 pub(crate) async fn link(
     State(server): State<Arc<LinkServer>>,

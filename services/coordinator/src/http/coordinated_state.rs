@@ -40,7 +40,7 @@ pub(super) async fn read_holding(node: &Node, group: &Group) -> Result<Coordinat
     get,
     path = "/v1/holding",
     tag = "holding",
-    summary = "What the coordinators hold, read linearizably",
+    summary = "Returns the coordinators' state, read linearizably",
     responses((status = 200, body = CoordinatedState))
 )]
 pub(super) async fn coordinated(
@@ -115,7 +115,7 @@ pub(super) async fn ready(
     put,
     path = "/v1/farewell",
     tag = "holding",
-    summary = "A director tells why it exits",
+    summary = "Records why a director is exiting",
     request_body = EpochEnded,
     responses((status = 200, body = Nothing))
 )]
@@ -128,7 +128,10 @@ pub(super) async fn farewell(
         Place::Here(_) => {
             // The leader's task sees the director's end anyhow; only the reason would be lost.
             if node.events.try_send(Event::EpochEnded(request)).is_err() {
-                return Err(Failure::new(ErrorCode::Overloaded, "too many farewells at once"));
+                return Err(Failure::new(
+                    ErrorCode::Overloaded,
+                    "too many concurrent exit reports",
+                ));
             }
             Ok(served(node.context.service(), Nothing {}))
         }

@@ -13,7 +13,7 @@ use crate::ballots;
     path = "/v1/bootstrap",
     operation_id = "bootstrap",
     tag = "founding",
-    summary = "What this coordinator's Raft store holds",
+    summary = "Returns the state of this coordinator's Raft store",
     responses((status = 200, body = BootstrapReport))
 )]
 pub(super) async fn report(State(node): State<Shared>) -> Answer<BootstrapReport> {
@@ -57,7 +57,7 @@ pub(super) async fn accept(
     post,
     path = "/v1/ballots/chosen",
     tag = "founding",
-    summary = "Takes up a founding that all who must have accepted",
+    summary = "Adopts a founding that the required coordinators have accepted",
     request_body = AcceptRequest,
     responses((status = 200, body = Accepted))
 )]

@@ -30,7 +30,7 @@ async fn member_of(node: &Node, id: GroupId, to: u64) -> Result<Group, Failure> 
     match timeout(ADMISSION_PATIENCE, group.admission.decided()).await {
         Ok(true) => Ok(group),
         Ok(false) | Err(_) => {
-            let detail = "this coordinator does not take part yet: the others have to say whether its disk is what it was";
+            let detail = "this coordinator does not participate until its peers have confirmed that its disk is current";
             Err(Failure::new(ErrorCode::NotReady, detail))
         }
     }
@@ -41,7 +41,7 @@ async fn member_of(node: &Node, id: GroupId, to: u64) -> Result<Group, Failure> 
     post,
     path = "/v1/raft/append",
     tag = "raft",
-    summary = "Appends entries, or tells that the leader lives",
+    summary = "Appends entries, or serves as the leader's heartbeat",
     request_body = Object,
     responses((status = 200, body = Object))
 )]
@@ -100,7 +100,7 @@ pub(super) async fn snapshot(
     path = "/v1/raft/progress",
     operation_id = "member_progress",
     tag = "raft",
-    summary = "Asks what a member has acknowledged, which it must still have",
+    summary = "Returns what a member has acknowledged and must therefore still have",
     request_body = Object,
     responses((status = 200, body = Object))
 )]

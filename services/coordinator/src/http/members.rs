@@ -27,7 +27,7 @@ pub(super) const REFUSALS: &[ErrorCode] =
     get,
     path = "/v1/members",
     tag = "members",
-    summary = "The members of the coordinators' group, and those after a change that is under way",
+    summary = "The members of the coordinators' group, and the new membership if a change is in progress",
     responses((status = 200, body = Members))
 )]
 pub(super) async fn members(
@@ -195,7 +195,7 @@ async fn carry_out(
     path = "/v1/joining",
     operation_id = "join",
     tag = "members",
-    summary = "A coordinator asks to be known: under a new identity, where it has lost its votes, or at a new address",
+    summary = "Registers a coordinator's new address, or its new identity after it has lost its votes",
     request_body = JoinRequest,
     responses((status = 200, body = Nothing))
 )]

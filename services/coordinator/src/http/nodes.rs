@@ -80,7 +80,7 @@ fn ordered(state: &ClusterState) -> Vec<ListedNode> {
     path = "/v1/nodes",
     operation_id = "report_node",
     tag = "nodes",
-    summary = "A foreman registers its node, and renews. Refused where another living one has the node's name",
+    summary = "Registers a node or renews its registration. Refused if another running foreman has the node's name",
     request_body = NodeReport,
     responses((status = 200, body = NodeOrders))
 )]

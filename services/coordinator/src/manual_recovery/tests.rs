@@ -113,7 +113,7 @@ fn there_is_nothing_to_decide_while_it_can_go_on() {
     let refused = |state: &ClusterState, stores: &[u128]| {
         without_lost(state, &living(stores)).unwrap_err().to_string()
     };
-    assert!(refused(&stalled(), &[1, 3]).contains("a majority of the config team is there"));
+    assert!(refused(&stalled(), &[1, 3]).contains("a majority of the config team is available"));
     assert!(refused(&stalled(), &[]).contains("no storage of the config team"));
     assert!(refused(&ClusterState::default(), &[]).contains("no layout is recorded"));
     let mut ready = stalled();

@@ -96,7 +96,7 @@ fn going(team: &StorageTeam<ServiceRef>, told: &Told) -> Result<Option<Going>, S
             continue;
         }
         if status.durable < status.version.min(status.known_committed) {
-            return Err(format!("{} still writes what it has: ask again", member.service));
+            return Err(format!("{} is still flushing its data; retry shortly", member.service));
         }
         found.push((member.clone(), status.durable));
     }
@@ -110,7 +110,7 @@ fn going(team: &StorageTeam<ServiceRef>, told: &Told) -> Result<Option<Going>, S
 /// The recorded configuration without its logs, and what is lost by that.
 pub(super) fn change(state: &ClusterState, problem: &str, told: &Told) -> Result<Forced, String> {
     let Some(recorded) = &state.recorded else {
-        return Err("no layout is recorded yet: the founding goes on by itself".to_owned());
+        return Err("no layout is recorded yet: the founding continues automatically".to_owned());
     };
     let mut next = recorded.clone();
     let layout = &mut next.config.layout;
@@ -126,12 +126,11 @@ pub(super) fn change(state: &ClusterState, problem: &str, told: &Told) -> Result
             let who = names(members.iter().map(|member| &member.service));
             kept.push(format!("tag {tag} as of version {version}"));
             let lost = match newest > *version {
-                true => format!("; commits up to version {newest} are known of"),
+                true => format!("; commits up to version {newest} are known to exist"),
                 false => String::new(),
             };
             risks.push(format!(
-                "of tag {tag}, {who} has everything up to version {version} on disk: what was committed after \
-                 that is lost{lost}"
+                "{who} has tag {tag} on disk up to version {version}; later commits will be lost{lost}"
             ));
         } else if going.is_none() && !is_config {
             kept.push(format!("tag {tag} empty"));
@@ -167,7 +166,7 @@ pub(super) fn change(state: &ClusterState, problem: &str, told: &Told) -> Result
         recorded: next,
         problem: problem.to_owned(),
         action: format!(
-            "go on without the logs, from what the storages have on disk: {}",
+            "continue without the logs, from the data on the storages' disks: {}",
             kept.join(", ")
         ),
         risks,
@@ -209,7 +208,11 @@ mod tests {
         assert_eq!(layout.recovery_version, Version(980));
         assert!(layout.first_version > Version(980 + 999 * VERSION_GAP));
         assert!(forced.risks[0].contains("up to version 950"), "{:?}", forced.risks);
-        assert!(forced.risks[0].contains("up to version 980 are known of"), "{:?}", forced.risks);
+        assert!(
+            forced.risks[0].contains("up to version 980 are known to exist"),
+            "{:?}",
+            forced.risks
+        );
         assert!(forced.risks[1].starts_with("storage-1@node-1"), "{:?}", forced.risks);
 
         let mut applied = state.clone();
@@ -223,7 +226,7 @@ mod tests {
         let mut told = told(&[(1, 900, 900), (2, 950, 950)]);
         told.get_mut(&StoreId(2)).unwrap()[1].version = Version(960);
         told.get_mut(&StoreId(2)).unwrap()[1].known_committed = Version(960);
-        assert!(change(&stalled(), "no log", &told).unwrap_err().contains("still writes"));
+        assert!(change(&stalled(), "no log", &told).unwrap_err().contains("is still flushing"));
     }
 
     #[test]

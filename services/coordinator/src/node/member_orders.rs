@@ -37,7 +37,7 @@ impl Node {
         match other {
             Some(other) if other != *order => {
                 let detail = format!(
-                    "another change is under way: {}. One is made at a time",
+                    "another change is in progress: {}. Retry when it is complete",
                     other.describe()
                 );
                 Err(Failure::new(ErrorCode::Unsatisfiable, detail).with("field", "service"))

@@ -269,7 +269,7 @@ async fn one_joins_the_leader_leaves_and_waits_and_comes_back() {
         let scene = Scene::set().await;
         let waiting = |status: &plinth_api::coordinator::Status| {
             let why = status.bootstrap.waiting_for.clone().unwrap_or_default();
-            why.contains("to be let in") && why.contains("plinth members add")
+            why.contains("to be added as a member") && why.contains("plinth members add")
         };
         scene.world.until(4, "waiting", waiting).await;
         let joins = scene.order(4, true);
@@ -352,7 +352,7 @@ async fn a_member_with_a_full_disk_records_later_that_it_left() {
         scene.world.set_full(leaves, false);
         let waiting = |status: &plinth_api::coordinator::Status| {
             let why = status.bootstrap.waiting_for.clone().unwrap_or_default();
-            why.contains("to be let in")
+            why.contains("to be added as a member")
         };
         scene.world.until(leaves, "waiting", waiting).await;
         scene.insist(&left, &scene.order(leaves, true)).await;

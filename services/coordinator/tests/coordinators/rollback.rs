@@ -95,7 +95,7 @@ async fn a_copy_of_one_that_lives_ends_and_says_why() {
         for on in [leader, follower] {
             let before = identity(&world, on).await;
             let exit = world.run_copy(on, &world.image(on)).await;
-            assert!(exit.status != 0 && exit.reason.contains("lives as process"), "{exit:?}");
+            assert!(exit.status != 0 && exit.reason.contains("is running as process"), "{exit:?}");
             assert_eq!(identity(&world, on).await, before);
         }
         next_epoch(&world, director, 2).await;

@@ -501,7 +501,7 @@ async fn leave(
         }
     }
     ctx.mark("director.leaves_draining_nodes");
-    Some(Fatal::new("others stand by for what is on nodes that are being drained"))
+    Some(Fatal::new("replacements are ready for the services on draining nodes"))
 }
 
 /// Orders storages away that no layout names any more, one at a time. Their foreman makes sure of it.

@@ -212,7 +212,10 @@ fn unwanted(view: &View<'_>, store: StoreId, service: &ServiceRef) -> Option<Str
         return Some(format!("it has been gone for {} s", view.gone(store).as_secs()));
     }
     if view.is_stalled(store) {
-        return Some(format!("its copy has stood still for {} s", view.stalled(store).as_secs()));
+        return Some(format!(
+            "its copy has made no progress for {} s",
+            view.stalled(store).as_secs()
+        ));
     }
     if !view.is_usable(&service.node) {
         return Some(format!("{} is being drained", service.node));
@@ -248,7 +251,7 @@ fn lagging(view: &View<'_>) -> Option<Change> {
     };
     view.teams_of(*store).all(has_another).then(|| {
         let what = match view.lacks_data(*store) {
-            true => "has lost what the logs have dropped since".to_owned(),
+            true => "has lost data that the logs no longer have".to_owned(),
             false => format!("is {} bytes of log behind", view.backlog(*store)),
         };
         let why = format!("it {what}, and must take a copy again");

@@ -44,7 +44,7 @@ impl ChangeQueue {
             return Err(Failure::new(ErrorCode::Overloaded, "too many changes at once"));
         }
         answer.await.unwrap_or_else(|_| {
-            let detail = "the director ended on the way: read the configuration to see whether the change was made";
+            let detail = "the director exited during the change: read the configuration to see whether the change was made";
             Err(Failure::new(ErrorCode::CommitUnknownResult, detail))
         })
     }

@@ -97,8 +97,8 @@ impl fmt::Display for RedactedError<'_> {
                 f.write_str("the connection broke")
             }
             CallError::Problem(problem) => f.write_str(problem.code.as_str()),
-            CallError::Answer { .. } => f.write_str("its answer is not of the form agreed"),
-            CallError::Request(_) => f.write_str("the request can't be written"),
+            CallError::Answer { .. } => f.write_str("its response is malformed"),
+            CallError::Request(_) => f.write_str("cannot encode the request"),
         }
     }
 }

@@ -77,7 +77,7 @@ pub(crate) async fn says(
         Err(error) => match error.code() {
             Some(ErrorCode::Damaged) => Standby::Damaged,
             Some(ErrorCode::NotReady) => Standby::Opening,
-            _ => Standby::Useless("it does not say how it is"),
+            _ => Standby::Useless("it does not report its status"),
         },
     }
 }

@@ -52,7 +52,8 @@ pub(crate) async fn run(ctx: &EpochContext) -> Result<Read, Fatal> {
                 )));
             }
             Err(error) => {
-                let reason = format!("no coordinator tells the layout: {}", RedactedError(&error));
+                let reason =
+                    format!("no coordinator returned the layout: {}", RedactedError(&error));
                 ctx.stalled(Some(reason));
                 sleep(RETRY).await;
             }

@@ -55,12 +55,10 @@ pub enum Refusal {
         node: NodeId,
     },
     /// The cluster is not founded yet, as far as this node knows.
-    #[error(
-        "this node has not yet written down which cluster it belongs to; a durable worker is made once it has"
-    )]
+    #[error("this node cannot start a durable worker until it has recorded the cluster's id")]
     NoCluster,
     /// There is no room for a worker that keeps data.
-    #[error("the disk of {node} is full: make room there, or let another node have {name}")]
+    #[error("the disk of {node} is full: free some space, or run {name} on another node")]
     Full {
         /// The worker.
         name: ServiceName,
@@ -101,7 +99,7 @@ pub enum Refusal {
     },
     /// Whether a directory is needed, the coordinators did not say.
     #[error(
-        "{name} can't be removed before a coordinator tells that the layout does not name it: {detail}"
+        "{name} can't be removed until a coordinator confirms that the layout does not name it: {detail}"
     )]
     NoCoordinator {
         /// The name.

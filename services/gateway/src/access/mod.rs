@@ -116,7 +116,10 @@ impl Gatekeeper {
             && let Err(penalty) = self.rates.count(&known.name, per_second)
         {
             Box::pin(sleep(penalty)).await;
-            let detail = format!("{} may send {per_second} requests a second here", known.name);
+            let detail = format!(
+                "{} is limited to {per_second} requests per second at this gateway",
+                known.name
+            );
             return Err(Failure::new(ErrorCode::Overloaded, detail));
         }
         Ok(())

@@ -148,7 +148,7 @@ fn goes_on(error: &CallError) -> bool {
 }
 
 fn no_answer(error: &CallError) -> Failure {
-    let detail = format!("no coordinator answers (the last one: {error}); try again");
+    let detail = format!("no coordinator responds (last error: {error}); retry shortly");
     Failure::new(ErrorCode::NoQuorum, detail)
 }
 

@@ -39,8 +39,7 @@ impl ResponseBudget {
         }
         let Some(held) = self.0.hold(bytes, within).await else {
             let detail = format!(
-                "answers that are under way here may have {} bytes, which is all there is room for: \
-                 read less at a time, or try again shortly",
+                "the response buffer of this gateway ({} bytes) is full; read less at a time, or retry shortly",
                 self.0.bytes()
             );
             return Err(Failure::new(ErrorCode::Overloaded, detail));

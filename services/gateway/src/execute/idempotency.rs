@@ -135,7 +135,7 @@ fn replay(
     if !is_same {
         return Err(Failure::new(
             ErrorCode::IdempotencyMismatch,
-            "the idempotency id stands for another request: use a new one for each transaction",
+            "the idempotency key was used for a different request; use a new one for each transaction",
         ));
     }
     let reads = serde_json::from_value(outcome.answer).map_err(|_| {

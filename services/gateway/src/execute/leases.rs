@@ -178,7 +178,7 @@ impl Scoped<'_> {
                 ErrorCode::Unsatisfiable,
                 format!(
                     "leases need format level {LEASES_LEVEL}, and the cluster is at {level}: once every node runs \
-                     this release, `plinth config raise {LEASES_LEVEL}`"
+                     this release, run `plinth config raise {LEASES_LEVEL}`"
                 ),
             )),
         }

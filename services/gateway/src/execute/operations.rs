@@ -138,8 +138,7 @@ fn check_read_size(bytes: usize) -> Result<(), Failure> {
         return Ok(());
     }
     let detail = format!(
-        "what is read has {bytes} bytes or more; the limit of one request is {READ_BYTES}: read \
-         less at a time"
+        "the request reads at least {bytes} bytes, but the limit is {READ_BYTES}; read less at a time"
     );
     let failure = Failure::new(ErrorCode::LimitExceeded, detail);
     let failure = failure.with("field", "reads").with("actual_bytes", bytes);
@@ -228,8 +227,7 @@ pub(super) async fn page(transaction: &Transaction, listing: Listing) -> Result<
         if of_cursor.is_some() && failure.0.code == ErrorCode::TransactionTooOld {
             // The same cursor is never younger.
             failure = Failure::from((*failure.0).but_retry(Retry::BeginAgain));
-            failure.0.detail = "the cursor's version is no longer kept, which is 5 s: read the \
-                    range anew from the last key that you have"
+            failure.0.detail = "the cursor has expired after 5 s; start a new read from the last key that you received"
                 .to_owned();
         }
         failure

@@ -107,7 +107,7 @@ impl Sessions {
         self.with(|kept, now| {
             let most = self.bounds.transactions;
             if kept.sessions.len() >= most {
-                let detail = format!("{most} transactions are open at this gateway: come again");
+                let detail = format!("{most} transactions are open at this gateway, which is the limit; retry shortly");
                 return Err(Failure::new(ErrorCode::Overloaded, detail));
             }
             let until = now + LIFE;
@@ -150,8 +150,7 @@ impl Sessions {
             let most = self.bounds.bytes;
             if kept.bytes.saturating_add(bytes) > most {
                 let detail = format!(
-                    "the transactions that are open at this gateway have written {most} bytes \
-                     together, which is all it keeps: come again, or to another one"
+                    "this gateway's buffer for open transactions ({most} bytes) is full; retry shortly, or use another gateway"
                 );
                 return Err(Failure::new(ErrorCode::Overloaded, detail));
             }

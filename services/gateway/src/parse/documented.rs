@@ -4,7 +4,7 @@
 use plinth_api::leases::{LeaseId, Ttl};
 use serde::Deserialize;
 
-/// How fresh a read must be.
+/// The required freshness of the read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Consistency {
@@ -25,23 +25,23 @@ pub(crate) struct GetQuery {
     #[serde(default)]
     #[param(nullable)]
     key_b64: Option<String>,
-    /// How fresh the read must be.
+    /// The required freshness of the read.
     #[serde(default)]
     #[param(inline)]
     consistency: Consistency,
-    /// Watches: how long to wait, such as `30s` or `500ms`; at most `30s`.
+    /// For a watch, the maximum time to wait, such as `500ms`; at most `30s`.
     #[serde(default)]
     #[param(nullable)]
     wait: Option<String>,
-    /// Watches: the value that the caller has seen, as text.
+    /// For a watch, the value that the client last saw, as text.
     #[serde(default)]
     #[param(nullable)]
     value: Option<String>,
-    /// Watches: the same in base64.
+    /// For a watch, the value that the client last saw, in base64.
     #[serde(default)]
     #[param(nullable)]
     value_b64: Option<String>,
-    /// Watches: the key had no value.
+    /// For a watch, true if the client last saw the key absent.
     #[serde(default)]
     absent: bool,
 }
@@ -64,98 +64,98 @@ pub(crate) struct PutQuery {
     #[serde(default)]
     #[param(nullable)]
     key_b64: Option<String>,
-    /// The key goes after this time, such as `30s`, unless it is written again before.
+    /// The key expires after this time, such as `30s`, unless it is overwritten first.
     #[serde(default)]
     #[param(nullable)]
     ttl: Option<Ttl>,
-    /// The key goes with this lease, unless it is written again before.
+    /// The key expires with this lease, unless it is overwritten first.
     #[serde(default)]
     #[param(nullable)]
     lease: Option<LeaseId>,
 }
 
-/// Which keys.
+/// Selects the keys to read.
 #[derive(Debug, Default, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct ListQuery {
-    /// One key, in base64: answered as `/v1/keys/{key}` answers.
+    /// One key, in base64. The response is that of `/v1/keys/{key}`.
     #[serde(default)]
     #[param(nullable)]
     key_b64: Option<String>,
-    /// How fresh that one must be. Ranges are always strict.
+    /// The required freshness of a read of one key. Range reads are always strict.
     #[serde(default)]
     #[param(inline)]
     consistency: Consistency,
-    /// What the keys begin with, percent-encoded.
+    /// The prefix of the keys, percent-encoded.
     #[serde(default)]
     #[param(nullable)]
     prefix: Option<String>,
-    /// The first key, percent-encoded.
+    /// The start of the range, inclusive and percent-encoded.
     #[serde(default)]
     #[param(nullable)]
     from: Option<String>,
-    /// The first key after the range, percent-encoded.
+    /// The end of the range, exclusive and percent-encoded.
     #[serde(default)]
     #[param(nullable)]
     to: Option<String>,
-    /// Keys of a page: 1 to 10,000, 1,000 by default.
+    /// The maximum number of keys in a page: 1 to 10,000, by default 1,000.
     #[serde(default)]
     #[param(minimum = 1, maximum = 10_000)]
     #[param(nullable)]
     limit: Option<u32>,
-    /// From the end.
+    /// Return the keys in descending order.
     #[serde(default)]
     reverse: bool,
-    /// Goes on where a page ended, at the same version, in the same range and direction.
+    /// The `cursor` of the previous page. Continues at the same version; the range and direction must be the same.
     #[serde(default)]
     #[param(nullable)]
     cursor: Option<String>,
-    /// Watches the range: waits for its next changes, or tells all that follow with `Accept: text/event-stream`.
+    /// Wait for the next changes to the range, or stream all changes with `Accept: text/event-stream`.
     #[serde(default)]
     #[param(nullable)]
     watch: Option<String>,
-    /// Watches: tell the changes after this version, by default those from now on.
+    /// For a watch, return the changes after this version; by default, future changes.
     #[serde(default)]
     #[param(nullable)]
     after: Option<String>,
-    /// Watches: how long to wait, such as `30s` or `500ms`; at most `30s`.
+    /// For a watch, the maximum time to wait, such as `500ms`; at most `30s`.
     #[serde(default)]
     #[param(nullable)]
     wait: Option<String>,
-    /// Watches: tell the values before, too.
+    /// For a watch, include the previous values.
     #[serde(default)]
     previous: bool,
 }
 
-/// Which keys.
+/// Selects the keys to read.
 #[derive(Debug, Default, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct ListInQuery {
-    /// One key, in base64: answered as `/v1/transactions/{id}/keys/{key}` answers.
+    /// One key, in base64. The response is that of `/v1/transactions/{id}/keys/{key}`.
     #[serde(default)]
     #[param(nullable)]
     key_b64: Option<String>,
-    /// What the keys begin with, percent-encoded.
+    /// The prefix of the keys, percent-encoded.
     #[serde(default)]
     #[param(nullable)]
     prefix: Option<String>,
-    /// The first key, percent-encoded.
+    /// The start of the range, inclusive and percent-encoded.
     #[serde(default)]
     #[param(nullable)]
     from: Option<String>,
-    /// The first key after the range, percent-encoded.
+    /// The end of the range, exclusive and percent-encoded.
     #[serde(default)]
     #[param(nullable)]
     to: Option<String>,
-    /// Keys of a page: 1 to 10,000, 1,000 by default.
+    /// The maximum number of keys in a page: 1 to 10,000, by default 1,000.
     #[serde(default)]
     #[param(minimum = 1, maximum = 10_000)]
     #[param(nullable)]
     limit: Option<u32>,
-    /// From the end.
+    /// Return the keys in descending order.
     #[serde(default)]
     reverse: bool,
-    /// Goes on where a page of this transaction ended, in the same range and direction.
+    /// The `cursor` of the previous page in this transaction. The range and direction must be the same.
     #[serde(default)]
     #[param(nullable)]
     cursor: Option<String>,
@@ -169,15 +169,15 @@ pub(crate) struct DeleteQuery {
     #[serde(default)]
     #[param(nullable)]
     key_b64: Option<String>,
-    /// The first key of a range, percent-encoded.
+    /// The start of the range, inclusive and percent-encoded.
     #[serde(default)]
     #[param(nullable)]
     from: Option<String>,
-    /// The first key after the range, percent-encoded.
+    /// The end of the range, exclusive and percent-encoded.
     #[serde(default)]
     #[param(nullable)]
     to: Option<String>,
-    /// Delete nothing, and say how many keys would be deleted.
+    /// Return the number of keys that would be deleted, without deleting them.
     #[serde(default)]
     dry_run: bool,
 }

@@ -15,7 +15,7 @@ pub(crate) fn invalid(field: &str, detail: impl Into<String>) -> Failure {
 pub(crate) fn system_key() -> Failure {
     Failure::new(
         ErrorCode::SystemKey,
-        "keys from \\xff on belong to the system: use another key; the administrator's token reads them",
+        "keys that begin with \\xff are reserved for the system; they are read-only and require the administrator's token",
     )
 }
 
@@ -23,8 +23,7 @@ pub(crate) fn system_key() -> Failure {
 pub(crate) fn ended() -> Failure {
     Failure::new(
         ErrorCode::TransactionEnded,
-        "there is no such transaction: it has been committed or given up, was older than 5 s, or \
-         its gateway has ended; begin it again",
+        "there is no such transaction: it was committed or rolled back, exceeded 5 s, or lost its gateway; begin it again",
     )
 }
 
@@ -32,8 +31,7 @@ pub(crate) fn ended() -> Failure {
 pub(crate) fn undecided() -> Failure {
     Failure::new(
         ErrorCode::CommitUnknownResult,
-        "the transaction is here no more, and may have been committed by an earlier request; a \
-         commit with an Idempotency-Key is told what became of it",
+        "the transaction has ended, and an earlier request may have committed it; commit with an Idempotency-Key to make the outcome retrievable",
     )
 }
 

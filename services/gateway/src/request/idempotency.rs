@@ -85,7 +85,7 @@ fn single_id<'a>(
 ) -> Result<Option<&'a str>, Failure> {
     match (body, header) {
         (Some(body), Some(header)) if body != header => {
-            Err(invalid("idempotency_id", "the body and the header name different ids"))
+            Err(invalid("idempotency_id", "idempotency_id and the Idempotency-Key header differ"))
         }
         (body, header) => Ok(body.or(header)),
     }

@@ -50,8 +50,9 @@ impl Plan {
     ) -> Result<Plan, Failure> {
         let parts = checks.len() + reads.len() + mutations.len();
         if parts > PARTS {
-            let detail =
-                format!("the transaction has {parts} parts; the limit is {PARTS}: split it");
+            let detail = format!(
+                "the transaction has {parts} checks, reads and mutations; the limit is {PARTS}: split it"
+            );
             return Err(Failure::new(ErrorCode::LimitExceeded, detail)
                 .with("limit", PARTS)
                 .with("actual", parts));
@@ -200,7 +201,10 @@ fn read_spec(read: Reading, field: &str) -> Result<ReadSpec, Failure> {
     let Reading { key, from, to, prefix, limit, reverse } = read;
     if let Some(key) = key {
         if from.is_some() || to.is_some() || prefix.is_some() || limit.is_some() || reverse {
-            return Err(invalid(field, format!("{field}: key stands alone, a range has no key")));
+            return Err(invalid(
+                field,
+                format!("{field}: key cannot be combined with the fields of a range"),
+            ));
         }
         return Ok(ReadSpec::Key(key));
     }

@@ -8,14 +8,14 @@ use utoipa::{PartialSchema as _, ToSchema as _};
 
 const WATCH_PARAMETERS: [&str; 4] = ["wait", "value", "value_b64", "absent"];
 
-/// What a range is answered with.
+/// The response to a range request.
 #[derive(Serialize, utoipa::ToSchema)]
 #[serde(untagged)]
 #[expect(dead_code, reason = "it only stands in the document")]
 pub(crate) enum Listed {
-    /// A page of its keys.
+    /// A page of keys.
     Page(Page),
-    /// Its changes, where it is watched.
+    /// The changes, for a watch.
     Changes(RangeChanges),
 }
 
@@ -53,8 +53,7 @@ fn split_watch(get: &mut Operation) -> Operation {
     });
     watch.operation_id = Some("watch_key".to_owned());
     watch.summary = Some(
-        "Waits until a key has another value than was seen. With `Accept: text/event-stream` every \
-         value that follows is told."
+        "Waits until a key's value differs from the given one. With `Accept: text/event-stream`, streams every later value."
             .to_owned(),
     );
     watch.description = None;
@@ -62,7 +61,7 @@ fn split_watch(get: &mut Operation) -> Operation {
     let json = ContentBuilder::new().schema(Some(event)).build();
     let text = ContentBuilder::new().schema(Some(String::schema())).build();
     let answer = ResponseBuilder::new()
-        .description("what the key has, and whether that is another value")
+        .description("the key's value, and whether it has changed")
         .content("application/json", json)
         .content("text/event-stream", text)
         .build();

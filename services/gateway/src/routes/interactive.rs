@@ -97,7 +97,7 @@ async fn run_step(
     }
 }
 
-/// Begins an interactive transaction: reads that see its own writes, then a commit within 5 s.
+/// Begins an interactive transaction. It sees its own writes and must commit within 5 s.
 #[utoipa::path(
     post, path = "/v1/transactions/begin", operation_id = "begin_transaction", tag = "transactions",
     responses((status = 200, body = Begun))
@@ -154,7 +154,7 @@ async fn put_in(
     run_step(admitted, envelope, step, Format::default(), StepBody::Value(body)).await
 }
 
-/// Writes, in the transaction, a key given in the query.
+/// Writes a key given in the query, in the transaction.
 #[utoipa::path(
     put, path = "/v1/transactions/{id}/keys", operation_id = "put_key_b64_in_transaction", tag = "transactions",
     params(("id" = String, Path, description = "the transaction"), KeyQuery),
@@ -169,7 +169,7 @@ async fn put_key_b64_in(
     put_in(admitted, request, body).await
 }
 
-/// Removes a key in the transaction.
+/// Deletes a key in the transaction.
 #[utoipa::path(
     delete, path = "/v1/transactions/{id}/keys/{*key}", operation_id = "delete_key_in_transaction", tag = "transactions",
     params(("id" = String, Path, description = "the transaction"),
@@ -189,7 +189,7 @@ async fn delete_in(
     run_step(admitted, envelope, step, Format::default(), StepBody::Empty).await
 }
 
-/// Removes, in the transaction, a range of keys, or a key given in the query.
+/// Deletes a range of keys, or a key given in the query, in the transaction.
 #[utoipa::path(
     delete, path = "/v1/transactions/{id}/keys", operation_id = "delete_keys_in_transaction", tag = "transactions",
     params(("id" = String, Path, description = "the transaction"), DeleteQuery),
@@ -202,7 +202,7 @@ async fn delete_keys_in(
     delete_in(admitted, request).await
 }
 
-/// Reads, then changes, any number of keys and ranges in the transaction.
+/// Executes any number of reads and then mutations in the transaction.
 #[utoipa::path(
     post, path = "/v1/transactions/{id}/operations", operation_id = "operate_in_transaction", tag = "transactions", request_body = Steps,
     params(("id" = String, Path, description = "the transaction")),
@@ -217,9 +217,8 @@ async fn operate(
     run_step(admitted, request.0, step, Format::default(), StepBody::Operations(steps)).await
 }
 
-/// Commits the transaction, which ends it. After a conflict, begin it again. With an idempotency id
-/// it may be asked for until there is an answer: what became of it is told then, even after its
-/// gateway has ended.
+/// Commits and ends the transaction. After a conflict, begin a new one. With an idempotency key the commit can be
+/// retried until it returns an outcome, even if the transaction's gateway has exited.
 #[utoipa::path(
     post, path = "/v1/transactions/{id}/commit", operation_id = "commit_transaction", tag = "transactions",
     params(("id" = String, Path, description = "the transaction"),

@@ -22,7 +22,7 @@ pub(crate) fn routes() -> Routes<Gateway> {
     )
 }
 
-/// Grants a lease. Keys that are written with it go when it ends: soon after its time, never before it.
+/// Grants a lease. Its keys are deleted when it expires, which is shortly after its TTL and never earlier.
 #[utoipa::path(post, path = "/v1/leases", operation_id = "grant_lease", tag = "leases",
     params(("Idempotency-Key" = Option<String>, Header, description = "a retry with this key returns the same lease")),
     request_body = LeaseRequest, responses((status = 200, body = LeaseAnswer)))]
@@ -35,7 +35,7 @@ async fn grant(
     admitted.authenticate(&()).await?.grant_lease(ttl, key.as_ref()).await.map(Json)
 }
 
-/// Has a lease last as long again, from now on.
+/// Renews a lease, restarting its TTL.
 #[utoipa::path(put, path = "/v1/leases/{lease}", operation_id = "renew_lease", tag = "leases",
     params(("lease" = LeaseId, Path, description = "the lease")),
     responses((status = 200, body = LeaseAnswer)))]
@@ -44,7 +44,7 @@ async fn renew(admitted: Admitted, Path(id): Path<String>, _: Parsed<()>) -> Ans
     admitted.authenticate(&()).await?.renew_lease(id).await.map(Json)
 }
 
-/// A lease and a page of its keys.
+/// Returns a lease and a page of its keys.
 #[utoipa::path(get, path = "/v1/leases/{lease}", operation_id = "get_lease", tag = "leases",
     params(("lease" = LeaseId, Path, description = "the lease"),
         ("after" = Option<String>, Query, description = "lists the keys after this one")),
@@ -73,7 +73,7 @@ fn parsed(id: &str) -> Result<LeaseId, Failure> {
     id.parse().map_err(|_| {
         Failure::new(
             ErrorCode::NotFound,
-            format!("{id:?} is no lease: it has 32 hexadecimal digits"),
+            format!("{id:?} is not a lease id; expected 32 hexadecimal digits"),
         )
     })
 }

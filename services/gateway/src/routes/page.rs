@@ -45,22 +45,22 @@ async fn index() -> Response {
     served("text/html; charset=utf-8", INDEX)
 }
 
-/// What the page can't ask a cluster for.
+/// Settings of the status page that are not part of the cluster's state.
 #[derive(Clone, Debug, Serialize, utoipa::ToSchema)]
 pub(crate) struct PageSettings {
-    /// Where traces are shown, if that is known: a trace is at `/trace/{id}` below.
+    /// The base URL of the trace UI, if known. A trace is at `/trace/{id}` below it.
     #[serde(skip_serializing_if = "Option::is_none")]
     traces: Option<String>,
 }
 
-/// Settings for the status page.
+/// Returns the settings of the status page.
 #[utoipa::path(get, path = "/page/settings.json", operation_id = "get_page_settings", tag = "cluster",
     responses((status = 200, body = PageSettings)))]
 async fn settings(State(gateway): State<Gateway>) -> Json<PageSettings> {
     Json(PageSettings { traces: gateway.config().traces.clone() })
 }
 
-/// A file of the page.
+/// Returns a file of the status page.
 #[utoipa::path(get, path = "/page/{file}", operation_id = "get_page_file", tag = "cluster",
     params(("file" = String, Path, description = "Such as page.js")),
     responses((status = 200, description = "The file", content((String = "text/css"), (String = "text/javascript")))))]

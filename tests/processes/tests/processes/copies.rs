@@ -28,7 +28,7 @@ fn holds(cluster: &Cluster, value: &str) -> Outcome {
     Ok(())
 }
 
-const ELSEWHERE: &str = "runs already, from another directory";
+const ELSEWHERE: &str = "is already running from another directory";
 
 #[test]
 fn a_copy_of_a_cluster_does_not_run_beside_the_original_and_a_moved_one_runs() -> Outcome {

@@ -203,7 +203,7 @@ fn a_live_change_begins_no_epoch_and_what_can_not_be_is_refused() -> Outcome {
         (Some(&*latest), json!({"colour": 2}), "invalid_request", 400, "colour is no parameter"),
         (Some(&*latest), json!({"logs": "many"}), "invalid_request", 400, "parameters.logs"),
         (Some(&*latest), json!({}), "invalid_request", 400, "nothing to change"),
-        (Some("\"1\""), json!({"logs": 4}), "precondition_failed", 412, "read it again"),
+        (Some("\"1\""), json!({"logs": 4}), "precondition_failed", 412, "read the resource again"),
         (None, json!({"logs": 4}), "precondition_required", 428, "If-Match"),
     ] {
         let answer = patch(&cluster, gateway, tag, &parameters)?;

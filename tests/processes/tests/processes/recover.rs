@@ -134,7 +134,7 @@ fn a_ready_cluster_leaves_nothing_to_decide() -> Outcome {
             .output()?;
         ensure!(output.status.code() == Some(1), "{output:?}");
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        ensure!(said.contains("nothing has to be decided"), "{said}");
+        ensure!(said.contains("no manual recovery is needed"), "{said}");
     }
     ensure!(cluster.epoch()? == epoch);
     cluster.stop()
@@ -296,8 +296,8 @@ fn a_cluster_without_its_logs_goes_on_from_its_storages_if_the_operator_says_so(
     stuck.until_it_says("plinth recover")?;
     let plan = eventually("a plan", || stuck.plan())?;
     ensure!(plan.source == BootstrapSource::Raft, "{plan:#?}");
-    ensure!(plan.action.contains("from what the storages have on disk"), "{plan:#?}");
-    has_risk(&plan, "has everything up to version")?;
+    ensure!(plan.action.contains("from the data on the storages' disks"), "{plan:#?}");
+    has_risk(&plan, "on disk up to version")?;
     has_risk(&plan, "log-1@node-1")?;
     let cluster = stuck.carry_out(&plan)?;
     has_its_data(&cluster)?;

@@ -65,7 +65,7 @@ pub(crate) async fn check(cluster: &Cluster) -> anyhow::Result<()> {
 
 fn refusal(cluster: ClusterId, who: &str, data_dir: &Path) -> String {
     format!(
-        "cluster {cluster} runs already, from another directory ({who}), and {} is a copy of that or its original: stop the other one first, since only one of them can run on this machine at a time",
+        "cluster {cluster} is already running from another directory ({who}), and {} is a copy of that or its original: stop the other one first, since only one of them can run on this machine at a time",
         data_dir.display()
     )
 }

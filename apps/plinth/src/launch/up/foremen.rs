@@ -160,7 +160,7 @@ impl Foreman {
             (Some(code), _) => format!("exited with status {code}"),
             (None, signal) => format!("was killed by signal {}", signal.unwrap_or_default()),
         };
-        let words = last_line(&self.log).unwrap_or_else(|| "it left no word".to_owned());
+        let words = last_line(&self.log).unwrap_or_else(|| "it gave no reason".to_owned());
         anyhow!("the foreman of {} {how}: {words} (see {})", self.node, self.log.display())
     }
 

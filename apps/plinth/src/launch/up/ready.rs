@@ -136,7 +136,7 @@ async fn get<T: serde::de::DeserializeOwned>(
     path: &str,
 ) -> anyhow::Result<T> {
     let answer = client.get(format!("{base}{path}")).send().await?.error_for_status()?;
-    answer.json().await.with_context(|| format!("{base}{path} answers in another form"))
+    answer.json().await.with_context(|| format!("{base}{path} returned an unexpected response"))
 }
 
 fn describe(status: &ClusterStatus) -> String {

@@ -95,10 +95,10 @@ fn remains(
         for member in &team.members {
             let told = storages.get(&member.store).into_iter().flatten();
             let Some(status) = told.into_iter().find(|status| status.tag == tag) else {
-                return Err(format!("{} does not say what it has of tag {tag}", member.service));
+                return Err(format!("{} has not reported its data for tag {tag}", member.service));
             };
             if status.durable < status.version.min(status.known_committed) {
-                return Err(format!("{} still writes what it has of tag {tag}", member.service));
+                return Err(format!("{} is still flushing tag {tag}", member.service));
             }
             end = end.max(status.version).max(status.known_committed);
             ends.push(status.durable);
@@ -150,6 +150,6 @@ mod tests {
 
         storages
             .insert(StoreId(12), vec![has(Tag::SYSTEM, 650, 650, 650), has(user, 700, 700, 650)]);
-        assert!(remains(&recorded, &storages).unwrap_err().contains("still writes"));
+        assert!(remains(&recorded, &storages).unwrap_err().contains("is still flushing"));
     }
 }

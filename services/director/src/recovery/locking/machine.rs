@@ -173,7 +173,7 @@ impl<'a> LockSet<'a> {
             .generation
             .is_none_or(|last| last.epoch < self.recorded.config.layout.epoch)
         {
-            Some("it does not know the epoch that the layout is of".to_owned())
+            Some("it does not know the layout's epoch".to_owned())
         } else if answer.config_damaged && self.may_be_newer(answer) {
             Some("it may keep a newer configuration, which can't be read".to_owned())
         } else {

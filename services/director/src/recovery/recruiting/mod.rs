@@ -459,7 +459,7 @@ async fn make(
             Err(error) => error.to_string(),
         };
         tracing::warn!(%service, reason = failed, "could not be made");
-        let why = format!("{service} could not be made: {failed}");
+        let why = format!("{service} could not be started: {failed}");
         probes.unable.insert(service.node, (Instant::now() + MAKE_PAUSE, why));
     }
     Ok(())

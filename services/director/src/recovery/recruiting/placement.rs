@@ -121,7 +121,9 @@ pub(crate) fn place(
         let mut seating = Seating::new(kind, wanted, sites, candidates);
         for seated in 0..count {
             seating.seat_one().ok_or_else(|| {
-                format!("{seated} of {count} {kind}s: none stands by, and no foreman makes one")
+                format!(
+                    "{seated} of {count} {kind}s: there is no standby, and no foreman can start one"
+                )
             })?;
         }
         placement.degraded.extend(seating.degraded(count));
@@ -433,7 +435,7 @@ mod tests {
         last[0].makes.clear();
         let wanted = Wanted { logs: 0, storages: 0, ..WANTED };
         let missing = place(wanted, &last, &here).unwrap_err();
-        assert_eq!(missing, "0 of 1 resolvers: none stands by, and no foreman makes one");
+        assert_eq!(missing, "0 of 1 resolvers: there is no standby, and no foreman can start one");
         let mut here = here.to_vec();
         here.push(Candidate { service: service("resolver-1@node-1"), ..leftover });
         let placement = place(wanted, &last, &here).unwrap();

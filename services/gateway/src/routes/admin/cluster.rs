@@ -171,7 +171,7 @@ async fn layout(State(gateway): State<Gateway>) -> Answer<LiveLayout> {
     gateway.live().await.map(Json)
 }
 
-/// The recoveries, newest first.
+/// Returns the latest recoveries, newest first.
 #[utoipa::path(get, path = "/v1/recoveries", operation_id = "list_recoveries", tag = "cluster", responses((status = 200, body = Recoveries)))]
 async fn recoveries(State(gateway): State<Gateway>) -> Result<Response, Failure> {
     gateway.coordinators().ask(&coordinator::RECOVERIES).await.map(served)
@@ -215,7 +215,7 @@ async fn carry_out(
     gateway.coordinators().order(&coordinator::CARRY_OUT, &request, CARRYING_OUT).await.map(served)
 }
 
-/// The processes of the cluster, each with its role.
+/// Returns the cluster's processes and their roles.
 #[utoipa::path(get, path = "/v1/processes", operation_id = "list_processes", tag = "cluster", responses((status = 200, body = Processes)))]
 async fn processes(State(gateway): State<Gateway>) -> Result<Response, Failure> {
     gateway.coordinators().ask(&coordinator::PROCESSES).await.map(served)

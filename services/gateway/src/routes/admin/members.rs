@@ -29,7 +29,7 @@ pub(crate) fn routes() -> Routes<Gateway> {
         .administrator(routes!(remove).fails(LED).fails(REFUSALS))
 }
 
-/// The members of the coordinators' group, and those after a change that is under way.
+/// Returns the coordinators, and the new membership if a change is in progress.
 #[utoipa::path(get, path = "/v1/members", operation_id = "list_members", tag = "cluster", responses((status = 200, body = Members)))]
 async fn members(State(gateway): State<Gateway>) -> Result<Response, Failure> {
     gateway.coordinators().ask(&coordinator::MEMBERS).await.map(served)

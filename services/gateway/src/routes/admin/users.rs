@@ -104,7 +104,7 @@ async fn remove(State(gateway): State<Gateway>, Path(name): Path<UserName>) -> A
 /// How a token is replaced.
 #[derive(Debug, Default, Deserialize, utoipa::IntoParams)]
 struct RenewQuery {
-    /// The last token goes on to count, until there is another new one: for programs that are told the new one later.
+    /// Keep the previous token valid until the next rotation, so that clients can switch over gradually.
     #[serde(default)]
     #[param(required = false)]
     keep_last: bool,

@@ -67,7 +67,7 @@ fn a_newcomer_that_answers_and_makes_no_progress_is_given_up_and_its_node_passed
     copy.see(29, keys(5));
     assert_eq!(copy.scene.next(), None);
     copy.see(1, keys(5));
-    let given_up = "storage-1@node-4 no longer joins: its copy has stood still for 30 s";
+    let given_up = "storage-1@node-4 no longer joins: its copy has made no progress for 30 s";
     assert_eq!(copy.step(), given_up);
     assert_eq!(copy.scene.team(1), (vec![11, 12, 13], vec![]));
     // It would be the best place again, also with a blank storage that it has.
@@ -130,5 +130,5 @@ fn a_large_copy_may_pause_for_longer() {
     copy.look(249);
     assert_eq!(copy.scene.next(), None);
     copy.look(1);
-    assert!(copy.step().ends_with("its copy has stood still for 250 s"));
+    assert!(copy.step().ends_with("its copy has made no progress for 250 s"));
 }
