@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
+use axum::Router;
 use utoipa::openapi::OpenApi;
 
 use crate::context::Context;
 use crate::document::{self, LazyDocument, Statuses};
 use crate::link::LinkServer;
 use crate::request_metrics::RequestMetrics;
-use crate::router::Router;
 use crate::routes::Routes;
 use crate::shell::{Shell, ShellOptions};
-use crate::{docs, health};
+use crate::{docs, health, router};
 
 impl<S> Routes<S> {
     /// The OpenAPI document of these routes and of those that every service has.
@@ -34,7 +34,7 @@ impl Routes<()> {
         self,
         context: Context,
         options: ShellOptions,
-    ) -> Result<(Arc<Shell>, Arc<LinkServer>), String> {
+    ) -> Result<(Router, Arc<LinkServer>), String> {
         let parts = self.parts();
         let metrics = RequestMetrics::new(context.metrics(), Statuses::of(&parts));
         let metrics = Arc::new(metrics.map_err(|error| error.to_string())?);
@@ -54,6 +54,6 @@ impl Routes<()> {
         if self.browsable {
             handlers.extend_from_slice(&docs::ROUTES.handlers);
         }
-        Ok((Arc::new(Shell::new(context, Router::new(handlers)?, metrics, options)), links))
+        Ok((Shell::new(context, metrics, options).around(router::by_path(handlers)?), links))
     }
 }

@@ -135,11 +135,11 @@ pub(crate) fn add(
     schemas: Vec<(String, RefOr<Schema>)>,
     mut paths: Paths,
     access: Access,
-) -> Vec<(String, Method)> {
+) -> Vec<(String, Vec<Method>)> {
     let mut added = Vec::new();
     for (path, item) in &mut paths.paths {
         operations(item).for_each(|operation| complete(operation, access));
-        added.extend(by_method(item).map(|(method, _)| (path.clone(), method)));
+        added.push((path.clone(), by_method(item).map(|(method, _)| method).collect()));
     }
     let mut other = OpenApi::default();
     other.paths = paths;

@@ -187,10 +187,10 @@ impl Host {
         let is_loopback = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
         let options = ShellOptions { state: StateIsOpen(open), is_loopback, body_bytes };
         let exit = match routes.serve(context.clone(), options) {
-            Ok((shell, links)) => {
+            Ok((router, links)) => {
                 let incarnation = context.pid().incarnation.0;
                 let _listed = context.runtime().neighbours().list(incarnation, links);
-                let server = serve(&context, listener, shell);
+                let server = serve(&context, listener, router);
                 let exit = until_exit(&context, main).await;
                 context.set_exit(&exit);
                 server.drain(DRAIN).await;

@@ -1,30 +1,23 @@
-//! Finds a request's handler, and who may call it.
-//!
-//! Handlers and extractors are axum's. Its router is not used: it tells the route only to layers inside it, and each
-//! layer clones and boxes all that it wraps, for every request.
+//! Groups a service's handlers by path for axum's router, and records who may call each.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::ops::Range;
-use std::sync::{Mutex, PoisonError};
 
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::MethodRouter;
-use axum::routing::future::RouteFuture;
-use http::{Method, Request, StatusCode, header};
-use hyper::body::Incoming;
+use http::{Method, StatusCode, header};
 use plinth_api::ErrorCode;
-use tower::Service as _;
 
 use crate::Failure;
 use crate::caller::Access;
 use crate::request_metrics::SuccessSeries;
 
-/// An operation as a service declares it. `S` is the state that it still lacks.
+/// Operations of one path as a service declares them. `S` is the state that they still lack.
 #[derive(Clone)]
 pub(crate) struct Handler<S> {
     pub(crate) path: String,
-    pub(crate) method: Method,
+    /// The methods that `service` handles.
+    pub(crate) methods: Vec<Method>,
     pub(crate) access: Access,
     pub(crate) service: MethodRouter<S>,
 }
@@ -34,19 +27,11 @@ pub(crate) struct Operation {
     pub(crate) method: Method,
     pub(crate) access: Access,
     pub(crate) successes: SuccessSeries,
-    /// Locked only to make the future, not while that runs.
-    service: Mutex<MethodRouter>,
-}
-
-impl Operation {
-    pub(crate) fn call(&self, request: Request<Incoming>) -> RouteFuture<Infallible> {
-        self.service.lock().unwrap_or_else(PoisonError::into_inner).call(request)
-    }
 }
 
 /// The operations of one path.
 pub(crate) struct Route {
-    /// With its parameters' names.
+    /// The path's template, such as `/v1/users/{name}`.
     pub(crate) path: String,
     operations: Vec<Operation>,
 }
@@ -56,44 +41,40 @@ impl Route {
         let method = if method == Method::HEAD { &Method::GET } else { method };
         self.operations.iter().find(|operation| operation.method == method)
     }
+
+    /// Locates the first parameter in a path that matches this route. axum's `Path` cannot be used, because it fails
+    /// if any parameter is not UTF-8, and a key need not be.
+    pub(crate) fn first_parameter(&self, path: &str) -> Range<usize> {
+        let Some(start) = self.path.find('{') else { return 0..0 };
+        let is_wildcard = self.path[start..].starts_with("{*");
+        let length = path.get(start..).and_then(|rest| rest.find('/')).filter(|_| !is_wildcard);
+        start..length.map_or(path.len(), |length| start + length)
+    }
 }
 
-/// All routes of a service.
-pub(crate) struct Router(matchit::Router<Route>);
-
-impl Router {
-    /// # Errors
-    /// Two handlers are for the same requests.
-    pub(crate) fn new(handlers: Vec<Handler<()>>) -> Result<Router, String> {
-        let mut by_path = BTreeMap::<String, Vec<Operation>>::new();
-        for Handler { path, method, access, service } in handlers {
-            let operations = by_path.entry(path.clone()).or_default();
-            if operations.iter().any(|other| other.method == method) {
-                return Err(format!("{method} {path} has two handlers"));
+/// Merges the handlers of each path.
+///
+/// # Errors
+/// Two handlers have the same method and path.
+pub(crate) fn by_path(handlers: Vec<Handler<()>>) -> Result<Vec<(Route, MethodRouter)>, String> {
+    let mut routes = BTreeMap::new();
+    for Handler { path, methods, access, service } in handlers {
+        let (route, merged) = routes
+            .entry(path.clone())
+            .or_insert_with(|| (Route { path, operations: Vec::new() }, MethodRouter::new()));
+        for method in methods {
+            if route.operations.iter().any(|other| other.method == method) {
+                return Err(format!("{method} {} has two handlers", route.path));
             }
-            operations.push(Operation {
+            route.operations.push(Operation {
                 method,
                 access,
                 successes: SuccessSeries::default(),
-                service: Mutex::new(service),
             });
         }
-        let mut router = matchit::Router::new();
-        for (path, operations) in by_path {
-            router
-                .insert(path.clone(), Route { path, operations })
-                .map_err(|error| error.to_string())?;
-        }
-        Ok(Router(router))
+        *merged = std::mem::take(merged).merge(service);
     }
-
-    /// The route of a path, and where in the path its first parameter stands.
-    pub(crate) fn find(&self, path: &str) -> Option<(&Route, Range<usize>)> {
-        let found = self.0.at(path).ok()?;
-        let start = found.value.path.find('{').unwrap_or(0);
-        let length = found.params.iter().next().map_or(0, |(_, value)| value.len());
-        Some((found.value, start..start + length))
-    }
+    Ok(routes.into_values().collect())
 }
 
 /// The answer to a request that no operation is for.
@@ -118,42 +99,46 @@ pub(crate) fn unhandled(route: Option<&Route>, method: &Method, path: &str) -> R
 mod tests {
     use super::*;
 
-    fn router(routes: &[(Method, &str, Access)]) -> Result<Router, String> {
-        let handlers = routes.iter().cloned().map(|(method, path, access)| Handler {
+    fn route(path: &str, operations: &[(Method, Access)]) -> Result<Route, String> {
+        let handlers = operations.iter().cloned().map(|(method, access)| Handler {
             path: path.to_owned(),
-            method,
+            methods: vec![method],
             access,
             service: MethodRouter::new(),
         });
-        Router::new(handlers.collect())
+        Ok(by_path(handlers.collect())?.remove(0).0)
     }
 
     #[test]
     fn each_method_of_a_path_has_its_own_callers() {
-        let path = "/v1/users/{name}/tokens";
-        let router = router(&[
-            (Method::GET, path, Access::Observer),
-            (Method::PUT, path, Access::Administrator),
-        ])
-        .unwrap();
-        let asked = "/v1/users/a%2Fb/tokens";
-        let (route, parameter) = router.find(asked).unwrap();
-        assert_eq!(&asked[parameter], "a%2Fb");
+        let operations = [(Method::GET, Access::Observer), (Method::PUT, Access::Administrator)];
+        let route = route("/a", &operations).unwrap();
         let access = |method| route.operation(&method).map(|operation| operation.access);
         assert_eq!(access(Method::HEAD), Some(Access::Observer));
         assert_eq!(access(Method::PUT), Some(Access::Administrator));
         assert_eq!(access(Method::POST), None);
-        assert_eq!(
-            unhandled(Some(route), &Method::POST, asked).headers()[header::ALLOW],
-            "GET,HEAD,PUT"
-        );
-        assert!(router.find("/v1/users/a").is_none());
+        let refusal = unhandled(Some(&route), &Method::POST, "/a");
+        assert_eq!(refusal.headers()[header::ALLOW], "GET,HEAD,PUT");
+    }
+
+    #[test]
+    fn the_first_parameter_is_a_segment_or_the_rest_of_the_path() {
+        for (template, path, expected) in [
+            ("/users/{name}/tokens", "/users/a%2Fb/tokens", "a%2Fb"),
+            ("/users/{name}", "/users/a", "a"),
+            ("/keys/{*key}", "/keys/a/%FF/", "a/%FF/"),
+            ("/transactions/{id}/keys/{*key}", "/transactions/7/keys/a/b", "7"),
+            ("/status", "/status", ""),
+        ] {
+            let route = route(template, &[(Method::GET, Access::Anyone)]).unwrap();
+            assert_eq!(&path[route.first_parameter(path)], expected);
+        }
     }
 
     #[test]
     fn two_handlers_for_the_same_requests_are_refused() {
-        let get = |path| (Method::GET, path, Access::Anyone);
-        assert!(router(&[get("/a"), get("/a")]).is_err());
-        assert!(router(&[get("/{a}"), get("/{b}")]).is_err());
+        assert!(
+            route("/a", &[(Method::GET, Access::Anyone), (Method::GET, Access::User)]).is_err()
+        );
     }
 }

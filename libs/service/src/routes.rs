@@ -113,8 +113,8 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
 
     fn add(mut self, access: Access, routes: UtoipaMethodRouter<S>) -> Self {
         let (schemas, paths, service) = routes;
-        for (path, method) in document::add(&mut self.document, schemas, paths, access) {
-            self.handlers.push(Handler { path, method, access, service: service.clone() });
+        for (path, methods) in document::add(&mut self.document, schemas, paths, access) {
+            self.handlers.push(Handler { path, methods, access, service: service.clone() });
         }
         self
     }
@@ -134,8 +134,8 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
     pub fn with_state(self, state: S) -> Routes<()> {
         let Routes { handlers, document, links, browsable } = self;
         let links = links.with_state(&state);
-        let handlers = handlers.into_iter().map(|Handler { path, method, access, service }| {
-            Handler { path, method, access, service: service.with_state(state.clone()) }
+        let handlers = handlers.into_iter().map(|Handler { path, methods, access, service }| {
+            Handler { path, methods, access, service: service.with_state(state.clone()) }
         });
         Routes { handlers: handlers.collect(), document, links, browsable }
     }

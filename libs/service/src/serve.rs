@@ -1,11 +1,12 @@
 //! Connections: accepted from the runtime's network, bounded, each a task of the scope.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt as _;
+use axum::Router;
+use http::Request;
+use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -14,10 +15,11 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use tower::Service as _;
 
 use crate::Context;
 use crate::connections::{CONNECTIONS, Connections};
-use crate::shell::Shell;
+use crate::shell::PeerAddress;
 use crate::write_timeout::WriteTimeout;
 
 /// The time that the head of a request may take, and that a connection may be idle between two.
@@ -36,9 +38,9 @@ pub(crate) struct Server {
 }
 
 /// Serves what the listener accepts, in the service's scope.
-pub(crate) fn serve(context: &Context, listener: Listener, shell: Arc<Shell>) -> Server {
+pub(crate) fn serve(context: &Context, listener: Listener, router: Router) -> Server {
     let connections = context.connections().clone();
-    let accepting = accept(context.clone(), listener, shell, connections.clone());
+    let accepting = accept(context.clone(), listener, router, connections.clone());
     let accepting = context.scope().spawn("accepting connections", accepting);
     Server { accepting, connections }
 }
@@ -62,7 +64,7 @@ impl Server {
 async fn accept(
     context: Context,
     mut listener: Listener,
-    shell: Arc<Shell>,
+    router: Router,
     Connections { closing, slots }: Connections,
 ) {
     let mut failing = false;
@@ -80,8 +82,8 @@ async fn accept(
         match accepted {
             (Ok(slot), Ok((stream, from))) => {
                 failing = false;
-                let (context, shell) = (context.clone(), shell.clone());
-                let task = connection(context, (stream, from), shell, closing.clone(), slot);
+                let (context, router) = (context.clone(), router.clone());
+                let task = connection(context, (stream, from), router, closing.clone(), slot);
                 drop(scope.spawn("connection", task));
             }
             (Err(_), _) => return,
@@ -98,11 +100,14 @@ async fn accept(
 async fn connection(
     context: Context,
     (stream, from): (Stream, SocketAddr),
-    shell: Arc<Shell>,
+    router: Router,
     closing: CancellationToken,
     _slot: OwnedSemaphorePermit,
 ) {
-    let service = service_fn(|request| shell.answer(request, from).map(Ok::<_, Infallible>));
+    let service = service_fn(|mut request: Request<Incoming>| {
+        request.extensions_mut().insert(PeerAddress(from));
+        router.clone().call(request)
+    });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIME)

@@ -5,11 +5,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::extract::{Extension, Request, State};
+use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
-use http::{HeaderMap, HeaderName, HeaderValue, Request, header};
+use axum::routing::{MethodRouter, Router, any};
+use http::{HeaderMap, HeaderName, HeaderValue, header};
 use http_body::Body as _;
 use http_body_util::{BodyExt as _, Limited};
-use hyper::body::Incoming;
 use plinth_api::{
     ErrorCode, HEADER_CLUSTER, HEADER_EPOCH, HEADER_INCARNATION, HEADER_REQUEST_ID,
     HEADER_SERVED_BY, HEADER_TRACE, Problem,
@@ -26,7 +28,7 @@ use crate::failure::{PROBLEM_JSON, code_of_status, document};
 use crate::rebinding::refuse_foreign_page;
 use crate::request_info::{REQUEST_ID, RequestId, RequestInfo};
 use crate::request_metrics::RequestMetrics;
-use crate::router::{Operation, Router, unhandled};
+use crate::router::{Operation, Route, unhandled};
 use crate::{Caller, Context, Failure, SMALL_BODY};
 
 /// The time a handler may take until its answer begins: more than any long poll waits.
@@ -49,7 +51,6 @@ pub(crate) struct Shell {
     context: Context,
     service: String,
     served_by: Option<HeaderValue>,
-    router: Router,
     metrics: Arc<RequestMetrics>,
     options: ShellOptions,
     /// What users' bodies may hold.
@@ -57,21 +58,59 @@ pub(crate) struct Shell {
     audit: Audit,
 }
 
+/// The address of a request's sender, among its extensions.
+#[derive(Clone, Copy)]
+pub(crate) struct PeerAddress(pub(crate) SocketAddr);
+
+/// The state of the layer around one route, or around the fallback for unknown paths.
+struct RouteShell {
+    shell: Arc<Shell>,
+    route: Option<Route>,
+}
+
+impl RouteShell {
+    async fn answer(
+        State(this): State<Arc<RouteShell>>,
+        Extension(PeerAddress(from)): Extension<PeerAddress>,
+        request: Request,
+        next: Next,
+    ) -> Response {
+        this.shell.answer(this.route.as_ref(), request, from, next).await
+    }
+}
+
 impl Shell {
     pub(crate) fn new(
         context: Context,
-        router: Router,
         metrics: Arc<RequestMetrics>,
         options: ShellOptions,
     ) -> Shell {
         let service = context.service().to_string();
         let served_by = HeaderValue::try_from(&service).ok();
         let (budget, audit) = (Budget::new(options.body_bytes), Audit::new());
-        Shell { context, service, served_by, router, metrics, options, budget, audit }
+        Shell { context, service, served_by, metrics, options, budget, audit }
+    }
+
+    /// Builds the router. The shell is its only layer, because each layer clones and boxes what it wraps for every
+    /// request: see "Routing" in ARCHITECTURE.md.
+    pub(crate) fn around(self, routes: Vec<(Route, MethodRouter)>) -> Router {
+        let shell = Arc::new(self);
+        let wrap = |route, handlers: MethodRouter| -> MethodRouter {
+            let state = Arc::new(RouteShell { shell: Arc::clone(&shell), route });
+            handlers.layer(from_fn_with_state(state, RouteShell::answer))
+        };
+        // The shell answers unknown paths itself. `any` keeps axum from adding an empty `Allow` header.
+        let mut router = Router::new().fallback_service(wrap(None, any(|| async {})));
+        for (route, handlers) in routes {
+            let path = route.path.clone();
+            router = router.route(&path, wrap(Some(route), handlers));
+        }
+        // Without this, axum would build the layer again for every request.
+        router.with_state(())
     }
 
     /// The span of a request that belongs to a trace or begins one.
-    fn span(&self, request: &Request<Incoming>, route: &str, request_id: &str) -> Span {
+    fn span(&self, request: &Request, route: &str, request_id: &str) -> Span {
         let (method, service) = (request.method(), self.service.as_str());
         let span = plinth_telemetry::server_span(ServerCall { method, route, service, request_id });
         plinth_telemetry::set_parent(&span, request.headers());
@@ -85,12 +124,17 @@ impl Shell {
         span
     }
 
-    /// Answers a request.
-    pub(crate) async fn answer(&self, request: Request<Incoming>, from: SocketAddr) -> Response {
+    /// Answers a request. `next` runs only for a declared operation that the caller may use.
+    async fn answer(
+        &self,
+        route: Option<&Route>,
+        request: Request,
+        from: SocketAddr,
+        next: Next,
+    ) -> Response {
         let (started, context) = (Instant::now(), &self.context);
         let id = RequestId::of(request.headers(), context.runtime());
         let method = request.method().clone();
-        let (route, parameter) = self.router.find(request.uri().path()).unzip();
         let operation = route.and_then(|route| route.operation(&method));
         // Routes are few; paths are as many as callers like to make up.
         let name = route.map_or("unknown", |route| &route.path);
@@ -118,10 +162,10 @@ impl Shell {
             (Err(failure), _) => failure.into_response(),
             (Ok(_), None) => unhandled(route, &method, request.uri().path()),
             (Ok((caller, user)), Some(operation)) => {
-                let (share, parameter) =
-                    (self.share(&request, caller), parameter.unwrap_or_default());
+                let share = self.share(&request, caller);
+                let parameter = route.map_or(0..0, |it| it.first_parameter(request.uri().path()));
                 let info = RequestInfo { id: id.clone(), caller, user, share, parameter };
-                self.handle(operation, request, info, &span).await
+                self.handle(operation, request, info, &span, next).await
             }
         };
         self.audit.note(&asked, caller, user.flatten().as_ref(), response.status(), id.as_str());
@@ -136,7 +180,7 @@ impl Shell {
     }
 
     /// Services bound what they send by themselves, and must not wait for users.
-    fn share(&self, request: &Request<Incoming>, caller: Caller) -> Option<Share> {
+    fn share(&self, request: &Request, caller: Caller) -> Option<Share> {
         let is_small =
             request.body().size_hint().upper().is_some_and(|size| size <= SMALL_BODY as u64);
         (caller != Caller::Service && !is_small).then(|| self.budget.share())
@@ -146,9 +190,10 @@ impl Shell {
     async fn handle(
         &self,
         operation: &Operation,
-        mut request: Request<Incoming>,
+        mut request: Request,
         info: RequestInfo,
         span: &Span,
+        next: Next,
     ) -> Response {
         if let Err(code) = operation.access.admit(info.caller, self.options.state) {
             return Failure::new(code, operation.access.refusal()).into_response();
@@ -167,9 +212,9 @@ impl Shell {
         let _share = info.share.clone();
         let id = info.id.0.clone();
         request.extensions_mut().insert(info);
-        let handling = REQUEST_ID.scope(id, operation.call(request)).instrument(span.clone());
+        let handling = REQUEST_ID.scope(id, next.run(request)).instrument(span.clone());
         match timeout(HANDLER_LIMIT, handling).await {
-            Ok(Ok(response)) => response,
+            Ok(response) => response,
             Err(_) => {
                 let detail = format!("no answer within {} s", HANDLER_LIMIT.as_secs());
                 Failure::new(ErrorCode::DeadlineExceeded, detail).into_response()

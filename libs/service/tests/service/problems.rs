@@ -22,6 +22,7 @@ async fn what_is_not_there_is_a_problem_that_says_what_is() {
     let asker = Asker::anonymous();
     let answer = asker.get(hosted.url("/v2/nothing")).await;
     assert_eq!(problem(&answer).code, ErrorCode::NotFound);
+    assert!(!answer.headers().contains_key("allow"));
     let answer = asker.post(hosted.url("/livez"), "{}").await;
     assert_eq!(problem(&answer).code, ErrorCode::MethodNotAllowed);
     assert_eq!(answer.headers()["allow"], "GET,HEAD");
