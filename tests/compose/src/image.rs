@@ -14,6 +14,9 @@ pub const PLINTH: &str = "plinth-test-compose:prebuilt";
 /// The receiver's.
 pub const RECORDER: &str = "plinth-test-compose:recorder";
 
+/// A temporary image of the build context.
+const CONTEXT: &str = "plinth-test-compose:context";
+
 /// The base images that will do, the first that is there: the one that the Dockerfile names, and the
 /// one that `tools/setup-compose` makes where no registry answers.
 const BASES: [&str; 2] = ["debian:bookworm-slim", "plinth-test-base:bookworm"];
@@ -58,6 +61,35 @@ pub fn build(recorder: &Path) -> anyhow::Result<&'static str> {
     with_recorder.args(["build", "--quiet", "--tag", RECORDER, "--file"]);
     run(with_recorder.arg(recorder_file).arg(context.path()))?;
     Ok(base)
+}
+
+/// Checks that `.dockerignore` admits every source file of the executable beside `recorder`, and what else the
+/// Dockerfile's stage `build` reads. That stage itself takes an hour, and its base image is on a registry.
+///
+/// # Errors
+/// A file is missing from the build context; the message names it.
+pub fn check_build_context(recorder: &Path) -> anyhow::Result<()> {
+    let root = repository()?;
+    let dependencies = std::fs::read_to_string(recorder.with_file_name("plinth.d"))?;
+    let (_, sources) = dependencies.split_once(": ").context("plinth.d lists no sources")?;
+    let search =
+        ". -name Cargo.toml -print -o ( -name target -o -name .venv -o -name data ) -prune";
+    let manifests = run(Command::new("find").current_dir(&root).args(search.split(' ')))?;
+    let prefix = format!("{}/", root.display());
+    let sources = sources.split_whitespace().filter_map(|path| path.strip_prefix(&prefix));
+    let needed: Vec<&str> = (sources.filter(|path| !path.starts_with("target/")))
+        .chain(manifests.lines())
+        .chain(["Cargo.lock", ".cargo/config.toml", "tools/jaeger-ui", "tools/require-rocksdb"])
+        .collect();
+
+    let dockerfile = tempfile::NamedTempFile::new()?;
+    let (base, needed) = (base()?, needed.join(" "));
+    let steps = format!("FROM {base}\nWORKDIR /plinth\nCOPY . .\nRUN ls -d {needed} >/dev/null\n");
+    std::fs::write(&dockerfile, steps)?;
+    let mut build = Command::new("docker");
+    build.args(["build", "--quiet", "--force-rm", "--tag", CONTEXT, "--file"]);
+    run(build.arg(dockerfile.path()).arg(root))?;
+    docker(["image", "rm", CONTEXT]).map(drop)
 }
 
 /// How large the cluster's image is, in bytes.

@@ -41,6 +41,12 @@ const STEPS: [(&str, Step); 9] = [
 
 #[test]
 #[ignore = "needs a Docker engine: make test-compose"]
+fn the_build_context_has_every_source_file() -> Outcome {
+    image::check_build_context(Path::new(env!("CARGO_BIN_EXE_otlp-recorder")))
+}
+
+#[test]
+#[ignore = "needs a Docker engine: make test-compose"]
 fn the_cluster_in_containers() -> Outcome {
     let stack = Stack::new()?;
     let base = image::build(Path::new(env!("CARGO_BIN_EXE_otlp-recorder")))?;
@@ -279,61 +285,87 @@ fn cuts_in_turn(stack: &Stack) -> Outcome {
         for cut in gateways.keys() {
             let mut others = gateways.iter().filter(|(other, _)| *other != cut);
             let (_, elsewhere) = others.next().context("no other")?;
-            let all = stack.containers()?.into_values();
-            let theirs = all.filter(|one| belongs_to_cluster(one.service()));
-            let theirs: Vec<Container> = theirs.filter(|one| node(one.service()) == *cut).collect();
-            ensure!(theirs.len() >= 4, "{cut} has {} containers", theirs.len());
-            cut_off(stack, journal, &[(theirs, "backbone")], elsewhere)
+            cut_off_node(stack, journal, cut, elsewhere)
                 .with_context(|| format!("{cut} is cut off"))?;
         }
-        let director = with_role(stack, "director-", "active")?;
-        let leader = with_role(stack, "coordinator-", "leader")?;
-        let mut cuts = Vec::new();
-        for row in [&director, &leader] {
-            let container = stack.container(&container_of(row))?;
-            cuts.push((vec![container.clone()], row.node.as_str()));
-            cuts.push((vec![container], "backbone"));
-        }
         let gateway = gateways.get("node-3").context("no gateway")?;
-        cut_off(stack, journal, &cuts, gateway).context("director and leader are cut off")?;
-        let successor = with_role(stack, "coordinator-", "leader")?;
-        ensure!(
-            successor.service != leader.service || successor.node != leader.node,
-            "it leads on"
-        );
+        cut_off_director_and_leader(stack, journal, gateway)
+            .context("director and leader are cut off")
+    })
+}
+
+fn cut_off_node(stack: &Stack, journal: &Journal, cut: &str, gateway: &str) -> Outcome {
+    let all = stack.containers()?.into_values();
+    let theirs = all.filter(|one| belongs_to_cluster(one.service()));
+    let theirs: Vec<Container> = theirs.filter(|one| node(one.service()) == cut).collect();
+    ensure!(theirs.len() >= 4, "{cut} has {} containers", theirs.len());
+    commits_continue(journal)?;
+    // The loss of a node ends the epoch only if the node has a part in it.
+    let before = eventually("the node has a log", || {
+        let epoch = stack.ready_at(gateway, 0)?.epoch.0;
+        let logs = durable(stack, ServiceKind::Log)?;
+        ensure!(logs.iter().any(|log| log.contains(&format!("@{cut} "))), "{logs:?}");
+        Ok(epoch)
+    })?;
+    cut_off(stack, journal, &[(theirs, "backbone")], gateway, before, |_| Ok(()))
+}
+
+fn cut_off_director_and_leader(stack: &Stack, journal: &Journal, gateway: &str) -> Outcome {
+    commits_continue(journal)?;
+    // The epoch and its director come from one response: seconds after a node has returned, the cluster spreads its
+    // logs again in a new epoch, which the other director runs.
+    let (director, leader) = eventually("director and leader are known", || {
+        let status = stack.ready_at(gateway, 0)?.coordinator.context("no coordinator answers")?;
+        status.director.zip(status.leader).context("no director or no leader")
+    })?;
+    let mut cuts = Vec::new();
+    for service in [&director.service, &leader] {
+        let name = container_of_instance(&service.name.to_string(), service.node.as_str());
+        let container = stack.container(&name)?;
+        cuts.push((vec![container.clone()], service.node.as_str()));
+        cuts.push((vec![container], "backbone"));
+    }
+    // Checked during the cut: once it is reconnected, the former leader may be elected again.
+    cut_off(stack, journal, &cuts, gateway, director.epoch.0, |status| {
+        let successor = status.coordinator.as_ref().and_then(|status| status.leader.as_ref());
+        ensure!(successor.is_some_and(|it| *it != leader), "the leader is {successor:?}");
         Ok(())
     })
 }
 
-/// Containers are cut off networks until an epoch is ready without them, by what a gateway elsewhere tells,
-/// and users have got something done in it; then all are connected again.
+fn commits_continue(journal: &Journal) -> Outcome {
+    let before = journal.acknowledged();
+    eventually("users get something done", || {
+        let acknowledged = journal.acknowledged();
+        ensure!(acknowledged >= before + COMMITS, "{acknowledged} after {before}");
+        Ok(())
+    })
+}
+
+/// Disconnects containers until `gateway` reports a ready epoch above `before` with a status that passes `check`, and
+/// users have committed in it. Then reconnects them.
 fn cut_off(
     stack: &Stack,
     journal: &Journal,
     cuts: &[(Vec<Container>, &str)],
     gateway: &str,
+    before: u64,
+    check: impl Fn(&ClusterStatus) -> Outcome,
 ) -> Outcome {
-    let work = || {
-        let before = journal.acknowledged();
-        eventually("users get something done", || {
-            let acknowledged = journal.acknowledged();
-            ensure!(acknowledged >= before + COMMITS, "{acknowledged} after {before}");
-            Ok(())
-        })
-    };
-    work()?;
-    let before = stack.ready_at(gateway, 0)?.epoch;
     for (containers, name) in cuts {
         stack.cut(containers, &network(name))?;
     }
-    let after = stack.ready_at(gateway, before.0)?.epoch;
-    work()?;
+    let after = eventually("the cluster recovers without them", || {
+        let status = stack.ready_at(gateway, before)?;
+        check(&status).map(|()| status.epoch)
+    })?;
+    commits_continue(journal)?;
     for (containers, name) in cuts {
         stack.reconnect(containers, &network(name))?;
     }
     stack.wait_until_well()?;
     for url in stack.gateways()?.values() {
-        stack.ready_at(url, before.0)?;
+        stack.ready_at(url, before)?;
     }
     println!("  epoch {before} → {after}");
     Ok(())
