@@ -139,7 +139,7 @@ fn warn_of_plaintext(launch: &Launch) {
     if !is_local && host != "localhost" && !launch.insecure {
         tracing::warn!(
             bind = launch.bind,
-            "what is sent here travels in clear: give a certificate with --tls-dir, or say --insecure",
+            "connections to this address are not encrypted; set --tls-dir, or pass --insecure to suppress this warning",
         );
     }
 }
