@@ -20,7 +20,7 @@ use rocksdb::{
     DEFAULT_COLUMN_FAMILY_NAME, Direction, IteratorMode, ReadOptions, WriteBatch, WriteOptions,
 };
 
-use crate::store::Engine;
+use crate::engine::Engine;
 
 /// A range of fewer bytes is left to RocksDB.
 const LARGE: usize = 1 << 20;

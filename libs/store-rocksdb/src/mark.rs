@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use plinth_store::StoreError;
 use rocksdb::{DB, DEFAULT_COLUMN_FAMILY_NAME, WriteBatch};
 
+use crate::engine::classify;
 use crate::files;
-use crate::store::classify;
 
 /// Hidden from those who list the directory, as a lock is.
 const FILE: &str = ".plinth-synced";

@@ -10,9 +10,9 @@ use plinth_store::{StoreError, Table};
 use rocksdb::{Cache, ColumnFamilyDescriptor, DEFAULT_COLUMN_FAMILY_NAME, Env, Options};
 use rustix::process::{Resource, getrlimit};
 
+use crate::engine::classify;
 use crate::files;
 use crate::row_cache::RowCache;
-use crate::store::classify;
 
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;

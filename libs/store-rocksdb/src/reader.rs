@@ -8,7 +8,7 @@ use rocksdb::{ErrorKind, ReadOptions};
 use serde::Deserialize;
 use serde::de::value::{Error, StrDeserializer};
 
-use crate::store::Engine;
+use crate::engine::Engine;
 
 /// A scan of the cache gives up after stepping over this many deleted rows, since that can take as long as a disk read.
 const SKIPPED_ROWS: u64 = 1_000;

@@ -6,7 +6,7 @@ use rocksdb::properties::{
     NUM_ENTRIES_IMM_MEM_TABLES,
 };
 
-use crate::store::{Engine, classify};
+use crate::engine::{Engine, classify};
 
 const MAX_OPENED_FILES: usize = 200;
 

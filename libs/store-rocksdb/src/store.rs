@@ -11,86 +11,19 @@ use plinth_store::{
     Batch, Change, Direction, DirectoryLock, Durability, GroupCommit, Reader, Rows, Store,
     StoreError, Table,
 };
-use rocksdb::{ColumnFamily, DB, DEFAULT_COLUMN_FAMILY_NAME, ErrorKind};
+use rocksdb::{DB, DEFAULT_COLUMN_FAMILY_NAME};
 
 use crate::compaction::Compactor;
+use crate::engine::{Engine, classify};
 use crate::files::{self, STORE_LOCK};
 use crate::log_file::{self, WRITE_AHEAD_LOG};
 use crate::mark::Mark;
 use crate::options::Tuning;
 use crate::reader::{RocksReader, Tier};
-use crate::row_cache::RowCache;
 use crate::writer::Writer;
 
 /// How the system says that a file is missing.
 const MISSING: &str = "No such file or directory";
-
-/// RocksDB and whether it can still be trusted. Shared by the store and its writer.
-pub(crate) struct Engine {
-    db: DB,
-    pub(crate) rows: RowCache,
-    tables: Vec<Table>,
-    pub(crate) directory: String,
-    /// Bytes that must be free for a write.
-    reserve: u64,
-    failed: OnceLock<StoreError>,
-}
-
-impl Engine {
-    pub(crate) fn db(&self) -> &DB {
-        &self.db
-    }
-
-    /// Every table, this crate's own among them.
-    pub(crate) fn tables(&self) -> &[Table] {
-        &self.tables
-    }
-
-    pub(crate) fn table(&self, table: Table) -> Result<&ColumnFamily, StoreError> {
-        self.db.cf_handle(table).ok_or_else(|| {
-            self.io(format!("table {table} was not declared when the store was opened"))
-        })
-    }
-
-    /// Refuses everything after a write or a sync has failed: what the operating system still
-    /// holds of it, and will write or not, can't be known.
-    pub(crate) fn check(&self) -> Result<(), StoreError> {
-        self.failed.get().map_or(Ok(()), |error| Err(error.clone()))
-    }
-
-    /// Refuses a write that may not find room. RocksDB must not find that out: once its log has refused a record, the
-    /// next one ends the process, or none is taken any more.
-    pub(crate) fn check_room(&self, bytes: usize) -> Result<(), StoreError> {
-        let Ok(disk) = rustix::fs::statvfs(&self.directory) else { return Ok(()) };
-        if disk.f_bavail.saturating_mul(disk.f_frsize) < self.reserve + bytes as u64 {
-            return Err(StoreError::Full { path: self.directory.clone() });
-        }
-        Ok(())
-    }
-
-    /// Notes that a write failed. Where the disk was too full to write memory out, that is no such failure: RocksDB
-    /// does it again by itself soon after there is space.
-    pub(crate) fn write_failed(&self, error: rocksdb::Error) -> StoreError {
-        // The file's name stands before a colon: a directory may be called so too.
-        let is_of_log = error.as_ref().contains(".log:");
-        let error = self.error(error);
-        if is_of_log || !matches!(error, StoreError::Full { .. }) {
-            tracing::error!(%error, "a write failed: the store accepts nothing more until it is opened again");
-            let detail = format!("stopped after a failed write: {error}");
-            // The first failure is the one that is remembered.
-            let _ = self.failed.set(self.io(detail));
-        }
-        error
-    }
-
-    pub(crate) fn io(&self, detail: String) -> StoreError {
-        StoreError::Io { path: self.directory.clone(), detail }
-    }
-
-    pub(crate) fn error(&self, error: rocksdb::Error) -> StoreError {
-        classify(&self.directory, error)
-    }
-}
 
 /// An open store. Dropping it writes what was queued and closes it.
 pub(crate) struct RocksStore {
@@ -198,29 +131,5 @@ impl Store for RocksStore {
             return futures::future::ready(Err(error)).boxed();
         }
         self.writer.write(batch, durability)
-    }
-}
-
-/// RocksDB's C interface gives a kind and a text; where the kind is not enough, the text has to do.
-pub(crate) fn classify(path: &str, error: rocksdb::Error) -> StoreError {
-    let path = path.to_owned();
-    let kind = error.kind();
-    let detail = error.into_string();
-    match kind {
-        ErrorKind::Corruption => StoreError::Corrupt { path, detail },
-        // Incomplete: it is told so as well when the error was there before the write.
-        ErrorKind::IOError | ErrorKind::Incomplete
-            if detail.contains("No space left on device")
-                || detail.contains("Disk quota exceeded") =>
-        {
-            StoreError::Full { path }
-        }
-        ErrorKind::IOError
-            if detail.contains("lock hold by current process")
-                || detail.contains("While lock file") =>
-        {
-            StoreError::Locked { path }
-        }
-        _ => StoreError::Io { path, detail },
     }
 }

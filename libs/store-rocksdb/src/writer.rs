@@ -8,8 +8,8 @@ use plinth_store::{Batch, Change, StoreError};
 use rocksdb::{ErrorKind, WriteBatch, WriteOptions};
 
 use crate::compaction::Deletions;
+use crate::engine::Engine;
 use crate::mark::Mark;
-use crate::store::Engine;
 
 /// How long a write waits before it is tried again while RocksDB is behind with writing out memory.
 const STALL_RETRY: Duration = Duration::from_millis(1);

@@ -1,0 +1,103 @@
+//! The RocksDB handle that readers, the writer and the compactor share, and its errors.
+
+use std::sync::OnceLock;
+
+use plinth_store::{StoreError, Table};
+use rocksdb::{ColumnFamily, DB, ErrorKind};
+
+use crate::row_cache::RowCache;
+
+/// RocksDB and whether it can still be trusted. Shared by the store and its writer.
+pub(crate) struct Engine {
+    pub(crate) db: DB,
+    pub(crate) rows: RowCache,
+    pub(crate) tables: Vec<Table>,
+    pub(crate) directory: String,
+    /// Bytes that must be free for a write.
+    pub(crate) reserve: u64,
+    pub(crate) failed: OnceLock<StoreError>,
+}
+
+impl Engine {
+    pub(crate) fn db(&self) -> &DB {
+        &self.db
+    }
+
+    /// Every table, this crate's own among them.
+    pub(crate) fn tables(&self) -> &[Table] {
+        &self.tables
+    }
+
+    pub(crate) fn table(&self, table: Table) -> Result<&ColumnFamily, StoreError> {
+        self.db.cf_handle(table).ok_or_else(|| {
+            self.io(format!("table {table} was not declared when the store was opened"))
+        })
+    }
+
+    /// Refuses everything after a write or a sync has failed: what the operating system still
+    /// holds of it, and will write or not, can't be known.
+    pub(crate) fn check(&self) -> Result<(), StoreError> {
+        self.failed.get().map_or(Ok(()), |error| Err(error.clone()))
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        let disk = rustix::fs::statvfs(&self.directory).ok()?;
+        Some(disk.f_bavail.saturating_mul(disk.f_frsize))
+    }
+
+    /// Refuses a write that may not find room. RocksDB must not find that out: once its log has refused a record, the
+    /// next one ends the process, or none is taken any more.
+    pub(crate) fn check_room(&self, bytes: usize) -> Result<(), StoreError> {
+        if self.free_bytes().is_some_and(|free| free < self.reserve + bytes as u64) {
+            return Err(StoreError::Full { path: self.directory.clone() });
+        }
+        Ok(())
+    }
+
+    /// Notes that a write failed. Where the disk was too full to write memory out, that is no such failure: RocksDB
+    /// does it again by itself soon after there is space.
+    pub(crate) fn write_failed(&self, error: rocksdb::Error) -> StoreError {
+        // The file's name stands before a colon: a directory may be called so too.
+        let is_of_log = error.as_ref().contains(".log:");
+        let error = self.error(error);
+        if is_of_log || !matches!(error, StoreError::Full { .. }) {
+            tracing::error!(%error, "a write failed: the store accepts nothing more until it is opened again");
+            let detail = format!("stopped after a failed write: {error}");
+            // The first failure is the one that is remembered.
+            let _ = self.failed.set(self.io(detail));
+        }
+        error
+    }
+
+    pub(crate) fn io(&self, detail: String) -> StoreError {
+        StoreError::Io { path: self.directory.clone(), detail }
+    }
+
+    pub(crate) fn error(&self, error: rocksdb::Error) -> StoreError {
+        classify(&self.directory, error)
+    }
+}
+
+/// RocksDB's C interface gives a kind and a text; where the kind is not enough, the text has to do.
+pub(crate) fn classify(path: &str, error: rocksdb::Error) -> StoreError {
+    let path = path.to_owned();
+    let kind = error.kind();
+    let detail = error.into_string();
+    match kind {
+        ErrorKind::Corruption => StoreError::Corrupt { path, detail },
+        // Incomplete: it is told so as well when the error was there before the write.
+        ErrorKind::IOError | ErrorKind::Incomplete
+            if detail.contains("No space left on device")
+                || detail.contains("Disk quota exceeded") =>
+        {
+            StoreError::Full { path }
+        }
+        ErrorKind::IOError
+            if detail.contains("lock hold by current process")
+                || detail.contains("While lock file") =>
+        {
+            StoreError::Locked { path }
+        }
+        _ => StoreError::Io { path, detail },
+    }
+}
