@@ -104,6 +104,15 @@ def test_a_range_is_listed_over_many_pages(db: Any) -> None:
     assert len(rows()) == 1202
 
 
+def test_keys_are_read_at_an_older_version(db: Any) -> None:
+    db.put("past/a", "1")
+    version = db.read_version()
+    db.put("past/a", "2")
+    db.put("past/b", "3")
+    assert [db.get(key, at=version) for key in ("past/a", "past/b")] == [b"1", None]
+    assert list(db.list("past/", at=version)) == [(b"past/a", b"1")]
+
+
 def test_a_range_is_read_at_one_version(db: Any) -> None:
     batch = plinth.Batch()
     for number in range(1500):
@@ -130,10 +139,24 @@ def test_a_range_outlives_its_version_if_it_may(database: plinth.Database, rever
     free = database.list("n/", reverse=reverse, one_version=False)
     next(pinned)
     found = [next(free)[0]]
-    # A version stays readable for 5 s.
-    begun = database.put("n", "").version
-    while database.put("n", "").version < begun + 6_000_000:
-        time.sleep(0.2)
+    # Deleting megabytes ends older reads of their range, which here lies in the second page.
+    version, large = database.read_version(), "n/0100/" if reverse else "n/1400/"
+
+    def is_expired() -> bool:
+        fill, clear = plinth.Batch(), plinth.Batch()
+        for number in range(30):
+            fill.put(f"{large}{number}", "x" * 100_000)
+        database.commit(fill)
+        time.sleep(0.5)  # Values that are still in memory would be kept.
+        clear.delete_prefix(large)
+        database.commit(clear)
+        try:
+            list(database.list(large, at=version))
+        except plinth.AbortedError:
+            return True
+        return False
+
+    eventually("expiry", is_expired)
     with pytest.raises(plinth.AbortedError, match="transaction_too_old"):
         list(pinned)
     found += [key for key, _ in free]

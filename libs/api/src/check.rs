@@ -31,7 +31,7 @@ pub struct DataSize {
     pub keys: u64,
     /// Bytes of users' keys and values, before compression.
     pub bytes: u64,
-    /// Stored rows, including internal ones such as the versions of keys.
+    /// Stored rows, including internal ones such as leases.
     pub rows: u64,
 }
 
@@ -46,7 +46,7 @@ impl std::ops::AddAssign for DataSize {
 /// The checksum of the first rows of a range. Replicas with the same data return the same value in every field.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Checksum {
-    /// CRC-32C of the keys and values, each preceded by its length.
+    /// CRC-32C of the keys and values, each preceded by its length, and of the keys' versions.
     pub crc: u32,
     /// The amount of data covered.
     pub size: DataSize,
@@ -182,7 +182,7 @@ pub struct CheckSpeed {
 
 /// `POST /v1/checksums` at a storage. A change to the hash or to the rows that it covers needs a new path, or replicas
 /// would appear to differ during a rolling upgrade.
-pub const CHECKSUM: Endpoint<ChecksumRequest, Checksum> = Endpoint::post("/v1/checksums");
+pub const CHECKSUM: Endpoint<ChecksumRequest, Checksum> = Endpoint::post("/v1/row_checksums");
 /// `POST /v1/estimates` at a storage.
 pub const ESTIMATE: Endpoint<EstimateRequest, Estimate> = Endpoint::post("/v1/estimates");
 /// `PUT /v1/checkpoint` at a storage, which keeps and returns the newer of this checkpoint and its own.

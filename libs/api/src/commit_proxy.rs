@@ -60,6 +60,9 @@ pub struct Assignment {
     /// committed one.
     #[serde(default)]
     pub is_only_proxy: bool,
+    /// Whether each transaction gets its own version. The last one of a batch gets the batch's version.
+    #[serde(default)]
+    pub unique_versions: bool,
 }
 
 /// Opens the proxy to clients.
@@ -127,7 +130,7 @@ pub enum StampPart {
 pub struct Committed {
     /// At this version.
     pub version: Version,
-    /// Its place in its batch.
+    /// Its place among the transactions that share the version; always 0 from format level 9 on.
     pub index: u16,
 }
 

@@ -37,6 +37,15 @@ pub struct DiskSpace {
     pub total_bytes: u64,
 }
 
+impl DiskSpace {
+    /// Returns the space that is kept free for deletions and compaction: a tenth of the disk, from 64 MiB to 2 GiB.
+    /// A store writes its memory out in pieces of 16 MiB, and 2 GiB are some seconds of writes at a disk's full speed.
+    #[must_use]
+    pub fn reserve(&self) -> u64 {
+        (self.total_bytes / 10).clamp(64 << 20, 2 << 30)
+    }
+}
+
 /// `GET /v1/info`.
 pub const INFO: Endpoint<Nothing, Info> = Endpoint::get("/v1/info");
 

@@ -178,8 +178,10 @@ impl ConfigChange {
                 (next, order.what.clone(), Effect::Coordinators)
             }
         };
-        let begins_epoch =
-            matches!(&effect, Effect::Parameters(proposal) if proposal.begins_epoch());
+        let begins_epoch = matches!(&effect, Effect::Parameters(proposal) if proposal.begins_epoch())
+            || next.as_ref().is_some_and(|next| {
+                next.config.has_unique_versions() != recorded.config.has_unique_versions()
+            });
         Ok(JudgedChange { next, what, begins_epoch, before, effect })
     }
 }

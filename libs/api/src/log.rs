@@ -115,6 +115,36 @@ pub struct TagMutations {
     pub tag: Tag,
     /// Its mutations.
     pub mutations: Vec<Mutation>,
+    /// The transactions that the first mutations belong to, in order. The remaining mutations have the batch's version.
+    #[serde(default)]
+    pub earlier: Vec<EarlierCommit>,
+}
+
+/// A transaction whose version is below that of its batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct EarlierCommit {
+    /// The transaction's version.
+    pub version: Version,
+    /// The number of its mutations in this tag.
+    pub mutations: u32,
+}
+
+impl TagMutations {
+    /// Creates mutations that all have the batch's version.
+    #[must_use]
+    pub const fn new(tag: Tag, mutations: Vec<Mutation>) -> TagMutations {
+        TagMutations { tag, mutations, earlier: Vec::new() }
+    }
+
+    /// Returns the mutations of each version. The last item has the version `batch`, even if it is empty.
+    pub fn by_version(&self, batch: Version) -> impl Iterator<Item = (Version, &[Mutation])> {
+        let counts = self.earlier.iter().map(|commit| (commit.version, commit.mutations as usize));
+        counts.chain([(batch, usize::MAX)]).scan(&self.mutations[..], |rest, (version, count)| {
+            let (own, later) = rest.split_at(count.min(rest.len()));
+            *rest = later;
+            Some((version, own))
+        })
+    }
 }
 
 /// A batch as a log keeps it.

@@ -20,6 +20,9 @@ pub struct Assignment {
     pub range: KeyRange,
     /// Width of the conflict window, in versions.
     pub window_versions: u64,
+    /// Whether the transactions of a batch have consecutive versions that end with the batch's.
+    #[serde(default)]
+    pub unique_versions: bool,
 }
 
 /// A transaction's read version and conflict ranges.

@@ -27,8 +27,8 @@ pub struct CommitVersionRequest {
     pub proxy: Incarnation,
     /// The proxy's requests are numbered from 1 without gaps.
     pub request: u64,
-    /// The number of later versions to reserve for the proxy. Allowed only if the epoch has one proxy, because the
-    /// batches of several interleave.
+    /// The number of later versions to reserve for the proxy. An epoch's only proxy reserves those of many batches. One
+    /// of several reserves those of this batch's transactions, and uses the last as the batch's version.
     #[serde(default)]
     pub reserve: u64,
 }

@@ -59,6 +59,21 @@ pub struct Assignment {
     pub logs: Vec<LogPeer>,
     /// How long old versions stay readable, in versions.
     pub window_versions: u64,
+    /// Whether the storage keeps each key's version in the key's row, and converts older rows to that format.
+    #[serde(default)]
+    pub row_headers: bool,
+    /// How much history it keeps on disk.
+    #[serde(default)]
+    pub history: HistoryLimits,
+}
+
+/// Bounds of a storage's history on disk. The default keeps none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct HistoryLimits {
+    /// The age at which changes expire, in milliseconds.
+    pub ms: u64,
+    /// The size above which the oldest changes expire.
+    pub bytes: u64,
 }
 
 /// Reads at one version.
@@ -121,6 +136,39 @@ pub struct ReadAnswer {
     pub values: Vec<Option<Value>>,
     /// An answer a range.
     pub ranges: Vec<RangeAnswer>,
+}
+
+/// Reads users' keys at a version that may be too old for a [`ReadRequest`].
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct PastRead {
+    /// The reader's epoch.
+    pub epoch: Epoch,
+    /// A version that is not above the latest committed one.
+    pub version: Version,
+    /// The keys, all within one shard.
+    pub read: RangeRead,
+}
+
+/// A key as it was at an older version.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct PastRow {
+    /// The key.
+    pub key: Key,
+    /// Its value then.
+    #[schema(value_type = ValueBytes)]
+    pub value: Value,
+    /// The version that wrote this value, if known.
+    pub mod_version: Option<Version>,
+}
+
+/// The result of a [`PastRead`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct PastRows {
+    /// The keys that existed, in the requested order.
+    pub rows: Vec<PastRow>,
+    /// The part of the range that was not read. The work of one request is bounded, so a part may remain although
+    /// `rows` is short or empty.
+    pub rest: Option<KeyRange>,
 }
 
 /// The most keys of a [`ReadBatch`]: values of 100,000 bytes each are still an answer that is taken.
@@ -369,6 +417,10 @@ pub struct PageRequest {
     /// 30,000.
     #[serde(default)]
     pub wait_ms: u64,
+    /// Asks for each key's version beside its value. Otherwise versions come as rows of their own, which only a storage
+    /// below format level 9 has.
+    #[serde(default)]
+    pub with_versions: bool,
 }
 
 /// A part of what a member has on disk.
@@ -388,6 +440,9 @@ pub struct Page {
     pub range: KeyRange,
     /// Every key of the range that has a value, in their order.
     pub items: Vec<KeyValue>,
+    /// The version of each item's last change, or 0 if unknown. Only if the request asked for them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub versions: Option<Vec<Version>>,
     /// CRC-32C over everything above.
     pub checksum: u32,
 }
@@ -401,6 +456,8 @@ pub const READ: Endpoint<ReadRequest, ReadAnswer> = Endpoint::linked_post("/v1/r
 /// `POST /v1/read_batches`.
 pub const READ_BATCH: Endpoint<ReadBatch, ReadBatchAnswer> =
     Endpoint::linked_post("/v1/read_batches");
+/// `POST /v1/past_reads`.
+pub const PAST_READ: Endpoint<PastRead, PastRows> = Endpoint::linked_post("/v1/past_reads");
 /// `POST /v1/watches`.
 pub const WATCH: Endpoint<WatchRequest, WatchAnswer> = Endpoint::post("/v1/watches");
 /// `POST /v1/sizes`.

@@ -22,7 +22,7 @@ impl Database {
     /// `wait` there are none in the answer, and its version says how far that is known. With no time to wait, what is
     /// there is answered at once. On a quiet cluster that version reaches the read version.
     ///
-    /// It goes on across epochs, and may be asked of any storage: each of them keeps the last changes.
+    /// It goes on across epochs, and may be asked of any storage: each keeps the changes of the last `history_ms` on disk.
     ///
     /// ```no_run
     /// # use std::time::Duration;

@@ -45,6 +45,7 @@ mod connection;
 mod database;
 mod error;
 mod expiry;
+mod history;
 mod idempotency;
 mod key_reads;
 mod leases;
@@ -72,6 +73,7 @@ pub use topology::{Followed, Topology, follow};
 pub use transaction::{Isolation, LEASED_KEY_LIMIT, Transaction};
 
 pub use plinth_api::leases::{LeaseId, Ttl};
+pub use plinth_api::storage::{PastRow, PastRows};
 pub use plinth_runtime::Runtime;
 pub use plinth_service::{Secret, SecretError};
 pub use plinth_types::{AtomicOp, Key, KeyRange, Value, Version, Versionstamp};

@@ -11,7 +11,7 @@ use plinth_types::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::migration::APPENDED_STAMPS_LEVEL;
+use crate::migration::{APPENDED_STAMPS_LEVEL, UNIQUE_VERSIONS_LEVEL};
 use crate::{Issuer, NodeState, User};
 
 /// A service as memory knows it.
@@ -156,6 +156,20 @@ pub struct Parameters {
     /// always replace, and raising such a cluster sets this to 1. Left out if 0. Applied live.
     #[serde(skip_serializing_if = "is_zero")]
     pub legacy_versionstamps: u32,
+    /// How long storages keep history for reads at older versions and for watches that resume. 0 to 604,800,000 (a
+    /// week). Left out if 300,000. A change begins an epoch.
+    #[serde(skip_serializing_if = "is_default::<HISTORY_MS>")]
+    pub history_ms: u64,
+    /// The most history that a storage keeps on disk. 1 MiB to 1 TiB. Left out if 1 GiB. A change begins an epoch.
+    #[serde(skip_serializing_if = "is_default::<HISTORY_BYTES>")]
+    pub history_bytes: u64,
+}
+
+const HISTORY_MS: u64 = 300_000;
+const HISTORY_BYTES: u64 = 1 << 30;
+
+const fn is_default<const DEFAULT: u64>(number: &u64) -> bool {
+    *number == DEFAULT
 }
 
 const fn is_zero(number: &u32) -> bool {
@@ -167,6 +181,12 @@ impl<S> SystemConfig<S> {
     #[must_use]
     pub const fn has_legacy_versionstamps(&self) -> bool {
         self.format_level < APPENDED_STAMPS_LEVEL || self.parameters.legacy_versionstamps != 0
+    }
+
+    /// Returns true if each transaction has its own version. Below that level, those of a batch share one.
+    #[must_use]
+    pub const fn has_unique_versions(&self) -> bool {
+        self.format_level >= UNIQUE_VERSIONS_LEVEL
     }
 }
 
@@ -187,6 +207,8 @@ impl Default for Parameters {
             max_log_backlog_bytes: 1 << 30,
             storage_lost_ms: 30_000,
             legacy_versionstamps: 0,
+            history_ms: HISTORY_MS,
+            history_bytes: HISTORY_BYTES,
         }
     }
 }

@@ -43,7 +43,7 @@ pub use level_change::{LevelError, NotReading, Readers, UNSAID_LEVEL};
 pub use members::{MembersError, MembersStep, check_majority, names_of};
 pub use migration::{
     FORMAT_LEVEL, LEASES_LEVEL, LONG_LEASES_LEVEL, MEMBERS_LEVEL, MigrationError, SUBJECTS_LEVEL,
-    USERS_LEVEL, VERSIONS_LEVEL,
+    UNIQUE_VERSIONS_LEVEL, USERS_LEVEL, VERSIONS_LEVEL,
 };
 pub use node_state::{NodeState, NodeStateError};
 pub use parameters::{Applied, Parameter, ParameterError};

@@ -8,7 +8,7 @@ use plinth_types::UserName;
 use serde_json::{Map, Value};
 
 /// The newest level of the written form that this release reads and writes.
-pub const FORMAT_LEVEL: u32 = 8;
+pub const FORMAT_LEVEL: u32 = 9;
 
 /// The level that can say where coordinators answer, and that their membership changes.
 pub const MEMBERS_LEVEL: u32 = 4;
@@ -27,6 +27,10 @@ pub const SUBJECTS_LEVEL: u32 = 8;
 
 /// The level whose gateways all understand leases of more than a day.
 pub const LONG_LEASES_LEVEL: u32 = 8;
+
+/// The level at which each transaction has its own version, and storages keep a key's version in the key's row. Raising
+/// a cluster to it begins an epoch.
+pub const UNIQUE_VERSIONS_LEVEL: u32 = 9;
 
 /// The first level of the releases that append a versionstamp without an offset.
 pub(crate) const APPENDED_STAMPS_LEVEL: u32 = 5;
@@ -47,6 +51,7 @@ const STEPS: [Step; FORMAT_LEVEL as usize] = [
     Step { up: from_5_to_6, down: from_6_to_5 },
     Step { up: written_the_same, down: written_the_same },
     Step { up: written_the_same, down: from_8_to_7 },
+    Step { up: written_the_same, down: from_9_to_8 },
 ];
 
 /// Why a body can't be brought from one level to the next.
@@ -214,6 +219,16 @@ fn from_8_to_7(config: &mut Map<String, Value>) -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+/// Level 8 keeps history for the default time and size, and does not store them.
+fn from_9_to_8(config: &mut Map<String, Value>) -> Result<(), String> {
+    let is_stored =
+        |name: &&str| config.get("parameters").is_some_and(|all| all.get(name).is_some());
+    match ["history_ms", "history_bytes"].into_iter().find(is_stored) {
+        Some(name) => Err(format!("level 8 cannot store {name}: run `plinth config raise` first")),
+        None => Ok(()),
+    }
 }
 
 /// Spelled out, as are the default policies of level 1.

@@ -121,6 +121,8 @@ impl Parameters {
             "max_log_backlog_bytes" => self.max_log_backlog_bytes = value,
             "storage_lost_ms" => self.storage_lost_ms = value,
             "legacy_versionstamps" => self.legacy_versionstamps = count,
+            "history_ms" => self.history_ms = value,
+            "history_bytes" => self.history_bytes = value,
             _ => return Err(ParameterError::Unknown { name: name.to_owned() }),
         }
         Ok(())
@@ -128,7 +130,7 @@ impl Parameters {
 
     /// Every parameter by name, in the order of the fields.
     #[must_use]
-    pub fn all(&self) -> [Parameter; 14] {
+    pub fn all(&self) -> [Parameter; 16] {
         // Taken apart by name, so that a new field can't be forgotten here.
         let Parameters {
             replication,
@@ -145,6 +147,8 @@ impl Parameters {
             max_log_backlog_bytes,
             storage_lost_ms,
             legacy_versionstamps,
+            history_ms,
+            history_bytes,
         } = *self;
         [
             new_epoch("replication", replication.into(), 1, 5),
@@ -166,6 +170,8 @@ impl Parameters {
             live("max_log_backlog_bytes", max_log_backlog_bytes, MIB, TIB),
             live("storage_lost_ms", storage_lost_ms, 1_000, WEEK_MS),
             live("legacy_versionstamps", legacy_versionstamps.into(), 0, 1),
+            new_epoch("history_ms", history_ms, 0, WEEK_MS),
+            new_epoch("history_bytes", history_bytes, MIB, TIB),
         ]
     }
 
@@ -193,7 +199,12 @@ mod tests {
 
     #[test]
     fn names_are_those_of_the_json_fields() {
-        let parameters = Parameters { legacy_versionstamps: 1, ..Parameters::default() };
+        let parameters = Parameters {
+            legacy_versionstamps: 1,
+            history_ms: 1,
+            history_bytes: MIB,
+            ..Parameters::default()
+        };
         let Value::Object(json) = serde_json::to_value(&parameters).unwrap() else {
             panic!("not an object")
         };

@@ -14,6 +14,8 @@ const VERSION: usize = 8;
 const NAME: usize = 16;
 /// Bytes of a number in a batch.
 const INDEX: usize = 2;
+/// Marks a number as the distance from the batch's version down to the transaction's own.
+const EARLIER: u16 = 1 << 15;
 
 /// An attempt at a commit: its name is drawn at random.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +42,11 @@ impl CommitAttempt {
         let (entries, _) = value.as_bytes().as_chunks::<{ NAME + INDEX }>();
         let entry = entries.iter().find(|entry| entry.starts_with(&self.0.to_be_bytes()))?;
         let index = entry.last_chunk().copied().map(u16::from_be_bytes)?;
-        Some(Versionstamp { version: Version(u64::from_be_bytes(version)), index })
+        let batch = Version(u64::from_be_bytes(version));
+        Some(match index.checked_sub(EARLIER) {
+            Some(distance) => Versionstamp { version: batch.minus(distance.into()), index: 0 },
+            None => Versionstamp { version: batch, index },
+        })
     }
 
     /// Where the rows of batches and the keys of attempts are that have a version from `from` on, and below `to`.
@@ -56,8 +62,15 @@ impl CommitAttempt {
 pub struct CommittedAttempts(Vec<u8>);
 
 impl CommittedAttempts {
-    /// Adds one, with its number in the batch.
-    pub fn add(&mut self, attempt: CommitAttempt, index: u16) {
+    /// The most transactions that a batch may have.
+    pub const LIMIT: u16 = EARLIER;
+
+    /// Adds an attempt that committed with this versionstamp in the batch of version `batch`.
+    pub fn add(&mut self, attempt: CommitAttempt, stamp: Versionstamp, batch: Version) {
+        let index = match u16::try_from(batch.0.saturating_sub(stamp.version.0)) {
+            Ok(0) | Err(_) => stamp.index,
+            Ok(distance) => EARLIER | distance,
+        };
         self.0.extend(attempt.0.to_be_bytes());
         self.0.extend(index.to_be_bytes());
     }
@@ -79,13 +92,14 @@ mod tests {
         let (first, second, other) = (CommitAttempt(7), CommitAttempt(u128::MAX), CommitAttempt(8));
         let mut committed = CommittedAttempts::default();
         assert_eq!(committed.clone().into_mutation(Version(300)), None);
-        committed.add(first, 0);
-        committed.add(second, 513);
+        let stamps = [(298, 0), (300, 513)]
+            .map(|(version, index)| Versionstamp { version: Version(version), index });
+        committed.add(first, stamps[0], Version(300));
+        committed.add(second, stamps[1], Version(300));
         let row = committed.into_mutation(Version(300));
         let Some(Mutation::Set { key, value }) = row else { panic!("{row:?}") };
-        let stamp = |index| Some(Versionstamp { version: Version(300), index });
-        assert_eq!(first.find(&key, &value), stamp(0));
-        assert_eq!(second.find(&key, &value), stamp(513));
+        assert_eq!(first.find(&key, &value), Some(stamps[0]));
+        assert_eq!(second.find(&key, &value), Some(stamps[1]));
         assert_eq!(other.find(&key, &value), None);
         assert!(CommitAttempt::rows(Version(300), Version(301)).contains(key.as_bytes()));
         assert!(!CommitAttempt::rows(Version(301), Version(900)).contains(key.as_bytes()));

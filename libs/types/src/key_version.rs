@@ -1,7 +1,8 @@
 //! The versions of users' keys: when each was last changed.
 //!
-//! Storages keep them in rows of their own beside the keys, and work them out by themselves from the commits that they
-//! apply. So they cost no writer anything, and are read, copied and recovered as any other row.
+//! Storages derive them from the commits that they apply, so they cost a writer nothing. A client reads a key's version
+//! under the name of its *version row*. Below format level 9 that is a stored row; from then on the version is in the
+//! header of the key's own row.
 
 use crate::{Key, KeyRange, Value, Version};
 
@@ -33,11 +34,10 @@ impl KeyRange {
         Some(KeyRange::new(row(&from), row(&to?)))
     }
 
-    /// The users' keys whose versions a range has. None where it has none.
+    /// Returns the range of all version rows.
     #[must_use]
-    pub fn of_version_rows(&self) -> Option<KeyRange> {
-        let KeyRange { from, to } = self.intersection(&KeyRange::all().rows(Key::version_row)?)?;
-        Some(KeyRange::new(from.of_version_row()?, to?.of_version_row()?))
+    pub fn version_rows() -> KeyRange {
+        KeyRange::of_prefix(&Key::from_static(VERSION_ROWS))
     }
 }
 
@@ -67,9 +67,7 @@ mod tests {
         assert!(!rows.contains(Key::from("d").version_row().as_bytes()));
         let all = KeyRange::all().rows(Key::version_row).expect("users' keys");
         assert!(all.covers(&rows) && !all.contains(VERSIONS_SINCE));
-        assert_eq!(rows.of_version_rows(), Some(range.clone()));
-        assert_eq!(KeyRange::all().of_version_rows(), Some(KeyRange::user_keys()));
-        assert_eq!(range.of_version_rows(), None);
+        assert!(KeyRange::version_rows().covers(&all));
         assert_eq!(KeyRange::system_shard().rows(Key::version_row), None);
     }
 

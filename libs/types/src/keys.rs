@@ -125,6 +125,11 @@ macro_rules! bytes_type {
                 $name(Bytes::from(bytes))
             }
         }
+        impl From<Bytes> for $name {
+            fn from(bytes: Bytes) -> Self {
+                $name(bytes)
+            }
+        }
         impl From<&[u8]> for $name {
             fn from(bytes: &[u8]) -> Self {
                 $name(Bytes::copy_from_slice(bytes))

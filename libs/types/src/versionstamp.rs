@@ -7,9 +7,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::{ParseError, Version};
 
-/// A committed transaction's place: its version, then its number in its batch. No two transactions
-/// share one, and they are ordered as the transactions are. Ten bytes, big endian, so that their
-/// bytes are ordered likewise; in text 20 hexadecimal digits.
+/// A committed transaction's position: its version, then its index among the transactions that share the version, which
+/// is 0 from format level 9 on. Versionstamps are unique and ordered like their transactions. The binary form has ten
+/// bytes, big endian, and sorts the same way; the text form has 20 hexadecimal digits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Versionstamp {
     /// The version that the transaction was committed at.

@@ -2,67 +2,76 @@
 
 use std::collections::BTreeMap;
 
-use plinth_api::log::TagMutations;
+use plinth_api::log::{EarlierCommit, TagMutations};
 use plinth_api::resolver::Verdict;
 use plinth_system_config::ShardMap;
 use plinth_types::{CommittedAttempts, Mutation, Tag, Version};
 
 use crate::command::Ticket;
+use crate::numbering::Numbering;
 use crate::transaction::Transaction;
 
 /// Mutations by tag, each tag's in order. A range that is cleared is split over the shards.
 #[derive(Debug, Default)]
-pub(crate) struct ByTag(BTreeMap<Tag, Vec<Mutation>>);
+pub(crate) struct ByTag(BTreeMap<Tag, TagMutations>);
 
 impl ByTag {
     /// What a batch writes: the mutations of the transactions that are committed, and a row with their attempts.
     pub(crate) fn committed(
         transactions: &mut [(Ticket, Transaction)],
         verdicts: &[Verdict],
-        version: Version,
+        numbering: Numbering,
         shards: &ShardMap,
     ) -> ByTag {
         let (mut by_tag, mut attempts) = (ByTag::default(), CommittedAttempts::default());
         let decided = transactions.iter_mut().zip(verdicts);
         for (index, ((_, transaction), verdict)) in (0u16..).zip(decided) {
             if *verdict == Verdict::Commit {
+                let stamp = numbering.stamp(index);
                 if let Some(attempt) = transaction.take_attempt() {
-                    attempts.add(attempt, index);
+                    attempts.add(attempt, stamp, numbering.batch);
                 }
-                by_tag.add(std::mem::take(&mut transaction.mutations), shards);
+                let earlier = Some(stamp.version).filter(|own| *own < numbering.batch);
+                by_tag.add(std::mem::take(&mut transaction.mutations), earlier, shards);
             }
         }
-        by_tag.add(attempts.into_mutation(version).into_iter().collect(), shards);
+        by_tag.add(attempts.into_mutation(numbering.batch).into_iter().collect(), None, shards);
         by_tag
     }
 
-    /// Adds a transaction's mutations after those before it.
-    pub(crate) fn add(&mut self, mutations: Vec<Mutation>, shards: &ShardMap) {
+    /// Appends a transaction's mutations. `earlier` is its version if that is below the batch's.
+    fn add(&mut self, mutations: Vec<Mutation>, earlier: Option<Version>, shards: &ShardMap) {
         for mutation in mutations {
             match &mutation {
                 Mutation::Set { key, .. }
                 | Mutation::Clear { key }
                 | Mutation::Atomic { key, .. } => {
                     if let Some(tag) = shards.tag_of(key.as_bytes()) {
-                        self.0.entry(tag).or_default().push(mutation);
+                        self.push(tag, mutation, earlier);
                     }
                 }
                 Mutation::ClearRange(range) => {
                     for (part, tag) in shards.within(range) {
-                        self.0.entry(tag).or_default().push(Mutation::ClearRange(part));
+                        self.push(tag, Mutation::ClearRange(part), earlier);
                     }
                 }
             }
         }
     }
 
+    fn push(&mut self, tag: Tag, mutation: Mutation, earlier: Option<Version>) {
+        let message = self.0.entry(tag).or_insert_with(|| TagMutations::new(tag, Vec::new()));
+        message.mutations.push(mutation);
+        match (earlier, message.earlier.last_mut()) {
+            (None, _) => {}
+            (Some(version), Some(last)) if last.version == version => last.mutations += 1,
+            (Some(version), _) => message.earlier.push(EarlierCommit { version, mutations: 1 }),
+        }
+    }
+
     /// What a log of these tags keeps. Keys and values are shared, not copied.
     pub(crate) fn for_log(&self, tags: &[Tag]) -> Vec<TagMutations> {
-        self.0
-            .iter()
-            .filter(|(tag, _)| tags.contains(tag))
-            .map(|(tag, mutations)| TagMutations { tag: *tag, mutations: mutations.clone() })
-            .collect()
+        self.0.values().filter(|message| tags.contains(&message.tag)).cloned().collect()
     }
 }
 
@@ -85,9 +94,9 @@ mod tests {
         let shards =
             ShardMap(vec![(Key::default(), Tag(1)), ("m".into(), Tag(2)), ("x".into(), Tag(1))]);
         let mut by_tag = ByTag::default();
-        by_tag.add(vec![set("n"), clear("l", "n"), set("y")], &shards);
-        let first = TagMutations { tag: Tag(1), mutations: vec![clear("l", "m"), set("y")] };
-        let second = TagMutations { tag: Tag(2), mutations: vec![set("n"), clear("m", "n")] };
+        by_tag.add(vec![set("n"), clear("l", "n"), set("y")], None, &shards);
+        let first = TagMutations::new(Tag(1), vec![clear("l", "m"), set("y")]);
+        let second = TagMutations::new(Tag(2), vec![set("n"), clear("m", "n")]);
         assert_eq!(by_tag.for_log(&[Tag(1), Tag(2)]), [first, second.clone()]);
         assert_eq!(by_tag.for_log(&[Tag(2), Tag(9)]), [second]);
         assert_eq!(by_tag.for_log(&[]), []);
@@ -115,12 +124,14 @@ mod tests {
         let mut batch = [attempt(7, "a", true), attempt(8, "b", true), attempt(9, "c", false)];
         let verdicts = [Verdict::Conflict, Verdict::Commit, Verdict::Commit];
         let shards = ShardMap(vec![(Key::default(), Tag(1))]);
-        let written = ByTag::committed(&mut batch, &verdicts, Version(300), &shards);
+        let numbering = Numbering::from_first(Some(Version(298)), Version(300));
+        let written = ByTag::committed(&mut batch, &verdicts, numbering, &shards);
         let mut attempts = CommittedAttempts::default();
-        attempts.add(CommitAttempt(8), 1);
+        attempts.add(CommitAttempt(8), numbering.stamp(1), Version(300));
         let own = Mutation::Set { key: CommitAttempt(9).key(Version(1)), value: "s".into() };
         let row = attempts.into_mutation(Version(300)).unwrap();
         let mutations = vec![set("b"), set("c"), own, row];
-        assert_eq!(written.for_log(&[Tag(1)]), [TagMutations { tag: Tag(1), mutations }]);
+        let earlier = vec![EarlierCommit { version: Version(299), mutations: 1 }];
+        assert_eq!(written.for_log(&[Tag(1)]), [TagMutations { tag: Tag(1), mutations, earlier }]);
     }
 }

@@ -16,7 +16,7 @@ pub struct Config {
 /// Bounds of batches and queues.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Transactions of a batch, 1 to 65,535: a place in a batch has two bytes.
+    /// Transactions of a batch, 1 to 32,768.
     pub batch_transactions: u16,
     /// Bytes of keys and values of a batch, at least 1. A larger transaction is a batch by itself.
     pub batch_bytes: usize,

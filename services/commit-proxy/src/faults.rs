@@ -22,6 +22,7 @@ pub(crate) async fn late<T>(call: impl Future<Output = T>) -> T {
 
 /// The only proxy of an epoch does as one of several, which is no fault, or one of several as the only one.
 pub(crate) fn on_assignment(runtime: &Runtime, assignment: &mut Assignment) {
+    assignment.unique_versions &= !runtime.fault("commit_proxy.shared_version");
     if assignment.is_only_proxy {
         assignment.is_only_proxy = !runtime.fault("commit_proxy.as_one_of_several");
     } else {

@@ -30,6 +30,7 @@ mod faults;
 mod http;
 mod machine;
 mod meters;
+mod numbering;
 mod refusal;
 mod throttle;
 mod transaction;

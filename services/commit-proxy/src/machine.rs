@@ -21,6 +21,7 @@ use self::own_versions::OwnVersions;
 use crate::Limits;
 use crate::by_tag::ByTag;
 use crate::command::{Command, PeerFailure, Ticket, Work};
+use crate::numbering::Numbering;
 use crate::refusal::Refusal;
 use crate::throttle::Throttle;
 use crate::transaction::Transaction;
@@ -248,17 +249,22 @@ impl CommitProxy {
 
     /// The sequencer has given a batch its place, or reserved more versions.
     pub fn versioned(&mut self, batch: Work, answer: CommitVersion) -> Vec<Command> {
-        let Some(served) = self.served.as_mut().filter(|it| it.batches.contains_key(&batch)) else {
-            return vec![];
-        };
+        let Some(served) = &mut self.served else { return vec![] };
+        let Some(found) = served.batches.get(&batch) else { return vec![] };
+        let needed = Numbering::versions_needed(&served.members, found.transactions.len());
         let is_possible =
             answer.version > answer.prev && answer.prev >= served.members.recovery_version;
         let place = match &mut served.own_versions {
             _ if !is_possible => None,
-            None => Some(answer),
+            None => {
+                // The sequencer's next batch follows the last version that it reserved for this one.
+                let version = answer.version.max(answer.reserved);
+                let has_enough = version >= answer.version.plus(needed - 1);
+                has_enough.then_some(CommitVersion { version, ..answer })
+            }
             Some(own) => {
                 own.reserve(answer);
-                own.next(self.now)
+                own.next(self.now, needed)
             }
         };
         let Some(place) = place else {
@@ -276,8 +282,9 @@ impl CommitProxy {
         assert!(matches!(found.stage, Stage::Versioning), "a batch is given one place");
         let members = Arc::clone(&served.members);
         found.stage = Stage::Resolving(place);
+        let numbering = Numbering::new(&members, place.version, found.transactions.len());
         for (index, (_, transaction)) in (0u16..).zip(&mut found.transactions) {
-            transaction.stamp(Versionstamp { version: place.version, index });
+            transaction.stamp(numbering.stamp(index));
         }
         let requests = members
             .resolvers
@@ -321,8 +328,8 @@ impl CommitProxy {
             committed += if *verdict == Verdict::Commit { work } else { 0 };
         }
         served.throttle.resolved(self.now, place.version, admitted, committed);
-        let by_tag =
-            ByTag::committed(&mut found.transactions, &least, place.version, &members.shards);
+        let numbering = Numbering::new(&members, place.version, expected);
+        let by_tag = ByTag::committed(&mut found.transactions, &least, numbering, &members.shards);
         found.stage = Stage::Pushing(place, least);
         let known_committed = served.known_committed;
         served.pushed_known_committed = known_committed;
@@ -381,13 +388,15 @@ impl CommitProxy {
         };
         // Only now, since logs and storages pass it on: a client that sees it must not read an earlier version next.
         served.known_committed = served.known_committed.max(place.version);
+        let numbering = Numbering::new(&served.members, place.version, found.transactions.len());
         for (index, ((ticket, _), verdict)) in
             (0u16..).zip(found.transactions.into_iter().zip(verdicts))
         {
             let result = match Refusal::of_verdict(verdict) {
                 None => {
                     served.transactions += 1;
-                    Ok(Committed { version: place.version, index })
+                    let Versionstamp { version, index } = numbering.stamp(index);
+                    Ok(Committed { version, index })
                 }
                 Some(refusal) => Err(refusal),
             };

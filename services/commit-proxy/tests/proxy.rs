@@ -238,6 +238,7 @@ impl World {
             shards: ShardMap::initial(),
             peer_timeout_ms,
             is_only_proxy: false,
+            unique_versions: false,
         };
         let world = World { scope, _end: end, all, second_log, proxy, peers, exit };
         assert_eq!(world.ask(&ASSIGN, &assignment).await, Ok(Nothing {}));

@@ -34,6 +34,7 @@
 mod config;
 mod copy;
 mod driver;
+mod entry_format;
 mod http;
 pub mod machine;
 mod probe;

@@ -12,6 +12,7 @@ use plinth_system_config::{DecodeError, Recorded};
 use plinth_types::{Epoch, Incarnation, StoreId, Tag, Version};
 use serde::{Deserialize, Serialize};
 
+use crate::entry_format;
 use crate::machine::{Sizes, Spilled, entry_bytes};
 use crate::refusal::Refusal;
 
@@ -157,7 +158,7 @@ pub fn batch(rows: &[Row]) -> Result<Batch, RecordError> {
             Row::Lock(lock) => batch.put(META, LOCK, record::seal(FORMAT, lock)?),
             Row::State(state) => batch.put(META, STATE, record::seal(FORMAT, state)?),
             Row::Entry(entry) => {
-                batch.put(ENTRIES, entry_key(entry.version), record::seal(FORMAT, &**entry)?)
+                batch.put(ENTRIES, entry_key(entry.version), entry_format::seal(entry)?)
             }
             Row::DropThrough { after, through } => {
                 batch.delete_range(ENTRIES, entry_key(after.plus(1)), entry_key(through.plus(1)))
@@ -235,7 +236,7 @@ fn read_entries(
     let (from, to) = (entry_key(after.plus(1)), through.map(|last| entry_key(last.plus(1))));
     let rows = store.scan(ENTRIES, &from, to.as_deref(), Direction::Forward, limit)?;
     let open = |(key, value): (Bytes, Bytes)| {
-        let entry: Entry = record::open(FORMAT, &value).map_err(|source| ReadError::Record {
+        let entry = entry_format::open(&value).map_err(|source| ReadError::Record {
             row: format!("entries/{}", key.escape_ascii()),
             source,
         })?;

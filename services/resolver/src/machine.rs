@@ -117,6 +117,7 @@ struct ServedEpoch {
     recovery_version: Version,
     first_version: Version,
     window: u64,
+    unique_versions: bool,
     /// The newest batch decided; RV before the first.
     newest: Version,
     history: ConflictSet,
@@ -163,6 +164,7 @@ impl Resolver {
             recovery_version: recovery,
             first_version: first,
             window: assignment.window_versions,
+            unique_versions: assignment.unique_versions,
             newest: recovery,
             history: ConflictSet::new(first),
             waiting: BTreeMap::new(),
@@ -266,14 +268,19 @@ impl ServedEpoch {
         self.history.forget(version.minus(self.window));
         let oldest = self.history.oldest();
         let mut budget = BATCH_BUDGET;
-        transactions
-            .iter()
-            .map(|footprint| {
+        // Writes are noted at their own versions. A client may read at the version of its last commit, and must not
+        // conflict with that commit.
+        let step = u64::from(self.unique_versions);
+        let earlier = step * (transactions.len() as u64).saturating_sub(1);
+        let first = version.minus(earlier).max(self.newest.plus(1));
+        (0..)
+            .zip(transactions)
+            .map(|(index, footprint)| {
                 let verdict = match footprint.read_version {
                     _ if footprint.reads.is_empty() => Verdict::Commit,
                     Some(read) if read < oldest => Verdict::TooOld,
                     // Nobody can have read what is not committed yet.
-                    Some(read) if read >= version => Verdict::Conflict,
+                    Some(read) if read >= first => Verdict::Conflict,
                     Some(read)
                         if self.history.written_since(&footprint.reads, read, &mut budget) =>
                     {
@@ -284,7 +291,7 @@ impl ServedEpoch {
                 };
                 if verdict == Verdict::Commit {
                     for range in &footprint.writes {
-                        self.history.insert(range, version);
+                        self.history.insert(range, first.plus(step * index).min(version));
                     }
                 }
                 verdict

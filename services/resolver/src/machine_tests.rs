@@ -15,6 +15,7 @@ fn assignment(epoch: Epoch) -> Assignment {
         first_version: FIRST,
         range: KeyRange::all(),
         window_versions: WINDOW,
+        unique_versions: false,
     }
 }
 

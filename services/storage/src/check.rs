@@ -12,16 +12,16 @@ use axum::extract::State;
 use plinth_api::check::{Checkpoint, Checksum, ChecksumRequest, Estimate, EstimateRequest};
 use plinth_runtime::Runtime;
 use plinth_service::{Answer, Failure, Json, Reply};
-use plinth_store::Store;
 
 use crate::driver::Command;
 use crate::http::Handle;
+use crate::row_store::RowStore;
 
 /// A request for state that the driver owns.
 pub(crate) enum CheckCommand {
     Checkpoint(Box<Checkpoint>, Reply<Checkpoint>),
     /// Returns the store, and the runtime on which to wait for it.
-    Store(Reply<(Arc<dyn Store>, Runtime)>),
+    Store(Reply<(Arc<RowStore>, Runtime)>),
 }
 
 impl CheckCommand {
@@ -32,7 +32,7 @@ impl CheckCommand {
         }
     }
 
-    pub(crate) fn execute(self, saved: &mut Checkpoint, store: &Arc<dyn Store>, runtime: &Runtime) {
+    pub(crate) fn execute(self, saved: &mut Checkpoint, store: &Arc<RowStore>, runtime: &Runtime) {
         match self {
             CheckCommand::Checkpoint(offered, reply) => {
                 if (offered.epoch, offered.sequence) > (saved.epoch, saved.sequence) {
@@ -48,7 +48,7 @@ impl CheckCommand {
 }
 
 /// Returns the checksum of the first rows of a range at a version.
-#[utoipa::path(post, path = "/v1/checksums", tag = "storage", request_body = ChecksumRequest,
+#[utoipa::path(post, path = "/v1/row_checksums", tag = "storage", request_body = ChecksumRequest,
     responses((status = 200, body = Checksum)))]
 pub(crate) async fn checksum(
     State(handle): State<Handle>,

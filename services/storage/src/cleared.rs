@@ -12,11 +12,11 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use bytes::Bytes;
-use plinth_store::{Direction, Rows, StoreError};
+use plinth_store::{Direction, StoreError};
 use plinth_types::{Key, KeyRange, Version};
 
-use crate::window::Base;
+use crate::row::Row;
+use crate::tables::Base;
 
 #[derive(Clone, Debug)]
 struct Clear {
@@ -93,7 +93,7 @@ pub(crate) struct Uncleared<'a> {
 }
 
 impl Base for Uncleared<'_> {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+    fn get(&self, key: &[u8]) -> Result<Option<Row>, StoreError> {
         if self.cleared.at(key).is_some_and(|cleared| cleared <= self.version) {
             return Ok(None);
         }
@@ -105,12 +105,12 @@ impl Base for Uncleared<'_> {
         range: &KeyRange,
         direction: Direction,
         limit: usize,
-    ) -> Result<Rows, StoreError> {
+    ) -> Result<Vec<(Key, Row)>, StoreError> {
         let mut parts = self.cleared.uncleared(range, self.version);
         if direction == Direction::Reverse {
             parts.reverse();
         }
-        let mut rows = Rows::new();
+        let mut rows = Vec::new();
         for part in parts {
             if rows.len() >= limit {
                 break;

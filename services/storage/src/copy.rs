@@ -23,6 +23,9 @@
 //! it whole replaces the one by the other, atomically. After a restart the copy goes on from the last
 //! page that is durable.
 //!
+//! From format level 9 on a page has each key's version beside its value. Below that level pages hold the rows as they
+//! are stored, version rows included, which earlier releases understand. One copy never mixes the two.
+//!
 //! Memory is bounded: one page is under way at a time, and of a page only its first key and version
 //! are kept, of pages as of one version only the first one's.
 
@@ -33,6 +36,8 @@ use plinth_types::{Key, KeyRange, StoreId, Tag, Version};
 use serde::{Deserialize, Serialize};
 
 use crate::records::{self, Position};
+use crate::row::Row;
+use crate::tables;
 
 /// How far a copy is, as it stands on disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,6 +54,9 @@ pub struct CopyRecord {
     pub keys: u64,
     /// Bytes of keys and values that have come.
     pub bytes: u64,
+    /// Whether its pages have versions beside values. The record's format number stores this.
+    #[serde(skip)]
+    pub with_versions: bool,
 }
 
 /// What is to be asked for next.
@@ -58,6 +66,8 @@ pub struct Want {
     pub range: KeyRange,
     /// As of this version at the earliest.
     pub at_least: Version,
+    /// With versions beside values.
+    pub with_versions: bool,
 }
 
 /// Why a page is not taken.
@@ -87,7 +97,7 @@ pub struct Copying {
 impl Copying {
     /// Nothing has come yet.
     #[must_use]
-    pub fn begin(mut ranges: Vec<KeyRange>) -> Copying {
+    pub fn begin(mut ranges: Vec<KeyRange>, with_versions: bool) -> Copying {
         ranges.retain(|range| !range.is_empty());
         ranges.sort();
         let next = ranges.first().map(|range| range.from.clone());
@@ -98,6 +108,7 @@ impl Copying {
             next,
             keys: 0,
             bytes: 0,
+            with_versions,
         };
         Copying { record, parts: Vec::new() }
     }
@@ -114,10 +125,11 @@ impl Copying {
         &self.record
     }
 
-    /// Whether it is a copy of these keys.
+    /// Whether it is a copy of these keys, with this kind of pages.
     #[must_use]
-    pub fn is_of(&self, ranges: &[KeyRange]) -> bool {
-        Copying::begin(ranges.to_vec()).record.ranges == self.record.ranges
+    pub fn is_of(&self, ranges: &[KeyRange], with_versions: bool) -> bool {
+        with_versions == self.record.with_versions
+            && Copying::begin(ranges.to_vec(), with_versions).record.ranges == self.record.ranges
     }
 
     /// Whether every page has come.
@@ -138,7 +150,11 @@ impl Copying {
         let next = self.record.next.as_ref()?;
         let range = self.record.ranges.iter().find(|range| range.contains(next.as_bytes()))?;
         let range = KeyRange { from: next.clone(), to: range.to.clone() };
-        Some(Want { range, at_least: self.record.newest.version })
+        Some(Want {
+            range,
+            at_least: self.record.newest.version,
+            with_versions: self.record.with_versions,
+        })
     }
 
     /// From which key on a change of this version is in the pages already.
@@ -175,6 +191,9 @@ impl Copying {
         if page.range.is_empty() || !want.range.covers(&page.range) {
             return Err(PageFault::Other("it ends where it must not"));
         }
+        if page.versions.as_ref().map(Vec::len) != want.with_versions.then_some(page.items.len()) {
+            return Err(PageFault::Other("its versions do not match its keys"));
+        }
         let position = Position { epoch: page.epoch, version: page.version };
         let newest = self.record.newest;
         if position.version < newest.version || position.epoch < newest.epoch {
@@ -207,22 +226,28 @@ impl Copying {
     }
 
     /// Writes a page, together with how far `next`, the copy with it, is. The first page of a copy
-    /// removes whatever was there of the tag.
+    /// removes whatever was there of the tag. The batch of a page without versions must bypass the row format.
     ///
     /// # Errors
     /// The record can't be written, which is a bug.
     pub fn batch(&self, tag: Tag, page: Page, next: &Copying) -> Result<Batch, RecordError> {
-        let table = records::table(tag);
         let mut batch = Batch::new();
         if self.parts.is_empty() {
             for range in &self.record.ranges {
-                records::delete_keys(&mut batch, tag, range);
+                tables::delete_keys(&mut batch, tag, range);
             }
             batch.delete(records::META, records::tag_key(tag));
             records::delete_parts(&mut batch, tag);
         }
+        let mut versions = page.versions.into_iter().flatten();
         for KeyValue { key, value } in page.items {
-            batch.put(table, key.0, value.0);
+            match versions.next() {
+                Some(version) => {
+                    let changed = Some(version).filter(|version| *version > Version::ZERO);
+                    tables::put_row(&mut batch, tag, key, Row { value, changed });
+                }
+                None => drop(batch.put(tables::table(tag), key.0, value.0)),
+            }
         }
         if let Some((from, as_of)) = next.parts.get(self.parts.len()) {
             batch.put(records::META, records::part_key(tag, from), records::part_value(*as_of)?);
@@ -268,7 +293,7 @@ fn size(item: &KeyValue) -> u64 {
 /// The checksum that a page must bear.
 #[must_use]
 pub fn checksum(page: &Page) -> u32 {
-    let Page { source, newcomer, tag, version, epoch, range, items, checksum: _ } = page;
+    let Page { source, newcomer, tag, version, epoch, range, items, versions, checksum: _ } = page;
     let mut sum = Checksum(0);
     let StoreId(source) = source;
     let StoreId(newcomer) = newcomer;
@@ -281,6 +306,9 @@ pub fn checksum(page: &Page) -> u32 {
     };
     for KeyValue { key, value } in items {
         sum.bytes(key.as_bytes()).bytes(value.as_bytes());
+    }
+    for version in versions.iter().flatten() {
+        sum.add(&version.0.to_be_bytes());
     }
     sum.0
 }

@@ -76,6 +76,7 @@ async fn fetch_on(context: Context, limits: Limits, fetch: Fetch, commands: mpsc
                 at_least: want.at_least,
                 limit_bytes: limits.page_bytes as u64,
                 wait_ms,
+                with_versions: want.with_versions,
             };
             let page = match context
                 .peers()

@@ -3,15 +3,18 @@
 use std::collections::BTreeMap;
 
 use plinth_api::storage::{KeyValue, Page, PageRequest};
-use plinth_store::{Direction, Reader};
+use plinth_store::{Direction, StoreError};
 use plinth_types::{Key, KeyRange, StoreId, Tag, Value};
 
 use crate::config::Limits;
 use crate::copy::checksum;
-use crate::records::{self, OnDisk};
 use crate::refusal::Refusal;
+use crate::row::Row;
+use crate::row_store::RowStore;
 use crate::stream::Stream;
-use crate::window::{Base as _, SCAN};
+use crate::tables::{self, Base as _, OnDisk, SCAN};
+
+type KeyRows = Vec<(Key, Row)>;
 
 /// A page that may be read now.
 pub struct PageRead {
@@ -24,10 +27,28 @@ impl PageRead {
     /// Reads the rows. Blocks. No write of the tag may begin until this returns.
     ///
     /// # Errors
-    /// The disk fails.
-    pub fn read(self, store: &dyn Reader) -> Result<Page, Refusal> {
+    /// The disk fails, or rows in the old format were requested and have been converted.
+    pub fn read(self, store: &RowStore) -> Result<Page, Refusal> {
         let PageRead { mut page, limit } = self;
-        (page.items, page.range.to) = rows(store, page.tag, &page.range, limit)?;
+        let (table, is_raw) = (tables::table(page.tag), page.versions.is_none());
+        let scan = |range: &KeyRange| {
+            if !is_raw {
+                return OnDisk { store, table }.scan(range, Direction::Forward, SCAN);
+            }
+            let rows = tables::scan(store.stored(), table, range, Direction::Forward, SCAN)?;
+            let row = |value| Row { value: Value(value), changed: None };
+            Ok(rows.into_iter().map(|(key, value)| (Key(key), row(value))).collect())
+        };
+        let (rows, end) = rows(scan, &page.range, limit)?;
+        if is_raw && table == tables::USER && !store.is_unconverted() {
+            return Err(Refusal::NoCopy(page.tag));
+        }
+        page.range.to = end;
+        if let Some(versions) = &mut page.versions {
+            versions.extend(rows.iter().map(|(_, row)| row.changed.unwrap_or_default()));
+        }
+        page.items =
+            rows.into_iter().map(|(key, row)| KeyValue { key, value: row.value }).collect();
         page.checksum = checksum(&page);
         Ok(page)
     }
@@ -68,6 +89,7 @@ pub fn page(
         epoch: durable.epoch,
         range: range.clone(),
         items: Vec::new(),
+        versions: request.with_versions.then(Vec::new),
         checksum: 0,
     };
     Ok(PageRead { page, limit })
@@ -75,26 +97,24 @@ pub fn page(
 
 /// The rows of a range up to about `limit` bytes, at least one, and where they end.
 fn rows(
-    store: &dyn Reader,
-    tag: Tag,
+    scan: impl Fn(&KeyRange) -> Result<KeyRows, StoreError>,
     range: &KeyRange,
     limit: usize,
-) -> Result<(Vec<KeyValue>, Option<Key>), Refusal> {
-    let base = OnDisk { store, table: records::table(tag) };
-    let mut items: Vec<KeyValue> = Vec::new();
+) -> Result<(KeyRows, Option<Key>), StoreError> {
+    let mut items = Vec::new();
     let mut bytes = 0;
     let mut rest = range.clone();
     loop {
-        let rows = base.scan(&rest, Direction::Forward, SCAN)?;
+        let rows = scan(&rest)?;
         let is_last = rows.len() < SCAN;
-        for (key, value) in rows {
-            let size = key.len() + value.len();
+        for (key, row) in rows {
+            let size = key.0.len() + row.value.0.len();
             if bytes + size > limit && !items.is_empty() {
-                return Ok((items, Some(Key(key))));
+                return Ok((items, Some(key)));
             }
             bytes += size;
-            rest.from = Key(key.clone()).successor();
-            items.push(KeyValue { key: Key(key), value: Value(value) });
+            rest.from = key.successor();
+            items.push((key, row));
         }
         if is_last {
             return Ok((items, range.to.clone()));

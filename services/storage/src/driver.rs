@@ -1,7 +1,9 @@
 //! The task that owns the streams and the store: everything that a storage does passes through it,
 //! in one order. Each tag has at most one write under way.
 
+mod archive;
 mod assignment;
+mod conversion;
 mod copies;
 mod disk_reads;
 mod followers;
@@ -11,6 +13,7 @@ mod pull_pauses;
 mod requests;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,32 +24,36 @@ use plinth_api::check::Checkpoint;
 use plinth_api::commit_proxy::LogPeer;
 use plinth_api::log::{KeepRequest, Kept};
 use plinth_api::storage::{
-    Assignment, ChangesAnswer, ChangesRequest, Joining, Page, PageRequest, ReadAnswer, ReadRequest,
-    ShardConfig, ShardConfigQuery, Size, SizeRequest, Status, WatchAnswer, WatchRequest,
+    Assignment, ChangesAnswer, ChangesRequest, HistoryLimits, Joining, Page, PageRequest, PastRead,
+    PastRows, ReadAnswer, ReadRequest, ShardConfig, ShardConfigQuery, Size, SizeRequest, Status,
+    WatchAnswer, WatchRequest,
 };
 use plinth_api::{EpochFence, Nothing};
 use plinth_service::{Context, Exit, Failure, Reply};
-use plinth_store::{Store, StoreError};
+use plinth_store::StoreError;
 use plinth_system_config::Recorded;
 use plinth_types::{ConfigVersion, Epoch, StoreId, Tag, Version};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
+use self::conversion::Conversion;
 use self::copies::{PageWrite, WaitingPage};
 use self::disk_reads::DiskRead;
 use self::followers::Follower;
 use self::pull_pauses::Pause;
 use crate::check::CheckCommand;
-use crate::config::Limits;
+use crate::config::{Config, Limits};
 use crate::copy_client::Fetched;
 use crate::log_client::{Next, Pulled, Task};
 use crate::meters::Meters;
 use crate::prefetch::{Fetcher, Prefetched};
 use crate::records::{self, Found};
 use crate::refusal::{Breach, Refusal};
+use crate::row_store::RowStore;
 use crate::stream::Stream;
 use crate::version_waiters::Waiting;
 use crate::watches::Watches;
+use crate::window::RowPage;
 
 /// The check of `/readyz` that says whether the logs' streams arrive.
 const CHECK: &str = "streams";
@@ -72,6 +79,10 @@ pub(crate) enum Command {
     Read(ReadRequest, Reply<ReadAnswer>),
     /// A read that waits for its version only briefly, because others are answered together with it.
     BatchedRead(ReadRequest, Reply<ReadAnswer>),
+    /// Reads the request's first range with the rows' versions. Does not wait for its version.
+    Rows(ReadRequest, Reply<RowPage>),
+    /// Reads from the archive.
+    Past(PastRead, Reply<PastRows>),
     Size(SizeRequest, Reply<Size>),
     Watch(WatchRequest, Reply<WatchAnswer>),
     Changes(ChangesRequest, Reply<ChangesAnswer>),
@@ -110,6 +121,8 @@ impl Command {
             Command::Read(_, reply) | Command::BatchedRead(_, reply) => {
                 drop(reply.send(Err(failure())))
             }
+            Command::Rows(_, reply) => drop(reply.send(Err(failure()))),
+            Command::Past(_, reply) => drop(reply.send(Err(failure()))),
             Command::Size(_, reply) => drop(reply.send(Err(failure()))),
             Command::Watch(_, reply) => drop(reply.send(Err(failure()))),
             Command::Changes(_, reply) => drop(reply.send(Err(failure()))),
@@ -128,9 +141,10 @@ impl Command {
 
 /// A write that has ended.
 enum Written {
-    Tag(Tag, Result<(), StoreError>),
+    Tag { tag: Tag, is_partial: bool, result: Result<(), StoreError> },
     Kept(Box<Recorded>, Reply<Nothing>, Result<(), StoreError>),
     Page(Box<PageWrite>),
+    Converted(Result<(), StoreError>),
 }
 
 /// Owns the streams and the store.
@@ -139,7 +153,16 @@ pub(crate) struct Driver {
     service: String,
     limits: Limits,
     id: StoreId,
-    store: Arc<dyn Store>,
+    directory: PathBuf,
+    store: Arc<RowStore>,
+    /// Whether the assignment asks for the current row format.
+    row_headers: bool,
+    conversion: Conversion,
+    history: HistoryLimits,
+    /// When to look for expired history, while there is any history.
+    retention_due: Option<Instant>,
+    /// Threads that may read the archive.
+    archive_readers: Arc<Semaphore>,
     sender: mpsc::Sender<Command>,
     fence: EpochFence,
     /// The configuration that the assignment came from.
@@ -199,13 +222,13 @@ pub(crate) struct Driver {
 impl Driver {
     pub(crate) fn new(
         context: Context,
-        limits: Limits,
+        config: Config,
         id: StoreId,
-        store: Arc<dyn Store>,
+        store: Arc<RowStore>,
         sender: mpsc::Sender<Command>,
         found: Found,
     ) -> Driver {
-        let Found { tags, copies, kept, lost } = found;
+        let Found { tags, mut archives, copies, kept, lost } = found;
         let damage = kept.as_ref().err().cloned().or_else(|| lost.clone());
         let kept = kept.unwrap_or_default();
         let meters = Meters::new(context.metrics());
@@ -214,16 +237,25 @@ impl Driver {
         let copied = copies.values().map(|copy| copy.record().newest);
         let positions = tags.values().copied().chain(copied);
         let seen = positions.map(|position| position.epoch).fold(kept_epoch, Epoch::max);
-        let whole = tags.into_iter().map(|(tag, durable)| (tag, Stream::restore(tag, durable)));
+        let whole = tags.into_iter().map(|(tag, durable)| {
+            let stream = Stream::restore(tag, durable);
+            (tag, archives.remove(&tag).into_iter().fold(stream, Stream::with_archive))
+        });
         let copies = copies.into_iter().map(|(tag, copy)| (tag, Stream::copied(tag, copy)));
         Driver {
             service: context.service().to_string(),
-            fetcher: Fetcher::new(context.runtime().clone(), Arc::clone(&store)),
+            fetcher: Fetcher::new(context.runtime().clone(), store.clone()),
             disk_reads: FuturesUnordered::new(),
             paging: Vec::new(),
             meters,
             context,
-            limits,
+            limits: config.limits,
+            directory: config.directory,
+            row_headers: false,
+            conversion: Conversion::Idle,
+            history: HistoryLimits::default(),
+            retention_due: None,
+            archive_readers: Arc::new(Semaphore::new(archive::READERS)),
             id,
             store,
             sender,
@@ -265,17 +297,15 @@ impl Driver {
             // Questions for the configuration are not answered while it is being written.
             let writing = self.streams.get(&Tag::SYSTEM).is_some_and(Stream::is_writing);
             let deadlines = [
-                self.due
-                    .iter()
-                    .filter(|(tag, _)| !self.paging.contains(tag))
-                    .map(|(_, due)| *due)
-                    .min(),
+                self.due.iter().filter(|(tag, _)| self.may_flush(**tag)).map(|(_, due)| *due).min(),
                 self.reads.deadline(),
                 self.watches.deadline(),
                 self.early_watches.deadline(),
                 self.followers_due(),
                 self.configs.deadline().filter(|_| !writing),
                 self.pages_due(),
+                self.retention_due,
+                self.conversion.deadline(),
                 self.pauses.values().map(|pause| pause.until).min(),
             ];
             let deadline = deadlines.into_iter().flatten().min();
@@ -314,6 +344,11 @@ impl Driver {
                 self.note_read(&request, now);
                 self.read(request, reply, now + BATCH_WAIT.min(self.limits.read_wait));
             }
+            Command::Rows(request, reply) => {
+                self.note_read(&request, Instant::now());
+                self.rows(request, reply, Prefetched::default());
+            }
+            Command::Past(request, reply) => self.read_past(request, reply),
             Command::Size(request, reply) => self.size(request, reply, Prefetched::default()),
             Command::Watch(request, reply) => {
                 let wait = Duration::from_millis(request.wait_ms).min(LONGEST_WAIT);
@@ -380,6 +415,8 @@ impl Driver {
             }
         }
         self.give_pages();
+        self.check_retention(now);
+        self.conversion.wake(now);
     }
 }
 

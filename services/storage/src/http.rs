@@ -3,9 +3,9 @@
 use axum::extract::State;
 use plinth_api::log::{KeepRequest, Kept};
 use plinth_api::storage::{
-    self, Assignment, ChangesAnswer, ChangesRequest, Page, PageRequest, ReadAnswer, ReadBatch,
-    ReadBatchAnswer, ReadRequest, ShardConfig, ShardConfigQuery, Size, SizeRequest, Status,
-    WatchAnswer, WatchRequest,
+    self, Assignment, ChangesAnswer, ChangesRequest, Page, PageRequest, PastRead, PastRows,
+    ReadAnswer, ReadBatch, ReadBatchAnswer, ReadRequest, ShardConfig, ShardConfigQuery, Size,
+    SizeRequest, Status, WatchAnswer, WatchRequest,
 };
 use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{
@@ -14,7 +14,7 @@ use plinth_service::{
 use utoipa_axum::routes;
 
 use crate::driver::Command;
-use crate::{batched_reads, check};
+use crate::{batched_reads, check, row_reads};
 
 /// Asks the driver.
 pub(crate) type Handle = Mailbox<Command>;
@@ -37,6 +37,7 @@ fn routes() -> Routes<Handle> {
         .service(routes!(assign).fails(FENCED).fails(STORED))
         .service(routes!(read).fails(FENCED).fails(STORED).fails(READ))
         .service(routes!(read_batch).fails(&[ErrorCode::NotReady]))
+        .service(routes!(past_read).fails(FENCED).fails(STORED).fails(READ))
         .service(routes!(size).fails(FENCED).fails(STORED).fails(READ))
         .service(routes!(watch).fails(FENCED).fails(STORED).fails(READ))
         .service(
@@ -59,6 +60,7 @@ fn routes() -> Routes<Handle> {
         .service(routes!(kept).fails(STORED).fails(&[ErrorCode::NotReady]))
         .observer(routes!(status).fails(&[ErrorCode::NotReady, ErrorCode::Damaged]))
         .linked(&storage::READ, |handle, request| read(State(handle), Json(request)))
+        .linked(&storage::PAST_READ, |handle, request| past_read(State(handle), Json(request)))
         .linked(&storage::READ_BATCH, |handle, batch| read_batch(State(handle), Json(batch)))
 }
 
@@ -93,6 +95,16 @@ async fn read_batch(
     batched_reads::read(&handle, batch).await
 }
 
+/// Reads users' keys at any version that the history still covers.
+#[utoipa::path(post, path = "/v1/past_reads", tag = "storage", request_body = PastRead,
+    responses((status = 200, body = PastRows)))]
+async fn past_read(
+    State(handle): State<Handle>,
+    Json(request): Json<PastRead>,
+) -> Answer<PastRows> {
+    row_reads::past(&handle, request).await.map(Json)
+}
+
 /// Counts keys and bytes of a range as it is now, from its beginning on, about a megabyte at a time.
 #[utoipa::path(post, path = "/v1/sizes", tag = "storage", request_body = SizeRequest,
     responses((status = 200, body = Size)))]
@@ -111,8 +123,8 @@ async fn watch(
     handle.answer(|reply| Command::Watch(request, reply)).await
 }
 
-/// The committed changes of ranges after a version, in their order. It waits for the first one. Each storage keeps
-/// the last 32 MiB of them, and says where that is not enough.
+/// Returns the committed changes of ranges after a version, in order, and waits for the first one. Fails with
+/// `history_gone` if some of them have expired.
 #[utoipa::path(post, path = "/v1/changes", tag = "storage", request_body = ChangesRequest,
     responses((status = 200, body = ChangesAnswer)))]
 async fn changes(

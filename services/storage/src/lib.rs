@@ -6,6 +6,8 @@
 //! key, always one that is known to be committed, together with the (epoch, version) that it is. A
 //! tag that is durable further than before is popped from every log that holds it.
 //!
+//! Each flush also archives the changes that it contains, for watches and reads at older versions: see [`history`].
+//!
 //! The system shard has a tag and a table of its own. Its changes are made durable at once, since a
 //! recovery waits for them; user data follows within a fraction of a second.
 //!
@@ -18,8 +20,8 @@
 //! - no version between a recovery version and the epoch's first one is served;
 //! - a read at a version sees every change up to it and none above it, whatever has become durable
 //!   meanwhile;
-//! - what a clear of a range costs has a limit, whatever the range holds. Beyond it older reads are
-//!   refused as too old, and never answered wrongly;
+//! - what a clear of a range costs has a limit, whatever the range holds. Beyond it older reads of
+//!   that range are refused as too old, and never answered wrongly;
 //! - a log is told to drop only what is durable here;
 //! - a kept configuration is never replaced by an older one;
 //! - a part of a copy is never taken for a whole one, whatever happens while it is taken, and
@@ -47,8 +49,12 @@ mod prefetch;
 mod reads;
 pub mod records;
 mod refusal;
+pub mod row;
+mod row_reads;
+pub mod row_store;
 mod startup;
 pub mod stream;
+pub mod tables;
 mod version_waiters;
 mod watches;
 pub mod window;

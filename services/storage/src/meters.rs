@@ -15,6 +15,8 @@ struct Made {
     window_bytes: Gauge,
     lag_versions: Gauge,
     damaged: Gauge,
+    history_bytes: Gauge,
+    converting: Gauge,
 }
 
 impl Made {
@@ -30,6 +32,12 @@ impl Made {
             lag_versions: metrics.gauge(
                 "storage_durable_lag_versions",
                 "Versions by which the tag that lags most is ahead in memory of what is durable",
+            )?,
+            history_bytes: metrics
+                .gauge("storage_history_bytes", "Bytes of history on disk, before compression")?,
+            converting: metrics.gauge(
+                "storage_converting_rows",
+                "1 while rows are being converted to format level 9, else 0",
             )?,
             damaged: metrics.gauge(
                 "storage_config_damaged",
@@ -60,12 +68,20 @@ impl Meters {
         }
     }
 
+    pub(crate) fn show_conversion(&self, is_converting: bool) {
+        if let Some(made) = &self.0 {
+            made.converting.set(i64::from(is_converting));
+        }
+    }
+
     pub(crate) fn show(&self, streams: &BTreeMap<Tag, Stream>) {
         let Some(made) = &self.0 else { return };
         let bytes: usize = streams.values().map(Stream::window_bytes).sum();
         let lags = streams
             .values()
             .map(|stream| stream.version().0.saturating_sub(stream.durable().version.0));
+        let history: u64 = streams.values().map(|stream| stream.archive().bytes()).sum();
+        made.history_bytes.set(i64::try_from(history).unwrap_or(i64::MAX));
         made.window_bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
         made.lag_versions.set(lags.max().map_or(0, |lag| i64::try_from(lag).unwrap_or(i64::MAX)));
     }

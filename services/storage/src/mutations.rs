@@ -1,19 +1,14 @@
 //! An entry's mutations as a storage applies them: those of its tag, as far as they are about its keys, and what
 //! they mean for the rows that it keeps beside users' keys.
 
-use plinth_api::log::TagMutations;
 use plinth_store::{Direction, StoreError};
-use plinth_types::{
-    Key, KeyRange, LEASE_KEYS_END, LEASED_KEYS, Mutation, Tag, VERSIONS_SINCE, Value, Version,
-};
+use plinth_types::{Key, KeyRange, LEASE_KEYS_END, LEASED_KEYS, Mutation, VERSIONS_SINCE, Version};
 
-use crate::window::Base;
+use crate::tables::Base;
 
 /// Which keys an entry changes here.
 pub(crate) struct Scope<'a> {
-    /// The tag.
-    pub(crate) tag: Tag,
-    /// Its keys: a table is shared with other tags.
+    /// The tag's keys: a table is shared with other tags.
     pub(crate) ranges: &'a [KeyRange],
     /// From here on the entry is in a copy's pages already, and must not be done twice.
     pub(crate) settled: Option<&'a Key>,
@@ -36,7 +31,7 @@ impl KeptRows {
         let since = base.get(VERSIONS_SINCE)?;
         Ok(KeptRows {
             leases: !base.scan(&leases, Direction::Forward, 1)?.is_empty(),
-            versions_since: since.and_then(|since| Version::from_value(&Value(since))),
+            versions_since: since.and_then(|since| Version::from_value(&since.value)),
         })
     }
 
@@ -49,13 +44,12 @@ impl KeptRows {
 /// The mutations of a version to apply, in order.
 pub(crate) fn applied(
     version: Version,
-    messages: Vec<TagMutations>,
+    mutations: &[Mutation],
     scope: &Scope<'_>,
     rows: &mut KeptRows,
 ) -> Vec<Mutation> {
-    let messages = messages.into_iter().filter(|message| message.tag == scope.tag);
-    let mut applied = Vec::new();
-    for mut mutation in messages.flat_map(|message| message.mutations) {
+    let mut applied = Vec::with_capacity(mutations.len());
+    for mut mutation in mutations.iter().cloned() {
         if let Mutation::Set { key, value } = &mut mutation {
             rows.leases |= key.as_bytes().starts_with(LEASED_KEYS);
             if key.as_bytes() == VERSIONS_SINCE {
@@ -68,8 +62,9 @@ pub(crate) fn applied(
             }
         }
         let released = if rows.leases { released(&mutation) } else { None };
-        applied.extend(within(scope, mutation));
-        applied.extend(released.into_iter().flat_map(|released| within(scope, released)));
+        for mutation in [mutation].into_iter().chain(released) {
+            push_within(scope, mutation, &mut applied);
+        }
     }
     applied
 }
@@ -86,25 +81,22 @@ fn released(mutation: &Mutation) -> Option<Mutation> {
     }
 }
 
-/// A mutation as far as it is in the scope.
-fn within(scope: &Scope<'_>, mutation: Mutation) -> Vec<Mutation> {
+/// Appends a mutation as far as it is in the scope.
+fn push_within(scope: &Scope<'_>, mutation: Mutation, applied: &mut Vec<Mutation>) {
     let is_settled = |key: &Key| scope.settled.is_some_and(|settled| key >= settled);
     match mutation {
         Mutation::ClearRange(cleared) => {
             let open = KeyRange { from: Key::default(), to: scope.settled.cloned() };
             let ranges = scope.ranges.iter().filter_map(|range| range.intersection(&cleared));
             let ranges = ranges.filter_map(|range| range.intersection(&open));
-            ranges.map(Mutation::ClearRange).collect()
+            applied.extend(ranges.map(Mutation::ClearRange));
         }
         Mutation::Set { ref key, .. }
         | Mutation::Clear { ref key }
         | Mutation::Atomic { ref key, .. }
-            if is_settled(key) =>
-        {
-            Vec::new()
-        }
+            if is_settled(key) => {}
         mutation @ (Mutation::Set { .. } | Mutation::Clear { .. } | Mutation::Atomic { .. }) => {
-            vec![mutation]
+            applied.push(mutation);
         }
     }
 }
@@ -113,12 +105,10 @@ fn within(scope: &Scope<'_>, mutation: Mutation) -> Vec<Mutation> {
 mod tests {
     use super::*;
 
-    const TAG: Tag = Tag(1);
-
     fn apply(mutations: Vec<Mutation>, rows: &mut KeptRows) -> Vec<Mutation> {
         let ranges = [KeyRange::all()];
-        let scope = Scope { tag: TAG, ranges: &ranges, settled: None };
-        applied(Version(7), vec![TagMutations { tag: TAG, mutations }], &scope, rows)
+        let scope = Scope { ranges: &ranges, settled: None };
+        applied(Version(7), &mutations, &scope, rows)
     }
 
     fn set(key: Key) -> Mutation {

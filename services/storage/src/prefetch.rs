@@ -24,7 +24,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::pins::WindowPin;
 use crate::stream::Stream;
-use crate::window::{Lookup, SCAN, split};
+use crate::tables::{SCAN, split};
+use crate::window::Lookup;
 
 /// Threads that wait for the disk at a time.
 const THREADS: usize = 32;
@@ -88,7 +89,7 @@ impl Prefetched {
     /// Whether a lookup would add nothing.
     pub(crate) fn has(&self, table: Table, lookup: &Lookup) -> bool {
         match lookup {
-            Lookup::Row { key, .. } => self.rows.contains_key(&(table, key.0.clone())),
+            Lookup::Row(key) => self.rows.contains_key(&(table, key.0.clone())),
             Lookup::Scan { range, direction, first, .. } => {
                 self.scan(table, range, *direction, *first).is_some()
             }
@@ -114,21 +115,15 @@ impl Prefetched {
     /// Reads one lookup from the store, and returns the bytes read. Blocks.
     fn read(&mut self, store: &dyn Store, table: Table, lookup: Lookup) -> usize {
         match lookup {
-            Lookup::Row { key, with_version } => {
+            Lookup::Row(key) => {
                 let row = store.get(table, key.as_bytes());
                 let bytes = row.as_ref().ok().and_then(Option::as_ref).map(Bytes::len);
-                if with_version && bytes.is_some() {
-                    self.read_version(store, table, &key);
-                }
                 self.rows.insert((table, key.0), row);
                 bytes.unwrap_or(0)
             }
-            Lookup::Scan { range, direction, first, rows, with_versions } => {
+            Lookup::Scan { range, direction, first, rows } => {
                 match Span::read(store, table, &range, direction, first, rows) {
                     Ok((span, bytes)) => {
-                        for (key, _) in span.rows.iter().filter(|_| with_versions) {
-                            self.read_version(store, table, &Key(key.clone()));
-                        }
                         self.spans.push(span);
                         bytes
                     }
@@ -138,14 +133,6 @@ impl Prefetched {
                     }
                 }
             }
-        }
-    }
-
-    fn read_version(&mut self, store: &dyn Store, table: Table, key: &Key) {
-        if !key.is_system() {
-            let key = key.version_row();
-            let row = store.get(table, key.as_bytes());
-            self.rows.insert((table, key.0), row);
         }
     }
 }
@@ -239,7 +226,7 @@ impl Reader for View<'_> {
         {
             return row.clone();
         }
-        let miss = || (table, Lookup::Row { key: Key(owned()), with_version: false });
+        let miss = || (table, Lookup::Row(Key(owned())));
         self.cached(|cache| cache.get(table, key), miss)
     }
 
@@ -259,8 +246,7 @@ impl Reader for View<'_> {
         if let Some(rows) = self.prefetched.scan(table, &range, direction, limit) {
             return rows;
         }
-        let miss =
-            Lookup::Scan { range, direction, first: limit, rows: limit, with_versions: false };
+        let miss = Lookup::Scan { range, direction, first: limit, rows: limit };
         self.cached(|cache| cache.scan(table, from, to, direction, limit), || (table, miss))
     }
 }
@@ -343,6 +329,7 @@ mod tests {
     use plinth_types::{Epoch, Mutation, Version};
 
     use super::*;
+    use crate::history::archive::Retention;
     use crate::records::{Position, TABLES, USER};
     use crate::window::{Cut, ValueBudget};
 
@@ -354,14 +341,14 @@ mod tests {
         let store = disk.open(Path::new("/store"), &TABLES).await.unwrap();
         let mut batch = Batch::new();
         for letter in b'a'..=b'z' {
-            batch.put(USER, vec![letter], "old");
+            batch.put(USER, vec![letter], "\0old");
         }
         store.write(batch, Durability::Synced).await.unwrap();
         store
     }
 
     fn scan(range: KeyRange, direction: Direction, rows: usize) -> Lookup {
-        Lookup::Scan { range, direction, first: 2, rows, with_versions: false }
+        Lookup::Scan { range, direction, first: 2, rows }
     }
 
     fn without_cache(prefetched: &Prefetched) -> View<'_> {
@@ -415,21 +402,22 @@ mod tests {
                 prev: Version::ZERO,
                 version,
                 known_committed: Version::ZERO,
-                messages: vec![TagMutations { tag: TAG, mutations }],
+                messages: vec![TagMutations::new(TAG, mutations)],
                 traceparent: None,
             };
-            stream.apply(entry, &*store, ValueBudget { clears: 1_000, keys: 1_000 }).unwrap();
+            stream.apply(&entry, &*store, ValueBudget { clears: 1_000, keys: 1_000 }).unwrap();
             stream.advance(version, version, 0);
 
             let (mut prefetched, _pin) = (Prefetched::default(), is_pinned.then(|| stream.pin()));
             prefetched.read(&*store, USER, scan(KeyRange::all(), Direction::Forward, 100));
-            let flush = stream.flush(usize::MAX).unwrap().unwrap();
+            let flush =
+                stream.flush(usize::MAX, &Retention::new(Default::default(), 0)).unwrap().unwrap();
             store.write(flush.batch, Durability::Synced).await.unwrap();
             stream.flushed(0);
 
             let cut = Cut { keys: 1, bytes: usize::MAX, direction: Direction::Forward };
             let found = stream.range(&KeyRange::all(), version, cut, &without_cache(&prefetched));
-            assert_eq!(found.unwrap().items[0].value, expected.into());
+            assert_eq!(found.unwrap().rows[0].1.value, expected.into());
         }
     }
 }

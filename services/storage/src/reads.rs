@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use plinth_api::storage::{RangeAnswer, RangeRead, ReadAnswer, ReadRequest};
+use plinth_api::storage::{KeyValue, RangeAnswer, RangeRead, ReadAnswer, ReadRequest};
 use plinth_store::{Direction, Reader};
 use plinth_types::{Key, KeyRange, Tag, Version};
 
 use crate::config::Limits;
 use crate::refusal::Refusal;
+use crate::row::Row;
 use crate::stream::Stream;
-use crate::window::Cut;
+use crate::window::{Cut, RowPage};
 
 /// Answers a read at its version, wholly or not at all.
 ///
@@ -25,17 +26,28 @@ pub(crate) fn read(
     if asked > limits.read_parts {
         return Err(Refusal::TooMuch { asked, limit: limits.read_parts });
     }
-    let version = if request.newest {
-        newest(streams, request)?.max(request.version)
-    } else {
-        request.version
-    };
+    let version = read_version(streams, request)?;
     let mut bytes = 0;
     let mut values = Vec::with_capacity(request.keys.len());
+    let mut last: Option<(Key, Option<Row>)> = None;
     for key in &request.keys {
-        let stream = holder(streams, key).ok_or_else(|| Refusal::WrongShard(key.clone()))?;
-        stream.readable(version)?;
-        let value = stream.get(key, version, store)?;
+        // Clients ask for a key's version by the name of its version row, usually right after the key.
+        let owner = key.of_version_row();
+        let (is_version, key) = (owner.is_some(), owner.unwrap_or_else(|| key.clone()));
+        let row = match last.take() {
+            Some((read, row)) if read == key => row,
+            _ => {
+                let stream =
+                    holder(streams, &key).ok_or_else(|| Refusal::WrongShard(key.clone()))?;
+                stream.readable(version)?;
+                stream.get(&key, version, store)?
+            }
+        };
+        let value = row.as_ref().and_then(|row| match is_version {
+            true => row.changed.map(Version::to_value),
+            false => Some(row.value.clone()),
+        });
+        last = Some((key, row));
         bytes += value.as_ref().map_or(0, |value| value.0.len());
         if bytes > limits.value_bytes {
             return Err(Refusal::TooLarge(limits.value_bytes));
@@ -45,12 +57,29 @@ pub(crate) fn read(
     let mut ranges = Vec::with_capacity(request.ranges.len());
     for range in &request.ranges {
         let rest = limits.read_bytes.saturating_sub(bytes);
-        let answer = read_range(streams, store, range, version, rest)?;
-        let size = answer.items.iter().map(|item| item.key.0.len() + item.value.0.len());
-        bytes += size.sum::<usize>();
-        ranges.push(answer);
+        let RowPage { rows, more } = read_range(streams, store, range, version, rest)?;
+        bytes += size(&rows);
+        let items = rows.into_iter().map(|(key, row)| KeyValue { key, value: row.value }).collect();
+        ranges.push(RangeAnswer { items, more });
     }
     Ok(ReadAnswer { version, values, ranges })
+}
+
+/// Returns the version at which a request is answered.
+pub(crate) fn read_version(
+    streams: &BTreeMap<Tag, Stream>,
+    request: &ReadRequest,
+) -> Result<Version, Refusal> {
+    Ok(if request.newest {
+        newest(streams, request)?.max(request.version)
+    } else {
+        request.version
+    })
+}
+
+/// Returns the bytes of keys and values.
+pub(crate) fn size(rows: &[(Key, Row)]) -> usize {
+    rows.iter().map(|(key, row)| key.0.len() + row.value.0.len()).sum()
 }
 
 /// The newest version that is known to be committed in every tag that a read is about.
@@ -74,13 +103,13 @@ pub(crate) fn holder<'a>(streams: &'a BTreeMap<Tag, Stream>, key: &Key) -> Optio
     streams.values().find(holds)
 }
 
-fn read_range(
+pub(crate) fn read_range(
     streams: &BTreeMap<Tag, Stream>,
     store: &dyn Reader,
     read: &RangeRead,
     version: Version,
     bytes: usize,
-) -> Result<RangeAnswer, Refusal> {
+) -> Result<RowPage, Refusal> {
     let mut parts = parts(streams, &read.range)?;
     for (stream, _) in &parts {
         stream.readable(version)?;
@@ -92,14 +121,12 @@ fn read_range(
         Direction::Forward
     };
     let limit = usize::try_from(read.limit).unwrap_or(usize::MAX);
-    let mut answer = RangeAnswer { items: Vec::new(), more: false };
-    let mut size = 0;
+    let mut answer = RowPage::default();
     for (stream, range) in parts {
-        let keys = limit.saturating_sub(answer.items.len());
-        let cut = Cut { keys, bytes: bytes.saturating_sub(size), direction };
+        let keys = limit.saturating_sub(answer.rows.len());
+        let cut = Cut { keys, bytes: bytes.saturating_sub(size(&answer.rows)), direction };
         let part = stream.range(&range, version, cut, store)?;
-        size += part.items.iter().map(|item| item.key.0.len() + item.value.0.len()).sum::<usize>();
-        answer.items.extend(part.items);
+        answer.rows.extend(part.rows);
         answer.more = part.more;
         if answer.more {
             break;

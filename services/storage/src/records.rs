@@ -7,28 +7,24 @@ use plinth_api::log::Kept;
 use plinth_api::storage::KeyValue;
 use plinth_service::{Failure, read_kept_config};
 use plinth_store::record::{self, RecordError};
-use plinth_store::{Batch, Direction, Reader, Rows, Store, StoreError, Table};
+use plinth_store::{Batch, Direction, Store, StoreError};
 use plinth_system_config::{DecodeError, Recorded, keys};
-use plinth_types::{Epoch, KEY_LIMIT, Key, KeyRange, Tag, Value, Version};
+use plinth_types::{Epoch, Key, Tag, Value, Version};
 use serde::{Deserialize, Serialize};
 
 use crate::copy::{CopyRecord, Copying};
+use crate::history::archive::Archive;
 use crate::refusal::Refusal;
-use crate::window::Base;
-
-/// Keys of the system shard.
-pub const SYSTEM: Table = "system";
-/// Every other key.
-pub const USER: Table = "user";
-/// How far each tag's keys are, and the kept configuration.
-pub const META: Table = "meta";
-/// Every table.
-pub const TABLES: [Table; 3] = [SYSTEM, USER, META];
+use crate::row_store::CURSOR;
+use crate::tables::{Base as _, OnDisk};
+pub use crate::tables::{META, SYSTEM, TABLES, USER};
 
 /// The row of the kept configuration.
 pub const CONFIG: &[u8] = b"config";
 
 const FORMAT: u8 = 1;
+/// The format of the record of a copy whose pages have each key's version beside its value.
+const COPY_WITH_VERSIONS: u8 = 2;
 const TAGS: &[u8] = b"tag/";
 const TAGS_END: &[u8] = b"tag0";
 const ASSIGNED: &[u8] = b"assigned/";
@@ -52,6 +48,8 @@ pub struct Position {
 pub struct Found {
     /// How far each tag's keys are.
     pub tags: BTreeMap<Tag, Position>,
+    /// Each tag's history.
+    pub archives: BTreeMap<Tag, Archive>,
     /// The copies that are not whole.
     pub copies: BTreeMap<Tag, Copying>,
     /// The kept configuration, or what is wrong with it.
@@ -69,7 +67,9 @@ pub fn read(store: &dyn Store) -> Result<Found, ReadError> {
     let mut tags = read_tags(store)?;
     // They are never there both. If they were, the half copy would be the one to believe.
     tags.retain(|tag, _| !copies.contains_key(tag));
-    Ok(Found { tags, copies, kept, lost: None })
+    let archives = tags.iter().map(|(tag, at)| Ok((*tag, Archive::read(store, *tag, at.version)?)));
+    let archives = archives.collect::<Result<_, StoreError>>()?;
+    Ok(Found { tags, archives, copies, kept, lost: None })
 }
 
 /// Why a storage's directory can't be taken up.
@@ -96,20 +96,6 @@ pub enum ReadError {
     /// The kept configuration comes from a release that this one can't read.
     #[error("the kept configuration can't be read")]
     Config(#[from] DecodeError),
-}
-
-/// The table that a tag's keys are in.
-#[must_use]
-pub fn table(tag: Tag) -> Table {
-    if tag == Tag::SYSTEM { SYSTEM } else { USER }
-}
-
-/// Removes a range of a tag's keys.
-pub fn delete_keys(batch: &mut Batch, tag: Tag, range: &KeyRange) {
-    // Above every key there is.
-    let beyond = || vec![0xff; KEY_LIMIT + 1].into();
-    let to = range.to.as_ref().map_or_else(beyond, |to| to.0.clone());
-    batch.delete_range(table(tag), range.from.0.clone(), to);
 }
 
 /// The row that says how far a tag's keys are.
@@ -144,7 +130,7 @@ pub fn copy_key(tag: Tag) -> Bytes {
 /// # Errors
 /// It can't be written, which is a bug.
 pub fn copy_value(copy: &CopyRecord) -> Result<Bytes, RecordError> {
-    record::seal(FORMAT, copy)
+    record::seal(if copy.with_versions { COPY_WITH_VERSIONS } else { FORMAT }, copy)
 }
 
 /// The row of the part of a copy that begins at a key.
@@ -175,8 +161,10 @@ pub fn read_copies(store: &dyn Store) -> Result<BTreeMap<Tag, Copying>, ReadErro
     let mut copies = BTreeMap::new();
     for (tag, value) in rows_of_tags(store, COPIES, COPIES_END)? {
         let row = || format!("copy/{tag}");
-        let copy: CopyRecord = record::open(FORMAT, &value)
+        let with_versions = value.first() == Some(&COPY_WITH_VERSIONS);
+        let copy = record::open(if with_versions { COPY_WITH_VERSIONS } else { FORMAT }, &value)
             .map_err(|source| ReadError::Record { row: row(), source })?;
+        let copy = CopyRecord { with_versions, ..copy };
         copies.insert(tag, Copying::restore(copy, read_parts(store, tag)?));
     }
     Ok(copies)
@@ -213,7 +201,7 @@ fn rows_of_tags(
         let rows = store.scan(META, &from, Some(end), Direction::Forward, SCAN)?;
         let Some((last, _)) = rows.last() else { return Ok(found) };
         from = [last.as_ref(), &[0]].concat().into();
-        for (key, value) in rows {
+        for (key, value) in rows.into_iter().filter(|(key, _)| key != CURSOR) {
             let number = key.strip_prefix(prefix).and_then(|tag| <[u8; 4]>::try_from(tag).ok());
             let tag = number.map(|tag| Tag(u32::from_be_bytes(tag)));
             let row = || key.escape_ascii().to_string();
@@ -274,34 +262,8 @@ pub fn read_system_rows(store: &dyn Store) -> Result<(Option<Value>, Vec<KeyValu
         let Some((last, _)) = rows.last() else {
             return Ok((config, shards));
         };
-        range.from = Key(last.clone()).successor();
-        let rows =
-            rows.into_iter().map(|(key, value)| KeyValue { key: Key(key), value: Value(value) });
+        range.from = last.successor();
+        let rows = rows.into_iter().map(|(key, row)| KeyValue { key, value: row.value });
         shards.extend(rows);
-    }
-}
-
-/// A table's rows.
-#[derive(Clone, Copy)]
-pub struct OnDisk<'a> {
-    /// The store.
-    pub store: &'a dyn Reader,
-    /// The table in it.
-    pub table: Table,
-}
-
-impl Base for OnDisk<'_> {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        self.store.get(self.table, key)
-    }
-
-    fn scan(
-        &self,
-        range: &KeyRange,
-        direction: Direction,
-        limit: usize,
-    ) -> Result<Rows, StoreError> {
-        let to = range.to.as_ref().map(Key::as_bytes);
-        self.store.scan(self.table, range.from.as_bytes(), to, direction, limit)
     }
 }

@@ -44,6 +44,19 @@ pub enum Refusal {
         /// The oldest readable version.
         oldest: Version,
     },
+    /// The version is older than the history.
+    #[error("version {asked} is no longer kept; the oldest readable version is {oldest}")]
+    PastGone {
+        /// The version asked for.
+        asked: Version,
+        /// The oldest version in the history.
+        oldest: Version,
+    },
+    /// A later transaction replaced rows of the requested keys without keeping them.
+    #[error(
+        "version {0} of these keys is no longer kept, because a later transaction removed too much data to keep"
+    )]
+    RangeGone(Version),
     /// Some of the changes that are asked for are no longer kept.
     #[error(
         "changes after version {asked} are no longer kept, only those after {oldest}: read the keys anew, and watch \
@@ -129,7 +142,9 @@ impl Refusal {
             }
             Refusal::Reassigned(_) | Refusal::OlderConfig { .. } => ErrorCode::Superseded,
             Refusal::Future { .. } => ErrorCode::FutureVersion,
-            Refusal::TooOld { .. } => ErrorCode::TransactionTooOld,
+            Refusal::TooOld { .. } | Refusal::PastGone { .. } | Refusal::RangeGone(_) => {
+                ErrorCode::TransactionTooOld
+            }
             Refusal::HistoryGone { .. } => ErrorCode::HistoryGone,
             Refusal::WrongShard(_)
             | Refusal::Joining(_)

@@ -15,13 +15,14 @@ use futures::FutureExt as _;
 use plinth_api::log::Kept;
 use plinth_service::{Context, Exit, StoreAnnouncement, WorkerDirectory};
 use plinth_store::record::RecordError;
-use plinth_store::{Disk, Store, StoreError};
+use plinth_store::{Disk, StoreError};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 use crate::config::Config;
 use crate::driver::{Command, Driver};
 use crate::records::{self, Found, ReadError, TABLES};
+use crate::row_store::RowStore;
 
 /// The check of `/readyz` that says whether the store is open.
 const CHECK: &str = "store";
@@ -74,7 +75,7 @@ pub(crate) async fn run(
         context.set_state("standby");
         let copies: Vec<_> = found.copies.keys().collect();
         tracing::info!(store = %id, tags = ?found.tags, ?copies, "open");
-        return Driver::new(context, config.limits, id, store, sender, found).run(commands).await;
+        return Driver::new(context, config, id, store, sender, found).run(commands).await;
     }
 }
 
@@ -92,7 +93,7 @@ async fn open(
     disk: &dyn Disk,
     directory: &WorkerDirectory,
     commands: &mut mpsc::Receiver<Command>,
-) -> Result<(Arc<dyn Store>, Found), Unusable> {
+) -> Result<(Arc<RowStore>, Found), Unusable> {
     const REASON: &str = "the storage is opening its store";
     let path = directory.path().display().to_string();
     let (mut lost, deadline) = (None, Instant::now() + RELEASE_LIMIT);
@@ -113,7 +114,11 @@ async fn open(
             }
         }
     };
-    let mut found = records::read(&*store).map_err(|error| {
+    let read = || {
+        let store = Arc::new(RowStore::open(store)?);
+        Ok((Arc::clone(&store), records::read(&*store)?))
+    };
+    let (store, mut found) = read().map_err(|error| {
         let detail = explain(&error);
         match is_damage(&error) {
             true => Unusable::Damaged(detail),

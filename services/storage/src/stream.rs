@@ -1,31 +1,45 @@
 //! One tag: what has been applied of its stream, what is durable, and what may be read.
 //!
 //! `durable` is never above `version`, nor above `known_committed`. Reads are answered in
-//! `[oldest, version]`; the store holds `durable`; the changes after `oldest` are in the window.
+//! `[oldest, version]`; the store holds `durable`; the changes after `oldest` are in the window. Older versions are
+//! read from the [history](crate::history).
 //!
 //! While a copy of the tag is taken from another storage ([`crate::copy`]), none of that holds:
 //! nothing is read until the copy is whole, and then from the version on that made it so.
 
+mod flush;
+mod history;
 mod reads;
 
 use plinth_api::log::{Entry, Generation, PullAnswer};
-use plinth_api::storage::{ChangesAnswer, TagStatus};
-use plinth_store::record::RecordError;
-use plinth_store::{Batch, Reader, StoreError};
-use plinth_types::{Epoch, KeyRange, Tag, Version};
+use plinth_api::storage::TagStatus;
+use plinth_store::{Reader, StoreError};
+use plinth_types::{Epoch, KeyRange, Mutation, Tag, Version};
 
+pub use self::flush::{Flush, Urgency};
 use crate::copy::Copying;
-use crate::history::History;
+use crate::history::Recent;
+use crate::history::archive::Archive;
 use crate::mutations::{KeptRows, Scope, applied};
 use crate::pins::Pins;
-use crate::records::{self, OnDisk, Position};
-use crate::refusal::{Breach, Refusal};
+use crate::records::Position;
+use crate::refusal::Breach;
+use crate::tables::{self, OnDisk};
 use crate::window::{Changes, Commit, ValueBudget, Window};
 
-/// Bytes of committed changes that are kept for those who follow a range of keys.
-const HISTORY_BYTES: usize = 32 << 20;
-/// Bytes of changes in one answer, about.
-const CHANGES_BYTES: usize = 1 << 20;
+/// Bytes of committed changes that are kept in memory for watchers.
+const RECENT_BYTES: usize = 32 << 20;
+
+/// Deliberate faults and unusual sizes, for simulations.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Faults {
+    /// A flush may end between two transactions of a batch.
+    pub flush_inside_batch: bool,
+    /// Older reads stay allowed where their rows were not kept.
+    pub no_range_floors: bool,
+    /// No fault: few changes stay in memory, and the archive has small segments and chunks.
+    pub short_history: bool,
+}
 
 /// Why a log's answer is not applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -56,26 +70,6 @@ pub struct Accepted {
     pub known_committed: Version,
 }
 
-/// A step of the durable state.
-#[derive(Clone, Debug)]
-pub struct Flush {
-    /// Where the store is afterwards.
-    pub position: Position,
-    /// What to write, atomically.
-    pub batch: Batch,
-}
-
-/// How soon the durable state is to follow.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Urgency {
-    /// Nothing is to be written, or a write is under way.
-    None,
-    /// It may wait for more.
-    Soon,
-    /// At once.
-    Now,
-}
-
 /// What the stream is assigned to.
 #[derive(Clone, Debug)]
 struct Term {
@@ -101,8 +95,12 @@ pub struct Stream {
     /// The copy that it is taken from, until that is whole.
     copy: Option<Copying>,
     /// What was committed lately, up to `told`.
-    history: History,
+    recent: Recent,
     told: Version,
+    archive: Archive,
+    /// Some history has expired, so a flush is due even without new versions.
+    must_expire: bool,
+    pub(crate) faults: Faults,
     /// None while nobody has looked.
     rows: Option<KeptRows>,
 }
@@ -122,10 +120,19 @@ impl Stream {
             window: Window::default(),
             pins: Pins::default(),
             copy: None,
-            history: History::since(durable.version),
+            recent: Recent::since(durable.version),
+            archive: Archive::empty(durable.version),
+            must_expire: false,
+            faults: Faults::default(),
             told: durable.version,
             rows: None,
         }
+    }
+
+    /// Adds the history that was found on disk.
+    #[must_use]
+    pub fn with_archive(self, archive: Archive) -> Stream {
+        Stream { archive, ..self }
     }
 
     /// A tag of which a copy is being taken.
@@ -143,9 +150,9 @@ impl Stream {
     }
 
     /// Forgets what is here: a copy of these keys is taken from the beginning.
-    pub fn begin_copy(&mut self, ranges: Vec<KeyRange>) {
+    pub fn begin_copy(&mut self, ranges: Vec<KeyRange>, with_versions: bool) {
         self.window = Window::default();
-        self.take_copy(Copying::begin(ranges));
+        self.take_copy(Copying::begin(ranges, with_versions));
     }
 
     /// The copy is durable as far as this. The logs are followed once it has everything.
@@ -157,7 +164,8 @@ impl Stream {
         self.version = self.durable.version;
         self.known_committed = self.durable.version;
         self.oldest = newest;
-        (self.history, self.told, self.rows) = (History::since(newest), newest, None);
+        (self.recent, self.told, self.rows) = (Recent::since(newest), newest, None);
+        (self.archive, self.must_expire) = (Archive::empty(newest), false);
         self.copy = (!copy.is_whole_at(applied.version)).then_some(copy);
     }
 
@@ -356,23 +364,26 @@ impl Stream {
     /// The store can't be read; nothing was applied.
     pub fn apply(
         &mut self,
-        entry: Entry,
+        entry: &Entry,
         store: &dyn Reader,
-        room: ValueBudget,
+        mut room: ValueBudget,
     ) -> Result<(), StoreError> {
-        let base = OnDisk { store, table: records::table(self.tag) };
+        let base = OnDisk { store, table: tables::table(self.tag) };
         let mut rows = self.rows.map_or_else(|| KeptRows::read(&base), Ok)?;
         self.rows = Some(rows);
-        let scope = self.scope(entry.version);
-        let mutations = applied(entry.version, entry.messages, &scope, &mut rows);
-        let change = Commit {
-            epoch: entry.epoch,
-            version: entry.version,
-            mutations: &mutations,
-            versions_since: rows.versions_since,
-        };
-        if !self.window.apply(&base, change, room)? {
-            self.oldest = entry.version;
+        for (version, mutations) in transactions(entry, self.tag) {
+            let mutations = applied(version, mutations, &self.scope(version), &mut rows);
+            let commit = Commit {
+                epoch: entry.epoch,
+                version,
+                mutations: &mutations,
+                versions_since: rows.versions_since,
+                ends_batch: version == entry.version || self.faults.flush_inside_batch,
+            };
+            let applied = self.window.apply(&base, commit, &mut room);
+            for damaged in applied.inspect_err(|_| self.window.drop_above(self.version))? {
+                self.archive.raise_range_floor(&KeyRange::single(&damaged), version);
+            }
         }
         self.rows = Some(rows);
         self.version = entry.version;
@@ -381,7 +392,7 @@ impl Stream {
 
     fn scope(&self, version: Version) -> Scope<'_> {
         let settled = self.copy.as_ref().and_then(|copy| copy.settled_from(version));
-        Scope { tag: self.tag, ranges: self.ranges(), settled }
+        Scope { ranges: self.ranges(), settled }
     }
 
     /// Everything up to `end` has been applied.
@@ -390,21 +401,10 @@ impl Stream {
         self.known_committed = self.known_committed.max(known_committed);
         let committed = self.committed();
         if committed > self.told {
-            self.history.add(self.window.take_changes(self.told, committed), HISTORY_BYTES);
+            self.recent.add(self.window.take_changes(self.told, committed));
             self.told = committed;
         }
         self.evict(window_bytes);
-    }
-
-    /// The committed changes of ranges after a version, up to now.
-    ///
-    /// # Errors
-    /// There is no whole copy here, or some are no longer kept.
-    pub fn changes(&self, ranges: &[KeyRange], after: Version) -> Result<ChangesAnswer, Refusal> {
-        if self.is_joining() || self.copy.is_some() {
-            return Err(Refusal::Joining(self.tag));
-        }
-        self.history.after(after, self.told, ranges, CHANGES_BYTES)
     }
 
     /// Everything up to here is applied and known to be committed.
@@ -441,103 +441,9 @@ impl Stream {
         self.window.changes(before, committed, usize::MAX)
     }
 
-    /// How soon a [`Stream::flush`] is due.
-    #[must_use]
-    pub fn urgency(&self) -> Urgency {
-        let (durable, target) = (self.durable.version, self.committed());
-        if self.writing.is_some() || target <= durable || self.term.is_none() {
-            Urgency::None
-        } else if self.tag == Tag::SYSTEM && self.window.changed(durable, target) {
-            Urgency::Now
-        } else {
-            Urgency::Soon
-        }
-    }
-
-    /// Whether what the epoch begins with is yet to come to the disk.
-    #[must_use]
-    pub fn awaits_first_version(&self) -> bool {
-        let Some(Term { generation, joining: false, .. }) = &self.term else { return false };
-        let (first, durable) = (generation.first_version, self.durable.version);
-        let has_nothing = self.version >= first && !self.window.changed(durable, self.version);
-        self.copy.is_none() && durable < first && !has_nothing
-    }
-
-    /// Begins the next step of the durable state, of about `limit` bytes; one at a time.
-    /// [`Stream::flushed`] or [`Stream::unflushed`] follows.
-    ///
-    /// # Errors
-    /// The record can't be written, which is a bug.
-    pub fn flush(&mut self, limit: usize) -> Result<Option<Flush>, RecordError> {
-        if self.urgency() == Urgency::None {
-            return Ok(None);
-        }
-        let changes = self.window.changes(self.durable.version, self.committed(), limit);
-        let version = changes.version;
-        let position = Position { epoch: self.epoch_at(version), version };
-        assert!(
-            version <= self.known_committed,
-            "only what is known to be committed is made durable"
-        );
-        let table = records::table(self.tag);
-        let mut batch = Batch::new();
-        for range in &changes.cleared {
-            records::delete_keys(&mut batch, self.tag, range);
-        }
-        // Two ascending runs: RocksDB inserts a key fastest right after the one before.
-        for (key, (changed, value)) in &changes.values {
-            if let Some(changed) = self.window.kept_version(*changed).filter(|_| !key.is_system()) {
-                let row = key.version_row().0;
-                match value {
-                    Some(_) => batch.put(table, row, changed.to_value().0),
-                    None => batch.delete(table, row),
-                };
-            }
-        }
-        for (key, (_, value)) in changes.values {
-            match value {
-                Some(value) => batch.put(table, key.0, value.0),
-                None => batch.delete(table, key.0),
-            };
-        }
-        match &mut self.copy {
-            Some(copy) => {
-                copy.applied(position);
-                copy.put(&mut batch, self.tag)?;
-            }
-            None => {
-                let value = records::tag_value(position)?;
-                batch.put(records::META, records::tag_key(self.tag), value);
-            }
-        }
-        // From now on the disk may have lost what older reads would need.
-        self.oldest = self.oldest.max(changes.oldest);
-        self.writing = Some(position);
-        Ok(Some(Flush { position, batch }))
-    }
-
-    fn epoch_at(&self, version: Version) -> Epoch {
-        match self.generation() {
-            Some(generation) if version >= generation.first_version => generation.epoch,
-            _ => self.window.epoch_at(version).unwrap_or_default().max(self.durable.epoch),
-        }
-    }
-
-    /// The step that was under way is durable.
-    pub fn flushed(&mut self, window_bytes: usize) {
-        if let Some(position) = self.writing.take() {
-            self.durable = position;
-            self.copy.take_if(|copy| copy.is_whole_at(position.version));
-            self.evict(window_bytes);
-        }
-    }
-
-    /// The step that was under way did not happen.
-    pub fn unflushed(&mut self) {
-        self.writing = None;
-    }
-
     fn evict(&mut self, window_bytes: usize) {
+        let recent_bytes = if self.faults.short_history { 2 << 10 } else { RECENT_BYTES };
+        self.recent.shrink(recent_bytes, self.durable.version);
         let ceiling = self.pins.lowest().unwrap_or(self.durable.version).min(self.durable.version);
         let window_versions = self.term.as_ref().map_or(0, |term| term.window_versions);
         // Under memory pressure only the oldest versions go, so that reads in flight stay valid. A quarter of the
@@ -554,4 +460,10 @@ impl Stream {
         self.oldest = self.oldest.max(oldest);
         self.window.evict(self.oldest.min(ceiling));
     }
+}
+
+/// Returns a tag's mutations in an entry, by version.
+fn transactions(entry: &Entry, tag: Tag) -> impl Iterator<Item = (Version, &[Mutation])> {
+    let message = entry.messages.iter().find(|message| message.tag == tag);
+    message.into_iter().flat_map(|message| message.by_version(entry.version))
 }

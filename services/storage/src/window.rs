@@ -8,8 +8,7 @@
 //! clear hides the disk instead: see `cleared`. And where there is no [`ValueBudget`] for the value before the
 //! first change, it is left on disk, and can be read until the disk is to replace it.
 //!
-//! Each user's key has a row with the version of its last change. The window has no chains for these rows: it finds
-//! them in the keys' chains.
+//! Each transaction is a step of the window, so a read can fall between two transactions of one batch.
 
 mod chains;
 mod lookups;
@@ -17,45 +16,23 @@ mod reads;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use bytes::Bytes;
-use plinth_api::storage::KeyChange;
-use plinth_store::{Direction, Rows, StoreError};
+use plinth_store::{Direction, StoreError};
 use plinth_types::{Epoch, Key, KeyRange, Mutation, Value, Version};
 
 use self::chains::Chains;
 pub(crate) use self::lookups::Lookup;
-pub use self::reads::Cut;
-pub(crate) use self::reads::split;
+pub use self::reads::{Cut, RowPage};
 use crate::cleared::Cleared;
+use crate::history;
+use crate::row::Row;
+use crate::tables::{Base, SCAN, split};
 
-/// What is on disk.
-pub trait Base {
-    /// The value of a key.
-    ///
-    /// # Errors
-    /// The disk's.
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
-
-    /// Up to `limit` rows of a range.
-    ///
-    /// # Errors
-    /// The disk's.
-    fn scan(
-        &self,
-        range: &KeyRange,
-        direction: Direction,
-        limit: usize,
-    ) -> Result<Rows, StoreError>;
-}
-
-/// Rows that one scan of the disk asks for. Few, since each may be as large as a value.
-pub(crate) const SCAN: usize = 64;
 /// What a value in a chain costs beside its bytes.
 const OVERHEAD: usize = 64;
 /// What a look at a part of the disk counts for, in bytes that are read.
 const LOOK: usize = 1 << 10;
 
-/// The bytes of old values that one version may bring into memory.
+/// The bytes of old values that one batch may bring into memory.
 #[derive(Clone, Copy, Debug)]
 pub struct ValueBudget {
     /// For those of ranges that it clears.
@@ -73,8 +50,10 @@ pub struct Commit<'a> {
     pub version: Version,
     /// In their order.
     pub mutations: &'a [Mutation],
-    /// Users' keys that changed after this one have the version of their last change, in rows beside them.
+    /// Users' keys that changed after this one have the version of their last change, in their rows.
     pub versions_since: Option<Version>,
+    /// Whether it is the last of its batch. A flush must end there, since the logs are pulled by whole batches.
+    pub ends_batch: bool,
 }
 
 /// What a key has from some version on.
@@ -113,10 +92,11 @@ struct Step {
     keys: Vec<Key>,
     /// Ranges that it cleared as a whole.
     cleared: Vec<KeyRange>,
-    /// Whether some of what it replaced was left on disk.
-    leaves_old: bool,
-    /// The same changes in their order, for those who follow a range of keys.
-    told: Vec<KeyChange>,
+    /// Keys whose previous rows were left on disk.
+    unread: Vec<Key>,
+    /// The changes of users' keys in order, until the history takes them.
+    told: Vec<history::Change>,
+    ends_batch: bool,
 }
 
 /// What leads from one version to a later one.
@@ -126,11 +106,10 @@ pub struct Changes {
     pub version: Version,
     /// Ranges that are cleared, before any key gets its value.
     pub cleared: Vec<KeyRange>,
-    /// Once the disk is to have these changes, nothing below this can be read any more: the newest
-    /// version whose old values were left on disk; 0 for none.
-    pub oldest: Version,
-    /// Keys with their new values, and the versions of these; none where they have none any more.
-    pub values: BTreeMap<Key, (Version, Option<Value>)>,
+    /// Ranges whose previous rows were left on disk. Once these changes are written, each is unreadable below its version.
+    pub floors: Vec<(KeyRange, Version)>,
+    /// The new row of each changed key, or `None` if it was removed.
+    pub rows: BTreeMap<Key, Option<Row>>,
 }
 
 /// The window of one tag.
@@ -152,12 +131,11 @@ impl Window {
 
     /// Applies what a version does. Versions come in ascending order.
     ///
-    /// Old values for which there is no room stay on disk until it is to replace them: see
-    /// [`Changes::oldest`].
+    /// Old values for which there is no room stay on disk until it is to replace them: see [`Changes::floors`].
     ///
-    /// Answers whether every earlier value is known. One that is damaged on disk is overwritten all
-    /// the same; then only this version and later ones can be read. But an atomic operation on a
-    /// damaged value is an error: its result would differ from the other replicas'.
+    /// A row that is damaged on disk is overwritten all the same. Returns the keys of such rows, which cannot be read
+    /// below this version. An atomic operation on a damaged row is an error, because its result would differ from the
+    /// other replicas'.
     ///
     /// # Errors
     /// The disk's; then nothing has been applied.
@@ -165,27 +143,29 @@ impl Window {
         &mut self,
         base: &dyn Base,
         commit: Commit<'_>,
-        mut room: ValueBudget,
-    ) -> Result<bool, StoreError> {
-        let Commit { epoch, version, mutations, versions_since } = commit;
+        room: &mut ValueBudget,
+    ) -> Result<Vec<Key>, StoreError> {
+        let Commit { epoch, version, mutations, versions_since, ends_batch } = commit;
         self.versions_since = versions_since;
         let last = self.steps.back().map(|last| last.version);
         assert!(last.is_none_or(|last| last < version), "versions are applied in their order");
-        let (keys, cleared, told) = Default::default();
-        self.steps.push_back(Step { version, epoch, keys, cleared, leaves_old: false, told });
-        let mut known = true;
+        let (keys, cleared, unread, told) = Default::default();
+        self.steps.push_back(Step { version, epoch, keys, cleared, unread, told, ends_batch });
+        let mut damaged = Vec::new();
         for mutation in mutations {
-            match self.mutate(base, version, mutation, &mut room) {
-                Ok(is_known) => known &= is_known,
+            match self.mutate(base, version, mutation, room) {
+                Ok(true) => {}
+                Ok(false) => damaged.push(mutation.range().from),
                 Err(error) => {
                     self.drop_above(version.minus(1));
                     return Err(error);
                 }
             }
         }
-        Ok(known)
+        Ok(damaged)
     }
 
+    /// Returns false if the mutation overwrites a damaged row.
     fn mutate(
         &mut self,
         base: &dyn Base,
@@ -200,6 +180,8 @@ impl Window {
                 self.tell(key, Some(value));
                 self.change(key, version, Some(value.clone()));
             }
+            // Once any key has a lease, every write clears its key's lease row. Nearly all of these are absent.
+            Mutation::Clear { key } if key.is_system() && self.is_absent(base, key) => {}
             Mutation::Clear { key } => {
                 known = self.note_before(base, key, room)?;
                 self.tell(key, None);
@@ -209,7 +191,7 @@ impl Window {
                 let now = match self.chains.get(key) {
                     Some(chain) => chain.last().and_then(Change::value).cloned(),
                     None if self.cleared.at(key.as_bytes()).is_some() => None,
-                    None => base.get(key.as_bytes())?.map(Value),
+                    None => base.get(key.as_bytes())?.map(|row| row.value),
                 };
                 let value = op.apply(now.as_ref(), operand);
                 // What changes nothing takes no room either.
@@ -225,6 +207,10 @@ impl Window {
         Ok(known)
     }
 
+    fn is_absent(&self, base: &dyn Base, key: &Key) -> bool {
+        self.chains.get(key).is_none() && base.get(key.as_bytes()) == Ok(None)
+    }
+
     /// Reads what a key without a chain has had so far, where there is room for it. Answers whether
     /// that could be done.
     fn note_before(
@@ -236,55 +222,52 @@ impl Window {
         if self.chains.get(key).is_some() {
             return Ok(true);
         }
-        if room.keys == 0 {
-            self.keep(key, Version::ZERO, None, room);
-            return Ok(true);
-        }
-        let read = base.get(key.as_bytes()).and_then(|before| {
-            let changed = before.as_ref().map(|_| self.version_on_disk(base, key)).transpose()?;
-            Ok((changed.unwrap_or_default(), before.map(Value)))
-        });
-        let ((changed, before), known) = match read {
-            Err(StoreError::Corrupt { path, detail }) => {
+        let (before, known) = match (room.keys > 0).then(|| base.get(key.as_bytes())) {
+            None => (None, true),
+            Some(Err(StoreError::Corrupt { path, detail })) => {
                 tracing::error!(%key, path, detail, "a damaged value is overwritten");
-                ((Version::ZERO, None), false)
+                (None, false)
             }
-            before => (before?, true),
+            Some(before) => (before?, true),
         };
-        self.keep(key, changed, before, room);
+        self.keep(key, before, room);
         Ok(known)
-    }
-
-    /// When a key with a value was last changed, as the disk has it; 0 where it does not know.
-    fn version_on_disk(&self, base: &dyn Base, key: &Key) -> Result<Version, StoreError> {
-        if self.versions_since.is_none() || key.is_system() {
-            return Ok(Version::ZERO);
-        }
-        let row = base.get(key.version_row().as_bytes())?.map(Value);
-        let changed = row.as_ref().and_then(Version::from_value).unwrap_or_default();
-        // In a copy that is not whole yet the row can be newer than the key.
-        let is_before = self.steps.back().is_some_and(|step| changed < step.version);
-        Ok(if is_before { changed } else { Version::ZERO })
     }
 
     /// Gives a key a chain that begins with what the disk has, or leaves that there for want of room.
     /// Then there is none any more, so that no number of changes makes for much reading.
-    fn keep(&mut self, key: &Key, changed: Version, before: Option<Value>, room: &mut ValueBudget) {
-        let bytes = before.as_ref().map_or(0, |before| before.0.len()) + key.0.len() + OVERHEAD;
+    fn keep(&mut self, key: &Key, before: Option<Row>, room: &mut ValueBudget) {
+        let bytes = before.as_ref().map_or(0, |row| row.value.0.len()) + key.0.len() + OVERHEAD;
         if bytes <= room.keys {
             room.keys -= bytes;
-            return self.begin_chain(key, changed, Content::Value(before));
+            return self.begin_chain(key, self.first_item(before));
         }
         room.keys = 0;
-        self.begin_chain(key, Version::ZERO, Content::OnDisk);
+        self.begin_chain(key, Change { version: Version::ZERO, content: Content::OnDisk });
         if let Some(step) = self.steps.back_mut() {
-            step.leaves_old = true;
+            step.unread.push(key.clone());
         }
     }
 
+    /// Returns the first item of a chain for a row from the disk.
+    fn first_item(&self, row: Option<Row>) -> Change {
+        // In an incomplete copy in the old format, a version row can be newer than its key.
+        let is_before =
+            |changed: &Version| self.steps.back().is_some_and(|it| *changed < it.version);
+        let version =
+            row.as_ref().and_then(|row| row.changed).filter(is_before).unwrap_or_default();
+        Change { version, content: Content::Value(row.map(|row| row.value)) }
+    }
+
+    /// Returns the row that an item of a key's chain stands for.
+    fn row(&self, key: &Key, item: &Change) -> Option<Row> {
+        let has_version =
+            !key.is_system() && self.versions_since.is_some_and(|it| it < item.version);
+        Some(Row { value: item.value()?.clone(), changed: has_version.then_some(item.version) })
+    }
+
     /// Gives a key a chain, with what the disk has and when that was changed.
-    fn begin_chain(&mut self, key: &Key, changed: Version, before: Content) {
-        let first = Change { version: changed, content: before };
+    fn begin_chain(&mut self, key: &Key, first: Change) {
         self.bytes += first.bytes() + key.0.len();
         self.chains.begin(key, first);
         // What hid the disk until now must be in the chain, as if it had been a clear of this key.
@@ -315,26 +298,34 @@ impl Window {
 
     /// Notes what a user's key is about to become.
     fn tell(&mut self, key: &Key, value: Option<&Value>) {
+        if key.is_system() {
+            return;
+        }
         let before = self.chains.get(key).and_then(|chain| chain.last());
         let is_absent = before.is_some_and(|before| before.content == Content::Value(None));
-        let previous = before.and_then(Change::value).cloned();
-        let is_change = !is_absent || value.is_some();
-        if is_change && !key.is_system() {
+        if !is_absent || value.is_some() {
+            let previous = before.and_then(|before| self.row(key, before));
             self.note(key.clone(), value.cloned(), previous, None);
         }
     }
 
-    fn note(&mut self, key: Key, value: Option<Value>, previous: Option<Value>, to: Option<Key>) {
+    fn note(&mut self, key: Key, value: Option<Value>, previous: Option<Row>, to: Option<Key>) {
         if let Some(Step { version, told, .. }) = self.steps.back_mut() {
-            told.push(KeyChange { version: *version, key, value, previous, to });
+            // Most transactions change one key, and a vector's first growth would be to four.
+            told.reserve_exact(usize::from(told.is_empty()));
+            told.push(history::Change { version: *version, key, value, previous, to });
         }
     }
 
     /// Takes what has changed after `from`, up to `to`, in order.
-    pub fn take_changes(&mut self, from: Version, to: Version) -> Vec<KeyChange> {
+    pub fn take_changes(
+        &mut self,
+        from: Version,
+        to: Version,
+    ) -> impl Iterator<Item = history::Change> {
         let first = self.steps.partition_point(|step| step.version <= from);
-        let steps = self.steps.range_mut(first..).take_while(|step| step.version <= to);
-        steps.flat_map(|step| std::mem::take(&mut step.told)).collect()
+        let steps = self.steps.range_mut(first..).take_while(move |step| step.version <= to);
+        steps.flat_map(|step| std::mem::take(&mut step.told))
     }
 
     /// Clears a range: key by key where the disk has little of it, else as a whole.
@@ -351,23 +342,20 @@ impl Window {
             self.change(&key, version, None);
         }
         if let Some(rows) = self.few_rows(base, range, version, room)? {
-            for (key, value) in rows {
-                let key = Key(key);
+            for (key, row) in rows {
                 if self.chains.get(&key).is_none() {
-                    let changed = self.version_on_disk(base, &key)?;
-                    self.begin_chain(&key, changed, Content::Value(Some(Value(value))));
+                    self.begin_chain(&key, self.first_item(Some(row)));
                     self.tell(&key, None);
                     self.change(&key, version, None);
                 }
             }
             return Ok(());
         }
-        let mut parts = self.cleared.add(range, version);
-        if let Some(rows) = range.rows(Key::version_row).filter(|_| self.versions_since.is_some()) {
-            parts.extend(self.cleared.add(&rows, version));
-        }
+        let parts = self.cleared.add(range, version);
         self.bytes += parts.iter().map(cost).sum::<usize>();
-        for KeyRange { from, to } in parts.iter().filter(|part| !part.from.is_system()).cloned() {
+        for KeyRange { from, to } in
+            parts.iter().filter_map(|it| it.intersection(&KeyRange::user_keys()))
+        {
             self.note(from, None, None, to);
         }
         if let Some(step) = self.steps.back_mut() {
@@ -384,9 +372,9 @@ impl Window {
         range: &KeyRange,
         version: Version,
         room: &mut usize,
-    ) -> Result<Option<Rows>, StoreError> {
+    ) -> Result<Option<Vec<(Key, Row)>>, StoreError> {
         let base = self.cleared.over(base, version);
-        let mut few = Rows::new();
+        let mut few = Vec::new();
         let mut rest = Some(range.clone());
         while let Some(range) = rest.filter(|rest| !rest.is_empty()) {
             if *room == 0 {
@@ -394,7 +382,7 @@ impl Window {
             }
             let rows = base.scan(&range, Direction::Forward, SCAN)?;
             // To look takes its time where there is nothing, too.
-            let found = rows.iter().map(|(key, value)| key.len() + value.len() + OVERHEAD);
+            let found = rows.iter().map(|(key, row)| key.0.len() + row.value.0.len() + OVERHEAD);
             let bytes = LOOK + found.sum::<usize>();
             if bytes > *room {
                 *room = 0;
@@ -412,36 +400,30 @@ impl Window {
         self.steps.range(first..).take_while(move |step| step.version <= to)
     }
 
-    /// What changes after version `from`, up to `to` or to an earlier version once more than `limit`
-    /// bytes have come together.
+    /// Returns the changes after `from`, up to `to` or to the end of the batch that exceeds `limit` bytes.
     #[must_use]
     pub fn changes(&self, from: Version, to: Version, limit: usize) -> Changes {
         let mut changes = Changes { version: to, ..Changes::default() };
-        let (mut values, mut bytes) = (Vec::new(), 0);
+        let (mut rows, mut bytes) = (Vec::new(), 0);
         for step in self.between(from, to) {
             for key in &step.keys {
-                let value = self
-                    .chains
-                    .get(key)
-                    .and_then(|chain| Window::at(chain, step.version))
-                    .flatten();
-                bytes += key.0.len() + value.map_or(0, |value| value.0.len());
-                values.push((key.clone(), (step.version, value.cloned())));
+                let row = self.in_chain(key, step.version).flatten();
+                bytes += key.0.len() + row.as_ref().map_or(0, |row| row.value.0.len());
+                rows.push((key.clone(), row));
             }
             changes.cleared.extend_from_slice(&step.cleared);
-            if step.leaves_old || !step.cleared.is_empty() {
-                changes.oldest = step.version;
-            }
-            if bytes > limit {
+            let lost = step.unread.iter().map(KeyRange::single).chain(step.cleared.iter().cloned());
+            changes.floors.extend(lost.map(|range| (range, step.version)));
+            if bytes > limit && step.ends_batch {
                 changes.version = step.version;
                 break;
             }
         }
         // Sorted once, which is faster than key by key. The sort is stable, so a key's newest value comes first.
-        values.reverse();
-        values.sort_by(|(a, _), (b, _)| a.cmp(b));
-        values.dedup_by(|(a, _), (b, _)| a == b);
-        Changes { values: values.into_iter().collect(), ..changes }
+        rows.reverse();
+        rows.sort_by(|(a, _), (b, _)| a.cmp(b));
+        rows.dedup_by(|(a, _), (b, _)| a == b);
+        Changes { rows: rows.into_iter().collect(), ..changes }
     }
 
     /// Whether anything changed after `from`, up to `to`.

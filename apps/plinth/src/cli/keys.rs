@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use plinth_api::leases::Ttl;
+use plinth_types::Version;
 
 use super::connection::AskArgs;
 
@@ -49,6 +50,9 @@ pub struct GetArgs {
     /// Print a counter's value as a number
     #[arg(long, conflicts_with = "escaped")]
     pub number: bool,
+    /// Read the key as it was at this version
+    #[arg(long, value_name = "VERSION")]
+    pub at: Option<Version>,
 }
 
 /// The flags of `plinth delete`.
@@ -88,6 +92,9 @@ pub struct ListArgs {
     /// Fail if the listing cannot be read at one version, instead of continuing at a later one with a warning
     #[arg(long)]
     pub consistent: bool,
+    /// List the keys as they were at this version
+    #[arg(long, value_name = "VERSION")]
+    pub at: Option<Version>,
 }
 
 /// The flags of `plinth watch`.

@@ -195,7 +195,11 @@ fn changed(common: &KeyArgs, transaction: TransactionRequest) -> Result<(), Stop
 /// Prints the value of a key.
 pub(crate) fn get(args: &GetArgs) -> Result<(), Stop> {
     let key = Key::from(bytes_of(&args.key, &args.common)?);
-    let read = match insist(&args.common.ask, &path_of(&key), &Sent::Nothing) {
+    let mut path = path_of(&key);
+    if let Some(version) = args.at {
+        path = format!("{path}{}at={version}", if path.contains('?') { '&' } else { '?' });
+    }
+    let read = match insist(&args.common.ask, &path, &Sent::Nothing) {
         Err(refused) if refused.is(ErrorCode::KeyNotFound) => return Err(Stop::Missing(key)),
         read => read?.read::<KeyAnswer>()?,
     };
@@ -320,10 +324,13 @@ fn preview(args: &DeleteArgs, prefix: &Key) -> Result<(), Stop> {
 
 /// Prints the keys with a prefix.
 ///
-/// The cluster keeps a version for a few seconds only, so a thread reads ahead of a slow consumer.
+/// History is bounded, so a thread reads ahead of a slow consumer.
 pub(crate) fn list(args: &ListArgs) -> Result<(), Stop> {
     let prefix = Key::from(bytes_of(&args.prefix, &args.common)?);
-    let listing = Listing::new(&args.common.ask, &prefix, args.limit, args.reverse);
+    let listing = Listing {
+        at: args.at,
+        ..Listing::new(&args.common.ask, &prefix, args.limit, args.reverse)
+    };
     let (sender, pages) = mpsc::sync_channel(READ_AHEAD);
     std::thread::scope(|scope| {
         scope.spawn(move || listing.map(|page| sender.send(page)).all(|sent| sent.is_ok()));
@@ -366,6 +373,8 @@ pub(crate) struct Listing<'a> {
     reverse: bool,
     left: u64,
     cursor: Option<String>,
+    /// The version to read at, instead of the latest.
+    at: Option<Version>,
 }
 
 pub(crate) struct ListedPage {
@@ -377,7 +386,15 @@ pub(crate) struct ListedPage {
 impl<'a> Listing<'a> {
     pub(crate) fn new(ask: &'a AskArgs, prefix: &Key, limit: Option<u64>, reverse: bool) -> Self {
         let left = limit.unwrap_or(u64::MAX);
-        Listing { ask, from: prefix.clone(), to: end_of(prefix), reverse, left, cursor: None }
+        Listing {
+            ask,
+            from: prefix.clone(),
+            to: end_of(prefix),
+            reverse,
+            left,
+            cursor: None,
+            at: None,
+        }
     }
 
     fn read(&self, cursor: Option<&str>) -> Result<Page, Refused> {
@@ -387,7 +404,9 @@ impl<'a> Listing<'a> {
             Some(cursor) => format!("cursor={cursor}"),
             None => format!("from={}&to={}&reverse={reverse}", encode(from), encode(to)),
         };
-        let path = format!("/v1/keys?{start}&limit={}", self.left.min(PAGE));
+        // With `at`, an expired cursor fails with `history_gone`, so the listing never moves to a later version.
+        let at = self.at.map(|version| format!("&at={version}")).unwrap_or_default();
+        let path = format!("/v1/keys?{start}{at}&limit={}", self.left.min(PAGE));
         insist(self.ask, &path, &Sent::Nothing)?.read()
     }
 

@@ -58,6 +58,7 @@ fn parameters() -> impl Strategy<Value = Parameters> {
             max_log_backlog_bytes: backlog,
             storage_lost_ms: lost,
             legacy_versionstamps: logs % 2,
+            ..Parameters::default()
         }
     })
 }

@@ -34,6 +34,10 @@ fn golden(level: u32) -> Recorded {
         }
         config.next_coordinators = config.coordinators[1..].to_vec();
     }
+    if level >= 9 {
+        let parameters = &mut recorded.config.parameters;
+        (parameters.history_ms, parameters.history_bytes) = (60_000, 2 << 20);
+    }
     if level >= 6 {
         recorded.config.users = users();
         let mut issuer = Issuer::new(vec!["-----BEGIN PUBLIC KEY-----\n…".to_owned()], "plinth");
@@ -62,7 +66,7 @@ fn users() -> BTreeMap<UserName, User> {
     [(name("anonymous"), everybody), (name("worker"), worker)].into()
 }
 
-const CONFIGS: [&[u8]; 9] = [
+const CONFIGS: [&[u8]; 10] = [
     include_bytes!("../golden/config-level-0.json"),
     include_bytes!("../golden/config-level-1.json"),
     include_bytes!("../golden/config-level-2.json"),
@@ -72,8 +76,9 @@ const CONFIGS: [&[u8]; 9] = [
     include_bytes!("../golden/config-level-6.json"),
     include_bytes!("../golden/config-level-7.json"),
     include_bytes!("../golden/config-level-8.json"),
+    include_bytes!("../golden/config-level-9.json"),
 ];
-const RECORDED: [&[u8]; 9] = [
+const RECORDED: [&[u8]; 10] = [
     include_bytes!("../golden/recorded-level-0.json"),
     include_bytes!("../golden/recorded-level-1.json"),
     include_bytes!("../golden/recorded-level-2.json"),
@@ -83,6 +88,7 @@ const RECORDED: [&[u8]; 9] = [
     include_bytes!("../golden/recorded-level-6.json"),
     include_bytes!("../golden/recorded-level-7.json"),
     include_bytes!("../golden/recorded-level-8.json"),
+    include_bytes!("../golden/recorded-level-9.json"),
 ];
 
 #[test]

@@ -4,11 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::sequencer::CommitVersionRequest;
+use plinth_types::CommittedAttempts;
 
 use super::own_versions::RESERVE;
 use super::{Batch, CommitProxy, ServedEpoch, Stage};
 use crate::Limits;
 use crate::command::{Command, Ticket};
+use crate::numbering::Numbering;
 use crate::transaction::Transaction;
 
 impl CommitProxy {
@@ -28,6 +30,7 @@ impl CommitProxy {
         let Limits {
             batch_transactions, batch_bytes, batches, under_way_bytes, batch_wait, ..
         } = self.limits;
+        let batch_transactions = batch_transactions.min(CommittedAttempts::LIMIT);
         let now = self.now;
         let served = self.served.as_mut()?;
         let with_transactions =
@@ -76,14 +79,15 @@ impl CommitProxy {
             (served.news_since, served.news_is_urgent) = (None, false);
         }
         let members = Arc::clone(&served.members);
-        let place = served.own_versions.as_mut().and_then(|own| own.next(now));
+        let needed = Numbering::versions_needed(&members, transactions.len());
+        let place = served.own_versions.as_mut().and_then(|own| own.next(now, needed));
         let request = place.is_none().then(|| {
             served.requests += 1;
             CommitVersionRequest {
                 epoch: members.epoch,
                 proxy,
                 request: served.requests,
-                reserve: if members.is_only_proxy { RESERVE } else { 0 },
+                reserve: if members.is_only_proxy { RESERVE } else { needed - 1 },
             }
         });
         let tickets = transactions.iter().map(|(ticket, _)| *ticket).collect();

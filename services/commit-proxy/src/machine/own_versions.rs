@@ -34,11 +34,15 @@ impl OwnVersions {
         self.end = self.end.max(answer.version).max(answer.reserved);
     }
 
-    /// The next batch's place. None while no version is left.
-    pub(super) fn next(&mut self, now: Duration) -> Option<CommitVersion> {
-        let follows = || self.last.plus(version_step(now.saturating_sub(self.last_at)));
-        let version = if self.last < self.first { self.first } else { follows() }.min(self.end);
-        if version <= self.last {
+    /// Returns the next batch's place, at least `needed` above the last. Returns `None` if too few versions are reserved.
+    pub(super) fn next(&mut self, now: Duration, needed: u64) -> Option<CommitVersion> {
+        let least = self.last.max(self.first.minus(1)).plus(needed);
+        let by_clock = match self.last < self.first {
+            true => self.first,
+            false => self.last.plus(version_step(now.saturating_sub(self.last_at))),
+        };
+        let version = by_clock.min(self.end).max(least);
+        if version > self.end {
             return None;
         }
         let place = CommitVersion { prev: self.last, version, reserved: self.end };
@@ -56,18 +60,26 @@ mod tests {
         let version = Version;
         let answer = |prev, version, reserved| CommitVersion { prev, version, reserved };
         let mut own = OwnVersions::new(version(7), version(100));
-        assert_eq!(own.next(Duration::ZERO), None);
+        assert_eq!(own.next(Duration::ZERO, 1), None);
         own.reserve(answer(version(7), version(100), version(5_000)));
         let at = Duration::from_millis;
-        assert_eq!(own.next(at(9)), Some(answer(version(7), version(100), version(5_000))));
-        assert_eq!(own.next(at(10)).unwrap().version, version(1_100));
+        assert_eq!(own.next(at(9), 1), Some(answer(version(7), version(100), version(5_000))));
+        assert_eq!(own.next(at(10), 1).unwrap().version, version(1_100));
         own.reserve(answer(version(5_000), version(6_000), version(9_000)));
-        let next = own.next(at(11)).unwrap();
+        let next = own.next(at(11), 1).unwrap();
         assert_eq!((next.prev, next.version), (version(1_100), version(2_100)));
-        assert_eq!(own.next(at(99)).unwrap().version, version(9_000), "no more than is reserved");
-        assert_eq!(own.next(at(100)), None);
+        assert_eq!(
+            own.next(at(99), 1).unwrap().version,
+            version(9_000),
+            "no more than is reserved"
+        );
+        assert_eq!(own.next(at(100), 1), None);
         // A sequencer of an earlier release reserves nothing.
         own.reserve(answer(version(9_000), version(9_050), Version::ZERO));
-        assert_eq!(own.next(at(100)).unwrap().version, version(9_050));
+        assert_eq!(own.next(at(100), 1).unwrap().version, version(9_050));
+        // A batch outruns the clock if it has to, and never the reservation.
+        own.reserve(answer(version(9_050), version(9_060), version(9_100)));
+        assert_eq!(own.next(at(100), 30).unwrap().version, version(9_080));
+        assert_eq!(own.next(at(200), 21), None);
     }
 }

@@ -48,6 +48,7 @@ fn assignment(epoch: Epoch) -> Assignment {
         shards: ShardMap::initial(),
         peer_timeout_ms: 1_000,
         is_only_proxy: false,
+        unique_versions: false,
     }
 }
 

@@ -318,6 +318,7 @@ impl Plan {
                     first_version: layout.first_version,
                     range: entry.range.clone(),
                     window_versions,
+                    unique_versions: self.recorded.config.has_unique_versions(),
                 };
                 (peer.clone(), assignment)
             });
@@ -344,6 +345,7 @@ impl Plan {
             shards: self.recorded.shards.clone(),
             peer_timeout_ms: self.parameters().peer_timeout_ms,
             is_only_proxy: self.recruits.commit_proxies.len() == 1,
+            unique_versions: self.recorded.config.has_unique_versions(),
         }
     }
 
@@ -397,6 +399,11 @@ impl Plan {
             tags,
             logs: self.log_peers(),
             window_versions: self.parameters().window_versions,
+            row_headers: self.recorded.config.has_unique_versions(),
+            history: storage::HistoryLimits {
+                ms: self.parameters().history_ms,
+                bytes: self.parameters().history_bytes,
+            },
         }
     }
 

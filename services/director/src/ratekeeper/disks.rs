@@ -12,14 +12,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use plinth_api::common::DiskSpace;
 use plinth_types::{NodeId, ServiceRef};
 
-/// The reserve of a large disk, in bytes: some seconds of writes as fast as a disk takes them, and what
-/// stores write anew when they give room back.
-const MOST: u64 = 2 << 30;
-/// The reserve of a small one: a store's memory is written out in pieces of 16 MiB.
-const LEAST: u64 = 64 << 20;
-/// The part of a disk that is its reserve, between these.
-const PART: u64 = 10;
-
 /// What follows from the disks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DiskLimits {
@@ -32,10 +24,6 @@ pub(crate) struct DiskLimits {
     nodes: BTreeSet<NodeId>,
 }
 
-fn reserve(disk: &DiskSpace) -> u64 {
-    (disk.total_bytes / PART).clamp(LEAST, MOST)
-}
-
 impl DiskLimits {
     /// Judges by the disks of the epoch's logs and storages. `copies` is how many there are of each key.
     /// A service that does not answer is missing.
@@ -43,7 +31,7 @@ impl DiskLimits {
         let mut next = DiskLimits::default();
         let mut worst: BTreeMap<&NodeId, (&ServiceRef, &DiskSpace)> = BTreeMap::new();
         for (service, disk) in disks {
-            let reserve = reserve(disk);
+            let reserve = disk.reserve();
             next.is_close |= disk.free_bytes < 2 * reserve;
             // Once it is touched a little more must be free, so that writes do not stop and go.
             let margin = if self.nodes.contains(&service.node) { reserve / 4 } else { 0 };
@@ -58,7 +46,7 @@ impl DiskLimits {
             format!(
                 "the disk of {service} has {} MiB left, of which {} MiB are a reserve",
                 disk.free_bytes >> 20,
-                reserve(disk) >> 20
+                disk.reserve() >> 20
             )
         };
         next.short = worst.values().map(words).collect();

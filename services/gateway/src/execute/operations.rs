@@ -214,7 +214,7 @@ pub(super) async fn get(transaction: &Transaction, key: &Key) -> Result<KeyAnswe
 }
 
 pub(super) async fn page(transaction: &Transaction, listing: Listing) -> Result<Page, Failure> {
-    let Listing { range, reverse, rows, version: of_cursor } = listing;
+    let Listing { ref range, reverse, rows, version: of_cursor } = listing;
     // One more than are wanted, to tell whether there are more.
     let options = RangeOptions {
         limit: rows + 1,
@@ -222,13 +222,14 @@ pub(super) async fn page(transaction: &Transaction, listing: Listing) -> Result<
         reverse,
         ..RangeOptions::default()
     };
-    let found = transaction.get_range(&range, options).await.map_err(|error| {
+    let found = transaction.get_range(range, options).await.map_err(|error| {
         let mut failure = failed(error);
         if of_cursor.is_some() && failure.0.code == ErrorCode::TransactionTooOld {
             // The same cursor is never younger.
             failure = Failure::from((*failure.0).but_retry(Retry::BeginAgain));
-            failure.0.detail = "the cursor has expired after 5 s; start a new read from the last key that you received"
-                .to_owned();
+            failure.0.detail =
+                "the cursor has expired; start a new read from the last key that you received"
+                    .to_owned();
         }
         failure
     })?;
@@ -237,14 +238,8 @@ pub(super) async fn page(transaction: &Transaction, listing: Listing) -> Result<
         found.items.into_iter().map(|item| Item { key: item.key, value: item.value }).collect();
     let more = found.more;
     items.truncate(rows);
-    let cursor = items.last().filter(|_| more).map(|last| {
-        let rest = if reverse {
-            KeyRange { from: range.from.clone(), to: Some(last.key.clone()) }
-        } else {
-            KeyRange { from: last.key.successor(), to: range.to.clone() }
-        };
-        Cursor { version, rest, reverse }.to_text()
-    });
+    let rest = items.last().filter(|_| more).map(|last| listing.after(&last.key));
+    let cursor = rest.map(|rest| Cursor { version, rest, reverse }.to_text());
     Ok(Page { items, cursor, version })
 }
 

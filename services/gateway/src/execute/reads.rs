@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use plinth_api::gateway::{DeletePreview, KeyAnswer, Page, RangeChanges};
-use plinth_client::Freshness;
+use plinth_api::ErrorCode;
+use plinth_api::gateway::{DeletePreview, Item, KeyAnswer, Page, RangeChanges};
+use plinth_client::{Freshness, PastRows, RangeOptions};
 use plinth_service::Failure;
 use plinth_types::{Key, KeyRange, Value, Version};
 
@@ -11,7 +12,7 @@ use super::budget::Reservation;
 use super::engine::Scoped;
 use super::operations;
 use super::watch::{Contact, KeyWatch, RangeWatch};
-use crate::request::{ANSWER_BYTES, Listing, failed, max_bytes};
+use crate::request::{ANSWER_BYTES, Cursor, Listing, failed, max_bytes};
 
 impl Scoped<'_> {
     pub(crate) async fn get(&self, key: Key, freshness: Freshness) -> Result<KeyAnswer, Failure> {
@@ -20,14 +21,57 @@ impl Scoped<'_> {
         operations::found(key, read.map_err(failed)?)
     }
 
-    pub(crate) async fn list(&self, listing: Listing) -> Result<(Page, Reservation), Failure> {
+    /// Reads a key as it was at a version.
+    pub(crate) async fn get_at(&self, key: Key, version: Version) -> Result<KeyAnswer, Failure> {
+        self.authorize_read(&KeyRange::single(&key))?;
+        let read = self.engine.database.get_as_of(&key, version, self.engine.deadline).await;
+        operations::found(key, read.map_err(failed)?)
+    }
+
+    /// Reads a page at its cursor's version, at `at`, or else at the latest version.
+    pub(crate) async fn list(
+        &self,
+        listing: Listing,
+        at: Option<Version>,
+    ) -> Result<(Page, Reservation), Failure> {
         self.authorize_read(&listing.range)?;
+        let reservation = self.reserve(max_bytes(listing.rows)).await?;
+        let has_history = KeyRange::user_keys().covers(&listing.range);
+        if let Some(version) = at.or(listing.version.filter(|_| has_history)) {
+            match self.page_at(&listing, version).await {
+                // The ordinary read below works with storages that keep no history, and reports an expired cursor with
+                // the code that clients expect.
+                Err(Failure(problem)) if at.is_none() && problem.code == ErrorCode::HistoryGone => {
+                }
+                page => return Ok((page?, reservation)),
+            }
+        }
         let transaction = self.new_transaction(self.engine.deadline);
         if let Some(version) = listing.version {
             transaction.set_read_version(version);
         }
-        let reservation = self.reserve(max_bytes(listing.rows)).await?;
         Ok((operations::page(&transaction, listing).await?, reservation))
+    }
+
+    async fn page_at(&self, listing: &Listing, version: Version) -> Result<Page, Failure> {
+        let Listing { range, reverse, rows, .. } = listing;
+        // One row more than requested shows whether another page follows.
+        let options = RangeOptions {
+            limit: rows + 1,
+            limit_bytes: ANSWER_BYTES,
+            reverse: *reverse,
+            ..RangeOptions::default()
+        };
+        let found =
+            self.engine.database.range_as_of(range, version, options, self.engine.deadline).await;
+        let PastRows { rows: mut found, mut rest } = found.map_err(failed)?;
+        if found.len() > *rows {
+            found.truncate(*rows);
+            rest = found.last().map(|last| listing.after(&last.key));
+        }
+        let items = found.into_iter().map(|row| Item { key: row.key, value: row.value }).collect();
+        let cursor = rest.map(|rest| Cursor { version, rest, reverse: *reverse }.to_text());
+        Ok(Page { items, cursor, version })
     }
 
     /// Counts the keys that deleting a range would remove.

@@ -29,6 +29,10 @@ pub(crate) struct GetQuery {
     #[serde(default)]
     #[param(inline)]
     consistency: Consistency,
+    /// Reads the data as it was at this version, which must be within the cluster's history.
+    #[serde(default)]
+    #[param(nullable)]
+    at: Option<String>,
     /// For a watch, the maximum time to wait, such as `500ms`; at most `30s`.
     #[serde(default)]
     #[param(nullable)]
@@ -86,6 +90,10 @@ pub(crate) struct ListQuery {
     #[serde(default)]
     #[param(inline)]
     consistency: Consistency,
+    /// Reads the data as it was at this version, which must be within the cluster's history.
+    #[serde(default)]
+    #[param(nullable)]
+    at: Option<String>,
     /// The prefix of the keys, percent-encoded.
     #[serde(default)]
     #[param(nullable)]

@@ -71,6 +71,8 @@ impl Parse for Listing {
 pub(crate) struct KeyRead {
     pub(crate) key: Key,
     pub(crate) freshness: Freshness,
+    /// The version to read at, instead of the latest.
+    pub(crate) at: Option<Version>,
     pub(crate) format: Format,
 }
 
@@ -105,6 +107,7 @@ impl Parse for GetKey {
             return Ok(GetKey::Read(KeyRead {
                 key: input.key()?,
                 freshness,
+                at: at(input)?,
                 format: Format::parse(input)?,
             }));
         };
@@ -122,7 +125,8 @@ impl Parse for GetKey {
 /// `GET /v1/keys`.
 pub(crate) enum GetKeys {
     Read(KeyRead),
-    List(Listing),
+    /// A page, and the version that the request names.
+    List(Listing, Option<Version>),
     Watch(RangeWatchRequest),
 }
 
@@ -132,10 +136,19 @@ impl Parse for GetKeys {
         // Ranges are always strict, which satisfies every level.
         let freshness = Freshness::parse(input)?;
         if let Some(key) = input.optional_key()? {
-            return Ok(GetKeys::Read(KeyRead { key, freshness, format: Format::parse(input)? }));
+            return Ok(GetKeys::Read(KeyRead {
+                key,
+                freshness,
+                at: at(input)?,
+                format: Format::parse(input)?,
+            }));
         }
         if input.bytes("watch").is_none() {
-            return Listing::parse(input).map(GetKeys::List);
+            let (listing, at) = (Listing::parse(input)?, at(input)?);
+            if listing.version.zip(at).is_some_and(|(of_cursor, at)| of_cursor != at) {
+                return Err(invalid("at", "the cursor belongs to a listing at another version"));
+            }
+            return Ok(GetKeys::List(listing, at));
         }
         let range = input.range()?.unwrap_or_else(KeyRange::user_keys);
         if !KeyRange::user_keys().covers(&range) {
@@ -155,6 +168,11 @@ impl Parse for GetKeys {
             wait: wait(input)?,
         }))
     }
+}
+
+fn at(input: &mut Input<'_>) -> Result<Option<Version>, Failure> {
+    let at = input.value::<String>("at")?.map(|text| text.parse()).transpose();
+    at.map_err(|_| invalid("at", "at must be a version from an earlier response"))
 }
 
 fn wait(input: &mut Input<'_>) -> Result<Option<Duration>, Failure> {

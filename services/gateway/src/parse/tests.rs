@@ -69,7 +69,7 @@ fn ranges_take_any_bytes_under_any_spelling_of_their_names() {
     ] {
         let request = parsed(&format!("GET /v1/keys?{query}"), &[]);
         assert!(
-            matches!(request, Ok(GetKeys::List(listing)) if listing.range == expected),
+            matches!(request, Ok(GetKeys::List(listing, _)) if listing.range == expected),
             "{query}"
         );
     }

@@ -72,6 +72,14 @@ impl Listing {
             version: Some(cursor.version),
         })
     }
+
+    /// Returns the part of the range that follows a key in the listing's direction.
+    pub(crate) fn after(&self, last: &Key) -> KeyRange {
+        match self.reverse {
+            true => KeyRange::new(self.range.from.clone(), last.clone()),
+            false => KeyRange { from: last.successor(), to: self.range.to.clone() },
+        }
+    }
 }
 
 /// Estimates the largest size of `rows` rows in a response.

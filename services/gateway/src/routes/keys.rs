@@ -19,11 +19,11 @@ use crate::respond;
 pub(crate) fn routes() -> Routes<Gateway> {
     let absent = &[ErrorCode::PreconditionFailed, ErrorCode::NotFound, ErrorCode::Unsatisfiable];
     Routes::new()
-        .user(
-            routes!(get_key)
-                .fails(READ)
-                .fails(&[ErrorCode::PreconditionFailed, ErrorCode::KeyNotFound]),
-        )
+        .user(routes!(get_key).fails(READ).fails(&[
+            ErrorCode::PreconditionFailed,
+            ErrorCode::KeyNotFound,
+            ErrorCode::HistoryGone,
+        ]))
         .user(routes!(put_key, delete_key).fails(READ).fails(COMMIT).fails(ONCE).fails(absent))
         .user(
             routes!(atomic)
@@ -52,9 +52,13 @@ pub(crate) fn routes() -> Routes<Gateway> {
 )]
 async fn get_key(admitted: Admitted, Parsed(request): Parsed<GetKey>) -> Result<Response, Failure> {
     match request {
-        GetKey::Read(KeyRead { key, freshness, format }) => {
+        GetKey::Read(KeyRead { key, freshness, at, format }) => {
             let scoped = admitted.authenticate(&key).await?;
-            respond::value(scoped.get(key, freshness).await?, &format)
+            let answer = match at {
+                None => scoped.get(key, freshness).await?,
+                Some(version) => Box::pin(scoped.get_at(key, version)).await?,
+            };
+            respond::value(answer, &format)
         }
         // Boxed, or every read would move a future large enough for a watch.
         GetKey::Watch(watch) => Box::pin(watches::key(&admitted, watch)).await,
@@ -75,9 +79,9 @@ async fn get_keys(
 ) -> Result<Response, Failure> {
     match request {
         GetKeys::Read(read) => get_key(admitted, Parsed(GetKey::Read(read))).await,
-        GetKeys::List(listing) => {
+        GetKeys::List(listing, at) => {
             let (page, reservation) =
-                admitted.authenticate(&listing.range).await?.list(listing).await?;
+                admitted.authenticate(&listing.range).await?.list(listing, at).await?;
             Ok(respond::until_sent(reservation, respond::json(page.version, page)))
         }
         GetKeys::Watch(watch) => Box::pin(watches::range(&admitted, watch)).await,

@@ -106,7 +106,7 @@ mod tests {
             prev: Version(version - 1),
             version: Version(version),
             known_committed: Version(0),
-            messages: vec![TagMutations { tag: Tag(1), mutations: vec![set] }],
+            messages: vec![TagMutations::new(Tag(1), vec![set])],
             traceparent: None,
         }
     }

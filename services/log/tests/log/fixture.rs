@@ -58,10 +58,7 @@ pub(crate) fn entry(
         prev,
         version,
         known_committed,
-        messages: tags
-            .iter()
-            .map(|&tag| TagMutations { tag, mutations: vec![mutation(tag)] })
-            .collect(),
+        messages: tags.iter().map(|&tag| TagMutations::new(tag, vec![mutation(tag)])).collect(),
         traceparent: None,
     }
 }

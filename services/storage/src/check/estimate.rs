@@ -1,18 +1,19 @@
 //! Estimates the number and size of users' keys.
 //!
 //! A small store is counted. For a larger one the engine supplies the number of rows, and a sample of keys shows how
-//! large a key is and how many rows it occupies: its own, usually one for its version, and perhaps one for its lease.
+//! large a key is and how many rows it occupies: its own, perhaps one for its lease, and below format level 9 one for its version.
 //! Overwritten rows inflate the estimate until they are compacted.
 
 use plinth_api::ErrorCode;
 use plinth_api::check::{CHECKSUM_ROWS, DataSize, Estimate};
 use plinth_service::Failure;
-use plinth_store::RowGroup;
+use plinth_store::{RowGroup, Store as _};
 use plinth_types::{Key, KeyRange};
 
 use super::CheckCommand;
 use super::scan::Reader;
 use crate::driver::Command;
+use crate::reads;
 use crate::records::USER;
 use crate::refusal::Refusal;
 
@@ -32,13 +33,15 @@ pub(super) async fn estimate(
         counted &= first.next.is_none();
     }
     if counted {
-        // Assume one version row for each key. The number of rows only scales the check's progress.
-        return Ok(Estimate { size: DataSize { rows: 2 * seen.keys, ..seen }, counted });
+        return Ok(Estimate { size: seen, counted });
     }
-    let groups = row_groups(reader).await?;
+    let (store, runtime) =
+        reader.handle.ask(|reply| Command::Check(CheckCommand::Store(reply))).await?;
+    let has_version_rows = !store.is_converted();
+    let groups = runtime.unblock(move || store.row_groups(USER)).await.map_err(Refusal::Store)?;
     let mut sample = DataSize::default();
     for range in sample_ranges(&groups, ranges) {
-        sample += read_sample(reader, range).await?;
+        sample += read_sample(reader, range, has_version_rows).await?;
     }
     if sample.keys == 0 {
         sample = seen;
@@ -46,14 +49,9 @@ pub(super) async fn estimate(
     let rows = live_rows(&groups).max(seen.rows);
     let scaled = |part: u64| (part as f64 * rows as f64 / sample.rows.max(1) as f64) as u64;
     let (keys, bytes) = (scaled(sample.keys).max(seen.keys), scaled(sample.bytes).max(seen.bytes));
+    // The check does not count version rows, and this figure scales its progress.
+    let rows = if has_version_rows { keys } else { rows };
     Ok(Estimate { size: DataSize { keys, bytes, rows }, counted })
-}
-
-async fn row_groups(reader: &Reader<'_>) -> Result<Vec<RowGroup>, Failure> {
-    let (store, runtime) =
-        reader.handle.ask(|reply| Command::Check(CheckCommand::Store(reply))).await?;
-    let groups = runtime.unblock(move || store.row_groups(USER)).await;
-    Ok(groups.map_err(Refusal::Store)?)
 }
 
 /// Counts rows, except in groups that hold only idempotency records.
@@ -86,16 +84,18 @@ fn sample_ranges(groups: &[RowGroup], ranges: &[KeyRange]) -> Vec<KeyRange> {
     chosen.map(|(_, range)| range.clone()).collect()
 }
 
-async fn read_sample(reader: &Reader<'_>, range: KeyRange) -> Result<DataSize, Failure> {
-    let items = reader.page(range, SAMPLE_KEYS).await?.items;
-    let internal = items.iter().flat_map(|item| [item.key.version_row(), item.key.lease_row()]);
-    let keys = items.len() as u64;
-    let internal = match reader.read(internal.collect(), Vec::new()).await {
-        Ok(answer) => answer.values.iter().flatten().count() as u64,
-        // A storage writes version rows even if their range belongs to another team.
-        Err(Failure(problem)) if problem.code == ErrorCode::WrongShard => keys,
+async fn read_sample(
+    reader: &Reader<'_>,
+    range: KeyRange,
+    has_version_rows: bool,
+) -> Result<DataSize, Failure> {
+    let rows = reader.page(range, SAMPLE_KEYS).await?.rows;
+    let leases = match reader.read(rows.iter().map(|(key, _)| key.lease_row()).collect()).await {
+        Ok(answer) => answer.values.iter().flatten().count(),
+        Err(Failure(problem)) if problem.code == ErrorCode::WrongShard => 0,
         Err(failure) => return Err(failure),
     };
-    let bytes = items.iter().map(|item| (item.key.0.len() + item.value.0.len()) as u64).sum();
-    Ok(DataSize { keys, bytes, rows: keys + internal })
+    let versions = rows.iter().filter(|(_, row)| has_version_rows && row.changed.is_some()).count();
+    let (keys, bytes) = (rows.len() as u64, reads::size(&rows) as u64);
+    Ok(DataSize { keys, bytes, rows: keys + (leases + versions) as u64 })
 }

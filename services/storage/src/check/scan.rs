@@ -1,12 +1,15 @@
 //! Reads a range in small pages and hashes it.
 
 use plinth_api::check::{CHECKSUM_ROWS, Checksum, DataSize};
-use plinth_api::storage::{KeyValue, RangeAnswer, RangeRead, ReadAnswer, ReadRequest};
+use plinth_api::storage::{RangeRead, ReadAnswer, ReadRequest};
 use plinth_service::Failure;
 use plinth_types::{Epoch, Key, KeyRange, Version};
 
 use crate::driver::Command;
 use crate::http::Handle;
+use crate::row::Row;
+use crate::row_reads;
+use crate::window::RowPage;
 
 /// A checksum's byte limit is its row limit times this.
 const BYTES_PER_ROW: u64 = 256;
@@ -24,20 +27,18 @@ pub(super) struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    pub(super) async fn read(
-        &self,
-        keys: Vec<Key>,
-        ranges: Vec<RangeRead>,
-    ) -> Result<ReadAnswer, Failure> {
+    fn request(&self, keys: Vec<Key>, ranges: Vec<RangeRead>) -> ReadRequest {
         let (version, newest) = (self.version.unwrap_or_default(), self.version.is_none());
-        let request = ReadRequest { epoch: self.epoch, version, newest, keys, ranges };
-        self.handle.ask(|reply| Command::Read(request, reply)).await
+        ReadRequest { epoch: self.epoch, version, newest, keys, ranges }
     }
 
-    pub(super) async fn page(&self, range: KeyRange, limit: u32) -> Result<RangeAnswer, Failure> {
-        let mut answer =
-            self.read(Vec::new(), vec![RangeRead { range, limit, reverse: false }]).await?;
-        Ok(answer.ranges.pop().unwrap_or(RangeAnswer { items: Vec::new(), more: false }))
+    pub(super) async fn read(&self, keys: Vec<Key>) -> Result<ReadAnswer, Failure> {
+        self.handle.ask(|reply| Command::Read(self.request(keys, Vec::new()), reply)).await
+    }
+
+    pub(super) async fn page(&self, range: KeyRange, limit: u32) -> Result<RowPage, Failure> {
+        let ranges = vec![RangeRead { range, limit, reverse: false }];
+        row_reads::rows(self.handle, self.request(Vec::new(), ranges)).await
     }
 
     /// Hashes the first rows of a range. The limits are tested after each row, so the result does not depend on where
@@ -52,7 +53,8 @@ impl Reader<'_> {
         let mut page_rows = FIRST_PAGE_ROWS;
         loop {
             let page = self.page(range.clone(), page_rows.min(limit - size.rows) as u32).await?;
-            for KeyValue { key, value } in &page.items {
+            for (key, Row { value, changed }) in &page.rows {
+                crc = crc32c::crc32c_append(crc, &changed.unwrap_or_default().0.to_be_bytes());
                 for part in [key.as_bytes(), value.as_bytes()] {
                     crc = crc32c::crc32c_append(crc, &(part.len() as u64).to_be_bytes());
                     crc = crc32c::crc32c_append(crc, part);
@@ -68,8 +70,8 @@ impl Reader<'_> {
                     return Ok(Checksum { crc, size, next: Some(key.successor()) });
                 }
             }
-            match page.items.last().filter(|_| page.more) {
-                Some(last) => range.from = last.key.successor(),
+            match page.rows.last().filter(|_| page.more) {
+                Some((last, _)) => range.from = last.successor(),
                 None => return Ok(Checksum { crc, size, next: None }),
             }
             page_rows = (PAGE_BYTES * size.rows / hashed.max(1)).clamp(1, PAGE_ROWS);

@@ -8,7 +8,7 @@ use plinth_types::{Epoch, Tag};
 use super::{DISK, Driver, breached};
 use crate::records::Position;
 use crate::refusal::Refusal;
-use crate::stream::Stream;
+use crate::stream::{Faults, Stream};
 
 impl Driver {
     pub(super) fn assign(&mut self, assignment: Assignment) -> Result<Result<(), Refusal>, Exit> {
@@ -16,14 +16,21 @@ impl Driver {
         if let Err(refusal) = self.may_assign(&assignment, &mut fence) {
             return Ok(Err(refusal));
         }
+        (self.row_headers, self.history) = (assignment.row_headers, assignment.history);
         let Assignment { epoch, generation, config_version, tags, logs, window_versions, .. } =
             assignment;
+        let (with_versions, runtime) = (self.copies_with_versions(), self.context.runtime());
         for tag in &tags {
             let fresh = || Stream::restore(tag.tag, Position::default());
             let stream = self.streams.entry(tag.tag).or_insert_with(fresh);
-            if begins_copy(stream, tag) {
-                stream.begin_copy(tag.ranges.clone());
+            if begins_copy(stream, tag, with_versions) {
+                stream.begin_copy(tag.ranges.clone(), with_versions);
             }
+            stream.faults = Faults {
+                flush_inside_batch: runtime.fault("storage.flush_inside_batch"),
+                no_range_floors: runtime.fault("storage.clear_without_floor"),
+                short_history: runtime.fault("storage.short_history"),
+            };
         }
         let breach = self.streams.values().find_map(|stream| stream.check(generation).err());
         if let Some(breach) = breach {
@@ -131,9 +138,10 @@ impl Driver {
             return Err(Refusal::HalfCopy(tag.tag));
         }
         // A write that is under way would be taken for one of the new copy's.
+        let with_versions = assignment.row_headers || self.copies_with_versions();
         let is_busy = |tag: &&TagAssignment| {
             let stream = self.streams.get(&tag.tag).filter(|stream| stream.is_writing());
-            stream.is_some_and(|stream| begins_copy(stream, tag))
+            stream.is_some_and(|stream| begins_copy(stream, tag, with_versions))
         };
         if let Some(tag) = tags.iter().find(is_busy) {
             return Err(Refusal::Writing(tag.tag));
@@ -177,9 +185,9 @@ impl Driver {
 
 /// A newcomer without anything of the tag takes a copy. One that has a whole copy, of an earlier time
 /// or because it was whole already, only follows the logs, as long as they have what it lacks.
-fn begins_copy(stream: &Stream, tag: &TagAssignment) -> bool {
+fn begins_copy(stream: &Stream, tag: &TagAssignment, with_versions: bool) -> bool {
     let is_right = match stream.copy() {
-        Some(copy) => copy.is_of(&tag.ranges),
+        Some(copy) => copy.is_of(&tag.ranges, with_versions),
         None => stream.durable() != Position::default(),
     };
     tag.joining.is_some() && !is_right

@@ -70,7 +70,7 @@ impl Driver {
                 self.paging.push(page.request.tag);
                 let (runtime, store) = (self.context.runtime().clone(), Arc::clone(&self.store));
                 let reading = async move {
-                    let result = runtime.unblock(move || read.read(&*store)).await;
+                    let result = runtime.unblock(move || read.read(&store)).await;
                     DiskRead::Page(Box::new((page, result)))
                 };
                 self.disk_reads.push(reading.boxed());
@@ -111,6 +111,11 @@ impl Driver {
         self.pages.iter().map(|page| page.deadline).min()
     }
 
+    /// Returns true unless this storage takes copies as rows of the old format.
+    pub(super) fn copies_with_versions(&self) -> bool {
+        self.row_headers || !self.store.is_unconverted()
+    }
+
     /// Starts to fetch what is still to come of a copy.
     pub(super) fn fetch(&mut self, tag: Tag, epoch: Epoch, joining: &Joining) {
         let Some(want) = self.streams.get(&tag).and_then(|stream| stream.copy()?.want()) else {
@@ -138,8 +143,8 @@ impl Driver {
         };
         let Some(copy) = stream.copy() else { return Ok(()) };
         let Some(want) = copy.want() else { return Ok(()) };
-        if stream.is_writing() {
-            // A page that was fetched under an earlier assignment.
+        if stream.is_writing() || self.conversion.holds(tag) {
+            // A page of an earlier assignment, or of the conversion, is being written.
             let _ = taken.send(NextPage::Later(want));
             return Ok(());
         }
@@ -158,7 +163,8 @@ impl Driver {
             .batch(tag, page, &next)
             .map_err(|error| Exit::failure(format!("a record can't be written: {error}")))?;
         stream.begin_page();
-        let write = self.store.write(batch, Durability::Synced);
+        let store = if want.with_versions { &*self.store } else { self.store.stored() };
+        let write = store.write(batch, Durability::Synced);
         let done = write.map(move |result| {
             Written::Page(Box::new(PageWrite { tag, want, next, taken, result }))
         });
@@ -214,6 +220,7 @@ impl Driver {
         if joining.is_none() && self.lacks.insert(tag) {
             tracing::error!(%tag, detail, "what was durable here is not there any more");
         }
+        let with_versions = self.copies_with_versions();
         // A write that is under way would be taken for one of the new copy's.
         let stream = self.streams.get_mut(&tag).filter(|stream| !stream.is_writing());
         let (Some(stream), Some(joining)) = (stream, joining) else {
@@ -225,7 +232,7 @@ impl Driver {
         tracing::warn!(%tag, detail, "the copy is begun again");
         self.context.runtime().mark("storage.copy_again");
         let ranges = stream.ranges().to_vec();
-        stream.begin_copy(ranges);
+        stream.begin_copy(ranges, with_versions);
         self.held.remove(&tag);
         self.pauses.remove(&tag);
         self.due.remove(&tag);

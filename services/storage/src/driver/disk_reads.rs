@@ -6,16 +6,18 @@ use plinth_service::{Exit, Reply};
 use plinth_store::Table;
 use tokio::time::Instant;
 
+use super::archive::Archived;
 use super::copies::WaitingPage;
 use super::log_stream::Apply;
 use super::{Driver, Watch};
 use crate::prefetch::Prefetched;
 use crate::refusal::Refusal;
-use crate::window::Lookup;
+use crate::window::{Lookup, RowPage};
 
 /// A request that missed the cache.
 pub(super) enum Suspended {
     Read(ReadRequest, Reply<ReadAnswer>, Instant),
+    Rows(ReadRequest, Reply<RowPage>),
     Size(SizeRequest, Reply<Size>),
     Watch(Watch, Instant),
     Apply(Apply),
@@ -25,6 +27,7 @@ pub(super) enum Suspended {
 pub(super) enum DiskRead {
     Rows(Box<(Suspended, Prefetched)>),
     Page(Box<(WaitingPage, Result<Page, Refusal>)>),
+    Archive(Box<Archived>),
 }
 
 impl Driver {
@@ -41,6 +44,7 @@ impl Driver {
         let request = match request {
             request if waiting < self.limits.waiting => request,
             Suspended::Read(_, reply, _) => return drop(reply.send(Err(overloaded()))),
+            Suspended::Rows(_, reply) => return drop(reply.send(Err(overloaded()))),
             Suspended::Size(_, reply) => return drop(reply.send(Err(overloaded()))),
             Suspended::Watch((_, reply), _) => return drop(reply.send(Err(overloaded()))),
             request @ Suspended::Apply(_) => request,
@@ -66,6 +70,10 @@ impl Driver {
     pub(super) fn resume(&mut self, read: DiskRead) -> Result<(), Exit> {
         let (request, mut prefetched) = match read {
             DiskRead::Page(page) => return self.page_read(page.0, page.1),
+            DiskRead::Archive(read) => {
+                self.archive_read(*read);
+                return Ok(());
+            }
             DiskRead::Rows(rows) => *rows,
         };
         prefetched.revalidate(&self.streams);
@@ -73,6 +81,7 @@ impl Driver {
             Suspended::Read(request, reply, deadline) => {
                 self.try_read(request, reply, deadline, prefetched)
             }
+            Suspended::Rows(request, reply) => self.rows(request, reply, prefetched),
             Suspended::Size(request, reply) => self.size(request, reply, prefetched),
             Suspended::Watch(watch, deadline) => self.try_watch(watch, deadline, prefetched),
             Suspended::Apply(apply) => return self.apply(apply, prefetched),

@@ -8,7 +8,6 @@ use plinth_types::{Key, KeyRange};
 use tokio::time::Instant;
 
 use super::{Driver, LONGEST_WAIT};
-use crate::reads;
 use crate::refusal::Refusal;
 
 /// How long a response may be held beyond its wait, for the stream to reach the request's read version.
@@ -50,8 +49,24 @@ impl Driver {
                 follower.request.after = answer.version;
                 self.followers.push(follower);
             }
-            answer => drop(follower.reply.send(answer.map_err(Failure::from))),
+            Err(Refusal::HistoryGone { .. }) => {
+                self.read_archived_changes(follower.request, follower.reply)
+            }
+            answer => self.send_changes(follower.reply, answer),
         }
+    }
+
+    pub(super) fn send_changes(
+        &self,
+        reply: Reply<ChangesAnswer>,
+        mut result: Result<ChangesAnswer, Refusal>,
+    ) {
+        if let Ok(answer) = &mut result
+            && self.context.runtime().fault("storage.feed_skips_change")
+        {
+            answer.changes.pop();
+        }
+        let _ = reply.send(result.map_err(Failure::from));
     }
 
     /// Returns the changes known to be committed. With `catch_up`, an empty response extends to the request's read
@@ -60,15 +75,14 @@ impl Driver {
     fn changes(&self, request: &ChangesRequest, catch_up: bool) -> Result<ChangesAnswer, Refusal> {
         let ChangesRequest { epoch, ranges, after, read_version, .. } = request;
         self.fence.serves(*epoch)?;
-        let first = ranges.first().map(|range| range.from.clone()).unwrap_or_default();
-        let stream = reads::holder(&self.streams, &first).ok_or(Refusal::WrongShard(first))?;
+        let stream = self.stream_of(ranges)?;
         let mut answer = stream.changes(ranges, *after)?;
         let is_applied = answer.version < *read_version && *read_version <= stream.version();
         if catch_up && is_applied && answer.changes.is_empty() {
             let rest = stream.newly_committed(answer.version, *read_version, *read_version);
             let is_changed = |range: &KeyRange| {
                 !range.is_empty()
-                    && (rest.values.range::<Key, _>(range.bounds()).next().is_some()
+                    && (rest.rows.range::<Key, _>(range.bounds()).next().is_some()
                         || rest.cleared.iter().any(|cleared| cleared.intersection(range).is_some()))
             };
             if !ranges.iter().any(is_changed) {

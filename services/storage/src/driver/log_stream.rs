@@ -16,8 +16,8 @@ use super::pull_pauses::Pause;
 use super::{CHECK, Driver, Watch, disk_failed};
 use crate::log_client::{self, Next, Place, Pop, Pull, Pulled};
 use crate::prefetch::Prefetched;
-use crate::records;
 use crate::stream::{Accepted, Stream, Unusable};
+use crate::tables;
 use crate::window::{Changes, ValueBudget};
 
 /// The entries of a pull that are still to be applied.
@@ -130,7 +130,7 @@ impl Driver {
                 let _entered = span.as_ref().map(tracing::Span::enter);
                 let left = self.limits.window_bytes.saturating_sub(stream.window_bytes());
                 let room = ValueBudget { clears: self.limits.clear_bytes.min(left), keys: left };
-                match stream.apply(entry.clone(), &view, room) {
+                match stream.apply(entry, &view, room) {
                     Ok(()) => {}
                     Err(StoreError::NotCached) => break,
                     Err(error) => return Err(disk_failed(&error)),
@@ -161,7 +161,7 @@ impl Driver {
         }
         if let Some(miss) = miss {
             let likely = stream.lookups_to_apply(apply.entries.iter());
-            let likely = likely.into_iter().map(|lookup| (records::table(tag), lookup)).collect();
+            let likely = likely.into_iter().map(|lookup| (tables::table(tag), lookup)).collect();
             self.suspend(Suspended::Apply(apply), prefetched, miss, likely);
         } else if stream.is_congested(self.limits.window_bytes) {
             self.held.insert(tag, apply.next);
@@ -200,7 +200,7 @@ impl Driver {
 
     /// Takes out the watches that have to look again.
     fn concerned(&mut self, changed: &Changes, committed: Version) -> Vec<(Instant, Watch)> {
-        let keys = changed.values.keys();
+        let keys = changed.rows.keys();
         let mut watches: Vec<_> = keys.flat_map(|key| self.watches.take(key)).collect();
         for range in &changed.cleared {
             watches.extend(self.watches.take_within(range));

@@ -5,7 +5,7 @@ use futures::FutureExt as _;
 use plinth_api::Nothing;
 use plinth_api::log::KeepRequest;
 use plinth_service::{Exit, Reply};
-use plinth_store::{Batch, Durability, StoreError};
+use plinth_store::{Batch, Durability, Store as _, StoreError};
 use plinth_system_config::{Recorded, encode_stored};
 use plinth_types::Tag;
 use tokio::time::{Instant, sleep};
@@ -15,7 +15,7 @@ use super::{DISK, Driver, FULL_PAUSE, SLOW_BYTES, SLOW_FLUSH, Written, disk_fail
 use crate::log_client::Next;
 use crate::records;
 use crate::refusal::Refusal;
-use crate::stream::{Stream, Urgency};
+use crate::stream::{Flush, Stream, Urgency};
 
 impl Driver {
     /// Begins the writes that are due.
@@ -23,54 +23,75 @@ impl Driver {
         self.follow_users();
         let now = Instant::now();
         let system_first = self.awaits_system_transaction();
-        for (tag, stream) in &mut self.streams {
-            if system_first && *tag != Tag::SYSTEM {
-                // Else it would be due, and not be done, again and again.
-                self.due.remove(tag);
-                continue;
-            }
-            let due = match stream.urgency() {
-                Urgency::None => {
-                    self.due.remove(tag);
-                    continue;
-                }
-                Urgency::Now => now,
-                // Nothing more is pulled before it, so there is nothing to wait for.
-                Urgency::Soon if stream.is_congested(self.limits.window_bytes) => now,
-                Urgency::Soon => *self.due.entry(*tag).or_insert(now + self.limits.flush_delay),
-            };
-            if due > now || self.paging.contains(tag) {
-                continue;
-            }
-            self.due.remove(tag);
-            // A disk that is too slow for what comes, in a simulation of that.
-            let slow = self.context.runtime().fault("storage.slow_flush");
-            let flush = stream.flush(if slow { SLOW_BYTES } else { self.limits.flush_bytes });
-            let Some(flush) = flush.map_err(|error| Exit::failure(error.to_string()))? else {
-                continue;
-            };
-            let careless = self.context.runtime().fault("storage.durable_before_sync");
-            let durability = if careless { Durability::Buffered } else { Durability::Synced };
-            let write = self.store.write(flush.batch, durability);
-            let tag = *tag;
-            let write = async move {
-                if slow {
-                    sleep(SLOW_FLUSH).await;
-                }
-                Written::Tag(tag, write.await)
-            };
-            self.writes.push(write.boxed());
+        if !system_first {
+            self.convert();
         }
+        let mut ready = Vec::new();
+        for (tag, stream) in &self.streams {
+            let due = match stream.urgency() {
+                // Clear the deadline, or the driver would keep waking for a flush that it skips.
+                _ if system_first && *tag != Tag::SYSTEM => None,
+                Urgency::None => None,
+                Urgency::Now => Some(now),
+                // Nothing more is pulled before it, so there is nothing to wait for.
+                Urgency::Soon if stream.is_congested(self.limits.window_bytes) => Some(now),
+                Urgency::Soon => {
+                    Some(*self.due.entry(*tag).or_insert(now + self.limits.flush_delay))
+                }
+            };
+            match due {
+                None => drop(self.due.remove(tag)),
+                Some(due) if due <= now && self.may_flush(*tag) => ready.push(*tag),
+                Some(_) => {}
+            }
+        }
+        ready.into_iter().try_for_each(|tag| self.begin_flush(tag))?;
+        self.schedule_retention();
+        Ok(())
+    }
+
+    /// Returns false while a page of the tag's rows is being read for a copy or converted.
+    pub(super) fn may_flush(&self, tag: Tag) -> bool {
+        !self.paging.contains(&tag) && !self.conversion.holds(tag)
+    }
+
+    fn begin_flush(&mut self, tag: Tag) -> Result<(), Exit> {
+        self.due.remove(&tag);
+        let retention = self.retention();
+        let Some(stream) = self.streams.get_mut(&tag) else { return Ok(()) };
+        // A disk that is too slow for what comes, in a simulation of that.
+        let slow = self.context.runtime().fault("storage.slow_flush");
+        let flush =
+            stream.flush(if slow { SLOW_BYTES } else { self.limits.flush_bytes }, &retention);
+        let Some(Flush { batch, is_partial, .. }) =
+            flush.map_err(|error| Exit::failure(error.to_string()))?
+        else {
+            return Ok(());
+        };
+        let careless = self.context.runtime().fault("storage.durable_before_sync");
+        let durability = if careless { Durability::Buffered } else { Durability::Synced };
+        let write = self.store.write(batch, durability);
+        let write = async move {
+            if slow {
+                sleep(SLOW_FLUSH).await;
+            }
+            Written::Tag { tag, is_partial, result: write.await }
+        };
+        self.writes.push(write.boxed());
         Ok(())
     }
 
     pub(super) fn written(&mut self, written: Written) -> Result<(), Exit> {
         match written {
-            Written::Tag(tag, Ok(())) => {
+            Written::Tag { tag, is_partial, result: Ok(()) } => {
+                if is_partial {
+                    // The remaining changes have already waited for their delay.
+                    self.due.insert(tag, Instant::now());
+                }
                 self.context.set_check(DISK, Ok(()));
                 self.durable(tag);
             }
-            Written::Tag(tag, Err(error)) => {
+            Written::Tag { tag, result: Err(error), .. } => {
                 self.cannot_write(tag, &error)?;
                 if let Some(stream) = self.streams.get_mut(&tag) {
                     stream.unflushed();
@@ -79,6 +100,7 @@ impl Driver {
                 return Ok(());
             }
             Written::Page(write) => self.page_written(*write)?,
+            Written::Converted(result) => self.page_converted(result)?,
             Written::Kept(recorded, reply, Ok(())) => {
                 // Of two writes the later may be heard of first.
                 let is_newer = |than: &Option<Recorded>| {

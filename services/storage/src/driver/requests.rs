@@ -19,7 +19,8 @@ use crate::reads;
 use crate::records::{self, Position};
 use crate::refusal::Refusal;
 use crate::stream::Stream;
-use crate::window::Lookup;
+use crate::tables;
+use crate::window::{Lookup, RowPage};
 
 /// Keys and bytes that are counted at a time: others wait for as long as that takes.
 const COUNTED_KEYS: u32 = 10_000;
@@ -48,14 +49,17 @@ impl Driver {
         deadline: Instant,
         prefetched: Prefetched,
     ) {
-        let result = match self.read_rows(&request, self.limits, &prefetched) {
+        let read = |view: &dyn Reader| reads::read(&self.streams, view, &request, self.limits);
+        let result = match self.read_rows(&request, &prefetched, read) {
             Ok(result) => result,
             Err(miss) => {
                 let likely = request.keys.iter().filter_map(|key| {
+                    let key = &key.of_version_row().unwrap_or_else(|| key.clone());
                     let stream = reads::holder(&self.streams, key)?;
-                    Some((records::table(stream.tag()), stream.lookup_to_read(key)?))
+                    Some((tables::table(stream.tag()), stream.lookup_to_read(key)?))
                 });
-                let likely = likely.collect();
+                let mut likely: Vec<_> = likely.collect();
+                likely.dedup_by(|(_, a), (_, b)| a.starts_like(b));
                 return self.suspend(
                     Suspended::Read(request, reply, deadline),
                     prefetched,
@@ -79,15 +83,15 @@ impl Driver {
     }
 
     /// Reads without waiting for the disk. The outer error is the lookup that needs it.
-    fn read_rows(
+    fn read_rows<T>(
         &self,
         request: &ReadRequest,
-        limits: Limits,
         prefetched: &Prefetched,
-    ) -> Result<Result<ReadAnswer, Refusal>, (Table, Lookup)> {
+        read: impl FnOnce(&dyn Reader) -> Result<T, Refusal>,
+    ) -> Result<Result<T, Refusal>, (Table, Lookup)> {
         let view = prefetched.over(&*self.store, self.context.runtime());
         let result = self.fence.serves(request.epoch).map_err(Refusal::from);
-        let result = result.and_then(|()| reads::read(&self.streams, &view, request, limits));
+        let result = result.and_then(|()| read(&view));
         let Some(mut miss) = view.into_miss() else { return Ok(result) };
         if let Lookup::Scan { rows, .. } = &mut miss.1 {
             // Recent deletions can hide any number of rows on disk. Doubling keeps the attempts few.
@@ -95,6 +99,25 @@ impl Driver {
             *rows = limit.saturating_add(1).max(prefetched.scanned_rows());
         }
         Err(miss)
+    }
+
+    pub(super) fn rows(
+        &mut self,
+        request: ReadRequest,
+        reply: Reply<RowPage>,
+        prefetched: Prefetched,
+    ) {
+        let read = |view: &dyn Reader| {
+            let Some(range) = request.ranges.first() else { return Ok(RowPage::default()) };
+            let version = reads::read_version(&self.streams, &request)?;
+            reads::read_range(&self.streams, view, range, version, self.limits.read_bytes)
+        };
+        match self.read_rows(&request, &prefetched, read) {
+            Ok(result) => drop(reply.send(result.map_err(Failure::from))),
+            Err(miss) => {
+                self.suspend(Suspended::Rows(request, reply), prefetched, miss, Vec::new())
+            }
+        }
     }
 
     /// Counts what a range has, from its beginning on.
@@ -109,7 +132,9 @@ impl Driver {
         let read =
             ReadRequest { epoch, version: Version::ZERO, newest: true, keys: Vec::new(), ranges };
         let limits = Limits { read_bytes: COUNTED_BYTES, ..self.limits };
-        match self.read_rows(&read, limits, &prefetched) {
+        match self
+            .read_rows(&read, &prefetched, |view| reads::read(&self.streams, view, &read, limits))
+        {
             Ok(result) => {
                 drop(reply.send(result.map(|answer| size_of(&answer)).map_err(Failure::from)))
             }
@@ -173,7 +198,7 @@ impl Driver {
             return Err(Refusal::Future { asked: request.from, at: version });
         }
         stream.readable(version)?;
-        let value = stream.get(key, version, store)?;
+        let value = stream.get(key, version, store)?.map(|row| row.value);
         let changed = value != request.seen;
         Ok(WatchAnswer { changed, value: value.filter(|_| changed), version })
     }

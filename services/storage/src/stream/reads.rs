@@ -2,16 +2,16 @@
 
 use plinth_api::FenceError;
 use plinth_api::log::{Entry, Generation};
-use plinth_api::storage::RangeAnswer;
-use plinth_store::{Reader, StoreError};
-use plinth_types::{Epoch, Key, KeyRange, Value, Version};
+use plinth_store::Reader;
+use plinth_types::{Epoch, Key, KeyRange, Version};
 
-use super::Stream;
+use super::{Stream, transactions};
 use crate::mutations::applied;
 use crate::pins::WindowPin;
-use crate::records::{self, OnDisk};
 use crate::refusal::Refusal;
-use crate::window::{Cut, Lookup};
+use crate::row::Row;
+use crate::tables::{self, OnDisk};
+use crate::window::{Cut, Lookup, RowPage};
 
 impl Stream {
     /// Keeps every change that is not durable yet in the window for as long as the pin lives.
@@ -36,12 +36,9 @@ impl Stream {
     ) -> Vec<Lookup> {
         let Some(mut rows) = self.rows else { return Vec::new() };
         let mut lookups = Vec::new();
-        for entry in entries {
-            let scope = self.scope(entry.version);
-            let mutations = applied(entry.version, entry.messages.clone(), &scope, &mut rows);
-            let with_version = rows.versions_since.is_some();
-            let lookup = |mutation| self.window.lookup_to_apply(mutation, with_version);
-            lookups.extend(mutations.into_iter().filter_map(lookup));
+        for (version, mutations) in entries.flat_map(|entry| transactions(entry, self.tag)) {
+            let mutations = applied(version, mutations, &self.scope(version), &mut rows);
+            lookups.extend(mutations.into_iter().filter_map(|it| self.window.lookup_to_apply(it)));
         }
         lookups
     }
@@ -55,9 +52,7 @@ impl Stream {
             let (asked, serving) = (Epoch::ZERO, Epoch::ZERO);
             return Err(Refusal::EpochFence(FenceError::NotBegun { asked, serving }));
         };
-        if self.is_joining() || self.copy.is_some() {
-            return Err(Refusal::Joining(self.tag));
-        }
+        self.check_whole()?;
         let in_gap = version > recovery_version && version < first_version;
         if version < self.oldest || in_gap {
             Err(Refusal::TooOld { asked: version, oldest: self.oldest })
@@ -68,32 +63,38 @@ impl Stream {
         }
     }
 
-    /// A key's value at a readable version.
+    /// Returns a key's row at a readable version.
     ///
     /// # Errors
-    /// The store can't be read.
+    /// The store can't be read, or the key's row of that version was not kept.
     pub fn get(
         &self,
         key: &Key,
         version: Version,
         store: &dyn Reader,
-    ) -> Result<Option<Value>, StoreError> {
-        let base = OnDisk { store, table: records::table(self.tag) };
-        self.window.get(&base, key, version)
+    ) -> Result<Option<Row>, Refusal> {
+        if self.archive.refuses_key(key, version) {
+            return Err(Refusal::RangeGone(version));
+        }
+        let base = OnDisk { store, table: tables::table(self.tag) };
+        Ok(self.window.get(&base, key, version)?)
     }
 
-    /// A range at a readable version.
+    /// Returns the first rows of a range at a readable version.
     ///
     /// # Errors
-    /// The store can't be read.
+    /// The store can't be read, or some of the range's rows of that version were not kept.
     pub fn range(
         &self,
         range: &KeyRange,
         version: Version,
         cut: Cut,
         store: &dyn Reader,
-    ) -> Result<RangeAnswer, StoreError> {
-        let base = OnDisk { store, table: records::table(self.tag) };
-        self.window.range(&base, range, version, cut)
+    ) -> Result<RowPage, Refusal> {
+        if self.archive.refuses(range, version) {
+            return Err(Refusal::RangeGone(version));
+        }
+        let base = OnDisk { store, table: tables::table(self.tag) };
+        Ok(self.window.range(&base, range, version, cut)?)
     }
 }

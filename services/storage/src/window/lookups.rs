@@ -3,7 +3,8 @@
 use plinth_store::Direction;
 use plinth_types::{Key, KeyRange, Mutation};
 
-use super::{SCAN, Window};
+use super::Window;
+use crate::tables::SCAN;
 
 /// About as many rows as a range clear reads before it gives up and hides the whole range.
 const CLEARED_ROWS: usize = 16 << 10;
@@ -11,11 +12,7 @@ const CLEARED_ROWS: usize = 16 << 10;
 /// A read from the disk.
 #[derive(Clone, Debug)]
 pub(crate) enum Lookup {
-    Row {
-        key: Key,
-        /// Also reads the key's version row if the key exists.
-        with_version: bool,
-    },
+    Row(Key),
     Scan {
         range: KeyRange,
         direction: Direction,
@@ -23,8 +20,6 @@ pub(crate) enum Lookup {
         first: usize,
         /// Rows that are worth reading.
         rows: usize,
-        /// Also reads the version row of each key found.
-        with_versions: bool,
     },
 }
 
@@ -32,7 +27,7 @@ impl Lookup {
     /// Whether both lookups begin with the same read from the store.
     pub(crate) fn starts_like(&self, other: &Lookup) -> bool {
         match (self, other) {
-            (Lookup::Row { key, .. }, Lookup::Row { key: other, .. }) => key == other,
+            (Lookup::Row(key), Lookup::Row(other)) => key == other,
             (
                 Lookup::Scan { range, direction, first, .. },
                 Lookup::Scan { range: other, direction: way, first: count, .. },
@@ -45,23 +40,20 @@ impl Lookup {
 impl Window {
     /// Returns the lookup that reading a key is likely to need.
     pub(crate) fn lookup_to_read(&self, key: &Key) -> Option<Lookup> {
-        let owner = key.of_version_row();
-        let chain = self.chains.get(owner.as_ref().unwrap_or(key));
-        chain.is_none().then(|| Lookup::Row { key: key.clone(), with_version: false })
+        self.chains.get(key).is_none().then(|| Lookup::Row(key.clone()))
     }
 
     /// Returns the lookup that applying a mutation is likely to need.
-    pub(crate) fn lookup_to_apply(&self, mutation: Mutation, with_version: bool) -> Option<Lookup> {
+    pub(crate) fn lookup_to_apply(&self, mutation: Mutation) -> Option<Lookup> {
         match mutation {
             Mutation::Set { key, .. } | Mutation::Clear { key } | Mutation::Atomic { key, .. } => {
-                self.chains.get(&key).is_none().then_some(Lookup::Row { key, with_version })
+                self.chains.get(&key).is_none().then_some(Lookup::Row(key))
             }
             Mutation::ClearRange(range) => (!range.is_empty()).then_some(Lookup::Scan {
                 range,
                 direction: Direction::Forward,
                 first: SCAN,
                 rows: CLEARED_ROWS,
-                with_versions: with_version,
             }),
         }
     }

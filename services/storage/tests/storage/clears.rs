@@ -6,8 +6,10 @@ use bytes::Bytes;
 use plinth_api::ErrorCode;
 use plinth_api::storage::{ASSIGN, READ, WATCH, WatchRequest};
 use plinth_storage::Limits;
-use plinth_storage::window::{Base, Commit, Cut, ValueBudget, Window};
-use plinth_store::{Direction, Rows, StoreError};
+use plinth_storage::row::Row;
+use plinth_storage::tables::Base;
+use plinth_storage::window::{Commit, Cut, ValueBudget, Window};
+use plinth_store::{Direction, StoreError};
 use plinth_types::{AtomicOp, Epoch, Key, KeyRange, Mutation, Value, Version};
 
 use crate::fixture::{Log, generation};
@@ -23,12 +25,17 @@ struct Vast {
 const MOST_ROWS: usize = 1_000;
 
 impl Base for Vast {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+    fn get(&self, key: &[u8]) -> Result<Option<Row>, StoreError> {
         self.reads.set(self.reads.get() + 1);
-        Ok((key.len() == 4).then(|| Bytes::copy_from_slice(key)))
+        Ok((key.len() == 4).then(|| Row { value: key.into(), changed: None }))
     }
 
-    fn scan(&self, range: &KeyRange, _: Direction, limit: usize) -> Result<Rows, StoreError> {
+    fn scan(
+        &self,
+        range: &KeyRange,
+        _: Direction,
+        limit: usize,
+    ) -> Result<Vec<(Key, Row)>, StoreError> {
         self.rows.set(self.rows.get() + limit);
         assert!(self.rows.get() <= MOST_ROWS, "a clear reads all that it clears");
         let mut from = [0; 4];
@@ -38,7 +45,7 @@ impl Base for Vast {
         let first = u32::from_be_bytes(from) + u32::from(given.len() > 4);
         let keys = (first..).map(|key| Bytes::from(key.to_be_bytes().to_vec()));
         let inside = keys.take_while(|key| range.contains(key)).take(limit);
-        Ok(inside.map(|key| (key.clone(), key)).collect())
+        Ok(inside.map(|key| (Key(key.clone()), Row { value: Value(key), changed: None })).collect())
     }
 }
 
@@ -47,7 +54,7 @@ fn key(number: u32) -> Key {
 }
 
 fn commit(version: Version, mutations: &[Mutation]) -> Commit<'_> {
-    Commit { epoch: Epoch(1), version, mutations, versions_since: None }
+    Commit { epoch: Epoch(1), version, mutations, versions_since: None, ends_batch: true }
 }
 
 #[test]
@@ -56,14 +63,15 @@ fn a_clear_costs_no_more_than_its_limit_whatever_the_range_holds() {
     let [before, cleared, after] = [Version(10), Version(20), Version(30)];
     let range = KeyRange { from: key(5), to: None };
     let mut apply = |version, mutation: Mutation| {
-        let room = ValueBudget { clears: 10_000, keys: 10_000 };
-        window.apply(&disk, commit(version, &[mutation]), room).unwrap();
+        let mut room = ValueBudget { clears: 10_000, keys: 10_000 };
+        window.apply(&disk, commit(version, &[mutation]), &mut room).unwrap();
     };
     apply(cleared, Mutation::ClearRange(range.clone()));
     apply(after, Mutation::Set { key: key(7), value: "new".into() });
     assert!(window.bytes() < 1_000, "{}", window.bytes());
 
-    let get = |number, version| window.get(&disk, &key(number), version).unwrap();
+    let get =
+        |number, version| window.get(&disk, &key(number), version).unwrap().map(|row| row.value);
     for number in [5, 6, 7, 1_000_000] {
         assert_eq!(get(number, before), Some(Value::from(number.to_be_bytes().to_vec())));
         assert_eq!(get(number, cleared), None);
@@ -71,11 +79,11 @@ fn a_clear_costs_no_more_than_its_limit_whatever_the_range_holds() {
     assert_eq!((get(6, after), get(7, after)), (None, Some("new".into())));
     let cut = Cut { keys: 100, bytes: usize::MAX, direction: Direction::Forward };
     let all = window.range(&disk, &KeyRange::all(), after, cut).unwrap();
-    let found: Vec<Key> = all.items.into_iter().map(|item| item.key).collect();
+    let found: Vec<Key> = all.rows.into_iter().map(|(key, _)| key).collect();
     assert_eq!(found, [key(0), key(1), key(2), key(3), key(4), key(7)]);
 
     let changes = window.changes(Version::ZERO, after, usize::MAX);
-    assert_eq!((changes.cleared, changes.oldest), (vec![range], cleared));
+    assert_eq!((changes.cleared, changes.floors), (vec![range.clone()], vec![(range, cleared)]));
 }
 
 #[test]
@@ -85,34 +93,37 @@ fn what_single_changes_replace_is_left_on_disk_where_there_is_no_room() {
     let sets = (0..500).map(|number| Mutation::Set { key: key(number), value: "new".into() });
     let clears = (500..1_000).map(|number| Mutation::Clear { key: key(number) });
     let mutations: Vec<Mutation> = sets.chain(clears).collect();
-    let room = ValueBudget { clears: 0, keys: 1_000 };
-    window.apply(&disk, commit(version, &mutations), room).unwrap();
+    let mut room = ValueBudget { clears: 0, keys: 1_000 };
+    window.apply(&disk, commit(version, &mutations), &mut room).unwrap();
     assert_eq!(disk.reads.get(), 14, "no more is read than there is room for, and the next");
 
     let unchanged = AtomicOp::CompareAndClear;
     let atomic =
         |number| Mutation::Atomic { key: key(number), op: unchanged, operand: "no".into() };
     let (mutations, bytes) = ((1_000..2_000).map(atomic).collect::<Vec<_>>(), window.bytes());
-    window.apply(&disk, commit(Version(30), &mutations), room).unwrap();
+    window.apply(&disk, commit(Version(30), &mutations), &mut room).unwrap();
     assert_eq!(window.bytes(), bytes, "what changes nothing takes no room");
 
-    let get = |number, version| window.get(&disk, &key(number), version).unwrap();
+    let get =
+        |number, version| window.get(&disk, &key(number), version).unwrap().map(|row| row.value);
     for number in [0, 499, 999] {
         assert_eq!(get(number, before), Some(Value::from(number.to_be_bytes().to_vec())));
         assert_eq!(get(number, version), (number < 500).then(|| "new".into()));
     }
-    assert_eq!(window.changes(Version::ZERO, version, usize::MAX).oldest, version);
+    let unread: Vec<_> =
+        (13..1_000).map(|number| (KeyRange::single(&key(number)), version)).collect();
+    assert_eq!(window.changes(Version::ZERO, version, usize::MAX).floors, unread);
 }
 
 #[tokio::test]
-async fn a_large_clear_wakes_watches_and_leaves_nothing_for_older_reads() {
+async fn a_large_clear_wakes_watches_and_ends_older_reads_of_its_range_only() {
     let disk = new_disk();
     let first = generation(1, Version::ZERO);
     let log = Log::start("log-1@node-1", first).await;
     let limits = Limits { clear_bytes: 0, ..Limits::default() };
     let storage = start_with(&disk, limits).await;
     storage.ask(ASSIGN, &assignment(first, &[&log])).await.unwrap();
-    let full = log.push(USER, set("a", "1"));
+    let full = log.push(USER, [set("a", "1"), set("z", "2")].concat());
     log.commit();
     storage.status_when(|status| status.tags[1].durable == full).await;
 
@@ -121,7 +132,7 @@ async fn a_large_clear_wakes_watches_and_leaves_nothing_for_older_reads() {
     let (woken, cleared) = tokio::join!(storage.ask(WATCH, &watch), async {
         let before = storage.ask(READ, &read(1, full, &["a"])).await.unwrap();
         assert_eq!(values(&before), ["1"]);
-        let cleared = log.push(USER, vec![Mutation::ClearRange(KeyRange::all())]);
+        let cleared = log.push(USER, vec![Mutation::ClearRange(KeyRange::of_prefix(&"a".into()))]);
         // Nothing of it is durable before it is known to be committed.
         for (version, value) in [(cleared, "-"), (full, "1")] {
             let answer = storage.ask(READ, &read(1, version, &["a"])).await.unwrap();
@@ -136,6 +147,7 @@ async fn a_large_clear_wakes_watches_and_leaves_nothing_for_older_reads() {
     storage.status_when(|status| status.tags[1].durable == cleared).await;
     let older = storage.ask(READ, &read(1, full, &["a"])).await;
     assert_eq!(older.unwrap_err(), ErrorCode::TransactionTooOld);
+    assert_eq!(values(&storage.ask(READ, &read(1, full, &["z"])).await.unwrap()), ["2"]);
     let answer = storage.ask(READ, &read(1, cleared, &["a"])).await.unwrap();
     assert_eq!(values(&answer), ["-"]);
 }

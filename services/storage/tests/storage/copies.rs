@@ -9,12 +9,14 @@ use futures::future::BoxFuture;
 use plinth_api::storage::{Page, PageRequest};
 use plinth_storage::copy::{Copying, PageFault, checksum};
 use plinth_storage::records;
+use plinth_storage::row::Row;
+use plinth_storage::tables::{Base as _, OnDisk, USER};
 use plinth_storage::{Limits, Refusal, copy_pages};
-use plinth_store::{Batch, Direction, DiskDelays, Durability, SimulatedDisk, StoreError};
-use plinth_types::{Epoch, Key, KeyRange, Mutation, StoreId, Value, Version};
+use plinth_store::{Batch, Direction, DiskDelays, Durability, SimulatedDisk, Store, StoreError};
+use plinth_types::{Epoch, Key, KeyRange, Mutation, StoreId, Version};
 use proptest::prelude::*;
 
-use crate::model::{Data, Replica, Seeded, TAG, Truth, all_keys, mutation};
+use crate::model::{Replica, Seeded, TAG, Truth, keys, mutation, row, rows};
 
 const SOURCES: [StoreId; 2] = [StoreId(1), StoreId(2)];
 const NEWCOMER: StoreId = StoreId(9);
@@ -42,6 +44,8 @@ enum Op {
     PowerLoss,
     /// The logs no longer have what the newcomer needs, and it begins again.
     Again,
+    /// A source or the newcomer converts some rows, if the cluster has format level 9.
+    Convert(usize),
 }
 
 fn op() -> impl Strategy<Value = Op> {
@@ -56,6 +60,7 @@ fn op() -> impl Strategy<Value = Op> {
         1 => (0..4_usize).prop_map(Op::Recover),
         1 => Just(Op::PowerLoss),
         1 => Just(Op::Again),
+        4 => (0..3_usize).prop_map(Op::Convert),
     ]
 }
 
@@ -71,17 +76,23 @@ struct Newcomer {
     replica: Replica,
     page: Option<(Copying, BoxFuture<'static, Result<(), StoreError>>)>,
     random: Arc<Seeded>,
+    with_versions: bool,
 }
 
 impl Newcomer {
-    async fn open(disk: SimulatedDisk, random: Arc<Seeded>, truth: &Truth) -> Newcomer {
+    async fn open(
+        disk: SimulatedDisk,
+        random: Arc<Seeded>,
+        truth: &Truth,
+        with_versions: bool,
+    ) -> Newcomer {
         let replica = Replica::open(disk).await;
-        let mut newcomer = Newcomer { replica, page: None, random };
+        let mut newcomer = Newcomer { replica, page: None, random, with_versions };
         newcomer.check_disk(truth);
         if newcomer.replica.stream.copy().is_none()
             && newcomer.replica.stream.durable().version == Version::ZERO
         {
-            newcomer.replica.stream.begin_copy(ranges());
+            newcomer.replica.stream.begin_copy(ranges(), with_versions);
         }
         newcomer.assign(truth);
         newcomer
@@ -96,14 +107,18 @@ impl Newcomer {
         let found = records::read(&*self.replica.store).unwrap();
         assert!(found.tags.is_empty() || found.copies.is_empty());
         if let Some(position) = found.tags.get(&TAG) {
-            assert_eq!(self.on_disk(), *truth.at(position.version), "at {}", position.version);
+            assert_eq!(
+                self.on_disk(),
+                rows(truth.at(position.version), &KeyRange::all()),
+                "at {}",
+                position.version
+            );
         }
     }
 
-    fn on_disk(&self) -> Data {
-        let table = records::table(TAG);
-        let rows = self.replica.store.scan(table, b"", None, Direction::Forward, 1_000).unwrap();
-        rows.into_iter().map(|(key, value)| (Key(key), Value(value))).collect()
+    fn on_disk(&self) -> Vec<(Key, Row)> {
+        let base = OnDisk { store: &*self.replica.store, table: USER };
+        base.scan(&KeyRange::all(), Direction::Forward, 1_000).unwrap()
     }
 
     /// A page of an earlier epoch than the one before is refused, and another source asked.
@@ -112,7 +127,9 @@ impl Newcomer {
         let next = copy.with(&page)?;
         let batch: Batch = copy.batch(TAG, page, &next).unwrap();
         self.replica.stream.begin_page();
-        self.page = Some((next, self.replica.store.write(batch, Durability::Synced)));
+        let store: &dyn Store =
+            if self.with_versions { &*self.replica.store } else { self.replica.store.stored() };
+        self.page = Some((next, store.write(batch, Durability::Synced)));
         Ok(())
     }
 
@@ -142,9 +159,9 @@ impl Newcomer {
         }
         if stream.copy().is_none() && stream.generation() == Some(truth.generation) {
             let data = truth.at(stream.version());
-            for key in all_keys() {
+            for key in keys() {
                 let value = stream.get(&key, stream.version(), &*self.replica.store).unwrap();
-                assert_eq!(value.as_ref(), data.get(&key), "{key:?} at {}", stream.version());
+                assert_eq!(value, row(data, &key), "{key:?} at {}", stream.version());
             }
         }
     }
@@ -158,17 +175,33 @@ async fn advance(source: &mut Replica, truth: &Truth) {
     source.flushed().await;
 }
 
-fn request(index: usize, range: KeyRange, at_least: Version, limit_bytes: u64) -> PageRequest {
+fn request(
+    index: usize,
+    range: KeyRange,
+    at_least: Version,
+    limit_bytes: u64,
+    with_versions: bool,
+) -> PageRequest {
     let (source, newcomer, epoch) = (SOURCES[index], NEWCOMER, Epoch(1));
-    PageRequest { epoch, source, newcomer, tag: TAG, range, at_least, limit_bytes, wait_ms: 0 }
+    PageRequest {
+        epoch,
+        source,
+        newcomer,
+        tag: TAG,
+        range,
+        at_least,
+        limit_bytes,
+        wait_ms: 0,
+        with_versions,
+    }
 }
 
 fn give(index: usize, source: &Replica, request: &PageRequest) -> Result<Page, Refusal> {
     let streams = BTreeMap::from([(TAG, source.stream.clone())]);
-    copy_pages::page(SOURCES[index], &streams, request, Limits::default())?.read(&*source.store)
+    copy_pages::page(SOURCES[index], &streams, request, Limits::default())?.read(&source.store)
 }
 
-async fn run(ops: Vec<Op>, seed: u64) {
+async fn run(ops: Vec<Op>, seed: u64, with_versions: bool) {
     let random = Arc::new(Seeded(AtomicU64::new(seed)));
     let disk = |name: &str| SimulatedDisk::new(name, random.clone(), DiskDelays::default(), None);
     let mut truth = Truth::new();
@@ -181,7 +214,7 @@ async fn run(ops: Vec<Op>, seed: u64) {
     for source in &mut sources {
         advance(source, &truth).await;
     }
-    let mut newcomer = Newcomer::open(disk("new"), random.clone(), &truth).await;
+    let mut newcomer = Newcomer::open(disk("new"), random.clone(), &truth, with_versions).await;
     for op in ops {
         match op {
             Op::Log(mutations) => truth.append(mutations),
@@ -191,7 +224,11 @@ async fn run(ops: Vec<Op>, seed: u64) {
                 if let Some((range, at_least)) =
                     newcomer.wants().filter(|_| newcomer.page.is_none())
                 {
-                    match give(index, &sources[index], &request(index, range, at_least, bytes)) {
+                    match give(
+                        index,
+                        &sources[index],
+                        &request(index, range, at_least, bytes, with_versions),
+                    ) {
                         Ok(page) => drop(newcomer.take(page)),
                         // The other source was further when the last page was given.
                         Err(Refusal::Future { .. }) => {}
@@ -213,11 +250,17 @@ async fn run(ops: Vec<Op>, seed: u64) {
             Op::PowerLoss => {
                 newcomer.replica.disk.power_loss(&*newcomer.random);
                 let Newcomer { replica, random, .. } = newcomer;
-                newcomer = Newcomer::open(replica.disk, random, &truth).await;
+                newcomer = Newcomer::open(replica.disk, random, &truth, with_versions).await;
             }
+            Op::Convert(index) if with_versions && newcomer.page.is_none() => {
+                let replica = sources.get_mut(index).unwrap_or(&mut newcomer.replica);
+                replica.convert().await;
+                replica.flushed().await;
+            }
+            Op::Convert(_) => {}
             Op::Again => {
                 newcomer.paged().await;
-                newcomer.replica.stream.begin_copy(ranges());
+                newcomer.replica.stream.begin_copy(ranges(), with_versions);
                 newcomer.assign(&truth);
             }
         }
@@ -229,7 +272,9 @@ async fn run(ops: Vec<Op>, seed: u64) {
     truth.known_committed = truth.end;
     advance(&mut sources[0], &truth).await;
     while let Some((range, at_least)) = newcomer.wants() {
-        newcomer.take(give(0, &sources[0], &request(0, range, at_least, 3)).unwrap()).unwrap();
+        newcomer
+            .take(give(0, &sources[0], &request(0, range, at_least, 3, with_versions)).unwrap())
+            .unwrap();
         newcomer.paged().await;
     }
     while newcomer.replica.stream.durable().version < truth.end {
@@ -241,16 +286,16 @@ async fn run(ops: Vec<Op>, seed: u64) {
     assert_eq!(newcomer.replica.stream.copy(), None);
     newcomer.check(&truth);
     newcomer.check_disk(&truth);
-    assert_eq!(newcomer.on_disk(), *truth.at(truth.end));
+    assert_eq!(newcomer.on_disk(), rows(truth.at(truth.end), &KeyRange::all()));
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 256, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_copy_is_whole_or_known_not_to_be(ops in prop::collection::vec(op(), 1..100), seed: u64) {
+    fn a_copy_is_whole_or_known_not_to_be(ops in prop::collection::vec(op(), 1..100), seed: u64, with_versions: bool) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
-        runtime.unwrap().block_on(run(ops, seed));
+        runtime.unwrap().block_on(run(ops, seed, with_versions));
     }
 }
 
@@ -263,6 +308,7 @@ fn page(from: u8, to: Option<u8>, version: u64) -> Page {
         epoch: Epoch(1),
         range: KeyRange { from: Key::from(vec![from]), to: to.map(|to| Key::from(vec![to])) },
         items: vec![],
+        versions: None,
         checksum: 0,
     };
     page.checksum = checksum(&page);
@@ -271,8 +317,10 @@ fn page(from: u8, to: Option<u8>, version: u64) -> Page {
 
 #[test]
 fn only_the_page_that_was_asked_for_is_taken() {
-    let copy =
-        Copying::begin(vec![KeyRange { from: Key::from(vec![1]), to: Some(vec![9].into()) }]);
+    let copy = Copying::begin(
+        vec![KeyRange { from: Key::from(vec![1]), to: Some(vec![9].into()) }],
+        false,
+    );
     let first = copy.with(&page(1, Some(4), 70)).unwrap();
     assert!(!first.is_whole_at(Version(1_000)));
     for (wrong, why) in [

@@ -108,7 +108,7 @@ impl Log {
             let prev = held.end;
             let version = prev.plus(10).max(held.generation.first_version);
             let (epoch, known_committed) = (held.generation.epoch, held.known_committed);
-            let messages = vec![TagMutations { tag, mutations }];
+            let messages = vec![TagMutations::new(tag, mutations)];
             let traceparent =
                 Some("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01".to_owned());
             held.entries.push(Entry {

@@ -7,6 +7,7 @@ mod clears;
 mod copies;
 mod damage;
 mod fixture;
+mod history;
 mod model;
 mod newcomers;
 mod pull_pauses;

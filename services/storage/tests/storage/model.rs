@@ -6,11 +6,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use plinth_api::log::{Entry, Generation, PullAnswer, TagMutations};
+use plinth_api::log::{EarlierCommit, Entry, Generation, PullAnswer, TagMutations};
+use plinth_api::storage::HistoryLimits;
 use plinth_runtime::Random;
 use plinth_storage::Refusal;
+use plinth_storage::history::archive::Retention;
 use plinth_storage::records::{self, Position, TABLES};
+use plinth_storage::row::Row;
+use plinth_storage::row_store::RowStore;
 use plinth_storage::stream::{Stream, Unusable, Urgency};
 use plinth_storage::window::{Cut, ValueBudget};
 use plinth_store::{Direction, Disk, DiskDelays, Durability, SimulatedDisk, Store, StoreError};
@@ -27,13 +32,20 @@ const ROOMS: [usize; 3] = [0, 150, usize::MAX];
 
 pub(crate) type Data = BTreeMap<Key, Value>;
 
-fn keys() -> impl Iterator<Item = Key> {
+pub(crate) fn keys() -> impl Iterator<Item = Key> {
     (0..KEYS).map(|key| Key::from(vec![key]))
 }
 
-/// Users' keys, and the rows that have their versions.
-pub(crate) fn all_keys() -> impl Iterator<Item = Key> {
-    keys().chain(keys().map(|key| key.version_row()))
+/// Returns a key's row. The model keeps versions in version rows, as the old format does.
+pub(crate) fn row(data: &Data, key: &Key) -> Option<Row> {
+    let changed = data.get(&key.version_row()).and_then(Version::from_value);
+    Some(Row { value: data.get(key)?.clone(), changed })
+}
+
+pub(crate) fn rows(data: &Data, range: &KeyRange) -> Vec<(Key, Row)> {
+    let keys =
+        data.keys().filter(|key| range.contains(key.as_bytes()) && key.of_version_row().is_none());
+    keys.map(|key| (key.clone(), row(data, key).unwrap())).collect()
 }
 
 #[derive(Clone, Debug)]
@@ -53,6 +65,10 @@ enum Op {
     Recover(usize, bool),
     /// The storage's machine loses power.
     PowerLoss,
+    /// The conversion of a page of rows begins.
+    Convert,
+    /// So many milliseconds pass.
+    Wait(u64),
 }
 
 fn key() -> impl Strategy<Value = Key> {
@@ -80,6 +96,8 @@ fn op() -> impl Strategy<Value = Op> {
         3 => Just(Op::Flushed),
         1 => (0..4_usize, any::<bool>()).prop_map(|(dropped, heard)| Op::Recover(dropped, heard)),
         1 => Just(Op::PowerLoss),
+        1 => Just(Op::Convert),
+        1 => (0..700_u64).prop_map(Op::Wait),
     ]
 }
 
@@ -120,13 +138,41 @@ impl Truth {
         self.data.range(..=version).next_back().unwrap().1
     }
 
+    /// Appends a batch. Its first transaction has up to two mutations, and each further one has one.
     pub(crate) fn append(&mut self, mutations: Vec<Mutation>) {
         let prev = self.end;
-        let version = prev.plus(10).max(self.generation.first_version);
-        let mut data = self.at(prev).clone();
+        let version = prev.max(self.generation.first_version).plus(10);
+        let (first, rest) = mutations.split_at(mutations.len().min(2));
+        let mut earlier = Vec::new();
+        for (transaction, own) in
+            [first].into_iter().chain(rest.chunks(1)).zip(version.0 - rest.len() as u64..)
+        {
+            self.commit(Version(own), transaction);
+            earlier
+                .push(EarlierCommit { version: Version(own), mutations: transaction.len() as u32 });
+        }
+        earlier.pop();
+        self.end = version;
+        // A batch without anything for the tag is in the log, but not in an answer.
+        if !mutations.is_empty() {
+            let messages = vec![TagMutations { tag: TAG, mutations, earlier }];
+            let (epoch, known_committed) = (self.generation.epoch, self.known_committed);
+            self.log.push(Entry {
+                epoch,
+                prev,
+                version,
+                known_committed,
+                messages,
+                traceparent: None,
+            });
+        }
+    }
+
+    fn commit(&mut self, version: Version, mutations: &[Mutation]) {
+        let mut data = self.at(version).clone();
         // Versions of keys are kept from the version after this one on.
         let keeps_versions = data.contains_key(VERSIONS_SINCE);
-        for mutation in &mutations {
+        for mutation in mutations {
             let before = data.clone();
             match mutation.clone() {
                 Mutation::Set { key, .. } if key.as_bytes() == VERSIONS_SINCE => {
@@ -158,25 +204,12 @@ impl Truth {
             }
         }
         self.data.insert(version, data);
-        self.end = version;
-        // A batch without anything for the tag is in the log, but not in an answer.
-        if !mutations.is_empty() {
-            let messages = vec![TagMutations { tag: TAG, mutations }];
-            let (epoch, known_committed) = (self.generation.epoch, self.known_committed);
-            self.log.push(Entry {
-                epoch,
-                prev,
-                version,
-                known_committed,
-                messages,
-                traceparent: None,
-            });
-        }
     }
 
     pub(crate) fn recover(&mut self, dropped: usize) {
         let open = self.data.range((Bound::Excluded(self.known_committed), Bound::Unbounded));
-        let open: Vec<Version> = open.map(|(version, _)| *version).collect();
+        let open: Vec<Version> =
+            open.map(|(version, _)| *version).filter(|batch| batch.0 % 10 == 0).collect();
         let kept = open.len().saturating_sub(dropped);
         let rv = open.get(..kept).and_then(<[_]>::last).copied().unwrap_or(self.known_committed);
         self.log.retain(|entry| entry.version <= rv);
@@ -207,7 +240,10 @@ fn generation(epoch: u64, recovery_version: Version, previous_first: Version) ->
 /// The storage.
 pub(crate) struct Replica {
     pub(crate) disk: SimulatedDisk,
-    pub(crate) store: Arc<dyn Store>,
+    pub(crate) store: Arc<RowStore>,
+    now_ms: u64,
+    /// Whether the write in flight converts rows.
+    is_converting: bool,
     pub(crate) stream: Stream,
     pub(crate) writing: Option<BoxFuture<'static, Result<(), StoreError>>>,
 }
@@ -215,13 +251,18 @@ pub(crate) struct Replica {
 impl Replica {
     pub(crate) async fn open(disk: SimulatedDisk) -> Replica {
         let store = disk.open(Path::new("/data"), &TABLES).await.unwrap();
-        let found = records::read(&*store).unwrap();
+        let store = Arc::new(RowStore::open(store).unwrap());
+        let mut found = records::read(&*store).unwrap();
         let durable = found.tags.get(&TAG).copied().unwrap_or_default();
         let stream = match found.copies.get(&TAG) {
             Some(copy) => Stream::copied(TAG, copy.clone()),
-            None => Stream::restore(TAG, durable),
+            None => found
+                .archives
+                .remove(&TAG)
+                .into_iter()
+                .fold(Stream::restore(TAG, durable), Stream::with_archive),
         };
-        Replica { disk, store, stream, writing: None }
+        Replica { disk, store, stream, writing: None, now_ms: 0, is_converting: false }
     }
 
     pub(crate) fn assign(&mut self, generation: Generation) {
@@ -234,9 +275,12 @@ impl Replica {
             Ok(accepted) => {
                 for entry in accepted.entries {
                     let turn = usize::try_from(entry.version.0 / 10).unwrap();
-                    let room = |turn: usize| ROOMS[turn % ROOMS.len()];
+                    // Every other pull keeps all replaced rows, so that long stretches of history are readable.
+                    let room = |turn: usize| {
+                        if limit.is_multiple_of(2) { usize::MAX } else { ROOMS[turn % ROOMS.len()] }
+                    };
                     let room = ValueBudget { clears: room(turn), keys: room(turn / ROOMS.len()) };
-                    self.stream.apply(entry, &*self.store, room).unwrap();
+                    self.stream.apply(&entry, &*self.store, room).unwrap();
                 }
                 self.stream.advance(accepted.end, accepted.known_committed, usize::MAX);
             }
@@ -248,15 +292,35 @@ impl Replica {
     }
 
     pub(crate) fn flush(&mut self, limit: usize) {
-        if let Some(flush) = self.stream.flush(limit).unwrap() {
+        let limits = HistoryLimits { ms: 1_000, bytes: 4_000 };
+        let retention =
+            Retention { now_ms: self.now_ms, limits, segment_bytes: 300, chunk_bytes: 60 };
+        if self.is_converting {
+            return;
+        }
+        self.stream.check_retention(&retention);
+        if let Some(flush) = self.stream.flush(limit, &retention).unwrap() {
             self.writing = Some(self.store.write(flush.batch, Durability::Synced));
+        }
+    }
+
+    /// Begins to convert a few rows, unless a write is in flight.
+    pub(crate) async fn convert(&mut self) {
+        if self.writing.is_none() && !self.store.is_converted() {
+            let (store, page) = (Arc::clone(&self.store), self.store.read_page(2).unwrap());
+            let mut write = async move { store.write_page(page).await }.boxed();
+            if futures::poll!(&mut write).is_pending() {
+                (self.writing, self.is_converting) = (Some(write), true);
+            }
         }
     }
 
     pub(crate) async fn flushed(&mut self) {
         if let Some(writing) = self.writing.take() {
             writing.await.unwrap();
-            self.stream.flushed(usize::MAX);
+            if !std::mem::take(&mut self.is_converting) {
+                self.stream.flushed(usize::MAX);
+            }
         }
     }
 
@@ -269,10 +333,8 @@ impl Replica {
         if self.stream.generation() != Some(truth.generation) {
             return;
         }
-        // A clear that is being made durable can make older reads impossible, but nothing else does.
-        let committed = self.stream.committed();
-        let bound = if self.writing.is_some() { committed } else { status.durable };
-        assert!(status.oldest <= bound);
+        assert!(status.oldest <= status.durable);
+        crate::history::check(&self.stream, &*self.store, truth);
         let inside = truth.data.keys().copied().filter(|version| *version <= status.version);
         for version in inside.chain([status.oldest, status.version]) {
             match self.stream.readable(version) {
@@ -288,26 +350,32 @@ impl Replica {
     }
 
     fn check_reads(&self, data: &Data, version: Version) {
-        for key in all_keys() {
-            let value = self.stream.get(&key, version, &*self.store).unwrap();
-            assert_eq!(value.as_ref(), data.get(&key), "{key:?} at {version}");
+        // Rows that a later durable change did not keep are refused, and never wrong.
+        let may_be_gone = version < self.stream.committed();
+        for key in keys() {
+            match self.stream.get(&key, version, &*self.store) {
+                Err(Refusal::RangeGone(_)) if may_be_gone => {}
+                found => assert_eq!(found.unwrap(), row(data, &key), "{key:?} at {version}"),
+            }
         }
-        for (range, keys) in
-            [(KeyRange::all(), 3), (KeyRange::new(vec![2].into(), vec![6].into()), 100)]
-        {
-            let mut expected: Vec<Key> =
-                data.keys().filter(|key| range.contains(key.as_bytes())).cloned().collect();
-            let more = expected.len() > keys;
+        for (range, keys) in [
+            (KeyRange::all(), 3),
+            (KeyRange::all(), 100),
+            (KeyRange::new(vec![2].into(), vec![6].into()), 100),
+        ] {
+            let mut expected = rows(data, &range);
             for direction in [Direction::Forward, Direction::Reverse] {
                 let cut = Cut { keys, bytes: usize::MAX, direction };
-                let answer = self.stream.range(&range, version, cut, &*self.store).unwrap();
-                let found: Vec<Key> = answer.items.into_iter().map(|item| item.key).collect();
+                let page = match self.stream.range(&range, version, cut, &*self.store) {
+                    Err(Refusal::RangeGone(_)) if may_be_gone => break,
+                    page => page.unwrap(),
+                };
                 assert_eq!(
-                    found,
+                    page.rows,
                     expected[..keys.min(expected.len())],
                     "{direction:?} at {version}"
                 );
-                assert_eq!(answer.more, more);
+                assert_eq!(page.more, expected.len() > keys);
                 expected.reverse();
             }
         }
@@ -333,10 +401,14 @@ async fn run(ops: Vec<Op>, seed: u64) {
                     replica.assign(truth.generation);
                 }
             }
+            Op::Convert => replica.convert().await,
+            Op::Wait(ms) => replica.now_ms += ms,
             Op::PowerLoss => {
-                let promised = replica.stream.durable();
+                let (promised, now_ms) = (replica.stream.durable(), replica.now_ms);
+                let floor = replica.stream.archive().floor();
                 replica.disk.power_loss(&*random);
-                replica = Replica::open(replica.disk.clone()).await;
+                replica = Replica { now_ms, ..Replica::open(replica.disk.clone()).await };
+                assert!(replica.stream.archive().floor() <= floor, "history survives");
                 let Position { version, .. } = replica.stream.durable();
                 assert!(version >= promised.version, "what was durable stays");
                 replica.assign(truth.generation);

@@ -7,9 +7,10 @@ use std::time::Duration;
 use plinth_api::commit_proxy::{LogPeer, Peer};
 use plinth_api::log::{Generation, KEEP, KEPT, KeepRequest};
 use plinth_api::storage::{
-    ASSIGN, Assignment, CopySource, Joining, KeysRead, READ, READ_BATCH, READ_BATCH_KEYS,
-    RangeRead, ReadAnswer, ReadBatch, ReadRequest, SHARD_CONFIG, SIZE, STATUS, ShardConfig,
-    ShardConfigQuery, SizeRequest, Status, TagAssignment, TagStatus, WATCH, WatchRequest,
+    ASSIGN, Assignment, CopySource, HistoryLimits, Joining, KeysRead, READ, READ_BATCH,
+    READ_BATCH_KEYS, RangeRead, ReadAnswer, ReadBatch, ReadRequest, SHARD_CONFIG, SIZE, STATUS,
+    ShardConfig, ShardConfigQuery, SizeRequest, Status, TagAssignment, TagStatus, WATCH,
+    WatchRequest,
 };
 use plinth_api::{Endpoint, ErrorCode, Nothing, Target};
 use plinth_runtime::{Runtime, Scope, ScopeGuard};
@@ -103,6 +104,8 @@ pub(crate) fn assignment(generation: Generation, logs: &[&Log]) -> Assignment {
         ],
         logs: logs.iter().map(peer).collect(),
         window_versions: 5_000_000,
+        row_headers: true,
+        history: HistoryLimits { ms: 300_000, bytes: 1 << 30 },
     }
 }
 

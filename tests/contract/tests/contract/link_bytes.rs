@@ -96,7 +96,8 @@ fn add_commit_path(table: &mut Table) {
 fn add_logs(table: &mut Table) {
     let entry = json!({
         "epoch": 1, "prev": "2", "version": "3", "known_committed": "4",
-        "messages": [{"tag": 5, "mutations": mutations()}], "traceparent": "t",
+        "messages": [{"tag": 5, "mutations": mutations(), "earlier": [{"version": "6", "mutations": 7}]}],
+        "traceparent": "t",
     });
     table.add(&log::PUSH, std::slice::from_ref(&entry), json!({"durable": "1"}));
     let generation = json!({"epoch": 8, "recovery_version": "9", "first_version": "10"});
@@ -117,6 +118,11 @@ fn add_storages(table: &mut Table) {
         &storage::READ,
         &[json!({"epoch": 4, "version": "2", "newest": true, "keys": ["k"], "ranges": [read]})],
         json!({"version": "3", "values": ["v", null], "ranges": [page]}),
+    );
+    table.add(
+        &storage::PAST_READ,
+        &[json!({"epoch": 4, "version": "2", "read": read})],
+        json!({"rows": [{"key": "a", "value": "x", "mod_version": "5"}], "rest": range("c", "d")}),
     );
     table.add(
         &storage::READ_BATCH,

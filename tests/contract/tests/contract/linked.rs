@@ -76,6 +76,7 @@ fn a_change_of_what_travels_on_links_raises_their_level() {
         types(&log, &log::CONFIRM),
         types(&storage, &storage::READ),
         types(&storage, &storage::READ_BATCH),
+        types(&storage, &storage::PAST_READ),
     ];
     let text = serde_json::to_vec(&all).expect("text");
     let now = (LINK_LEVEL, crc32c::crc32c(&text));

@@ -43,9 +43,10 @@ fn is_versioned(cluster: &Cluster, key: &str) -> anyhow::Result<bool> {
 #[test]
 fn every_golden_directory_starts_with_its_data_and_configuration() -> Outcome {
     let archives = golden::archives()?;
-    for known in
-        ["level-1", "level-3", "level-4", "journal", "level-5", "level-6", "level-7", "level-8"]
-    {
+    for known in [
+        "level-1", "level-3", "level-4", "journal", "level-5", "level-6", "level-7", "level-8",
+        "level-9",
+    ] {
         ensure!(archives.contains_key(known), "{known} is missing: {archives:?}");
     }
     for (name, archive) in archives {
@@ -77,6 +78,68 @@ fn every_golden_directory_starts_with_its_data_and_configuration() -> Outcome {
         }
     }
     Ok(())
+}
+
+/// Returns the number of storages that are converting their rows.
+fn converting(cluster: &Cluster) -> anyhow::Result<usize> {
+    let mut count = 0;
+    for storage in cluster.storages()?.values() {
+        let metrics =
+            cluster.as_service(cluster.http().get(format!("{storage}/metrics")))?.send()?.text()?;
+        count += metrics
+            .lines()
+            .filter(|it| it.starts_with("plinth_storage_converting_rows") && it.ends_with(" 1"))
+            .count();
+    }
+    Ok(count)
+}
+
+#[test]
+fn rows_are_converted_while_the_cluster_serves_and_across_a_crash() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    let (at, expected) = golden::unpack(&golden::of_level(7), directory.path())?;
+    let cluster = Cluster::start(&at)?;
+    let (key, value) = (|number: usize| format!("bulk/{number:05}"), "v".repeat(2_000));
+    for batch in 0..40 {
+        let sets: Vec<_> = (0..500)
+            .map(|it| json!({"set": {"key": key(500 * batch + it), "value": value}}))
+            .collect();
+        let request = || {
+            cluster
+                .http()
+                .post(format!("{}/v1/transactions", cluster.gateway().unwrap_or_default()))
+        };
+        eventually("a commit", || {
+            Ok(request().json(&json!({"mutations": sets})).send()?.error_for_status()?)
+        })?;
+    }
+    let tags = |cluster: &Cluster| -> anyhow::Result<Vec<String>> {
+        (0..20_000)
+            .step_by(499)
+            .map(|it| eventually("a read", || golden::tag(cluster, &key(it))))
+            .collect()
+    };
+    let (before, epoch) = (tags(&cluster)?, cluster.epoch()?);
+    eventually("the level is raised", || raise(&cluster, &[], true, "is durable"))?;
+    cluster.ready_above(epoch)?;
+    cluster.put(cluster.gateway()?, "written", "during the conversion")?;
+    cluster.kill_all()?;
+
+    let cluster = Cluster::start(&at)?;
+    ensure!(tags(&cluster)? == before, "versions have changed");
+    eventually("the end of the conversion", || {
+        ensure!(converting(&cluster)? == 0);
+        Ok(())
+    })?;
+    ensure!(tags(&cluster)? == before);
+    is_complete(&cluster, &expected)?;
+    ensure!(cluster.get(cluster.gateway()?, &key(19_999))? == Some(value));
+    ensure!(cluster.get(cluster.gateway()?, "written")?.is_some());
+    // The history reaches back across the change of format.
+    let first = before[0].trim_matches('"');
+    let page: serde_json::Value = cluster.get_json(&format!("/v1/keys?prefix=bulk/&at={first}"))?;
+    ensure!(page["items"].as_array().map(Vec::len) == Some(500), "{}", page["cursor"]);
+    cluster.stop()
 }
 
 /// A coordinator's store of a release that had no journals can't be read: it joins anew, the others go on.
@@ -175,10 +238,10 @@ fn a_directory_of_level_1_is_raised_to_the_newest_level_and_takes_an_order_that_
     ensure!(!is_versioned(&cluster, "written")?);
     let epoch = cluster.epoch()?;
     raise(&cluster, &[&newest], true, "is durable")?;
+    cluster.ready_above(epoch)?;
     is_stored_at(&cluster, FORMAT_LEVEL)?;
     raise(&cluster, &[&newest], true, "already")?;
     raise(&cluster, &["1"], false, "never goes back")?;
-    ensure!(cluster.epoch()? == epoch, "it has begun an epoch");
 
     done(&cluster, &["drain", "node-3"], "is durable")?;
     left(&cluster, "node-3", &["coordinator-1@node-3"])?;

@@ -178,3 +178,39 @@ fn the_next_gateway_is_asked_where_one_does_not_answer() -> Outcome {
     fails(&cluster, &["get", "hello", "--url", "nonsense"], 2, "http://host:port")?;
     cluster.stop()
 }
+
+#[test]
+fn older_versions_are_read_after_a_crash_until_they_expire() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    let cluster = Cluster::start(directory.path())?;
+    printed(&cluster, &["put", "past/a", "1"])?;
+    let written: Value =
+        serde_json::from_str(&printed(&cluster, &["put", "past/b", "2", "--json"])?)?;
+    let at = written["version"].as_str().context("no version")?;
+    let page: Value = cluster.get_json("/v1/keys?prefix=past/&limit=1")?;
+    let next_page = format!("/v1/keys?cursor={}", page["cursor"].as_str().context("no cursor")?);
+    printed(&cluster, &["delete", "--prefix", "past/"])?;
+    printed(&cluster, &["put", "past/c", "3"])?;
+    cluster.kill_all()?;
+
+    let cluster = Cluster::start(directory.path())?;
+    ensure!(printed(&cluster, &["get", "past/a", "--at", at])? == "1");
+    ensure!(printed(&cluster, &["list", "past/", "--at", at])? == "past/a\t1\npast/b\t2\n");
+    ensure!(
+        cluster.get_json::<Value>(&next_page)?["items"] == json!([{"key": "past/b", "value": "2"}])
+    );
+    let watch: Value = cluster.get_json(&format!("/v1/keys?prefix=past/&watch&after={at}"))?;
+    ensure!(watch["changes"][0]["key"] == "past/a", "{watch}");
+    let code = |path: &str| -> anyhow::Result<Value> {
+        Ok(cluster.http().get(format!("{}{path}", cluster.gateway()?)).send()?.json::<Value>()?["code"].take())
+    };
+    ensure!(code(&format!("/v1/keys/past/a?at={}", u64::MAX))? == "invalid_request");
+
+    plinth_test_processes::added::operate(&cluster, &["config", "set", "history_ms=0"])?;
+    plinth_test_processes::eventually("expiry", || {
+        ensure!(code(&format!("/v1/keys?prefix=past/&at={at}"))? == "history_gone");
+        Ok(())
+    })?;
+    ensure!(code(&next_page)? == "transaction_too_old");
+    cluster.stop()
+}

@@ -56,9 +56,9 @@ class AsyncDatabase:
         other._gateways = self._gateways.with_timeout(seconds)
         return other
 
-    async def get(self, key: Key, *, consistency: reads.Consistency = "strict") -> bytes | None:
-        """Returns a key's value, or None if the key is absent."""
-        return await reads.get(self._gateways, key, consistency)
+    async def get(self, key: Key, *, consistency: reads.Consistency = "strict", at: int | None = None) -> bytes | None:
+        """Returns a key's value, or None if the key is absent. `at` reads it as it was at that version."""
+        return await reads.get(self._gateways, key, consistency, at)
 
     async def get_many(self, keys: Iterable[Key]) -> Values:
         """Returns the values of the keys at one version, in the same order, with None for absent keys."""
@@ -67,6 +67,10 @@ class AsyncDatabase:
     async def get_versioned(self, key: Key) -> Versioned | None:
         """Returns a key's value with the version of its last change, or None if the key is absent."""
         return await reads.get_versioned(self._gateways, key)
+
+    async def read_version(self) -> int:
+        """Returns the latest committed version, for later reads with `at`."""
+        return await reads.read_version(self._gateways)
 
     async def get_int(self, key: Key) -> int:
         """Returns a counter's value, or 0 if the key is absent."""
@@ -81,12 +85,13 @@ class AsyncDatabase:
         limit: int | None = None,
         reverse: bool = False,
         one_version: bool = True,
+        at: int | None = None,
     ) -> AsyncGenerator[Item, None]:
         """Yields the keys that have a prefix, with their values, in order.
 
         See `Database.list`.
         """
-        return self._items(Listing(prefix, start, end, limit, reverse, one_version))
+        return self._items(Listing(prefix, start, end, limit, reverse, one_version, at))
 
     async def _items(self, listing: Listing) -> AsyncGenerator[Item, None]:
         while not listing.done:

@@ -56,9 +56,9 @@ class Database:
         other._gateways = self._gateways.with_timeout(seconds)
         return other
 
-    def get(self, key: Key, *, consistency: reads.Consistency = "strict") -> bytes | None:
-        """Returns a key's value, or None if the key is absent."""
-        return block(reads.get(self._gateways, key, consistency))
+    def get(self, key: Key, *, consistency: reads.Consistency = "strict", at: int | None = None) -> bytes | None:
+        """Returns a key's value, or None if the key is absent. `at` reads it as it was at that version."""
+        return block(reads.get(self._gateways, key, consistency, at))
 
     def get_many(self, keys: Iterable[Key]) -> Values:
         """Returns the values of the keys at one version, in the same order, with None for absent keys."""
@@ -67,6 +67,10 @@ class Database:
     def get_versioned(self, key: Key) -> Versioned | None:
         """Returns a key's value with the version of its last change, or None if the key is absent."""
         return block(reads.get_versioned(self._gateways, key))
+
+    def read_version(self) -> int:
+        """Returns the latest committed version, for later reads with `at`."""
+        return block(reads.read_version(self._gateways))
 
     def get_int(self, key: Key) -> int:
         """Returns a counter's value, or 0 if the key is absent."""
@@ -81,14 +85,15 @@ class Database:
         limit: int | None = None,
         reverse: bool = False,
         one_version: bool = True,
+        at: int | None = None,
     ) -> Iterator[Item]:
         """Yields the keys that have a prefix, with their values, in order.
 
         `start` (inclusive) and `end` (exclusive) are whole keys that narrow the range. All pages are read at one
-        version, and `AbortedError` is raised when it expires after 5 s. With `one_version=False` the listing
-        continues at a newer version instead.
+        version, which is `at` or else the latest. `AbortedError` is raised when the cluster no longer keeps it. With
+        `one_version=False` and no `at`, the listing continues at a newer version instead.
         """
-        return self._items(Listing(prefix, start, end, limit, reverse, one_version))
+        return self._items(Listing(prefix, start, end, limit, reverse, one_version, at))
 
     def _items(self, listing: Listing) -> Iterator[Item]:
         while not listing.done:

@@ -22,6 +22,7 @@ class Listing:
         limit: int | None = None,
         reverse: bool = False,
         one_version: bool = True,
+        at: int | None = None,
     ) -> None:
         lowest, highest = prefix_range(prefix)
         self._start = lowest if start is None else max(lowest, key_bytes(start))
@@ -33,7 +34,8 @@ class Listing:
             self.done |= self._start >= self._end
         self._remaining = limit
         self._reverse = reverse
-        self._one_version = one_version
+        self._one_version = one_version or at is not None
+        self._at = "" if at is None else f"&at={at:d}"
         self._cursor: str | None = None
         self.version = 0
         """The read version of the latest page."""
@@ -43,7 +45,8 @@ class Listing:
         limit = PAGE_KEYS if self._remaining is None else min(self._remaining, PAGE_KEYS)
         if self._cursor:
             return f"/keys?cursor={quote(self._cursor, safe='')}&limit={limit}"
-        return f"/keys?{range_query(self._start, self._end)}&limit={limit}&reverse={str(self._reverse).lower()}"
+        order = str(self._reverse).lower()
+        return f"/keys?{range_query(self._start, self._end)}&limit={limit}&reverse={order}{self._at}"
 
     async def next_page(self, gateways: Gateways) -> list[Item]:
         """Reads the next page outside a transaction."""

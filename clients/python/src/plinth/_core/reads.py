@@ -15,8 +15,10 @@ Consistency = Literal["strict", "snapshot", "stale"]
 _VERSION_DIGITS: Final = 20
 
 
-async def _read(gateways: Gateways, key: Key, consistency: Consistency) -> httpx.Response | None:
+async def _read(gateways: Gateways, key: Key, consistency: Consistency, at: int | None) -> httpx.Response | None:
     path = f"/v1/keys?key_b64={quote_base64(key_bytes(key))}&consistency={consistency}"
+    if at is not None:
+        path += f"&at={at:d}"
     try:
         return await gateways.request("GET", path, accept="application/octet-stream")
     except RefusedError as error:
@@ -25,18 +27,22 @@ async def _read(gateways: Gateways, key: Key, consistency: Consistency) -> httpx
         raise
 
 
-async def get(gateways: Gateways, key: Key, consistency: Consistency = "strict") -> bytes | None:
-    response = await _read(gateways, key, consistency)
+async def get(gateways: Gateways, key: Key, consistency: Consistency = "strict", at: int | None = None) -> bytes | None:
+    response = await _read(gateways, key, consistency, at)
     return None if response is None else response.content
 
 
 async def get_versioned(gateways: Gateways, key: Key) -> Versioned | None:
-    response = await _read(gateways, key, "strict")
+    response = await _read(gateways, key, "strict", None)
     if response is None:
         return None
     tag = response.headers["etag"].strip('"')
     # The tag of a key written before format level 7 is a hash, which is longer than any version.
     return Versioned(response.content, int(tag) if len(tag) <= _VERSION_DIGITS else 0)
+
+
+async def read_version(gateways: Gateways) -> int:
+    return int((await gateways.request("GET", "/v1/read_version")).json()["version"])
 
 
 async def get_many(gateways: Gateways, keys: list[bytes]) -> Values:

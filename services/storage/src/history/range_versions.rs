@@ -1,70 +1,75 @@
-//! A bounded summary of the changes that were evicted from the history.
+//! A bounded map from disjoint key ranges to the newest version that affected them.
 //!
-//! The summary maps disjoint key ranges to the newest version that changed them. When it is full, neighbours with the
-//! longest common prefix are merged. It may therefore cover keys that never changed, but it keeps `config/` apart from
-//! `blob/` however many keys are written below `blob/`.
+//! When the map is full, neighbours with the longest common prefix are merged. It may therefore cover keys that were
+//! never added, but it keeps `config/` apart from `blob/` however many keys are added below `blob/`.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use plinth_api::storage::KeyChange;
 use plinth_types::{Key, KeyRange, Version};
+use serde::{Deserialize, Serialize};
 
 /// The most ranges. Merging halves their number.
 const RANGES: usize = 1_024;
 /// Longer keys are widened to the range of this prefix.
 const KEY_BYTES: usize = 128;
 
-#[derive(Clone, Debug, Default)]
-pub(super) struct Evicted {
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct RangeVersions {
     /// The end and version of each range, by its start.
     ranges: BTreeMap<Key, (Key, Version)>,
     newest: Version,
 }
 
-impl Evicted {
+impl RangeVersions {
     pub(super) fn newest(&self) -> Version {
         self.newest
     }
 
-    /// Adds a change. Changes must come in the order of their versions.
-    pub(super) fn add(&mut self, change: &KeyChange) {
-        self.newest = change.version;
-        let before = self.ranges.range_mut::<Key, _>(..=&change.key).next_back();
-        let around = before.filter(|(_, (end, _))| change.key < *end);
-        let mut start = match around {
-            Some((_, (_, version))) if change.to.is_none() => return *version = change.version,
+    /// Raises the version of a key, or of the range from `key` to `to`.
+    pub(super) fn add(&mut self, key: &Key, to: Option<&Key>, mut version: Version) {
+        self.newest = self.newest.max(version);
+        let before = self.ranges.range_mut::<Key, _>(..=key).next_back();
+        let mut start = match before.filter(|(_, (end, _))| key < end) {
+            Some((_, (_, own))) if to.is_none() => return *own = version.max(*own),
             Some((start, _)) => start.clone(),
             // Copy the key, which shares its buffer with a whole log entry.
-            None => Key::from(prefix(&change.key)),
+            None => Key::from(prefix(key)),
         };
-        let mut end = match &change.to {
-            None if change.key.0.len() <= KEY_BYTES => change.key.successor(),
+        let mut end = match to {
+            None if key.0.len() <= KEY_BYTES => key.successor(),
             Some(to) if to.0.len() <= KEY_BYTES => Key::from(to.as_bytes()),
             long => {
-                let last = Key::from(prefix(long.as_ref().unwrap_or(&change.key)));
-                KeyRange::of_prefix(&last).to.unwrap_or(Key::from_static(b"\xff"))
+                let last = long.unwrap_or(key);
+                let widened = KeyRange::of_prefix(&Key::from(prefix(last))).to;
+                widened.filter(|end| end > last).unwrap_or_else(|| last.successor())
             }
         };
-        while let Some((other, (other_end, _))) = self.ranges.range::<Key, _>(..&end).next_back()
+        while let Some((other, (other_end, own))) = self.ranges.range::<Key, _>(..&end).next_back()
             && start < *other_end
         {
             let other = other.clone();
             (start, end) = (start.min(other.clone()), end.max(other_end.clone()));
+            version = version.max(*own);
             self.ranges.remove(&other);
         }
-        self.ranges.insert(start, (end, change.version));
+        self.ranges.insert(start, (end, version));
         if self.ranges.len() > RANGES {
             self.merge_neighbours();
         }
     }
 
-    /// Returns false only if no evicted change after this version was within the range.
-    pub(super) fn may_concern(&self, range: &KeyRange, after: Version) -> bool {
+    /// Returns false only if no key of the range was added with a version above `version`.
+    pub(super) fn is_after(&self, range: &KeyRange, version: Version) -> bool {
         let end = range.to.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
         let below = self.ranges.range::<Key, _>((Bound::Unbounded, end)).rev();
         let mut overlapping = below.take_while(|(_, (end, _))| range.from < *end);
-        after < self.newest && overlapping.any(|(_, (_, version))| after < *version)
+        version < self.newest && overlapping.any(|(_, (_, own))| version < *own)
+    }
+
+    /// Removes the ranges up to a version. Returns true if there were any.
+    pub(super) fn forget(&mut self, through: Version) -> bool {
+        self.ranges.extract_if(.., |_, (_, version)| *version <= through).count() > 0
     }
 
     fn merge_neighbours(&mut self) {
@@ -111,17 +116,17 @@ mod tests {
 
         #[test]
         fn no_evicted_change_is_overlooked(changes in vec((keys(), 0..50_u8), 3 * RANGES)) {
-            let mut evicted = Evicted::default();
-            let changes: Vec<KeyChange> = changes.into_iter().zip(1..).map(|((key, kind), version)| {
+            let mut evicted = RangeVersions::default();
+            let changes: Vec<_> = changes.into_iter().zip(1..).map(|((key, kind), version)| {
                 let to = (kind == 0).then(|| Key::from([key.as_bytes(), b"z"].concat()));
-                KeyChange { version: Version(version), key, value: None, previous: None, to }
+                (Version(version), key, to)
             }).collect();
-            changes.iter().for_each(|change| evicted.add(change));
+            changes.iter().for_each(|(version, key, to)| evicted.add(key, to.as_ref(), *version));
             prop_assert!(evicted.ranges.len() <= RANGES);
-            for KeyChange { version, key, to, .. } in changes {
+            for (version, key, to) in changes {
                 let inside = Key::from([key.as_bytes(), b"y"].concat());
                 for key in [key].into_iter().chain(to.map(|_| inside)) {
-                    prop_assert!(evicted.may_concern(&KeyRange::single(&key), version.minus(1)));
+                    prop_assert!(evicted.is_after(&KeyRange::single(&key), version.minus(1)));
                 }
             }
         }

@@ -1,0 +1,260 @@
+//! The extent of one tag's history on disk, and how each flush changes it. Pure.
+//!
+//! The archive holds every change after its *floor*, up to the durable version. A *range floor* refuses older reads of
+//! keys whose replaced rows were not kept, as after the removal of a large range; the feed is unaffected by it.
+
+use plinth_api::storage::HistoryLimits;
+use plinth_store::record::{self, RecordError};
+use plinth_store::{Batch, Reader, StoreError};
+use plinth_types::{Key, KeyRange, Tag, Version};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::change::Change;
+use super::range_versions::RangeVersions;
+use super::segment::SegmentKeys;
+use crate::tables::{self, META};
+
+const EXTENT: &[u8] = b"retained/";
+const RANGE_FLOORS: &[u8] = b"range-floors/";
+const FORMAT: u8 = 1;
+/// A segment spans this fraction of the limits. History expires a segment at a time, and an old read consults each.
+const SEGMENTS: u64 = 8;
+/// Bounds the work of a read if the clock keeps stepping or the limits keep changing.
+const MOST_SEGMENTS: usize = 256;
+
+/// The limits of the archive at one moment.
+#[derive(Clone, Copy, Debug)]
+pub struct Retention {
+    /// The wall clock. A wrong clock changes how long history is kept, never what a read returns.
+    pub now_ms: u64,
+    /// Age and size.
+    pub limits: HistoryLimits,
+    /// The size at which a new segment begins.
+    pub segment_bytes: u64,
+    /// The size of a chunk.
+    pub chunk_bytes: usize,
+}
+
+impl Retention {
+    /// Returns the usual sizes of segments and chunks for these limits.
+    #[must_use]
+    pub fn new(limits: HistoryLimits, now_ms: u64) -> Retention {
+        Retention { now_ms, limits, segment_bytes: limits.bytes / SEGMENTS, chunk_bytes: 8 << 10 }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct Segment {
+    /// The version of its first change, which names it.
+    first: Version,
+    last: Version,
+    bytes: u64,
+    first_ms: u64,
+    last_ms: u64,
+}
+
+/// The row that describes the archive.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Extent {
+    floor: Version,
+    /// The durable version when this row was written.
+    through: Version,
+    segments: Vec<Segment>,
+}
+
+impl Extent {
+    fn bytes(&self) -> u64 {
+        self.segments.iter().map(|segment| segment.bytes).sum()
+    }
+
+    fn oldest_has_expired(&self, retention: &Retention) -> bool {
+        let HistoryLimits { ms, bytes } = retention.limits;
+        let is_old = |oldest: &Segment| retention.now_ms.abs_diff(oldest.last_ms) >= ms;
+        self.segments.first().is_some_and(is_old)
+            || self.bytes() > bytes
+            || self.segments.len() > MOST_SEGMENTS
+    }
+
+    /// Returns the segment for changes that begin at a version.
+    fn open_segment(&mut self, first: Version, retention: &Retention) -> &mut Segment {
+        let Retention { now_ms, limits, segment_bytes, .. } = *retention;
+        let is_open = |last: &Segment| {
+            last.bytes < segment_bytes && now_ms.abs_diff(last.first_ms) < limits.ms / SEGMENTS
+        };
+        if !self.segments.last().is_some_and(is_open) {
+            self.segments.push(Segment {
+                first,
+                last: first,
+                bytes: 0,
+                first_ms: now_ms,
+                last_ms: now_ms,
+            });
+        }
+        let last = self.segments.len() - 1;
+        &mut self.segments[last]
+    }
+}
+
+/// One tag's archive.
+#[derive(Clone, Debug, Default)]
+pub struct Archive {
+    durable: Extent,
+    /// The extent after the flush in flight.
+    writing: Option<Extent>,
+    range_floors: RangeVersions,
+    /// The disk's range floors are out of date.
+    floors_changed: bool,
+    /// The disk may hold rows that belong to no segment.
+    has_garbage: bool,
+}
+
+fn row_key(prefix: &[u8], tag: Tag) -> Vec<u8> {
+    [prefix, &tag.0.to_be_bytes()].concat()
+}
+
+fn read_row<T: DeserializeOwned>(store: &dyn Reader, key: &[u8]) -> Result<Option<T>, StoreError> {
+    match store.get(META, key) {
+        Ok(bytes) => Ok(bytes.and_then(|bytes| record::open(FORMAT, &bytes).ok())),
+        Err(StoreError::Corrupt { .. }) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+impl Archive {
+    /// Creates an archive without changes up to `floor`. Its first flush deletes whatever history the disk has.
+    #[must_use]
+    pub fn empty(floor: Version) -> Archive {
+        let durable = Extent { floor, through: floor, segments: Vec::new() };
+        Archive { durable, floors_changed: true, has_garbage: true, ..Archive::default() }
+    }
+
+    /// Reads a tag's archive. It is discarded if its description is damaged, or if it does not reach `durable` because
+    /// a release without history has run meanwhile.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn read(store: &dyn Reader, tag: Tag, durable: Version) -> Result<Archive, StoreError> {
+        let extent =
+            read_row::<Extent>(store, &row_key(EXTENT, tag))?.filter(|it| it.through == durable);
+        Ok(match extent.zip(read_row(store, &row_key(RANGE_FLOORS, tag))?) {
+            Some((durable, range_floors)) => {
+                Archive { durable, range_floors, ..Archive::default() }
+            }
+            None => Archive::empty(durable),
+        })
+    }
+
+    /// A flush can reach the disk at any moment, so readers go by the extent after it.
+    fn extent(&self) -> &Extent {
+        self.writing.as_ref().unwrap_or(&self.durable)
+    }
+
+    /// Returns the oldest version that can be read, and after which all changes are kept.
+    #[must_use]
+    pub fn floor(&self) -> Version {
+        self.extent().floor
+    }
+
+    /// Returns the bytes of history before compression.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.extent().bytes()
+    }
+
+    /// Returns the names of the segments with changes after a version, oldest first.
+    pub(crate) fn segments_after(&self, version: Version) -> Vec<Version> {
+        self.extent().segments.iter().filter(|it| it.last > version).map(|it| it.first).collect()
+    }
+
+    /// Refuses reads of a range below a version from now on.
+    pub(crate) fn raise_range_floor(&mut self, range: &KeyRange, version: Version) {
+        match range.as_single() {
+            Some(key) => self.range_floors.add(key, None, version),
+            None => self.range_floors.add(&range.from, Some(&tables::end_of(range)), version),
+        }
+        self.floors_changed = true;
+    }
+
+    /// Returns true if a range floor refuses the read of a range.
+    pub(crate) fn refuses(&self, range: &KeyRange, version: Version) -> bool {
+        self.range_floors.is_after(range, version)
+    }
+
+    /// Returns true if a range floor refuses the read of a key.
+    pub(crate) fn refuses_key(&self, key: &Key, version: Version) -> bool {
+        version < self.range_floors.newest() && self.refuses(&KeyRange::single(key), version)
+    }
+
+    /// Returns true if a flush would expire a segment.
+    pub(crate) fn has_expired(&self, retention: &Retention) -> bool {
+        self.extent().oldest_has_expired(retention)
+    }
+
+    /// Adds to a flush the rows that archive its changes and expire old ones. [`Archive::end_flush`] must follow.
+    pub(crate) fn begin_flush(
+        &mut self,
+        batch: &mut Batch,
+        flush: &Flushed<'_>,
+        retention: &Retention,
+    ) -> Result<(), RecordError> {
+        let Flushed { tag, through, changes, versions_since, window_floor } = *flush;
+        let mut extent = Extent { through, ..self.durable.clone() };
+        let mut rows = Batch::new();
+        let is_kept = retention.limits.ms > 0 && retention.limits.bytes > 0;
+        if let Some((first, last)) = changes.first().zip(changes.last()) {
+            if is_kept {
+                let segment = extent.open_segment(first.version, retention);
+                let keys = SegmentKeys::new(tag, segment.first);
+                segment.bytes +=
+                    keys.write(&mut rows, changes, versions_since, retention.chunk_bytes)?;
+                (segment.last, segment.last_ms) = (last.version, retention.now_ms);
+            } else {
+                extent.floor = extent.floor.max(last.version);
+            }
+        }
+        let mut has_garbage = self.has_garbage;
+        while extent.oldest_has_expired(retention) {
+            extent.floor = extent.floor.max(extent.segments.remove(0).last);
+            has_garbage = true;
+        }
+        if has_garbage {
+            // Leftovers of a discarded archive can have any name, so all of them go.
+            let kept = extent.segments.first().filter(|_| !self.has_garbage);
+            let end = SegmentKeys::new(tag, kept.map_or(Version(u64::MAX), |it| it.first));
+            batch.delete_range(META, SegmentKeys::new(tag, Version::ZERO).start(), end.start());
+        }
+        if !extent.segments.is_empty() {
+            batch.0.append(&mut rows.0);
+        }
+        // The flush may fail, so range floors are compared with the floor before it.
+        self.floors_changed |= self.range_floors.forget(self.durable.floor.min(window_floor));
+        if std::mem::take(&mut self.floors_changed) {
+            batch.put(META, row_key(RANGE_FLOORS, tag), record::seal(FORMAT, &self.range_floors)?);
+        }
+        batch.put(META, row_key(EXTENT, tag), record::seal(FORMAT, &extent)?);
+        self.writing = Some(extent);
+        Ok(())
+    }
+
+    pub(crate) fn end_flush(&mut self, is_durable: bool) {
+        match self.writing.take() {
+            Some(extent) if is_durable => (self.durable, self.has_garbage) = (extent, false),
+            _ => self.floors_changed = true,
+        }
+    }
+}
+
+/// The part of a flush that the archive records.
+#[derive(Clone, Copy)]
+pub(crate) struct Flushed<'a> {
+    pub(crate) tag: Tag,
+    /// The durable version after the flush.
+    pub(crate) through: Version,
+    /// Every change since the previous flush.
+    pub(crate) changes: &'a [&'a Change],
+    /// Rows written after this version have their version in their header.
+    pub(crate) versions_since: Option<Version>,
+    /// The oldest version that the window serves. Its reads obey the range floors too.
+    pub(crate) window_floor: Version,
+}

@@ -1,0 +1,228 @@
+//! The change feed and reads at older versions, from the archive on disk.
+//!
+//! These reads block, and run beside flushes without a snapshot. The caller therefore checks afterwards that nothing they
+//! needed has expired and no segment was added.
+//!
+//! To read a key at version v, find its first indexed change after v. If there is one, the candidate is the row that it
+//! replaced; otherwise it is the current row. The key existed at v unless the candidate was written after v. For
+//! example, if `a` is created at 10, overwritten at 20 and deleted at 30, the index has 20 and 30:
+//!
+//! | v | candidate | result |
+//! |---|---|---|
+//! | 5 | the row of 10, replaced at 20 | none, since 10 is after 5 |
+//! | 25 | the row of 20, replaced at 30 | that row |
+//! | 35 | no current row | none |
+//!
+//! Current rows are read before the index. If a flush replaces a row in between, the index has it by then.
+
+use std::collections::BTreeMap;
+
+use plinth_api::storage::{ChangesAnswer, PastRow, PastRows, RangeRead};
+use plinth_store::{Direction, Reader, StoreError};
+use plinth_types::{Key, KeyRange, Tag, Version};
+
+use super::change::{Change, FeedPage};
+use super::segment::{SegmentKeys, damaged, open_chunk};
+use crate::row::Row;
+use crate::tables::{self, Base as _, META, OnDisk, SCAN};
+
+/// Bytes of changes or rows in one response, about.
+const RESPONSE_BYTES: usize = 1 << 20;
+/// Bytes that one request reads from the disk, about.
+const WORK_BYTES: usize = 8 << 20;
+/// A scan counts as reading this many bytes beside its rows, and a row as this many beside its key and value.
+const SCAN_COST: usize = 8 << 10;
+const ROW_COST: usize = 128;
+/// Chunks that the feed reads at a time.
+const CHUNKS: usize = 16;
+
+/// The segments that a read of one tag needs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ArchiveRead {
+    pub(crate) tag: Tag,
+    /// The version to read at, or after which to return changes.
+    pub(crate) version: Version,
+    pub(crate) segments: Vec<Version>,
+    /// A deliberate fault: rows that were created after the version are returned.
+    pub(crate) is_unchecked: bool,
+}
+
+/// The key of the chunk with each key's first indexed change after the read's version.
+type Replaced = BTreeMap<Key, Key>;
+
+impl ArchiveRead {
+    fn segment_keys(&self) -> impl Iterator<Item = SegmentKeys> {
+        self.segments.iter().map(|segment| SegmentKeys::new(self.tag, *segment))
+    }
+
+    /// Returns the next changes of some ranges, up to the durable version `through`.
+    ///
+    /// # Errors
+    /// The disk fails, or the archive is damaged.
+    pub fn changes(
+        &self,
+        store: &dyn Reader,
+        ranges: &[KeyRange],
+        through: Version,
+    ) -> Result<ChangesAnswer, StoreError> {
+        let (mut page, mut work) = (FeedPage::new(ranges, self.version, RESPONSE_BYTES), 0);
+        for keys in self.segment_keys() {
+            let mut rest = Some(keys.chunks_after(self.version));
+            while let Some(range) = rest {
+                let chunks = tables::scan(store, META, &range, Direction::Forward, CHUNKS)?;
+                rest = tables::split(&range, &chunks, Direction::Forward, CHUNKS).1;
+                for (_, chunk) in chunks {
+                    for change in open_chunk(&chunk)?.iter().filter(|it| it.version > self.version)
+                    {
+                        if change.version > through || !page.add(change) {
+                            return Ok(page.finish(through));
+                        }
+                    }
+                    work += chunk.len();
+                    if work > WORK_BYTES {
+                        page.exhaust();
+                    }
+                }
+            }
+        }
+        Ok(page.finish(through))
+    }
+
+    /// Returns the first keys of a range as they were at the version.
+    ///
+    /// # Errors
+    /// The disk fails, or the archive is damaged.
+    pub fn range(&self, store: &dyn Reader, read: &RangeRead) -> Result<PastRows, StoreError> {
+        let direction = if read.reverse { Direction::Reverse } else { Direction::Forward };
+        let mut scan = PastScan { read: self, store, direction, work: 0, chunk: None };
+        let (mut rows, mut bytes, limit) = (Vec::new(), 0, read.limit.max(1) as usize);
+        let mut rest = Some(read.range.clone()).filter(|range| !range.is_empty());
+        while let Some(range) = rest.take_if(|_| scan.work < WORK_BYTES) {
+            let (candidates, next) = scan.candidates(&range)?;
+            rest = next.filter(|rest| !rest.is_empty());
+            for (key, candidate) in candidates {
+                let row = match candidate {
+                    Candidate::Current(row) => Some(row),
+                    Candidate::Replaced(chunk) => scan.replaced_row(&key, chunk)?,
+                };
+                let existed = |row: &Row| {
+                    self.is_unchecked || row.changed.is_none_or(|it| it <= self.version)
+                };
+                if let Some(Row { value, changed }) = row.filter(existed) {
+                    bytes += key.0.len() + value.0.len();
+                    rows.push(PastRow { key: key.clone(), value, mod_version: changed });
+                }
+                if rows.len() >= limit || bytes >= RESPONSE_BYTES || scan.work >= WORK_BYTES {
+                    let rest = tables::split_after(&range, &key, direction).1;
+                    return Ok(PastRows { rows, rest: Some(rest).filter(|rest| !rest.is_empty()) });
+                }
+            }
+        }
+        Ok(PastRows { rows, rest })
+    }
+}
+
+enum Candidate {
+    Current(Row),
+    /// The row before the key's first later change, which is in this chunk.
+    Replaced(Key),
+}
+
+/// Keys with their candidates in the order of the scan, and the remainder of the range.
+type Candidates = (Vec<(Key, Candidate)>, Option<KeyRange>);
+
+struct PastScan<'a> {
+    read: &'a ArchiveRead,
+    store: &'a dyn Reader,
+    direction: Direction,
+    work: usize,
+    /// The chunk that was read last. Neighbouring keys are often changed together.
+    chunk: Option<(Key, Vec<Change>)>,
+}
+
+impl PastScan<'_> {
+    /// Returns the candidates for the first part of a range.
+    fn candidates(&mut self, range: &KeyRange) -> Result<Candidates, StoreError> {
+        let base = OnDisk { store: self.store, table: tables::table(self.read.tag) };
+        let current = match range.as_single() {
+            Some(key) => {
+                base.get(key.as_bytes())?.map(|row| (key.clone(), row)).into_iter().collect()
+            }
+            None => base.scan(range, self.direction, SCAN)?,
+        };
+        self.work += SCAN_COST
+            + current
+                .iter()
+                .map(|(key, row)| key.0.len() + row.value.0.len() + ROW_COST)
+                .sum::<usize>();
+        let (mut part, mut rest) = tables::split(range, &current, self.direction, SCAN);
+        let mut replaced = Replaced::new();
+        for keys in self.read.segment_keys() {
+            // A segment with many entries here shortens the part, so that it is read only once.
+            if let Some(last) = self.scan_index(&keys, &part, &mut replaced)? {
+                let (shorter, later) = tables::split_after(range, &last, self.direction);
+                (part, rest) = (shorter, Some(later));
+            }
+        }
+        let mut candidates: BTreeMap<Key, Candidate> =
+            current.into_iter().map(|(key, row)| (key, Candidate::Current(row))).collect();
+        candidates
+            .extend(replaced.into_iter().map(|(key, chunk)| (key, Candidate::Replaced(chunk))));
+        let mut candidates: Vec<_> =
+            candidates.into_iter().filter(|(key, _)| part.contains(key.as_bytes())).collect();
+        if self.direction == Direction::Reverse {
+            candidates.reverse();
+        }
+        Ok((candidates, rest))
+    }
+
+    /// Adds the keys that a segment has replaced and no older one has. Returns the last key examined if the scan did not
+    /// reach the end of `part`.
+    fn scan_index(
+        &mut self,
+        keys: &SegmentKeys,
+        part: &KeyRange,
+        replaced: &mut Replaced,
+    ) -> Result<Option<Key>, StoreError> {
+        let limit = 2 * SCAN;
+        let mut entries =
+            tables::scan(self.store, META, &keys.entries(part), self.direction, limit)?;
+        self.work += SCAN_COST + entries.len() * ROW_COST;
+        let last = entries.last().filter(|_| entries.len() == limit);
+        let last = last
+            .map(|(entry, _)| keys.parse_entry(entry.as_ref()))
+            .transpose()?
+            .map(|(key, _)| key);
+        if self.direction == Direction::Reverse {
+            entries.reverse();
+        }
+        if let Some(last) = &last {
+            // The scan may have ended among the entries of a hot key. Seek to the one that counts, and put it first.
+            let from = keys.entry(last, self.read.version.plus(1));
+            let range = KeyRange { from, ..keys.entries(&KeyRange::single(last)) };
+            entries.splice(..0, tables::scan(self.store, META, &range, Direction::Forward, 1)?);
+        }
+        for (entry, chunk) in entries {
+            let (key, version) = keys.parse_entry(&entry)?;
+            if version > self.read.version {
+                replaced.entry(key).or_insert_with(|| keys.chunk(&chunk));
+            }
+        }
+        Ok(last)
+    }
+
+    fn replaced_row(&mut self, key: &Key, chunk: Key) -> Result<Option<Row>, StoreError> {
+        if self.chunk.as_ref().is_none_or(|(read, _)| *read != chunk) {
+            let bytes = self
+                .store
+                .get(META, chunk.as_bytes())?
+                .ok_or_else(|| damaged("a chunk is missing"))?;
+            self.work += bytes.len();
+            self.chunk = Some((chunk, open_chunk(&bytes)?));
+        }
+        let mut changes = self.chunk.iter().flat_map(|(_, changes)| changes);
+        let change =
+            changes.find(|it| it.version > self.read.version && it.key == *key && it.to.is_none());
+        Ok(change.ok_or_else(|| damaged("a chunk lacks an indexed change"))?.previous.clone())
+    }
+}

@@ -1,0 +1,82 @@
+//! Reads and writes of the table `user` as format levels up to 8 store it: bare values, and version rows beside them.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use plinth_store::{Batch, Change, Direction, Reader, Rows, StoreError};
+use plinth_types::{Key, KeyRange, Value, Version};
+
+use crate::row::Row;
+use crate::tables::{self, SCAN, USER};
+
+fn encode(value: Bytes, version_row: Option<Bytes>) -> Bytes {
+    let changed = version_row.and_then(|row| Version::from_value(&Value(row)));
+    Row { value: Value(value), changed }.encode()
+}
+
+/// Returns a key's row in the current format.
+pub(super) fn get(store: &dyn Reader, key: &Key) -> Result<Option<Bytes>, StoreError> {
+    let Some(value) = store.get(USER, key.as_bytes())? else { return Ok(None) };
+    let version_row = match key.is_system() {
+        true => None,
+        false => store.get(USER, key.version_row().as_bytes())?,
+    };
+    Ok(Some(encode(value, version_row)))
+}
+
+/// Returns rows in the current format. The range must not contain version rows.
+pub(super) fn scan(
+    store: &dyn Reader,
+    range: &KeyRange,
+    direction: Direction,
+    limit: usize,
+) -> Result<Rows, StoreError> {
+    let rows = tables::scan(store, USER, range, direction, limit)?;
+    let (part, _) = tables::split(range, &rows, direction, limit);
+    // A concurrent write can add version rows, so their number is not bounded by `limit`.
+    let (mut versions, mut rest) = (BTreeMap::new(), part.rows(Key::version_row));
+    while let Some(range) = rest {
+        let limit = rows.len().max(SCAN) + 1;
+        let found = tables::scan(store, USER, &range, Direction::Forward, limit)?;
+        rest = tables::split(&range, &found, Direction::Forward, limit).1;
+        versions.extend(
+            found.into_iter().filter_map(|(row, it)| Some((Key(row).of_version_row()?.0, it))),
+        );
+    }
+    Ok(rows
+        .into_iter()
+        .map(|(key, value)| (key.clone(), encode(value, versions.remove(&key))))
+        .collect())
+}
+
+/// Rewrites the changes of keys from `cursor` on to the old format.
+pub(super) fn translate(batch: Batch, cursor: &Key) -> Result<Batch, StoreError> {
+    // Version rows go last, as a second ascending run: RocksDB inserts a key fastest right after the previous one.
+    let (mut values, mut versions) = (Batch::new(), Batch::new());
+    for change in batch.0 {
+        match &change {
+            Change::Put(USER, key, row) if *key >= cursor.0 => {
+                let Row { value, changed } = Row::decode(row)?;
+                values.put(USER, key.clone(), value.0);
+                if let Some(changed) = changed {
+                    versions.put(USER, Key(key.clone()).version_row().0, changed.to_value().0);
+                }
+                continue;
+            }
+            Change::Delete(USER, key) if *key >= cursor.0 && !Key(key.clone()).is_system() => {
+                versions.delete(USER, Key(key.clone()).version_row().0);
+            }
+            Change::DeleteRange(USER, from, to) => {
+                if let Some(rows) =
+                    KeyRange::new(Key(from.clone()), Key(to.clone())).rows(Key::version_row)
+                {
+                    versions.delete_range(USER, rows.from.0.clone(), tables::end_of(&rows).0);
+                }
+            }
+            _ => {}
+        }
+        values.0.push(change);
+    }
+    values.0.append(&mut versions.0);
+    Ok(values)
+}

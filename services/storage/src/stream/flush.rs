@@ -1,0 +1,156 @@
+//! Steps of a tag's durable state: when one is due, and what it writes.
+
+use plinth_store::Batch;
+use plinth_store::record::RecordError;
+use plinth_types::{Epoch, Tag, Version};
+
+use super::{Stream, Term};
+use crate::history::archive::{Flushed, Retention};
+use crate::records::{self, Position};
+use crate::tables;
+
+/// A step of the durable state.
+#[derive(Clone, Debug)]
+pub struct Flush {
+    /// Where the store is afterwards.
+    pub position: Position,
+    /// What to write, atomically.
+    pub batch: Batch,
+    /// Whether the limit left committed changes for the next step.
+    pub is_partial: bool,
+}
+
+/// How soon the durable state is to follow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Urgency {
+    /// Nothing is to be written, or a write is under way.
+    None,
+    /// It may wait for more.
+    Soon,
+    /// At once.
+    Now,
+}
+
+impl Stream {
+    /// How soon a [`Stream::flush`] is due.
+    #[must_use]
+    pub fn urgency(&self) -> Urgency {
+        let (durable, target) = (self.durable.version, self.committed());
+        if self.writing.is_some() || (target <= durable && !self.must_expire) || self.term.is_none()
+        {
+            Urgency::None
+        } else if self.tag == Tag::SYSTEM && self.window.changed(durable, target) {
+            Urgency::Now
+        } else {
+            Urgency::Soon
+        }
+    }
+
+    /// Whether what the epoch begins with is yet to come to the disk.
+    #[must_use]
+    pub fn awaits_first_version(&self) -> bool {
+        let Some(Term { generation, joining: false, .. }) = &self.term else { return false };
+        let (first, durable) = (generation.first_version, self.durable.version);
+        let has_nothing = self.version >= first && !self.window.changed(durable, self.version);
+        self.copy.is_none() && durable < first && !has_nothing
+    }
+
+    /// Begins the next step of the durable state, of about `limit` bytes; one at a time.
+    /// [`Stream::flushed`] or [`Stream::unflushed`] follows.
+    ///
+    /// # Errors
+    /// The record can't be written, which is a bug.
+    pub fn flush(
+        &mut self,
+        limit: usize,
+        retention: &Retention,
+    ) -> Result<Option<Flush>, RecordError> {
+        if self.urgency() == Urgency::None {
+            return Ok(None);
+        }
+        let changes = self.window.changes(self.durable.version, self.committed(), limit);
+        let version = changes.version;
+        let position = Position { epoch: self.epoch_at(version), version };
+        assert!(
+            version <= self.known_committed,
+            "only what is known to be committed is made durable"
+        );
+        let mut batch = Batch::new();
+        for range in &changes.cleared {
+            tables::delete_keys(&mut batch, self.tag, range);
+        }
+        for (key, row) in changes.rows {
+            match row {
+                Some(row) => tables::put_row(&mut batch, self.tag, key, row),
+                None => drop(batch.delete(tables::table(self.tag), key.0)),
+            }
+        }
+        // From now on the disk may have lost rows that older reads would need.
+        for (range, version) in changes.floors.iter().filter(|_| !self.faults.no_range_floors) {
+            self.archive.raise_range_floor(range, *version);
+        }
+        self.archive_changes(&mut batch, version, retention)?;
+        match &mut self.copy {
+            Some(copy) => {
+                copy.applied(position);
+                copy.put(&mut batch, self.tag)?;
+            }
+            None => {
+                let value = records::tag_value(position)?;
+                batch.put(records::META, records::tag_key(self.tag), value);
+            }
+        }
+        self.writing = Some(position);
+        Ok(Some(Flush { position, batch, is_partial: version < self.committed() }))
+    }
+
+    fn archive_changes(
+        &mut self,
+        batch: &mut Batch,
+        through: Version,
+        retention: &Retention,
+    ) -> Result<(), RecordError> {
+        self.must_expire = false;
+        if self.copy.as_ref().is_some_and(|copy| !copy.is_whole_at(through)) {
+            // An incomplete copy is no state that the cluster ever had.
+            return Ok(());
+        }
+        let retention = match self.faults.short_history {
+            true => &Retention { segment_bytes: 8 << 10, chunk_bytes: 200, ..*retention },
+            false => retention,
+        };
+        let changes: Vec<_> = self.recent.between(self.durable.version, through).collect();
+        let versions_since = self.rows.and_then(|rows| rows.versions_since);
+        let flushed = Flushed {
+            tag: self.tag,
+            through,
+            changes: &changes,
+            versions_since,
+            window_floor: self.oldest,
+        };
+        self.archive.begin_flush(batch, &flushed, retention)
+    }
+
+    fn epoch_at(&self, version: Version) -> Epoch {
+        match self.generation() {
+            Some(generation) if version >= generation.first_version => generation.epoch,
+            _ => self.window.epoch_at(version).unwrap_or_default().max(self.durable.epoch),
+        }
+    }
+
+    /// The step that was under way is durable.
+    pub fn flushed(&mut self, window_bytes: usize) {
+        if let Some(position) = self.writing.take() {
+            self.durable = position;
+            self.archive.end_flush(true);
+            self.copy.take_if(|copy| copy.is_whole_at(position.version));
+            self.evict(window_bytes);
+        }
+    }
+
+    /// The step that was under way did not happen.
+    pub fn unflushed(&mut self) {
+        self.writing = None;
+        self.archive.end_flush(false);
+    }
+}

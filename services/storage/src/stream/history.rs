@@ -1,0 +1,83 @@
+//! Which of a tag's older changes and versions can be served, and from where.
+
+use plinth_api::storage::ChangesAnswer;
+use plinth_types::{KeyRange, Version};
+
+use super::Stream;
+use crate::history::archive::{Archive, Retention};
+use crate::history::reader::ArchiveRead;
+use crate::refusal::Refusal;
+
+/// Bytes of changes in one response from memory, about.
+const CHANGES_BYTES: usize = 1 << 20;
+
+impl Stream {
+    /// Returns the extent of the history on disk.
+    #[must_use]
+    pub fn archive(&self) -> &Archive {
+        &self.archive
+    }
+
+    /// Makes a flush due if some history has expired.
+    pub fn check_retention(&mut self, retention: &Retention) {
+        self.must_expire |= self.archive.has_expired(retention);
+    }
+
+    /// Returns the committed changes of ranges after a version, from memory.
+    ///
+    /// # Errors
+    /// There is no whole copy here, or some changes are not in memory: try [`Stream::archived_changes`].
+    pub fn changes(&self, ranges: &[KeyRange], after: Version) -> Result<ChangesAnswer, Refusal> {
+        self.check_whole()?;
+        self.recent.after(after, self.told, ranges, CHANGES_BYTES)
+    }
+
+    /// Prepares a read of the changes after a version from the disk. Its result is valid if this returns the same
+    /// afterwards.
+    ///
+    /// # Errors
+    /// There is no whole copy here, or some changes have expired.
+    pub fn archived_changes(&self, after: Version) -> Result<ArchiveRead, Refusal> {
+        self.check_whole()?;
+        let oldest = self.archive.floor();
+        if after < oldest {
+            return Err(Refusal::HistoryGone { asked: after, oldest });
+        }
+        let segments = self.archive.segments_after(after);
+        Ok(ArchiveRead { tag: self.tag, version: after, segments, is_unchecked: false })
+    }
+
+    /// Prepares a read of users' keys at an older version from the disk. Its result is valid if this returns the same
+    /// afterwards.
+    ///
+    /// # Errors
+    /// [`Refusal::PastGone`] if the version is no longer kept, [`Refusal::Future`] if it is not durable yet.
+    pub fn archived_range(&self, range: &KeyRange, asked: Version) -> Result<ArchiveRead, Refusal> {
+        let version = match self.generation() {
+            // Nothing was committed between the recovery version and the epoch's first version.
+            Some(generation) if asked < generation.first_version => {
+                asked.min(generation.recovery_version)
+            }
+            _ => asked,
+        };
+        let read = match self.archived_changes(version) {
+            Err(Refusal::HistoryGone { oldest, .. }) => Err(Refusal::PastGone { asked, oldest }),
+            read => read,
+        }?;
+        if self.archive.refuses(range, version) {
+            Err(Refusal::RangeGone(asked))
+        } else if version > self.durable.version {
+            Err(Refusal::Future { asked, at: self.durable.version })
+        } else {
+            Ok(read)
+        }
+    }
+
+    pub(super) fn check_whole(&self) -> Result<(), Refusal> {
+        if self.is_joining() || self.copy.is_some() {
+            Err(Refusal::Joining(self.tag))
+        } else {
+            Ok(())
+        }
+    }
+}
