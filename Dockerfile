@@ -13,7 +13,8 @@ USER 10001:10001
 ENTRYPOINT ["/usr/local/bin/plinth"]
 
 FROM runtime AS prebuilt
-ARG EXECUTABLE=target/release/plinth
+# Docker's classic builder runs this stage on its way to `final`, so the default must exist in a fresh checkout.
+ARG EXECUTABLE=tools/missing-executable
 COPY ${EXECUTABLE} /usr/local/bin/plinth
 
 FROM rust:1.95-bookworm AS build

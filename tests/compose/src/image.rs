@@ -1,6 +1,7 @@
 //! The images: the Dockerfile's stage `prebuilt` around the executable of this build, and the
 //! receiver of traces on top of it.
 
+use std::ffi::OsStr;
 use std::path::Path;
 use std::process::Command;
 
@@ -86,10 +87,17 @@ pub fn check_build_context(recorder: &Path) -> anyhow::Result<()> {
     let (base, needed) = (base()?, needed.join(" "));
     let steps = format!("FROM {base}\nWORKDIR /plinth\nCOPY . .\nRUN ls -d {needed} >/dev/null\n");
     std::fs::write(&dockerfile, steps)?;
-    let mut build = Command::new("docker");
-    build.args(["build", "--quiet", "--force-rm", "--tag", CONTEXT, "--file"]);
-    run(build.arg(dockerfile.path()).arg(root))?;
-    docker(["image", "rm", CONTEXT]).map(drop)
+    let build = |args: &[&OsStr]| {
+        let mut build = Command::new("docker");
+        run(build
+            .args(["build", "--quiet", "--force-rm", "--tag", CONTEXT])
+            .args(args)
+            .arg(&root))?;
+        docker(["image", "rm", CONTEXT]).map(drop)
+    };
+    build(&["--file".as_ref(), dockerfile.path().as_ref()])?;
+    // The classic builder runs every stage before `build` too, with its default arguments.
+    build(&["--target=prebuilt".as_ref(), format!("--build-arg=BASE={base}").as_ref()])
 }
 
 /// How large the cluster's image is, in bytes.
