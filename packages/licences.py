@@ -50,7 +50,7 @@ def main() -> None:
     """Groups what has the same text."""
     host = subprocess.run(["rustc", "--print=host-tuple"], check=True, capture_output=True, text=True).stdout.strip()
     command = ["cargo", "metadata", "--locked", "--format-version=1", f"--filter-platform={host}"]
-    command.append(f"--features=plinth-jaeger-ui/{UI_SOURCE}")
+    command.append(f"--features=plinth/editor,plinth-jaeger-ui/{UI_SOURCE}")
     metadata = json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
     holders: dict[str, list[str]] = defaultdict(list)
     shown: dict[str, str] = {}
