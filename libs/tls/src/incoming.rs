@@ -16,7 +16,7 @@ const HANDSHAKE: u8 = 0x16;
 const FIRST: usize = 1 << 10;
 
 /// The start of the response body by which a client recognizes a port that requires TLS.
-pub const PLAINTEXT_REFUSAL: &str = "this port requires TLS";
+pub const PLAINTEXT_REFUSAL: &str = "this port takes TLS";
 /// The answer to a client that speaks plain HTTP.
 const REFUSAL: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\ncontent-length: 42\r\nconnection: close\r\n\r\n\
 this port takes TLS: begin with https://\r\n";
