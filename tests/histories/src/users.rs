@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use http::{Request, Response, header};
 use plinth_api::gateway::{
     Begun, Change, ReadResult, Reading, Stamping, Steps, StepsAnswer, TransactionAnswer,
     TransactionRequest,
@@ -21,15 +22,6 @@ use crate::history::{Fate, Journal, Moment, Step, Transaction};
 pub const PREFIX: &str = "t/";
 /// What the marks begin with.
 pub const MARKS: &str = "t/marks/";
-
-/// An answer.
-#[derive(Clone, Debug)]
-pub struct Answer {
-    /// The status.
-    pub status: u16,
-    /// The body.
-    pub body: Bytes,
-}
 
 /// There is no answer.
 #[derive(Clone, Debug)]
@@ -50,13 +42,12 @@ pub trait World: Send + Sync {
     fn is_working(&self) -> bool;
     /// The longest pause between two transactions of a user.
     fn pause(&self) -> Duration;
-    /// Sends a JSON body to a path at a gateway, by POST.
-    fn post(
+    /// Sends a request to a gateway. Its URI has only a path and a query.
+    fn send(
         &self,
         gateway: usize,
-        path: String,
-        body: Bytes,
-    ) -> BoxFuture<'static, Result<Answer, Lost>>;
+        request: Request<Bytes>,
+    ) -> BoxFuture<'static, Result<Response<Bytes>, Lost>>;
 }
 
 /// A user of one workload. A clone is another user of the same.
@@ -162,16 +153,18 @@ impl User {
             Ok(body) => Bytes::from(body),
             Err(error) => return Err(Fate::Refused(error.to_string())),
         };
-        let answer = match self.world.post(gateway, path, body).await {
+        let request = Request::post(path).header(header::CONTENT_TYPE, "application/json");
+        let request = request.body(body).map_err(|error| Fate::Refused(error.to_string()))?;
+        let answer = match self.world.send(gateway, request).await {
             Ok(answer) => answer,
             Err(Lost::NotSent(why)) => return Err(Fate::Refused(why)),
             Err(Lost::Unanswered(why)) => return Err(Fate::Unknown(why)),
         };
-        if (200..300).contains(&answer.status) {
-            return serde_json::from_slice(&answer.body)
+        if answer.status().is_success() {
+            return serde_json::from_slice(answer.body())
                 .map_err(|error| Fate::Unknown(format!("an answer of another form: {error}")));
         }
-        Err(match serde_json::from_slice::<Problem>(&answer.body) {
+        Err(match serde_json::from_slice::<Problem>(answer.body()) {
             Ok(problem) if problem.outcome == Outcome::NotCommitted => {
                 Fate::Refused(problem.to_string())
             }

@@ -1,6 +1,7 @@
 //! Users of transactions over HTTP, and a judge of what they saw: nothing but a strictly serializable
 //! store, whatever befalls the cluster meanwhile.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -8,8 +9,10 @@ use std::time::Duration;
 use anyhow::ensure;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt as _, join_all};
+use http::{Request, Response};
 use plinth_runtime::Runtime;
-use plinth_test_histories::users::{Answer, Lost, User, World};
+use plinth_test_histories::model::{Model, Options};
+use plinth_test_histories::users::{Lost, User, World};
 use plinth_test_histories::{Fate, Journal, Marks, Transaction, examine, look, workloads};
 
 /// The longest pause between two transactions of a user: what all of them leave must fit into one read.
@@ -23,7 +26,33 @@ struct Gateways {
     runtime: Runtime,
     http: reqwest::Client,
     urls: Vec<String>,
-    is_working: Arc<AtomicBool>,
+    is_working: AtomicBool,
+}
+
+impl Gateways {
+    fn new(urls: Vec<String>) -> anyhow::Result<Arc<Gateways>> {
+        let http = reqwest::Client::builder()
+            .no_proxy()
+            .timeout(PATIENCE)
+            .tls_backend_preconfigured(plinth_tls::Trust::Nobody.config()?)
+            .build()?;
+        Ok(Arc::new(Gateways { runtime: Runtime::real(), http, urls, is_working: true.into() }))
+    }
+
+    /// Runs `users` on another thread, and tells them to stop when `act` returns.
+    fn during<T: Send>(
+        &self,
+        act: impl FnOnce() -> anyhow::Result<()>,
+        users: impl AsyncFnOnce() -> T + Send,
+    ) -> anyhow::Result<T> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        std::thread::scope(|scope| {
+            let users = scope.spawn(|| runtime.block_on(users()));
+            let acted = act();
+            self.is_working.store(false, Ordering::Relaxed);
+            acted.and(users.join().map_err(|_| anyhow::Error::msg("the users panicked")))
+        })
+    }
 }
 
 impl World for Gateways {
@@ -43,46 +72,63 @@ impl World for Gateways {
         PAUSE
     }
 
-    fn post(
+    fn send(
         &self,
         gateway: usize,
-        path: String,
-        body: Bytes,
-    ) -> BoxFuture<'static, Result<Answer, Lost>> {
-        let request = self
-            .http
-            .post(format!("{}{path}", self.urls[gateway]))
-            .header("content-type", "application/json")
-            .body(body);
+        request: Request<Bytes>,
+    ) -> BoxFuture<'static, Result<Response<Bytes>, Lost>> {
+        let (head, body) = request.into_parts();
+        let url = format!("{}{}", self.urls[gateway], head.uri);
+        let request = self.http.request(head.method, url).headers(head.headers).body(body);
         async move {
             let lost = |error: reqwest::Error| match error.is_connect() {
                 true => Lost::NotSent(error.to_string()),
                 false => Lost::Unanswered(error.to_string()),
             };
             let answer = request.send().await.map_err(lost)?;
-            let status = answer.status().as_u16();
+            let mut response = Response::new(Bytes::new());
+            *response.status_mut() = answer.status();
+            *response.headers_mut() = answer.headers().clone();
             let body = answer.bytes().await.map_err(|error| Lost::Unanswered(error.to_string()))?;
-            Ok(Answer { status, body })
+            Ok(response.map(|_| body))
         }
         .boxed()
     }
 }
 
 /// Everybody works until told to stop, then all is looked at once more.
-fn use_it(user: &User) -> Result<Marks, String> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| error.to_string())?.block_on(async {
-        let tasks = workloads::ALL.iter().flat_map(|workload| (workload.start)(user.clone()));
-        join_all(tasks).await;
-        let mut marks = look(user).await;
-        for _ in 1..LOOKS {
-            if marks.is_ok() {
-                break;
-            }
-            marks = look(user).await;
+async fn use_it(user: &User) -> Result<Marks, String> {
+    let tasks = workloads::ALL.iter().flat_map(|workload| (workload.start)(user.clone()));
+    join_all(tasks).await;
+    let mut marks = look(user).await;
+    for _ in 1..LOOKS {
+        if marks.is_ok() {
+            break;
         }
-        marks
-    })
+        marks = look(user).await;
+    }
+    marks
+}
+
+/// Runs the model's clients at all gateways during `act`, which must leave the cluster healthy. Returns
+/// [their counts](Model::counts).
+///
+/// # Errors
+/// `act` fails, or a response contradicts the model.
+pub fn check_against_model(
+    gateways: Vec<String>,
+    options: Options,
+    act: impl FnOnce(&Model) -> anyhow::Result<()>,
+) -> anyhow::Result<BTreeMap<&'static str, u64>> {
+    let world = Gateways::new(gateways)?;
+    let model = Model::new(world.clone(), options);
+    let clients = async || {
+        join_all(model.clients()).await;
+        model.finish().await
+    };
+    let wrong = world.during(|| act(&model), clients)?;
+    ensure!(wrong.is_empty(), "{wrong:#?}");
+    Ok(model.counts())
 }
 
 /// Users of every workload work at all of the gateways while `act` goes on, which is told what they have
@@ -96,26 +142,10 @@ pub fn while_they_work(
     act: impl FnOnce(&Journal) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let journal = Journal::default();
-    let is_working = Arc::new(AtomicBool::new(true));
-    let world = Gateways {
-        runtime: Runtime::real(),
-        http: reqwest::Client::builder()
-            .no_proxy()
-            .timeout(PATIENCE)
-            .tls_backend_preconfigured(plinth_tls::Trust::Nobody.config()?)
-            .build()?,
-        urls: gateways,
-        is_working: Arc::clone(&is_working),
-    };
-    let user = User::new(Arc::new(world), journal.clone(), "users");
-    let marks = std::thread::scope(|scope| {
-        let users = scope.spawn(|| use_it(&user));
-        let acted = act(&journal);
-        is_working.store(false, Ordering::Relaxed);
-        let panicked = |_| anyhow::Error::msg("the users panicked");
-        let marks = users.join().map_err(panicked)?.map_err(anyhow::Error::msg);
-        acted.and(marks)
-    })?;
+    let world = Gateways::new(gateways)?;
+    let user = User::new(world.clone(), journal.clone(), "users");
+    let marks = world.during(|| act(&journal), async || use_it(&user).await)?;
+    let marks = marks.map_err(anyhow::Error::msg)?;
     let wrong = examine(&journal, Some(&marks));
     ensure!(wrong.is_empty(), "{wrong:#?}");
     let transactions = journal.transactions();

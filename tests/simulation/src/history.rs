@@ -43,17 +43,6 @@ pub struct Read {
     pub ended: Moment,
 }
 
-/// What a watch told.
-#[derive(Clone, Debug)]
-pub struct Observation {
-    /// The key.
-    pub key: String,
-    /// The value.
-    pub value: Option<Bytes>,
-    /// The version that it was said to have it at.
-    pub version: Version,
-}
-
 /// A configuration that was told.
 #[derive(Clone, Debug)]
 pub struct Told {
@@ -96,7 +85,6 @@ pub(crate) struct Record {
     moment: Moment,
     pub(crate) writes: Vec<Write>,
     pub(crate) reads: Vec<Read>,
-    pub(crate) observations: Vec<Observation>,
     pub(crate) configs: Vec<Told>,
     pub(crate) changes: Vec<Change>,
     /// The epochs that are known to have accepted commits, since when.

@@ -10,6 +10,7 @@ use plinth_api::storage::{KeyValue, READ, RangeRead, ReadRequest, SHARD_CONFIG, 
 use plinth_api::{CallError, Client, Nothing, Target};
 use plinth_service::Transport;
 use plinth_system_config::Service;
+use plinth_test_histories::model::Model;
 use plinth_test_histories::{Anomaly, Marks, examine, look};
 use plinth_types::{Epoch, KeyRange, NodeId, Pid, ServiceRef, Tag, Version};
 use tokio::time::{Instant, sleep};
@@ -30,7 +31,7 @@ const PAUSE: Duration = Duration::from_millis(300);
 const ASK: Duration = Duration::from_secs(5);
 
 /// Inspects the cluster, as users and as a service of it would.
-pub(crate) async fn inspect(scene: &Scene, workloads: &Workloads) {
+pub(crate) async fn inspect(scene: &Scene, workloads: &Workloads, model: &Model) {
     // What users were told counts however the rest goes on.
     let marks = match serves(scene, workloads).await {
         Ok(marks) => Some(marks),
@@ -39,8 +40,15 @@ pub(crate) async fn inspect(scene: &Scene, workloads: &Workloads) {
             None
         }
     };
+    // The first finding ends the run, so nothing is reported before the model has finished.
+    let contradictions = if marks.is_some() { model.finish().await } else { Vec::new() };
+    for (name, count) in model.counts() {
+        (0..count).for_each(|_| scene.runtime.mark(format_args!("model.{name}")));
+    }
     check_history(&scene.history, &scene.parameters, &scene.findings);
-    for Anomaly { name, seen } in examine(&scene.journal, marks.as_ref()) {
+    for Anomaly { name, seen } in
+        examine(&scene.journal, marks.as_ref()).into_iter().chain(contradictions)
+    {
         scene.findings.report(&name, seen);
     }
     if marks.is_some() {

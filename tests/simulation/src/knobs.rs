@@ -94,6 +94,7 @@ fn limits(draw: &mut Draw<'_>, shape: &mut Shape) {
     draw.knob("pull_wait", &mut storage.pull_wait, &[ms(20), ms(200), ms(5_000)]);
     draw.knob("storage pull_bytes", &mut storage.pull_bytes, &[1, 2_000]);
     draw.knob("retry_delay", &mut storage.retry_delay, &[ms(5), ms(200)]);
+    draw.knob("clear_bytes", &mut storage.clear_bytes, &[0, 1_000]);
 }
 
 #[cfg(test)]
@@ -119,7 +120,7 @@ mod tests {
                 turn(&*Simulation::new(seed, Options::default()).random("knobs"), &mut shape);
             assert_eq!(turned, again);
         }
-        assert_eq!(names.len(), 34, "{names:?}");
+        assert_eq!(names.len(), 35, "{names:?}");
         assert!((100..250).contains(&untouched), "{untouched}");
     }
 }

@@ -32,7 +32,7 @@ pub mod workloads;
 
 pub use cluster::{Cluster, Node, Shape};
 pub use findings::{Findings, Violation};
-pub use history::{History, Moment, Observation, Read, Told, Write};
+pub use history::{History, Moment, Read, Told, Write};
 pub use log::log_if_asked;
 pub use report::Report;
 pub use run::{Setup, run};

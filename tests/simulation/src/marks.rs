@@ -1,7 +1,7 @@
 //! The rare paths that a campaign has to take. What it never takes, it has not tested.
 
 /// Every mark that is expected to be passed in some seed of a long campaign.
-pub const ALL: [&str; 69] = [
+pub const ALL: [&str; 81] = [
     "client.blind_write_again",
     "client.unknown_commit_found",
     "commit-proxy.answers.commit_unknown_result",
@@ -67,6 +67,18 @@ pub const ALL: [&str; 69] = [
     "log.answers.damaged",
     "log.answers.disk_full",
     "log.answers.superseded",
+    "model.commit",
+    "model.event",
+    "model.failed_condition",
+    "model.history_gone",
+    "model.idempotency_mismatch",
+    "model.lease",
+    "model.old_cursor",
+    "model.old_get",
+    "model.old_listing",
+    "model.old_watch",
+    "model.range_event",
+    "model.settled",
     "storage.answers.damaged",
     "storage.copy_again",
     "storage.copy_resumed",

@@ -287,6 +287,10 @@ fn switch_on_faults(world: &Simulation, setup: &Setup) {
         world.faults().switch_on("storage.cache_miss", When::OneIn(2));
         world.faults().switch_on("storage.slow_read", When::OneIn(8));
     }
+    // A run writes only kilobytes, which would never leave memory or fill a segment of history.
+    if world.random("history").next_u64().is_multiple_of(2) {
+        world.faults().switch_on("storage.short_history", When::Always);
+    }
     for (control, when) in &setup.controls {
         match control.split_once('@') {
             Some((point, service)) => world.faults().switch_on_at(service, point, *when),
@@ -460,7 +464,9 @@ pub(crate) fn commits(history: &History, journal: &Journal) -> u64 {
 /// Whether storages get so little at a time that they may lag behind whatever users do.
 fn is_throttled(tuning: &Tuning) -> bool {
     let whole = Tuning::default();
-    (&tuning.storage, &tuning.log) != (&whole.storage, &whole.log)
+    let storage =
+        plinth_storage::Limits { clear_bytes: whole.storage.clear_bytes, ..tuning.storage };
+    (&storage, &tuning.log) != (&whole.storage, &whole.log)
 }
 
 fn pace(random: &dyn Random, latency: Duration) -> u32 {
@@ -537,12 +543,13 @@ impl Users {
         self.world.faults().switch_on("director.small_chunks", When::OneIn(2));
         self.stage.send_replace(Stage::Working);
         let spawn = |(name, task)| scope.spawn(name, task);
-        let working = self.workloads.start(&scene).into_iter().map(spawn);
+        let model = self.workloads.model(&scene);
+        let working = self.workloads.start(&scene, &model).into_iter().map(spawn);
         let working = join_all(working.collect::<Vec<_>>());
         scene.until(Stage::Healed).await;
         // A panic among them has been reported.
         let _ = working.await;
-        inspect(&scene, &self.workloads).await;
+        inspect(&scene, &self.workloads, &model).await;
         self.stage.send_replace(Stage::Done);
         Ok(())
     }

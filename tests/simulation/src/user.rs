@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode};
-use plinth_api::gateway::{ClusterStatus, KeyAnswer, RangeChanges, WatchEvent, Written};
+use plinth_api::gateway::{ClusterStatus, KeyAnswer, WatchEvent, Written};
 use plinth_api::{Client, Endpoint, Nothing, Outcome, Problem, Target, TimeLimit, TransportError};
 use plinth_runtime::{Runtime, Scope};
 use plinth_service::{Sender, Transport};
@@ -111,27 +111,6 @@ impl Gateway {
         Err(serde_json::from_slice::<Problem>(answer.body())?.into())
     }
 
-    /// The changes of a key after a version, or from now on, once there are some; for less than 6 s.
-    ///
-    /// # Errors
-    /// Why there is no answer.
-    pub async fn changes(
-        &self,
-        key: &str,
-        after: Option<Version>,
-        wait: Duration,
-    ) -> Result<RangeChanges, Option<Problem>> {
-        let after = after.map(|after| format!("&after={after}")).unwrap_or_default();
-        let wait = wait.as_millis();
-        let path =
-            format!("/v1/keys?from={key}&to={key}%00&watch&previous=true&wait={wait}ms{after}");
-        let answer = self.request(Method::GET, &path, Bytes::new()).await.map_err(|_| None)?;
-        if answer.status().is_success() {
-            return serde_json::from_slice(answer.body()).map_err(|_| None);
-        }
-        Err(serde_json::from_slice(answer.body()).ok())
-    }
-
     /// Writes a key.
     pub async fn put(&self, key: &str, value: impl Into<Bytes>) -> Fate {
         self.write(Method::PUT, key, value.into()).await
@@ -189,19 +168,27 @@ impl Gateway {
         path: &str,
         body: Bytes,
     ) -> Result<Response<Bytes>, TransportError> {
-        let uri = format!("http://{}{path}", self.address);
         let request = Request::builder()
             .method(method)
-            .uri(uri)
+            .uri(path)
             .header(http::header::ACCEPT, "application/json")
-            .header(http::header::CONTENT_TYPE, "application/json")
-            .extension(TimeLimit(PATIENCE))
-            .body(body)
-            .map_err(|error| TransportError::Connect {
-                peer: self.address.clone(),
-                detail: error.to_string(),
-            })?;
+            .header(http::header::CONTENT_TYPE, "application/json");
+        self.forward(request.body(body).map_err(|error| self.not_sent(&error))?).await
+    }
+
+    /// Sends a request whose URI has only a path and a query.
+    pub(crate) async fn forward(
+        &self,
+        mut request: Request<Bytes>,
+    ) -> Result<Response<Bytes>, TransportError> {
+        let uri = format!("http://{}{}", self.address, request.uri());
+        *request.uri_mut() = uri.parse().map_err(|error| self.not_sent(&error))?;
+        request.extensions_mut().insert(TimeLimit(PATIENCE));
         self.transport.clone().oneshot(request).await
+    }
+
+    fn not_sent(&self, error: &impl ToString) -> TransportError {
+        TransportError::Connect { peer: self.address.clone(), detail: error.to_string() }
     }
 
     /// The cluster's status.

@@ -94,7 +94,7 @@ controls! {
         "commit_proxy.answer_before_logged" from 1 by LOST;
     a_proxy_that_skips_the_confirmation:
         "commit_proxy.skip_confirmation" among "isolate" from 80
-        by ["sideband", "increment", "versions_follow_real_time", "real time", "watches", "lists"];
+        by ["sideband", "increment", "versions_follow_real_time", "real time", "model", "lists"];
     a_proxy_that_takes_itself_for_the_only_one:
         "commit_proxy.as_the_only_one" from 9 by STALE;
     a_proxy_that_ignores_what_resolvers_say:
@@ -144,9 +144,19 @@ controls! {
         by ["replicas_are_identical", "replay", "registers", "found by a service"];
     a_storage_that_does_not_wake_watches: "storage.forget_watches" from 1 by ["watches"];
     a_storage_that_tells_watches_what_is_not_committed:
-        "storage.watch_uncommitted" from 1 by ["watches"];
-    a_lease_clock_that_runs_fast: "leases.fast_clock" from 4 by ["leases"];
-    a_lease_clock_that_runs_slow: "leases.slow_clock" from 4 by ["leases"];
+        "storage.watch_uncommitted" from 1 by ["model: real time", "model: read"];
+    a_lease_clock_that_runs_fast: "leases.fast_clock" from 4 by ["model: early lease"];
+    a_lease_clock_that_runs_slow: "leases.slow_clock" from 4 by ["model: late lease"];
+    a_proxy_whose_batches_share_a_version:
+        "commit_proxy.shared_version" from 1 by ["model: shared version"];
+    a_storage_whose_feed_skips_a_change: "storage.feed_skips_change=10" from 1 by ["model: watch"];
+    a_storage_that_returns_rows_newer_than_an_old_read:
+        "storage.old_row_unchecked" from 1 by ["model: old read"];
+    a_storage_whose_large_clears_raise_no_floor:
+        "storage.clear_without_floor" from 1 by ["model: old read"];
+    a_storage_that_flushes_inside_a_batch:
+        "storage.flush_inside_batch" among "kill", "power loss", "blackout" from 1
+        by ["model", "increment", "replay", "replicas_are_identical"];
     a_client_whose_selectors_miss_by_one: "client.selector_off_by_one" from 3 by ["selectors"];
     a_coordinator_whose_votes_are_not_persisted:
         "coordinator.vote_not_persisted" among "kill", "kill several", "power loss", "blackout" from 3

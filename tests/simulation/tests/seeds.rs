@@ -4,8 +4,9 @@
 
 use std::path::Path;
 
-use plinth_test_simulation::Report;
+use plinth_simulation::When;
 use plinth_test_simulation::campaign::{Campaign, Outcome, Summary};
+use plinth_test_simulation::{Report, Setup, run};
 
 /// Seeds of every kind, from 1 on.
 const SEEDS: u64 = 8;
@@ -114,6 +115,28 @@ fn disks_that_go_back_are_found_out() {
     for mark in ["coordinator.adopted_stored_config", "director.log_damaged", "director.teams.drop"]
     {
         assert!(passed(&outcomes, mark) > 0, "never {mark}: {}", summary.text());
+    }
+}
+
+/// Other seeds tolerate `history_gone`, because they lose disks or delete large ranges.
+#[test]
+fn history_survives_restarts_of_all_nodes() {
+    let setup = Setup {
+        faults: vec!["blackout".to_owned()],
+        controls: vec![("storage.short_history".to_owned(), When::Always)],
+        knobs: false,
+        changes_parameters: Some(false),
+        ..Setup::default()
+    };
+    let mut outcomes = Vec::new();
+    for seed in 1..=KIND_SEEDS {
+        let (report, _) = run(seed, &setup).expect("a cluster");
+        assert!(report.violations.is_empty() && report.counts(), "{report:#?}");
+        outcomes.push(Outcome::Ran(report));
+    }
+    assert_eq!(passed(&outcomes, "model.history_gone"), 0);
+    for mark in ["model.old_get", "model.old_listing", "model.old_cursor", "model.old_watch"] {
+        assert!(passed(&outcomes, mark) > 0, "never {mark}");
     }
 }
 

@@ -27,6 +27,7 @@ mod links;
 mod manual;
 mod members;
 mod metrics;
+mod model;
 mod nodes;
 mod parameters;
 mod recover;

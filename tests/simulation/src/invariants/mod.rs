@@ -16,7 +16,6 @@ pub mod registers_are_linearizable;
 pub mod replicas_are_identical;
 pub mod stored_config_is_recorded;
 pub mod versions_follow_real_time;
-pub mod watches_tell_what_is;
 
 use plinth_system_config::Parameters;
 
@@ -34,10 +33,6 @@ pub fn check_history(history: &History, first: &Parameters, findings: &Findings)
     findings.report_all(
         registers_are_linearizable::NAME,
         registers_are_linearizable::check(writes, reads),
-    );
-    findings.report_all(
-        watches_tell_what_is::NAME,
-        watches_tell_what_is::check(writes, &record.observations),
     );
     let told = record.told();
     let accepted = record.is_wiped.then_some(&record.accepted);

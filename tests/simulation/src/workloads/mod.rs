@@ -4,7 +4,6 @@
 mod check;
 mod config;
 mod counters;
-mod leases;
 mod members;
 mod nodes;
 mod parameters;
@@ -19,6 +18,7 @@ mod watches;
 
 use futures::future::{BoxFuture, FutureExt as _};
 use plinth_runtime::Random;
+use plinth_test_histories::model::Model;
 use plinth_test_histories::workloads as histories;
 
 use crate::scene::Scene;
@@ -36,9 +36,13 @@ const TRANSACTIONS: usize = 3;
 const LISTS: &str = "lists";
 /// The workloads of single keys.
 const SINGLES: [&str; 3] = ["registers", "counters", "sideband"];
-/// What reads in other ways. A seed has one of them or none.
-const OTHERS: [&str; 2] = [WATCHES, "selectors"];
+/// Other kinds of reads. A seed has one of them or none.
+const OTHERS: [&str; 2] = [WATCHES, SELECTORS];
+/// A check that watches fire promptly once the cluster has healed.
 const WATCHES: &str = "watches";
+const SELECTORS: &str = "selectors";
+/// The clients of the model of the public API, which every seed has.
+const MODEL: &str = "model";
 
 /// What the users of a seed do.
 #[derive(Clone, Debug)]
@@ -46,7 +50,7 @@ pub struct Workloads {
     singles: Vec<&'static str>,
     transactions: Vec<&'static str>,
     other: Option<&'static str>,
-    /// Whether keys are written with leases.
+    /// Whether the model's clients use leases.
     leases: bool,
     /// Whether parameters are changed.
     changes: bool,
@@ -56,7 +60,7 @@ pub struct Workloads {
     joins: bool,
 }
 
-/// The workload of keys that expire.
+/// The model's lease holders.
 const LEASES: &str = "leases";
 /// The workload that changes parameters.
 const PARAMETERS: &str = "parameters";
@@ -115,12 +119,22 @@ impl Workloads {
     pub fn names(&self) -> impl Iterator<Item = &'static str> {
         let changes = self.changes.then_some(PARAMETERS);
         let both = self.singles.iter().chain(&self.transactions).chain(&self.other).copied();
+        let both = both.chain([MODEL]);
         let orders = [self.drains.then_some(DRAINING), self.joins.then_some(MEMBERS)];
         both.chain(self.leases.then_some(LEASES)).chain(changes).chain(orders.into_iter().flatten())
     }
 
+    /// Prepares the model's clients.
+    pub(crate) fn model(&self, scene: &Scene) -> Model {
+        transactions::model(scene, self.leases)
+    }
+
     /// Everything that users do. Each task ends by itself once they no longer work.
-    pub(crate) fn start(&self, scene: &Scene) -> Vec<(&'static str, BoxFuture<'static, ()>)> {
+    pub(crate) fn start(
+        &self,
+        scene: &Scene,
+        model: &Model,
+    ) -> Vec<(&'static str, BoxFuture<'static, ()>)> {
         let mut tasks: Vec<(&str, BoxFuture<'static, ()>)> = Vec::new();
         if self.singles.contains(&"registers") {
             for number in 0..registers::USERS {
@@ -135,13 +149,9 @@ impl Workloads {
         if self.singles.contains(&"sideband") {
             tasks.push(("sideband", sideband::run(scene.clone()).boxed()));
         }
-        match self.other {
-            Some(WATCHES) => tasks.push((WATCHES, watches::run(scene.clone()).boxed())),
-            Some(name) => {
-                let users = (0..selectors::USERS).map(|_| selectors::run(scene.clone()));
-                tasks.extend(users.map(|task| (name, task.boxed())));
-            }
-            None => {}
+        if self.other == Some(SELECTORS) {
+            let users = (0..selectors::USERS).map(|_| selectors::run(scene.clone()));
+            tasks.extend(users.map(|task| (SELECTORS, task.boxed())));
         }
         let user = user(scene);
         for name in &self.transactions {
@@ -149,10 +159,7 @@ impl Workloads {
                 tasks.extend((workload.start)(user.clone()).into_iter().map(|task| (*name, task)));
             }
         }
-        if self.leases {
-            let users = (0..leases::USERS).map(|user| leases::run(scene.clone(), user));
-            tasks.extend(users.map(|task| (LEASES, task.boxed())));
-        }
+        tasks.extend(model.clients().into_iter().map(|task| (MODEL, task)));
         if self.changes {
             tasks.push((PARAMETERS, parameters::run(scene.clone()).boxed()));
         }
@@ -172,7 +179,7 @@ impl Workloads {
         tasks
     }
 
-    /// Whether anybody watches keys.
+    /// Whether the seed checks that watches fire promptly.
     #[must_use]
     pub(crate) fn watch(&self) -> bool {
         self.other == Some(WATCHES)
@@ -186,8 +193,7 @@ impl Workloads {
             "counters" => (0..counters::USERS).map(counters::key).collect(),
             _ => vec![sideband::KEY.to_owned()],
         };
-        let watched = self.watch().then(|| watches::KEY.to_owned());
-        self.singles.iter().flat_map(of).chain(watched).collect()
+        self.singles.iter().flat_map(of).collect()
     }
 }
 

@@ -1,17 +1,31 @@
-//! The workloads of transactions ([`plinth_test_histories::workloads`]), over the simulated network.
+//! The workloads of transactions and the model's clients ([`plinth_test_histories`]), over the simulated network.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt as _};
+use http::{Request, Response};
 use plinth_api::TransportError;
-use plinth_test_histories::users::{Answer, Lost, User, World};
+use plinth_test_histories::model::{Model, Options};
+use plinth_test_histories::users::{Lost, User, World};
 
 use crate::scene::Scene;
 
 /// The longest pause between two transactions of a user.
 const PAUSE: Duration = Duration::from_millis(120);
+/// The same for the model's clients. It does not follow the seed's pace, or slow seeds would check too little.
+const MODEL_PAUSE: Duration = Duration::from_millis(250);
+/// How late a lease may expire in a healed cluster. `tests/api/leases.rs` has the exact bounds.
+const LEASE_SLACK: Duration = Duration::from_secs(10);
+
+/// Prepares the model's clients for the scene's gateways.
+pub(super) fn model(scene: &Scene, leases: bool) -> Model {
+    // Throttled storages can hold commits for long, and the lease clock stops meanwhile.
+    let lease_slack = (!scene.is_throttled).then_some(LEASE_SLACK);
+    let options = Options { pause: MODEL_PAUSE, leases, lease_slack };
+    Model::new(Arc::new(Gateways(scene.clone())), options)
+}
 
 /// A user of the scene's gateways.
 pub(crate) fn user(scene: &Scene) -> User {
@@ -37,23 +51,17 @@ impl World for Gateways {
         PAUSE.saturating_mul(self.0.pace)
     }
 
-    fn post(
+    fn send(
         &self,
         gateway: usize,
-        path: String,
-        body: Bytes,
-    ) -> BoxFuture<'static, Result<Answer, Lost>> {
+        request: Request<Bytes>,
+    ) -> BoxFuture<'static, Result<Response<Bytes>, Lost>> {
         let gateway = self.0.gateways[gateway].1.clone();
         async move {
-            match gateway.post(&path, body).await {
-                Ok(answer) => {
-                    Ok(Answer { status: answer.status().as_u16(), body: answer.into_body() })
-                }
-                Err(error @ TransportError::Connect { .. }) => {
-                    Err(Lost::NotSent(error.to_string()))
-                }
-                Err(error) => Err(Lost::Unanswered(error.to_string())),
-            }
+            gateway.forward(request).await.map_err(|error| match error {
+                TransportError::Connect { .. } => Lost::NotSent(error.to_string()),
+                _ => Lost::Unanswered(error.to_string()),
+            })
         }
         .boxed()
     }

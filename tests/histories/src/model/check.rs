@@ -1,0 +1,266 @@
+//! Compares the log with the model. Stops at the first contradiction, because later ones usually follow from it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use plinth_api::gateway::RangeChanges;
+use plinth_api::leases::{LeaseId, Ttl};
+use plinth_api::storage::KeyChange;
+use plinth_types::{Key, KeyRange, Version, Versionstamp};
+
+use super::anomaly;
+use super::log::{Call, Commit, Event, Mutation, Snapshot, Write};
+use super::state::{Lifetime, NEVER, Row, State};
+use crate::Anomaly;
+
+/// The end of a run.
+pub(super) struct End {
+    /// The log has every write up to this version. Later versions are not checked.
+    pub(super) version: Version,
+    /// The time from which the cluster was healthy.
+    pub(super) healthy: Duration,
+    pub(super) lease_slack: Option<Duration>,
+}
+
+struct Checker<'a> {
+    calls: &'a [Call],
+    end: &'a End,
+    commits: BTreeMap<Version, (&'a Write, &'a Commit)>,
+    state: State,
+}
+
+pub(super) fn check(calls: &[Call], end: &End) -> Result<(), Anomaly> {
+    let mut checker = Checker { calls, end, commits: order(calls)?, state: State::default() };
+    calls.iter().try_for_each(follows_real_time)?;
+    checker.replay()?;
+    calls.iter().try_for_each(|call| checker.observe(call))?;
+    // These only consult the bounds of leases, so they come after everything that narrows them.
+    calls.iter().try_for_each(|call| checker.find_version(call))?;
+    let grants =
+        checker.commits.range(..=end.version).filter_map(|(_, (write, commit))| {
+            match write.mutations.as_slice() {
+                [Mutation::Grant(ttl) | Mutation::SetWithTtl(_, _, ttl)] => {
+                    Some((commit.lease?, *ttl))
+                }
+                _ => None,
+            }
+        });
+    grants.into_iter().try_for_each(|(lease, ttl)| checker.expires_on_time(lease, ttl))
+}
+
+/// Orders the committed writes. Each must have one response, however often it was sent, and its own version.
+fn order(calls: &[Call]) -> Result<BTreeMap<Version, (&Write, &Commit)>, Anomaly> {
+    let (mut responses, mut commits) = (BTreeMap::new(), BTreeMap::new());
+    for call in calls {
+        let Event::Committed(write, commit) = &call.event else { continue };
+        match responses.insert(write.number, commit) {
+            Some(earlier) if earlier == commit => continue,
+            Some(earlier) => {
+                let seen = format!("{write:?} returned {earlier:?}, and then {commit:?}");
+                return Err(anomaly("idempotency", seen));
+            }
+            None => {}
+        }
+        if let Some((other, _)) = commits.insert(commit.version, (&**write, commit)) {
+            let seen = format!("{other:?} and {write:?} both have version {}", commit.version);
+            return Err(anomaly("shared version", seen));
+        }
+    }
+    for (&version, (write, commit)) in &commits {
+        if commit.stamp.is_some_and(|stamp| stamp != Versionstamp { version, index: 0 }) {
+            return Err(anomaly("versionstamp", format!("{write:?} returned {commit:?}")));
+        }
+    }
+    Ok(commits)
+}
+
+fn follows_real_time(call: &Call) -> Result<(), Anomaly> {
+    let least = call.start.floor.plus(u64::from(!matches!(call.event, Event::Read { .. })));
+    if call.strict_version().is_some_and(|version| version < least) {
+        let seen =
+            format!("{:?} began after a client saw version {}", call.event, call.start.floor);
+        return Err(anomaly("real time", seen));
+    }
+    Ok(())
+}
+
+impl Checker<'_> {
+    /// Builds the state. The condition and the read of a write must fit the version just before its own.
+    fn replay(&mut self) -> Result<(), Anomaly> {
+        for (version, &(write, commit)) in self.commits.range(..=self.end.version) {
+            let broken = |rule| move |why| anomaly(rule, format!("{write:?} at {version}: {why}"));
+            let before = version.minus(1);
+            if let Some((key, condition)) = &write.condition {
+                let observed = self.state.observe(key, before, |row| condition.holds(row));
+                observed.map_err(broken("condition"))?;
+            }
+            if let Some((range, rows)) = write.read.clone().zip(commit.rows.clone()) {
+                let snapshot = Snapshot { range, version: before, rows };
+                self.state.observe_all(&snapshot).map_err(broken("read"))?;
+            }
+            self.state.apply(write, commit).map_err(broken("lease"))?;
+        }
+        Ok(())
+    }
+
+    /// Checks a response that names a version, or that bounds the end of a lease.
+    fn observe(&mut self, call: &Call) -> Result<(), Anomaly> {
+        let (rule, result) = match &call.event {
+            Event::Read { snapshot, mod_version, is_strict } => {
+                (if *is_strict { "read" } else { "old read" }, self.read(snapshot, *mod_version))
+            }
+            Event::Changes(cache, response) => ("watch", self.watch(cache.clone(), response)),
+            Event::Renewed(lease, Some(version)) => ("lease", self.state.alive(*lease, *version)),
+            Event::LeaseFound(lease, _) => ("lease", self.state.alive(*lease, call.start.floor)),
+            Event::LeaseEnded(lease) => ("lease", self.state.ended(*lease, self.ceiling(call))),
+            _ => return Ok(()),
+        };
+        result.map_err(|why| anomaly(rule, format!("{why}; in {call:?}")))
+    }
+
+    fn read(&mut self, snapshot: &Snapshot, mod_version: Option<Version>) -> Result<(), String> {
+        if snapshot.version > self.end.version {
+            return Ok(());
+        }
+        self.state.observe_all(snapshot)?;
+        let Some(mod_version) = mod_version else { return Ok(()) };
+        let has_version = |row: Option<&Row>| row.is_some_and(|row| row.mod_version == mod_version);
+        self.state.observe(&snapshot.range.from, snapshot.version, has_version)
+    }
+
+    /// A cache that applies the events must equal the model at every version, so a skipped event shows even if its key
+    /// is overwritten later in the same response.
+    fn watch(&mut self, mut cache: Snapshot, response: &RangeChanges) -> Result<(), String> {
+        let (after, RangeChanges { changes, version: last }) = (cache.version, response);
+        let is_inside = |change: &KeyChange| {
+            let to = change.to.clone().unwrap_or_else(|| change.key.successor());
+            cache.range.covers(&KeyRange::new(change.key.clone(), to))
+                && (after.plus(1)..=*last).contains(&change.version)
+        };
+        let is_ordered = changes.is_sorted_by_key(|change| change.version);
+        if *last < after || !is_ordered || !changes.iter().all(is_inside) {
+            return Err("events are out of order, or outside the watch".to_owned());
+        }
+        let commits = self.commits.range(after..=*last).map(|(version, _)| *version);
+        let events = changes.iter().flat_map(|change| [change.version.minus(1), change.version]);
+        let versions: BTreeSet<Version> = commits.chain(events).chain([*last]).collect();
+        let mut changes = changes.iter().peekable();
+        for &version in versions.range(..=self.end.version) {
+            let before = cache.rows.clone();
+            while let Some(change) = changes.next_if(|change| change.version == version) {
+                let (key, cached) = (&change.key, cache.rows.get(&change.key));
+                let is_new = change.value.as_ref() != cached;
+                if change.value.is_some() && !(is_new && self.state.is_written_at(key, version)) {
+                    return Err(format!("{change:?} is repeated, or belongs to no commit"));
+                }
+                // A storage that is short of memory omits the previous value.
+                let previous = change.previous.as_ref();
+                if previous.is_some() && previous != cached && previous != before.get(key) {
+                    return Err(format!("{change:?} follows {cached:?}"));
+                }
+                cache.apply(change);
+            }
+            cache.version = version;
+            self.state.observe_all(&cache)?;
+        }
+        Ok(())
+    }
+
+    /// Checks a response that names no version: some version during the call must explain it.
+    fn find_version(&self, call: &Call) -> Result<(), Anomaly> {
+        let (rule, is_explained) = match &call.event {
+            Event::ConditionFailed(write) => {
+                let mut earlier = self.commits.range(..=call.start.floor);
+                if earlier.any(|(_, (committed, _))| committed.number == write.number) {
+                    let seen = format!("{write:?} was committed, and a retry was refused");
+                    return Err(anomaly("idempotency", seen));
+                }
+                let fails = |version| {
+                    write.condition.as_ref().is_some_and(|(key, condition)| {
+                        self.state.allows(key, version, |row| !condition.holds(row))
+                    })
+                };
+                ("condition", self.at_some_version(call, fails))
+            }
+            Event::LeaseFound(lease, Some(keys)) => {
+                let all = self.state.keys_in(&KeyRange::all());
+                let matches = |version| {
+                    let is_attached = |key: &&Key| {
+                        self.state.row(key, version).is_some_and(|row| row.lease == Some(*lease))
+                    };
+                    all.iter().filter(is_attached).eq(keys)
+                };
+                ("lease", self.at_some_version(call, matches))
+            }
+            _ => return Ok(()),
+        };
+        if is_explained {
+            return Ok(());
+        }
+        Err(anomaly(rule, format!("no version up to {} explains {call:?}", self.ceiling(call))))
+    }
+
+    fn at_some_version(&self, call: &Call, explains: impl Fn(Version) -> bool) -> bool {
+        let (floor, ceiling) = (call.start.floor, self.ceiling(call));
+        // Between two commits only leases end, so the first and the last version stand for all.
+        let commits = self.commits.range(floor.plus(1)..).map(|(version, _)| *version);
+        let commits = commits.take_while(|version| *version <= ceiling);
+        let mut versions = commits.flat_map(|at| [at.minus(1), at]).chain([floor, ceiling]);
+        ceiling > self.end.version || versions.any(explains)
+    }
+
+    /// Returns a version that nothing committed during the call exceeds.
+    fn ceiling(&self, call: &Call) -> Version {
+        let later = self.calls.iter().filter(|other| other.start.time > call.ended);
+        later.filter_map(Call::strict_version).min().unwrap_or(NEVER)
+    }
+
+    /// Returns a time by which `version` was committed.
+    fn committed_by(&self, version: Version) -> Duration {
+        let seen = self.calls.iter().filter(|call| call.version() >= Some(version));
+        seen.map(|call| call.ended).min().unwrap_or(Duration::MAX)
+    }
+
+    /// Returns a time until which nothing above `version` was committed.
+    fn latest_until(&self, version: Version) -> Duration {
+        let is_at_most = |call: &&Call| call.strict_version().is_some_and(|at| at <= version);
+        self.calls.iter().filter(is_at_most).map(|call| call.start.time).max().unwrap_or_default()
+    }
+
+    /// A lease lasts at least its TTL from when its last renewal was sent, unless it is revoked. In a healthy cluster
+    /// it lasts at most the TTL and the slack from when that renewal was committed.
+    fn expires_on_time(&self, lease: LeaseId, ttl: Ttl) -> Result<(), Anomaly> {
+        let (mut sent, mut renewed, mut revoked) = (Duration::ZERO, Duration::ZERO, Duration::MAX);
+        for call in self.calls {
+            let version = match &call.event {
+                Event::Committed(write, commit)
+                    if commit.lease == Some(lease)
+                        && !matches!(write.mutations[..], [Mutation::SetWithLease(..)]) =>
+                {
+                    Some(commit.version)
+                }
+                Event::Renewed(id, version) if *id == lease => *version,
+                Event::RevocationSent(id) if *id == lease => {
+                    revoked = revoked.min(call.start.time);
+                    continue;
+                }
+                _ => continue,
+            };
+            sent = version.map_or(sent, |_| sent.max(call.start.time));
+            renewed = renewed.max(version.map_or(call.ended, |at| self.committed_by(at)));
+        }
+        let Lifetime { alive, ended } = self.state.lifetime(lease);
+        let (alive, ended) = (self.latest_until(alive), self.committed_by(ended));
+        let ttl = Duration::from_secs(ttl.seconds());
+        if ended < revoked.min(sent + ttl) {
+            let seen = format!("{lease} of {ttl:?} was renewed at {sent:?} and gone at {ended:?}");
+            return Err(anomaly("early lease", seen));
+        }
+        let due = renewed.max(self.end.healthy) + ttl;
+        if self.end.lease_slack.is_some_and(|slack| alive > due + slack) {
+            let seen = format!("{lease} of {ttl:?} was due at {due:?} and existed at {alive:?}");
+            return Err(anomaly("late lease", seen));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,86 @@
+//! An executable model of the public API, and concurrent clients whose responses are checked against it.
+//!
+//! Every commit has its own version, so the checker searches for no order. It applies the committed writes by version,
+//! and compares each response with the state at the version that the response names:
+//!
+//! ```text
+//! PUT k=a -> version 10     GET k?at=15 must be a, with mod_version 10
+//! PUT k=b -> version 20     a watch after 5 must report both, and If-Match: "10" must fail after 20
+//! ```
+//!
+//! | module | contains |
+//! |---|---|
+//! | `clients` | the choice of requests |
+//! | `api` | HTTP: sends a request and records what its response claims |
+//! | `log` | those records |
+//! | `state` | the model: keys and leases at every version |
+//! | `check` | the comparison of the log with the model |
+
+mod api;
+mod check;
+mod clients;
+mod log;
+mod state;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use self::log::Log;
+use crate::Anomaly;
+use crate::users::World;
+
+/// The most malformed responses that are reported.
+const COMPLAINTS: usize = 5;
+
+/// How the clients behave.
+#[derive(Clone, Copy, Debug)]
+pub struct Options {
+    /// The longest pause between two requests of a client.
+    pub pause: Duration,
+    /// Whether clients use leases.
+    pub leases: bool,
+    /// How late a lease may expire once [`Model::finish`] has begun. `None` allows any delay.
+    pub lease_slack: Option<Duration>,
+}
+
+/// One run of the clients. Clones share it.
+#[derive(Clone)]
+pub struct Model {
+    world: Arc<dyn World>,
+    options: Options,
+    log: Arc<Mutex<Log>>,
+}
+
+impl Model {
+    /// Prepares a run on a cluster that has no keys below `model/`.
+    #[must_use]
+    pub fn new(world: Arc<dyn World>, options: Options) -> Model {
+        Model { world, options, log: Arc::new(Mutex::new(Log::new())) }
+    }
+
+    /// Makes the final reads, settles writes with unknown outcomes, and returns everything that contradicts the model.
+    /// The [clients](Model::clients) must have ended, and the cluster must be healthy.
+    pub async fn finish(&self) -> Vec<Anomaly> {
+        let end = self.conclude().await;
+        let log = self.log();
+        let checked = end.and_then(|end| check::check(&log.calls, &end));
+        log.complaints.iter().take(COMPLAINTS).cloned().chain(checked.err()).collect()
+    }
+
+    /// Returns how often the clients have seen each kind of response, such as `old_read` or `history_gone`.
+    #[must_use]
+    pub fn counts(&self) -> BTreeMap<&'static str, u64> {
+        self.log().counts.clone()
+    }
+
+    fn log(&self) -> MutexGuard<'_, Log> {
+        self.log.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn anomaly(rule: &str, seen: String) -> Anomaly {
+    Anomaly::new(format!("model: {rule}"), seen)
+}
