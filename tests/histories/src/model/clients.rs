@@ -48,6 +48,7 @@ impl Model {
     pub fn clients(&self) -> Vec<BoxFuture<'static, ()>> {
         let mut clients = vec![
             self.clone().writer().boxed(),
+            self.clone().writer().boxed(),
             self.clone().reader().boxed(),
             self.clone().follower().boxed(),
             self.clone().key_watcher().boxed(),
@@ -78,7 +79,7 @@ impl Model {
                     memory.insert(key.clone(), (value.clone(), commit.version));
                 }
             }
-            self.pause(self.options.pause).await;
+            self.pause(2 * self.options.pause).await;
         }
     }
 

@@ -38,7 +38,7 @@ const COMPLAINTS: usize = 5;
 /// How the clients behave.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// The longest pause between two requests of a client.
+    /// The longest pause between two requests of a reader. Writers, which send bursts, pause twice as long.
     pub pause: Duration,
     /// Whether clients use leases.
     pub leases: bool,
