@@ -235,26 +235,41 @@ fn print_number(
     writeln!(output.to, "{number}")
 }
 
-/// Adds to a counter and prints the sum.
-pub(crate) fn add(args: &AddArgs) -> Result<(), Stop> {
-    let key = Key::from(bytes_of(&args.key, &args.common)?);
-    let operand = Operand::Number(args.number);
-    let added = operand.clone().into_value();
+/// Commits a transaction that adds to a key, provided that the key is a counter or absent.
+pub(crate) fn commit_addition(
+    ask: &AskArgs,
+    key: &Key,
+    mut transaction: TransactionRequest,
+) -> Result<TransactionAnswer, Refused> {
     // Every counter passes this check, and no other value does.
     let (op, value) = (Some(Comparison::AtLeast), Some(Operand::Number(i64::MIN)));
-    let transaction = TransactionRequest {
-        checks: vec![Checking { key: key.clone(), op, value, mod_version: None, absent: None }],
-        reads: vec![Reading { key: Some(key.clone()), ..Reading::default() }],
-        mutations: vec![Change::Add(Operating { key: key.clone(), operand })],
-        ..TransactionRequest::default()
-    };
-    let answer = commit(&args.common.ask, transaction).map_err(|refused| {
+    transaction.checks.push(Checking {
+        key: key.clone(),
+        op,
+        value,
+        mod_version: None,
+        absent: None,
+    });
+    commit(ask, transaction).map_err(|refused| {
         if !refused.is(ErrorCode::CheckFailed) {
             return refused;
         }
         let shown = escape(key.as_bytes());
         Refused::new(FAILURE, format!("{shown} is not a counter of 8 bytes: delete it first"))
-    })?;
+    })
+}
+
+/// Adds to a counter and prints the sum.
+pub(crate) fn add(args: &AddArgs) -> Result<(), Stop> {
+    let key = Key::from(bytes_of(&args.key, &args.common)?);
+    let operand = Operand::Number(args.number);
+    let added = operand.clone().into_value();
+    let transaction = TransactionRequest {
+        reads: vec![Reading { key: Some(key.clone()), ..Reading::default() }],
+        mutations: vec![Change::Add(Operating { key: key.clone(), operand })],
+        ..TransactionRequest::default()
+    };
+    let answer = commit_addition(&args.common.ask, &key, transaction)?;
     let Some(ReadResult::Key { value, .. }) = answer.reads.first() else {
         return Err(Refused::new(
             FAILURE,

@@ -290,6 +290,7 @@ fn cause(verdict: &Verdict, stage: StorageStage) -> Option<(ServiceRef, String)>
     let why = match verdict.loads.get(service) {
         None => format!("{service} is down, and no other storage has its data"),
         Some(load) if load.is_silent => format!("{service} is not responding"),
+        Some(load) if load.lag.as_millis() < 100 => format!("{service} cannot {doing} any faster"),
         Some(load) => format!(
             "{service} cannot {doing} any faster, and is {:.1} s behind",
             load.lag.as_secs_f64()

@@ -83,18 +83,17 @@ async fn a_level_is_raised_in_storage_before_it_is_answered_and_every_later_dire
     for n in 1..=3 {
         assert_eq!(neighbours.count(&format!("log-1@node-{n} PUT /v1/system_config")), 1);
     }
-    let live = director.until(|live| live.recorded == recorded).await;
-    assert!(live.accepting_commits);
-    let stale = director.raise(false, version, &to(FORMAT_LEVEL)).await.unwrap_err();
-    assert_eq!(stale.code(), Some(ErrorCode::PreconditionFailed));
-    let again = director.raise(false, made.config_version, &to(FORMAT_LEVEL)).await.unwrap();
-    assert_eq!((again.state, again.config_version), (PatchState::Unchanged, made.config_version));
-    director.context.request_stop();
+    // Commit proxies number transactions from the beginning of an epoch on.
     director.exit().await;
 
     let director = Director::appointed(&neighbours, &[]).await;
     let live = director.until_ready().await;
     assert_eq!(live.recorded.config.format_level, FORMAT_LEVEL);
+    let stale = director.raise(false, version, &to(FORMAT_LEVEL)).await.unwrap_err();
+    assert_eq!(stale.code(), Some(ErrorCode::PreconditionFailed));
+    let current = live.recorded.config.config_version;
+    let again = director.raise(false, current, &to(FORMAT_LEVEL)).await.unwrap();
+    assert_eq!((again.state, again.config_version), (PatchState::Unchanged, current));
     // A cluster that began at an early level keeps its versionstamps' default.
     let parameters = Parameters { legacy_versionstamps: 1, ..before.config.parameters };
     assert_eq!(live.recorded.config.parameters, parameters);

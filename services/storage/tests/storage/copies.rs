@@ -266,14 +266,19 @@ async fn run(ops: Vec<Op>, seed: u64, with_versions: bool) {
         }
         newcomer.check(&truth);
     }
-    // Whatever happened, it ends whole, and where the cluster is.
+    finish(newcomer, &mut sources[0], truth).await;
+}
+
+/// Whatever happened, the copy ends whole, and where the cluster is.
+async fn finish(mut newcomer: Newcomer, source: &mut Replica, mut truth: Truth) {
+    let with_versions = newcomer.with_versions;
     newcomer.paged().await;
     truth.append(Vec::new());
     truth.known_committed = truth.end;
-    advance(&mut sources[0], &truth).await;
+    advance(source, &truth).await;
     while let Some((range, at_least)) = newcomer.wants() {
         newcomer
-            .take(give(0, &sources[0], &request(0, range, at_least, 3, with_versions)).unwrap())
+            .take(give(0, source, &request(0, range, at_least, 3, with_versions)).unwrap())
             .unwrap();
         newcomer.paged().await;
     }

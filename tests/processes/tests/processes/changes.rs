@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use plinth_api::ErrorCode;
 use plinth_api::gateway::RangeChanges;
 use plinth_test_processes::cluster::has_kind;
 use plinth_test_processes::{Cluster, eventually, signal};
@@ -71,19 +70,26 @@ fn every_change_is_told_once_and_in_order_whatever_is_killed() -> Outcome {
         ensure!(told.len() == WRITES && wrong.is_none(), "{} told, {wrong:?}", told.len());
         Ok::<_, anyhow::Error>(())
     })?;
-    // It is in the memory of the storages. Once all have ended, nobody can tell what was before.
+    // With all storages restarted, the changes come from their disks.
     for storage in cluster.of_kind("storage")? {
         signal(storage.os_pid, Signal::KILL)?;
     }
-    eventually("a word that changes are gone", || {
-        let url = format!("{}/v1/keys?prefix=jobs/&watch&after=1", cluster.gateway()?);
-        let answer = cluster.http().get(url).send()?;
-        let (status, text) = (answer.status(), answer.text()?);
-        let problem: plinth_api::Problem = serde_json::from_str(&text)?;
-        let is_gone = status == StatusCode::GONE && problem.code == ErrorCode::HistoryGone;
-        ensure!(is_gone, "{status}: {text}");
-        Ok(())
-    })?;
+    let (mut after, mut resumed) = ("1".to_owned(), 0);
+    while resumed < WRITES {
+        let RangeChanges { changes, version } = changes(&cluster, &after)?;
+        ensure!(
+            !changes.is_empty() || version.to_string() != after,
+            "only {resumed} changes are kept"
+        );
+        for change in changes {
+            ensure!(
+                change.value == Some(written(resumed).as_str().into()),
+                "{resumed}: {change:?}"
+            );
+            resumed += 1;
+        }
+        after = version.to_string();
+    }
     cluster.stop()
 }
 

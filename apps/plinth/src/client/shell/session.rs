@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use plinth_api::gateway::{
-    Begun, ReadResult, Steps, StepsAnswer, TransactionAnswer, TransactionRequest,
+    Begun, Change, ReadResult, Steps, StepsAnswer, TransactionAnswer, TransactionRequest,
 };
 use plinth_types::Version;
 use serde::Serialize;
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::cli::AskArgs;
-use crate::client::keys::{commit, new_name};
+use crate::client::keys::{commit, commit_addition, new_name};
 use crate::connection::request::{ANSWER, Refused, Sent, exchange};
 use crate::output::FAILURE;
 
@@ -76,7 +76,10 @@ impl Session<'_> {
             let changes = !steps.mutations.is_empty();
             let Steps { reads, mutations } = steps;
             let whole = TransactionRequest { reads, mutations, ..TransactionRequest::default() };
-            let answer = commit(self.ask, whole)?;
+            let answer = match whole.mutations.first().cloned() {
+                Some(Change::Add(add)) => commit_addition(self.ask, &add.key, whole)?,
+                _ => commit(self.ask, whole)?,
+            };
             return Ok((answer.reads, changes.then_some(answer.version)));
         };
         let reads = open.repeat(self.ask, Refused::may_pass, |open, ask| {
