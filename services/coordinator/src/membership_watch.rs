@@ -108,12 +108,7 @@ async fn watch_over(node: Arc<Node>, group: Group) {
             }
             // It was let in by an entry that was never agreed upon, and has gone.
             (Place::Outside, true) if node.is_decided() => {
-                ballots::doubt(
-                    &node,
-                    &group,
-                    "this coordinator has not been added to the group yet",
-                )
-                .await;
+                ballots::doubt(&node, &group, "this coordinator is not yet a member").await;
             }
             (Place::Voter | Place::Unknown, _)
                 if in_the_dark

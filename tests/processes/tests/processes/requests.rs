@@ -67,7 +67,7 @@ fn keys(cluster: &Cluster) -> Outcome {
     refused(request, ErrorCode::LimitExceeded, &["value", &limit])?;
     ensure!(cluster.get(cluster.gateway()?, "large")?.as_deref() == Some(largest.as_str()));
     let request = http.put(format!("{keys}/%FF%2Fsystem%2Fconfig")).body("mine");
-    refused(request, ErrorCode::SystemKey, &["reserved"])?;
+    refused(request, ErrorCode::SystemKey, &["another key"])?;
     let request = http.get(format!("{keys}?key_b64=***"));
     refused(request, ErrorCode::InvalidRequest, &["key_b64", "base64"])?;
     let request = http.get(format!("{keys}?key64=aGVsbG8="));

@@ -187,7 +187,7 @@ fn cluster_files_that_can_not_be_used() -> Outcome {
     };
     node(&[text(&file)?, "can't be read"])?;
     std::fs::write(&file, "{\"cluster\": ")?;
-    node(&[text(&file)?, "plinth up"])?;
+    node(&[text(&file)?, "is not valid"])?;
     for ports in [&[][..], &[1, 2], &[1, 2, 3, 4]] {
         cluster_file(&file, 'a', ports)?;
         node(&[text(&file)?, &format!("names {} coordinators", ports.len()), "1, 3 or 5"])?;

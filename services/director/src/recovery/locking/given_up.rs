@@ -139,7 +139,9 @@ mod tests {
             (StoreId(12), vec![has(Tag::SYSTEM, 650, 650, 650), has(user, 700, 700, 700)]),
         ]);
         assert!(
-            remains(&recorded, &storages).unwrap_err().contains("storage-1@node-3 has not reported")
+            remains(&recorded, &storages)
+                .unwrap_err()
+                .contains("storage-1@node-3 has not reported")
         );
         // It is no member of the other team.
         storages
