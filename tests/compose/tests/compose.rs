@@ -121,7 +121,8 @@ fn containers_are_confined(stack: &Stack) -> Outcome {
         let of = |row: &ProcessRow, kind: &str| row.service.starts_with(kind);
         let rows = |kind: &str| processes.iter().filter(|row| of(row, kind)).count();
         let counts = ["storage-", "director-", "log-"].map(rows);
-        ensure!(counts == [3, 2, 3], "{processes:?}");
+        // A recovery during a slow start can leave a further log standing by.
+        ensure!(matches!(counts, [3, 2, 3..]), "{processes:?}");
         for row in &processes {
             let host = row.url.trim_start_matches("https://").split(':').next().unwrap_or_default();
             ensure!(host == container_of(row), "{row:?} is not reached by its container's name");
