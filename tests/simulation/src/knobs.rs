@@ -44,6 +44,16 @@ pub fn turn(random: &dyn Random, shape: &mut Shape) -> Vec<String> {
     draw.turned
 }
 
+/// Turns the knob without which a control's bug would rarely have an effect.
+pub(crate) fn expose(control: &str, shape: &mut Shape) {
+    let storage = &mut shape.tuning.storage;
+    match control {
+        "storage.clear_without_floor" => storage.clear_bytes = 0,
+        "storage.flush_inside_batch" => storage.flush_bytes = 1,
+        _ => {}
+    }
+}
+
 fn parameters(draw: &mut Draw<'_>, shape: &mut Shape) {
     let all = &mut shape.parameters;
     // Two copies at least, so that a disk may be damaged.

@@ -228,6 +228,7 @@ pub fn run(seed: u64, setup: &Setup) -> anyhow::Result<(Report, Simulation)> {
     let mut shape = setup.shape.clone();
     let turned =
         if setup.knobs { knobs::turn(&*world.random("knobs"), &mut shape) } else { vec![] };
+    setup.controls.iter().for_each(|(control, _)| knobs::expose(control, &mut shape));
     let mut cluster = Cluster::new(&world, &shape)?;
     cluster.power_on(&mut sim);
     let false_start = FalseStart::draw(&world, &cluster).filter(|_| setup.controls.is_empty());

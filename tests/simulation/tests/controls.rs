@@ -144,7 +144,7 @@ controls! {
         by ["replicas_are_identical", "replay", "registers", "found by a service"];
     a_storage_that_does_not_wake_watches: "storage.forget_watches" from 1 by ["watches"];
     a_storage_that_tells_watches_what_is_not_committed:
-        "storage.watch_uncommitted" from 1 by ["model: real time", "model: read"];
+        "storage.watch_uncommitted" from 5 by ["model: real time", "model: read"];
     a_lease_clock_that_runs_fast: "leases.fast_clock" from 4 by ["model: early lease"];
     a_lease_clock_that_runs_slow: "leases.slow_clock" from 4 by ["model: late lease"];
     a_proxy_whose_batches_share_a_version:
@@ -153,7 +153,7 @@ controls! {
     a_storage_that_returns_rows_newer_than_an_old_read:
         "storage.old_row_unchecked" from 1 by ["model: old read"];
     a_storage_whose_large_clears_raise_no_floor:
-        "storage.clear_without_floor" from 1 by ["model: old read"];
+        "storage.clear_without_floor" from 29 by ["model: old read"];
     a_storage_that_flushes_inside_a_batch:
         "storage.flush_inside_batch" among "kill", "power loss", "blackout" from 1
         by ["model", "increment", "replay", "replicas_are_identical"];
