@@ -10,5 +10,8 @@ use plinth_store_rocksdb::{RocksDisk, RocksOptions};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    plinth::main(|memory| Arc::new(RocksDisk::new(RocksOptions::with_memory(memory))))
+    plinth::main(|memory| {
+        let warm_table = Some(plinth_storage::tables::USER);
+        Arc::new(RocksDisk::new(RocksOptions { warm_table, ..RocksOptions::with_memory(memory) }))
+    })
 }

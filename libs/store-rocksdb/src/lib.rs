@@ -17,6 +17,7 @@ mod reader;
 mod row_cache;
 mod statistics;
 mod store;
+mod warm_up;
 mod writer;
 
 use std::collections::BTreeSet;

@@ -37,6 +37,8 @@ pub struct RocksOptions {
     pub open_files: i32,
     /// Bytes of a journal's segment.
     pub segment_size: u32,
+    /// A table that is read into the block cache after a store is opened, if most of it fits.
+    pub warm_table: Option<Table>,
 }
 
 impl Default for RocksOptions {
@@ -48,6 +50,7 @@ impl Default for RocksOptions {
             log_limit: 64 * MIB as u64,
             open_files: 256,
             segment_size: 16 * MIB as u32,
+            warm_table: None,
         }
     }
 }
@@ -86,6 +89,11 @@ impl Tuning {
     /// Bytes that must be free for a write: what RocksDB may be writing out at the time.
     pub(crate) fn reserve(&self) -> u64 {
         2 * self.options.write_buffer as u64
+    }
+
+    /// Returns the table to warm, and the size of the block cache.
+    pub(crate) fn warm_table(&self) -> Option<(Table, usize)> {
+        Some((self.options.warm_table?, self.options.block_cache))
     }
 
     pub(crate) fn row_cache(&self) -> RowCache {
@@ -193,6 +201,9 @@ impl Tuning {
   hard_pending_compaction_bytes_limit={COMPACTION_STOP}
   # Level sizes follow from the last level, which bounds dead rows to about a tenth of the data at any size.
   level_compaction_dynamic_level_bytes=true
+  # As large as the four files at which level 0 is compacted. With the default of 256 MiB, each such compaction
+  # rewrites up to four times as much as it adds.
+  max_bytes_for_level_base={}
   # Most lookups are for keys that were not written lately. The filter saves them the search of the memtable.
   memtable_prefix_bloom_size_ratio=0.02
   memtable_whole_key_filtering=true
@@ -204,7 +215,8 @@ kLZ4Compression:kLZ4Compression
 deletion_ratio=0.5;}}}}
   table_factory=BlockBasedTable
 ",
-            256 * KIB
+            256 * KIB,
+            4 * write_buffer
         )
     }
 }

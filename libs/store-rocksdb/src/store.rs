@@ -20,6 +20,7 @@ use crate::log_file::{self, WRITE_AHEAD_LOG};
 use crate::mark::Mark;
 use crate::options::Tuning;
 use crate::reader::{RocksReader, Tier};
+use crate::warm_up::WarmUp;
 use crate::writer::Writer;
 
 /// How the system says that a file is missing.
@@ -29,6 +30,7 @@ const MISSING: &str = "No such file or directory";
 pub(crate) struct RocksStore {
     // The writer goes first, then the compactor: they end their threads, which hold the engine too.
     writer: GroupCommit,
+    _warm_up: Option<WarmUp>,
     _compactor: Compactor,
     disk: RocksReader,
     cache: RocksReader,
@@ -81,7 +83,20 @@ impl RocksStore {
         let writer = GroupCommit::start(Arc::new(writer))?;
         let disk = RocksReader::new(Arc::clone(&engine), Tier::Disk)?;
         let cache = RocksReader::new(Arc::clone(&engine), Tier::Cache)?;
-        Ok((RocksStore { writer, _compactor: compactor, disk, cache, engine, _lock: lock }, lost))
+        let warm_up =
+            tuning.warm_table().and_then(|(table, bytes)| WarmUp::start(&engine, table, bytes));
+        Ok((
+            RocksStore {
+                writer,
+                _warm_up: warm_up,
+                _compactor: compactor,
+                disk,
+                cache,
+                engine,
+                _lock: lock,
+            },
+            lost,
+        ))
     }
 
     fn accepts(&self, batch: &Batch) -> Result<(), StoreError> {

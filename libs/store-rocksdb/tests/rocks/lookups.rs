@@ -55,3 +55,26 @@ async fn a_lookup_reads_a_few_blocks_and_the_cache_reads_none() {
     let per_lookup = (bytes_read() - before) / 500;
     assert!(per_lookup < 32 << 10, "a lookup read {per_lookup} bytes");
 }
+
+#[tokio::test]
+async fn a_reopened_store_warms_its_cache() {
+    let (disk, path, _scratch) = fresh();
+    let store = open(&*disk, &path).await;
+    let mut batch = Batch::new();
+    for number in 0..10_000 {
+        batch.put("t", key(number), number.to_string());
+    }
+    store.write(batch, Durability::Synced).await.expect("the write succeeds");
+    drop(store);
+
+    let disk = RocksDisk::new(RocksOptions { warm_table: Some("t"), ..RocksOptions::default() });
+    let store = open(&disk, &path).await;
+    let cached = || store.cache().scan("t", b"", None, Direction::Forward, usize::MAX);
+    let warm = async {
+        while cached() == Err(StoreError::NotCached) {
+            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(std::time::Duration::from_secs(30), warm).await.expect("a warm cache");
+    assert_eq!(cached().map(|rows| rows.len()), Ok(10_000));
+}
