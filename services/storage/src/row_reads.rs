@@ -33,32 +33,38 @@ pub(crate) async fn rows(handle: &Handle, request: ReadRequest) -> Result<RowPag
     }
 }
 
-/// Reads from the window if it still has the version, and otherwise from the archive.
+/// Reads from the archive, or from the window if the version is not durable yet.
+///
+/// The archive comes first because it expires by the clock. The window is measured in versions, so on a quiet cluster it
+/// would keep deleted values readable indefinitely.
 pub(crate) async fn past(handle: &Handle, request: PastRead) -> Result<PastRows, Failure> {
-    let PastRead { epoch, version, read } = request.clone();
-    if !KeyRange::user_keys().covers(&read.range) {
+    if !KeyRange::user_keys().covers(&request.read.range) {
         return Err(Failure::new(ErrorCode::InvalidRequest, "only users' keys have a history"));
     }
+    let archived = || handle.ask(|reply| Command::Past(request.clone(), reply));
+    match archived().await {
+        Err(Failure(problem)) if problem.code == ErrorCode::FutureVersion => {}
+        result => return result,
+    }
+    match recent(handle, request.clone()).await {
+        // It has been flushed and evicted meanwhile.
+        Err(Failure(problem)) if problem.code == ErrorCode::TransactionTooOld => archived().await,
+        result => result,
+    }
+}
+
+async fn recent(handle: &Handle, request: PastRead) -> Result<PastRows, Failure> {
+    let PastRead { epoch, version, read } = request;
     let direction = if read.reverse { Direction::Reverse } else { Direction::Forward };
     let range = read.range.clone();
-    let recent =
+    let request =
         ReadRequest { epoch, version, newest: false, keys: Vec::new(), ranges: vec![read] };
-    match rows(handle, recent).await {
-        Ok(RowPage { rows, more }) => {
-            let rest = rows
-                .last()
-                .filter(|_| more)
-                .map(|(last, _)| split_after(&range, last, direction).1);
-            let rows = rows.into_iter().map(|(key, row)| PastRow {
-                key,
-                value: row.value,
-                mod_version: row.changed,
-            });
-            Ok(PastRows { rows: rows.collect(), rest })
-        }
-        Err(Failure(problem)) if problem.code == ErrorCode::TransactionTooOld => {
-            handle.ask(|reply| Command::Past(request, reply)).await
-        }
-        Err(failure) => Err(failure),
-    }
+    let RowPage { rows, more } = rows(handle, request).await?;
+    let rest = rows.last().filter(|_| more).map(|(last, _)| split_after(&range, last, direction).1);
+    let rows = rows.into_iter().map(|(key, row)| PastRow {
+        key,
+        value: row.value,
+        mod_version: row.changed,
+    });
+    Ok(PastRows { rows: rows.collect(), rest })
 }

@@ -100,7 +100,8 @@ pub struct Stream {
     archive: Archive,
     /// Some history has expired, so a flush is due even without new versions.
     must_expire: bool,
-    pub(crate) faults: Faults,
+    /// Set only by tests.
+    pub faults: Faults,
     /// None while nobody has looked.
     rows: Option<KeptRows>,
 }

@@ -46,11 +46,8 @@ pub fn turn(random: &dyn Random, shape: &mut Shape) -> Vec<String> {
 
 /// Turns the knob without which a control's bug would rarely have an effect.
 pub(crate) fn expose(control: &str, shape: &mut Shape) {
-    let storage = &mut shape.tuning.storage;
-    match control {
-        "storage.clear_without_floor" => storage.clear_bytes = 0,
-        "storage.flush_inside_batch" => storage.flush_bytes = 1,
-        _ => {}
+    if control == "storage.clear_without_floor" {
+        shape.tuning.storage.clear_bytes = 0;
     }
 }
 

@@ -154,9 +154,6 @@ controls! {
         "storage.old_row_unchecked" from 1 by ["model: old read"];
     a_storage_whose_large_clears_raise_no_floor:
         "storage.clear_without_floor" from 29 by ["model: old read"];
-    a_storage_that_flushes_inside_a_batch:
-        "storage.flush_inside_batch" among "kill", "power loss", "blackout" from 1
-        by ["model", "increment", "replay", "replicas_are_identical"];
     a_client_whose_selectors_miss_by_one: "client.selector_off_by_one" from 3 by ["selectors"];
     a_coordinator_whose_votes_are_not_persisted:
         "coordinator.vote_not_persisted" among "kill", "kill several", "power loss", "blackout" from 3

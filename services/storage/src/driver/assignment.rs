@@ -27,9 +27,9 @@ impl Driver {
                 stream.begin_copy(tag.ranges.clone(), with_versions);
             }
             stream.faults = Faults {
-                flush_inside_batch: runtime.fault("storage.flush_inside_batch"),
                 no_range_floors: runtime.fault("storage.clear_without_floor"),
                 short_history: runtime.fault("storage.short_history"),
+                ..stream.faults
             };
         }
         let breach = self.streams.values().find_map(|stream| stream.check(generation).err());

@@ -463,3 +463,35 @@ fn what_a_recovery_dropped_must_not_be_on_disk() {
         .assign(generation(2, Version(70), Version::ZERO), vec![KeyRange::all()], WINDOW, false)
         .unwrap();
 }
+
+/// Includes the negative control: a flush that ends inside a batch has the whole batch applied again after a restart.
+#[tokio::test(start_paused = true)]
+async fn a_batch_is_flushed_whole_so_that_no_atomic_operation_is_repeated() {
+    for (flush_inside_batch, expected) in [(false, 3), (true, 5)] {
+        let random = Arc::new(Seeded(AtomicU64::new(1)));
+        let disk = SimulatedDisk::new("machine", random, DiskDelays::default(), None);
+        let (mut truth, key) = (Truth::new(), Key::from(vec![1]));
+        truth.append(vec![
+            Mutation::Atomic {
+                key: key.clone(),
+                op: AtomicOp::Add,
+                operand: vec![1].into()
+            };
+            3
+        ]);
+        truth.known_committed = truth.end;
+        let mut replica = Replica::open(disk.clone()).await;
+        replica.stream.faults.flush_inside_batch = flush_inside_batch;
+        replica.assign(truth.generation);
+        replica.pull(&truth, 2);
+        replica.flush(0);
+        replica.flushed().await;
+        drop(replica);
+
+        let mut replica = Replica::open(disk).await;
+        replica.assign(truth.generation);
+        replica.pull(&truth, 2);
+        let row = replica.stream.get(&key, truth.end, &*replica.store).unwrap().unwrap();
+        assert_eq!(row.value, vec![expected].into());
+    }
+}

@@ -232,15 +232,18 @@ fn transactions_are_as_large_and_as_long_as_is_said() -> Outcome {
         (status, &problem["facts"]["actual_bytes"]) == (413, &json!(body.to_string())),
         "{problem}"
     );
-    // A page stays readable for 5 s of the cluster's versions, and no longer.
+    // A cursor outlives the 5 s of a transaction.
     let (_, page) = api.get("/v1/keys?prefix=large/&limit=1")?;
     let cursor = page["cursor"].as_str().context("there is more")?.to_owned();
-    eventually("the version is forgotten", || {
-        api.put("/v1/keys/tick", "tock")?;
-        let (status, problem) = api.get(&format!("/v1/keys?limit=1&cursor={cursor}"))?;
-        ensure!(status == 409, "still readable: {problem}");
-        ensure!(problem["code"] == "transaction_too_old" && problem["retryable"] == false);
+    let version = |answer: &Value| {
+        anyhow::Ok(answer["version"].as_str().context("no version")?.parse::<u64>()?)
+    };
+    eventually("the window has moved on", || {
+        api.put("/v1/keys/large/01", "changed")?;
+        ensure!(version(&api.get("/v1/read_version")?.1)? > version(&page)? + 6_000_000);
         Ok(())
     })?;
+    let (_, next) = api.get(&format!("/v1/keys?limit=1&cursor={cursor}"))?;
+    ensure!(next["items"][0]["value"] == binary(limit / 100 - 8), "{}", next["detail"]);
     cluster.stop()
 }

@@ -212,5 +212,14 @@ fn older_versions_are_read_after_a_crash_until_they_expire() -> Outcome {
         Ok(())
     })?;
     ensure!(code(&next_page)? == "transaction_too_old");
+    // A deleted value also expires while no further commit advances the versions.
+    let written: Value =
+        serde_json::from_str(&printed(&cluster, &["put", "secret", "x", "--json"])?)?;
+    printed(&cluster, &["delete", "secret"])?;
+    let path = format!("/v1/keys/secret?at={}", written["version"].as_str().context("no version")?);
+    plinth_test_processes::eventually("expiry on a quiet cluster", || {
+        ensure!(code(&path)? == "history_gone");
+        Ok(())
+    })?;
     cluster.stop()
 }

@@ -167,7 +167,9 @@ async fn outage(bed: &Testbed) -> anyhow::Result<()> {
 #[test]
 fn an_outage_does_not_count_against_holders() {
     simulate(4, None, outage).expect("no lease is lost");
-    let error = simulate(4, Some("leases.count_outages"), outage).expect_err("the control");
+    // The bug shows only if the leading gateway gets back to work before the holder does.
+    let control = |seed| simulate(seed, Some("leases.count_outages"), outage).err();
+    let error = (4..24).find_map(control).expect("the control is noticed");
     assert!(error.contains("lost its lease"), "{error}");
 }
 
