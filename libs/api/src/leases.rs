@@ -105,7 +105,7 @@ impl FromStr for Ttl {
             let number: u64 = text.strip_suffix(unit)?.parse().ok()?;
             number.checked_mul(*seconds)
         });
-        let expected = "a time of 1s to 366d, such as 30s or 5m";
+        let expected = "a whole number with one unit, from 1s to 366d, such as 30s or 5m";
         seconds.and_then(Ttl::new).ok_or_else(|| ParseError { text: text.to_owned(), expected })
     }
 }

@@ -122,7 +122,7 @@ fn containers_are_confined(stack: &Stack) -> Outcome {
         let rows = |kind: &str| processes.iter().filter(|row| of(row, kind)).count();
         let counts = ["storage-", "director-", "log-"].map(rows);
         // A recovery during a slow start can leave a further log standing by.
-        ensure!(matches!(counts, [3, 2, 3..]), "{processes:?}");
+        ensure!(counts[..2] == [3, 2] && counts[2] >= 3, "{processes:?}");
         for row in &processes {
             let host = row.url.trim_start_matches("https://").split(':').next().unwrap_or_default();
             ensure!(host == container_of(row), "{row:?} is not reached by its container's name");

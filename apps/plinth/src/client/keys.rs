@@ -66,6 +66,13 @@ pub(crate) fn end(result: Result<(), Stop>) -> ExitCode {
         }
         Err(Stop::Output(error)) => (FAILURE, format!("can't write to standard output: {error}")),
         Err(Stop::Missing(key)) => (FAILURE, format!("there is no key {}", escape(key.as_bytes()))),
+        Err(Stop::Refused(refused)) if refused.is(ErrorCode::NotReady) => (
+            refused.status,
+            format!(
+                "{}\nhint: `plinth status` shows why the cluster is unavailable",
+                refused.message
+            ),
+        ),
         Err(Stop::Refused(refused)) => (refused.status, refused.message),
     };
     eprintln!("error: {message}");
@@ -200,7 +207,12 @@ pub(crate) fn get(args: &GetArgs) -> Result<(), Stop> {
         path = format!("{path}{}at={version}", if path.contains('?') { '&' } else { '?' });
     }
     let read = match insist(&args.common.ask, &path, &Sent::Nothing) {
-        Err(refused) if refused.is(ErrorCode::KeyNotFound) => return Err(Stop::Missing(key)),
+        Err(refused) if refused.is(ErrorCode::KeyNotFound) => {
+            let Some(version) = args.at else { return Err(Stop::Missing(key)) };
+            let message =
+                format!("there was no key {} at version {version}", escape(key.as_bytes()));
+            return Err(Refused::new(FAILURE, message).into());
+        }
         read => read?.read::<KeyAnswer>()?,
     };
     let mut output = Output::new(&args.common);

@@ -1,7 +1,7 @@
 //! Checks, reads and mutations on a transaction. Callers must have authorized them.
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use plinth_api::gateway::{Action, DeletePreview, Item, KeyAnswer, Page, ReadResult};
+use plinth_api::gateway::{Action, DeletePreview, Item, KeyAnswer, Operand, Page, ReadResult};
 use plinth_api::leases::{KeyLease, LeaseId};
 use plinth_api::storage::READ_BATCH_KEYS;
 use plinth_api::{ErrorCode, Retry};
@@ -186,7 +186,10 @@ pub(super) async fn check(
                 (_, None) => "null".to_owned(),
             };
             let what = if let Expected::Changed(..) = expected { "mod_version " } else { "" };
-            let detail = format!("checks[{index}]: key {key} has {what}{there}");
+            let is_numeric = matches!(expected, Expected::Compared(_, Operand::Number(_)));
+            let counter = value.as_ref().and_then(Value::as_counter).filter(|_| is_numeric);
+            let shown = counter.map_or_else(|| there.clone(), |number| number.to_string());
+            let detail = format!("checks[{index}]: key {key} has {what}{shown}");
             let failure = Failure::new(ErrorCode::CheckFailed, detail);
             let failure = failure.with("check", index).with("actual", there);
             return Err(failure.with("key", serde_json::to_string(key).unwrap_or_default()).into());
@@ -228,7 +231,7 @@ pub(super) async fn page(transaction: &Transaction, listing: Listing) -> Result<
             // The same cursor is never younger.
             failure = Failure::from((*failure.0).but_retry(Retry::BeginAgain));
             failure.0.detail =
-                "the cursor has expired; start a new read from the last key that you received"
+                "the cursor's version is no longer kept; start a new read from the last key that you received"
                     .to_owned();
         }
         failure

@@ -35,7 +35,7 @@ class Listing:
         self._remaining = limit
         self._reverse = reverse
         self._one_version = one_version or at is not None
-        self._at = "" if at is None else f"&at={at:d}"
+        self._at = "" if at is None else f"&at={int(at)}"
         self._cursor: str | None = None
         self.version = 0
         """The read version of the latest page."""

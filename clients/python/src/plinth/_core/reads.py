@@ -18,7 +18,7 @@ _VERSION_DIGITS: Final = 20
 async def _read(gateways: Gateways, key: Key, consistency: Consistency, at: int | None) -> httpx.Response | None:
     path = f"/v1/keys?key_b64={quote_base64(key_bytes(key))}&consistency={consistency}"
     if at is not None:
-        path += f"&at={at:d}"
+        path += f"&at={int(at)}"
     try:
         return await gateways.request("GET", path, accept="application/octet-stream")
     except RefusedError as error:
