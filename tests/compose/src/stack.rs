@@ -186,7 +186,10 @@ impl Stack {
     /// The engine refuses.
     pub fn cut(&self, containers: &[Container], network: &str) -> anyhow::Result<()> {
         for container in containers {
-            docker(["network", "disconnect", network, &container.id])?;
+            // A director exits when its epoch ends, and Docker refuses this while it restarts the container.
+            eventually("a container is disconnected", || {
+                docker(["network", "disconnect", network, &container.id])
+            })?;
         }
         Ok(())
     }

@@ -313,10 +313,16 @@ fn cut_off_node(stack: &Stack, journal: &Journal, cut: &str, gateway: &str) -> O
 
 fn cut_off_director_and_leader(stack: &Stack, journal: &Journal, gateway: &str) -> Outcome {
     commits_continue(journal)?;
-    // The epoch and its director come from one response: seconds after a node has returned, the cluster spreads its
-    // logs again in a new epoch, which the other director runs.
+    // Seconds after a node has returned, the cluster spreads its logs again in a new epoch, which the other director
+    // runs. Wait for that, or the director that is cut off may be exiting already.
     let (director, leader) = eventually("director and leader are known", || {
-        let status = stack.ready_at(gateway, 0)?.coordinator.context("no coordinator answers")?;
+        let status = stack.ready_at(gateway, 0)?;
+        let logs = durable(stack, ServiceKind::Log)?;
+        let has_log = |node: &str| logs.iter().any(|log| log.contains(&format!("@{node} ")));
+        ensure!(["node-1", "node-2", "node-3"].into_iter().all(has_log), "{logs:?}");
+        let latest = stack.ready_at(gateway, 0)?;
+        ensure!(latest.epoch == status.epoch, "the epoch has changed");
+        let status = latest.coordinator.context("no coordinator answers")?;
         status.director.zip(status.leader).context("no director or no leader")
     })?;
     let mut cuts = Vec::new();
