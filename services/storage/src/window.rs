@@ -96,6 +96,8 @@ struct Step {
     unread: Vec<Key>,
     /// The changes of users' keys in order, until the history takes them.
     told: Vec<history::Change>,
+    /// Bytes of the values that these changes replace. A flush writes them to the history.
+    replaced_bytes: usize,
     ends_batch: bool,
 }
 
@@ -149,8 +151,17 @@ impl Window {
         self.versions_since = versions_since;
         let last = self.steps.back().map(|last| last.version);
         assert!(last.is_none_or(|last| last < version), "versions are applied in their order");
-        let (keys, cleared, unread, told) = Default::default();
-        self.steps.push_back(Step { version, epoch, keys, cleared, unread, told, ends_batch });
+        let (keys, cleared, unread, told, replaced_bytes) = Default::default();
+        self.steps.push_back(Step {
+            version,
+            epoch,
+            keys,
+            cleared,
+            unread,
+            told,
+            replaced_bytes,
+            ends_batch,
+        });
         let mut damaged = Vec::new();
         for mutation in mutations {
             match self.mutate(base, version, mutation, room) {
@@ -310,7 +321,8 @@ impl Window {
     }
 
     fn note(&mut self, key: Key, value: Option<Value>, previous: Option<Row>, to: Option<Key>) {
-        if let Some(Step { version, told, .. }) = self.steps.back_mut() {
+        if let Some(Step { version, told, replaced_bytes, .. }) = self.steps.back_mut() {
+            *replaced_bytes += previous.as_ref().map_or(0, |row| row.value.0.len());
             // Most transactions change one key, and a vector's first growth would be to four.
             told.reserve_exact(usize::from(told.is_empty()));
             told.push(history::Change { version: *version, key, value, previous, to });
@@ -411,6 +423,7 @@ impl Window {
                 bytes += key.0.len() + row.as_ref().map_or(0, |row| row.value.0.len());
                 rows.push((key.clone(), row));
             }
+            bytes += step.replaced_bytes;
             changes.cleared.extend_from_slice(&step.cleared);
             let lost = step.unread.iter().map(KeyRange::single).chain(step.cleared.iter().cloned());
             changes.floors.extend(lost.map(|range| (range, step.version)));

@@ -115,6 +115,18 @@ fn what_single_changes_replace_is_left_on_disk_where_there_is_no_room() {
     assert_eq!(window.changes(Version::ZERO, version, usize::MAX).floors, unread);
 }
 
+#[test]
+fn replaced_values_count_towards_the_size_of_a_flush() {
+    let (disk, mut window) = (Vast::default(), Window::default());
+    for number in 1..=10 {
+        let mut room = ValueBudget { clears: 0, keys: 1_000 };
+        let clear = [Mutation::Clear { key: key(number) }];
+        window.apply(&disk, commit(Version(number.into()), &clear), &mut room).unwrap();
+    }
+    // Each version writes a key of four bytes, and archives a value of four.
+    assert_eq!(window.changes(Version::ZERO, Version(10), 20).version, Version(3));
+}
+
 #[tokio::test]
 async fn a_large_clear_wakes_watches_and_ends_older_reads_of_its_range_only() {
     let disk = new_disk();
