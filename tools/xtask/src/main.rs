@@ -85,6 +85,7 @@ fn allowed(krate: &str) -> Option<&'static [&'static str]> {
         ],
         "plinth-trace-store" => &["plinth-runtime", "plinth-telemetry", "plinth-jaeger-ui"],
         "plinth-load" => &["plinth-types", "plinth-api", "plinth-runtime", "plinth-client"],
+        "plinth-dump" => &["plinth-types", "plinth-api"],
         "plinth-examples" => &["plinth-client"],
         "plinth-bench" => &[
             "plinth-types",

@@ -1,0 +1,146 @@
+//! The exports of etcd and Consul. Each is one JSON document, whose array of keys is read an element at a time.
+//!
+//! ```text
+//! etcd:    {"header": {…}, "kvs": [{"key": "YQ==", "value": "Yg==", "lease": 7, …}, …], "count": 1}
+//! Consul:  [{"key": "a", "flags": 0, "value": "Yg=="}, …]
+//! ```
+
+use serde::Deserialize;
+
+use crate::source::Source;
+use crate::{Format, Omissions, ReadError, Record, decode_base64, parse_json};
+
+/// The members of etcd's response.
+pub(crate) const ETCD_MEMBERS: [&str; 4] = ["header", "kvs", "more", "count"];
+
+/// etcd omits empty and zero fields.
+#[derive(Deserialize)]
+struct EtcdEntry {
+    key: String,
+    value: Option<String>,
+    /// A number from etcdctl, and a string from etcd's HTTP gateway.
+    lease: Option<serde_json::Value>,
+}
+
+#[derive(Deserialize)]
+struct ConsulEntry {
+    key: String,
+    flags: Option<u64>,
+    value: Option<String>,
+}
+
+/// Where the parser is. `is_first` is true if no comma is due.
+#[derive(Clone, Copy)]
+enum Position {
+    /// Before a document. Several may follow each other.
+    Outside,
+    /// Among the members of etcd's object.
+    Object { is_first: bool },
+    /// Among the entries.
+    Array { is_first: bool },
+}
+
+pub(crate) struct ForeignParser {
+    is_etcd: bool,
+    position: Position,
+    pub(crate) omissions: Omissions,
+}
+
+impl ForeignParser {
+    pub(crate) fn new(format: Format) -> ForeignParser {
+        let is_etcd = format == Format::Etcd;
+        ForeignParser { is_etcd, position: Position::Outside, omissions: Omissions::default() }
+    }
+
+    pub(crate) fn read(
+        &mut self,
+        source: &mut Source<'_>,
+        buffer: &mut Vec<u8>,
+    ) -> Result<Option<Record>, ReadError> {
+        loop {
+            self.position = match self.position {
+                Position::Outside if source.peek_token()?.is_none() => return Ok(None),
+                Position::Outside if self.is_etcd => {
+                    source.require(b'{')?;
+                    Position::Object { is_first: true }
+                }
+                Position::Outside => {
+                    source.require(b'[')?;
+                    Position::Array { is_first: true }
+                }
+                Position::Object { is_first } => match has_next(source, is_first, b'}')? {
+                    true => self.read_member(source, buffer)?,
+                    false => Position::Outside,
+                },
+                Position::Array { is_first } if has_next(source, is_first, b']')? => break,
+                Position::Array { .. } if self.is_etcd => Position::Object { is_first: false },
+                Position::Array { .. } => Position::Outside,
+            };
+        }
+        self.position = Position::Array { is_first: false };
+        source.read_json_value(buffer)?;
+        let record = if self.is_etcd { etcd_record(buffer) } else { self.consul_record(buffer) };
+        record.map(Some).map_err(|reason| source.bad_record(reason))
+    }
+
+    /// Reads a member of etcd's object, or only the opening bracket of `kvs`.
+    fn read_member(
+        &mut self,
+        source: &mut Source<'_>,
+        buffer: &mut Vec<u8>,
+    ) -> Result<Position, ReadError> {
+        // A member is not a record, so the caller must not count or skip it as one.
+        let fatal = |error| match error {
+            ReadError::Record { line, reason } => ReadError::File { line, reason },
+            error @ ReadError::File { .. } => error,
+        };
+        source.read_json_value(buffer).map_err(fatal)?;
+        let name: String = parse_json(buffer).map_err(|reason| source.bad_file(&reason))?;
+        if !ETCD_MEMBERS.contains(&name.as_str()) {
+            return Err(source.bad_file(&format!(
+                "unexpected field {name:?}; this is not the output of `etcdctl get -w json`"
+            )));
+        }
+        source.require(b':')?;
+        if name == "kvs" && source.peek_token()? != Some(b'n') {
+            source.require(b'[')?;
+            return Ok(Position::Array { is_first: true });
+        }
+        source.read_json_value(buffer).map_err(fatal)?;
+        let value: serde_json::Value =
+            parse_json(buffer).map_err(|reason| source.bad_file(&reason))?;
+        self.omissions.etcd_has_more |= name == "more" && value == true;
+        Ok(Position::Object { is_first: false })
+    }
+
+    fn consul_record(&mut self, text: &[u8]) -> Result<Record, String> {
+        let ConsulEntry { key, flags, value } = parse_json(text)?;
+        // Without this check, text in some other array of keys and values could pass as base64.
+        let flags = flags.ok_or(
+            "the entry has no `flags`, so this array is not from `consul kv export`; \
+             convert it to JSON Lines with `jq -c '.[]'`",
+        )?;
+        let value = decode_base64("value", &value.unwrap_or_default())?;
+        self.omissions.consul_flags += u64::from(flags != 0);
+        Ok(Record::new(key.into_bytes().into(), value.into()))
+    }
+}
+
+/// Consumes the comma before another element, or the closing bracket.
+fn has_next(source: &mut Source<'_>, is_first: bool, closing: u8) -> Result<bool, ReadError> {
+    if source.accept(closing)? {
+        return Ok(false);
+    }
+    if !is_first {
+        source.require(b',')?;
+    }
+    Ok(true)
+}
+
+fn etcd_record(text: &[u8]) -> Result<Record, String> {
+    let EtcdEntry { key, value, lease } = parse_json(text)?;
+    let key = decode_base64("key", &key)?;
+    let value = decode_base64("value", &value.unwrap_or_default())?;
+    let lease = lease.map(|id| id.to_string().trim_matches('"').to_owned());
+    Ok(Record { lease: lease.filter(|id| id != "0"), ..Record::new(key.into(), value.into()) })
+}

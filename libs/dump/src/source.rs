@@ -1,0 +1,232 @@
+//! Decompresses and decodes a file, and splits it into lines or JSON values of bounded size.
+
+use std::io::{self, BufRead as _, BufReader, Cursor, Read};
+
+use encoding_rs::{UTF_16BE, UTF_16LE};
+use encoding_rs_io::DecodeReaderBytesBuilder;
+use flate2::read::MultiGzDecoder;
+
+use crate::ReadError;
+
+/// The most bytes of a file that one record may take. The largest valid record, fully escaped, takes 660 kB.
+pub(crate) const RECORD_LIMIT: usize = 1 << 20;
+const BUFFER_BYTES: usize = 64 << 10;
+const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+
+type Input<'a> = Box<dyn Read + 'a>;
+
+/// A file's text, as UTF-8 that has not been validated.
+pub(crate) struct Source<'a> {
+    input: BufReader<Input<'a>>,
+    /// The line of the next byte.
+    line: u64,
+    /// The line on which the current record begins.
+    pub(crate) record_line: u64,
+}
+
+impl<'a> Source<'a> {
+    /// Returns the source, and a copy of the start of its text from which to detect the format.
+    pub(crate) fn open(input: impl Read + 'a) -> io::Result<(Source<'a>, Vec<u8>)> {
+        let (mut magic, mut input) = peek(Box::new(input), 4)?;
+        if magic.starts_with(b"\x1f\x8b") {
+            (magic, input) = peek(Box::new(MultiGzDecoder::new(input)), 4)?;
+        }
+        // Every format begins with ASCII, so zero bytes reveal UTF-16 that has no byte-order mark.
+        let utf16 = match magic[..] {
+            [0xff, 0xfe, 0, 0] | [0, 0, 0xfe, 0xff] => {
+                return Err(io::Error::other("it is UTF-32; save it as UTF-8 or UTF-16"));
+            }
+            [b'P', b'K', 3, 4] => {
+                return Err(io::Error::other(
+                    "it is a zip archive or a workbook; extract it, or save it as CSV",
+                ));
+            }
+            [0xff, 0xfe, ..] | [1..=0x7f, 0, _, 0] => Some(UTF_16LE),
+            [0xfe, 0xff, ..] | [0, 1..=0x7f, 0, _] => Some(UTF_16BE),
+            _ => None,
+        };
+        if utf16.is_some() {
+            input = Box::new(DecodeReaderBytesBuilder::new().encoding(utf16).build(input));
+        }
+        let (mut head, mut input) = peek(input, BUFFER_BYTES)?;
+        while head.starts_with(BYTE_ORDER_MARK) {
+            head.drain(..BYTE_ORDER_MARK.len());
+            input.read_exact(&mut [0; BYTE_ORDER_MARK.len()])?;
+        }
+        let input = BufReader::with_capacity(BUFFER_BYTES, input);
+        Ok((Source { input, line: 1, record_line: 1 }, head))
+    }
+
+    /// Notes that a record begins at the next byte.
+    pub(crate) fn begin_record(&mut self) {
+        self.record_line = self.line;
+    }
+
+    pub(crate) fn bad_record(&self, reason: String) -> ReadError {
+        ReadError::Record { line: self.record_line, reason }
+    }
+
+    pub(crate) fn bad_file(&self, reason: &str) -> ReadError {
+        ReadError::File { line: self.line, reason: reason.to_owned() }
+    }
+
+    pub(crate) fn too_long(&self) -> ReadError {
+        self.bad_record(format!("the record is longer than {RECORD_LIMIT} bytes"))
+    }
+
+    fn buffer(&mut self) -> Result<&[u8], ReadError> {
+        let line = self.line;
+        self.input.fill_buf().map_err(|error| unreadable(line, &error))
+    }
+
+    fn peek_byte(&mut self) -> Result<Option<u8>, ReadError> {
+        Ok(self.buffer()?.first().copied())
+    }
+
+    /// Replaces `line` with the next line, including its LF, CRLF or CR. Returns false at the end of the file.
+    pub(crate) fn read_line(&mut self, line: &mut Vec<u8>) -> Result<bool, ReadError> {
+        line.clear();
+        loop {
+            let buffer = self.buffer()?;
+            let end = buffer.iter().position(|byte| matches!(byte, b'\n' | b'\r'));
+            let length = end.map_or(buffer.len(), |end| end + 1);
+            let terminator = end.map(|end| buffer[end]);
+            // The rest of an overlong line is consumed, so that the caller can skip the record.
+            if line.len() <= RECORD_LIMIT {
+                line.extend_from_slice(&buffer[..length]);
+            }
+            self.input.consume(length);
+            if terminator == Some(b'\r') && self.peek_byte()? == Some(b'\n') {
+                self.input.consume(1);
+                line.push(b'\n');
+            }
+            self.line += u64::from(terminator.is_some());
+            if terminator.is_some() || length == 0 {
+                break;
+            }
+        }
+        if line.len() > RECORD_LIMIT { Err(self.too_long()) } else { Ok(!line.is_empty()) }
+    }
+
+    /// Skips whitespace, and returns the next byte without consuming it.
+    pub(crate) fn peek_token(&mut self) -> Result<Option<u8>, ReadError> {
+        loop {
+            match self.peek_byte()? {
+                Some(byte) if is_padding(byte) => {
+                    self.line += u64::from(byte == b'\n');
+                    self.input.consume(1);
+                }
+                byte => return Ok(byte),
+            }
+        }
+    }
+
+    /// Consumes the next token if it is `token`.
+    pub(crate) fn accept(&mut self, token: u8) -> Result<bool, ReadError> {
+        let is_next = self.peek_token()? == Some(token);
+        self.input.consume(usize::from(is_next));
+        Ok(is_next)
+    }
+
+    /// Consumes the next token, which must be `token`.
+    pub(crate) fn require(&mut self, token: u8) -> Result<(), ReadError> {
+        match self.peek_token()? {
+            Some(byte) if byte == token => self.accept(token).map(drop),
+            Some(byte) => Err(self.bad_file(&format!(
+                "invalid JSON: expected `{}` but found `{}`",
+                char::from(token),
+                byte.escape_ascii()
+            ))),
+            None => Err(self.truncated()),
+        }
+    }
+
+    fn truncated(&self) -> ReadError {
+        self.bad_file("the file ends inside its JSON; it is probably truncated")
+    }
+
+    /// Replaces `value` with the text of the next JSON value, which begins a record. Only finds the value's end: the
+    /// caller validates it.
+    pub(crate) fn read_json_value(&mut self, value: &mut Vec<u8>) -> Result<(), ReadError> {
+        value.clear();
+        self.peek_token()?;
+        self.begin_record();
+        let mut nesting = Nesting::default();
+        loop {
+            let buffer = self.buffer()?;
+            if buffer.is_empty() {
+                return Err(self.truncated());
+            }
+            let end = buffer.iter().position(|byte| nesting.ends_before(*byte));
+            let part = &buffer[..end.unwrap_or(buffer.len())];
+            if value.len() <= RECORD_LIMIT {
+                value.extend_from_slice(part);
+            }
+            let (length, lines) = (part.len(), part.iter().filter(|byte| **byte == b'\n').count());
+            self.input.consume(length);
+            self.line += lines as u64;
+            if end.is_some() || nesting.is_closed {
+                return if value.len() > RECORD_LIMIT { Err(self.too_long()) } else { Ok(()) };
+            }
+        }
+    }
+}
+
+/// Tracks the strings and brackets of one JSON value.
+#[derive(Default)]
+struct Nesting {
+    depth: u64,
+    in_string: bool,
+    is_escaped: bool,
+    /// True once the outermost string, array or object has ended.
+    is_closed: bool,
+}
+
+impl Nesting {
+    /// Takes the next byte, and returns true if it is not part of the value.
+    fn ends_before(&mut self, byte: u8) -> bool {
+        match byte {
+            _ if self.is_closed => return true,
+            _ if self.is_escaped => self.is_escaped = false,
+            b'\\' if self.in_string => self.is_escaped = true,
+            b'"' => {
+                self.in_string = !self.in_string;
+                self.is_closed = !self.in_string && self.depth == 0;
+            }
+            _ if self.in_string => {}
+            b',' | b'}' | b']' if self.depth == 0 => return true,
+            b'{' | b'[' => self.depth += 1,
+            b'}' | b']' => {
+                self.depth -= 1;
+                self.is_closed = self.depth == 0;
+            }
+            _ => {}
+        }
+        false
+    }
+}
+
+/// Returns true for whitespace, and for the Ctrl-Z with which some Windows tools end a file.
+pub(crate) fn is_padding(byte: u8) -> bool {
+    byte.is_ascii_whitespace() || byte == 0x1a
+}
+
+/// Removes the byte-order mark that concatenating files leaves at the start of a line.
+pub(crate) fn without_mark(line: &[u8]) -> &[u8] {
+    line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line)
+}
+
+pub(crate) fn unreadable(line: u64, error: &io::Error) -> ReadError {
+    let reason = match error.kind() {
+        io::ErrorKind::UnexpectedEof => "the compressed file is truncated".to_owned(),
+        _ => format!("cannot read the file: {error}"),
+    };
+    ReadError::File { line, reason }
+}
+
+/// Returns up to `length` first bytes, and an input that still begins with them.
+fn peek(mut input: Input<'_>, length: usize) -> io::Result<(Vec<u8>, Input<'_>)> {
+    let mut head = Vec::new();
+    input.by_ref().take(length as u64).read_to_end(&mut head)?;
+    Ok((head.clone(), Box::new(Cursor::new(head).chain(input))))
+}

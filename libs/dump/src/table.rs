@@ -1,0 +1,231 @@
+//! CSV. Fields have no escapes: the `base64` column names those of `key` and `value` that are encoded.
+//!
+//! ```text
+//! key,value,ttl,lease,base64
+//! fruit/apple,red,,,
+//! session/ada,AAE=,30s,,value
+//! ```
+//!
+//! Rows are split here and not by the `csv` crate, which accepts a quote that is never closed and would buffer the rest
+//! of the file as one value.
+
+use std::borrow::Cow;
+use std::io::{self, Write};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+
+use crate::source::{RECORD_LIMIT, Source, is_padding, without_mark};
+use crate::{ReadError, Record, decode_base64, utf8};
+
+pub(crate) const COLUMNS: [&str; 5] = ["key", "value", "ttl", "lease", "base64"];
+const DELIMITERS: [u8; 4] = *b",;\t|";
+/// The most lines, such as a title or Excel's `sep=;`, that may precede the header.
+const TITLE_LINES: usize = 10;
+
+pub(crate) fn write(output: &mut csv::Writer<impl Write>, record: &Record) -> io::Result<()> {
+    // A row with a blank key could be taken for a blank row, and a leading U+FEFF for a byte-order mark.
+    let key = plain_text(record.key.as_bytes())
+        .filter(|text| !text.trim().is_empty() && !text.starts_with('\u{feff}'));
+    let value = plain_text(record.value.as_bytes());
+    let encoded = match (key, value) {
+        (Some(_), Some(_)) => "",
+        (None, Some(_)) => "key",
+        (Some(_), None) => "value",
+        (None, None) => "key value",
+    };
+    let key = key.map_or_else(|| STANDARD.encode(record.key.as_bytes()).into(), Cow::from);
+    let value = value.map_or_else(|| STANDARD.encode(record.value.as_bytes()).into(), Cow::from);
+    let ttl = record.ttl.map(|ttl| ttl.to_string()).unwrap_or_default();
+    let lease = record.lease.as_deref().unwrap_or_default();
+    Ok(output.write_record([&*key, &*value, &*ttl, lease, encoded])?)
+}
+
+/// Returns the bytes as text if they would survive a conversion of the file's line endings or encoding.
+fn plain_text(bytes: &[u8]) -> Option<&str> {
+    std::str::from_utf8(bytes).ok().filter(|text| !text.contains(char::is_control))
+}
+
+#[derive(Clone, Copy)]
+struct Dialect {
+    delimiter: u8,
+    /// True if a space follows each delimiter of the header. One such space is then dropped from every field.
+    is_spaced: bool,
+}
+
+pub(crate) struct TableParser {
+    dialect: Dialect,
+    /// The name of each column; empty for a column that must stay empty.
+    header: Vec<String>,
+}
+
+impl TableParser {
+    /// Reads up to and including the header. Returns `None` if the file is blank.
+    pub(crate) fn open(source: &mut Source<'_>) -> Result<Option<TableParser>, ReadError> {
+        let (mut line, mut titles, mut first_line) = (Vec::new(), 0, None);
+        while titles <= TITLE_LINES {
+            source.begin_record();
+            if !source.read_line(&mut line)? {
+                break;
+            }
+            if line.iter().all(|byte| is_padding(*byte) || DELIMITERS.contains(byte)) {
+                continue;
+            }
+            if let Some(parser) = DELIMITERS.iter().find_map(|it| Self::from_header(&line, *it)) {
+                return parser.check_header().map(Some).map_err(|why| source.bad_record(why));
+            }
+            first_line.get_or_insert(source.record_line);
+            titles += 1;
+        }
+        let reason = "expected a CSV header with the columns key and value, JSON Lines, or an export of etcd or Consul";
+        first_line.map_or(Ok(None), |line| Err(ReadError::File { line, reason: reason.into() }))
+    }
+
+    fn from_header(line: &[u8], delimiter: u8) -> Option<TableParser> {
+        let cells: Vec<&[u8]> = line.trim_ascii_end().split(|byte| *byte == delimiter).collect();
+        let is_spaced = cells.iter().skip(1).all(|cell| cell.starts_with(b" "));
+        let header: Vec<String> = cells.into_iter().map(column_name).collect();
+        let has = |name| header.iter().any(|column| column == name);
+        let dialect = Dialect { delimiter, is_spaced };
+        (has("key") && has("value")).then_some(TableParser { dialect, header })
+    }
+
+    fn check_header(self) -> Result<TableParser, String> {
+        for (index, name) in self.header.iter().enumerate().filter(|(_, name)| !name.is_empty()) {
+            if !COLUMNS.contains(&name.as_str()) {
+                let known = COLUMNS.join(", ");
+                return Err(format!("unknown column {name:?}; remove it, or use one of {known}"));
+            }
+            if self.header[..index].contains(name) {
+                return Err(format!("the column {name:?} appears twice"));
+            }
+        }
+        Ok(self)
+    }
+
+    pub(crate) fn read(
+        &self,
+        source: &mut Source<'_>,
+        buffer: &mut Vec<u8>,
+    ) -> Result<Option<Record>, ReadError> {
+        while let Some(row) = self.read_row(source, buffer)? {
+            let is_blank = row.iter().flatten().copied().all(is_padding);
+            if !is_blank && !self.repeats_header(&row) {
+                return self.record(&row).map(Some).map_err(|reason| source.bad_record(reason));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Recognizes the header of a concatenated file. With only two columns, such a row is a valid record.
+    fn repeats_header(&self, row: &[Vec<u8>]) -> bool {
+        self.header.iter().filter(|name| !name.is_empty()).count() > 2
+            && row.len() == self.header.len()
+            && row.iter().zip(&self.header).all(|(cell, name)| column_name(cell) == *name)
+    }
+
+    fn read_row(
+        &self,
+        source: &mut Source<'_>,
+        line: &mut Vec<u8>,
+    ) -> Result<Option<Vec<Vec<u8>>>, ReadError> {
+        source.begin_record();
+        if !source.read_line(line)? {
+            return Ok(None);
+        }
+        let (mut row, mut length) = (Row::default(), line.len());
+        loop {
+            line.iter().for_each(|byte| row.push(*byte, self.dialect));
+            if row.state != State::Quoted {
+                break;
+            }
+            if length > RECORD_LIMIT || !source.read_line(line)? {
+                let reason = "a quote is never closed".to_owned();
+                return Err(ReadError::File { line: source.record_line, reason });
+            }
+            length += line.len();
+        }
+        if row.has_stray_quote {
+            let reason = "text follows a closing quote; write a quote inside a field as \"\"";
+            return Err(source.bad_record(reason.to_owned()));
+        }
+        row.cells.push(row.cell);
+        Ok(Some(row.cells))
+    }
+
+    fn record(&self, row: &[Vec<u8>]) -> Result<Record, String> {
+        let is_unnamed = |index| self.header.get(index).is_none_or(String::is_empty);
+        let mut cells = row.iter().enumerate();
+        if let Some((index, _)) =
+            cells.find(|(index, cell)| is_unnamed(*index) && !cell.trim_ascii().is_empty())
+        {
+            let (field, delimiter) = (index + 1, char::from(self.dialect.delimiter));
+            return Err(format!(
+                "field {field} has no column in the header; quote fields that contain {delimiter:?}"
+            ));
+        }
+        let [key, value, ttl, lease, encoded] = COLUMNS.map(|name| {
+            let cell = row.get(self.header.iter().position(|column| column == name)?)?;
+            Some(utf8(cell))
+        });
+        let encoded = encoded.unwrap_or(Ok(""))?.to_ascii_lowercase();
+        if !encoded.split_whitespace().all(|name| matches!(name, "key" | "value")) {
+            return Err(format!("base64 is {encoded:?}; expected key, value, both or nothing"));
+        }
+        let bytes = |name: &str, cell: Option<Result<&str, String>>| {
+            let text = cell.ok_or_else(|| format!("the row has no {name}"))??;
+            if encoded.contains(name) { decode_base64(name, text) } else { Ok(text.into()) }
+        };
+        let record = Record::new(bytes("key", key)?.into(), bytes("value", value)?.into());
+        record.with_expiry(ttl.unwrap_or(Ok(""))?, lease.unwrap_or(Ok(""))?)
+    }
+}
+
+fn column_name(cell: &[u8]) -> String {
+    String::from_utf8_lossy(without_mark(cell)).trim().trim_matches('"').trim().to_lowercase()
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum State {
+    #[default]
+    FieldStart,
+    AfterDelimiter,
+    Unquoted,
+    Quoted,
+    /// After a quote in a quoted field: either the field's end or the first half of `""`.
+    AfterQuote,
+}
+
+/// A row that is being split into cells, as RFC 4180 specifies.
+#[derive(Default)]
+struct Row {
+    cells: Vec<Vec<u8>>,
+    cell: Vec<u8>,
+    state: State,
+    has_stray_quote: bool,
+}
+
+impl Row {
+    fn push(&mut self, byte: u8, dialect: Dialect) {
+        self.state = match (self.state, byte) {
+            (State::Quoted, b'"') => State::AfterQuote,
+            (State::Quoted, _) | (State::AfterQuote, b'"') => {
+                self.cell.push(byte);
+                State::Quoted
+            }
+            (_, b'\r' | b'\n') => return,
+            _ if byte == dialect.delimiter => {
+                self.cells.push(std::mem::take(&mut self.cell));
+                State::AfterDelimiter
+            }
+            (State::AfterDelimiter, b' ') if dialect.is_spaced => State::FieldStart,
+            (State::FieldStart | State::AfterDelimiter, b'"') => State::Quoted,
+            (State::AfterQuote, b' ') => return,
+            (state, _) => {
+                self.has_stray_quote |= state == State::AfterQuote;
+                self.cell.push(byte);
+                State::Unquoted
+            }
+        };
+    }
+}
