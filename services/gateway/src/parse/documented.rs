@@ -118,6 +118,10 @@ pub(crate) struct ListQuery {
     #[serde(default)]
     #[param(nullable)]
     cursor: Option<String>,
+    /// List only the keys that have a lease, with their TTLs instead of their values. Leases have no history, so `at` is
+    /// not allowed and a cursor is valid for 5 s.
+    #[serde(default)]
+    leases: bool,
     /// Wait for the next changes to the range, or stream all changes with `Accept: text/event-stream`.
     #[serde(default)]
     #[param(nullable)]

@@ -127,12 +127,14 @@ pub(crate) enum GetKeys {
     Read(KeyRead),
     /// A page, and the version that the request names.
     List(Listing, Option<Version>),
+    /// A page of the keys that have a lease.
+    Leases(Listing),
     Watch(RangeWatchRequest),
 }
 
 impl Parse for GetKeys {
     fn parse(input: &mut Input<'_>) -> Result<GetKeys, Failure> {
-        input.skip_unset(&["reverse", "previous", "watch"]);
+        input.skip_unset(&["reverse", "previous", "watch", "leases"]);
         // Ranges are always strict, which satisfies every level.
         let freshness = Freshness::parse(input)?;
         if let Some(key) = input.optional_key()? {
@@ -144,6 +146,9 @@ impl Parse for GetKeys {
             }));
         }
         if input.bytes("watch").is_none() {
+            if input.flag("leases")? {
+                return Ok(GetKeys::Leases(Listing::parse(input)?));
+            }
             let (listing, at) = (Listing::parse(input)?, at(input)?);
             if listing.version.zip(at).is_some_and(|(of_cursor, at)| of_cursor != at) {
                 return Err(invalid("at", "the cursor belongs to a listing at another version"));

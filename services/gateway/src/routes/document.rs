@@ -6,6 +6,8 @@ use utoipa::openapi::path::{Operation, Parameter};
 use utoipa::openapi::{ContentBuilder, HttpMethod, PathItem, Ref, RefOr, ResponseBuilder};
 use utoipa::{PartialSchema as _, ToSchema as _};
 
+use crate::execute::LeasePage;
+
 const WATCH_PARAMETERS: [&str; 4] = ["wait", "value", "value_b64", "absent"];
 
 /// The response to a range request.
@@ -17,6 +19,8 @@ pub(crate) enum Listed {
     Page(Page),
     /// The changes, for a watch.
     Changes(RangeChanges),
+    /// A page of keys with leases, for `leases=true`.
+    Leases(LeasePage),
 }
 
 /// Gives `/atomic` and `/watch` their own paths. The router cannot match a suffix after a wildcard.

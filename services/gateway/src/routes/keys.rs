@@ -84,6 +84,11 @@ async fn get_keys(
                 admitted.authenticate(&listing.range).await?.list(listing, at).await?;
             Ok(respond::until_sent(reservation, respond::json(page.version, page)))
         }
+        GetKeys::Leases(listing) => {
+            let scoped = admitted.authenticate(&listing.range).await?;
+            let (page, reservation) = Box::pin(scoped.list_leases(listing)).await?;
+            Ok(respond::until_sent(reservation, respond::json(page.version, page)))
+        }
         GetKeys::Watch(watch) => Box::pin(watches::range(&admitted, watch)).await,
     }
 }

@@ -1,0 +1,116 @@
+//! Lists the keys of a range that have a lease: `GET /v1/keys?leases=true`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::future::try_join_all;
+use plinth_api::leases::{LeaseId, Ttl};
+use plinth_api::storage::READ_BATCH_KEYS;
+use plinth_api::{ErrorCode, Retry};
+use plinth_client::{ClientError, RangeOptions, Transaction};
+use plinth_service::Failure;
+use plinth_types::{Key, LEASED_KEYS, Version};
+use serde::Serialize;
+use sha2::{Digest as _, Sha256};
+
+use super::budget::Reservation;
+use super::engine::Scoped;
+use crate::request::{ANSWER_BYTES, Cursor, Listing, failed, max_bytes};
+
+/// A page of the keys that have a lease.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct LeasePage {
+    /// The keys, in the requested order.
+    leases: Vec<LeasedKey>,
+    /// Pass this as `cursor`, with `leases=true`, to read the next page at the same version. Absent on the last page.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cursor: Option<String>,
+    /// The read version of all pages. It remains readable for 5 s.
+    pub(crate) version: Version,
+}
+
+/// A key and its lease.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+struct LeasedKey {
+    /// The key.
+    key: Key,
+    /// The lease's full time to live, not the time that remains. `1s` if the lease has ended and the key is about to be
+    /// removed.
+    ttl: Ttl,
+    /// Equal for keys that share a lease. This is not the lease's id, which would let a reader renew it.
+    lease_hash: String,
+}
+
+impl Scoped<'_> {
+    /// Reads a page at its cursor's version, or else at the latest version.
+    pub(crate) async fn list_leases(
+        &self,
+        listing: Listing,
+    ) -> Result<(LeasePage, Reservation), Failure> {
+        self.authorize_read(&listing.range)?;
+        let reservation = self.reserve(max_bytes(listing.rows)).await?;
+        let transaction = self.engine.database.begin(self.engine.deadline);
+        // Only the lease rows of the authorized range are read.
+        transaction.read_system_keys();
+        if let Some(version) = listing.version {
+            transaction.set_read_version(version);
+        }
+        let page =
+            read_page(&transaction, &listing).await.map_err(|error| match failed(error) {
+                Failure(problem)
+                    if listing.version.is_some()
+                        && problem.code == ErrorCode::TransactionTooOld =>
+                {
+                    Failure::from(problem.but_retry(Retry::BeginAgain))
+                }
+                failure => failure,
+            })?;
+        Ok((page, reservation))
+    }
+}
+
+async fn read_page(transaction: &Transaction, listing: &Listing) -> Result<LeasePage, ClientError> {
+    let version = transaction.read_version().await?;
+    let Some(rows) = listing.range.rows(Key::lease_row) else {
+        return Ok(LeasePage { leases: Vec::new(), cursor: None, version });
+    };
+    let Listing { rows: limit, reverse, .. } = *listing;
+    let options =
+        RangeOptions { limit, limit_bytes: ANSWER_BYTES, reverse, ..RangeOptions::default() };
+    let rows = transaction.get_range(&rows, options).await?;
+    let user_key = |row: &Key| Key(row.0.slice(LEASED_KEYS.len()..));
+    let attached = rows.items.iter().filter_map(|row| {
+        let id = u128::from_be_bytes(row.value.as_bytes().try_into().ok()?);
+        Some((user_key(&row.key), LeaseId(id)))
+    });
+    let attached: Vec<(Key, LeaseId)> = attached.collect();
+
+    let ttls = read_ttls(transaction, attached.iter().map(|(_, id)| *id).collect()).await?;
+    let leases = attached.into_iter().map(|(key, id)| LeasedKey {
+        key,
+        ttl: ttls.get(&id).copied().unwrap_or(Ttl::SHORTEST),
+        lease_hash: hash(id),
+    });
+    let last = rows.items.last().filter(|_| rows.more);
+    let rest = last.map(|row| listing.after(&user_key(&row.key)));
+    let cursor = rest.map(|rest| Cursor { version, rest, reverse }.to_text());
+    Ok(LeasePage { leases: leases.collect(), cursor, version })
+}
+
+/// Returns the TTLs of the leases that have not ended.
+async fn read_ttls(
+    transaction: &Transaction,
+    ids: BTreeSet<LeaseId>,
+) -> Result<BTreeMap<LeaseId, Ttl>, ClientError> {
+    let mut ttls = BTreeMap::new();
+    // The client combines concurrent reads into one request to a storage.
+    for ids in Vec::from_iter(ids).chunks(READ_BATCH_KEYS) {
+        let leases = try_join_all(ids.iter().map(|id| transaction.lease(*id))).await?;
+        ttls.extend(ids.iter().zip(leases).filter_map(|(id, lease)| Some((*id, lease?.ttl))));
+    }
+    Ok(ttls)
+}
+
+fn hash(id: LeaseId) -> String {
+    let digest = Sha256::digest(id.0.to_be_bytes());
+    format!("{:016x}", digest.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes)))
+}
