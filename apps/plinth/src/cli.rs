@@ -6,6 +6,7 @@ mod check;
 mod configuration;
 mod connection;
 mod drill;
+mod dump;
 mod environment;
 mod help;
 mod keys;
@@ -30,6 +31,7 @@ pub use configuration::{
 pub(crate) use connection::GATEWAY;
 pub use connection::{AskArgs, HealthArgs};
 pub use drill::{DrillAction, DrillArgs, FaultArgs, FreezeArgs, LocalClusterArgs};
+pub use dump::{ExportArgs, ExportFormat, ImportArgs, ImportFormat};
 pub use keys::{
     AddArgs, DeleteArgs, GetArgs, KeyArgs, ListArgs, PutArgs, TransactionArgs, WatchArgs,
 };
@@ -128,6 +130,10 @@ pub enum Command {
     Add(AddArgs),
     /// Commits a transaction given as JSON
     Transaction(TransactionArgs),
+    /// Writes the keys with a prefix to a file, all at one version
+    Export(ExportArgs),
+    /// Reads keys from an export of Plinth, etcd or Consul
+    Import(ImportArgs),
     /// Opens an interactive shell with transactions
     Shell(ShellArgs),
     /// Prints a shell completion script

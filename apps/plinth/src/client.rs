@@ -2,6 +2,9 @@
 
 pub(crate) mod bench;
 mod escapes;
+pub(crate) mod export;
+pub(crate) mod import;
 pub(crate) mod keys;
+mod progress;
 pub(crate) mod shell;
 pub(crate) mod watch;

@@ -23,7 +23,7 @@ use std::process::ExitCode;
 use plinth_types::ServiceKind;
 
 use cli::Command;
-use client::{bench, keys, shell, watch};
+use client::{bench, export, import, keys, shell, watch};
 use launch::{dev, node, process, trace_store, up};
 use operator::{certs, check, configuration, drill, init, recover, status, summary, users};
 
@@ -79,6 +79,8 @@ pub fn main(disk: MakeDisk) -> ExitCode {
         Command::Watch(args) => keys::end(watch::watch(args)),
         Command::Add(args) => keys::end(keys::add(args)),
         Command::Transaction(args) => keys::end(keys::transaction(args)),
+        Command::Export(args) => keys::end(export::export(args)),
+        Command::Import(args) => keys::end(import::import(args)),
         Command::Shell(args) => shell::shell(args),
         Command::Completions(args) => manual::completions(args),
         Command::Man => manual::page(),

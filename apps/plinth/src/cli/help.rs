@@ -4,7 +4,21 @@ use clap::Command;
 
 /// Everyday commands come first.
 pub(super) const GROUPS: [(&str, &[&str]); 5] = [
-    ("Data", &["get", "put", "delete", "list", "watch", "add", "transaction", "shell"]),
+    (
+        "Data",
+        &[
+            "get",
+            "put",
+            "delete",
+            "list",
+            "watch",
+            "add",
+            "transaction",
+            "shell",
+            "export",
+            "import",
+        ],
+    ),
     ("Running a cluster", &["up", "down", "dev", "init", "node"]),
     (
         "Administration",

@@ -1,5 +1,7 @@
 //! How the commands ask a cluster: with JSON, at the first of the named services that answers.
 
+mod pool;
+
 use std::io::{BufRead as _, BufReader};
 use std::time::Duration;
 
@@ -15,6 +17,8 @@ use super::{tls, token};
 use crate::cli::{AskArgs, GATEWAY};
 use crate::files::data_dir;
 use crate::output::{FAILURE, USAGE};
+
+pub(crate) use pool::GatewayPool;
 
 /// How long an answer may take.
 pub(crate) const ANSWER: Duration = Duration::from_secs(10);
@@ -49,6 +53,11 @@ pub(crate) enum Sent<'a> {
     Post(&'a Value),
     /// A post that has an idempotency id: however often it is sent, it takes effect once.
     Named(&'a Value),
+    /// A post whose idempotency key goes in the header.
+    Keyed {
+        key: &'a str,
+        body: &'a Value,
+    },
     Delete,
     /// A change, under the tag that it is made on.
     Change {
@@ -61,7 +70,7 @@ pub(crate) enum Sent<'a> {
 impl Sent<'_> {
     /// Whether it does no harm to send it again without knowing what became of it.
     const fn is_repeatable(&self) -> bool {
-        matches!(self, Sent::Nothing | Sent::Named(_))
+        matches!(self, Sent::Nothing | Sent::Named(_) | Sent::Keyed { .. })
     }
 }
 
@@ -325,6 +334,9 @@ impl Asked<'_> {
         let request = match sent {
             Sent::Nothing => self.client.get(url),
             Sent::Post(body) | Sent::Named(body) => self.client.post(url).json(body),
+            Sent::Keyed { key, body } => {
+                self.client.post(url).header("Idempotency-Key", *key).json(body)
+            }
             Sent::Delete => self.client.delete(url),
             Sent::Change { method, tag, body } => {
                 let request = self.client.request(Method::clone(method), url);

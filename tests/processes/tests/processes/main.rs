@@ -16,6 +16,7 @@ mod drills;
 mod durability;
 mod endings;
 mod examples;
+mod export;
 mod failures;
 mod golden;
 mod histories;

@@ -1,0 +1,148 @@
+//! `plinth export`: writes the keys with a prefix, all at one version.
+//!
+//! Keys are read from the storages' history, so an export may take minutes. Leases have no history. They are listed
+//! first, while the version is still current, and merged with the keys afterwards.
+
+mod destination;
+mod leases;
+
+use std::io::{self, IsTerminal as _, Write};
+use std::path::Path;
+
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+use plinth_api::ErrorCode;
+use plinth_api::gateway::{Item, Page, ReadVersionAnswer};
+use plinth_dump::{Compressor, Record, Writer};
+use plinth_types::{Key, Version};
+use serde_json::json;
+
+use self::destination::Destination;
+use self::leases::LeaseSpool;
+use super::escapes::escape;
+use super::keys::{Stop, bytes_of, end_of};
+use super::progress::{Progress, Totals};
+use crate::cli::{ExportArgs, ExportFormat};
+use crate::connection::request::{GatewayPool, Refused, Sent};
+use crate::output::{FAILURE, USAGE, say};
+
+/// Keys per request. The gateway also limits a page to 8 MiB.
+const PAGE_KEYS: u32 = 5_000;
+
+pub(crate) fn export(args: &ExportArgs) -> Result<(), Stop> {
+    let prefix = Key::from(bytes_of(&args.prefix, &args.common)?);
+    if prefix.is_system() {
+        let message = r"system keys, which begin with \xff, cannot be exported".to_owned();
+        return Err(Refused::new(USAGE, message).into());
+    }
+    let path = args.output.as_deref().filter(|path| *path != Path::new("-"));
+    let pool = GatewayPool::new(&args.common.ask)?;
+    let (totals, version, warning) = run(args, &pool, &prefix, path)?;
+
+    if let Some(warning) = warning {
+        eprintln!("plinth: warning: {warning}");
+    }
+    let summary = match args.common.ask.json {
+        true => json!({"keys": totals.keys, "bytes": totals.bytes, "version": version}).to_string(),
+        false => format!("exported {totals} at version {version}"),
+    };
+    match path {
+        Some(path) if path.is_file() && !path.starts_with("/dev") => say(&summary),
+        _ => eprintln!("{summary}"),
+    }
+    Ok(())
+}
+
+/// Returns what was exported, its version, and a warning if some TTLs are from another version.
+fn run(
+    args: &ExportArgs,
+    pool: &GatewayPool<'_>,
+    prefix: &Key,
+    path: Option<&Path>,
+) -> Result<(Totals, Version, Option<String>), Refused> {
+    let name = path.map_or_else(|| "standard output".into(), Path::to_string_lossy);
+    // A closed pipe is a failure too, because the reader has not received the whole export.
+    let write_failed = |error| Refused::new(FAILURE, format!("cannot write to {name}: {error}"));
+    let mut destination = Destination::open(path).map_err(write_failed)?;
+    let mut progress = Progress::new(path.is_some() || !io::stdout().is_terminal());
+
+    let spool = (!args.no_ttl).then(|| LeaseSpool::fetch(pool, prefix, &mut progress));
+    let mut spool = spool.transpose()?;
+    let version = match args.at.or(spool.as_ref().map(|spool| spool.version)) {
+        Some(version) => version,
+        None => pool.send("/v1/read_version", &Sent::Nothing)?.read::<ReadVersionAnswer>()?.version,
+    };
+
+    let mut writer = new_writer(&mut destination, &name, args.format).map_err(write_failed)?;
+    let mut totals = Totals::default();
+    let mut position = Some(range_query(prefix, prefix));
+    while let Some(query) = position {
+        let path = format!("/v1/keys?{query}&at={version}&limit={PAGE_KEYS}");
+        let page = pool.send(&path, &Sent::Nothing).map_err(|error| explain(error, args, totals));
+        let Page { items, cursor, .. } = page?.read()?;
+        for Item { key, value } in items {
+            let mut record = Record::new(key, value);
+            if let Some(spool) = &mut spool {
+                spool.attach(&mut record)?;
+            }
+            writer.write(&record).map_err(write_failed)?;
+            totals.count(&record);
+        }
+        progress.show(None, || format!("exported {totals}"));
+        position = cursor.map(|cursor| format!("cursor={cursor}"));
+    }
+    writer.finish().and_then(Compressor::finish).map_err(write_failed)?;
+    destination.commit().map_err(write_failed)?;
+    Ok((totals, version, spool.and_then(|spool| ttl_warning(&spool, version))))
+}
+
+/// Chooses the compression, and by default the format, from the file's name.
+fn new_writer<W: Write>(
+    output: W,
+    name: &str,
+    format: Option<ExportFormat>,
+) -> io::Result<Writer<Compressor<W>>> {
+    let name = name.to_ascii_lowercase();
+    let (name, output) = match name.strip_suffix(".gz") {
+        Some(name) => (name, Compressor::gzip(output)),
+        None => (&*name, Compressor::Plain(output)),
+    };
+    match format {
+        Some(ExportFormat::Csv) => Writer::csv(output),
+        None if name.ends_with(".csv") => Writer::csv(output),
+        Some(ExportFormat::Jsonl) | None => Ok(Writer::json_lines(output)),
+    }
+}
+
+/// Returns the query parameters for the keys with a prefix, starting at `from`.
+fn range_query(prefix: &Key, from: &Key) -> String {
+    let encode = |key: &Key| percent_encode(key.as_bytes(), NON_ALPHANUMERIC).to_string();
+    format!("from={}&to={}", encode(from), encode(&end_of(prefix)))
+}
+
+fn explain(mut error: Refused, args: &ExportArgs, exported: Totals) -> Refused {
+    if error.is(ErrorCode::HistoryGone) {
+        let advice = match args.at {
+            Some(_) => "choose a later version with --at. To keep more history from now on, run",
+            None => "history must last as long as the export. Raise it and export again:",
+        };
+        error.message = format!(
+            "the export's version is no longer in the history, after {exported}: {}\n\
+             hint: {advice} `plinth config set history_ms=3600000`; with many writes, raise history_bytes too",
+            error.message
+        );
+    }
+    error
+}
+
+fn ttl_warning(spool: &LeaseSpool, version: Version) -> Option<String> {
+    const CONSEQUENCE: &str =
+        "a key that expired or was overwritten in between has its later TTL or none";
+    if spool.version != version {
+        let current = spool.version;
+        return Some(format!("TTLs are from version {current}, not {version}; {CONSEQUENCE}"));
+    }
+    let key = escape(spool.newer_from.as_ref()?.as_bytes());
+    Some(format!(
+        "the leases could not be listed at one version, so TTLs from key {key} on are from a later one; {CONSEQUENCE}"
+    ))
+}

@@ -1,0 +1,308 @@
+//! `plinth import`: writes the records of a file to the cluster.
+//!
+//! Records are counted from the start of the file, including those that `--skip` or `--prefix` leave out. Every failure
+//! reports the count up to which all are imported, which is the `--skip` that continues the import.
+
+mod batch;
+mod leases;
+mod pipeline;
+
+use std::cell::Cell;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use plinth_client::LEASED_KEY_LIMIT;
+use plinth_dump::{Format, ReadError, Reader, Record};
+use plinth_types::{KEY_LIMIT, Key, VALUE_LIMIT};
+use serde_json::json;
+
+use self::leases::SharedLeases;
+use self::pipeline::{BatchFailure, Pipeline};
+use super::keys::{Stop, bytes_of};
+use super::progress::{Progress, Totals, counted, on_interrupt};
+use crate::cli::{ImportArgs, ImportFormat};
+use crate::connection::request::{GatewayPool, Refused};
+use crate::output::{FAILURE, USAGE, say};
+
+/// The most invalid records that a dry run lists.
+const LISTED_ERRORS: u64 = 20;
+
+pub(crate) fn import(args: &ImportArgs) -> Result<(), Stop> {
+    let mut input = Input::open(args)?;
+    let totals = if args.dry_run { check(&mut input)? } else { write(&mut input)? };
+    if input.position < args.skip {
+        let (name, records) = (&input.name, counted(input.position, "record"));
+        let message = format!("--skip is {}, but {name} has only {records}", args.skip);
+        return Err(Refused::new(USAGE, message).into());
+    }
+    for warning in input.warnings() {
+        eprintln!("plinth: warning: {warning}");
+    }
+    let skipped = input.position - totals.keys;
+    if args.common.ask.json {
+        let Totals { keys, bytes } = totals;
+        say(&json!({"keys": keys, "bytes": bytes, "skipped": skipped, "dry_run": args.dry_run}));
+    } else {
+        let verb = if args.dry_run { "would import" } else { "imported" };
+        let skipped = (skipped > 0).then(|| format!("; {} skipped", counted(skipped, "record")));
+        say(&format!("{verb} {totals}{}", skipped.unwrap_or_default()));
+    }
+    Ok(())
+}
+
+/// Reads the whole file and lists its invalid records.
+fn check(input: &mut Input<'_>) -> Result<Totals, Refused> {
+    let (mut totals, mut invalid, mut errors) = (Totals::default(), 0, Vec::new());
+    let mut progress = Progress::new(true);
+    loop {
+        match input.read() {
+            Ok(None) => break,
+            Ok(Some(record)) => totals.count(&record),
+            Err(error @ ReadError::Record { .. }) => {
+                invalid += 1;
+                if invalid <= LISTED_ERRORS {
+                    errors.push(input.describe(&error));
+                }
+            }
+            Err(error @ ReadError::File { .. }) => {
+                errors.push(input.describe(&error));
+                break;
+            }
+        }
+        progress.show(input.percent(), || format!("checked {totals}"));
+    }
+    if errors.is_empty() {
+        return Ok(totals);
+    }
+    let (errors, valid) = (errors.join("\nerror: "), counted(totals.keys, "valid record"));
+    let message = format!("{errors}\nfound {valid} and {invalid} invalid; nothing was imported");
+    Err(Refused::new(FAILURE, message))
+}
+
+fn write(input: &mut Input<'_>) -> Result<Totals, Refused> {
+    let pool = GatewayPool::new(&input.args.common.ask)?;
+    let leases = SharedLeases::new(&pool);
+    let imported = Arc::new(AtomicU64::new(input.args.skip));
+    let at_interrupt = Arc::clone(&imported);
+    on_interrupt(move || {
+        let records = at_interrupt.load(Ordering::Relaxed);
+        format!("the import was interrupted\n{}", resume_advice(records, None))
+    });
+
+    let mut progress = Progress::new(true);
+    let outcome = std::thread::scope(|scope| {
+        let mut pipeline = Pipeline::new(scope, &pool, &leases, &imported);
+        let end = loop {
+            match input.read() {
+                Ok(Some(record)) => pipeline.push(record, input.position, input.reader.line())?,
+                end => break end,
+            }
+            progress.show(input.percent(), || format!("imported {}", pipeline.committed()));
+        };
+        // Commit the records before a bad one too, so that the import stops at an exact position.
+        Ok((pipeline.finish()?, end))
+    });
+    let message = match outcome {
+        Ok((totals, Ok(_))) => return Ok(totals),
+        Ok((totals, Err(error))) => {
+            format!("{}\n{}", input.describe(&error), input.repair_advice(&error, totals))
+        }
+        Err(BatchFailure { error, lines: (first, last), last_uncertain }) => {
+            let lines = match first == last {
+                true => format!("line {first}"),
+                false => format!("lines {first} to {last}"),
+            };
+            let advice = resume_advice(imported.load(Ordering::Relaxed), Some(last_uncertain));
+            format!("cannot import {}, {lines}: {}\n{advice}", input.name, error.message)
+        }
+    };
+    Err(Refused::new(FAILURE, message))
+}
+
+/// Describes an import that stopped with transactions in flight. No record after `last_uncertain` was written.
+fn resume_advice(imported: u64, last_uncertain: Option<u64>) -> String {
+    let uncertain = match last_uncertain {
+        Some(last) if last <= imported => None,
+        Some(last) => Some(format!("some of records {} to {last}", imported + 1)),
+        None => Some(format!("some records from {} on", imported + 1)),
+    };
+    let hint = format!("hint: continue with --skip {imported}");
+    match (imported, uncertain) {
+        (0, None) => "nothing was imported".to_owned(),
+        (0, Some(some)) => format!("{some} may have been imported\nhint: run the import again"),
+        (_, None) => format!("records 1 to {imported} are imported, and no later one\n{hint}"),
+        (_, Some(some)) => {
+            format!("records 1 to {imported} are imported, and maybe {some}\n{hint}")
+        }
+    }
+}
+
+/// The file, with the flags that select and rename its records.
+struct Input<'a> {
+    args: &'a ImportArgs,
+    name: String,
+    reader: Reader<'static>,
+    prefix: Vec<u8>,
+    new_prefix: Option<Vec<u8>>,
+    /// The number of records read, valid or not.
+    position: u64,
+    /// The number of keys whose etcd lease was dropped.
+    dropped_leases: u64,
+    /// The file's size in bytes, or 0 for a pipe.
+    size: u64,
+    bytes_read: Rc<Cell<u64>>,
+}
+
+impl<'a> Input<'a> {
+    fn open(args: &'a ImportArgs) -> Result<Input<'a>, Stop> {
+        let bytes = |flag: &Option<std::ffi::OsString>| {
+            flag.as_ref().map(|prefix| bytes_of(prefix, &args.common)).transpose()
+        };
+        let (prefix, new_prefix) = (bytes(&args.prefix)?.unwrap_or_default(), bytes(&args.into)?);
+        let (name, size, inner): (_, _, Box<dyn Read>) = if args.file == Path::new("-") {
+            ("standard input".to_owned(), 0, Box::new(io::stdin()))
+        } else {
+            let name = args.file.display().to_string();
+            let file = File::open(&args.file)
+                .map_err(|error| Refused::new(USAGE, format!("cannot read {name}: {error}")))?;
+            (name, file.metadata().map_or(0, |metadata| metadata.len()), Box::new(file))
+        };
+        let format = args.format.map(|format| match format {
+            ImportFormat::Jsonl => Format::JsonLines,
+            ImportFormat::Csv => Format::Csv,
+            ImportFormat::Etcd => Format::Etcd,
+            ImportFormat::Consul => Format::Consul,
+        });
+        let bytes_read = Rc::default();
+        let reader = Reader::new(CountingReader { inner, count: Rc::clone(&bytes_read) }, format)
+            .map_err(|error| {
+            Refused::new(FAILURE, format!("{name}, {error}\nnothing was imported"))
+        })?;
+        let (position, dropped_leases) = (0, 0);
+        Ok(Input {
+            args,
+            name,
+            reader,
+            prefix,
+            new_prefix,
+            position,
+            dropped_leases,
+            size,
+            bytes_read,
+        })
+    }
+
+    /// Returns the next record to import.
+    fn read(&mut self) -> Result<Option<Record>, ReadError> {
+        loop {
+            let record = match self.reader.read() {
+                Ok(None) => return Ok(None),
+                Err(error @ ReadError::File { .. }) => return Err(error),
+                Ok(Some(record)) => Ok(record),
+                Err(error) => Err(error),
+            };
+            self.position += 1;
+            if self.position <= self.args.skip {
+                continue;
+            }
+            if let Some(record) = self.select(record?) {
+                let line = self.reader.line();
+                check_limits(&record).map_err(|reason| ReadError::Record { line, reason })?;
+                return Ok(Some(record));
+            }
+        }
+    }
+
+    /// Applies `--prefix`, `--into` and `--etcd-ttl`.
+    fn select(&mut self, mut record: Record) -> Option<Record> {
+        let suffix = record.key.as_bytes().strip_prefix(self.prefix.as_slice())?;
+        if let Some(new_prefix) = &self.new_prefix {
+            record.key = Key::from([new_prefix, suffix].concat());
+        }
+        if record.lease.is_some() && record.ttl.is_none() {
+            record.ttl = self.args.etcd_ttl;
+            self.dropped_leases += u64::from(record.ttl.is_none());
+        }
+        Some(record)
+    }
+
+    fn percent(&self) -> Option<u64> {
+        (self.bytes_read.get() * 100).checked_div(self.size)
+    }
+
+    /// Names the record too, because an export of etcd is a single line.
+    fn describe(&self, error: &ReadError) -> String {
+        let Input { name, position, .. } = self;
+        match error {
+            ReadError::Record { line, reason } => {
+                format!("{name}, line {line} (record {position}): {reason}")
+            }
+            ReadError::File { .. } => format!("{name}, {error}"),
+        }
+    }
+
+    /// Describes an import that stopped at `error`, after all earlier records were committed.
+    fn repair_advice(&self, error: &ReadError, totals: Totals) -> String {
+        let is_record = matches!(error, ReadError::Record { .. });
+        let imported = (self.position - u64::from(is_record)).max(self.args.skip);
+        let state = match totals.keys {
+            0 => "nothing was imported".to_owned(),
+            _ => format!("imported {totals} from records {} to {imported}", self.args.skip + 1),
+        };
+        let alternative =
+            is_record.then(|| format!(", or leave the record out with --skip {}", imported + 1));
+        let alternative = alternative.unwrap_or_default();
+        format!("{state}\nhint: fix the file and continue with --skip {imported}{alternative}")
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let (omissions, mut warnings) = (self.reader.omissions(), Vec::new());
+        if self.dropped_leases > 0 {
+            let keys = counted(self.dropped_leases, "key");
+            warnings.push(format!(
+                "{keys} had a lease in etcd and will not expire; set a TTL with --etcd-ttl"
+            ));
+        }
+        if omissions.etcd_has_more {
+            warnings.push("etcd has more keys than the file; export without --limit".to_owned());
+        }
+        if omissions.consul_flags > 0 {
+            let keys = counted(omissions.consul_flags, "key");
+            warnings.push(format!("the file has Consul flags for {keys}; flags are not imported"));
+        }
+        warnings
+    }
+}
+
+/// Finds a record that the cluster would refuse along with its whole batch.
+fn check_limits(record: &Record) -> Result<(), String> {
+    if record.key.is_system() {
+        return Err(r"the key begins with \xff, which is reserved; move it with --into".to_owned());
+    }
+    let key_limit = if record.ttl.is_some() { LEASED_KEY_LIMIT } else { KEY_LIMIT };
+    for (part, bytes, limit) in
+        [("key", record.key.0.len(), key_limit), ("value", record.value.0.len(), VALUE_LIMIT)]
+    {
+        if bytes > limit {
+            return Err(format!("the {part} has {bytes} bytes, but the limit is {limit}"));
+        }
+    }
+    Ok(())
+}
+
+struct CountingReader {
+    inner: Box<dyn Read>,
+    count: Rc<Cell<u64>>,
+}
+
+impl Read for CountingReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = self.inner.read(buffer)?;
+        self.count.set(self.count.get() + length as u64);
+        Ok(length)
+    }
+}

@@ -1,0 +1,92 @@
+//! Consecutive records that are committed in one transaction.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use plinth_api::ErrorCode;
+use plinth_api::gateway::{Change, Setting, TransactionRequest};
+use plinth_dump::Record;
+use serde_json::json;
+
+use super::leases::{LeaseName, SharedLeases};
+use crate::client::keys::new_name;
+use crate::client::progress::Totals;
+use crate::connection::request::{GatewayPool, Refused, Sent};
+
+const BATCH_KEYS: u64 = 1_000;
+const BATCH_BYTES: u64 = 512 << 10;
+/// Leases are granted one after another before the commit, and the first must not expire meanwhile.
+const BATCH_GRANTS: usize = 16;
+/// How often a batch is rebuilt because one of its leases has expired.
+const EXPIRY_RETRIES: u32 = 100;
+
+#[derive(Default)]
+pub(super) struct Batch {
+    pub(super) records: Vec<Record>,
+    pub(super) totals: Totals,
+    /// The lines of the first and last record.
+    pub(super) lines: (u64, u64),
+    /// The position of the last record in the file.
+    pub(super) end: u64,
+    grants: BTreeSet<LeaseName>,
+}
+
+impl Batch {
+    pub(super) fn push(
+        &mut self,
+        record: Record,
+        position: u64,
+        line: u64,
+        leases: &SharedLeases<'_>,
+    ) {
+        self.lines = (if self.records.is_empty() { line } else { self.lines.0 }, line);
+        self.end = position;
+        self.grants.extend(LeaseName::of(&record).filter(|name| !leases.is_live(name)));
+        self.totals.count(&record);
+        self.records.push(record);
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.totals.keys >= BATCH_KEYS
+            || self.totals.bytes >= BATCH_BYTES
+            || self.grants.len() >= BATCH_GRANTS
+    }
+}
+
+/// Commits records exactly once. The idempotency key also keeps a delayed attempt from overwriting a later batch.
+pub(super) fn commit(
+    records: &[Record],
+    pool: &GatewayPool<'_>,
+    leases: &SharedLeases<'_>,
+) -> Result<(), Refused> {
+    let names: BTreeSet<LeaseName> = records.iter().filter_map(LeaseName::of).collect();
+    let mut retries = 0;
+    loop {
+        let ids = names.iter().map(|name| Ok((name, leases.id(name)?)));
+        let ids = ids.collect::<Result<BTreeMap<_, _>, Refused>>()?;
+        let mutations = records.iter().map(|record| {
+            let lease = LeaseName::of(record).and_then(|name| ids.get(&name).copied());
+            let ttl = record.ttl.filter(|_| lease.is_none());
+            Change::Set(Setting {
+                key: record.key.clone(),
+                value: record.value.clone(),
+                ttl,
+                lease,
+            })
+        });
+        let body = json!(TransactionRequest {
+            mutations: mutations.collect(),
+            idempotency_id: Some(new_name()),
+            ..TransactionRequest::default()
+        });
+        match pool.send("/v1/transactions", &Sent::Named(&body)) {
+            // A lease has ended, so nothing was committed. Only the message says which lease.
+            Err(error) if error.is(ErrorCode::NotFound) && retries < EXPIRY_RETRIES => {
+                let ended = ids.iter().find(|(_, id)| error.message.contains(&id.to_string()));
+                let Some((name, id)) = ended else { return Err(error) };
+                leases.grant(name, Some(*id))?;
+                retries += 1;
+            }
+            result => return result.map(drop),
+        }
+    }
+}

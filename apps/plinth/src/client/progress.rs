@@ -1,0 +1,106 @@
+//! Progress, summaries and interruption of exports and imports.
+
+use std::io::{self, IsTerminal as _, Write as _};
+use std::time::Duration;
+
+use bytesize::ByteSize;
+use plinth_dump::Record;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::Instant;
+
+use crate::output::FAILURE;
+
+const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
+const BAR_WIDTH: usize = 30;
+
+/// An amount of data.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Totals {
+    pub(super) keys: u64,
+    /// Bytes of keys and values.
+    pub(super) bytes: u64,
+}
+
+impl Totals {
+    pub(super) fn count(&mut self, record: &Record) {
+        self.keys += 1;
+        self.bytes += (record.key.0.len() + record.value.0.len()) as u64;
+    }
+}
+
+impl std::fmt::Display for Totals {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} ({})", counted(self.keys, "key"), ByteSize(self.bytes).display().si())
+    }
+}
+
+/// Formats a number with its noun, as in `1 key` and `2 keys`.
+pub(super) fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// A status line on standard error, if that is a terminal. It is erased when dropped.
+pub(super) struct Progress {
+    is_visible: bool,
+    started: Instant,
+    drawn: Instant,
+}
+
+impl Progress {
+    pub(super) fn new(is_wanted: bool) -> Progress {
+        let now = Instant::now();
+        Progress { is_visible: is_wanted && io::stderr().is_terminal(), started: now, drawn: now }
+    }
+
+    /// Redraws the line, at most five times a second. A bar is shown if `percent` is known.
+    pub(super) fn show(&mut self, percent: Option<u64>, status: impl FnOnce() -> String) {
+        if !self.is_visible || self.drawn.elapsed() < REDRAW_INTERVAL {
+            return;
+        }
+        self.drawn = Instant::now();
+        let bar = percent.map(|percent| percent.min(100)).map_or_else(String::new, |percent| {
+            let filled = "#".repeat(BAR_WIDTH * percent as usize / 100);
+            format!("[{filled:-<BAR_WIDTH$}] {percent:>3}%  ")
+        });
+        redraw(&format!("{bar}{}, {} s", status(), self.started.elapsed().as_secs()));
+    }
+}
+
+impl Drop for Progress {
+    fn drop(&mut self) {
+        if self.is_visible {
+            redraw("");
+        }
+    }
+}
+
+fn redraw(line: &str) {
+    // A terminal that has gone away must not end the transfer.
+    let _ = write!(io::stderr(), "\r\x1b[K{line}");
+}
+
+/// At SIGINT or SIGTERM, prints the error that `clean_up` returns and exits, even if the main thread is blocked. SIGHUP
+/// is left alone, so that `nohup` works.
+pub(super) fn on_interrupt(clean_up: impl FnOnce() -> String + Send + 'static) {
+    let wait = || -> io::Result<()> {
+        tokio::runtime::Builder::new_current_thread().enable_io().build()?.block_on(async {
+            let mut interrupt = signal(SignalKind::interrupt())?;
+            let mut terminate = signal(SignalKind::terminate())?;
+            tokio::select! {
+                biased;
+                _ = interrupt.recv() => Ok(()),
+                _ = terminate.recv() => Ok(()),
+            }
+        })
+    };
+    std::thread::spawn(move || {
+        if wait().is_ok() {
+            let message = clean_up();
+            // Keep the lock, or the main thread could draw over the message.
+            let mut stderr = io::stderr().lock();
+            let erase = if stderr.is_terminal() { "\r\x1b[K" } else { "" };
+            let _ = writeln!(stderr, "{erase}error: {message}");
+            std::process::exit(FAILURE.into());
+        }
+    });
+}
