@@ -261,6 +261,10 @@ impl<'a> Input<'a> {
 
     fn warnings(&self) -> Vec<String> {
         let (omissions, mut warnings) = (self.reader.omissions(), Vec::new());
+        // A failed command at the start of a pipeline leaves an empty input.
+        if self.position == 0 {
+            warnings.push(format!("{} has no records", self.name));
+        }
         if self.dropped_leases > 0 {
             let keys = counted(self.dropped_leases, "key");
             warnings.push(format!(
