@@ -92,7 +92,7 @@ impl ForeignParser {
         // A member is not a record, so the caller must not count or skip it as one.
         let fatal = |error| match error {
             ReadError::Record { line, reason } => ReadError::File { line, reason },
-            error @ ReadError::File { .. } => error,
+            error => error,
         };
         source.read_json_value(buffer).map_err(fatal)?;
         let name: String = parse_json(buffer).map_err(|reason| source.bad_file(&reason))?;

@@ -108,6 +108,12 @@ pub enum ReadError {
         /// What is wrong.
         reason: String,
     },
+    /// The compressed data is invalid, so the records read so far may be wrong. Stop reading.
+    #[error("line {line}: the compressed file is damaged")]
+    Damaged {
+        /// The line at which the damage was detected.
+        line: u64,
+    },
 }
 
 /// Information that a file lacks, or that records cannot carry.

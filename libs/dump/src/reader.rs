@@ -39,7 +39,7 @@ impl<'a> Reader<'a> {
     /// Returns the next record, or `None` at the end of the file.
     ///
     /// # Errors
-    /// [`ReadError::Record`] stands for one record, after which reading can continue. [`ReadError::File`] is final.
+    /// [`ReadError::Record`] stands for one record, after which reading can continue. Other errors are final.
     pub fn read(&mut self) -> Result<Option<Record>, ReadError> {
         let Reader { source, parser, buffer } = self;
         match parser {

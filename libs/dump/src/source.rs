@@ -219,6 +219,7 @@ pub(crate) fn without_mark(line: &[u8]) -> &[u8] {
 pub(crate) fn unreadable(line: u64, error: &io::Error) -> ReadError {
     let reason = match error.kind() {
         io::ErrorKind::UnexpectedEof => "the compressed file is truncated".to_owned(),
+        io::ErrorKind::InvalidInput => return ReadError::Damaged { line },
         _ => format!("cannot read the file: {error}"),
     };
     ReadError::File { line, reason }

@@ -25,7 +25,7 @@ fn results(file: impl std::io::Read) -> Vec<Result<Record, ReadError>> {
         Err(error) => return vec![Err(error)],
     };
     let mut results = Vec::new();
-    while !matches!(results.last(), Some(Err(ReadError::File { .. }))) {
+    while !matches!(results.last(), Some(Err(ReadError::File { .. } | ReadError::Damaged { .. }))) {
         let Some(result) = reader.read().transpose() else { break };
         results.push(result);
     }
@@ -205,4 +205,12 @@ fn a_truncated_or_unknown_file_is_an_error() {
 fn a_quote_that_is_never_closed_does_not_buffer_the_whole_file() {
     let endless = b"key,value\na,\"".chain(std::io::repeat(b'\n'));
     assert!(matches!(results(endless)[..], [Err(ReadError::File { line: 2, .. })]));
+}
+
+#[test]
+fn a_wrong_gzip_checksum_puts_earlier_records_in_doubt() {
+    let mut file = gzip(("key,value\n".to_owned() + &"a,b\n".repeat(50_000)).as_bytes());
+    let checksum = file.len() - 8;
+    file[checksum] ^= 1;
+    assert!(matches!(results(&file[..]).pop(), Some(Err(ReadError::Damaged { .. }))));
 }

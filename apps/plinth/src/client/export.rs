@@ -122,7 +122,9 @@ fn range_query(prefix: &Key, from: &Key) -> String {
 fn explain(mut error: Refused, args: &ExportArgs, exported: Totals) -> Refused {
     if error.is(ErrorCode::HistoryGone) {
         let advice = match args.at {
-            Some(_) => "choose a later version with --at. To keep more history from now on, run",
+            Some(_) => {
+                "choose a later version with --at; a restored cluster has none of the original's history. To keep more from now on, run"
+            }
             None => "history must last as long as the export. Raise it and export again:",
         };
         error.message = format!(

@@ -68,7 +68,7 @@ fn check(input: &mut Input<'_>) -> Result<Totals, Refused> {
                     errors.push(input.describe(&error));
                 }
             }
-            Err(error @ ReadError::File { .. }) => {
+            Err(error @ (ReadError::File { .. } | ReadError::Damaged { .. })) => {
                 errors.push(input.describe(&error));
                 break;
             }
@@ -201,7 +201,9 @@ impl<'a> Input<'a> {
         loop {
             let record = match self.reader.read() {
                 Ok(None) => return Ok(None),
-                Err(error @ ReadError::File { .. }) => return Err(error),
+                Err(error @ (ReadError::File { .. } | ReadError::Damaged { .. })) => {
+                    return Err(error);
+                }
                 Ok(Some(record)) => Ok(record),
                 Err(error) => Err(error),
             };
@@ -241,7 +243,7 @@ impl<'a> Input<'a> {
             ReadError::Record { line, reason } => {
                 format!("{name}, line {line} (record {position}): {reason}")
             }
-            ReadError::File { .. } => format!("{name}, {error}"),
+            ReadError::File { .. } | ReadError::Damaged { .. } => format!("{name}, {error}"),
         }
     }
 
@@ -253,6 +255,11 @@ impl<'a> Input<'a> {
             0 => "nothing was imported".to_owned(),
             _ => format!("imported {totals} from records {} to {imported}", self.args.skip + 1),
         };
+        if matches!(error, ReadError::Damaged { .. }) {
+            return format!(
+                "{state}\nhint: imported records may be wrong; import an intact copy from its start"
+            );
+        }
         let alternative =
             is_record.then(|| format!(", or leave the record out with --skip {}", imported + 1));
         let alternative = alternative.unwrap_or_default();

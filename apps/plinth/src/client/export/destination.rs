@@ -26,7 +26,9 @@ impl Destination {
             return Ok(Destination::Stream(Box::new(File::options().write(true).open(path)?)));
         }
         // Follow a symbolic link, as a redirection would.
-        let target = fs::canonicalize(path).or_else(|_| std::path::absolute(path))?;
+        let path = std::path::absolute(path)?;
+        let dangling = || fs::read_link(&path).map(|to| directory_of(&path).join(to));
+        let target = fs::canonicalize(&path).or_else(|_| dangling()).unwrap_or(path);
         let temporary = tempfile::Builder::new()
             .prefix(".plinth-export-")
             .suffix(".partial")
