@@ -48,6 +48,8 @@ fn a_transaction_stays_open_until_it_is_committed() -> Outcome {
     ensure!(carried_out(&cluster, "begin\nset b 1\n")?.status.code() == Some(1));
     let failed = carried_out(&cluster, "nonsense\nset b 1\n")?;
     ensure!(failed.status.code() == Some(1), "{failed:?}");
+    let text = carried_out(&cluster, "begin\nset b 1\nadd a 1\ncommit\n")?;
+    ensure!(String::from_utf8(text.stderr)?.contains("a is not a counter"));
     ensure!(cluster.get(gateway, "b")?.is_none());
     cluster.stop()
 }

@@ -6,16 +6,17 @@
 
 use std::time::Duration;
 
+use plinth_api::ErrorCode;
 use plinth_api::gateway::{
-    Begun, Change, ReadResult, Steps, StepsAnswer, TransactionAnswer, TransactionRequest,
+    Begun, Change, ReadResult, Reading, Steps, StepsAnswer, TransactionAnswer, TransactionRequest,
 };
-use plinth_types::Version;
+use plinth_types::{Key, Version};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::cli::AskArgs;
-use crate::client::keys::{commit, commit_addition, new_name};
+use crate::client::keys::{commit, commit_addition, new_name, not_a_counter};
 use crate::connection::request::{ANSWER, Refused, Sent, exchange};
 use crate::output::FAILURE;
 
@@ -72,6 +73,9 @@ impl Session<'_> {
         &mut self,
         steps: Steps,
     ) -> Result<(Vec<ReadResult>, Option<Version>), Refused> {
+        if let (Some(_), Some(Change::Add(add))) = (&self.open, steps.mutations.first()) {
+            self.check_counter(&add.key)?;
+        }
         let Some(open) = &mut self.open else {
             let changes = !steps.mutations.is_empty();
             let Steps { reads, mutations } = steps;
@@ -87,6 +91,37 @@ impl Session<'_> {
         })?;
         open.steps.push((steps, reads.clone()));
         Ok((reads, None))
+    }
+
+    /// Refuses a key that holds something other than a counter. Unless the open transaction has written the key, it is read
+    /// outside of it, so that additions still do not conflict with each other.
+    fn check_counter(&mut self, key: &Key) -> Result<(), Refused> {
+        let writes_key = |change: &Change| match change {
+            Change::Set(set) => set.key == *key,
+            Change::Clear(clear) => clear.key == *key,
+            Change::ClearRange(range) => (&range.from..&range.to).contains(&key),
+            _ => false,
+        };
+        let steps = self.open.iter().flat_map(|open| &open.steps);
+        let is_own = steps.flat_map(|(steps, _)| &steps.mutations).any(writes_key);
+        let reads = vec![Reading { key: Some(key.clone()), ..Reading::default() }];
+        let found = match is_own {
+            true => self.step(Steps { reads, mutations: Vec::new() })?.0,
+            false => match commit(
+                self.ask,
+                TransactionRequest { reads, ..TransactionRequest::default() },
+            ) {
+                // The user may write the key without a grant to read it.
+                Err(refused) if refused.is(ErrorCode::Forbidden) => Vec::new(),
+                answer => answer?.reads,
+            },
+        };
+        match found.first() {
+            Some(ReadResult::Key { value: Some(value), .. }) if value.0.len() != 8 => {
+                Err(not_a_counter(key))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Commits the open transaction, and says at which version. One that fails is given up.
