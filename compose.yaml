@@ -40,6 +40,15 @@ x-plinth: &plinth
     secret:
       condition: service_completed_successfully
 
+# Passed on if they are set: docs/containers.md#backups.
+x-backup: &backup
+  AWS_ACCESS_KEY_ID:
+  AWS_SECRET_ACCESS_KEY:
+  AWS_SESSION_TOKEN:
+  AWS_REGION:
+  AWS_ENDPOINT_URL:
+  PLINTH_BACKUP_KEY_FILE:
+
 services:
   # Fills the volume `cluster` with the cluster's file, secrets and certificates, once.
   secret:
@@ -49,7 +58,13 @@ services:
       target: final
     pull_policy: if_not_present
     restart: "no"
-    network_mode: none
+    environment:
+      <<: [*environment, *backup]
+      # The backup from which a new cluster starts.
+      PLINTH_FROM:
+      PLINTH_FROM_AT:
+      PLINTH_FROM_TIMELINE:
+    networks: [backbone]
     healthcheck: {disable: true}
     depends_on: {}
     command:
@@ -124,7 +139,7 @@ services:
     <<: *plinth
     # Its port is published to this machine alone: anyone on it may look.
     environment:
-      <<: *environment
+      <<: [*environment, *backup]
       PLINTH_STATE_READS: anyone
       # Likewise it may do without TLS.
       PLINTH_PLAINTEXT: accepted

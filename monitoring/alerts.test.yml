@@ -154,3 +154,19 @@ tests:
             exp_annotations:
               summary: 'node-2: no_quorum'
               description: '`plinth status` shows the cause, its effect and what to do.'
+
+  - name: a backup that falls behind is reported, and one that is off is not
+    interval: 15s
+    input_series:
+      - series: 'plinth_backup_behind_seconds{instance="gateway"}'
+        values: -1x20 2x20 15+15x20
+    alert_rule_test:
+      - {eval_time: 4m, alertname: PlinthBackupBehind}
+      - {eval_time: 10m, alertname: PlinthBackupBehind}
+      - eval_time: 13m15s
+        alertname: PlinthBackupBehind
+        exp_alerts:
+          - exp_labels: {severity: page}
+            exp_annotations:
+              summary: The newest restorable point is 3m 0s old.
+              description: '`plinth backup status` shows the cause.'

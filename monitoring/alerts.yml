@@ -21,7 +21,7 @@ groups:
           description: '`plinth status` shows the cause, its effect and what to do.'
 
       - alert: PlinthDegraded
-        expr: max by (kind, subject) (plinth_cluster_finding{level="warning", kind!~"overloaded|certificate"}) > 0
+        expr: max by (kind, subject) (plinth_cluster_finding{level="warning", kind!~"overloaded|certificate|backup_behind"}) > 0
         for: 5m
         labels: {severity: ticket}
         annotations:
@@ -105,6 +105,15 @@ groups:
         annotations:
           summary: '{{ $labels.service }} on {{ $labels.node }} waits {{ $value | humanizeDuration }} for its disk.'
           description: Each commit waits for the slowest log.
+
+      - alert: PlinthBackupBehind
+        # Commits that are not uploaded within history_ms, five minutes by default, leave a gap in the backup.
+        expr: min(plinth_backup_behind_seconds >= 0) > 60
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: The newest restorable point is {{ $value | humanizeDuration }} old.
+          description: '`plinth backup status` shows the cause.'
 
       - alert: PlinthCertificateExpires
         expr: min by (node) (plinth_tls_certificate_expiry_timestamp_seconds) - time() < 30 * 86400

@@ -1,5 +1,6 @@
 //! The command line.
 
+mod backup;
 mod bench;
 mod certs;
 mod check;
@@ -21,6 +22,7 @@ use plinth_types::NodeId;
 
 use crate::files::cluster_file::CoordinatorEntry;
 
+pub use backup::{AccessArgs, BackupAction, BackupArgs, FromArgs, JobArgs, RestoreArgs, WhichArgs};
 pub use bench::{BenchArgs, BenchTarget, FillOrder};
 pub use certs::{CertsAction, CertsArgs, SigningArgs};
 pub use check::CheckArgs;
@@ -112,6 +114,10 @@ pub enum Command {
     Members(MembersArgs),
     /// Shows or applies a manual recovery plan, which may lose data
     Recover(RecoverArgs),
+    /// Starts, stops, lists and verifies backups
+    Backup(BackupArgs),
+    /// Restores a prefix from a backup into the running cluster
+    Restore(RestoreArgs),
     /// Manages users, grants and tokens
     Users(UsersArgs),
     /// Generates load and measures throughput and latency
@@ -164,6 +170,9 @@ pub struct InitArgs {
     /// Host names and addresses that clients use, separated by commas, to include in the certificates
     #[arg(long, value_delimiter = ',', value_name = "NAMES", requires = "tls")]
     pub tls_names: Vec<String>,
+    /// The backup to restore.
+    #[command(flatten)]
+    pub from: FromArgs,
 }
 
 /// The flags of `plinth shell`.

@@ -1,5 +1,6 @@
 //! How commands reach a running cluster.
 
+pub(crate) mod bucket;
 pub(crate) mod endpoints;
 pub(crate) mod local;
 pub(crate) mod request;

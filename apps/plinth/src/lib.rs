@@ -25,7 +25,7 @@ use plinth_types::ServiceKind;
 use cli::Command;
 use client::{bench, export, import, keys, shell, watch};
 use launch::{dev, node, process, trace_store, up};
-use operator::{certs, check, configuration, drill, init, recover, status, summary, users};
+use operator::{backup, certs, check, configuration, drill, init, recover, status, summary, users};
 
 pub use files::cluster_file;
 pub use launch::process::MakeDisk;
@@ -70,6 +70,8 @@ pub fn main(disk: MakeDisk) -> ExitCode {
             Some(action) => configuration::order_member(&args.ask, action),
         },
         Command::Recover(args) => recover::recover(args),
+        Command::Backup(args) => backup::backup(args),
+        Command::Restore(args) => backup::restore(args),
         Command::Users(args) => users::users(args),
         Command::Bench(args) => bench::bench(args),
         Command::Put(args) => keys::end(keys::put(args)),

@@ -1,5 +1,6 @@
 //! Commands that inspect and administer a cluster.
 
+pub(crate) mod backup;
 pub(crate) mod certs;
 mod change;
 pub(crate) mod check;

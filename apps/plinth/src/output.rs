@@ -1,6 +1,6 @@
 //! Output and exit statuses that all commands share.
 
-use std::io::Write as _;
+use std::io::{IsTerminal as _, Write as _};
 use std::process::ExitCode;
 
 use comfy_table::{ContentArrangement, Table, presets};
@@ -53,6 +53,32 @@ pub(crate) fn failure(error: &anyhow::Error) -> ExitCode {
 fn complain(error: &anyhow::Error, status: u8) -> ExitCode {
     eprintln!("error: {error:#}");
     ExitCode::from(status)
+}
+
+/// Formats a number of bytes, as in `230.0 MB`.
+pub(crate) fn size(bytes: u64) -> String {
+    let units = [(1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB")];
+    match units.into_iter().find(|(scale, _)| bytes as f64 >= *scale) {
+        Some((scale, unit)) => format!("{:.1} {unit}", bytes as f64 / scale),
+        None => format!("{bytes} B"),
+    }
+}
+
+/// Formats a status line, after a bar if the percentage is known.
+pub(crate) fn progress_line(percent: Option<u32>, status: &str) -> String {
+    const WIDTH: usize = 30;
+    let Some(percent) = percent.map(|percent| percent.min(100)) else { return status.to_owned() };
+    let filled = "#".repeat(WIDTH * percent as usize / 100);
+    format!("[{filled:-<WIDTH$}] {percent:>3}%  {status}")
+}
+
+/// Replaces the status line on standard error, if that is a terminal. An empty line erases it.
+pub(crate) fn redraw(line: &str) {
+    let mut stderr = std::io::stderr();
+    if stderr.is_terminal() {
+        // A terminal that has gone away must not end the command.
+        let _ = write!(stderr, "\r\x1b[K{line}");
+    }
 }
 
 /// Rows in columns, as wide as the terminal at most.

@@ -7,6 +7,7 @@ use plinth_system_config::{NodeEntry, Proposal, Readers, Recorded, Supply};
 use plinth_types::{ConfigVersion, Epoch, NodeId};
 use serde::Serialize;
 
+use crate::backup::{self, BackupChanged, ChangeBackup};
 use crate::config::{
     self, ConfigPatch, ConfigPatched, LevelRaised, Outcome, PatchState, RaiseLevel, level_refused,
 };
@@ -30,6 +31,8 @@ pub enum ConfigChange {
     User(ChangeUser),
     /// Of an issuer of users' tokens.
     Issuer(ChangeIssuer),
+    /// Of the backup or the restore.
+    Backup(ChangeBackup),
     /// Of who the coordinators are. Their leader asks for it.
     Coordinators(RecordMembers),
 }
@@ -78,6 +81,7 @@ enum Effect {
     Node(NodeOrdered),
     User(Option<ListedUser>),
     Issuer,
+    Backup,
     Coordinators,
 }
 
@@ -95,6 +99,8 @@ pub enum ConfigChanged {
     User(UserChanged),
     /// Of an issuer.
     Issuer(IssuerChanged),
+    /// Of the backup or the restore.
+    Backup(BackupChanged),
     /// Of who the coordinators are.
     Coordinators(MembersRecorded),
 }
@@ -107,6 +113,7 @@ impl Outcome for ConfigChanged {
             ConfigChanged::Node(answer) => answer.state,
             ConfigChanged::User(answer) => answer.state,
             ConfigChanged::Issuer(answer) => answer.state,
+            ConfigChanged::Backup(answer) => answer.state,
             // Answered only once it is in storage.
             ConfigChanged::Coordinators(_) => PatchState::Durable,
         }
@@ -119,6 +126,7 @@ impl Outcome for ConfigChanged {
             ConfigChanged::Node(answer) => answer.config_version,
             ConfigChanged::User(answer) => answer.config_version,
             ConfigChanged::Issuer(answer) => answer.config_version,
+            ConfigChanged::Backup(answer) => answer.config_version,
             ConfigChanged::Coordinators(answer) => answer.config_version,
         }
     }
@@ -172,6 +180,10 @@ impl ConfigChange {
                     .with_issuer(&order.name, order.issuer.as_ref())
                     .map_err(|error| issuers::refused(&error))?;
                 (next, order.describe(), Effect::Issuer)
+            }
+            ConfigChange::Backup(ChangeBackup { change }) => {
+                let next = recorded.with_backup(change).map_err(|error| backup::refused(&error))?;
+                (next, change.describe(), Effect::Backup)
             }
             ConfigChange::Coordinators(order) => {
                 let next = record_members(order, recorded, nodes)?;
@@ -243,6 +255,7 @@ impl JudgedChange {
                 ConfigChanged::User(UserChanged { state, config_version, epoch, user })
             }
             Effect::Issuer => ConfigChanged::Issuer(IssuerChanged { state, config_version, epoch }),
+            Effect::Backup => ConfigChanged::Backup(BackupChanged { state, config_version, epoch }),
             Effect::Coordinators => ConfigChanged::Coordinators(MembersRecorded { config_version }),
         }
     }

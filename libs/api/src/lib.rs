@@ -6,6 +6,7 @@ mod epoch_fence;
 mod error;
 mod link;
 
+pub mod backup;
 pub mod check;
 pub mod commit_proxy;
 pub mod common;

@@ -69,14 +69,18 @@ impl<'a> Attempts<'a> {
         &mut self,
         usable: fn(&Topology) -> bool,
     ) -> Result<(Arc<Topology>, Duration), ClientError> {
-        if self.pause.is_none() {
-            let current = self.topology.borrow_and_update().clone();
-            let left = self.deadline.left();
-            if let Some(topology) = current.filter(|topology| usable(topology) && !left.is_zero()) {
-                return Ok((topology, left));
-            }
+        let current = self.pause.is_none().then(|| self.topology.borrow_and_update().clone());
+        let left = self.deadline.left();
+        let (topology, left) = match current.flatten() {
+            Some(topology) if usable(&topology) && !left.is_zero() => (topology, left),
+            _ => self.wait_for(usable).boxed().await?,
+        };
+        // This also stops the expiry of leases and idempotency records, whose rows are incomplete until the end.
+        if topology.backups().whole_restore().is_some() && !self.followed.is_restorer {
+            let detail = "the cluster is being restored from a backup".to_owned();
+            return Err(ClientError::Unavailable { within_ms: 0, detail });
         }
-        self.wait_for(usable).boxed().await
+        Ok((topology, left))
     }
 
     async fn wait_for(

@@ -8,6 +8,7 @@ use plinth_api::{CallError, ErrorCode, Problem, Target};
 use plinth_types::{KeyRange, Pid, VERSIONS_PER_SECOND, Version};
 
 use crate::attempts::{Attempt, Attempts, Deadline};
+use crate::raw::check_origin;
 use crate::{ClientError, Database, Topology};
 
 /// The longest that one storage is asked to wait; then another one may be.
@@ -60,11 +61,11 @@ impl Database {
         let mut lacking: Vec<Pid> = Vec::new();
         loop {
             let (topology, left) = attempts.next().await?;
+            check_origin(&topology, after)?;
             let epoch = topology.epoch();
             let first = ranges.first().map(|range| range.from.clone()).unwrap_or_default();
             let tag = topology.tag_of(first.as_bytes());
-            let replicas = tag.map(|tag| topology.storages(tag).collect()).unwrap_or_default();
-            let replicas: Vec<&Pid> = replicas;
+            let replicas: Vec<_> = tag.iter().flat_map(|tag| topology.storages(*tag)).collect();
             let place = turn.checked_rem(replicas.len());
             let Some(replica) = place.and_then(|place| replicas.get(place).copied()) else {
                 attempts.failed("no storage of the keys runs".to_owned());

@@ -113,7 +113,18 @@ impl Database {
         peers: Peers,
         coordinators: KnownCoordinators,
     ) -> Database {
-        let followed = follow(scope, peers.clone(), coordinators);
+        let mut followed = follow(scope, peers.clone(), coordinators);
+        followed.is_restorer = runtime.fault("client.served_while_restoring");
+        Database::following(followed, connection, runtime, scope, peers)
+    }
+
+    pub(crate) fn following(
+        followed: Followed,
+        connection: Option<ScopeGuard>,
+        runtime: &Runtime,
+        scope: &Scope,
+        peers: Peers,
+    ) -> Database {
         let lot = runtime.random_u64();
         let read_versions = ReadVersions::new(scope, peers.clone(), followed.clone(), lot);
         let key_reads = KeyReads::new(scope, peers.clone());

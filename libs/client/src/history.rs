@@ -8,6 +8,7 @@ use plinth_types::{Key, KeyRange, Pid, Version};
 use tokio::time::Instant;
 
 use crate::attempts::{Attempts, Deadline};
+use crate::raw::check_origin;
 use crate::reads::PEER;
 use crate::{ClientError, Database, RangeOptions, Read, VersionedRead};
 
@@ -120,6 +121,7 @@ impl Database {
         let mut turn = self.shared.key_reads.turn();
         loop {
             let (topology, _) = attempts.next().await?;
+            check_origin(&topology, version)?;
             let mut shards = topology.live.recorded.shards.within(&read.range);
             let Some((shard, tag)) = (if read.reverse { shards.last() } else { shards.next() })
             else {

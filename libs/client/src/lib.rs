@@ -51,6 +51,7 @@ mod key_reads;
 mod leases;
 mod overlay;
 mod range_reads;
+mod raw;
 mod read_versions;
 mod reads;
 mod selector;

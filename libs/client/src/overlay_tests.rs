@@ -43,6 +43,7 @@ fn write(overlay: &mut Overlay, data: &mut Data, mutation: Mutation) {
             overlay.clear_range(&range);
             data.retain(|key, _| !range.contains(key.as_bytes()));
         }
+        Mutation::Restore { .. } => unreachable!("only a restore writes these"),
         Mutation::Atomic { key, op, operand } => {
             overlay.atomic(&key, op, &operand);
             match op.apply(data.get(&key), &operand) {

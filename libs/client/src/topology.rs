@@ -8,6 +8,7 @@ use plinth_api::director::{LAYOUT, LayoutQuery, LiveLayout};
 use plinth_api::{CallError, Nothing, Target, coordinator};
 use plinth_runtime::Scope;
 use plinth_service::{KnownCoordinators, Peers};
+use plinth_system_config::backup::Backups;
 use plinth_system_config::{Service, SystemConfig};
 use plinth_types::{Epoch, KeyRange, Pid, Tag};
 use tokio::sync::{Notify, watch};
@@ -36,6 +37,12 @@ impl Topology {
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.live.config.layout.epoch
+    }
+
+    /// Returns the cluster's backup settings and its restore in progress.
+    #[must_use]
+    pub fn backups(&self) -> &Backups {
+        &self.live.recorded.config.backups
     }
 
     /// The commit proxy that the random number `lot` selects: each client keeps to one, and all of them
@@ -84,6 +91,8 @@ fn up(service: &Service) -> Option<&Pid> {
 pub struct Followed {
     newest: watch::Receiver<Option<Arc<Topology>>>,
     doubt: Arc<Notify>,
+    /// True for the client that restores the cluster. All others are refused until it has finished.
+    pub(crate) is_restorer: bool,
 }
 
 impl Followed {
@@ -128,7 +137,7 @@ impl Followed {
 pub fn follow(scope: &Scope, peers: Peers, coordinators: KnownCoordinators) -> Followed {
     let (sender, newest) = watch::channel(None);
     let doubt = Arc::new(Notify::new());
-    let followed = Followed { newest, doubt: Arc::clone(&doubt) };
+    let followed = Followed { newest, doubt: Arc::clone(&doubt), is_restorer: false };
     drop(scope.spawn("following the layout", async move {
         let mut pause = PAUSE;
         loop {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use http::HeaderMap;
+use plinth_api::backup::{CHANGE_BACKUP, ChangeBackup};
 use plinth_api::config::{PATCH_CONFIG, PatchQuery, RAISE_LEVEL};
 use plinth_api::config_change::{ConfigChange, ConfigChanged, JudgedChange, ReportedNodes};
 use plinth_api::issuers::{CHANGE_ISSUER, ChangeIssuer};
@@ -45,6 +46,12 @@ impl From<ChangeUser> for ChangeRequest {
 impl From<ChangeIssuer> for ChangeRequest {
     fn from(order: ChangeIssuer) -> Self {
         ChangeRequest::new(ConfigChange::Issuer(order), None, false)
+    }
+}
+
+impl From<ChangeBackup> for ChangeRequest {
+    fn from(order: ChangeBackup) -> Self {
+        ChangeRequest::new(ConfigChange::Backup(order), None, false)
     }
 }
 
@@ -119,6 +126,10 @@ impl ChangeRequest {
             ConfigChange::Issuer(order) => {
                 let answer = self.send(peers, target, &CHANGE_ISSUER, order, limit).await?;
                 Ok(answer.map(ConfigChanged::Issuer))
+            }
+            ConfigChange::Backup(order) => {
+                let answer = self.send(peers, target, &CHANGE_BACKUP, order, limit).await?;
+                Ok(answer.map(ConfigChanged::Backup))
             }
             ConfigChange::Coordinators(order) => {
                 let answer = self.send(peers, target, &RECORD_MEMBERS, order, limit).await?;

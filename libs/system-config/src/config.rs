@@ -11,6 +11,7 @@ use plinth_types::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::backup::Backups;
 use crate::migration::{APPENDED_STAMPS_LEVEL, UNIQUE_VERSIONS_LEVEL};
 use crate::{Issuer, NodeState, User};
 
@@ -60,6 +61,9 @@ pub struct SystemConfig<S = Service> {
     /// Whose signed tokens prove users too, by what they say in `iss`. Left out where there are none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub issuers: BTreeMap<String, Issuer>,
+    /// The continuous backup and the restore in progress. Left out if there are none.
+    #[serde(default, skip_serializing_if = "Backups::is_empty")]
+    pub backups: Backups,
     /// Which service has which role.
     pub layout: Layout<S>,
     /// Number and checksum of the shards, which are written apart.

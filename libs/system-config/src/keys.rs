@@ -22,6 +22,8 @@ pub const CLUSTER_CONFIG_VERSION: &[u8] = b"\xff/system/cluster/config_version";
 pub const CLUSTER_COORDINATORS: &[u8] = b"\xff/system/cluster/coordinators";
 /// The policies.
 pub const CLUSTER_POLICIES: &[u8] = b"\xff/system/cluster/policies";
+/// The continuous backup and the restore in progress; absent if there are none.
+pub const CLUSTER_BACKUPS: &[u8] = b"\xff/system/cluster/backups";
 /// Before each parameter's name.
 pub const PARAMETERS_PREFIX: &[u8] = b"\xff/system/parameters/";
 /// Before each node's name.

@@ -2,6 +2,7 @@
 //! which keys, how Pids map to (service name, node) pairs, and how a coordinator decides what to
 //! start from. No I/O, no async.
 
+pub mod backup;
 pub mod bootstrap;
 mod change;
 mod codec;
@@ -42,8 +43,8 @@ pub use last_recovery::{LastRecovery, PhaseDuration};
 pub use level_change::{LevelError, NotReading, Readers, UNSAID_LEVEL};
 pub use members::{MembersError, MembersStep, check_majority, names_of};
 pub use migration::{
-    FORMAT_LEVEL, LEASES_LEVEL, LONG_LEASES_LEVEL, MEMBERS_LEVEL, MigrationError, SUBJECTS_LEVEL,
-    UNIQUE_VERSIONS_LEVEL, USERS_LEVEL, VERSIONS_LEVEL,
+    BACKUP_LEVEL, FORMAT_LEVEL, LEASES_LEVEL, LONG_LEASES_LEVEL, MEMBERS_LEVEL, MigrationError,
+    SUBJECTS_LEVEL, UNIQUE_VERSIONS_LEVEL, USERS_LEVEL, VERSIONS_LEVEL,
 };
 pub use node_state::{NodeState, NodeStateError};
 pub use parameters::{Applied, Parameter, ParameterError};

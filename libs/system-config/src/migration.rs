@@ -8,7 +8,7 @@ use plinth_types::UserName;
 use serde_json::{Map, Value};
 
 /// The newest level of the written form that this release reads and writes.
-pub const FORMAT_LEVEL: u32 = 9;
+pub const FORMAT_LEVEL: u32 = 10;
 
 /// The level that can say where coordinators answer, and that their membership changes.
 pub const MEMBERS_LEVEL: u32 = 4;
@@ -32,6 +32,9 @@ pub const LONG_LEASES_LEVEL: u32 = 8;
 /// a cluster to it begins an epoch.
 pub const UNIQUE_VERSIONS_LEVEL: u32 = 9;
 
+/// The level that has backups: storages record leases and idempotency records in their history, and accept restored rows.
+pub const BACKUP_LEVEL: u32 = 10;
+
 /// The first level of the releases that append a versionstamp without an offset.
 pub(crate) const APPENDED_STAMPS_LEVEL: u32 = 5;
 
@@ -52,6 +55,7 @@ const STEPS: [Step; FORMAT_LEVEL as usize] = [
     Step { up: written_the_same, down: written_the_same },
     Step { up: written_the_same, down: from_8_to_7 },
     Step { up: written_the_same, down: from_9_to_8 },
+    Step { up: written_the_same, down: from_10_to_9 },
 ];
 
 /// Why a body can't be brought from one level to the next.
@@ -227,6 +231,13 @@ fn from_9_to_8(config: &mut Map<String, Value>) -> Result<(), String> {
         |name: &&str| config.get("parameters").is_some_and(|all| all.get(name).is_some());
     match ["history_ms", "history_bytes"].into_iter().find(is_stored) {
         Some(name) => Err(format!("level 8 cannot store {name}: run `plinth config raise` first")),
+        None => Ok(()),
+    }
+}
+
+fn from_10_to_9(config: &mut Map<String, Value>) -> Result<(), String> {
+    match config.get("backups") {
+        Some(_) => Err("level 9 has no backups: run `plinth config raise` first".to_owned()),
         None => Ok(()),
     }
 }

@@ -34,6 +34,9 @@ pub fn system_rows(
     rows.json(keys::CLUSTER_CONFIG_VERSION, &config.config_version)?;
     rows.json(keys::CLUSTER_COORDINATORS, &config.coordinators)?;
     rows.json(keys::CLUSTER_POLICIES, &config.policies)?;
+    if !config.backups.is_empty() {
+        rows.json(keys::CLUSTER_BACKUPS, &config.backups)?;
+    }
     for parameter in config.parameters.all() {
         rows.json(keys::parameter(parameter.name), &parameter.value)?;
     }

@@ -175,6 +175,7 @@ impl<S> SystemConfig<S> {
             nodes: self.nodes.clone(),
             users: self.users.clone(),
             issuers: self.issuers.clone(),
+            backups: self.backups.clone(),
             layout: self.layout.try_map_services(name)?,
             shards: self.shards,
         })

@@ -39,6 +39,7 @@ pub use propagation::{
 pub use sampler::{CONFIG_CHANGE, QUIET_ROUTES, RECOVERY, Sampling, is_traced};
 pub use setup::{FlushError, InitError, LogFormat, Options, Telemetry, build, init};
 pub use spans::{
-    ClientCall, ServerCall, client_span, config_change_span, deferred_span, record_epoch,
-    record_error, record_status, record_version, recovery_span, server_span, step_span,
+    ClientCall, ServerCall, backup_span, client_span, config_change_span, deferred_span,
+    record_epoch, record_error, record_status, record_version, recovery_span, server_span,
+    step_span,
 };

@@ -19,6 +19,9 @@ pub const RECOVERY: &str = "recovery";
 /// The name of the span that covers a change of the configuration. A root span of this name is always sampled.
 pub const CONFIG_CHANGE: &str = "config_change";
 
+/// The prefix of the names of backup jobs' root spans, which are always sampled.
+pub(crate) const BACKUP: &str = "backup.";
+
 /// Routes that many callers ask all the time and that say nothing about a user's request. A trace
 /// that begins at one of them, or below it, is never sampled.
 pub const QUIET_ROUTES: [&str; 7] =
@@ -27,7 +30,7 @@ pub const QUIET_ROUTES: [&str; 7] =
 /// How a trace begins, as far as sampling cares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Root {
-    /// A recovery or a change of the configuration.
+    /// A recovery, a change of the configuration, or a backup job.
     SystemTransaction,
     Request,
     Background,
@@ -35,7 +38,7 @@ enum Root {
 
 fn classify(name: &str, kind: &SpanKind, attributes: &[KeyValue]) -> Root {
     let below_recovery = name.strip_prefix(RECOVERY).is_some_and(|rest| rest.starts_with('.'));
-    if name == RECOVERY || name == CONFIG_CHANGE || below_recovery {
+    if name == RECOVERY || name == CONFIG_CHANGE || below_recovery || name.starts_with(BACKUP) {
         return Root::SystemTransaction;
     }
     let route = attributes

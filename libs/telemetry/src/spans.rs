@@ -99,6 +99,13 @@ pub fn config_change_span(service: &str, epoch: u64, change: &str) -> Span {
     )
 }
 
+/// The root of an always sampled trace of a backup job, such as `backup.snapshot` or `backup.restore`.
+#[must_use]
+pub fn backup_span(step: &str, service: &str) -> Span {
+    let name = format!("{}{step}", crate::sampler::BACKUP);
+    info_span!(parent: None, "step", otel.name = name.as_str(), plinth.service = service)
+}
+
 /// A named step inside a service: a recovery's phase, an fsync, the application of a batch. Child
 /// of the span that is entered here.
 #[must_use]

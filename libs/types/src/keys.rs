@@ -28,6 +28,12 @@ pub const SYSTEM_SHARD: &[u8] = b"\xff/system/";
 /// First key after that shard (its last byte raised by one).
 pub const SYSTEM_SHARD_END: &[u8] = b"\xff/system0";
 
+/// The prefix of the rows in which backups and restores record their progress.
+pub const BACKUP_KEYS: &[u8] = b"\xff/backup/";
+/// The first key after them.
+const BACKUP_KEYS_END: &[u8] = b"\xff/backup0";
+/// The first idempotency record that outlives a request. The markers of commit attempts precede it.
+const IDEMPOTENCY_RECORDS: &[u8] = b"\xff/idempotency/expiry/";
 /// First key of the outcomes that idempotency ids stand for. They are the system's, but no part of
 /// the configuration: they lie in the shards of users' data, written by services for users.
 pub const IDEMPOTENCY_KEYS: &[u8] = b"\xff/idempotency/";
@@ -276,10 +282,26 @@ impl KeyRange {
         KeyRange::new(Key::from_static(LEASE_KEYS), Key::from_static(LEASE_KEYS_END))
     }
 
-    /// Whether services keep all of these keys beside users' data: what idempotency ids stand for, and leases.
+    /// Returns the range in which backups and restores record their progress.
+    #[must_use]
+    pub fn backup_keys() -> KeyRange {
+        KeyRange::new(Key::from_static(BACKUP_KEYS), Key::from_static(BACKUP_KEYS_END))
+    }
+
+    /// Returns the system keys that a backup contains beside users' keys: idempotency records and leases.
+    #[must_use]
+    pub const fn backed_up_system_keys() -> KeyRange {
+        let to = Some(Key::from_static(LEASE_KEYS_END));
+        KeyRange { from: Key::from_static(IDEMPOTENCY_RECORDS), to }
+    }
+
+    /// Returns true if services keep all of these keys beside users' data: idempotency records, leases, or the progress
+    /// of backups.
     #[must_use]
     pub fn is_kept_by_services(&self) -> bool {
-        KeyRange::idempotency_keys().covers(self) || KeyRange::lease_keys().covers(self)
+        KeyRange::idempotency_keys().covers(self)
+            || KeyRange::lease_keys().covers(self)
+            || KeyRange::backup_keys().covers(self)
     }
 
     /// The keys of users.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{AtomicOp, Key, KeyRange, Value, ValueBytes};
+use crate::{AtomicOp, Key, KeyRange, Value, ValueBytes, Version};
 
 /// One change. A transaction's mutations are applied in their order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -33,6 +33,17 @@ pub enum Mutation {
         #[schema(value_type = ValueBytes)]
         operand: Value,
     },
+    /// Writes a row from a backup exactly as it was. The key's lease is left alone, and no history is recorded. Only a
+    /// cluster that is being restored uses this; it needs format level 10.
+    Restore {
+        /// The key.
+        key: Key,
+        /// Its value, or null to remove it.
+        #[schema(value_type = Option<ValueBytes>)]
+        value: Option<Value>,
+        /// The version that wrote the value in the original cluster, if known.
+        changed: Option<Version>,
+    },
 }
 
 impl Mutation {
@@ -40,9 +51,10 @@ impl Mutation {
     #[must_use]
     pub fn range(&self) -> KeyRange {
         match self {
-            Mutation::Set { key, .. } | Mutation::Clear { key } | Mutation::Atomic { key, .. } => {
-                KeyRange::single(key)
-            }
+            Mutation::Set { key, .. }
+            | Mutation::Clear { key }
+            | Mutation::Atomic { key, .. }
+            | Mutation::Restore { key, .. } => KeyRange::single(key),
             Mutation::ClearRange(range) => range.clone(),
         }
     }
@@ -61,6 +73,9 @@ impl Mutation {
                 key.0.len() + value.0.len()
             }
             Mutation::Clear { key } => key.0.len(),
+            Mutation::Restore { key, value, .. } => {
+                key.0.len() + value.as_ref().map_or(0, |value| value.0.len())
+            }
             Mutation::ClearRange(range) => {
                 range.from.0.len() + range.to.as_ref().map_or(0, |to| to.0.len())
             }

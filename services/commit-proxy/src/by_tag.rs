@@ -45,7 +45,8 @@ impl ByTag {
             match &mutation {
                 Mutation::Set { key, .. }
                 | Mutation::Clear { key }
-                | Mutation::Atomic { key, .. } => {
+                | Mutation::Atomic { key, .. }
+                | Mutation::Restore { key, .. } => {
                     if let Some(tag) = shards.tag_of(key.as_bytes()) {
                         self.push(tag, mutation, earlier);
                     }

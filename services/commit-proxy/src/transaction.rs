@@ -6,7 +6,7 @@ use plinth_api::commit_proxy::{CommitRequest, StampPart, StampPlace};
 use plinth_api::resolver::Footprint;
 use plinth_api::{ErrorCode, Problem};
 use plinth_types::{
-    CommitAttempt, IDEMPOTENCY_KEYS, KEY_LIMIT, Key, KeyRange, LEASE_KEYS, Mutation,
+    BACKUP_KEYS, CommitAttempt, IDEMPOTENCY_KEYS, KEY_LIMIT, Key, KeyRange, LEASE_KEYS, Mutation,
     TRANSACTION_APPENDS, TRANSACTION_LIMIT, TRANSACTION_PARTS, VALUE_LIMIT, Value, Version,
     Versionstamp,
 };
@@ -208,9 +208,9 @@ impl Transaction {
     #[must_use]
     pub fn adds_data(&self) -> bool {
         let adds = |mutation: &Mutation| match mutation {
-            Mutation::Set { key, .. } | Mutation::Atomic { key, .. } => {
-                !is_kept_by_services(key.as_bytes())
-            }
+            Mutation::Set { key, .. }
+            | Mutation::Atomic { key, .. }
+            | Mutation::Restore { key, .. } => !is_kept_by_services(key.as_bytes()),
             Mutation::Clear { .. } | Mutation::ClearRange(_) => false,
         };
         !self.system && self.mutations.iter().any(adds)
@@ -256,14 +256,17 @@ impl Transaction {
 
 /// Whether a key, or what is fixed of it, is among those that services keep for users.
 fn is_kept_by_services(key: &[u8]) -> bool {
-    key.starts_with(IDEMPOTENCY_KEYS) || key.starts_with(LEASE_KEYS)
+    [IDEMPOTENCY_KEYS, LEASE_KEYS, BACKUP_KEYS].iter().any(|prefix| key.starts_with(prefix))
 }
 
 /// The key and value of a set.
 fn set_at(mutations: &mut [Mutation], index: u32) -> Option<(&mut Key, &mut Value)> {
     match mutations.get_mut(usize::try_from(index).ok()?)? {
         Mutation::Set { key, value } => Some((key, value)),
-        Mutation::Clear { .. } | Mutation::ClearRange(_) | Mutation::Atomic { .. } => None,
+        Mutation::Clear { .. }
+        | Mutation::ClearRange(_)
+        | Mutation::Atomic { .. }
+        | Mutation::Restore { .. } => None,
     }
 }
 
@@ -335,6 +338,7 @@ fn check_user_mutation(
             (key, value.0.len())
         }
         Mutation::Clear { key } => (key, 0),
+        Mutation::Restore { key, value, .. } => (key, value.as_ref().map_or(0, |it| it.0.len())),
         // The end of a range is a boundary, which may be just above the longest key.
         Mutation::ClearRange(range) => (&range.from, 0),
     };

@@ -124,7 +124,7 @@ impl Round<'_> {
             }
             Decision::ColdStart { members } => {
                 let floor = Floor { epoch: Epoch::ZERO, version: Version::ZERO };
-                let founding = founding(node, BootstrapSource::Default, floor);
+                let founding = founding(node, cold_source(node), floor);
                 let nobody = BTreeSet::new();
                 let plan = plan(node, [&members, &nobody], Quorum::All, BTreeSet::new(), founding);
                 self.ballot(plan, &rejected, has_waited).await;
@@ -262,6 +262,10 @@ impl Round<'_> {
     }
 }
 
+fn cold_source(node: &Node) -> BootstrapSource {
+    if node.cluster.from_backup { BootstrapSource::Backup } else { BootstrapSource::Default }
+}
+
 /// A founding of a new group that starts from nothing; its members are filled in by its ballot.
 pub(crate) fn founding(node: &Node, source: BootstrapSource, floor: Floor) -> Founding {
     let group = GroupId(node.context.runtime().random_u128());
@@ -337,6 +341,7 @@ pub(crate) fn text(source: BootstrapSource) -> &'static str {
         BootstrapSource::Storage => "storage",
         BootstrapSource::Default => "default",
         BootstrapSource::Manifests => "manifests",
+        BootstrapSource::Backup => "backup",
     }
 }
 

@@ -96,6 +96,9 @@ pub struct ClusterFile {
     pub coordinators: Vec<CoordinatorAddress>,
     /// The nodes that must be heard before the cluster may start with defaults.
     pub initial_nodes: BTreeSet<NodeId>,
+    /// True if a new cluster begins by restoring a backup.
+    #[serde(default)]
+    pub from_backup: bool,
 }
 
 impl ClusterFile {

@@ -1,5 +1,6 @@
 //! Routes: decode, find the leader, call, encode.
 
+mod backup;
 mod config;
 mod config_change;
 mod coordinated_state;
@@ -66,6 +67,7 @@ fn routes() -> Routes<Shared> {
         .administrator(routes!(node_state::order).fails(LED).fails(node_state::REFUSALS))
         .administrator(routes!(users::change).fails(LED).fails(plinth_api::users::REFUSALS))
         .administrator(routes!(users::change_issuer).fails(LED).fails(plinth_api::users::REFUSALS))
+        .service(routes!(backup::change).fails(LED).fails(plinth_api::backup::REFUSALS))
         .observer(routes!(nodes::processes))
         .observer(routes!(status::recoveries).fails(LED))
         .administrator(routes!(status::begin_recovery).fails(LED).fails(&[ErrorCode::Overloaded]))

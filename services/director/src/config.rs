@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use plinth_api::Target;
+use plinth_system_config::backup::Restore;
 use plinth_system_config::{Parameters, ShardMap};
 
 /// What a director is told when it starts.
@@ -18,6 +19,8 @@ pub struct Config {
     pub parameters: Parameters,
     /// The shards that a new cluster begins with. Each tag of users' data gets storages of its own.
     pub shards: ShardMap,
+    /// The backup that a new cluster restores.
+    pub restore: Option<Restore>,
 }
 
 /// How long one coordinator may take before the next one is asked.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use axum::extract::State;
 use axum::response::Response;
 use http::HeaderMap;
+use plinth_api::backup::{self, BackupChanged, ChangeBackup};
 use plinth_api::config::{ConfigPatch, ConfigPatched, LevelRaised, PatchQuery, RaiseLevel};
 use plinth_api::config_change::ConfigChange;
 use plinth_api::director::{Appointment, Dismissal, LayoutQuery, LiveLayout, Status};
@@ -84,6 +85,7 @@ fn routes() -> Routes<DirectorHandle> {
                 .fails(&[ErrorCode::NotReady, ErrorCode::Overloaded])
                 .fails(users::REFUSALS),
         )
+        .service(routes!(change_backup).fails(&[ErrorCode::NotReady]).fails(backup::REFUSALS))
         .service(routes!(record_members).fails(MEMBERS_REFUSALS))
         .observer(routes!(status))
         .merge(crate::checker::http::routes())
@@ -272,6 +274,21 @@ async fn change_user(
 async fn change_issuer(
     State(handle): State<DirectorHandle>,
     Json(order): Json<ChangeIssuer>,
+) -> Result<Response, Failure> {
+    make(&handle, order).await
+}
+
+/// Starts or stops the backup, or begins or ends a restore.
+#[utoipa::path(
+    put,
+    path = "/v1/backups",
+    operation_id = "change_backup",
+    request_body = ChangeBackup,
+    responses((status = 200, description = "The result of the change", body = BackupChanged))
+)]
+async fn change_backup(
+    State(handle): State<DirectorHandle>,
+    Json(order): Json<ChangeBackup>,
 ) -> Result<Response, Failure> {
     make(&handle, order).await
 }

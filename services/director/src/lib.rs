@@ -107,6 +107,7 @@ async fn direct(context: Context, config: Config, handle: DirectorHandle) -> Exi
     let parameters = Arc::new(config.parameters);
     let mut ctx = EpochContext::begin(context.clone(), accepted, coordinators, parameters, &handle);
     ctx.first_shards = Arc::new(config.shards);
+    ctx.first_restore = config.restore.map(Arc::new);
     let mut stopping = false;
     let fatal = tokio::select! {
         biased;

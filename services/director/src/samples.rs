@@ -104,6 +104,7 @@ pub(crate) fn recorded() -> Recorded {
         policies: Policies::default(),
         users: std::collections::BTreeMap::new(),
         issuers: std::collections::BTreeMap::new(),
+        backups: Default::default(),
         nodes: nodes
             .iter()
             .map(|name| {

@@ -209,6 +209,22 @@ function drawRecoveries() {
   show('changes', ...(changes.length ? changes.slice(0, 20).map((change) => el('li', {}, el('b', {}, `${change.config_version}`), ` · ${change.what} · `, el('span', { className: 'soft' }, ago(change.unix_ms)))) : [el('li', {}, 'none')]));
 }
 
+function drawBackup() {
+  const { continuous, create, verify, restore, origin } = value('backup') ?? {};
+  const time = (point) => `${new Date(point.unix_ms).toISOString().slice(0, 19).replace('T', ' ')} UTC`;
+  const job = (title, it) => it && figure(title, it.state === 'running' && it.percent !== null ? `${it.percent}%` : it.state,
+    note(it.error?.message ?? it.problems[0] ?? `${number(it.rows)} rows, ${it.url}`));
+  $('backup-note').textContent = heard.backup.error ?? continuous?.settings.location.url ?? 'off; start it with plinth backup start';
+  show('backup-figures', ...[
+    continuous && figure('Restorable to', continuous.latest ? `${ms(continuous.behind_ms)} ago` : 'not yet',
+      note(continuous.error?.message ?? (continuous.earliest ? `from ${time(continuous.earliest)}` : 'the first snapshot is in progress'))),
+    continuous && figure('Uploaded', `${number(Math.ceil(continuous.uploaded_bytes / 2 ** 20))} MiB`,
+      note(continuous.snapshot_rows === null ? `by ${continuous.gateway ?? 'no gateway yet'}` : `snapshot at ${number(continuous.snapshot_rows)} rows`)),
+    job('One-off backup', create), job('Verification', verify), job('Restore', restore),
+    origin && figure('Created from', time(origin.point), note(origin.url)),
+  ].filter(Boolean));
+}
+
 function drawConfig() {
   const config = value('config');
   if (!config) return;
@@ -340,6 +356,7 @@ function refresh() {
   hear('resilience', '/v1/cluster/health', drawNodes);
   hear('nodes', '/v1/nodes', drawNodes);
   hear('config', '/v1/config', drawConfig);
+  hear('backup', '/v1/backup', drawBackup);
   hear('recoveries', '/v1/recoveries', drawRecoveries);
   hear('traffic', '/v1/traffic', drawCharts);
 }

@@ -1,9 +1,11 @@
 //! What a gateway is told, and its limits.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use plinth_api::Target;
+use plinth_backup::{Destinations, MemoryBucket};
 use plinth_service::{BODY_BUDGET, KnownCoordinators};
 use plinth_system_config::JwksSource;
 
@@ -21,6 +23,10 @@ pub struct Config {
     pub traces: Option<String>,
     /// Downloads the keys of identity providers. The default always fails.
     pub download_jwks: DownloadJwks,
+    /// Opens the destinations of backups. The default keeps them in memory.
+    pub destinations: Arc<dyn Destinations>,
+    /// The sizes and intervals of backups.
+    pub backup: plinth_backup::Limits,
     /// How long a request may take before it is answered as unavailable. 100 ms to 60 s.
     pub deadline: Duration,
     /// Requests for data that may be under way at a time, at least 1.
@@ -52,6 +58,8 @@ impl Config {
             download_jwks: |_| {
                 Box::pin(async { Err("this gateway has no HTTP client".to_owned()) })
             },
+            destinations: Arc::new(MemoryBucket::default()),
+            backup: plinth_backup::Limits::default(),
             deadline,
             requests: 4_096,
             watches: 2_048,

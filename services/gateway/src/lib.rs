@@ -52,7 +52,10 @@ async fn run(host: Host, mut config: Config) -> Exit {
         context.peers().clone(),
         config.coordinators.clone(),
     );
-    let gateway = routes::state::Gateway::start(context.clone(), database, config);
+    let gateway = match routes::state::Gateway::start(context.clone(), database, config) {
+        Ok(gateway) => gateway,
+        Err(error) => return Exit::failure(format!("cannot register metrics: {error}")),
+    };
     let routes = routes::ROUTES.clone().with_state(gateway);
     let main = async move {
         context.stopping().await;

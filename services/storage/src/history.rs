@@ -1,4 +1,5 @@
-//! The committed changes of users' keys, for watches and for reads at older versions.
+//! The committed changes of users' keys, for watches, backups and reads at older versions. Once a cluster has had a
+//! backup, the feed also has the changes of leases and idempotency records.
 //!
 //! | module | job |
 //! |---|---|

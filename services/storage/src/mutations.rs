@@ -2,7 +2,9 @@
 //! they mean for the rows that it keeps beside users' keys.
 
 use plinth_store::{Direction, StoreError};
-use plinth_types::{Key, KeyRange, LEASE_KEYS_END, LEASED_KEYS, Mutation, VERSIONS_SINCE, Version};
+use plinth_types::{
+    BACKUP_KEYS, Key, KeyRange, LEASE_KEYS_END, LEASED_KEYS, Mutation, VERSIONS_SINCE, Version,
+};
 
 use crate::tables::Base;
 
@@ -20,6 +22,9 @@ pub(crate) struct KeptRows {
     /// Whether keys may have leases. A key that is written or removed has none any more, and nobody who writes it
     /// looks.
     pub(crate) leases: bool,
+    /// True once a backup has written its progress row. From that commit on, the history also records leases and
+    /// idempotency records, on every replica alike.
+    pub(crate) backups: bool,
     /// After which version keys have the version of their last change.
     pub(crate) versions_since: Option<Version>,
 }
@@ -31,6 +36,7 @@ impl KeptRows {
         let since = base.get(VERSIONS_SINCE)?;
         Ok(KeptRows {
             leases: !base.scan(&leases, Direction::Forward, 1)?.is_empty(),
+            backups: !base.scan(&KeyRange::backup_keys(), Direction::Forward, 1)?.is_empty(),
             versions_since: since.and_then(|since| Version::from_value(&since.value)),
         })
     }
@@ -50,16 +56,19 @@ pub(crate) fn applied(
 ) -> Vec<Mutation> {
     let mut applied = Vec::with_capacity(mutations.len());
     for mut mutation in mutations.iter().cloned() {
-        if let Mutation::Set { key, value } = &mut mutation {
+        if let Mutation::Set { key, .. } | Mutation::Restore { key, .. } = &mutation {
             rows.leases |= key.as_bytes().starts_with(LEASED_KEYS);
-            if key.as_bytes() == VERSIONS_SINCE {
-                // Every system transaction says so. Only the first one counts.
-                if rows.versions_since.is_some() {
-                    continue;
-                }
-                rows.versions_since = Some(version);
-                *value = version.to_value();
+            rows.backups |= key.as_bytes().starts_with(BACKUP_KEYS);
+        }
+        if let Mutation::Set { key, value } = &mut mutation
+            && key.as_bytes() == VERSIONS_SINCE
+        {
+            // Every system transaction says so. Only the first one counts.
+            if rows.versions_since.is_some() {
+                continue;
             }
+            rows.versions_since = Some(version);
+            *value = version.to_value();
         }
         let released = if rows.leases { released(&mutation) } else { None };
         for mutation in [mutation].into_iter().chain(released) {
@@ -77,7 +86,10 @@ fn released(mutation: &Mutation) -> Option<Mutation> {
             Some(Mutation::Clear { key: key.lease_row() })
         }
         Mutation::ClearRange(range) => range.rows(Key::lease_row).map(Mutation::ClearRange),
-        Mutation::Set { .. } | Mutation::Clear { .. } | Mutation::Atomic { .. } => None,
+        Mutation::Set { .. }
+        | Mutation::Clear { .. }
+        | Mutation::Atomic { .. }
+        | Mutation::Restore { .. } => None,
     }
 }
 
@@ -94,10 +106,9 @@ fn push_within(scope: &Scope<'_>, mutation: Mutation, applied: &mut Vec<Mutation
         Mutation::Set { ref key, .. }
         | Mutation::Clear { ref key }
         | Mutation::Atomic { ref key, .. }
+        | Mutation::Restore { ref key, .. }
             if is_settled(key) => {}
-        mutation @ (Mutation::Set { .. } | Mutation::Clear { .. } | Mutation::Atomic { .. }) => {
-            applied.push(mutation);
-        }
+        mutation => applied.push(mutation),
     }
 }
 

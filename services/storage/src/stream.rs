@@ -379,6 +379,7 @@ impl Stream {
                 version,
                 mutations: &mutations,
                 versions_since: rows.versions_since,
+                records_system_keys: rows.backups,
                 ends_batch: version == entry.version || self.faults.flush_inside_batch,
             };
             let applied = self.window.apply(&base, commit, &mut room);

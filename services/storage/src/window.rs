@@ -52,6 +52,8 @@ pub struct Commit<'a> {
     pub mutations: &'a [Mutation],
     /// Users' keys that changed after this one have the version of their last change, in their rows.
     pub versions_since: Option<Version>,
+    /// True if the history also records the system keys that a backup contains.
+    pub records_system_keys: bool,
     /// Whether it is the last of its batch. A flush must end there, since the logs are pulled by whole batches.
     pub ends_batch: bool,
 }
@@ -60,6 +62,8 @@ pub struct Commit<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Content {
     Value(Option<Value>),
+    /// A row from a backup, whose version is older than the commit that wrote it here.
+    Restored(Box<Row>),
     /// What the disk has. Only the first item of a chain can be that.
     OnDisk,
 }
@@ -74,6 +78,7 @@ impl Change {
     fn value(&self) -> Option<&Value> {
         match &self.content {
             Content::Value(value) => value.as_ref(),
+            Content::Restored(row) => Some(&row.value),
             Content::OnDisk => None,
         }
     }
@@ -122,6 +127,7 @@ pub struct Window {
     steps: VecDeque<Step>,
     bytes: usize,
     versions_since: Option<Version>,
+    records_system_keys: bool,
 }
 
 impl Window {
@@ -147,8 +153,9 @@ impl Window {
         commit: Commit<'_>,
         room: &mut ValueBudget,
     ) -> Result<Vec<Key>, StoreError> {
-        let Commit { epoch, version, mutations, versions_since, ends_batch } = commit;
-        self.versions_since = versions_since;
+        let Commit { epoch, version, mutations, ends_batch, .. } = commit;
+        self.versions_since = commit.versions_since;
+        self.records_system_keys = commit.records_system_keys;
         let last = self.steps.back().map(|last| last.version);
         assert!(last.is_none_or(|last| last < version), "versions are applied in their order");
         let (keys, cleared, unread, told, replaced_bytes) = Default::default();
@@ -212,6 +219,12 @@ impl Window {
                     self.change(key, version, value);
                 }
             }
+            Mutation::Restore { key, value, changed } => {
+                known = self.note_before(base, key, room)?;
+                let restored =
+                    |value| Content::Restored(Box::new(Row { value, changed: *changed }));
+                self.push(key, version, value.clone().map_or(Content::Value(None), restored));
+            }
             Mutation::ClearRange(range) if range.is_empty() => {}
             Mutation::ClearRange(range) => self.clear(base, range, version, &mut room.clears)?,
         }
@@ -262,6 +275,16 @@ impl Window {
 
     /// Returns the first item of a chain for a row from the disk.
     fn first_item(&self, row: Option<Row>) -> Change {
+        let is_restored = |row: &Row| row.changed.is_some() && row.changed <= self.versions_since;
+        let row = match row {
+            Some(row) if is_restored(&row) => {
+                return Change {
+                    version: Version::ZERO,
+                    content: Content::Restored(Box::new(row)),
+                };
+            }
+            row => row,
+        };
         // In an incomplete copy in the old format, a version row can be newer than its key.
         let is_before =
             |changed: &Version| self.steps.back().is_some_and(|it| *changed < it.version);
@@ -272,6 +295,9 @@ impl Window {
 
     /// Returns the row that an item of a key's chain stands for.
     fn row(&self, key: &Key, item: &Change) -> Option<Row> {
+        if let Content::Restored(row) = &item.content {
+            return Some(Row::clone(row));
+        }
         let has_version =
             !key.is_system() && self.versions_since.is_some_and(|it| it < item.version);
         Some(Row { value: item.value()?.clone(), changed: has_version.then_some(item.version) })
@@ -289,6 +315,10 @@ impl Window {
 
     /// Puts the newest value into a key's chain.
     fn change(&mut self, key: &Key, version: Version, value: Option<Value>) {
+        self.push(key, version, Content::Value(value));
+    }
+
+    fn push(&mut self, key: &Key, version: Version, content: Content) {
         let step = match self.steps.back() {
             Some(last) if last.version == version => Ok(self.steps.len() - 1),
             _ => self.steps.binary_search_by_key(&version, |step| step.version),
@@ -300,22 +330,29 @@ impl Window {
             if replaced.is_none() || chain.is_empty() {
                 step.keys.push(key.clone());
             }
-            let change = Change { version, content: Content::Value(value) };
+            let change = Change { version, content };
             self.bytes += change.bytes();
             self.bytes -= replaced.map_or(0, |replaced| replaced.bytes());
             chain.push(change);
         });
     }
 
-    /// Notes what a user's key is about to become.
+    /// Returns the ranges whose changes the history records.
+    fn recorded_ranges(&self) -> impl Iterator<Item = KeyRange> + use<> {
+        let system = self.records_system_keys.then(KeyRange::backed_up_system_keys);
+        std::iter::once(KeyRange::user_keys()).chain(system)
+    }
+
+    /// Records for the history what a key is about to become.
     fn tell(&mut self, key: &Key, value: Option<&Value>) {
-        if key.is_system() {
+        if key.is_system() && !self.recorded_ranges().any(|it| it.contains(key.as_bytes())) {
             return;
         }
         let before = self.chains.get(key).and_then(|chain| chain.last());
         let is_absent = before.is_some_and(|before| before.content == Content::Value(None));
         if !is_absent || value.is_some() {
-            let previous = before.and_then(|before| self.row(key, before));
+            // System keys are never read at older versions, so their previous rows are not needed.
+            let previous = before.filter(|_| !key.is_system()).and_then(|it| self.row(key, it));
             self.note(key.clone(), value.cloned(), previous, None);
         }
     }
@@ -365,10 +402,10 @@ impl Window {
         }
         let parts = self.cleared.add(range, version);
         self.bytes += parts.iter().map(cost).sum::<usize>();
-        for KeyRange { from, to } in
-            parts.iter().filter_map(|it| it.intersection(&KeyRange::user_keys()))
-        {
-            self.note(from, None, None, to);
+        for recorded in self.recorded_ranges() {
+            for KeyRange { from, to } in parts.iter().filter_map(|it| it.intersection(&recorded)) {
+                self.note(from, None, None, to);
+            }
         }
         if let Some(step) = self.steps.back_mut() {
             step.cleared.extend(parts);

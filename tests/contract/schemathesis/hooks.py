@@ -24,6 +24,12 @@ def on_loopback(peers):
             peer["address"] = "127.0.0.1:1"
 
 
+def nowhere(location):
+    """A gateway connects to a backup's location, or creates its directory, so a generated one must lead nowhere."""
+    if isinstance(location, dict) and isinstance(location.get("url"), str):
+        location["url"] = "file:///dev/null/backup"
+
+
 @schemathesis.hook
 def before_call(context, case, kwargs):
     in_short(case.query)
@@ -33,6 +39,8 @@ def before_call(context, case, kwargs):
         kwargs["hooks"] = {"response": first_line}
     elif path == "/v1/probes" and isinstance(case.body, dict):
         on_loopback(case.body.get("peers"))
+    elif path.startswith("/v1/backup") and isinstance(case.body, dict):
+        nowhere(case.body.get("location"))
     elif path.endswith("/watch") and isinstance(case.query, dict):
         # A watch waits for 30 s if it is not told.
         case.query.setdefault("wait", "1ms")

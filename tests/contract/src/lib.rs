@@ -206,6 +206,7 @@ async fn serve(
                 cluster_id: CLUSTER,
                 coordinators: coordinators.collect(),
                 initial_nodes: std::iter::once(service.node.clone()).collect(),
+                from_backup: false,
             };
             let config = plinth_coordinator::Config { directory, cluster, foreman: None };
             plinth_coordinator::serve(host, config, disk).await
@@ -216,6 +217,7 @@ async fn serve(
                 foreman: None,
                 parameters: Default::default(),
                 shards: plinth_system_config::ShardMap::initial(),
+                restore: None,
             };
             plinth_director::serve(host, config).await
         }

@@ -6,6 +6,7 @@ pub mod cluster;
 pub mod golden;
 pub mod machines;
 pub mod otlp;
+pub mod s3;
 pub mod soak;
 pub mod stores;
 pub mod strace;

@@ -57,6 +57,7 @@ fn allowed(krate: &str) -> Option<&'static [&'static str]> {
         "plinth-telemetry",
         "plinth-client",
         "plinth-jwt",
+        "plinth-backup",
     ];
     Some(match krate {
         "plinth-types" | "plinth-journal" | "plinth-jaeger-ui" => &[],
@@ -82,6 +83,16 @@ fn allowed(krate: &str) -> Option<&'static [&'static str]> {
             "plinth-runtime",
             "plinth-service",
             "plinth-telemetry",
+        ],
+        "plinth-backup" => &[
+            "plinth-types",
+            "plinth-system-config",
+            "plinth-api",
+            "plinth-runtime",
+            "plinth-service",
+            "plinth-telemetry",
+            "plinth-tls",
+            "plinth-client",
         ],
         "plinth-trace-store" => &["plinth-runtime", "plinth-telemetry", "plinth-jaeger-ui"],
         "plinth-load" => &["plinth-types", "plinth-api", "plinth-runtime", "plinth-client"],

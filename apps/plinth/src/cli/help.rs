@@ -24,7 +24,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 5] = [
         "Administration",
         &[
             "status", "config", "nodes", "members", "layout", "users", "certs", "check", "health",
-            "recover",
+            "recover", "backup", "restore",
         ],
     ),
     ("Tools", &["drill", "bench", "jaeger", "completions", "man", "version"]),

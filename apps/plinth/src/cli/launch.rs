@@ -276,6 +276,9 @@ pub struct UpArgs {
     /// Set by `--detach` for the process that stays
     #[arg(long, hide = true)]
     pub background: bool,
+    /// The backup to restore.
+    #[command(flatten)]
+    pub from: super::FromArgs,
 }
 
 /// The flags of `plinth down`.

@@ -149,7 +149,7 @@ pub struct GrantArgs {
 }
 
 /// A time such as `12h` or `90d`.
-fn time(text: &str) -> Result<Duration, String> {
+pub(super) fn time(text: &str) -> Result<Duration, String> {
     let units = [("s", 1), ("m", 60), ("h", 3_600), ("d", 86_400)];
     let seconds = units.iter().find_map(|(unit, seconds)| {
         text.strip_suffix(unit)?.parse::<u32>().ok().map(|number| u64::from(number) * seconds)

@@ -262,13 +262,13 @@ pub(crate) fn commit_addition(
         mod_version: None,
         absent: None,
     });
-    commit(ask, transaction).map_err(|refused| {
-        if !refused.is(ErrorCode::CheckFailed) {
-            return refused;
-        }
-        let shown = escape(key.as_bytes());
-        Refused::new(FAILURE, format!("{shown} is not a counter of 8 bytes: delete it first"))
-    })
+    let explain = |it: Refused| if it.is(ErrorCode::CheckFailed) { not_a_counter(key) } else { it };
+    commit(ask, transaction).map_err(explain)
+}
+
+pub(crate) fn not_a_counter(key: &Key) -> Refused {
+    let shown = escape(key.as_bytes());
+    Refused::new(FAILURE, format!("{shown} is not a counter of 8 bytes: delete it first"))
 }
 
 /// Adds to a counter and prints the sum.

@@ -3,15 +3,13 @@
 use std::io::{self, IsTerminal as _, Write as _};
 use std::time::Duration;
 
-use bytesize::ByteSize;
 use plinth_dump::Record;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
-use crate::output::FAILURE;
+use crate::output::{FAILURE, progress_line, redraw, size};
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
-const BAR_WIDTH: usize = 30;
 
 /// An amount of data.
 #[derive(Clone, Copy, Debug, Default)]
@@ -30,7 +28,7 @@ impl Totals {
 
 impl std::fmt::Display for Totals {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} ({})", counted(self.keys, "key"), ByteSize(self.bytes).display().si())
+        write!(f, "{} ({})", counted(self.keys, "key"), size(self.bytes))
     }
 }
 
@@ -58,11 +56,8 @@ impl Progress {
             return;
         }
         self.drawn = Instant::now();
-        let bar = percent.map(|percent| percent.min(100)).map_or_else(String::new, |percent| {
-            let filled = "#".repeat(BAR_WIDTH * percent as usize / 100);
-            format!("[{filled:-<BAR_WIDTH$}] {percent:>3}%  ")
-        });
-        redraw(&format!("{bar}{}, {} s", status(), self.started.elapsed().as_secs()));
+        let status = format!("{}, {} s", status(), self.started.elapsed().as_secs());
+        redraw(&progress_line(percent.map(|percent| percent.min(100) as u32), &status));
     }
 }
 
@@ -72,11 +67,6 @@ impl Drop for Progress {
             redraw("");
         }
     }
-}
-
-fn redraw(line: &str) {
-    // A terminal that has gone away must not end the transfer.
-    let _ = write!(io::stderr(), "\r\x1b[K{line}");
 }
 
 /// At SIGINT or SIGTERM, prints the error that `clean_up` returns and exits, even if the main thread is blocked. SIGHUP

@@ -59,6 +59,7 @@ pub(crate) enum Sent<'a> {
         body: &'a Value,
     },
     Delete,
+    Put(&'a Value),
     /// A change, under the tag that it is made on.
     Change {
         method: &'a Method,
@@ -338,6 +339,7 @@ impl Asked<'_> {
                 self.client.post(url).header("Idempotency-Key", *key).json(body)
             }
             Sent::Delete => self.client.delete(url),
+            Sent::Put(body) => self.client.put(url).json(body),
             Sent::Change { method, tag, body } => {
                 let request = self.client.request(Method::clone(method), url);
                 request.header("If-Match", *tag).json(body)

@@ -10,6 +10,7 @@ use std::sync::Once;
 use anyhow::{Context as _, bail, ensure};
 use plinth_api::Target;
 use plinth_system_config::Parameters;
+use plinth_system_config::backup::Restore;
 use plinth_types::{ClusterId, NodeId, ServiceKind, ServiceRef};
 use serde::{Deserialize, Serialize};
 
@@ -54,6 +55,18 @@ pub struct ClusterFile {
     /// are part of its configuration, and what stands here means nothing.
     #[serde(default, skip_serializing_if = "is_default")]
     pub parameters: Parameters,
+    /// The backup that a new cluster restores. Like the parameters, it is ignored once the cluster is founded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from: Option<FromBackup>,
+}
+
+/// The backup that a new cluster restores.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FromBackup {
+    /// The value of `--at`, by which a repeated command is recognized.
+    pub at: Option<String>,
+    /// The plan.
+    pub restore: Restore,
 }
 
 fn is_default(parameters: &Parameters) -> bool {
@@ -119,6 +132,7 @@ impl ClusterFile {
             cluster_id: self.cluster,
             coordinators: self.coordinators.iter().map(address).collect(),
             initial_nodes: self.initial_nodes.iter().cloned().collect(),
+            from_backup: self.from.is_some(),
         }
     }
 
@@ -198,6 +212,7 @@ mod tests {
                 .collect(),
             initial_nodes: vec!["node-1".parse().unwrap()],
             parameters: Parameters::default(),
+            from: None,
         }
     }
 

@@ -1,6 +1,9 @@
 //! What services are given that is not the operator's to change. A process takes what it comes with; a
 //! simulation draws other limits, so that what is bounded meets its bounds, and founds larger clusters.
 
+use std::sync::Arc;
+
+use plinth_backup::{Destinations, RealDestinations};
 use plinth_system_config::ShardMap;
 
 /// The limits of every kind of service that has any, and the shards of a new cluster.
@@ -20,6 +23,10 @@ pub struct Tuning {
     pub storage: plinth_storage::Limits,
     /// Bytes for each of a gateway's four budgets: transactions, responses, watches and request bodies.
     pub gateway_budget: usize,
+    /// The sizes and intervals of backups.
+    pub backup: plinth_backup::Limits,
+    /// Opens the destinations of backups.
+    pub destinations: Arc<dyn Destinations>,
 }
 
 impl Default for Tuning {
@@ -32,6 +39,8 @@ impl Default for Tuning {
             log: Default::default(),
             storage: Default::default(),
             gateway_budget: 256 << 20,
+            backup: Default::default(),
+            destinations: Arc::new(RealDestinations),
         }
     }
 }

@@ -179,7 +179,9 @@ async fn serve(world: World, launch: Launch, host: Host) -> Exit {
         ServiceKind::Director => {
             let parameters = cluster.parameters.clone();
             let shards = tuning.first_shards;
-            let config = plinth_director::Config { coordinators, foreman, parameters, shards };
+            let restore = cluster.from.as_ref().map(|from| from.restore.clone());
+            let config =
+                plinth_director::Config { coordinators, foreman, parameters, shards, restore };
             plinth_director::serve(host, config).await
         }
         ServiceKind::Sequencer => {
@@ -205,8 +207,13 @@ async fn serve(world: World, launch: Launch, host: Host) -> Exit {
         ServiceKind::Gateway => {
             let config = plinth_gateway::Config::new(coordinators, foreman)
                 .with_budgets(tuning.gateway_budget);
-            let config =
-                plinth_gateway::Config { traces, download_jwks: super::jwks::download, ..config };
+            let config = plinth_gateway::Config {
+                traces,
+                download_jwks: super::jwks::download,
+                destinations: tuning.destinations,
+                backup: tuning.backup,
+                ..config
+            };
             plinth_gateway::serve(host, config).await
         }
         ServiceKind::Foreman => Exit::usage("a foreman is started with `plinth node`"),

@@ -20,6 +20,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::cli::UpArgs;
+use crate::connection::bucket::{Source, describe, show_plan};
+use crate::files::data_dir;
 use crate::{output, signals};
 
 pub(crate) use detach::down;
@@ -30,22 +32,37 @@ use foremen::Foremen;
 
 /// Starts a cluster and runs until it is asked to stop.
 pub(crate) fn up(args: &UpArgs) -> ExitCode {
-    if args.detach {
+    if args.detach && !args.from.dry_run {
         return detach::up(args);
     }
     let voice = Voice::new(args.background);
+    let source = match Source::find(&args.from, &data_dir::file_path(&args.data_dir)) {
+        Ok(source) if args.from.dry_run => return show_plan(source.as_ref()),
+        Ok(source) => source,
+        Err(error) => {
+            voice.error(&error);
+            return ExitCode::from(output::FAILURE);
+        }
+    };
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return output::failure(&error.into()),
     };
     let started = Instant::now();
-    let prepared = match prepare::for_up(args, &Runtime::real()) {
+    let prepared = match prepare::for_up(args, source.as_ref(), &Runtime::real()) {
         Ok(prepared) => prepared,
         Err(error) => {
             voice.error(&error);
             return ExitCode::from(output::USAGE);
         }
     };
+    match (&source, &args.from.from) {
+        (Some(source), _) => voice.progress(&format!("restoring {}", describe(&source.plan))),
+        (None, Some(url)) => {
+            voice.progress(&format!("continuing with the cluster that was created from {url}"))
+        }
+        (None, None) => {}
+    }
     let result = runtime.block_on(run(args, prepared, started, &voice));
     runtime.shutdown_background();
     match result {

@@ -1,6 +1,5 @@
 //! `plinth check`: starts a replica check and follows its progress.
 
-use std::io::IsTerminal as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -10,14 +9,13 @@ use tokio::time::Instant;
 
 use crate::cli::{AskArgs, CheckArgs};
 use crate::connection::request::{ANSWER, Refused, Sent, exchange, failed};
-use crate::output::{FAILURE, say};
+use crate::output::{FAILURE, progress_line, redraw, say, size};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the cluster may be unavailable during a check.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long it may be unavailable at the start, when a wrong address is the more likely cause.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
-const BAR_WIDTH: usize = 30;
 
 pub(crate) fn check(args: &CheckArgs) -> ExitCode {
     run(args).unwrap_or_else(|refused| failed((refused.status, refused.message)))
@@ -33,12 +31,6 @@ fn run(CheckArgs { ask, cancel }: &CheckArgs) -> Result<ExitCode, Refused> {
         }
         return Ok(ExitCode::SUCCESS);
     }
-    let is_terminal = std::io::stderr().is_terminal();
-    let redraw = |line: &str| {
-        if is_terminal {
-            eprint!("\r\x1b[K{line}");
-        }
-    };
     let pass = follow(ask, |pass| redraw(&progress_bar(pass)));
     redraw("");
     let pass = pass?;
@@ -82,9 +74,7 @@ fn send(args: &AskArgs, sent: &Sent<'_>, timeout: Duration) -> Result<CheckStatu
 }
 
 fn progress_bar(pass: &CheckPass) -> String {
-    let filled = "#".repeat(BAR_WIDTH * pass.percent.min(100) as usize / 100);
-    let checked = describe_size(pass.checked.keys, pass.checked.bytes);
-    format!("[{filled:-<BAR_WIDTH$}] {:>3}%  {checked}", pass.percent)
+    progress_line(Some(pass.percent), &describe_size(pass.checked.keys, pass.checked.bytes))
 }
 
 fn report(pass: &CheckPass) -> String {
@@ -108,10 +98,5 @@ fn report(pass: &CheckPass) -> String {
 
 /// Formats an amount of data, as in `2000000 keys, 230.0 MB`.
 pub(crate) fn describe_size(keys: u64, bytes: u64) -> String {
-    let units = [(1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB")];
-    let noun = if keys == 1 { "key" } else { "keys" };
-    match units.into_iter().find(|(scale, _)| bytes as f64 >= *scale) {
-        Some((scale, unit)) => format!("{keys} {noun}, {:.1} {unit}", bytes as f64 / scale),
-        None => format!("{keys} {noun}, {bytes} B"),
-    }
+    format!("{keys} {}, {}", if keys == 1 { "key" } else { "keys" }, size(bytes))
 }

@@ -9,6 +9,7 @@ use plinth_system_config::Parameters;
 use plinth_types::ClusterId;
 
 use crate::cli::InitArgs;
+use crate::connection::bucket::{Source, describe, show_plan};
 use crate::files::cluster_file::ClusterFile;
 use crate::files::data_dir::{make_directory, secret};
 use crate::files::{certificates, data_dir};
@@ -16,8 +17,19 @@ use crate::output;
 
 /// Makes the files that are missing. What is there is kept: it is the cluster's identity.
 pub(crate) fn init(args: &InitArgs) -> ExitCode {
-    match make(args, &Runtime::real()) {
+    let source = match Source::find(&args.from, &data_dir::file_path(&args.dir)) {
+        Ok(source) if args.from.dry_run => return show_plan(source.as_ref()),
+        Ok(source) => source,
+        Err(error) => return output::failure(&error),
+    };
+    match make(args, source.as_ref(), &Runtime::real()) {
         Ok(file) => {
+            if let Some(source) = source {
+                eprintln!(
+                    "plinth: at its first start, the cluster restores {}",
+                    describe(&source.plan)
+                );
+            }
             eprintln!(
                 "plinth: {} contains the files of cluster {}",
                 args.dir.display(),
@@ -29,7 +41,11 @@ pub(crate) fn init(args: &InitArgs) -> ExitCode {
     }
 }
 
-fn make(args: &InitArgs, runtime: &Runtime) -> anyhow::Result<ClusterFile> {
+fn make(
+    args: &InitArgs,
+    source: Option<&Source>,
+    runtime: &Runtime,
+) -> anyhow::Result<ClusterFile> {
     make_directory(&args.dir)?;
     let path = args.dir.join("cluster.json");
     let file = if path.exists() {
@@ -45,12 +61,14 @@ fn make(args: &InitArgs, runtime: &Runtime) -> anyhow::Result<ClusterFile> {
         );
         file
     } else {
-        let file = ClusterFile {
+        let mut file = ClusterFile {
             cluster: ClusterId(runtime.random_u128()),
             coordinators: args.coordinators.clone(),
             initial_nodes: args.nodes.clone(),
             parameters: Parameters::default(),
+            from: None,
         };
+        source.iter().for_each(|source| source.apply(&mut file));
         file.write(&path)?;
         file
     };
@@ -76,6 +94,7 @@ mod tests {
             nodes: vec!["a".parse().unwrap()],
             tls: false,
             tls_names: Vec::new(),
+            from: Default::default(),
         }
     }
 
@@ -84,14 +103,14 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("cluster");
         let one = args(&path, &["coordinator-1@a=http://coordinator-1:7000"]);
-        let first = make(&one, &Runtime::real()).unwrap();
+        let first = make(&one, None, &Runtime::real()).unwrap();
         assert_eq!(first.coordinators[0].address(), "coordinator-1:7000");
         let secret = std::fs::read(path.join("secret")).unwrap();
-        assert_eq!(make(&one, &Runtime::real()).unwrap(), first);
+        assert_eq!(make(&one, None, &Runtime::real()).unwrap(), first);
         assert_eq!(std::fs::read(path.join("secret")).unwrap(), secret);
         assert_ne!(std::fs::read(path.join("admin-token")).unwrap(), secret);
         let other = args(&path, &["coordinator-1@a=http://elsewhere:7000"]);
-        let error = make(&other, &Runtime::real()).unwrap_err();
+        let error = make(&other, None, &Runtime::real()).unwrap_err();
         assert!(error.to_string().contains("names other coordinators"), "{error}");
     }
 
@@ -102,13 +121,13 @@ mod tests {
         let tls = directory.path().join("tls");
         let mut args = args(directory.path(), &["coordinator-1@a=http://10.0.0.1:7000"]);
         args.tls = true;
-        let file = make(&args, &Runtime::real()).unwrap();
+        let file = make(&args, None, &Runtime::real()).unwrap();
         let first = std::fs::read(tls.join("a/cert.pem")).unwrap();
         let names = plinth_tls::CertificateInfo::all(&first).remove(0).names;
         assert!(names.contains(&"10.0.0.1".to_owned()), "{names:?}");
 
         args.nodes.push("b".parse().unwrap());
-        assert_eq!(make(&args, &Runtime::real()).unwrap(), file);
+        assert_eq!(make(&args, None, &Runtime::real()).unwrap(), file);
         assert_eq!(std::fs::read(tls.join("a/cert.pem")).unwrap(), first);
         assert_eq!(certificates::of_node(&tls, None), tls.join("a"));
         assert_eq!(certificates::of_node(&tls.join("b"), args.nodes.first()), tls.join("b"));
@@ -122,7 +141,7 @@ mod tests {
     fn nothing_is_made_for_a_cluster_that_cannot_be() {
         let directory = tempfile::tempdir().unwrap();
         let two = ["coordinator-1@a=http://a:1", "coordinator-1@b=http://b:1"];
-        let error = make(&args(directory.path(), &two), &Runtime::real()).unwrap_err();
+        let error = make(&args(directory.path(), &two), None, &Runtime::real()).unwrap_err();
         assert!(format!("{error:#}").contains("names 2 coordinators"), "{error:#}");
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);
         for wrong in ["coordinator-1@a", "coordinator@a=http://a:1", "=http://a:1"] {

@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use plinth_api::backup::BackupStatus;
 use plinth_api::coordinator::{ClusterHealth, Nodes, Recoveries};
 use plinth_api::diagnosis::{Census, Traffic};
 use plinth_api::director::ServiceDisk;
@@ -30,8 +31,11 @@ pub(crate) fn status(args: &AskArgs) -> ExitCode {
         say(&configuration::table(&document));
         return ExitCode::SUCCESS;
     };
+    // Without a ready epoch, this request would wait for its deadline.
+    let backup = status.ready.then(|| ask(args, "/v1/backup")).flatten();
     let seen = Seen {
         status,
+        backup,
         nodes: ask(args, "/v1/nodes"),
         health: ask(args, "/v1/cluster/health"),
         recoveries: ask(args, "/v1/recoveries"),
@@ -63,6 +67,7 @@ struct Seen {
     health: Option<ClusterHealth>,
     recoveries: Option<Recoveries>,
     traffic: Option<Traffic>,
+    backup: Option<BackupStatus>,
     unix_ms: u64,
 }
 
@@ -114,6 +119,9 @@ impl Seen {
                 let (free, node) = (100 * free_bytes / (*total_bytes).max(1), &service.node);
                 say("fullest disk", format!("{free}% free ({} GiB) on {node}", free_bytes >> 30));
             }
+        }
+        if let Some(backup) = &self.backup {
+            say("backup", super::backup::summary(backup));
         }
         if let Some(last) = self.recoveries.iter().flat_map(|all| &all.recoveries).next() {
             let ago = self.ago(last.started_unix_ms);
@@ -199,6 +207,7 @@ mod tests {
             "nodes": ["a", "b", "c"], "down": ["b", "c"], "stopped": [], "coordinators": 3,
             "coordinators_up": 1, "replication": 3, "write_nodes": 1}});
         let mut seen = Seen {
+            backup: None,
             status: ClusterStatus::deserialize(&status).unwrap(),
             nodes: None,
             health: Some(ClusterHealth::deserialize(&health).unwrap()),

@@ -338,6 +338,7 @@ impl World {
             policies: Policies::default(),
             users: BTreeMap::new(),
             issuers: BTreeMap::new(),
+            backups: Default::default(),
             nodes: BTreeMap::new(),
             layout,
             shards: shards.summary(),

@@ -91,11 +91,7 @@ pub(super) fn rebuild(
         coordinators: (0..)
             .zip(coordinators)
             // Where they answer, the next configuration says.
-            .map(|(raft_id, service)| Coordinator {
-                service: service.clone(),
-                raft_id,
-                address: None,
-            })
+            .map(|(raft_id, it)| Coordinator { service: it.clone(), raft_id, address: None })
             .collect(),
         next_coordinators: Vec::new(),
         parameters: Parameters::default(),
@@ -103,6 +99,7 @@ pub(super) fn rebuild(
         nodes: nodes(inputs, coordinators),
         users: closed_users()?,
         issuers: BTreeMap::new(),
+        backups: Default::default(),
         layout,
         shards: shards.summary(),
     };

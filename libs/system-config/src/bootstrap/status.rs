@@ -29,6 +29,8 @@ pub enum BootstrapSource {
     Default,
     /// The manifests of durable workers.
     Manifests,
+    /// A cold start from a cluster file that names a backup to restore.
+    Backup,
 }
 
 /// A configuration that could not be used.

@@ -183,6 +183,7 @@ pub(crate) fn recorded() -> impl Strategy<Value = Recorded> {
                 layout.storage_teams.iter_mut().for_each(|team| team.joining.clear());
             }
             let config = SystemConfig {
+                backups: Default::default(),
                 cluster_id: ClusterId(cluster),
                 group_id: GroupId(group),
                 format_level,

@@ -38,6 +38,9 @@ fn golden(level: u32) -> Recorded {
         let parameters = &mut recorded.config.parameters;
         (parameters.history_ms, parameters.history_bytes) = (60_000, 2 << 20);
     }
+    if level >= 10 {
+        recorded.config.backups = crate::backup::sample();
+    }
     if level >= 6 {
         recorded.config.users = users();
         let mut issuer = Issuer::new(vec!["-----BEGIN PUBLIC KEY-----\n…".to_owned()], "plinth");
@@ -66,7 +69,7 @@ fn users() -> BTreeMap<UserName, User> {
     [(name("anonymous"), everybody), (name("worker"), worker)].into()
 }
 
-const CONFIGS: [&[u8]; 10] = [
+const CONFIGS: [&[u8]; 11] = [
     include_bytes!("../golden/config-level-0.json"),
     include_bytes!("../golden/config-level-1.json"),
     include_bytes!("../golden/config-level-2.json"),
@@ -77,8 +80,9 @@ const CONFIGS: [&[u8]; 10] = [
     include_bytes!("../golden/config-level-7.json"),
     include_bytes!("../golden/config-level-8.json"),
     include_bytes!("../golden/config-level-9.json"),
+    include_bytes!("../golden/config-level-10.json"),
 ];
-const RECORDED: [&[u8]; 10] = [
+const RECORDED: [&[u8]; 11] = [
     include_bytes!("../golden/recorded-level-0.json"),
     include_bytes!("../golden/recorded-level-1.json"),
     include_bytes!("../golden/recorded-level-2.json"),
@@ -89,6 +93,7 @@ const RECORDED: [&[u8]; 10] = [
     include_bytes!("../golden/recorded-level-7.json"),
     include_bytes!("../golden/recorded-level-8.json"),
     include_bytes!("../golden/recorded-level-9.json"),
+    include_bytes!("../golden/recorded-level-10.json"),
 ];
 
 #[test]

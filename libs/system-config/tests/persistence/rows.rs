@@ -28,7 +28,9 @@ fn apply(rows: &mut Rows, mutations: Vec<Mutation>) {
                 rows.remove(&key);
             }
             Mutation::ClearRange(range) => rows.retain(|key, _| !range.contains(key.as_bytes())),
-            Mutation::Atomic { .. } => unreachable!("rows are set and cleared, nothing else"),
+            Mutation::Atomic { .. } | Mutation::Restore { .. } => {
+                unreachable!("rows are set and cleared, nothing else")
+            }
         }
     }
 }

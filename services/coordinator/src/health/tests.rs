@@ -48,6 +48,7 @@ fn config() -> SystemConfig<ServiceRef> {
         policies: Policies::default(),
         users: std::collections::BTreeMap::new(),
         issuers: std::collections::BTreeMap::new(),
+        backups: Default::default(),
         nodes: (1..=3).map(entry).collect(),
         layout: Layout {
             epoch: Epoch(1),

@@ -132,6 +132,7 @@ fn check_recordable(
         | ConfigChange::Node(_)
         | ConfigChange::User(_)
         | ConfigChange::Issuer(_)
+        | ConfigChange::Backup(_)
         | ConfigChange::Coordinators(_) => Ok(()),
     }
 }
@@ -159,10 +160,11 @@ fn command(
             Ok(Command::Order { expected, node: node.clone(), entry, what })
         }
         // Raft's members change only while a director can put who they are into storage. Gateways hear of users
-        // from a director.
-        ConfigChange::Coordinators(_) | ConfigChange::User(_) | ConfigChange::Issuer(_) => {
-            Err(Failure::new(ErrorCode::NotReady, "no epoch is ready"))
-        }
+        // and backups from a director.
+        ConfigChange::Coordinators(_)
+        | ConfigChange::User(_)
+        | ConfigChange::Issuer(_)
+        | ConfigChange::Backup(_) => Err(Failure::new(ErrorCode::NotReady, "no epoch is ready")),
     }
 }
 

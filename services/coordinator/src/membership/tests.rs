@@ -53,6 +53,7 @@ fn recorded(now: &[u64], next: &[u64]) -> Recorded {
         policies: Policies::default(),
         users: std::collections::BTreeMap::new(),
         issuers: std::collections::BTreeMap::new(),
+        backups: Default::default(),
         nodes: Default::default(),
         layout: Layout {
             epoch: Epoch(3),

@@ -25,6 +25,7 @@ pub(crate) async fn node() -> (Host, SimulatedDisk, Arc<Node>) {
         cluster_id: ClusterId(7),
         coordinators: Vec::new(),
         initial_nodes: BTreeSet::new(),
+        from_backup: false,
     };
     let options = HostOptions {
         service: "coordinator-1@node-1".parse().unwrap(),

@@ -109,7 +109,8 @@ impl World {
             })
             .collect();
         let initial_nodes = (1..=3).map(node).collect();
-        let file = ClusterFile { cluster_id: CLUSTER, coordinators, initial_nodes };
+        let file =
+            ClusterFile { cluster_id: CLUSTER, coordinators, initial_nodes, from_backup: false };
         let file_addresses = file.coordinators.iter().map(|one| one.address.clone()).collect();
         let (workers, reads) = (Workers::default(), Reads::default());
         let foreman = service(ServiceKind::Foreman, 9);
@@ -468,6 +469,7 @@ pub(crate) fn configuration(holding: &CoordinatedState, epoch: Epoch) -> Recorde
         policies: Policies::default(),
         users: BTreeMap::new(),
         issuers: BTreeMap::new(),
+        backups: Default::default(),
         nodes: BTreeMap::new(),
         layout: Layout {
             epoch,

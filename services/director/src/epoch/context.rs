@@ -11,6 +11,7 @@ use plinth_api::commit_proxy::Peer;
 use plinth_api::director::Appointment;
 use plinth_api::{CallError, Endpoint, Nothing, Target, coordinator};
 use plinth_service::{Context, KnownCoordinators};
+use plinth_system_config::backup::Restore;
 use plinth_system_config::{Parameters, RecoveryPhase, ShardMap};
 use plinth_telemetry::{record_epoch, record_error, set_parent_from_traceparent, step_span};
 use plinth_types::{Epoch, NodeId, ServiceKind};
@@ -64,6 +65,7 @@ pub(crate) struct EpochContext {
     /// What a new cluster begins with.
     pub(crate) first_parameters: Arc<Parameters>,
     pub(crate) first_shards: Arc<ShardMap>,
+    pub(crate) first_restore: Option<Arc<Restore>>,
     pub(crate) meters: Arc<Meters>,
     registry: watch::Receiver<Arc<Registry>>,
     /// The first failure of anything that runs beside the phases.
@@ -104,6 +106,7 @@ impl EpochContext {
             check: handle.check.clone(),
             first_parameters,
             first_shards: Arc::new(ShardMap::initial()),
+            first_restore: None,
             registry,
             failure,
         };

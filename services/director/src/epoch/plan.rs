@@ -7,6 +7,7 @@ use plinth_api::commit_proxy::{LogPeer, Peer, ResolverPeer};
 use plinth_api::log::{Generation, LockAnswer, TagMembers};
 use plinth_api::storage::{CopySource, Joining, TagAssignment};
 use plinth_api::{commit_proxy, log, resolver, sequencer, storage};
+use plinth_system_config::backup::{Backups, Restore};
 use plinth_system_config::{
     Coordinator, FORMAT_LEVEL, Layout, LogEntry, NodeEntry, Parameters, Policies, Recorded,
     ResolverEntry, ShardMap, StorageMember, StorageTeam, SystemConfig,
@@ -56,8 +57,15 @@ pub(crate) struct Frame {
     /// What a new cluster begins with.
     pub(crate) first_parameters: Parameters,
     pub(crate) first_shards: ShardMap,
+    pub(crate) first_restore: Option<Restore>,
     /// Where each tag begins, where an operator has given the earlier logs up.
     pub(crate) given_up: Vec<log::TagExtent>,
+}
+
+impl Frame {
+    fn first_backups(&self) -> Backups {
+        Backups { restore: self.first_restore.clone(), ..Backups::default() }
+    }
 }
 
 /// A log of the new epoch.
@@ -235,6 +243,7 @@ impl Plan {
             nodes: every_node(frame, &layout, &recruits),
             users: previous.map(|p| p.config.users.clone()).unwrap_or_default(),
             issuers: previous.map(|p| p.config.issuers.clone()).unwrap_or_default(),
+            backups: previous.map_or_else(|| frame.first_backups(), |p| p.config.backups.clone()),
             layout,
             shards: shards.summary(),
         };

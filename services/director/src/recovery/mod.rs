@@ -32,7 +32,9 @@ use crate::{checker, ratekeeper, watchdog};
 pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
     let read = ctx.phase(Phase::ReadingLayout, reading_layout::run(ctx)).await?;
     let locked = ctx.phase(Phase::Locking, locking::run(ctx, &read.coordinated)).await?;
-    let floor = read.coordinated.version_floor;
+    // A cluster from a backup must not reuse a version of the original, which its keys still carry.
+    let original = ctx.first_restore.as_ref().map(|restore| restore.version_floor);
+    let floor = read.coordinated.version_floor.max(original.unwrap_or_default());
     let chosen = ready(choosing_version::run(ctx, &locked, floor));
     let versions = ctx.phase(Phase::ChoosingVersion, chosen).await?;
     let plan = ctx.phase(Phase::Recruiting, async {
@@ -79,6 +81,7 @@ fn frame(ctx: &EpochContext, read: &reading_layout::Read, locked: &locking::Lock
         follows: kept.max(read.expected()).unwrap_or_default(),
         first_parameters: (*ctx.first_parameters).clone(),
         first_shards: (*ctx.first_shards).clone(),
+        first_restore: ctx.first_restore.as_deref().cloned(),
         given_up: locked.given_up.iter().flat_map(|remains| remains.tags.clone()).collect(),
     }
 }

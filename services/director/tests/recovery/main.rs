@@ -52,6 +52,7 @@ impl Director {
         let host = Host::bind(Runtime::real(), options).await.unwrap();
         let context = host.context();
         let config = Config {
+            restore: None,
             coordinators: neighbours.coordinators(),
             foreman: None,
             // A killed service closes its connections; a busy machine must not cause timeouts.

@@ -24,7 +24,7 @@ pub(crate) use authenticate::new_token;
 use authenticate::{Users, unknown};
 pub(crate) use owner::Owner;
 pub(crate) use principal::Principal;
-use principal::Role;
+use principal::{Fence, Role};
 use quota::Usage;
 use rate::RateLimiter;
 use signed_tokens::SignedTokens;
@@ -104,9 +104,14 @@ impl Gatekeeper {
                 None => self.anonymous(&*self.topology(within).await?)?,
             },
         };
+        let fence = match self.database.topology() {
+            Some(topology) => fence(&topology)?,
+            None if matches!(role, Role::Open) => Fence::None,
+            None => self.topology(within).await.map_or(Ok(Fence::Unknown), |it| fence(&it))?,
+        };
         let exhausted =
             if let Role::User(user) = &role { self.usage.exhausted(user) } else { None };
-        Ok(Principal::new(role, exhausted))
+        Ok(Principal::new(role, exhausted).behind(fence))
     }
 
     /// Counts a request against the principal's rate limit.
@@ -153,6 +158,8 @@ impl Gatekeeper {
     }
 
     fn anonymous(&self, topology: &Topology) -> Result<Role, Failure> {
+        // A cluster that is being restored has no users yet, but is not open.
+        fence(topology)?;
         if topology.live.recorded.config.users.is_empty() {
             return Ok(Role::Open);
         }
@@ -175,4 +182,14 @@ impl Gatekeeper {
         let known = known.ok().and_then(|known| known.ok()?.clone());
         known.ok_or_else(unknown)
     }
+}
+
+/// Returns the keys that a restore makes unavailable, and fails while the whole cluster is being restored.
+fn fence(topology: &Topology) -> Result<Fence, Failure> {
+    if topology.backups().whole_restore().is_some() {
+        let detail = "the cluster is being restored from a backup; see `plinth backup status`";
+        return Err(Failure::new(ErrorCode::NotReady, detail));
+    }
+    let restore = topology.backups().restore.as_ref();
+    Ok(restore.map_or(Fence::None, |it| Fence::Restoring(Box::new(it.range()))))
 }

@@ -16,6 +16,17 @@ pub(crate) struct Principal {
     role: Role,
     /// The user's usage, if it has reached its storage quota.
     exhausted: Option<Stored>,
+    fence: Fence,
+}
+
+/// The keys that nobody may use at present.
+#[derive(Clone, Debug)]
+pub(super) enum Fence {
+    None,
+    /// The target of a restore in progress.
+    Restoring(Box<KeyRange>),
+    /// All keys, because the gateway does not know yet whether a restore is in progress.
+    Unknown,
 }
 
 #[derive(Clone, Debug)]
@@ -30,7 +41,11 @@ pub(super) enum Role {
 
 impl Principal {
     pub(super) const fn new(role: Role, exhausted: Option<Stored>) -> Principal {
-        Principal { role, exhausted }
+        Principal { role, exhausted, fence: Fence::None }
+    }
+
+    pub(super) fn behind(self, fence: Fence) -> Principal {
+        Principal { fence, ..self }
     }
 
     pub(super) const fn role(&self) -> &Role {
@@ -71,10 +86,18 @@ impl Principal {
             let user = self.owner().map(|owner| owner.0);
             tracing::info!(target: "plinth_audit", caller = %"Administrator", user, from = %range.from, "system keys read");
         }
-        match self.restricted() {
-            Some(known) if !known.user.may(permission, range) => {
+        match (self.restricted(), &self.fence) {
+            (Some(known), _) if !known.user.may(permission, range) => {
                 Err(refused(&known.name, permission, &describe(range)))
             }
+            (_, Fence::Restoring(target)) if target.intersection(range).is_some() => {
+                let detail = "some of these keys are being restored from a backup; see `plinth backup status`";
+                Err(Failure::new(ErrorCode::NotReady, detail))
+            }
+            (_, Fence::Unknown) => Err(Failure::new(
+                ErrorCode::NotReady,
+                "this gateway has not reached the cluster yet",
+            )),
             _ => Ok(()),
         }
     }
@@ -92,7 +115,7 @@ impl Principal {
     /// Requires write grants for all mutations of a plan.
     pub(crate) fn may_change(&self, plan: &Plan) -> Result<(), Failure> {
         // Avoid building the ranges. The transaction itself refuses writes to system keys.
-        if self.restricted().is_none() {
+        if self.restricted().is_none() && matches!(self.fence, Fence::None) {
             return Ok(());
         }
         plan.write_ranges().try_for_each(|range| self.may(Permission::Write, &range))

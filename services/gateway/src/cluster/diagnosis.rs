@@ -35,6 +35,10 @@ pub(crate) struct Observation {
     pub(crate) probe: Option<Result<(), String>>,
     /// Problems with identity providers.
     pub(crate) issuers: Vec<String>,
+    /// Findings about the backup and the restore in progress.
+    pub(crate) backups: Vec<Finding>,
+    /// True while the whole cluster is being restored, and therefore serves no data.
+    pub(crate) is_restoring: bool,
 }
 
 /// How the director describes a shortcoming of a running epoch.
@@ -92,7 +96,10 @@ impl Observation {
         let is_degraded = self.director.as_ref().is_some_and(|it| !it.degraded.is_empty());
         let health = if self.serves() {
             if is_degraded || self.has_lost_quorum() { "degraded" } else { "ready" }
-        } else if self.coordinator.is_none() || self.has_lost_quorum() || self.is_epoch_ready() {
+        } else if self.coordinator.is_none()
+            || self.has_lost_quorum()
+            || self.is_epoch_ready() && !self.is_restoring
+        {
             "unavailable"
         } else {
             "recovering"
@@ -144,6 +151,7 @@ impl Observation {
         let certificates = self.coordinator.iter().flat_map(|status| &status.warnings);
         findings.extend(certificates.map(|it| self.finding("certificate", WARNING, it)));
         findings.extend(self.issuers.iter().map(|it| self.finding("issuer", WARNING, it)));
+        findings.extend(self.backups.iter().cloned());
         findings
     }
 

@@ -1,5 +1,6 @@
 //! The gateway's view of the cluster's control plane. Nothing here returns keys or values.
 
+mod backups;
 mod coordinators;
 mod diagnosis;
 mod metrics;
@@ -7,6 +8,7 @@ mod observer;
 mod readiness;
 mod traffic;
 
+pub(crate) use backups::start_backups;
 pub(crate) use coordinators::{ASK, CHANGE, Coordinators};
 pub(crate) use metrics::export_diagnosis;
 pub(crate) use observer::Observer;

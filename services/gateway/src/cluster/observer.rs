@@ -3,8 +3,10 @@
 use std::sync::Arc;
 
 use plinth_api::{Nothing, Target, coordinator, director};
+use plinth_backup::Agent;
 use plinth_service::Context;
 
+use super::backups;
 use super::coordinators::{ASK, Coordinators};
 use super::diagnosis::Observation;
 use super::readiness::Readiness;
@@ -15,6 +17,7 @@ pub(crate) struct Observer {
     pub(crate) readiness: Arc<Readiness>,
     /// Returns the current problems with identity providers.
     pub(crate) issuers: Box<dyn Fn() -> Vec<String> + Send + Sync>,
+    pub(crate) backups: Arc<Agent>,
 }
 
 impl Observer {
@@ -31,6 +34,7 @@ impl Observer {
         };
         let ((coordinator, director), health) =
             futures::future::join(statuses, self.coordinators.ask(&coordinator::HEALTH)).await;
+        let backups = self.backups.last_status().unwrap_or_default();
         let mut seen = Observation {
             node: self.context.service().node.clone(),
             epoch: self.context.epoch(),
@@ -39,9 +43,15 @@ impl Observer {
             director,
             probe: None,
             issuers: (self.issuers)(),
+            backups: backups::findings(&backups, self.context.runtime().unix_ms()),
+            is_restoring: self
+                .readiness
+                .topology()
+                .is_some_and(|it| it.backups().whole_restore().is_some()),
         };
         // An open epoch goes on serving without the coordinators.
-        if seen.is_epoch_ready() || seen.is_open() && seen.has_lost_quorum() {
+        if !seen.is_restoring && (seen.is_epoch_ready() || seen.is_open() && seen.has_lost_quorum())
+        {
             seen.probe = Some(self.readiness.serves().await);
         }
         seen

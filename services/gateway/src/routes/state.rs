@@ -3,12 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use plinth_backup::Agent;
 use plinth_client::{Database, Topology};
 use plinth_service::{Context, Failure};
+use plinth_telemetry::MetricError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::access::Gatekeeper;
-use crate::cluster::{Coordinators, Observer, Readiness, TrafficHistory, export_diagnosis};
+use crate::cluster::{
+    Coordinators, Observer, Readiness, TrafficHistory, export_diagnosis, start_backups,
+};
 use crate::config::Config;
 use crate::execute::{Engine, ResponseBudget};
 
@@ -31,7 +35,11 @@ struct Inner {
 }
 
 impl Gateway {
-    pub(crate) fn start(context: Context, database: Database, config: Config) -> Gateway {
+    pub(crate) fn start(
+        context: Context,
+        database: Database,
+        config: Config,
+    ) -> Result<Gateway, MetricError> {
         let gatekeeper =
             Arc::new(Gatekeeper::start(&context, database.clone(), config.download_jwks));
         let engine =
@@ -40,11 +48,12 @@ impl Gateway {
         let observer = Arc::new(Observer {
             context: context.clone(),
             coordinators: Coordinators::new(context.peers().clone(), config.coordinators.clone()),
+            backups: start_backups(&context, &database, &config)?,
             readiness: Readiness::start(context.clone(), database),
             issuers: Box::new(move || tokens.signed_tokens().problems()),
         });
         export_diagnosis(&observer);
-        Gateway(Arc::new(Inner {
+        Ok(Gateway(Arc::new(Inner {
             engine,
             observer,
             traffic: TrafficHistory::start(context.clone()),
@@ -53,7 +62,7 @@ impl Gateway {
             gatekeeper,
             context,
             config,
-        }))
+        })))
     }
 
     pub(super) fn context(&self) -> &Context {
@@ -74,6 +83,10 @@ impl Gateway {
 
     pub(super) fn coordinators(&self) -> &Coordinators {
         &self.0.observer.coordinators
+    }
+
+    pub(super) fn backups(&self) -> &Agent {
+        &self.0.observer.backups
     }
 
     pub(super) fn readiness(&self) -> &Readiness {

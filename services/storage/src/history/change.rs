@@ -9,7 +9,7 @@ use crate::row::Row;
 /// The memory that a change takes beside its keys and values.
 const OVERHEAD: usize = 160;
 
-/// A change of a user's key, or the removal of a range that was too large to list. Stored in this form.
+/// A change of a key, or the removal of a range that was too large to list. Stored in this form.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
     /// The transaction's version.

@@ -115,7 +115,9 @@ impl SegmentKeys {
             batch.put(META, self.chunk(&name).0, record::seal(FORMAT, &chunk)?);
             let is_indexed = |change: &&&Change| {
                 let has_version = versions_since.is_some_and(|since| since < change.version);
-                change.to.is_none() && (change.previous.is_some() || !has_version)
+                change.to.is_none()
+                    && !change.key.is_system()
+                    && (change.previous.is_some() || !has_version)
             };
             index.extend(
                 chunk.iter().filter(is_indexed).map(|it| (&it.key, it.version, name.clone())),

@@ -46,7 +46,10 @@ impl Window {
     /// Returns the lookup that applying a mutation is likely to need.
     pub(crate) fn lookup_to_apply(&self, mutation: Mutation) -> Option<Lookup> {
         match mutation {
-            Mutation::Set { key, .. } | Mutation::Clear { key } | Mutation::Atomic { key, .. } => {
+            Mutation::Set { key, .. }
+            | Mutation::Clear { key }
+            | Mutation::Atomic { key, .. }
+            | Mutation::Restore { key, .. } => {
                 self.chains.get(&key).is_none().then_some(Lookup::Row(key))
             }
             Mutation::ClearRange(range) => (!range.is_empty()).then_some(Lookup::Scan {

@@ -54,7 +54,14 @@ fn key(number: u32) -> Key {
 }
 
 fn commit(version: Version, mutations: &[Mutation]) -> Commit<'_> {
-    Commit { epoch: Epoch(1), version, mutations, versions_since: None, ends_batch: true }
+    Commit {
+        epoch: Epoch(1),
+        version,
+        mutations,
+        versions_since: None,
+        records_system_keys: false,
+        ends_batch: true,
+    }
 }
 
 #[test]

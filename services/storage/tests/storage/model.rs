@@ -188,6 +188,7 @@ impl Truth {
                 Mutation::ClearRange(range) => {
                     data.retain(|key, _| !range.contains(key.as_bytes()))
                 }
+                Mutation::Restore { .. } => unreachable!("only a restore writes these"),
                 Mutation::Atomic { key, op, operand } => match op.apply(data.get(&key), &operand) {
                     Some(value) => drop(data.insert(key, value)),
                     None => drop(data.remove(&key)),

@@ -52,6 +52,7 @@ fn mutations() -> Vec<Value> {
         json!({"set": {"key": "k", "value": "v"}}),
         json!({"clear": {"key": "c"}}),
         json!({"clear_range": range("e", "f")}),
+        json!({"restore": {"key": "r", "value": "w", "changed": "9"}}),
     ];
     all.extend(ops.map(|op| json!({"atomic": {"key": "n", "op": op, "operand": "o"}})));
     all

@@ -17,7 +17,7 @@ use crate::files::data_dir::{self, is_free, make_directory, pid_path};
 use crate::launch::process;
 use crate::output::{self, FAILURE};
 
-use super::progress::{ERROR, READY, SAY};
+use super::progress::{ERROR, READY, REDRAW, SAY};
 
 /// How long a cluster may take to stop.
 const STOP: Duration = Duration::from_secs(10);
@@ -59,6 +59,8 @@ fn start(args: &UpArgs) -> anyhow::Result<ExitCode> {
             } else {
                 println!("{text}");
             }
+        } else if let Some(text) = line.strip_prefix(REDRAW) {
+            output::redraw(text);
         } else if let Some(text) = line.strip_prefix(ERROR) {
             eprintln!("error: {text}");
         } else if let Some(report) = line.strip_prefix(READY.trim_end()) {

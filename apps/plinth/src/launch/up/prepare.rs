@@ -22,6 +22,7 @@ use plinth_types::{ClusterId, NodeId, ServiceKind, ServiceName, ServiceRef};
 use rustix::fs::{FlockOperation, flock};
 
 use crate::cli::{DevArgs, UpArgs};
+use crate::connection::bucket::Source;
 use crate::connection::local;
 use crate::files::certificates;
 use crate::files::cluster_file::{ClusterFile, CoordinatorEntry};
@@ -52,11 +53,21 @@ pub(crate) struct Prepared {
 ///
 /// # Errors
 /// What is wrong with the flags or the directory, and what to do.
-pub(crate) fn for_up(args: &UpArgs, runtime: &Runtime) -> anyhow::Result<Prepared> {
+pub(crate) fn for_up(
+    args: &UpArgs,
+    source: Option<&Source>,
+    runtime: &Runtime,
+) -> anyhow::Result<Prepared> {
     let jaeger =
         (args.start.telemetry.otlp.is_none() && !args.no_jaeger).then_some(args.jaeger_port);
-    let mut prepared =
-        prepare(&args.data_dir, args.start.nodes, args.start.gateway_port, jaeger, runtime)?;
+    let mut prepared = prepare(
+        &args.data_dir,
+        args.start.nodes,
+        args.start.gateway_port,
+        jaeger,
+        source,
+        runtime,
+    )?;
     let cluster = &mut prepared.cluster;
     let tls = data_dir::tls_path(&cluster.data_dir);
     if args.tls || tls.exists() {
@@ -73,7 +84,7 @@ pub(crate) fn for_up(args: &UpArgs, runtime: &Runtime) -> anyhow::Result<Prepare
 /// As for `up`.
 pub(crate) fn for_dev(args: &DevArgs, runtime: &Runtime) -> anyhow::Result<Prepared> {
     let jaeger = args.start.telemetry.otlp.is_none().then_some(None);
-    prepare(&args.data_dir, args.start.nodes, args.start.gateway_port, jaeger, runtime)
+    prepare(&args.data_dir, args.start.nodes, args.start.gateway_port, jaeger, None, runtime)
 }
 
 fn prepare(
@@ -81,6 +92,7 @@ fn prepare(
     nodes: Option<u32>,
     gateway_port: Option<u16>,
     jaeger: Option<Option<u16>>,
+    source: Option<&Source>,
     runtime: &Runtime,
 ) -> anyhow::Result<Prepared> {
     let shown = data_dir.display();
@@ -97,7 +109,7 @@ fn prepare(
         .with_context(|| format!("--data-dir {shown} can't be used; name a writable directory"))?;
     let lock = lock(&data_dir)?;
     let named = gateway_port.into_iter().chain(jaeger.flatten()).collect();
-    let file = Arc::new(cluster_file(&data_dir, nodes, &named, runtime)?);
+    let file = Arc::new(cluster_file(&data_dir, nodes, &named, source, runtime)?);
     let lock = (lock, exclusive::lock(file.cluster, &data_dir)?);
     let secrets = Secrets {
         cluster: Some(secret(&data_dir.join("secret"), runtime)?),
@@ -159,6 +171,7 @@ fn cluster_file(
     data_dir: &Path,
     nodes: Option<u32>,
     named: &BTreeSet<u16>,
+    source: Option<&Source>,
     runtime: &Runtime,
 ) -> anyhow::Result<ClusterFile> {
     let path = data_dir.join("cluster.json");
@@ -172,7 +185,8 @@ fn cluster_file(
         );
         return Ok(file);
     }
-    let file = new_cluster(nodes.unwrap_or(NODES), named, runtime)?;
+    let mut file = new_cluster(nodes.unwrap_or(NODES), named, runtime)?;
+    source.iter().for_each(|source| source.apply(&mut file));
     file.write(&path)?;
     Ok(file)
 }
@@ -200,7 +214,13 @@ fn new_cluster(
         })
         .collect();
     let cluster = ClusterId(runtime.random_u128());
-    Ok(ClusterFile { cluster, coordinators, initial_nodes, parameters: Parameters::default() })
+    Ok(ClusterFile {
+        cluster,
+        coordinators,
+        initial_nodes,
+        parameters: Parameters::default(),
+        from: None,
+    })
 }
 
 #[cfg(test)]
@@ -209,7 +229,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     fn prepare_in(path: &Path, nodes: Option<u32>) -> anyhow::Result<Prepared> {
-        prepare(path, nodes, None, None, &Runtime::real())
+        prepare(path, nodes, None, None, None, &Runtime::real())
     }
 
     #[test]

@@ -27,6 +27,8 @@ pub(crate) struct Report {
 
 /// Marks a line that is to be passed on to a person.
 pub(crate) const SAY: &str = "say ";
+/// Marks a status line that replaces the previous one on a terminal.
+pub(crate) const REDRAW: &str = "redraw ";
 /// Marks an error that is to be passed on.
 pub(crate) const ERROR: &str = "error ";
 /// Marks the last line: the report as JSON.
@@ -56,6 +58,15 @@ impl Voice {
             Voice::Lines => {
                 let _ = writeln!(std::io::stdout(), "{SAY}{text}");
             }
+        }
+    }
+
+    /// Replaces the status line on a terminal.
+    pub(crate) fn redraw(self, line: &str) {
+        use std::io::Write as _;
+        match self {
+            Voice::Terminal => crate::output::redraw(line),
+            Voice::Lines => drop(writeln!(std::io::stdout(), "{REDRAW}{line}")),
         }
     }
 

@@ -2,13 +2,16 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, anyhow, bail};
+use plinth_api::backup::{BackupStatus, JobStatus};
 use plinth_api::coordinator::{ProcessRow, Processes, Recoveries};
 use plinth_api::gateway::ClusterStatus;
+use plinth_runtime::Runtime;
 use tokio::time::{Instant, sleep};
 
 use super::cluster::Cluster;
 use super::progress::{Report, Voice};
+use crate::output::progress_line;
 
 /// Between two looks at the gateways.
 const LOOK: Duration = Duration::from_millis(20);
@@ -53,13 +56,21 @@ pub(crate) async fn wait(
 ) -> anyhow::Result<Ready> {
     let client = cluster.client(ANSWER)?;
     let gateways = cluster.gateways();
-    let deadline = Instant::now() + limit;
+    let mut deadline = Instant::now() + limit;
+    let started_ms = Runtime::real().unix_ms();
     let mut told = String::new();
     let mut since = Instant::now();
     let mut hinted = false;
     let mut serving = None;
     loop {
-        let seen = look(&client, &gateways).await;
+        let seen: Option<ClusterStatus> = first(&client, &gateways, "/v1/status").await;
+        if cluster.file.from.is_some() && seen.as_ref().is_some_and(is_restoring) {
+            let restored = follow_restore(&client, &gateways, started_ms, limit, voice).await;
+            voice.redraw("");
+            if restored? {
+                (deadline, since) = (Instant::now() + limit, Instant::now());
+            }
+        }
         let waits_for = match &seen {
             Some(status) if status.ready => match processes(&client, &gateways).await {
                 Ok(processes) => {
@@ -102,10 +113,67 @@ pub(crate) async fn wait(
     }
 }
 
-async fn look(client: &reqwest::Client, gateways: &[String]) -> Option<ClusterStatus> {
+fn is_restoring(status: &ClusterStatus) -> bool {
+    !status.ready
+        && status
+            .findings
+            .iter()
+            .any(|it| matches!(it.kind.as_str(), "restoring" | "restore_failing"))
+}
+
+/// Shows the restore of the whole cluster until it ends, however long that takes. Returns false if none is in progress.
+async fn follow_restore(
+    client: &reqwest::Client,
+    gateways: &[String],
+    started_ms: u64,
+    limit: Duration,
+    voice: &Voice,
+) -> anyhow::Result<bool> {
+    let (mut last, mut advanced) = (None::<JobStatus>, Instant::now());
+    loop {
+        let job = first::<BackupStatus>(client, gateways, "/v1/backup")
+            .await
+            .map(|it| (it.restore, it.origin));
+        match job {
+            Some((Some(job), None)) if job.state == "running" => {
+                if last
+                    .as_ref()
+                    .is_none_or(|last| (last.rows, last.percent) != (job.rows, job.percent))
+                {
+                    advanced = Instant::now();
+                    voice.redraw(&progress_line(
+                        job.percent,
+                        &format!("{} rows restored", job.rows),
+                    ));
+                }
+                last = Some(job);
+            }
+            Some(_) => return Ok(last.is_some()),
+            None => {}
+        }
+        // An error from before this start may have been repaired.
+        let error =
+            last.as_ref().and_then(|job| job.error.as_ref()).filter(|it| it.unix_ms >= started_ms);
+        if error.is_some_and(|it| it.needs_operator) || advanced.elapsed() > limit {
+            let cause = error
+                .map_or(format!("no progress for {} s", limit.as_secs()), |it| it.message.clone());
+            bail!(
+                "the restore is incomplete: {cause}; repair the cause and repeat this command to resume"
+            );
+        }
+        sleep(10 * LOOK).await;
+    }
+}
+
+/// Returns the response of the first gateway that gives one.
+async fn first<T: serde::de::DeserializeOwned>(
+    client: &reqwest::Client,
+    gateways: &[String],
+    path: &str,
+) -> Option<T> {
     for gateway in gateways {
-        if let Ok(status) = get(client, gateway, "/v1/status").await {
-            return Some(status);
+        if let Ok(document) = get(client, gateway, path).await {
+            return Some(document);
         }
     }
     None

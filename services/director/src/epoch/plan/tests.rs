@@ -16,6 +16,7 @@ fn frame() -> Frame {
         follows: ConfigVersion(4),
         first_parameters: Parameters { resolvers: 2, ..Parameters::default() },
         first_shards: ShardMap::initial(),
+        first_restore: None,
         given_up: vec![],
     }
 }

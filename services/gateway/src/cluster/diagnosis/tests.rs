@@ -42,6 +42,8 @@ fn healthy() -> Observation {
         director: Some(serde_json::from_value(director).unwrap()),
         probe: Some(Ok(())),
         issuers: Vec::new(),
+        backups: Vec::new(),
+        is_restoring: false,
     }
 }
 

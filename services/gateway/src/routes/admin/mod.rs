@@ -1,5 +1,6 @@
 //! Routes that show or change the cluster. The service shell checks the caller's role before a handler runs.
 
+mod backup;
 mod check;
 mod cluster;
 mod issuers;
@@ -16,6 +17,7 @@ pub(super) fn routes() -> Routes<Gateway> {
         .merge(cluster::routes())
         .merge(nodes::routes())
         .merge(check::routes())
+        .merge(backup::routes())
         .merge(members::routes())
         .merge(users::routes())
         .merge(issuers::routes())

@@ -1,0 +1,147 @@
+//! Reaches a backup without a cluster, with the command's own credentials.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context as _, ensure};
+use plinth_api::backup::RestorePlan;
+use plinth_backup::{
+    At, Destinations, Error, RealDestinations, Store, format_point, original_config, plan,
+};
+use plinth_runtime::Runtime;
+use plinth_system_config::backup::Location;
+use plinth_system_config::{Parameters, WORKERS_PER_NODE};
+use plinth_types::Version;
+
+use crate::cli::{AccessArgs, FromArgs};
+use crate::files::cluster_file::{ClusterFile, FromBackup};
+use crate::output::size;
+
+/// Returns a location that also works in a gateway, which has another directory and environment.
+pub(crate) fn location(url: &str, access: &AccessArgs) -> anyhow::Result<Location> {
+    let variable = |name: &str| {
+        std::env::var(name).ok().filter(|it| !it.is_empty() && url.starts_with("s3://"))
+    };
+    let absolute = |path: &PathBuf| {
+        let path = std::path::absolute(path)?;
+        path.to_str()
+            .map(str::to_owned)
+            .with_context(|| format!("{} is not valid UTF-8", path.display()))
+    };
+    let location = Location {
+        url: url.to_owned(),
+        endpoint: access
+            .endpoint
+            .clone()
+            .or_else(|| variable("AWS_ENDPOINT_URL_S3"))
+            .or_else(|| variable("AWS_ENDPOINT_URL")),
+        region: access
+            .region
+            .clone()
+            .or_else(|| variable("AWS_REGION"))
+            .or_else(|| variable("AWS_DEFAULT_REGION")),
+        credentials_file: access.credentials_file.as_ref().map(absolute).transpose()?,
+        instance_credentials: access.instance_credentials,
+        key_file: access.key_file.as_ref().map(absolute).transpose()?,
+    };
+    location.check()?;
+    Ok(location)
+}
+
+/// Opens a backup, and blocks until `work` is done with it.
+pub(crate) fn with_store<T>(
+    location: &Location,
+    work: impl AsyncFnOnce(&Store) -> Result<T, Error>,
+) -> anyhow::Result<T> {
+    let destinations: Arc<dyn Destinations> = Arc::new(RealDestinations);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let result = runtime.block_on(async {
+        work(&Store::open(&Runtime::real(), &destinations, location).await?).await
+    });
+    runtime.shutdown_background();
+    Ok(result?)
+}
+
+/// Describes what a restore reads.
+pub(crate) fn describe(
+    RestorePlan { restore, snapshot_rows, objects, bytes }: &RestorePlan,
+) -> String {
+    format!(
+        "the state of {}, from timeline {} of {}: a snapshot of {snapshot_rows} rows and its log, {} in {objects} objects",
+        format_point(restore.point),
+        restore.timeline,
+        restore.location.url,
+        size(*bytes)
+    )
+}
+
+/// The backup that a new cluster restores, and the original's parameters.
+pub(crate) struct Source {
+    at: Option<At>,
+    pub(crate) plan: RestorePlan,
+    parameters: Parameters,
+}
+
+impl Source {
+    /// Reads the backup of `--from`. Returns `None` without that flag, or if an earlier run of the same command has
+    /// written `cluster_file`: the cluster then resumes its restore, or has finished it.
+    pub(crate) fn find(args: &FromArgs, cluster_file: &Path) -> anyhow::Result<Option<Source>> {
+        let Some(url) = args.from.as_deref().filter(|url| !url.is_empty()) else {
+            let is_unused =
+                AccessArgs { key_file: None, ..args.access.clone() } == AccessArgs::default();
+            ensure!(is_unused, "the flags for access to a backup need --from");
+            return Ok(None);
+        };
+        let location = location(url, &args.access)?;
+        if cluster_file.exists() && !args.dry_run {
+            let is_same = |from: FromBackup| {
+                let is_same_timeline =
+                    args.timeline.as_ref().is_none_or(|id| *id == from.restore.timeline);
+                from.restore.location.url == url
+                    && from.at == args.at.map(|at| at.to_string())
+                    && is_same_timeline
+            };
+            ensure!(
+                ClusterFile::read(cluster_file)?.from.is_some_and(is_same),
+                "{} belongs to an existing cluster, which is never overwritten; restore into an empty directory, or delete this one if it holds only a failed restore",
+                cluster_file.display()
+            );
+            return Ok(None);
+        }
+        let (mut plan, original) = with_store(&location, async |store| {
+            let plan = plan(store, args.timeline.as_deref(), args.at.unwrap_or(At::Latest)).await?;
+            original_config(store, &plan.restore).await.map(|original| (plan, original))
+        })?;
+        plan.restore.version_floor =
+            plan.restore.version_floor.max(Version(args.min_version.unwrap_or(0)));
+        Ok(Some(Source { at: args.at, plan, parameters: original.parameters }))
+    }
+
+    /// Makes a new cluster restore this backup, with those of the original's parameters that fit its nodes.
+    pub(crate) fn apply(&self, file: &mut ClusterFile) {
+        let (original, nodes) = (&self.parameters, file.initial_nodes.len() as u32);
+        // A cluster with fewer nodes than the default number of copies keeps as many as it can.
+        let copies = nodes.max(Parameters::default().replication);
+        let workers = nodes * WORKERS_PER_NODE as u32;
+        file.parameters = Parameters {
+            replication: original.replication.min(copies),
+            config_team: original.config_team.min(copies),
+            logs: original.logs.min(workers),
+            commit_proxies: original.commit_proxies.min(workers),
+            resolvers: original.resolvers.min(workers),
+            ..original.clone()
+        };
+        file.from = Some(FromBackup {
+            at: self.at.map(|at| at.to_string()),
+            restore: self.plan.restore.clone(),
+        });
+    }
+}
+
+/// Prints the plan of `--from --dry-run`.
+pub(crate) fn show_plan(source: Option<&Source>) -> std::process::ExitCode {
+    source.iter().for_each(|source| {
+        crate::output::say(&format!("would restore {}", describe(&source.plan)))
+    });
+    std::process::ExitCode::SUCCESS
+}

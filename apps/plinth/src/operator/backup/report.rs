@@ -1,0 +1,144 @@
+//! Formats the status and the timelines of backups.
+
+use plinth_api::backup::{BackupStatus, ContinuousStatus, JobStatus, TimelineSummary};
+use plinth_backup::{format_point, format_time};
+use plinth_system_config::backup::{Location, Point};
+
+use crate::output::{columns, listing, size};
+
+/// Returns the backup's line in `plinth status`.
+pub(crate) fn summary(status: &BackupStatus) -> String {
+    let describe = |it: &ContinuousStatus| {
+        format!("{}, restorable {}", it.settings.location.url, restorable(it))
+    };
+    status.continuous.as_ref().map_or("off".to_owned(), describe)
+}
+
+fn restorable(backup: &ContinuousStatus) -> String {
+    match backup.earliest {
+        Some(earliest) => {
+            format!("from {} to {} s ago", format_time(earliest.unix_ms), backup.behind_ms / 1_000)
+        }
+        None => "once the first snapshot is complete".to_owned(),
+    }
+}
+
+pub(super) const fn encryption(location: &Location) -> &'static str {
+    if location.key_file.is_some() { "encrypted" } else { "not encrypted" }
+}
+
+fn duration(ms: u64) -> String {
+    let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
+    let (scale, unit) =
+        units.into_iter().find(|(scale, _)| ms.is_multiple_of(*scale)).unwrap_or((1, "ms"));
+    format!("{}{unit}", ms / scale)
+}
+
+pub(super) fn status(status: &BackupStatus) -> String {
+    let mut rows = Vec::new();
+    let mut row =
+        |name: &str, text: Option<String>| rows.extend(text.map(|text| [name.to_owned(), text]));
+    match &status.continuous {
+        None => row("backup", Some("off; start it with `plinth backup start`".to_owned())),
+        Some(backup) => {
+            let (location, retention) =
+                (&backup.settings.location, duration(backup.settings.retention_ms));
+            let encryption = encryption(location);
+            row("backup", Some(format!("{}, {encryption}, kept for {retention}", location.url)));
+            row("restorable", Some(restorable(backup)));
+            row(
+                "versions",
+                backup
+                    .earliest
+                    .zip(backup.latest)
+                    .map(|(a, z)| format!("{} to {}", a.version, z.version)),
+            );
+            let uploaded = |(id, gateway)| {
+                format!("{id}, {} uploaded, written by {gateway}", size(backup.uploaded_bytes))
+            };
+            row("timeline", backup.timeline.as_ref().zip(backup.gateway.as_ref()).map(uploaded));
+            row(
+                "snapshot",
+                backup.snapshot_rows.map(|rows| format!("in progress, {rows} rows so far")),
+            );
+            for (name, event) in [("error", &backup.error), ("interrupted", &backup.interruption)] {
+                row(
+                    name,
+                    event.as_ref().map(|it| format!("{}: {}", format_time(it.unix_ms), it.message)),
+                );
+            }
+        }
+    }
+    for (name, job) in [
+        ("one-off backup", &status.create),
+        ("verification", &status.verify),
+        ("restore", &status.restore),
+    ] {
+        row(name, job.as_ref().map(describe_job));
+    }
+    row(
+        "created from",
+        status.origin.as_ref().map(|it| format!("{} at {}", it.url, format_point(it.point))),
+    );
+    columns(rows)
+}
+
+fn describe_job(job: &JobStatus) -> String {
+    let percent = job
+        .percent
+        .filter(|_| job.state == "running")
+        .map(|it| format!(" ({it}%)"))
+        .unwrap_or_default();
+    let first =
+        format!("{}{percent}: {}, {} rows, {}", job.state, job.url, job.rows, size(job.bytes));
+    let problems = job.error.iter().map(|error| &error.message).chain(&job.problems);
+    problems.fold(first, |text, problem| format!("{text}\n{problem}"))
+}
+
+pub(super) fn timelines(timelines: &[TimelineSummary]) -> String {
+    if timelines.is_empty() {
+        return "there is no backup here".to_owned();
+    }
+    let point = |point: Option<Point>| {
+        point.map_or("-".to_owned(), |it| {
+            format!("{}\nversion {}", format_time(it.unix_ms), it.version)
+        })
+    };
+    let rows = timelines.iter().map(|it| {
+        let kind =
+            it.cluster.map_or("unreadable", |_| if it.once { "one-off" } else { "continuous" });
+        let cluster =
+            it.cluster.map_or("-".to_owned(), |id| id.to_string().chars().take(8).collect());
+        [
+            it.id.clone(),
+            kind.to_owned(),
+            cluster,
+            point(it.earliest),
+            point(it.latest),
+            size(it.bytes),
+        ]
+    });
+    let mut lines =
+        vec![listing(["timeline", "kind", "cluster", "restorable from", "to", "size"], rows)];
+    let mut spans: Vec<(Point, Point)> = timelines
+        .iter()
+        .filter(|it| !it.once)
+        .filter_map(|it| it.earliest.zip(it.latest))
+        .collect();
+    spans.sort_by_key(|(first, _)| first.unix_ms);
+    let mut covered_ms = spans.first().map_or(0, |(first, _)| first.unix_ms);
+    for (first, last) in spans {
+        if first.unix_ms > covered_ms {
+            lines.push(format!(
+                "gap: no continuous backup from {} to {}",
+                format_time(covered_ms),
+                format_time(first.unix_ms)
+            ));
+        }
+        covered_ms = covered_ms.max(last.unix_ms);
+    }
+    lines.extend(
+        timelines.iter().flat_map(|it| &it.problems).map(|problem| format!("problem: {problem}")),
+    );
+    lines.join("\n")
+}

@@ -1,0 +1,242 @@
+//! Backups and restores, as the administrator orders and observes them.
+
+use plinth_system_config::backup::{
+    BackupChange, BackupError, Continuous, Location, Origin, Point, Restore,
+};
+use plinth_types::{ClusterId, ConfigVersion, Epoch, Key, Version};
+use serde::{Deserialize, Serialize};
+
+use crate::config::PatchState;
+use crate::{Endpoint, ErrorCode, Problem};
+
+/// The default retention period: a week, in milliseconds.
+pub const RETENTION_MS: u64 = 7 * 24 * 3_600 * 1_000;
+
+/// A change to the configuration of backups, as forwarded by gateways and coordinators.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ChangeBackup {
+    /// The change.
+    pub change: BackupChange,
+}
+
+/// The result of the change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct BackupChanged {
+    /// The state of the change at the time of the response.
+    pub state: PatchState,
+    /// The number of the current configuration.
+    pub config_version: ConfigVersion,
+    /// The epoch that the change was made in.
+    pub epoch: Epoch,
+}
+
+crate::config::outcome!(BackupChanged);
+
+/// `PUT /v1/backup`: starts the continuous backup.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct StartBackup {
+    /// The destination. If its URL is the current one, omitted settings keep their values.
+    pub location: Location,
+    /// How far back the backup stays restorable, in milliseconds. Defaults to the current setting, or else to a week.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retention_ms: Option<u64>,
+}
+
+/// The response to `PUT /v1/backup`.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct BackupStarted {
+    /// The destination, with the settings that were kept from before.
+    pub location: Location,
+    /// Another cluster that has written a continuous backup to the same place in the last ten minutes.
+    pub other_cluster: Option<ClusterId>,
+}
+
+/// The response to `DELETE /v1/backup`.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct BackupStopped {
+    /// False if commits from before the request are not restorable.
+    pub complete: bool,
+    /// The newest restorable point of the timeline that has ended.
+    pub latest: Option<Point>,
+}
+
+/// Names the backup that a request is about.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct WhichBackup {
+    /// Defaults to the destination of the continuous backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub location: Option<Location>,
+}
+
+/// `POST /v1/backup/restore`: restores a prefix into the running cluster.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct RestoreRequest {
+    /// Defaults to this cluster's timelines at the destination of the continuous backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub location: Option<Location>,
+    /// The timeline. Required only if several cover the point.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeline: Option<String>,
+    /// Restore the state at this version. Without it and `unix_ms`, the newest state is restored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<Version>,
+    /// Restore the last recorded state at or before this time, in milliseconds since 1970.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unix_ms: Option<u64>,
+    /// The keys to restore. The empty prefix selects all keys.
+    pub prefix: Key,
+    /// The prefix that replaces `prefix` in the restored keys. Defaults to `prefix`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub into: Option<Key>,
+    /// Delete the existing keys below `into`. Otherwise the restore is refused if there are any.
+    #[serde(default)]
+    pub overwrite: bool,
+    /// Only return the plan.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// The response to a request that starts a job.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct JobStarted {
+    /// The job's name in the status.
+    pub id: String,
+}
+
+/// What a restore reads.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct RestorePlan {
+    /// The chosen timeline, snapshot and point.
+    pub restore: Restore,
+    /// The number of rows in the snapshot, whatever the prefix.
+    pub snapshot_rows: u64,
+    /// The number of objects in the snapshot and in the log up to the point.
+    pub objects: u64,
+    /// Their size, in bytes.
+    pub bytes: u64,
+}
+
+/// The last failure of a job. The job is retried.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct JobError {
+    /// What failed.
+    pub message: String,
+    /// True if retrying cannot help until an operator acts.
+    pub needs_operator: bool,
+    /// When it failed, in milliseconds since 1970.
+    pub unix_ms: u64,
+}
+
+/// The progress of a backup, verification or restore.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct JobStatus {
+    /// The job's random name.
+    pub id: String,
+    /// The backup's URL.
+    pub url: String,
+    /// `running`, `done`, `failed` or `cancelled`.
+    pub state: String,
+    /// The gateway that runs the job or ran it last.
+    pub gateway: Option<String>,
+    /// The rows processed so far.
+    pub rows: u64,
+    /// The size of the objects written or read so far, in bytes.
+    pub bytes: u64,
+    /// The part that is done, if known.
+    pub percent: Option<u32>,
+    /// The restorable point of a finished backup, or the point being restored.
+    pub point: Option<Point>,
+    /// The keys that a prefix restore has left out because they had a lease.
+    pub leased_keys: u64,
+    /// Why the job has failed. For a verification, the missing and damaged objects.
+    pub problems: Vec<String>,
+    /// The last failure, unless the job has made progress since.
+    pub error: Option<JobError>,
+}
+
+/// The state of the continuous backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ContinuousStatus {
+    /// Its settings.
+    pub settings: Continuous,
+    /// The current timeline, once it has begun.
+    pub timeline: Option<String>,
+    /// The oldest restorable point of the timeline. Absent until its first snapshot is complete.
+    pub earliest: Option<Point>,
+    /// The newest restorable point. While nothing is written, its time advances without an upload.
+    pub latest: Option<Point>,
+    /// The age of the newest restorable point in milliseconds, or the time since the start if there is none.
+    pub behind_ms: u64,
+    /// The rows of the snapshot in progress, if there is one.
+    pub snapshot_rows: Option<u64>,
+    /// The size of all objects uploaded to this timeline, in bytes.
+    pub uploaded_bytes: u64,
+    /// The gateway that runs the backup or ran it last.
+    pub gateway: Option<String>,
+    /// The last failure, unless an upload has succeeded since.
+    pub error: Option<JobError>,
+    /// Why the previous timeline ended, if that was not ordered.
+    pub interruption: Option<JobError>,
+}
+
+/// `GET /v1/backup`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct BackupStatus {
+    /// The continuous backup, if it is on.
+    pub continuous: Option<ContinuousStatus>,
+    /// The latest one-off backup.
+    pub create: Option<JobStatus>,
+    /// The latest verification.
+    pub verify: Option<JobStatus>,
+    /// The latest restore.
+    pub restore: Option<JobStatus>,
+    /// Present if the cluster was created from a backup.
+    pub origin: Option<Origin>,
+}
+
+/// One unbroken history in a backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct TimelineSummary {
+    /// Its name.
+    pub id: String,
+    /// The cluster that wrote it, if any of it is readable.
+    pub cluster: Option<ClusterId>,
+    /// True for a one-off backup, which never expires.
+    pub once: bool,
+    /// The oldest restorable point. Absent if there is no complete snapshot.
+    pub earliest: Option<Point>,
+    /// The newest restorable point.
+    pub latest: Option<Point>,
+    /// The number of complete snapshots.
+    pub snapshots: u64,
+    /// The number of objects.
+    pub objects: u64,
+    /// Their size, in bytes.
+    pub bytes: u64,
+    /// Missing and unreadable objects, as far as they show without reading everything.
+    pub problems: Vec<String>,
+}
+
+/// The timelines of a backup.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Timelines {
+    /// Oldest first.
+    pub timelines: Vec<TimelineSummary>,
+}
+
+/// Converts the refusal of a change.
+#[must_use]
+pub fn refused(error: &BackupError) -> Problem {
+    let code = match error {
+        BackupError::Invalid(_) => ErrorCode::InvalidRequest,
+        BackupError::Restoring(_) | BackupError::Level(_) => ErrorCode::Unsatisfiable,
+    };
+    Problem::new(code, error.to_string())
+}
+
+/// The errors of a change, beside those of every request to the coordinators.
+pub const REFUSALS: &[ErrorCode] =
+    &[ErrorCode::Overloaded, ErrorCode::Unsatisfiable, ErrorCode::CommitUnknownResult];
+
+/// `PUT /v1/backups`, of coordinators and directors.
+pub const CHANGE_BACKUP: Endpoint<ChangeBackup, BackupChanged> = Endpoint::put("/v1/backups");

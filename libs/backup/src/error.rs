@@ -1,0 +1,79 @@
+//! How a backup or restore fails.
+
+use plinth_api::{ErrorCode, Problem};
+use plinth_client::ClientError;
+
+/// Why an operation on a backup failed.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum Error {
+    /// The destination failed or did not respond. Retrying may help.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The location, credentials or key cannot be used.
+    #[error("{0}")]
+    Settings(String),
+    /// A required object does not exist.
+    #[error("the object {0} is missing")]
+    Missing(String),
+    /// An object is not what was written.
+    #[error("the object {object} is damaged: {detail}")]
+    Damaged {
+        /// The object's URL.
+        object: String,
+        /// What is wrong with it.
+        detail: String,
+    },
+    /// The backup or the cluster cannot satisfy the request.
+    #[error("{0}")]
+    Refused(String),
+    /// The timeline cannot be continued.
+    #[error("{0}")]
+    Interrupted(String),
+    /// The job was taken over, cancelled, or disturbed by a recovery. It continues from its stored state.
+    #[error("the job's stored state has changed")]
+    Superseded,
+    /// The cluster failed a request.
+    #[error(transparent)]
+    Cluster(#[from] ClientError),
+}
+
+impl Error {
+    /// Returns true if retrying cannot help until an operator acts.
+    #[must_use]
+    pub const fn needs_operator(&self) -> bool {
+        match self {
+            Error::Settings(_) | Error::Missing(_) | Error::Damaged { .. } | Error::Refused(_) => {
+                true
+            }
+            Error::Unavailable(_)
+            | Error::Interrupted(_)
+            | Error::Superseded
+            | Error::Cluster(_) => false,
+        }
+    }
+
+    /// Returns true if a message is that of a missing or damaged object of a timeline.
+    pub(crate) fn names_damage_in(message: &str, timeline: &str) -> bool {
+        message.starts_with("the object ") && message.contains(&format!("/{timeline}/"))
+    }
+
+    /// Returns true if an object is missing or damaged.
+    pub(crate) const fn is_damage(&self) -> bool {
+        matches!(self, Error::Missing(_) | Error::Damaged { .. })
+    }
+}
+
+impl From<Error> for Problem {
+    fn from(error: Error) -> Problem {
+        let code = match &error {
+            Error::Cluster(error) => return error.clone().into(),
+            Error::Unavailable(_) => ErrorCode::PeerUnavailable,
+            Error::Settings(_) => ErrorCode::InvalidRequest,
+            Error::Missing(_) | Error::Damaged { .. } | Error::Refused(_) => {
+                ErrorCode::Unsatisfiable
+            }
+            Error::Interrupted(_) | Error::Superseded => ErrorCode::NotReady,
+        };
+        Problem::new(code, error.to_string())
+    }
+}

@@ -1,0 +1,23 @@
+//! The work that gateways share. Each kind of job has one row below `\xff/backup/job/`, with its state and its holder.
+//!
+//! | module | job |
+//! |---|---|
+//! | `env` | what jobs need of their gateway |
+//! | `claim` | a job's row, and exclusive updates of it |
+//! | `writer` | writes a timeline: `segments`, `snapshots` and `expiry` |
+//! | `verification`, `restore` | the other jobs |
+//! | `supervisor` | reads the rows, and takes the jobs that nobody runs |
+//! | `status`, `agent` | the operations behind the REST routes |
+
+mod agent;
+mod claim;
+mod env;
+mod restore;
+mod status;
+mod supervisor;
+mod verification;
+mod writer;
+
+pub use agent::Agent;
+pub use claim::JobKind;
+pub use env::{Limits, OrderChange};

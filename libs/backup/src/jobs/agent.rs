@@ -1,0 +1,369 @@
+//! A gateway's part in backups: it takes jobs, and carries out the administrator's requests.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use plinth_api::backup::{
+    self, BackupStarted, BackupStatus, BackupStopped, RETENTION_MS, RestorePlan, RestoreRequest,
+    StartBackup, Timelines,
+};
+use plinth_client::{ClientError, Database};
+use plinth_service::Context;
+use plinth_system_config::BACKUP_LEVEL;
+use plinth_system_config::backup::{BackupChange, BackupError, Backups, Location, Target};
+use plinth_telemetry::MetricError;
+use plinth_types::{ClusterId, KeyRange, Mutation};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep};
+
+use super::claim::{Job, JobKind, Record};
+use super::env::{Env, Limits, OrderChange, WITHIN};
+use super::restore::{Restoring, check_target};
+use super::supervisor::{Rows, poll, supervise};
+use super::verification::Verify;
+use super::writer::{Backup, Mode};
+use crate::catalog::{self, Timeline};
+use crate::plan::{Among, plan_among};
+use crate::{At, Destinations, Error, Store, Verification};
+
+/// How long a stop waits for the last commits to be uploaded.
+const LAST_SEGMENT: Duration = Duration::from_secs(10);
+/// A timeline that ended less than this long ago is probably still being written.
+const RECENT_MS: u64 = 600_000;
+
+/// A gateway's part in backups.
+pub struct Agent {
+    env: Arc<Env>,
+    rows: watch::Receiver<Option<Rows>>,
+    wake: Arc<Notify>,
+}
+
+impl Agent {
+    /// Starts taking part in jobs, for as long as the service lives.
+    ///
+    /// # Errors
+    /// The metrics are already registered.
+    pub fn start(
+        context: &Context,
+        database: &Database,
+        destinations: Arc<dyn Destinations>,
+        limits: Limits,
+        order: OrderChange,
+    ) -> Result<Agent, MetricError> {
+        let (scope, metrics) = (context.scope(), context.metrics());
+        let failures = metrics.counter_vec(
+            "backup_failures_total",
+            "Failed attempts at backup jobs on this gateway",
+            &["job"],
+        )?;
+        let env = Arc::new(Env {
+            runtime: context.runtime().clone(),
+            database: database.for_restore(scope),
+            destinations,
+            order,
+            limits,
+            gateway: context.service().to_string(),
+            process: context.runtime().random_u64(),
+            uploaded: metrics.counter(
+                "backup_uploaded_bytes_total",
+                "Bytes that this gateway has written to backups",
+            )?,
+            marks: Default::default(),
+        });
+        let ((sender, rows), wake) = (watch::channel(None), Arc::new(Notify::new()));
+        drop(scope.spawn("reading backup jobs", poll(Arc::clone(&env), sender, Arc::clone(&wake))));
+        for kind in [JobKind::Continuous, JobKind::Create, JobKind::Verify, JobKind::Restore] {
+            let (env, rows, failures) =
+                (Arc::clone(&env), rows.clone(), failures.with_label_values(&[kind.name()]));
+            drop(scope.spawn("running backup jobs", async move {
+                match kind {
+                    JobKind::Continuous | JobKind::Create => {
+                        supervise::<Backup>(env, kind, rows, failures).await
+                    }
+                    JobKind::Verify => supervise::<Verify>(env, kind, rows, failures).await,
+                    JobKind::Restore => supervise::<Restoring>(env, kind, rows, failures).await,
+                }
+            }));
+        }
+        Ok(Agent { env, rows, wake })
+    }
+
+    /// Returns the status as it was read last, usually within a second. Never waits.
+    #[must_use]
+    pub fn last_status(&self) -> Option<BackupStatus> {
+        let (rows, topology) = (self.rows.borrow().clone()?, self.env.database.topology()?);
+        Some(super::status::of(&rows, topology.backups(), self.env.runtime.unix_ms()))
+    }
+
+    /// Returns the current status.
+    ///
+    /// # Errors
+    /// The cluster is unavailable.
+    pub async fn status(&self) -> Result<BackupStatus, Error> {
+        let rows = Rows::read(&self.env).await?;
+        Ok(super::status::of(&rows, self.env.topology()?.backups(), self.env.runtime.unix_ms()))
+    }
+
+    /// Returns the configuration of backups, unless the cluster cannot run any job.
+    fn backups(&self) -> Result<Backups, Error> {
+        let topology = self.env.topology()?;
+        let (level, backups) = (topology.live.recorded.config.format_level, topology.backups());
+        match backups.whole_restore() {
+            Some(restore) => Err(refused(&BackupError::Restoring(restore.location.url.clone()))),
+            None if level < BACKUP_LEVEL => Err(refused(&BackupError::Level(level))),
+            None => Ok(backups.clone()),
+        }
+    }
+
+    fn location(&self, given: Option<Location>) -> Result<Location, Error> {
+        let location = match (given, self.backups()?.continuous) {
+            (Some(given), Some(current)) => given.inheriting(&current.location),
+            (Some(given), None) => given,
+            (None, Some(current)) => current.location,
+            (None, None) => {
+                return Err(Error::Refused(
+                    "no backup is configured; name its location".to_owned(),
+                ));
+            }
+        };
+        location.check().map(|()| location).map_err(|error| refused(&error))
+    }
+
+    async fn order(&self, change: BackupChange) -> Result<(), Error> {
+        let result = (self.env.order)(change).await;
+        self.wake.notify_one();
+        Ok(result.map_err(ClientError::Refused)?)
+    }
+
+    /// Checks that a destination can hold a backup, and returns the timelines that it has.
+    async fn prepare(&self, location: &Location) -> Result<Vec<Timeline>, Error> {
+        let store = Store::prepare(&self.env.runtime, &self.env.destinations, location).await?;
+        let timelines = catalog::timelines(&store).await?;
+        // A restore has one key, and refuses a backup whose newest timeline it may be unable to read.
+        match timelines.iter().find_map(|it| it.broken_end.as_ref().filter(|it| !it.is_damage())) {
+            Some(error) => Err(Error::Settings(format!(
+                "{error}. To change the encryption, back up to another prefix"
+            ))),
+            None => Ok(timelines),
+        }
+    }
+
+    /// Checks the destination, and starts the continuous backup or changes its settings.
+    ///
+    /// # Errors
+    /// The destination is unusable, or the change is refused.
+    pub async fn start_backup(
+        &self,
+        StartBackup { location, retention_ms }: StartBackup,
+    ) -> Result<BackupStarted, Error> {
+        let location = self.location(Some(location))?;
+        let timelines = self.prepare(&location).await?;
+        let retention_ms = retention_ms
+            .or(self.backups()?.continuous.map(|it| it.retention_ms))
+            .unwrap_or(RETENTION_MS);
+        self.order(BackupChange::Start { location: location.clone(), retention_ms }).await?;
+        let (own, now_ms) = (self.cluster()?, self.env.runtime.unix_ms());
+        let is_live = |it: &&Timeline| {
+            !it.is_once() && it.end().is_some_and(|end| end.unix_ms + RECENT_MS > now_ms)
+        };
+        let mut writers = timelines.iter().filter(is_live).filter_map(Timeline::cluster);
+        Ok(BackupStarted { location, other_cluster: writers.find(|id| *id != own) })
+    }
+
+    /// Waits briefly until all earlier commits are restorable, and then stops the continuous backup in any case.
+    ///
+    /// # Errors
+    /// The cluster is unavailable.
+    pub async fn stop_backup(&self) -> Result<BackupStopped, Error> {
+        let Some(settings) = self.backups()?.continuous else {
+            // This gateway's configuration may be out of date.
+            self.order(BackupChange::Stop).await?;
+            return Ok(BackupStopped { complete: true, latest: None });
+        };
+        let version = self.env.database.read_version(WITHIN).await?;
+        let deadline = Instant::now() + LAST_SEGMENT;
+        let stopped = loop {
+            let record = Rows::read(&self.env).await?.record::<Backup>(JobKind::Continuous);
+            let job = record.map(|it| it.job).filter(|job| job.id() == settings.since.to_string());
+            let timeline = job.and_then(|job| job.timeline);
+            let complete = timeline
+                .as_ref()
+                .is_some_and(|it| it.latest().is_some() && it.checked.version >= version);
+            if complete || Instant::now() >= deadline {
+                break BackupStopped { complete, latest: timeline.and_then(|it| it.latest()) };
+            }
+            sleep(LAST_SEGMENT / 100).await;
+        };
+        self.order(BackupChange::Stop).await.map(|()| stopped)
+    }
+
+    fn cluster(&self) -> Result<ClusterId, Error> {
+        Ok(self.env.topology()?.live.recorded.config.cluster_id)
+    }
+
+    /// Lists the timelines of a backup.
+    ///
+    /// # Errors
+    /// The backup is unreachable.
+    pub async fn list(&self, location: Option<Location>) -> Result<Timelines, Error> {
+        let store = self.env.open(&self.location(location)?).await?;
+        Ok(Timelines { timelines: crate::list(&store).await? })
+    }
+
+    /// Starts a one-off backup, and returns the job's id.
+    ///
+    /// # Errors
+    /// The destination is unusable, or another one-off backup is running.
+    pub async fn create(&self, location: Option<Location>) -> Result<String, Error> {
+        let location = self.location(location)?;
+        self.prepare(&location).await?;
+        let mode = Mode::Once { id: self.env.random_id(), is_cancelled: false };
+        self.submit(JobKind::Create, Backup::new(mode, location)).await
+    }
+
+    /// Starts a verification, and returns the job's id.
+    ///
+    /// # Errors
+    /// The location is unusable, or another verification is running.
+    pub async fn verify(&self, location: Option<Location>) -> Result<String, Error> {
+        let location = self.env.open(&self.location(location)?).await?.location;
+        let (id, result) = (self.env.random_id(), Verification::default());
+        self.submit(
+            JobKind::Verify,
+            Verify { id, location, result, is_done: false, is_cancelled: false },
+        )
+        .await
+    }
+
+    /// Plans the restore of a prefix, and starts it unless this is a dry run.
+    ///
+    /// # Errors
+    /// The backup lacks the point, the target has keys, or another restore is running.
+    pub async fn restore(&self, request: RestoreRequest) -> Result<RestorePlan, Error> {
+        let RestoreRequest {
+            location,
+            timeline,
+            version,
+            unix_ms,
+            prefix,
+            into,
+            overwrite,
+            dry_run,
+        } = request;
+        let target = Target { into: into.unwrap_or_else(|| prefix.clone()), prefix, overwrite };
+        if target.prefix.is_system() || target.into.is_system() {
+            return Err(ClientError::SystemKey.into());
+        }
+        let at = match (version, unix_ms) {
+            (Some(_), Some(_)) => {
+                return Err(Error::Settings("give either version or unix_ms".to_owned()));
+            }
+            _ => version.map(At::Version).or(unix_ms.map(At::Time)).unwrap_or(At::Latest),
+        };
+        let among = match (&timeline, &location) {
+            (Some(id), _) => Among::Timeline(id),
+            (None, Some(_)) => Among::All,
+            (None, None) => Among::Cluster(self.cluster()?),
+        };
+        let store = self.env.open(&self.location(location)?).await?;
+        let at = self.resolve_idle(&store.location, at).await?;
+        let mut plan = plan_among(&store, among, at).await?;
+        plan.restore.target = Some(target);
+        let running = Rows::read(&self.env).await?.record::<Restoring>(JobKind::Restore);
+        if running.is_some_and(|it| it.job.is_running()) {
+            return Err(busy(JobKind::Restore));
+        }
+        check_target(&self.env, &plan.restore).await?;
+        if !dry_run {
+            self.submit(JobKind::Restore, Restoring::new(plan.restore.clone())).await?;
+        }
+        Ok(plan)
+    }
+
+    /// Replaces a point after the last segment by that segment's end, if nothing has changed in between.
+    async fn resolve_idle(&self, location: &Location, at: At) -> Result<At, Error> {
+        let backup = Rows::read(&self.env).await?.record::<Backup>(JobKind::Continuous);
+        let timeline =
+            backup.filter(|it| it.job.location.url == location.url).and_then(|it| it.job.timeline);
+        let Some(timeline) = timeline else { return Ok(at) };
+        let is_idle = match at {
+            At::Latest => false,
+            At::Version(version) => (timeline.to..=timeline.checked.version).contains(&version),
+            At::Time(unix_ms) => {
+                (timeline.mark.unix_ms + 1..=timeline.checked.unix_ms).contains(&unix_ms)
+            }
+        };
+        Ok(if is_idle { At::Version(timeline.to) } else { at })
+    }
+
+    /// Cancels the running job of a kind, if there is one. A restore removes the keys that it has written.
+    ///
+    /// # Errors
+    /// The whole cluster is being restored, or is unavailable.
+    pub async fn cancel(&self, kind: JobKind) -> Result<(), Error> {
+        fn cancelled<J: Job>(job: Option<J>) -> Result<Option<J>, Error> {
+            let mut job = job.filter(J::is_running);
+            job.iter_mut().for_each(J::cancel);
+            Ok(job)
+        }
+        self.backups()?;
+        match kind {
+            JobKind::Continuous => self.stop_backup().await.map(drop),
+            JobKind::Create => self.replace(kind, cancelled::<Backup>).await,
+            JobKind::Verify => self.replace(kind, cancelled::<Verify>).await,
+            JobKind::Restore => self.replace(kind, cancelled::<Restoring>).await,
+        }
+    }
+
+    async fn submit<J: Job>(&self, kind: JobKind, job: J) -> Result<String, Error> {
+        let replace = |stored: Option<J>| match stored {
+            // An earlier attempt of this request has committed.
+            Some(stored) if stored.id() == job.id() => Ok(None),
+            Some(stored) if stored.is_running() => Err(busy(kind)),
+            _ => Ok(Some(job.clone())),
+        };
+        self.replace(kind, replace).await.map(|()| job.id())
+    }
+
+    /// Replaces a job's row, which takes it from its holder. `change` returns `None` to leave the row alone.
+    async fn replace<J: Job>(
+        &self,
+        kind: JobKind,
+        change: impl Fn(Option<J>) -> Result<Option<J>, Error>,
+    ) -> Result<(), Error> {
+        let (database, key, deadline) = (&self.env.database, kind.key(), Instant::now() + WITHIN);
+        loop {
+            let version = database.read_version(WITHIN).await?;
+            let stored = database.get_raw(&key, version, WITHIN).await?;
+            let Some(job) = change(stored.as_ref().and_then(Record::decode).map(|it| it.job))?
+            else {
+                return Ok(());
+            };
+            let set = Mutation::Set { key: key.clone(), value: Record::new(job).encode(&self.env) };
+            match database
+                .commit_raw(version, vec![KeyRange::single(&key)], vec![set], WITHIN)
+                .await
+            {
+                Err(error) if error.is_retryable() && Instant::now() < deadline => {}
+                result => {
+                    self.wake.notify_one();
+                    return Ok(result.map(drop)?);
+                }
+            }
+        }
+    }
+}
+
+fn refused(error: &BackupError) -> Error {
+    ClientError::Refused(Box::new(backup::refused(error))).into()
+}
+
+fn busy(kind: JobKind) -> Error {
+    let command = match kind {
+        JobKind::Restore => "restore".to_owned(),
+        _ => format!("backup {}", kind.name()),
+    };
+    Error::Refused(format!(
+        "another `plinth {command}` is in progress; wait for it, or end it with `plinth {command} --cancel`"
+    ))
+}

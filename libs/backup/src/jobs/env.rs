@@ -1,0 +1,108 @@
+//! What jobs need of their gateway.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use plinth_api::Problem;
+use plinth_client::{Database, Topology};
+use plinth_runtime::Runtime;
+use plinth_system_config::backup::{BackupChange, Location, Point};
+use plinth_telemetry::Counter;
+use plinth_types::Version;
+
+use crate::{Destinations, Error, Store};
+
+/// The time limit for one request to the cluster.
+pub(super) const WITHIN: Duration = Duration::from_secs(10);
+/// The marks that a gateway remembers: those of more than an hour.
+const MARKS: usize = 16_384;
+
+/// Changes the cluster's configuration.
+pub type OrderChange =
+    Box<dyn Fn(BackupChange) -> BoxFuture<'static, Result<(), Box<Problem>>> + Send + Sync>;
+
+/// Sizes and intervals of backups. A simulation uses small ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limits {
+    /// The interval between segments while there are changes.
+    pub segment_interval: Duration,
+    /// The size at which a page or segment is closed, before compression.
+    pub object_bytes: usize,
+    /// The rows that a snapshot reads at a time.
+    pub scan_rows: usize,
+    /// The least size of the log since the last snapshot that justifies another.
+    pub least_log_bytes: u64,
+    /// The size of a restore's commits.
+    pub commit_bytes: usize,
+}
+
+impl Default for Limits {
+    fn default() -> Limits {
+        Limits {
+            segment_interval: Duration::from_secs(2),
+            object_bytes: 4 << 20,
+            scan_rows: 1_000,
+            least_log_bytes: 16 << 20,
+            commit_bytes: 512 << 10,
+        }
+    }
+}
+
+pub(super) struct Env {
+    pub(super) runtime: Runtime,
+    pub(super) database: Database,
+    pub(super) destinations: Arc<dyn Destinations>,
+    pub(super) order: OrderChange,
+    pub(super) limits: Limits,
+    /// The gateway's name.
+    pub(super) gateway: String,
+    /// Distinguishes this process from earlier ones of the same gateway.
+    pub(super) process: u64,
+    pub(super) uploaded: Counter,
+    /// Every gateway records marks, so that a takeover or an outage of the bucket leaves no gap in them.
+    pub(super) marks: Mutex<VecDeque<Point>>,
+}
+
+impl Env {
+    pub(super) fn topology(&self) -> Result<Arc<Topology>, Error> {
+        self.database.topology().ok_or(Error::Superseded)
+    }
+
+    pub(super) async fn open(&self, location: &Location) -> Result<Store, Error> {
+        Store::open(&self.runtime, &self.destinations, location).await
+    }
+
+    pub(super) fn random_id(&self) -> String {
+        format!("{:016x}", self.runtime.random_u64())
+    }
+
+    /// Returns the latest version and the time after it was known. A restore to that time has no later commit.
+    pub(super) async fn mark(&self) -> Result<Point, Error> {
+        let version = self.database.read_version(WITHIN).await?;
+        let mark = Point { version, unix_ms: self.runtime.unix_ms() };
+        let mut marks = self.marks.lock().unwrap_or_else(PoisonError::into_inner);
+        if marks.back().is_none_or(|last| last.version < version) {
+            if marks.len() == MARKS {
+                marks.pop_front();
+            }
+            marks.push_back(mark);
+        }
+        Ok(mark)
+    }
+
+    /// Returns `first` and the marks after it, up to a version. Their times never go back, whatever the clocks do.
+    pub(super) fn marks_from(&self, first: Point, through: Version) -> Vec<Point> {
+        let marks = self.marks.lock().unwrap_or_else(PoisonError::into_inner);
+        let later = marks.range(marks.partition_point(|mark| mark.version <= first.version)..);
+        let later = later.take_while(|mark| mark.version <= through).scan(
+            first.unix_ms,
+            |unix_ms, mark| {
+                *unix_ms = mark.unix_ms.max(*unix_ms);
+                Some(Point { unix_ms: *unix_ms, ..*mark })
+            },
+        );
+        std::iter::once(first).chain(later).collect()
+    }
+}

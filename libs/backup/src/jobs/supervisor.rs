@@ -1,0 +1,131 @@
+//! Reads the jobs' rows, and takes the jobs that nobody runs.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use plinth_api::backup::JobError;
+use plinth_client::ClientError;
+use plinth_system_config::BACKUP_LEVEL;
+use plinth_telemetry::Counter;
+use plinth_types::{BACKUP_KEYS, Key, KeyRange, Value};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::claim::{Claim, Job, JobKind, Record};
+use super::env::{Env, WITHIN};
+use crate::Error;
+
+const POLL: Duration = Duration::from_secs(1);
+/// A job whose row has not changed for this long is taken over.
+const TAKEOVER: Duration = Duration::from_secs(3);
+/// The longest pause after failures. It gives other gateways a turn, whose credentials or network may be better.
+const LONGEST_PAUSE: Duration = Duration::from_secs(8);
+
+/// The rows of all jobs.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Rows(BTreeMap<Key, Value>);
+
+impl Rows {
+    pub(super) async fn read(env: &Env) -> Result<Rows, Error> {
+        if env.topology()?.live.recorded.config.format_level < BACKUP_LEVEL {
+            return Ok(Rows::default());
+        }
+        let range = KeyRange::of_prefix(&[BACKUP_KEYS, b"job/"].concat().into());
+        let page = env.database.scan(&range, env.mark().await?.version, 100, WITHIN).await?;
+        Ok(Rows(page.rows.into_iter().map(|row| (row.key, row.value)).collect()))
+    }
+
+    pub(super) fn record<J: Job>(&self, kind: JobKind) -> Option<Record<J>> {
+        self.0.get(&kind.key()).and_then(Record::decode)
+    }
+}
+
+/// Publishes the rows every second, and whenever `wake` is notified.
+pub(super) async fn poll(env: Arc<Env>, rows: watch::Sender<Option<Rows>>, wake: Arc<Notify>) {
+    loop {
+        match Rows::read(&env).await {
+            Ok(read) => drop(rows.send_replace(Some(read))),
+            Err(error) => tracing::debug!(%error, "cannot read the state of backups"),
+        }
+        let _ = timeout(POLL, wake.notified()).await;
+    }
+}
+
+/// Runs the jobs of one kind whenever no other gateway does.
+pub(super) async fn supervise<J: Job>(
+    env: Arc<Env>,
+    kind: JobKind,
+    mut rows: watch::Receiver<Option<Rows>>,
+    failures: Counter,
+) {
+    let (mut seen, mut since, mut pause) = (None, Instant::now(), Duration::ZERO);
+    while rows.changed().await.is_ok() {
+        let value =
+            rows.borrow_and_update().as_ref().and_then(|rows| rows.0.get(&kind.key()).cloned());
+        if value != seen {
+            (seen, since) = (value.clone(), Instant::now());
+        }
+        let stored: Option<Record<J>> = value.as_ref().and_then(Record::decode);
+        let is_held =
+            stored.as_ref().is_some_and(|it| it.holder.is_some_and(|holder| holder != env.process));
+        // A row that cannot be decoded was written by a newer release.
+        let Some(topology) =
+            env.database.topology().filter(|_| value.is_some() == stored.is_some())
+        else {
+            continue;
+        };
+        if is_held && since.elapsed() < TAKEOVER {
+            continue;
+        }
+        let Some(job) = J::pending(
+            kind,
+            &topology.live.recorded.config,
+            stored.as_ref().map(|it| it.job.clone()),
+        ) else {
+            continue;
+        };
+        let error =
+            stored.filter(|stored| stored.job.id() == job.id()).and_then(|stored| stored.error);
+        let Ok(claim) = Claim::take(&env, kind, value, Record { error, ..Record::new(job) }).await
+        else {
+            continue;
+        };
+        let started = Instant::now();
+        if let Some(error) = run(&env, &claim).await {
+            tracing::warn!(job = kind.name(), error, "a backup job failed and will be retried");
+            failures.inc();
+            pause = if started.elapsed() > LONGEST_PAUSE {
+                POLL / 2
+            } else {
+                (2 * pause).clamp(POLL / 2, LONGEST_PAUSE)
+            };
+            sleep(pause).await;
+        } else {
+            pause = Duration::ZERO;
+        }
+    }
+}
+
+/// Runs a job and releases it. Returns its failure, unless that is only an outage of the cluster or a takeover.
+async fn run<J: Job>(env: &Env, claim: &Claim<'_, J>) -> Option<String> {
+    // Both futures are dropped before the release, since either may hold the claim's lock.
+    let result = tokio::select! {
+        biased;
+        result = J::run(env, claim) => result,
+        Err(error) = claim.heartbeat() => Err(error),
+    };
+    let error = match result {
+        Ok(()) => None,
+        Err(Error::Superseded) => return None,
+        Err(Error::Cluster(error)) if !matches!(error, ClientError::Refused(_)) => return None,
+        Err(error) => {
+            let (message, needs_operator) = (error.to_string(), error.needs_operator());
+            Some(JobError { message, needs_operator, unix_ms: env.runtime.unix_ms() })
+        }
+    };
+    let message = error.as_ref().map(|error| error.message.clone());
+    // If this fails, the job is taken over a little later.
+    let _ = claim.commit(Vec::new(), |record| (record.holder, record.error) = (None, error)).await;
+    message
+}

@@ -1,0 +1,75 @@
+//! A verification that a gateway runs. After a takeover it starts again.
+
+use std::convert::Infallible;
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use plinth_system_config::backup::Location;
+use plinth_telemetry::backup_span;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tracing::Instrument as _;
+
+use super::claim::{Claim, Config, Job, JobKind};
+use super::env::Env;
+use crate::{Error, Verification, verify};
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Verify {
+    pub(super) id: String,
+    pub(super) location: Location,
+    pub(super) result: Verification,
+    pub(super) is_done: bool,
+    pub(super) is_cancelled: bool,
+}
+
+impl Job for Verify {
+    fn pending(_: JobKind, _: &Config, stored: Option<Verify>) -> Option<Verify> {
+        stored.filter(Verify::is_running)
+    }
+
+    fn id(&self) -> String {
+        self.id.clone()
+    }
+
+    fn is_running(&self) -> bool {
+        !self.is_done && !self.is_cancelled
+    }
+
+    fn cancel(&mut self) {
+        self.is_cancelled = true;
+    }
+
+    fn run<'a>(env: &'a Env, claim: &'a Claim<'a, Verify>) -> BoxFuture<'a, Result<(), Error>> {
+        run(env, claim).boxed()
+    }
+}
+
+async fn run(env: &Env, claim: &Claim<'_, Verify>) -> Result<(), Error> {
+    let store = env.open(&claim.job().await.location).await?;
+    let (progress, updates) = watch::channel(Verification::default());
+    let verifying = verify(&store, |now| drop(progress.send_replace(now.clone())));
+    let result = tokio::select! {
+        biased;
+        result = verifying.instrument(backup_span("verify", &env.gateway)) => result,
+        never = record_progress(claim, updates) => match never {},
+    };
+    let result = match result {
+        Err(error) if error.needs_operator() => {
+            Verification { problems: vec![error.to_string()], ..Verification::default() }
+        }
+        result => result?,
+    };
+    claim.save(|job| (job.result, job.is_done) = (result, true)).await.map(drop)
+}
+
+async fn record_progress(
+    claim: &Claim<'_, Verify>,
+    mut updates: watch::Receiver<Verification>,
+) -> Infallible {
+    while updates.changed().await.is_ok() {
+        let now = updates.borrow_and_update().clone();
+        claim.edit(|job| job.result = now).await;
+    }
+    std::future::pending().await
+}

@@ -1,0 +1,184 @@
+//! Writes a timeline, for the continuous backup and for one-off backups.
+
+mod audit;
+mod expiry;
+mod segments;
+mod snapshots;
+mod state;
+
+use std::convert::Infallible;
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use plinth_api::backup::JobError;
+use plinth_system_config::backup::{Backups, Location};
+use plinth_types::ConfigVersion;
+use serde::{Deserialize, Serialize};
+
+pub(super) use self::state::TimelineState;
+use super::claim::{Claim, Config, Job, JobKind};
+use super::env::Env;
+use crate::{Error, Store};
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Mode {
+    Continuous { since: ConfigVersion, retention_ms: u64 },
+    Once { id: String, is_cancelled: bool },
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Backup {
+    pub(super) mode: Mode,
+    pub(super) location: Location,
+    /// When the first gateway took the job, or the last restorable point of an interrupted timeline.
+    pub(super) started_ms: Option<u64>,
+    pub(super) timeline: Option<TimelineState>,
+    pub(super) interruption: Option<JobError>,
+    pub(super) expiry_error: Option<JobError>,
+}
+
+impl Backup {
+    pub(super) const fn new(mode: Mode, location: Location) -> Backup {
+        Backup {
+            mode,
+            location,
+            started_ms: None,
+            timeline: None,
+            interruption: None,
+            expiry_error: None,
+        }
+    }
+
+    fn is_configured(&self, backups: &Backups) -> bool {
+        let Mode::Continuous { since, retention_ms } = self.mode else { return true };
+        let settings = backups.continuous.as_ref();
+        settings.is_some_and(|it| {
+            (it.since, it.retention_ms, &it.location) == (since, retention_ms, &self.location)
+        })
+    }
+}
+
+impl Job for Backup {
+    fn pending(kind: JobKind, config: &Config, stored: Option<Backup>) -> Option<Backup> {
+        if kind != JobKind::Continuous {
+            return stored.filter(Backup::is_running);
+        }
+        let settings = config.backups.continuous.clone()?;
+        let mode = Mode::Continuous { since: settings.since, retention_ms: settings.retention_ms };
+        let since = stored.as_ref().and_then(|stored| match stored.mode {
+            Mode::Continuous { since, .. } => Some(since),
+            Mode::Once { .. } => None,
+        });
+        match stored {
+            // This gateway's configuration is out of date.
+            _ if since > Some(config.config_version) => None,
+            Some(stored) if since == Some(settings.since) => {
+                Some(Backup { mode, location: settings.location, ..stored })
+            }
+            _ => Some(Backup::new(mode, settings.location)),
+        }
+    }
+
+    fn id(&self) -> String {
+        match &self.mode {
+            Mode::Continuous { since, .. } => since.to_string(),
+            Mode::Once { id, .. } => id.clone(),
+        }
+    }
+
+    fn is_running(&self) -> bool {
+        let is_complete = self.timeline.as_ref().is_some_and(|it| it.last_snapshot.is_some());
+        !matches!(self.mode, Mode::Once { is_cancelled, .. } if is_cancelled || is_complete)
+    }
+
+    fn cancel(&mut self) {
+        if let Mode::Once { is_cancelled, .. } = &mut self.mode {
+            *is_cancelled = true;
+        }
+    }
+
+    fn run<'a>(env: &'a Env, claim: &'a Claim<'a, Backup>) -> BoxFuture<'a, Result<(), Error>> {
+        run(env, claim).boxed()
+    }
+}
+
+async fn run(env: &Env, claim: &Claim<'_, Backup>) -> Result<(), Error> {
+    claim.edit(|job| job.started_ms = job.started_ms.or(Some(env.runtime.unix_ms()))).await;
+    let job = claim.job().await;
+    let store = env.open(&job.location).await?;
+    loop {
+        let id = match claim.job().await.timeline {
+            Some(timeline) => timeline.id,
+            None => {
+                // The job's row is committed by now, so from this version on every storage records the system keys too.
+                let timeline = TimelineState::new(env.random_id(), env.mark().await?);
+                let id = timeline.id.clone();
+                tracing::info!(timeline = id, url = job.location.url, "a backup timeline begins");
+                claim.save(|job| job.timeline = Some(timeline)).await.map(|_| id)?
+            }
+        };
+        let writer = Writer { env, claim, store: &store, job: &job, id };
+        let result = tokio::select! {
+            biased;
+            result = writer.write_segments() => result,
+            result = writer.write_snapshots() => result,
+            Err(error) = writer.expire() => Err(error),
+            Err(error) = audit::run(&writer) => Err(error),
+        };
+        let Err(Error::Interrupted(why)) = result else { return result };
+        let message = format!("timeline {} has ended, because {why}", writer.id);
+        tracing::warn!(message);
+        env.runtime.mark("backup.interrupted");
+        let interruption =
+            Some(JobError { message, needs_operator: false, unix_ms: env.runtime.unix_ms() });
+        let restart = |job: &mut Backup| {
+            let restorable = job.timeline.take().filter(|it| it.last_snapshot.is_some());
+            job.started_ms = restorable.map(|it| it.checked.unix_ms).or(job.started_ms);
+            job.interruption = interruption;
+        };
+        claim.save(restart).await?;
+        // A bucket that keeps losing objects must not cause a busy loop.
+        tokio::time::sleep(env.limits.segment_interval).await;
+    }
+}
+
+/// The holder of one timeline.
+struct Writer<'a> {
+    env: &'a Env,
+    claim: &'a Claim<'a, Backup>,
+    store: &'a Store,
+    /// The job as it was taken, for its settings.
+    job: &'a Backup,
+    id: String,
+}
+
+impl Writer<'_> {
+    async fn state(&self) -> Result<TimelineState, Error> {
+        self.claim.job().await.timeline.ok_or(Error::Superseded)
+    }
+
+    /// Changes the state in memory.
+    async fn edit(&self, change: impl FnOnce(&mut TimelineState)) {
+        self.claim.edit(|job| job.timeline.as_mut().map_or((), change)).await;
+    }
+
+    async fn save(&self, change: impl FnOnce(&mut TimelineState)) -> Result<(), Error> {
+        self.claim.save(|job| job.timeline.as_mut().map_or((), change)).await.map(drop)
+    }
+
+    /// Returns the retention period, unless this is a one-off backup.
+    const fn retention_ms(&self) -> Option<u64> {
+        match self.job.mode {
+            Mode::Continuous { retention_ms, .. } => Some(retention_ms),
+            Mode::Once { .. } => None,
+        }
+    }
+
+    async fn expire(&self) -> Result<Infallible, Error> {
+        match self.retention_ms() {
+            Some(retention_ms) => expiry::run(self, retention_ms).await,
+            None => std::future::pending().await,
+        }
+    }
+}

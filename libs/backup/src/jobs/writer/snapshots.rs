@@ -1,0 +1,140 @@
+//! Writes the pages and the manifest of each snapshot that the segment writer begins.
+
+use std::time::Duration;
+
+use plinth_api::ErrorCode;
+use plinth_api::storage::PastRow;
+use plinth_client::ClientError;
+use plinth_telemetry::{backup_span, record_error, step_span};
+use plinth_types::{Key, KeyRange};
+use tokio::time::{Instant, sleep};
+use tracing::Instrument as _;
+
+use super::Writer;
+use super::state::{Completed, SnapshotState};
+use crate::Error;
+use crate::format::{Action, END, Entry, Manifest, Object, Page, Run};
+use crate::jobs::env::WITHIN;
+
+const POLL: Duration = Duration::from_millis(100);
+/// While an older snapshot exists, the pause after a page is this many times the work for it.
+const PAUSE_FACTOR: u32 = 4;
+/// A snapshot that was taken over this often is abandoned, or its runs would outgrow the job's row.
+const MOST_RUNS: usize = 1_000;
+
+impl Writer<'_> {
+    /// Writes snapshots. Returns only when a one-off backup is complete.
+    pub(super) async fn write_snapshots(&self) -> Result<(), Error> {
+        loop {
+            let state = self.state().await?;
+            if state.last_snapshot.is_some() && self.retention_ms().is_none() {
+                return Ok(());
+            }
+            // The first segment comes first, because it shows which cluster the timeline belongs to.
+            match state.snapshot.filter(|snapshot| snapshot.number < state.next) {
+                Some(snapshot) if snapshot.runs.len() >= MOST_RUNS => {
+                    self.save(|state| state.snapshot = None).await?
+                }
+                Some(snapshot) => {
+                    let span = backup_span("snapshot", &self.env.gateway);
+                    let result =
+                        self.write_snapshot(snapshot, state.last_snapshot.is_some(), &span).await;
+                    result.inspect_err(|error| record_error(&span, error))?;
+                }
+                None => sleep(POLL).await,
+            }
+        }
+    }
+
+    async fn write_snapshot(
+        &self,
+        mut snapshot: SnapshotState,
+        is_paced: bool,
+        span: &tracing::Span,
+    ) -> Result<(), Error> {
+        let step = |name| span.in_scope(|| step_span(name, &self.env.gateway));
+        let mut run = Run { id: self.env.runtime.random_u64(), pages: 0 };
+        while snapshot.next_key != END {
+            let started = Instant::now();
+            let page = self.read_page(snapshot.next_key.clone()).await?;
+            let (next_key, rows) = (page.to.clone(), page.rows.len() as u64);
+            let object = Object::Page { snapshot: snapshot.number, run: run.id, number: run.pages };
+            // Nobody else has this run's id, so an existing page is from a retry of this request.
+            let (bytes, _) =
+                self.store.create(&self.id, object, page).instrument(step("upload_page")).await?;
+            self.env.uploaded.inc_by(bytes);
+            run.pages += 1;
+            snapshot.runs.pop_if(|last| last.id == run.id);
+            snapshot.runs.push(run);
+            snapshot = SnapshotState {
+                next_key,
+                rows: snapshot.rows + rows,
+                bytes: snapshot.bytes + bytes,
+                ..snapshot
+            };
+            self.edit(|state| {
+                state.snapshot = Some(snapshot.clone());
+                state.uploaded_bytes += bytes;
+            })
+            .await;
+            if is_paced && snapshot.next_key != END {
+                sleep(started.elapsed() * PAUSE_FACTOR).await;
+            }
+        }
+        let point = match snapshot.end {
+            Some(end) => end,
+            None => self.env.mark().await?,
+        };
+        self.save(|state| {
+            state.snapshot = Some(SnapshotState { end: Some(point), ..snapshot.clone() })
+        })
+        .await?;
+        // Once a segment of ours reaches the pages' versions, no copy or rollback of the cluster can share the timeline.
+        while self.state().await?.to < point.version {
+            sleep(POLL).await;
+        }
+        let SnapshotState { number, from, runs, rows, bytes, .. } = snapshot;
+        let manifest = Manifest { from, point, runs, rows };
+        self.store
+            .create(&self.id, Object::Manifest(number), manifest)
+            .instrument(step("upload_manifest"))
+            .await?;
+        tracing::info!(timeline = self.id, rows, bytes, "a backup snapshot is complete");
+        self.save(|state| {
+            (state.snapshot, state.last_snapshot) =
+                (None, Some(Completed { number, point, rows, bytes }));
+            state.earliest.get_or_insert(point);
+        })
+        .await
+    }
+
+    /// Reads the rows from a key on. Each part is read at the latest version, so a snapshot needs no history.
+    async fn read_page(&self, from: Key) -> Result<Page, Error> {
+        let (limits, system) = (self.env.limits, KeyRange::backed_up_system_keys());
+        let (mut page, mut bytes) = (Page { to: from.clone(), from, rows: Vec::new() }, 0);
+        while page.to != END && bytes < limits.object_bytes {
+            let (whole, after) = match page.to.is_system() {
+                false => (KeyRange::user_keys(), system.from.clone()),
+                true => (system.clone(), END),
+            };
+            let range = KeyRange { from: page.to.clone(), ..whole };
+            let version = self.env.database.read_version(WITHIN).await?;
+            let part = match self.env.database.scan(&range, version, limits.scan_rows, WITHIN).await
+            {
+                Err(ClientError::TooOld) => continue,
+                Err(ClientError::Refused(problem)) if problem.code == ErrorCode::HistoryGone => {
+                    sleep(POLL).await;
+                    continue;
+                }
+                result => result?,
+            };
+            for PastRow { key, value, mod_version } in part.rows {
+                let row = Entry { key, version: mod_version, action: Action::Set(value) };
+                bytes += row.size();
+                page.rows.push(row);
+            }
+            page.to = part.rest.filter(|rest| !rest.is_empty()).map_or(after, |rest| rest.from);
+        }
+        Ok(page)
+    }
+}

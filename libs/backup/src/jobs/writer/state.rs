@@ -1,0 +1,132 @@
+//! The stored position of a timeline's writer.
+
+use plinth_system_config::Stamp;
+use plinth_system_config::backup::Point;
+use plinth_types::{Key, Version};
+use serde::{Deserialize, Serialize};
+
+use crate::format::Run;
+
+/// Reading an object takes about as long as reading this many more bytes.
+const OBJECT_COST: u64 = 16 << 10;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(in crate::jobs) struct TimelineState {
+    pub(in crate::jobs) id: String,
+    /// The number of the next segment.
+    pub(super) next: u64,
+    /// The token of the last segment.
+    pub(super) token: u64,
+    /// The version that the uploaded segments reach.
+    pub(in crate::jobs) to: Version,
+    /// The last mark in them.
+    pub(in crate::jobs) mark: Point,
+    /// Every change up to this point is uploaded. While nothing changes, its version is above `to`.
+    pub(in crate::jobs) checked: Point,
+    /// The next segment, from the moment at which it may exist in the bucket.
+    pub(super) intent: Option<Intent>,
+    /// The newest configuration that was uploaded, and its segment. `None` makes the next segment include it.
+    pub(super) config: Option<(Stamp, u64)>,
+    pub(in crate::jobs) snapshot: Option<SnapshotState>,
+    pub(in crate::jobs) last_snapshot: Option<Completed>,
+    /// The weight of the segments since the last snapshot began.
+    pub(super) log_bytes: u64,
+    pub(in crate::jobs) earliest: Option<Point>,
+    pub(in crate::jobs) uploaded_bytes: u64,
+}
+
+/// Everything that two attempts at a segment must agree on.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Intent {
+    pub(super) token: u64,
+    pub(super) to: Version,
+    /// The segment includes this configuration or a newer one.
+    pub(super) config: Option<Stamp>,
+}
+
+/// A snapshot in progress.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(in crate::jobs) struct SnapshotState {
+    pub(super) number: u64,
+    pub(super) from: Version,
+    pub(super) next_key: Key,
+    pub(super) runs: Vec<Run>,
+    pub(in crate::jobs) rows: u64,
+    pub(super) bytes: u64,
+    /// Set once all pages are uploaded.
+    pub(super) end: Option<Point>,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(in crate::jobs) struct Completed {
+    pub(super) number: u64,
+    pub(in crate::jobs) point: Point,
+    pub(in crate::jobs) rows: u64,
+    pub(super) bytes: u64,
+}
+
+impl TimelineState {
+    pub(super) const fn new(id: String, start: Point) -> TimelineState {
+        TimelineState {
+            id,
+            next: 0,
+            token: 0,
+            to: start.version,
+            mark: start,
+            checked: start,
+            intent: None,
+            config: None,
+            snapshot: None,
+            last_snapshot: None,
+            log_bytes: 0,
+            earliest: None,
+            uploaded_bytes: 0,
+        }
+    }
+
+    /// Returns the newest restorable point.
+    pub(in crate::jobs) fn latest(&self) -> Option<Point> {
+        self.last_snapshot.map(|_| Point { version: self.to, unix_ms: self.checked.unix_ms })
+    }
+
+    /// Returns true if a restore would spend more time on the log than on a new snapshot, or if expiry will need one.
+    pub(super) fn is_snapshot_due(
+        &self,
+        least_log_bytes: u64,
+        retention_ms: u64,
+        now_ms: u64,
+    ) -> bool {
+        let is_outgrown = |last: Completed| {
+            self.log_bytes > last.bytes.max(least_log_bytes)
+                || now_ms.saturating_sub(last.point.unix_ms) > retention_ms / 2
+        };
+        self.snapshot.is_none()
+            && self.intent.is_none()
+            && self.last_snapshot.is_none_or(is_outgrown)
+    }
+
+    /// The snapshot begins with the next segment, which includes the configuration so that expiry always keeps one.
+    pub(super) fn begin_snapshot(&mut self) {
+        let (next_key, runs) = Default::default();
+        let snapshot = SnapshotState {
+            number: self.next,
+            from: self.to,
+            next_key,
+            runs,
+            rows: 0,
+            bytes: 0,
+            end: None,
+        };
+        (self.snapshot, self.config, self.log_bytes) = (Some(snapshot), None, 0);
+    }
+
+    /// Records that the intended segment is in the bucket.
+    pub(super) fn end_segment(&mut self, mark: Point, bytes: u64) {
+        let Some(Intent { token, to, config }) = self.intent.take() else { return };
+        self.config = config.map(|stamp| (stamp, self.next)).or(self.config);
+        (self.next, self.token, self.to, self.mark) = (self.next + 1, token, to, mark);
+        self.checked = Point { version: to, unix_ms: mark.unix_ms.max(self.checked.unix_ms) };
+        self.log_bytes += bytes + OBJECT_COST;
+        self.uploaded_bytes += bytes;
+    }
+}

@@ -1,0 +1,49 @@
+//! Continuous backup and point-in-time restore.
+//!
+//! A backup is a client of the change feed, so no commit or recovery waits for a bucket. A *timeline* is one unbroken
+//! history: a chain of *segments* with every change, and *snapshots* whose *pages* were each read at a different version.
+//! A snapshot begins at version F and ends at W. To restore version T, at or after W, load the pages and apply all changes
+//! in (F, T]. A key that changed in between ends at its last change, and any other key was already right in its page.
+//!
+//! | module | job |
+//! |---|---|
+//! | `bucket` | the four operations on a destination, and their implementations |
+//! | [`format`](mod@format) | the names and contents of objects |
+//! | `envelope` | compression, encryption and checksums |
+//! | `store` | reads and writes typed objects |
+//! | `catalog` | finds the timelines in a bucket |
+//! | `plan` | chooses the timeline, snapshot and segments for a point |
+//! | `replay` | reads those objects in order, and checks their chain |
+//! | `verify` | reads everything |
+//! | `jobs` | the work that gateways share: writing, expiring, verifying and restoring |
+//!
+//! Each module uses only those above it. Invariants:
+//!
+//! 1. A restore gives exactly the state at one committed version, or fails.
+//! 2. No commit or recovery waits for the bucket.
+//! 3. Segments form a chain without gaps. A manifest is written only after the segment that reaches its W.
+//! 4. Expiry keeps a snapshot from before the retention period and all segments after its F.
+//! 5. A restored cluster reuses no version of the original.
+
+mod bucket;
+mod catalog;
+mod envelope;
+mod error;
+pub mod format;
+mod jobs;
+mod plan;
+mod replay;
+mod store;
+mod time;
+mod verify;
+
+pub use bucket::{Bucket, Destinations, MemoryBucket, RealDestinations};
+pub use catalog::list;
+pub use envelope::EncryptionKey;
+pub use error::Error;
+pub use jobs::{Agent, JobKind, Limits, OrderChange};
+pub use plan::{At, original_config, plan};
+pub use replay::{Replay, Step};
+pub use store::Store;
+pub use time::{format_point, format_time, parse_time};
+pub use verify::{Verification, verify};

@@ -1,0 +1,96 @@
+//! Reads every object that a restore could need, and checks the chains of pages and segments.
+
+use futures::{StreamExt as _, stream};
+use plinth_types::Key;
+use serde::{Deserialize, Serialize};
+
+use crate::catalog::{self, PROBLEMS, READERS, Timeline};
+use crate::format::{END, Object};
+use crate::replay::{Chain, Content};
+use crate::{Error, Store};
+
+/// The progress and result of a verification.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Verification {
+    /// The objects read so far.
+    pub objects: u64,
+    /// Their stored size.
+    pub bytes: u64,
+    /// The rows and changes in them.
+    pub rows: u64,
+    /// The part that is done.
+    pub percent: u32,
+    /// The first missing and damaged objects. Complete only at the end.
+    pub problems: Vec<String>,
+}
+
+/// Returns the pages of each snapshot, and then the segments from the first snapshot on.
+fn required(timeline: &Timeline) -> Vec<Object> {
+    let pages = timeline.manifests.iter().flat_map(|(number, manifest)| manifest.pages(*number));
+    let log = timeline.manifests.keys().next().zip(timeline.head.as_ref());
+    pages
+        .chain(log.into_iter().flat_map(|(first, (last, _))| (*first..=*last).map(Object::Segment)))
+        .collect()
+}
+
+/// Verifies a backup, and calls `report` after each object.
+///
+/// # Errors
+/// The bucket fails, or has nothing to restore. Damage is no error, but part of the result.
+pub async fn verify(
+    store: &Store,
+    mut report: impl FnMut(&Verification),
+) -> Result<Verification, Error> {
+    let timelines = catalog::timelines(store).await?;
+    if timelines.iter().all(|it| it.span().is_none() && it.problems.is_empty()) {
+        return Err(Error::Refused(format!("{} contains no complete backup", store.location.url)));
+    }
+    let total: usize = timelines.iter().map(|timeline| required(timeline).len()).sum();
+    let (mut result, mut failed) = (Verification::default(), Vec::new());
+    for timeline in &timelines {
+        let (id, mut chain) = (timeline.id.as_str(), Chain::default());
+        let load = |object| async move { (object, Content::load(store, id, object).await) };
+        let mut loaded = stream::iter(required(timeline)).map(load).buffered(READERS);
+        while let Some((object, content)) = loaded.next().await {
+            let checked = content.and_then(|(content, bytes)| {
+                result.bytes += bytes;
+                result.rows += match &content {
+                    Content::Page(page) => page.rows.len(),
+                    Content::Segment(segment) => segment.changes.len(),
+                } as u64;
+                chain.check(&content).map_err(|why| store.damaged(id, object, why))
+            });
+            match checked {
+                // The next page begins another snapshot.
+                Ok(()) if chain.key == Some(END) => chain.key = Some(Key::default()),
+                Ok(()) => {}
+                Err(error) if error.needs_operator() => {
+                    chain = Chain::default();
+                    failed.push((id, object, error));
+                }
+                Err(error) => return Err(error),
+            }
+            result.objects += 1;
+            result.percent = (result.objects * 100 / total as u64) as u32;
+            report(&result);
+        }
+    }
+    if !failed.is_empty() {
+        // Objects before the oldest remaining manifest have expired meanwhile.
+        let now = catalog::objects(store).await?;
+        let oldest = |id: &str| {
+            now.get(id)?.keys().next().copied().filter(|it| matches!(it, Object::Manifest(_)))
+        };
+        failed.retain(|(id, object, _)| {
+            oldest(id).is_some_and(|oldest| oldest.number() <= object.number())
+        });
+    }
+    let problems =
+        timelines.iter().flat_map(|it| &it.problems).chain(failed.iter().map(|(.., error)| error));
+    for problem in problems.map(Error::to_string) {
+        if result.problems.len() < PROBLEMS && !result.problems.contains(&problem) {
+            result.problems.push(problem);
+        }
+    }
+    Ok(Verification { percent: 100, ..result })
+}

@@ -1,0 +1,91 @@
+//! Access to rows as they are stored, for backups and restores.
+
+use std::time::Duration;
+
+use plinth_api::storage::{KeyValue, PastRow, PastRows};
+use plinth_api::{ErrorCode, Problem};
+use plinth_runtime::Scope;
+use plinth_types::{Key, KeyRange, Mutation, Value, Version};
+
+use crate::attempts::Deadline;
+use crate::commit::Commit;
+use crate::{ClientError, Database, RangeOptions};
+
+impl Database {
+    /// Returns a client that is also served while the whole cluster is being restored. Its tasks live in `scope`.
+    #[must_use]
+    pub fn for_restore(&self, scope: &Scope) -> Database {
+        let mut followed = self.shared.followed.clone();
+        followed.is_restorer = true;
+        Database::following(followed, None, &self.shared.runtime, scope, self.shared.peers.clone())
+    }
+
+    /// Returns up to `limit` of the first rows of a range at a recent version, with the versions that wrote them. The range
+    /// must have either only users' keys or only system keys.
+    ///
+    /// # Errors
+    /// As [`Database::range_as_of`] and [`Transaction::get_range`](crate::Transaction::get_range).
+    pub async fn scan(
+        &self,
+        range: &KeyRange,
+        version: Version,
+        limit: usize,
+        within: Duration,
+    ) -> Result<PastRows, ClientError> {
+        if !range.from.is_system() {
+            let options = RangeOptions { limit, limit_bytes: 1, ..RangeOptions::default() };
+            return self.range_as_of(range, version, options, within).await;
+        }
+        let chunk = self.chunk_at(version, range, limit, false, Deadline::after(within)).await?;
+        let row = |KeyValue { key, value }| PastRow { key, value, mod_version: None };
+        Ok(PastRows { rows: chunk.items.into_iter().map(row).collect(), rest: chunk.rest })
+    }
+
+    /// Returns the value of any key at a recent version.
+    ///
+    /// # Errors
+    /// As [`Transaction::get`](crate::Transaction::get).
+    pub async fn get_raw(
+        &self,
+        key: &Key,
+        version: Version,
+        within: Duration,
+    ) -> Result<Option<Value>, ClientError> {
+        self.get_at(version, key, Deadline::after(within)).await
+    }
+
+    /// Commits `mutations` unless one of `reads` was written after `version`. The mutations must write one of these keys,
+    /// so that a repeated attempt conflicts with the first.
+    ///
+    /// # Errors
+    /// As [`Transaction::commit`](crate::Transaction::commit). After [`ClientError::CommitInDoubt`], read that key.
+    pub async fn commit_raw(
+        &self,
+        version: Version,
+        reads: Vec<KeyRange>,
+        mutations: Vec<Mutation>,
+        within: Duration,
+    ) -> Result<Version, ClientError> {
+        let read_version = Some(version);
+        let commit =
+            Commit { read_version, reads, mutations, is_marked: true, ..Commit::default() };
+        Ok(self.commit_once(commit, Deadline::after(within)).await?.version)
+    }
+}
+
+/// Refuses a version from before the cluster was restored. It belongs to the original, or shows a partial restore.
+pub(crate) fn check_origin(
+    topology: &crate::Topology,
+    version: Version,
+) -> Result<(), ClientError> {
+    match &topology.backups().origin {
+        Some(origin) if version < origin.completed => {
+            let detail = format!(
+                "version {version} is from before this cluster was restored, at version {}: read the keys again",
+                origin.completed
+            );
+            Err(ClientError::Refused(Box::new(Problem::new(ErrorCode::HistoryGone, detail))))
+        }
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,100 @@
+//! Changes to the configuration of backups.
+
+use plinth_system_config::backup::{
+    BackupChange, BackupError, Backups, Continuous, Location, Origin, Point, Restore, Target,
+};
+use plinth_system_config::{Recorded, User};
+use plinth_types::{ConfigVersion, Version};
+
+use crate::samples;
+
+/// Has every field.
+pub(crate) fn sample() -> Backups {
+    let location = Location {
+        url: "s3://b/p".to_owned(),
+        endpoint: Some("https://s3.example".to_owned()),
+        region: Some("r".to_owned()),
+        credentials_file: Some("/c".to_owned()),
+        instance_credentials: true,
+        key_file: Some("/k".to_owned()),
+    };
+    let point = Point { version: Version(5), unix_ms: 6 };
+    let restore = Restore {
+        id: "a".to_owned(),
+        location: location.clone(),
+        timeline: "t".to_owned(),
+        snapshot: 1,
+        last_segment: 2,
+        point,
+        config_object: "o".to_owned(),
+        version_floor: Version(9),
+        target: Some(Target { prefix: "x/".into(), into: "y/".into(), overwrite: true }),
+    };
+    Backups {
+        continuous: Some(Continuous { since: ConfigVersion(3), location, retention_ms: 1_000 }),
+        restore: Some(restore),
+        origin: Some(Origin {
+            url: "file:///b".to_owned(),
+            timeline: "u".to_owned(),
+            point,
+            completed: Version(7),
+        }),
+    }
+}
+
+fn start(
+    recorded: &Recorded,
+    url: &str,
+    retention_ms: u64,
+) -> Result<Option<Recorded>, BackupError> {
+    let location = Location { url: url.to_owned(), ..Location::default() };
+    recorded.with_backup(&BackupChange::Start { location, retention_ms })
+}
+
+#[test]
+fn only_a_new_destination_begins_a_timeline() {
+    let since = |recorded: &Recorded| recorded.config.backups.continuous.as_ref().unwrap().since;
+    let first = start(&samples::recorded(2, 5), "s3://a", 5_000).unwrap().unwrap();
+    assert_eq!(start(&first, "s3://a", 5_000), Ok(None));
+    assert_eq!(since(&start(&first, "s3://a", 9_000).unwrap().unwrap()), since(&first));
+    assert!(since(&start(&first, "s3://b", 5_000).unwrap().unwrap()) > since(&first));
+}
+
+#[test]
+fn secrets_relative_paths_and_old_levels_are_refused() {
+    let mut recorded = samples::recorded(2, 5);
+    for url in [
+        "s3://key:secret@bucket",
+        "s3://bucket?token=secret",
+        "s3://",
+        "file://relative",
+        "/path",
+        "gs://b",
+    ] {
+        let error = start(&recorded, url, 5_000).unwrap_err();
+        assert!(
+            matches!(&error, BackupError::Invalid(why) if !why.contains("secret")),
+            "{url}: {error}"
+        );
+    }
+    recorded.config.format_level = 9;
+    assert_eq!(start(&recorded, "s3://a", 5_000), Err(BackupError::Level(9)));
+}
+
+#[test]
+fn a_restored_cluster_gets_its_users_as_it_opens_and_only_once() {
+    let mut recorded = samples::recorded(2, 5);
+    recorded.config.backups.restore = Some(Restore { target: None, ..sample().restore.unwrap() });
+    assert!(matches!(start(&recorded, "s3://a", 5_000), Err(BackupError::Restoring(_))));
+    let users = [("ada".parse().unwrap(), User::default())].into();
+    let end = BackupChange::EndRestore {
+        id: "a".to_owned(),
+        completed: Version(10),
+        users,
+        issuers: Default::default(),
+    };
+    let mut open = recorded.with_backup(&end).unwrap().unwrap();
+    assert_eq!((open.config.users.len(), &open.config.backups.restore), (1, &None));
+    open.config.users.clear();
+    assert_eq!(open.with_backup(&end), Ok(None), "a late order must not bring a removed user back");
+}

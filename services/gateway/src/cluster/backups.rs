@@ -1,0 +1,126 @@
+//! Starts the gateway's part in backups, and turns their status into findings and metrics.
+
+use std::sync::Arc;
+
+use futures::FutureExt as _;
+use plinth_api::backup::{BackupStatus, CHANGE_BACKUP, ChangeBackup, ContinuousStatus, JobStatus};
+use plinth_api::diagnosis::Finding;
+use plinth_backup::{Agent, OrderChange, format_time};
+use plinth_client::Database;
+use plinth_service::Context;
+use plinth_telemetry::MetricError;
+
+use super::coordinators::{CHANGE, Coordinators};
+use crate::config::Config;
+
+/// A backup is reported once its newest restorable point is this old, in milliseconds.
+const BEHIND_MS: u64 = 60_000;
+/// A gap between two timelines is reported for this long.
+const GAP_REPORT_MS: u64 = 3_600_000;
+
+pub(crate) fn start_backups(
+    context: &Context,
+    database: &Database,
+    config: &Config,
+) -> Result<Arc<Agent>, MetricError> {
+    let coordinators =
+        Arc::new(Coordinators::new(context.peers().clone(), config.coordinators.clone()));
+    let order: OrderChange = Box::new(move |change| {
+        let coordinators = Arc::clone(&coordinators);
+        async move {
+            let answer = coordinators.order(&CHANGE_BACKUP, &ChangeBackup { change }, CHANGE).await;
+            answer.map(drop).map_err(|failure| failure.0)
+        }
+        .boxed()
+    });
+    let agent = Arc::new(Agent::start(
+        context,
+        database,
+        Arc::clone(&config.destinations),
+        config.backup,
+        order,
+    )?);
+    let help = "The age of the continuous backup's newest restorable point, or -1 if there is no such backup";
+    let behind = context.metrics().gauge("backup_behind_seconds", help)?;
+    // The context keeps the callback, so a strong reference would form a cycle.
+    let weak = Arc::downgrade(&agent);
+    context.before_metrics(move || {
+        let backup = weak.upgrade().and_then(|agent| agent.last_status()?.continuous);
+        behind.set(backup.map_or(-1, |backup| (backup.behind_ms / 1_000) as i64));
+        std::future::ready(()).boxed()
+    });
+    Ok(agent)
+}
+
+/// Returns the findings about the continuous backup and the restore in progress.
+pub(super) fn findings(status: &BackupStatus, now_ms: u64) -> Vec<Finding> {
+    let restore = status.restore.as_ref().filter(|job| job.state == "running").map(restoring);
+    let backup = status.continuous.iter().flat_map(|backup| [behind(backup), gap(backup, now_ms)]);
+    restore.into_iter().chain(backup.flatten()).collect()
+}
+
+fn finding(kind: &str, severity: &str, cause: String, effect: &str, action: &str) -> Finding {
+    let (kind, severity) = (kind.to_owned(), severity.to_owned());
+    let (effect, action) = (Some(effect.to_owned()), Some(action.to_owned()));
+    Finding { kind, severity, nodes: Vec::new(), cause, effect, action }
+}
+
+fn restoring(job: &JobStatus) -> Finding {
+    let (url, effect) = (&job.url, "the keys that it restores may be unavailable until it ends");
+    match &job.error {
+        Some(error) => {
+            let cause = format!("the restore from {url} fails: {}", error.message);
+            finding(
+                "restore_failing",
+                "warning",
+                cause,
+                effect,
+                "repair the cause, and the restore continues by itself",
+            )
+        }
+        None => {
+            let cause = format!("the restore from {url} is {}% done", job.percent.unwrap_or(0));
+            finding("restoring", "info", cause, effect, "follow it with `plinth backup status`")
+        }
+    }
+}
+
+fn behind(backup: &ContinuousStatus) -> Option<Finding> {
+    let url = &backup.settings.location.url;
+    let effect = match backup.latest {
+        Some(latest) => format!("the newest restorable point is {}", format_time(latest.unix_ms)),
+        None => "its timeline is not restorable yet".to_owned(),
+    };
+    let (kind, severity, cause) = match (&backup.error, backup.snapshot_rows) {
+        (Some(error), _) => {
+            ("backup_failing", "warning", format!("the backup to {url} fails: {}", error.message))
+        }
+        _ if backup.behind_ms < BEHIND_MS => return None,
+        (None, Some(rows)) if backup.latest.is_none() => (
+            "backup_starting",
+            "info",
+            format!("the first snapshot in {url} has {rows} rows so far"),
+        ),
+        (None, _) => (
+            "backup_behind",
+            "warning",
+            format!("the backup to {url} is {} s behind", backup.behind_ms / 1_000),
+        ),
+    };
+    Some(finding(kind, severity, cause, &effect, "see `plinth backup status`"))
+}
+
+fn gap(backup: &ContinuousStatus, now_ms: u64) -> Option<Finding> {
+    let recent = backup
+        .interruption
+        .as_ref()
+        .filter(|it| now_ms.saturating_sub(it.unix_ms) < GAP_REPORT_MS)?;
+    let (cause, effect) = (format!("the backup's {}", recent.message), "a new timeline has begun");
+    Some(finding(
+        "backup_interrupted",
+        "warning",
+        cause,
+        effect,
+        "check for a gap with `plinth backup list`",
+    ))
+}

@@ -1,0 +1,117 @@
+//! Backups and restores. Long operations are jobs, which any gateway continues; `GET /v1/backup` shows their progress.
+
+use axum::extract::State;
+use plinth_api::backup::{
+    BackupStarted, BackupStatus, BackupStopped, JobStarted, REFUSALS, RestorePlan, RestoreRequest,
+    StartBackup, Timelines, WhichBackup,
+};
+use plinth_api::{ErrorCode, Nothing, Problem};
+use plinth_backup::{Agent, Error, JobKind};
+use plinth_service::{Answer, Fails as _, Failure, Json, LED, Routes};
+use utoipa_axum::routes;
+
+use crate::routes::state::Gateway;
+
+/// The failures of a job's submission, beside those of a configuration change.
+const SUBMITTED: &[ErrorCode] = &[
+    ErrorCode::Conflict,
+    ErrorCode::TransactionTooOld,
+    ErrorCode::SystemKey,
+    ErrorCode::HistoryGone,
+];
+
+pub(crate) fn routes() -> Routes<Gateway> {
+    Routes::new()
+        .observer(routes!(status).fails(LED).fails(&[ErrorCode::TransactionTooOld]))
+        .administrator(
+            routes!(start, stop).fails(LED).fails(REFUSALS).fails(&[ErrorCode::TransactionTooOld]),
+        )
+        .administrator(routes!(list).fails(LED).fails(REFUSALS))
+        .administrator(routes!(create, cancel_create).fails(LED).fails(REFUSALS).fails(SUBMITTED))
+        .administrator(routes!(verify, cancel_verify).fails(LED).fails(REFUSALS).fails(SUBMITTED))
+        .administrator(routes!(restore, cancel_restore).fails(LED).fails(REFUSALS).fails(SUBMITTED))
+}
+
+async fn agent(gateway: &Gateway) -> Result<&Agent, Failure> {
+    gateway.started().await.map(|_| gateway.backups())
+}
+
+fn answer<T>(result: Result<T, Error>) -> Answer<T> {
+    result.map(Json).map_err(|error| Problem::from(error).into())
+}
+
+async fn cancel(gateway: &Gateway, kind: JobKind) -> Answer<Nothing> {
+    answer(agent(gateway).await?.cancel(kind).await.map(|()| Nothing {}))
+}
+
+/// Returns the state of the continuous backup, and of the latest one-off backup, verification and restore.
+#[utoipa::path(get, path = "/v1/backup", operation_id = "get_backup", tag = "backup", responses((status = 200, body = BackupStatus)))]
+async fn status(State(gateway): State<Gateway>) -> Answer<BackupStatus> {
+    answer(agent(&gateway).await?.status().await)
+}
+
+/// Checks a destination and starts the continuous backup, or changes its settings.
+#[utoipa::path(put, path = "/v1/backup", operation_id = "start_backup", tag = "backup", request_body = StartBackup, responses((status = 200, body = BackupStarted)))]
+async fn start(
+    State(gateway): State<Gateway>,
+    Json(request): Json<StartBackup>,
+) -> Answer<BackupStarted> {
+    answer(agent(&gateway).await?.start_backup(request).await)
+}
+
+/// Stops the continuous backup, after waiting up to 10 s for earlier commits to be uploaded. Its objects are kept.
+#[utoipa::path(delete, path = "/v1/backup", operation_id = "stop_backup", tag = "backup", responses((status = 200, body = BackupStopped)))]
+async fn stop(State(gateway): State<Gateway>) -> Answer<BackupStopped> {
+    answer(agent(&gateway).await?.stop_backup().await)
+}
+
+/// Lists the timelines of a backup and their restorable points.
+#[utoipa::path(post, path = "/v1/backup/list", operation_id = "list_backup", tag = "backup", request_body = WhichBackup, responses((status = 200, body = Timelines)))]
+async fn list(State(gateway): State<Gateway>, Json(which): Json<WhichBackup>) -> Answer<Timelines> {
+    answer(agent(&gateway).await?.list(which.location).await)
+}
+
+/// Starts a one-off backup.
+#[utoipa::path(post, path = "/v1/backup/create", operation_id = "create_backup", tag = "backup", request_body = WhichBackup, responses((status = 200, body = JobStarted)))]
+async fn create(
+    State(gateway): State<Gateway>,
+    Json(which): Json<WhichBackup>,
+) -> Answer<JobStarted> {
+    answer(agent(&gateway).await?.create(which.location).await.map(|id| JobStarted { id }))
+}
+
+/// Cancels the one-off backup in progress. Its objects are kept, but cannot be restored.
+#[utoipa::path(delete, path = "/v1/backup/create", operation_id = "cancel_create_backup", tag = "backup", responses((status = 200, body = Nothing)))]
+async fn cancel_create(State(gateway): State<Gateway>) -> Answer<Nothing> {
+    cancel(&gateway, JobKind::Create).await
+}
+
+/// Starts reading and checking every object of a backup.
+#[utoipa::path(post, path = "/v1/backup/verify", operation_id = "verify_backup", tag = "backup", request_body = WhichBackup, responses((status = 200, body = JobStarted)))]
+async fn verify(
+    State(gateway): State<Gateway>,
+    Json(which): Json<WhichBackup>,
+) -> Answer<JobStarted> {
+    answer(agent(&gateway).await?.verify(which.location).await.map(|id| JobStarted { id }))
+}
+
+/// Cancels the verification in progress.
+#[utoipa::path(delete, path = "/v1/backup/verify", operation_id = "cancel_verify_backup", tag = "backup", responses((status = 200, body = Nothing)))]
+async fn cancel_verify(State(gateway): State<Gateway>) -> Answer<Nothing> {
+    cancel(&gateway, JobKind::Verify).await
+}
+
+/// Starts restoring a prefix. Requests for keys of the target fail with `not_ready` until the restore ends.
+#[utoipa::path(post, path = "/v1/backup/restore", operation_id = "restore_backup", tag = "backup", request_body = RestoreRequest, responses((status = 200, body = RestorePlan)))]
+async fn restore(
+    State(gateway): State<Gateway>,
+    Json(request): Json<RestoreRequest>,
+) -> Answer<RestorePlan> {
+    answer(agent(&gateway).await?.restore(request).await)
+}
+
+/// Cancels the restore of a prefix, and removes the keys that it has written.
+#[utoipa::path(delete, path = "/v1/backup/restore", operation_id = "cancel_restore_backup", tag = "backup", responses((status = 200, body = Nothing)))]
+async fn cancel_restore(State(gateway): State<Gateway>) -> Answer<Nothing> {
+    cancel(&gateway, JobKind::Restore).await
+}
