@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
-use plinth::cluster_file::{ClusterFile, CoordinatorEntry};
+use plinth::cluster_file::{ClusterFile, CoordinatorEntry, FromBackup};
 use plinth::in_process::{InProcess, Running};
 use plinth::limits::Tuning;
 use plinth::roster::World;
@@ -43,6 +43,8 @@ pub struct Shape {
     pub parameters: Parameters,
     /// The limits of its services.
     pub tuning: Tuning,
+    /// The backup that it restores at its first start.
+    pub from: Option<FromBackup>,
 }
 
 impl Default for Shape {
@@ -55,6 +57,7 @@ impl Default for Shape {
             disks: DiskDelays::default(),
             parameters: Parameters::default(),
             tuning: Tuning::default(),
+            from: None,
         }
     }
 }
@@ -125,6 +128,7 @@ impl Cluster {
             coordinators: ids.iter().take(coordinators).map(coordinator).collect(),
             initial_nodes: ids.clone(),
             parameters: shape.parameters.clone(),
+            from: shape.from.clone(),
         };
         let secrets = Secrets {
             cluster: Some(Secret::generate(&setup)),

@@ -10,6 +10,7 @@
 //! serve, and have kept every promise ([`invariants`]). A history belongs in a process of its own; the
 //! `simulate` executable runs one, or a campaign of many.
 
+mod backup;
 pub mod campaign;
 mod cluster;
 mod false_start;

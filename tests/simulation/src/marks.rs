@@ -1,7 +1,14 @@
 //! The rare paths that a campaign has to take. What it never takes, it has not tested.
 
 /// Every mark that is expected to be passed in some seed of a long campaign.
-pub const ALL: [&str; 81] = [
+pub const ALL: [&str; 89] = [
+    "backup.expired",
+    "backup.interrupted",
+    "backup.leases_checked",
+    "backup.open_intent",
+    "backup.prefix_checked",
+    "backup.restore_resumed",
+    "backup.state_checked",
     "client.blind_write_again",
     "client.unknown_commit_found",
     "commit-proxy.answers.commit_unknown_result",
@@ -9,6 +16,7 @@ pub const ALL: [&str; 81] = [
     "commit-proxy.answers.transaction_too_old",
     "coordinator.adopted_living_director",
     "coordinator.adopted_stored_config",
+    "coordinator.bootstrap.backup",
     "coordinator.bootstrap.default",
     "coordinator.bootstrap.manifests",
     "coordinator.bootstrap.peers",

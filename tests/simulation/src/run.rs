@@ -5,6 +5,7 @@ use std::panic;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use futures::future::join_all;
 use plinth::limits::Tuning;
 use plinth_api::Target;
@@ -16,6 +17,7 @@ use plinth_test_histories::Journal;
 use plinth_types::{NodeId, ServiceRef};
 use tokio::sync::watch;
 
+use crate::backup::{self, Backup};
 use crate::cluster::{Cluster, Shape};
 use crate::false_start::FalseStart;
 use crate::findings::Findings;
@@ -99,6 +101,12 @@ impl Setup {
             RARE => Setup::rare(seed / 16),
             _ => Setup::default(),
         }
+    }
+
+    /// Controls of other parts run without a backup, which would only slow them down.
+    fn has_backup(&self) -> bool {
+        let allowed = ["backup.", "restoring", "storage.small_pages", "storage.slow_copy"];
+        self.controls.iter().all(|(control, _)| allowed.iter().any(|part| control.contains(part)))
     }
 
     /// A few kinds of fault, and often, that lead to what other seeds hardly ever meet: a director that
@@ -229,6 +237,7 @@ pub fn run(seed: u64, setup: &Setup) -> anyhow::Result<(Report, Simulation)> {
     let turned =
         if setup.knobs { knobs::turn(&*world.random("knobs"), &mut shape) } else { vec![] };
     setup.controls.iter().for_each(|(control, _)| knobs::expose(control, &mut shape));
+    let backup = setup.has_backup().then(|| Backup::new(&world, &mut shape.tuning));
     let mut cluster = Cluster::new(&world, &shape)?;
     cluster.power_on(&mut sim);
     let false_start = FalseStart::draw(&world, &cluster).filter(|_| setup.controls.is_empty());
@@ -261,6 +270,7 @@ pub fn run(seed: u64, setup: &Setup) -> anyhow::Result<(Report, Simulation)> {
         is_throttled: is_throttled(&shape.tuning),
         parameters: shape.parameters,
         pace: pace(&*world.random("pace"), latency),
+        backup: backup.clone(),
     };
     sim.client("users", users.act());
     let mut before: Vec<String> =
@@ -268,8 +278,16 @@ pub fn run(seed: u64, setup: &Setup) -> anyhow::Result<(Report, Simulation)> {
     before.extend(false_start.iter().map(FalseStart::describe));
     let seen = Seen { world, history, journal, findings, weather, stage, before, workloads };
     let nemesis = drive(&mut sim, &mut cluster, &seen, setup, latency, doomed, false_start);
-    let simulated = sim.elapsed();
-    let report = seen.report(seed, setup, nemesis, simulated)?;
+    let mut report = seen.report(seed, setup, nemesis, sim.elapsed())?;
+    if let Some(backup) = backup.filter(|_| seen.findings.is_empty()) {
+        drop(sim);
+        let (marks, fired) = backup::rebirth(seed, &setup.controls, &backup, &seen.findings)?;
+        // Other marks would count the new cluster's start as if it were part of the run.
+        for (mark, count) in marks.into_iter().filter(|(mark, _)| mark.contains("backup")) {
+            *report.marks.entry(mark).or_default() += count;
+        }
+        (report.fired, report.violations) = (report.fired + fired, seen.findings.all());
+    }
     Ok((report, seen.world))
 }
 
@@ -507,6 +525,7 @@ struct Users {
     is_throttled: bool,
     parameters: Parameters,
     pace: u32,
+    backup: Option<Backup>,
 }
 
 impl Users {
@@ -545,12 +564,17 @@ impl Users {
         self.stage.send_replace(Stage::Working);
         let spawn = |(name, task)| scope.spawn(name, task);
         let model = self.workloads.model(&scene);
-        let working = self.workloads.start(&scene, &model).into_iter().map(spawn);
+        let backing_up =
+            self.backup.clone().map(|it| ("backup", backup::run(scene.clone(), it).boxed()));
+        let working = self.workloads.start(&scene, &model).into_iter().chain(backing_up).map(spawn);
         let working = join_all(working.collect::<Vec<_>>());
         scene.until(Stage::Healed).await;
         // A panic among them has been reported.
         let _ = working.await;
         inspect(&scene, &self.workloads, &model).await;
+        if let Some(backup) = &self.backup {
+            backup::inspect(&scene, backup).await;
+        }
         self.stage.send_replace(Stage::Done);
         Ok(())
     }

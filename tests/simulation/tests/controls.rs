@@ -113,6 +113,10 @@ controls! {
         "client.id_not_read" among "drop replies", "kill" from 44 by ["each id once", "replay"];
     a_client_that_tells_a_conflict_where_it_does_not_know:
         "client.conflict_for_unknown" from 11 by ["refused is not there", "replay", "lists"];
+    a_backup_that_skips_a_change: "backup.skips_change" from 1 by ["backup"];
+    a_restore_to_a_version_inside_its_snapshot: "backup.restore_inside_snapshot" from 1 by ["backup"];
+    a_backup_that_shares_its_timeline_with_a_copy: "backup.any_token" from 1 by ["backup"];
+    leases_that_expire_during_a_restore: "client.served_while_restoring" from 1 by ["backup"];
     a_storage_that_skips_an_entry: "storage.skip_entry=100" from 1 by LOST;
     a_storage_that_reads_too_early:
         "storage.read_too_early" among "hold", "delay", "isolate" from 1

@@ -1,0 +1,94 @@
+//! A continuous backup runs during every seed, and must restore exactly what readers saw.
+//!
+//! | module | job |
+//! |---|---|
+//! | `bucket` | a bucket that fails, stalls and loses responses |
+//! | `states` | reads the whole database at one version, and replays a backup in memory |
+//! | `workload` | starts the backup, records states, restores a prefix, and imitates a copy of the cluster |
+//! | `checks` | compares the backup with each recorded state |
+//! | `rebirth` | starts a new cluster from the backup, while its processes are killed |
+
+mod bucket;
+mod checks;
+mod rebirth;
+mod states;
+mod workload;
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use plinth::limits::Tuning;
+use plinth_backup::{Destinations, Limits, MemoryBucket, Store};
+use plinth_runtime::Runtime;
+use plinth_simulation::{Simulation, When};
+use plinth_system_config::backup::{Location, Restore};
+
+pub(crate) use self::checks::inspect;
+pub(crate) use self::rebirth::rebirth;
+use self::states::State;
+pub(crate) use self::workload::run;
+
+/// The name under which violations are reported.
+const NAME: &str = "backup";
+
+/// The backup of one run, and what it must restore.
+#[derive(Clone)]
+pub(crate) struct Backup {
+    bucket: MemoryBucket,
+    location: Location,
+    retention: Duration,
+    recorded: Arc<Mutex<Recorded>>,
+}
+
+#[derive(Default)]
+struct Recorded {
+    states: Vec<State>,
+    /// The states that the final checks have restored, and a copy of the bucket at that time.
+    restorable: Option<(Vec<(Restore, State)>, MemoryBucket)>,
+}
+
+impl Backup {
+    /// Draws the backup's settings, and makes gateways use a faulty bucket and small objects.
+    pub(crate) fn new(world: &Simulation, tuning: &mut Tuning) -> Backup {
+        let random = world.random("backup");
+        let key_file = random.next_u64().is_multiple_of(2).then(|| "/key".to_owned());
+        let location = Location { url: "s3://backup".to_owned(), key_file, ..Location::default() };
+        let retention =
+            Duration::from_secs(if random.next_u64().is_multiple_of(3) { 4 } else { 3_600 });
+        let backup = Backup {
+            bucket: MemoryBucket::default(),
+            location,
+            retention,
+            recorded: Arc::default(),
+        };
+        configure(world, tuning, &backup.bucket);
+        backup
+    }
+
+    fn recorded(&self) -> MutexGuard<'_, Recorded> {
+        self.recorded.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Opens a bucket without its faults.
+    async fn open(&self, runtime: &Runtime, bucket: &MemoryBucket) -> anyhow::Result<Store> {
+        let destinations: Arc<dyn Destinations> = Arc::new(bucket.clone());
+        Ok(Store::open(runtime, &destinations, &self.location).await?)
+    }
+}
+
+fn configure(world: &Simulation, tuning: &mut Tuning, bucket: &MemoryBucket) {
+    for (point, one_in) in
+        [("bucket.fails", 60), ("bucket.loses_response", 60), ("bucket.stalls", 100)]
+    {
+        world.faults().switch_on(point, When::OneIn(one_in));
+    }
+    tuning.destinations =
+        Arc::new(bucket::Faulty { bucket: bucket.clone(), runtime: world.runtime("bucket") });
+    tuning.backup = Limits {
+        segment_interval: Duration::from_millis(800),
+        object_bytes: 8 << 10,
+        scan_rows: 40,
+        least_log_bytes: 64 << 10,
+        commit_bytes: 3 << 10,
+    };
+}

@@ -1,0 +1,151 @@
+//! Every machine is lost. A new cluster starts from the bucket while its processes are killed, and must serve nothing but
+//! the recorded state.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use plinth::cluster_file::FromBackup;
+use plinth_api::{ErrorCode, Target};
+use plinth_client::{ClientError, Database, RangeOptions};
+use plinth_runtime::{Runtime, Scope};
+use plinth_service::{Peers, Secrets, Sender, Transport};
+use plinth_simulation::{Options, Simulation, When};
+use plinth_types::{KeyRange, Version};
+use tokio::time::sleep;
+
+use super::states::{self, Rows, State, WITHIN, difference};
+use super::{Backup, NAME, configure};
+use crate::cluster::{Cluster, Shape};
+use crate::findings::Findings;
+use crate::user::User;
+
+/// How long processes are killed.
+const CHAOS: Duration = Duration::from_secs(8);
+const END: Duration = Duration::from_secs(240);
+
+/// Restores one of the checked states in a simulation of its own. Returns the marks that were passed, and how often the
+/// controls fired.
+pub(crate) fn rebirth(
+    seed: u64,
+    controls: &[(String, When)],
+    backup: &Backup,
+    findings: &Findings,
+) -> anyhow::Result<(BTreeMap<String, u64>, u64)> {
+    let Some((mut restorable, bucket)) = backup.recorded().restorable.take() else {
+        return Ok(Default::default());
+    };
+    let world = Simulation::new(!seed, Options { duration: END, ..Options::default() });
+    let random = world.random("rebirth");
+    let below = |bound: usize| (random.next_u64() % bound as u64) as usize;
+    let (restore, state) = restorable.swap_remove(below(restorable.len()));
+    let nodes = if below(4) == 0 { 1 } else { 3 };
+    let mut shape = Shape {
+        nodes,
+        coordinators: nodes,
+        from: Some(FromBackup { at: None, restore }),
+        ..Shape::default()
+    };
+    configure(&world, &mut shape.tuning, &bucket);
+    controls.iter().for_each(|(control, when)| world.faults().switch_on(control, *when));
+    let (mut sim, mut cluster) = (world.sim(), Cluster::new(&world, &shape)?);
+    cluster.power_on(&mut sim);
+    let coordinators = cluster.coordinators().into_iter().map(|(_, target)| target).collect();
+    let (runtime, secrets, gateway) =
+        (world.runtime("user"), cluster.secrets().clone(), cluster.nodes()[0].gateway());
+    let checking = check(runtime, secrets, coordinators, gateway, state);
+    sim.client("user", async move { checking.await.map_err(|error| format!("{error:#}").into()) });
+
+    let (mut next_fault, mut off) = (Duration::from_millis(300), None);
+    loop {
+        match sim.step() {
+            Ok(false) if findings.is_empty() => {}
+            Ok(_) => break,
+            Err(error) => break findings.report(NAME, format!("in the new cluster: {error}")),
+        }
+        if sim.elapsed() < next_fault {
+            continue;
+        }
+        next_fault = sim.elapsed() + Duration::from_millis(300 + below(1_500) as u64);
+        let node = &cluster.nodes()[below(nodes as usize)];
+        let (id, services) = (node.id.clone(), node.services());
+        if let Some(off) = off.take() {
+            cluster.power_back(&mut sim, &off);
+        } else if sim.elapsed() < CHAOS && below(4) == 0 {
+            cluster.power_loss(&mut sim, &id, below(2) == 0);
+            off = Some(id);
+        } else if sim.elapsed() < CHAOS && !services.is_empty() {
+            cluster.kill(&services[below(services.len())]);
+        }
+    }
+    let fired = controls.iter().map(|(control, _)| world.faults().fired(control)).sum();
+    Ok((world.faults().marks(), fired))
+}
+
+async fn check(
+    runtime: Runtime,
+    secrets: Secrets,
+    coordinators: Vec<Target>,
+    gateway: String,
+    state: State,
+) -> anyhow::Result<()> {
+    let (scope, _guard) = Scope::new();
+    let gateway = User::new(runtime.clone(), scope.clone()).gateway(&gateway);
+    let sender = Sender { service: Some("gateway-99@user".parse()?), secrets };
+    let database = Database::new(
+        &runtime,
+        &scope,
+        Peers::new(Transport::new(runtime.clone(), scope.clone(), &sender)),
+        coordinators,
+    );
+    let origin = || database.topology().and_then(|topology| topology.backups().origin.clone());
+    let mut served = None;
+    let completed = loop {
+        if let Some(origin) = origin() {
+            break origin.completed;
+        }
+        served = served.or(gateway.get("any").await.ok().map(|(version, _)| version));
+        sleep(Duration::from_millis(50)).await;
+    };
+    ensure!(
+        served.is_none_or(|served| served >= completed),
+        "a read was served during the restore"
+    );
+    ensure!(completed > state.version, "version {completed} was used by the original");
+
+    // Leases and idempotency records have no history, so they can be compared only while the version is recent.
+    let (expected, restored) = match states::read(&database, Some(completed)).await {
+        Ok(restored) => {
+            runtime.mark("backup.leases_checked");
+            (state.rows, restored.rows)
+        }
+        Err(_) => (
+            state.rows.into_iter().filter(|(key, _)| !key.is_system()).collect(),
+            users_at(&database, completed).await?,
+        ),
+    };
+    if let Some(difference) = difference(&expected, &restored) {
+        bail!("at version {}, {difference}", state.version);
+    }
+    loop {
+        match database
+            .changes(&[KeyRange::user_keys()], state.version, Duration::ZERO, WITHIN)
+            .await
+        {
+            Err(ClientError::Refused(problem)) if problem.code == ErrorCode::HistoryGone => break,
+            Err(ClientError::Unavailable { .. }) => {}
+            other => bail!("a watcher of the original got {other:?}"),
+        }
+    }
+    gateway.ready(END).await.map(drop).context("after the restore")
+}
+
+async fn users_at(database: &Database, version: Version) -> anyhow::Result<Rows> {
+    let (mut rows, mut rest) = (Rows::new(), Some(KeyRange::user_keys()));
+    while let Some(range) = &rest {
+        let page = database.range_as_of(range, version, RangeOptions::default(), END).await?;
+        rows.extend(page.rows.into_iter().map(|row| (row.key, (row.value, row.mod_version))));
+        rest = page.rest;
+    }
+    Ok(rows)
+}

@@ -1,0 +1,101 @@
+//! Starts the backup and records states. Some seeds also restore a prefix, or imitate a copy of the cluster.
+
+use std::time::Duration;
+
+use anyhow::Context as _;
+use plinth_api::backup::{BackupStatus, RestorePlan, RestoreRequest, StartBackup};
+use plinth_api::{Client, Endpoint, Nothing, Target};
+use plinth_backup::format::{Object, Segment};
+use plinth_client::Database;
+use plinth_runtime::Scope;
+use plinth_service::Peers;
+use tokio::time::sleep;
+
+use super::{Backup, states};
+use crate::scene::Scene;
+
+pub(super) const STATUS: Endpoint<Nothing, BackupStatus> = Endpoint::get("/v1/backup");
+const START: Endpoint<StartBackup, Nothing> = Endpoint::put("/v1/backup");
+const RESTORE: Endpoint<RestoreRequest, RestorePlan> = Endpoint::post("/v1/backup/restore");
+/// The target of the prefix restore, which no other workload uses.
+pub(super) const INTO: &str = "~restored/";
+const PAUSE: Duration = Duration::from_millis(500);
+const PATIENCE: Duration = Duration::from_secs(5);
+
+pub(super) fn connect(scene: &Scene, scope: &Scope) -> Database {
+    let coordinators: Vec<_> = scene.coordinators.iter().map(|(_, at)| at.clone()).collect();
+    Database::new(&scene.runtime, scope, Peers::new(scene.peers.clone()), coordinators)
+}
+
+/// Starts the backup, or does nothing if it runs.
+pub(super) async fn start(scene: &Scene, backup: &Backup) -> anyhow::Result<()> {
+    let retention_ms = Some(backup.retention.as_secs() * 1_000);
+    let request = StartBackup { location: backup.location.clone(), retention_ms };
+    let target = Target::address(scene.any_gateway().address());
+    Client::new(scene.peers.clone()).call(&target, &START, &request, None, PATIENCE).await?;
+    Ok(())
+}
+
+pub(crate) async fn run(scene: Scene, backup: Backup) {
+    let (scope, _guard) = Scope::new();
+    let database = connect(&scene, &scope);
+    while scene.is_working() && start(&scene, &backup).await.is_err() {
+        sleep(PAUSE).await;
+    }
+    let (mut restores, mut has_copy) = (scene.below(2) == 0, scene.below(4) == 0);
+    while scene.is_working() {
+        sleep(PAUSE).await;
+        if let Ok(state) = states::read(&database, None).await {
+            backup.recorded().states.push(state);
+        }
+        if restores {
+            restores = restore_prefix(&scene, &backup).await.is_err();
+        }
+        if has_copy && scene.below(8) == 0 {
+            has_copy = write_as_copy(&scene, &backup).await.is_err();
+        }
+    }
+}
+
+/// Starts restoring all keys of a recorded state under another prefix.
+async fn restore_prefix(scene: &Scene, backup: &Backup) -> anyhow::Result<()> {
+    // With a short retention, the objects could expire during the restore.
+    anyhow::ensure!(backup.retention > PATIENCE);
+    let version = backup.recorded().states.iter().rev().nth(2).map(|state| state.version);
+    let request = RestoreRequest {
+        version: Some(version.context("no state")?),
+        into: Some(INTO.into()),
+        ..RestoreRequest::default()
+    };
+    let target = Target::address(scene.any_gateway().address());
+    Client::new(scene.peers.clone()).call(&target, &RESTORE, &request, None, PATIENCE).await?;
+    Ok(())
+}
+
+/// Writes the next segment first, as a copy of the cluster would that has had no commits since.
+async fn write_as_copy(scene: &Scene, backup: &Backup) -> anyhow::Result<()> {
+    let store = backup.open(&scene.runtime, &backup.bucket).await?;
+    let name = backup
+        .bucket
+        .objects()
+        .keys()
+        .rfind(|name| name.contains("/log/"))
+        .cloned()
+        .context("no segment")?;
+    let Some((timeline, Object::Segment(number))) = Object::parse(&name) else {
+        anyhow::bail!("{name} is no segment")
+    };
+    let (last, _): (Segment, _) = store.load(timeline, Object::Segment(number)).await?;
+    let (token, marks) =
+        (scene.runtime.random_u64(), last.marks.last().copied().into_iter().collect());
+    let next = Segment {
+        token,
+        previous_token: last.token,
+        from: last.to,
+        marks,
+        config: None,
+        changes: Vec::new(),
+        ..last
+    };
+    Ok(store.create(timeline, Object::Segment(number + 1), next).await.map(drop)?)
+}
