@@ -17,6 +17,9 @@ pub(crate) const COMPARISON: &str = "figures.json";
 /// The file with the large trial's figures.
 pub(crate) const LARGE: &str = "large.json";
 
+/// Attempts at each reading of the storage lag.
+const LAG_READINGS: usize = 8;
+
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Figure {
     pub(crate) system: String,
@@ -70,7 +73,17 @@ impl Figure {
         if let Some(status) = &status {
             status.wait_for_storages().await?;
         }
-        let lag_ms = async || status.as_ref()?.lag_ms().await.ok();
+        // The load goes on while a reading is retried.
+        let lag_ms = async || {
+            for _ in 0..LAG_READINGS {
+                match status.as_ref()?.lag_ms().await {
+                    Ok(lag_ms) => return Some(lag_ms),
+                    Err(error) => eprintln!("bench: cannot read the storage lag: {error:#}"),
+                }
+                sleep(std::time::Duration::from_millis(250)).await;
+            }
+            None
+        };
         // Replaying an earlier figure's keys would find them in the caches.
         let load = Load { draw_seed: bench.world.random_u64(), ..load };
         let mut driving = plinth_load::start(&bench.world, load)?;

@@ -17,7 +17,9 @@ mod etcd;
 mod failures;
 mod figure;
 mod fill;
+mod history;
 mod large;
+mod leases;
 mod machine;
 mod plinth;
 mod ports;
@@ -69,7 +71,7 @@ struct Cli {
         value_enum,
         value_delimiter = ',',
         env = "BENCH_PARTS",
-        default_value = "headline,sizes,compare,costs,starts,failures"
+        default_value = "headline,sizes,compare,costs,starts,failures,history,leases"
     )]
     parts: Vec<Part>,
     /// The number of keys for `headline` [default: 2000000]
@@ -106,6 +108,10 @@ enum Part {
     Starts,
     /// One process killed at a time
     Failures,
+    /// Import and PUT with and without history
+    History,
+    /// The delay of a lock's expiry beside many other leases
+    Leases,
     /// The trial of `make test-large`
     Large,
     /// Only redraw the chart from saved figures
@@ -235,6 +241,8 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
                 ("large", results)
             }
             Part::Costs => ("costs", costs::run(&bench).await?),
+            Part::History => ("history", history::run(&bench).await?),
+            Part::Leases => ("leases", leases::run(&bench).await?),
             Part::Starts => ("starts", starts::run(&bench).await?),
             Part::Failures => ("failures", failures::run(&bench).await?),
         };

@@ -67,6 +67,18 @@ impl Plinth {
         self.up.id()
     }
 
+    /// Sets a parameter, and waits until the cluster is complete again.
+    pub(crate) async fn configure(&mut self, name: &str, value: u64) -> anyhow::Result<()> {
+        let token = std::fs::read_to_string(self.directory.join("admin-token"))?;
+        let request =
+            self.client.patch(format!("{}/v1/config", self.urls[0])).bearer_auth(token.trim());
+        let body = serde_json::json!({"parameters": {name: value}});
+        request.header("If-Match", "*").json(&body).send().await?.error_for_status()?;
+        // The epoch ends just after the response.
+        sleep(Duration::from_secs(1)).await;
+        self.settled().await.map(drop)
+    }
+
     pub(crate) async fn stop(&mut self) -> anyhow::Result<()> {
         self.up.stop().await
     }

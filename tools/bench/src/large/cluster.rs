@@ -22,6 +22,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) struct Cluster {
     pub(super) nodes: Vec<Node>,
     pub(super) directory: PathBuf,
+    executable: PathBuf,
+    coordinators: String,
 }
 
 pub(super) struct Node {
@@ -49,10 +51,6 @@ impl Cluster {
         }
         let entry = |(name, port)| format!("coordinator-1@{name}=http://127.0.0.1:{port}");
         let entries: Vec<String> = NAMES.iter().zip(coordinators..).map(entry).collect();
-        let mut init = Command::new(&bench.plinth);
-        init.args(["init", "--nodes", &NAMES.join(","), "--coordinators", &entries.join(",")]);
-        let output = init.arg("--dir").arg(&directory).output()?;
-        ensure!(output.status.success(), "plinth init failed: {output:?}");
 
         let mut nodes = Vec::new();
         for (name, port) in NAMES.into_iter().zip(gateways..) {
@@ -74,7 +72,50 @@ impl Cluster {
                 peak_anonymous_bytes: Cell::default(),
             });
         }
-        Ok(Cluster { nodes, directory })
+        let cluster = Cluster {
+            nodes,
+            directory,
+            executable: bench.plinth.clone(),
+            coordinators: entries.join(","),
+        };
+        cluster.init(&[])?;
+        Ok(cluster)
+    }
+
+    fn init(&self, flags: &[&str]) -> anyhow::Result<()> {
+        let mut init = Command::new(&self.executable);
+        init.args(["init", "--nodes", &NAMES.join(","), "--coordinators", &self.coordinators]);
+        let output = init.arg("--dir").arg(&self.directory).args(flags).output()?;
+        ensure!(output.status.success(), "plinth init failed: {output:?}");
+        Ok(())
+    }
+
+    /// Deletes the cluster, and prepares a new one on the same nodes that restores a backup.
+    pub(super) async fn replace(&self, backup: &str) -> anyhow::Result<()> {
+        self.kill().await?;
+        self.nodes.iter().try_for_each(|node| std::fs::remove_dir_all(&node.directory))?;
+        std::fs::remove_file(self.directory.join("cluster.json"))?;
+        self.init(&["--from", backup])
+    }
+
+    /// Runs a command of the administrator.
+    pub(super) async fn administer(&self, args: &[&str]) -> anyhow::Result<()> {
+        let mut command = tokio::process::Command::new(&self.executable);
+        command.args(args).args(["--url", &self.nodes[0].url, "--admin-token-file"]);
+        let output = command.arg(self.directory.join("admin-token")).output().await?;
+        ensure!(output.status.success(), "plinth {args:?} failed: {output:?}");
+        Ok(())
+    }
+
+    /// Returns the anonymous memory of the largest gateway, in MiB.
+    pub(super) fn gateway_mib(&self) -> u64 {
+        let anonymous_kib = |process: u32| {
+            let command = std::fs::read_to_string(format!("/proc/{process}/cmdline")).ok()?;
+            command.split('\0').nth(1).filter(|subcommand| *subcommand == "gateway")?;
+            let status = std::fs::read_to_string(format!("/proc/{process}/status")).ok()?;
+            status.split_once("RssAnon:")?.1.split_whitespace().next()?.parse::<u64>().ok()
+        };
+        self.processes().into_iter().filter_map(anonymous_kib).max().unwrap_or(0) >> 10
     }
 
     pub(super) fn start(&self) -> anyhow::Result<()> {

@@ -1,5 +1,7 @@
 //! The phases of the large trial on one cluster.
 
+mod backup;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -58,11 +60,16 @@ impl<'a> Trial<'a> {
         self.import.write_until(&self.bench.world, &self.load(Operation::Put), 1).await?;
 
         let (keys, measures_rates) = (self.args.large_keys, phases.contains(&Phase::Rates));
-        for count in measures_rates.then_some(keys / 10).into_iter().chain([keys]) {
-            self.import_until(count).await?;
+        let (backs_up, mut backups) = (phases.contains(&Phase::Backup), Vec::new());
+        for count in (measures_rates || backs_up).then_some(keys / 10).into_iter().chain([keys]) {
+            let import_rate = self.import_until(count).await?;
             if measures_rates {
                 let outcome = self.rates().await;
                 self.results.completed("rates", outcome);
+            }
+            if backs_up {
+                let outcome = self.back_up(import_rate).await;
+                backups.extend(self.results.completed("backup", outcome));
             }
         }
         self.verify("import").await;
@@ -75,6 +82,10 @@ impl<'a> Trial<'a> {
             let outcome = self.rebuild().await;
             self.results.completed("rebuild", outcome);
             self.verify("rebuild").await;
+        }
+        for backup in &backups {
+            let outcome = self.restore(backup).await;
+            self.results.completed("restore", outcome);
         }
         Ok(())
     }
@@ -95,7 +106,8 @@ impl<'a> Trial<'a> {
         }
     }
 
-    async fn import_until(&mut self, count: u64) -> anyhow::Result<()> {
+    /// Returns the keys imported per second.
+    async fn import_until(&mut self, count: u64) -> anyhow::Result<f64> {
         let (started, since_unix_ms) = (Instant::now(), self.bench.world.unix_ms());
         let first = self.import.written();
         let reads = Load { pace: Pace::Open(READS_PER_SECOND), ..self.load(Operation::Get) };
@@ -126,7 +138,7 @@ impl<'a> Trial<'a> {
         );
         let stability = self.check_stability(&name, since_unix_ms).await;
         self.results.completed("listing recoveries", stability);
-        outcome
+        outcome.map(|()| rate)
     }
 
     async fn check_stability(&mut self, name: &str, since_unix_ms: u64) -> anyhow::Result<()> {
@@ -164,8 +176,13 @@ impl<'a> Trial<'a> {
 
     /// Reads a random sample through all gateways.
     async fn verify(&mut self, after: &str) {
+        self.verify_first(self.import.written(), after).await;
+    }
+
+    async fn verify_first(&mut self, keys: u64, after: &str) {
         let urls = self.cluster.nodes.iter().map(|node| node.url.clone()).collect();
-        let load = Load { urls, amount: Amount::Requests(SAMPLE), ..self.load(Operation::Get) };
+        let load =
+            Load { urls, keys, amount: Amount::Requests(SAMPLE), ..self.load(Operation::Get) };
         let outcome =
             async { Ok(timeout(SAMPLE_TIMEOUT, drive(&self.bench.world, load)).await??) }.await;
         let name = format!("values after the {after}");
