@@ -48,7 +48,7 @@ struct Inner {
     version: AtomicU64,
     checks: Mutex<BTreeMap<&'static str, Result<(), String>>>,
     trial: OnceLock<Trial>,
-    before_metrics: OnceLock<Trial>,
+    before_metrics: Mutex<Vec<Trial>>,
     trace_ui: OnceLock<String>,
     certificate: Mutex<Option<CertificateStatus>>,
     stop: watch::Sender<bool>,
@@ -93,7 +93,7 @@ impl Context {
             version: AtomicU64::new(0),
             checks: Mutex::default(),
             trial: OnceLock::new(),
-            before_metrics: OnceLock::new(),
+            before_metrics: Mutex::default(),
             trace_ui: OnceLock::new(),
             certificate: Mutex::default(),
             stop: watch::Sender::new(false),
@@ -239,18 +239,20 @@ impl Context {
     }
 
     /// Runs `update` before each response of `/metrics`. It must take a limited time, and must not keep this context
-    /// alive. Only the first call has an effect.
+    /// alive.
     pub fn before_metrics(
         &self,
         update: impl Fn() -> BoxFuture<'static, ()> + Send + Sync + 'static,
     ) {
-        let _ = self.0.before_metrics.set(Box::new(update));
+        self.0.before_metrics.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(update));
     }
 
     pub(crate) async fn update_metrics(&self) {
-        if let Some(update) = self.0.before_metrics.get() {
-            update().await;
-        }
+        let updates: Vec<_> = {
+            let callbacks = self.0.before_metrics.lock().unwrap_or_else(PoisonError::into_inner);
+            callbacks.iter().map(|update| update()).collect()
+        };
+        futures::future::join_all(updates).await;
     }
 
     /// Sets the base URL of the Jaeger UI, so that responses link to their traces. Only the first call has an effect.
