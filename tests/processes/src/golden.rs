@@ -50,7 +50,7 @@ fn directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("golden")
 }
 
-/// All archives, by their names.
+/// Returns the archives of data directories by name. Backups are left out.
 ///
 /// # Errors
 /// The directory can't be read.
@@ -60,6 +60,7 @@ pub fn archives() -> anyhow::Result<BTreeMap<String, PathBuf>> {
         let entry = entry?;
         let name = entry.file_name();
         let name = name.to_str().and_then(|name| name.strip_suffix(".tar.gz"));
+        let name = name.filter(|name| !name.starts_with("backup-"));
         archives.extend(name.map(|name| (name.to_owned(), entry.path())));
     }
     Ok(archives)
