@@ -51,7 +51,7 @@ impl<'a> Reader<'a> {
 
     /// Returns the line on which the last record began.
     #[must_use]
-    pub fn line(&self) -> u64 {
+    pub fn record_line(&self) -> u64 {
         self.source.record_line
     }
 

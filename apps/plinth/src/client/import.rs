@@ -98,7 +98,9 @@ fn write(input: &mut Input<'_>) -> Result<Totals, Refused> {
         let mut pipeline = Pipeline::new(scope, &pool, &leases, &imported);
         let end = loop {
             match input.read() {
-                Ok(Some(record)) => pipeline.push(record, input.position, input.reader.line())?,
+                Ok(Some(record)) => {
+                    pipeline.push(record, input.position, input.reader.record_line())?
+                }
                 end => break end,
             }
             progress.show(input.percent(), || format!("imported {}", pipeline.committed()));
@@ -212,7 +214,7 @@ impl<'a> Input<'a> {
                 continue;
             }
             if let Some(record) = self.select(record?) {
-                let line = self.reader.line();
+                let line = self.reader.record_line();
                 check_limits(&record).map_err(|reason| ReadError::Record { line, reason })?;
                 return Ok(Some(record));
             }
