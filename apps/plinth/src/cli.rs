@@ -12,6 +12,7 @@ mod environment;
 mod help;
 mod keys;
 mod launch;
+mod shards;
 mod size;
 mod users;
 
@@ -42,6 +43,7 @@ pub use launch::{
     ClusterArgs, DevArgs, DownArgs, ForemanArgs, JaegerArgs, LogFormat, NodeArgs, PlaintextArg,
     ResourceArgs, ServiceArgs, StartArgs, StateReadsArg, TelemetryArgs, UpArgs,
 };
+pub use shards::{BoundaryArgs, ShardsAction, ShardsArgs};
 pub use users::{AddIssuerArgs, GrantArgs, IssuerAction, UserAction, UsersArgs};
 
 /// A strictly serializable, transactional key-value cluster that keeps its own configuration.
@@ -110,6 +112,8 @@ pub enum Command {
     Layout(AskArgs),
     /// Lists, drains or removes nodes
     Nodes(NodesArgs),
+    /// Lists, splits, merges and moves shards
+    Shards(ShardsArgs),
     /// Lists, adds or removes coordinators
     Members(MembersArgs),
     /// Shows or applies a manual recovery plan, which may lose data

@@ -25,7 +25,9 @@ use plinth_types::ServiceKind;
 use cli::Command;
 use client::{bench, export, import, keys, shell, watch};
 use launch::{dev, node, process, trace_store, up};
-use operator::{backup, certs, check, configuration, drill, init, recover, status, summary, users};
+use operator::{
+    backup, certs, check, configuration, drill, init, recover, shards, status, summary, users,
+};
 
 pub use files::cluster_file;
 pub use launch::process::MakeDisk;
@@ -69,6 +71,7 @@ pub fn main(disk: MakeDisk) -> ExitCode {
             None => configuration::ask(&args.ask, "/v1/members", summary::members),
             Some(action) => configuration::order_member(&args.ask, action),
         },
+        Command::Shards(args) => shards::shards(args),
         Command::Recover(args) => recover::recover(args),
         Command::Backup(args) => backup::backup(args),
         Command::Restore(args) => backup::restore(args),

@@ -9,6 +9,7 @@ pub(crate) mod drill;
 pub(crate) mod init;
 mod issuers;
 pub(crate) mod recover;
+pub(crate) mod shards;
 pub(crate) mod status;
 pub(crate) mod summary;
 pub(crate) mod users;

@@ -88,6 +88,12 @@ pub struct RestoreRequest {
     /// The prefix that replaces `prefix` in the restored keys. Defaults to `prefix`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub into: Option<Key>,
+    /// Restore only the keys from this one on. Cannot be combined with `into`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from: Option<Key>,
+    /// Restore only the keys before this one. Cannot be combined with `into`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub to: Option<Key>,
     /// Delete the existing keys below `into`. Otherwise the restore is refused if there are any.
     #[serde(default)]
     pub overwrite: bool,

@@ -15,6 +15,7 @@ use crate::foreman::NodeReport;
 use crate::issuers::{self, ChangeIssuer, IssuerChanged};
 use crate::members::{self, MembersRecorded, RecordMembers};
 use crate::nodes::{self, NodeOrdered, OrderNode};
+use crate::shards::{self, ChangeShards, ShardsChanged};
 use crate::users::{self, ChangeUser, ListedUser, UserChanged};
 use crate::{ErrorCode, Problem};
 
@@ -33,6 +34,8 @@ pub enum ConfigChange {
     Issuer(ChangeIssuer),
     /// Of the backup or the restore.
     Backup(ChangeBackup),
+    /// Of the shards.
+    Shards(ChangeShards),
     /// Of who the coordinators are. Their leader asks for it.
     Coordinators(RecordMembers),
 }
@@ -82,6 +85,7 @@ enum Effect {
     User(Option<ListedUser>),
     Issuer,
     Backup,
+    Shards,
     Coordinators,
 }
 
@@ -101,6 +105,8 @@ pub enum ConfigChanged {
     Issuer(IssuerChanged),
     /// Of the backup or the restore.
     Backup(BackupChanged),
+    /// Of the shards.
+    Shards(ShardsChanged),
     /// Of who the coordinators are.
     Coordinators(MembersRecorded),
 }
@@ -114,6 +120,7 @@ impl Outcome for ConfigChanged {
             ConfigChanged::User(answer) => answer.state,
             ConfigChanged::Issuer(answer) => answer.state,
             ConfigChanged::Backup(answer) => answer.state,
+            ConfigChanged::Shards(answer) => answer.state,
             // Answered only once it is in storage.
             ConfigChanged::Coordinators(_) => PatchState::Durable,
         }
@@ -127,6 +134,7 @@ impl Outcome for ConfigChanged {
             ConfigChanged::User(answer) => answer.config_version,
             ConfigChanged::Issuer(answer) => answer.config_version,
             ConfigChanged::Backup(answer) => answer.config_version,
+            ConfigChanged::Shards(answer) => answer.config_version,
             ConfigChanged::Coordinators(answer) => answer.config_version,
         }
     }
@@ -184,6 +192,12 @@ impl ConfigChange {
             ConfigChange::Backup(ChangeBackup { change }) => {
                 let next = recorded.with_backup(change).map_err(|error| backup::refused(&error))?;
                 (next, change.describe(), Effect::Backup)
+            }
+            ConfigChange::Shards(ChangeShards { change }) => {
+                let next = recorded
+                    .with_shards(change, &nodes.entries)
+                    .map_err(|error| shards::refused(&error))?;
+                (next, change.describe(), Effect::Shards)
             }
             ConfigChange::Coordinators(order) => {
                 let next = record_members(order, recorded, nodes)?;
@@ -256,6 +270,7 @@ impl JudgedChange {
             }
             Effect::Issuer => ConfigChanged::Issuer(IssuerChanged { state, config_version, epoch }),
             Effect::Backup => ConfigChanged::Backup(BackupChanged { state, config_version, epoch }),
+            Effect::Shards => ConfigChanged::Shards(ShardsChanged { state, config_version, epoch }),
             Effect::Coordinators => ConfigChanged::Coordinators(MembersRecorded { config_version }),
         }
     }

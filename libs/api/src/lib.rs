@@ -24,6 +24,7 @@ pub mod members;
 pub mod nodes;
 pub mod resolver;
 pub mod sequencer;
+pub mod shards;
 pub mod storage;
 pub mod users;
 

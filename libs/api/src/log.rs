@@ -97,6 +97,9 @@ pub struct Assignment {
     /// here is dropped, and the tags begin there.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub given_up: Vec<TagExtent>,
+    /// The tags that begin with this epoch. No log has anything of them to copy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub new_tags: Vec<Tag>,
 }
 
 /// The members of a tag's team.
@@ -335,6 +338,8 @@ pub const ASSIGN: Endpoint<Assignment, Nothing> = Endpoint::put("/v1/assignment"
 pub const PUSH: Endpoint<Entry, PushAnswer> = Endpoint::linked_post("/v1/entries");
 /// `GET /v1/entries`.
 pub const PULL: Endpoint<PullQuery, PullAnswer> = Endpoint::linked_get("/v1/entries");
+/// `GET /v1/tag_entries`: like [`PULL`], but commits to other tags do not end the wait. Needs format level 11.
+pub const LAZY_PULL: Endpoint<PullQuery, PullAnswer> = Endpoint::linked_get("/v1/tag_entries");
 /// `POST /v1/pops`.
 pub const POP: Endpoint<PopRequest, Nothing> = Endpoint::linked_post("/v1/pops");
 /// `GET /v1/confirmation`.

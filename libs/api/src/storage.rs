@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use plinth_system_config::TagOrigin;
 use plinth_types::{
     ConfigVersion, Epoch, Incarnation, Key, KeyRange, StoreId, Tag, Value, ValueBytes, Version,
 };
@@ -22,6 +23,20 @@ pub struct TagAssignment {
     /// that is being joined is not read here, even once the copy is whole.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub joining: Option<Joining>,
+    /// Present if the tag took its keys over from others. Such a tag never begins as an empty copy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<TagOrigin>,
+    /// True if the tag has left the shard map. It is applied to its end, and not read.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_retired: bool,
+}
+
+impl TagAssignment {
+    /// Creates the assignment of a member to a tag that began with the cluster.
+    #[must_use]
+    pub const fn new(tag: Tag, ranges: Vec<KeyRange>) -> TagAssignment {
+        TagAssignment { tag, ranges, joining: None, origin: None, is_retired: false }
+    }
 }
 
 /// Where a storage that joins a team gets its copy from.
@@ -29,6 +44,9 @@ pub struct TagAssignment {
 pub struct Joining {
     /// Members of the team that run and have a whole copy, best first.
     pub sources: Vec<CopySource>,
+    /// The speed limit of a voluntary move, which also yields to users' requests. A repair has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bytes_per_second: Option<u64>,
 }
 
 /// A member that others may copy from.
@@ -313,6 +331,38 @@ pub struct ChangesAnswer {
     pub more: bool,
 }
 
+impl ChangesAnswer {
+    /// Combines the changes of disjoint keys after the same version. The result ends where the shorter one does.
+    #[must_use]
+    pub fn merge(mut self, mut other: ChangesAnswer) -> ChangesAnswer {
+        self.changes.append(&mut other.changes);
+        // The sort is stable, so the changes of each key stay in order.
+        self.changes.sort_by_key(|change| change.version);
+        self.more |= other.more;
+        self.end_at(other.version);
+        self
+    }
+
+    /// Ends the response after the version at which its keys and values reach `bytes`.
+    pub fn limit(&mut self, mut bytes: usize) {
+        let last = self.changes.iter().find(|change| {
+            let values = change.value.iter().chain(&change.previous).map(|value| value.0.len());
+            bytes = bytes.saturating_sub(change.key.0.len() + values.sum::<usize>());
+            bytes == 0
+        });
+        if let Some(version) = last.map(|change| change.version) {
+            self.end_at(version);
+        }
+    }
+
+    fn end_at(&mut self, version: Version) {
+        self.version = self.version.min(version);
+        let kept = self.changes.partition_point(|change| change.version <= self.version);
+        self.more |= kept < self.changes.len();
+        self.changes.truncate(kept);
+    }
+}
+
 /// Where a tag stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct TagStatus {
@@ -331,6 +381,15 @@ pub struct TagStatus {
     /// How far the copy is that it takes from a member; none for a whole one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copying: Option<CopyStatus>,
+    /// The oldest version that its history covers.
+    #[serde(default)]
+    pub history: Version,
+    /// True if the tag waits at a log for its next mutation. It has then applied every commit, whatever `version` says.
+    #[serde(default)]
+    pub is_idle: bool,
+    /// Every mutation up to here is on disk. Above `durable` if the versions in between changed nothing in this tag.
+    #[serde(default)]
+    pub flushed: Version,
 }
 
 /// How far a copy is.

@@ -1,16 +1,27 @@
-//! Following ranges of keys: every committed change, in order.
+//! The change feed: every committed change of some ranges, in order.
+//!
+//! Each shard is asked separately, and changes are released only up to the lowest version that all shards have reached.
+//! A position is a version alone, so it stays valid across splits, merges and moves.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _, stream};
 use plinth_api::storage::{CHANGES, ChangesAnswer, ChangesRequest};
 use plinth_api::{CallError, ErrorCode, Problem, Target};
-use plinth_types::{KeyRange, Pid, VERSIONS_PER_SECOND, Version};
+use plinth_types::{KeyRange, Pid, Tag, VERSIONS_PER_SECOND, Version};
 
 use crate::attempts::{Attempt, Attempts, Deadline};
 use crate::raw::check_origin;
+use crate::reads::no_storage;
 use crate::{ClientError, Database, Topology};
 
+/// Shards that are asked for their changes at a time.
+const CONCURRENT_SHARDS: usize = 32;
+/// Bytes of changes in the response for several shards, about.
+const MERGED_BYTES: usize = 4 << 20;
 /// The longest that one storage is asked to wait; then another one may be.
 const POLL: Duration = Duration::from_secs(10);
 /// How much longer its answer may take.
@@ -55,22 +66,11 @@ impl Database {
     ) -> Result<ChangesAnswer, ClientError> {
         let deadline = Deadline::after(wait + within);
         let mut attempts = Attempts::new(&self.shared.followed, deadline);
-        let mut known = ChangesAnswer { version: after, ..ChangesAnswer::default() };
+        let mut position = after;
         let mut turn = usize::try_from(self.shared.lot % 1_024).unwrap_or(0);
-        // Those who have answered that they lack some of it.
-        let mut lacking: Vec<Pid> = Vec::new();
         loop {
             let (topology, left) = attempts.next().await?;
             check_origin(&topology, after)?;
-            let epoch = topology.epoch();
-            let first = ranges.first().map(|range| range.from.clone()).unwrap_or_default();
-            let tag = topology.tag_of(first.as_bytes());
-            let replicas: Vec<_> = tag.iter().flat_map(|tag| topology.storages(*tag)).collect();
-            let place = turn.checked_rem(replicas.len());
-            let Some(replica) = place.and_then(|place| replicas.get(place).copied()) else {
-                attempts.failed("no storage of the keys runs".to_owned());
-                continue;
-            };
             let read_version = match self.feed_version(&topology, after, wait, left).await? {
                 Attempt::Done(version) => version,
                 Attempt::Again(why) => {
@@ -78,45 +78,27 @@ impl Database {
                     continue;
                 }
             };
-            let waits = deadline.left().saturating_sub(within).min(POLL);
-            let request = ChangesRequest {
-                epoch,
-                ranges: ranges.to_vec(),
-                after: known.version,
-                read_version,
-                wait_ms: u64::try_from(waits.as_millis()).unwrap_or(u64::MAX),
-            };
-            let target = Target::from(replica);
-            let call = async {
-                self.shared
-                    .peers
-                    .call(&target, &CHANGES, &request, Some(epoch), waits + GRACE)
-                    .await
-            };
+            let wait = deadline.left().saturating_sub(within).min(POLL);
+            let poll =
+                Poll { database: self, topology: &topology, after: position, read_version, turn };
             let mut news = self.shared.followed.watch();
             let over = news.wait_for(|newest| {
-                newest.as_ref().is_some_and(|topology| topology.epoch() > epoch)
+                newest.as_ref().is_some_and(|newest| newest.epoch() > topology.epoch())
             });
             let answer = tokio::select! {
                 biased;
-                answer = call => answer,
-                // A storage that has not heard of the epoch might wait on in the last one.
+                answer = poll.run(ranges, wait).boxed() => answer?,
+                // A storage that has not heard of the epoch might keep waiting in the last one.
                 _ = over => continue,
             };
             match answer {
-                Ok(answer) if answer.changes.is_empty() && deadline.left() > within => {
-                    known.version = known.version.max(answer.version);
+                Attempt::Done(answer) if answer.changes.is_empty() && deadline.left() > within => {
+                    position = position.max(answer.version)
                 }
-                Ok(answer) => return Ok(answer),
-                Err(error) => {
+                Attempt::Done(answer) => return Ok(answer),
+                Attempt::Again(why) => {
                     turn = turn.wrapping_add(1);
-                    if let Some(problem) = gone(&error) {
-                        lacking.push(replica.clone());
-                        if replicas.iter().all(|replica| lacking.contains(replica)) {
-                            return Err(ClientError::Refused(problem));
-                        }
-                    }
-                    attempts.failed(error.to_string());
+                    attempts.failed(why);
                 }
             }
         }
@@ -143,20 +125,133 @@ impl Database {
     }
 }
 
+/// One attempt at the changes after a version.
+#[derive(Clone, Copy)]
+struct Poll<'a> {
+    database: &'a Database,
+    topology: &'a Topology,
+    after: Version,
+    /// The version that shards without changes are to reach.
+    read_version: Version,
+    /// Selects the replica that is asked first.
+    turn: usize,
+}
+
+type Outcome = Result<Attempt<ChangesAnswer>, ClientError>;
+/// The requested keys of each shard.
+type Parts = BTreeMap<Tag, Vec<KeyRange>>;
+
+impl Poll<'_> {
+    async fn run(self, ranges: &[KeyRange], wait: Duration) -> Outcome {
+        let mut parts = Parts::new();
+        for (part, tag) in
+            ranges.iter().flat_map(|range| self.topology.live.recorded.shards.within(range))
+        {
+            // The configuration has no history.
+            if tag != Tag::SYSTEM {
+                parts.entry(tag).or_default().push(part);
+            }
+        }
+        if parts.is_empty() {
+            parts.extend(self.topology.tag_of(&[]).map(|tag| (tag, Vec::new())));
+        }
+        if let Some((tag, ranges)) = parts.first_key_value().filter(|_| parts.len() == 1) {
+            return self.ask(*tag, ranges, wait).await;
+        }
+        // A busy feed never gets beyond this step. The waiting below cancels requests, which costs their connections.
+        let current = match self.gather(&parts, None).await? {
+            Attempt::Done(answer)
+                if answer.changes.is_empty() && !answer.more && !wait.is_zero() =>
+            {
+                answer.version
+            }
+            outcome => return Ok(outcome),
+        };
+        let poll = Poll { after: current, ..self };
+        let asked =
+            parts.iter().map(|(tag, ranges)| poll.ask(*tag, ranges, wait).map(|it| (*tag, it)));
+        let first = asked.collect::<FuturesUnordered<_>>().next().await;
+        match first {
+            Some((tag, Ok(Attempt::Done(answer)))) => {
+                parts.remove(&tag);
+                Poll { read_version: answer.version, ..poll }.gather(&parts, Some(answer)).await
+            }
+            Some((_, failure)) => failure,
+            None => Ok(Attempt::Again("the layout has no shards".to_owned())),
+        }
+    }
+
+    /// Asks every shard for what it has, and merges the responses with `merged`.
+    async fn gather(self, parts: &Parts, mut merged: Option<ChangesAnswer>) -> Outcome {
+        let asked: Vec<_> = parts
+            .iter()
+            .map(|(tag, ranges)| self.ask(*tag, ranges, Duration::ZERO).boxed())
+            .collect();
+        let mut answers = stream::iter(asked).buffer_unordered(CONCURRENT_SHARDS);
+        while let Some(outcome) = answers.next().await {
+            let mut answer = match outcome? {
+                Attempt::Done(answer) => answer,
+                again => return Ok(again),
+            };
+            if let Some(mut others) = merged.take() {
+                if self.database.shared.runtime.fault("client.feed_ahead") {
+                    let newest = answer.version.max(others.version);
+                    (answer.version, others.version) = (newest, newest);
+                }
+                answer = others.merge(answer);
+                answer.limit(MERGED_BYTES);
+            }
+            merged = Some(answer);
+        }
+        Ok(Attempt::Done(merged.unwrap_or_default()))
+    }
+
+    /// Asks the replicas of one shard in turn. They keep different amounts of history, so all must lack it before it is gone.
+    async fn ask(self, tag: Tag, ranges: &[KeyRange], wait: Duration) -> Outcome {
+        let mut replicas: Vec<&Pid> = self.topology.storages(tag).collect();
+        let first = self.turn.checked_rem(replicas.len()).unwrap_or(0);
+        replicas.rotate_left(first);
+        let (epoch, deadline) = (self.topology.epoch(), Deadline::after(wait));
+        let mut request = ChangesRequest {
+            epoch,
+            ranges: ranges.to_vec(),
+            after: self.after,
+            read_version: self.read_version,
+            wait_ms: 0,
+        };
+        let (mut lacking, mut failure) = (None, None);
+        for replica in replicas {
+            let (target, wait) = (Target::from(replica), deadline.left());
+            request.wait_ms = u64::try_from(wait.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX);
+            match self
+                .database
+                .shared
+                .peers
+                .call(&target, &CHANGES, &request, Some(epoch), wait + GRACE)
+                .await
+            {
+                Ok(answer) => return Ok(Attempt::Done(answer)),
+                Err(CallError::Problem(problem)) if problem.code == ErrorCode::HistoryGone => {
+                    lacking = Some(problem)
+                }
+                Err(error) => {
+                    // A director that is cut off would otherwise be believed until every replica has timed out.
+                    self.database.shared.followed.doubt();
+                    failure = Some(error.to_string());
+                }
+            }
+        }
+        match (lacking, failure) {
+            (Some(problem), None) => Err(ClientError::Refused(problem)),
+            (_, failure) => Ok(Attempt::Again(failure.unwrap_or_else(|| no_storage(tag)))),
+        }
+    }
+}
+
 /// The caller has seen changes that no longer exist. It must read the keys again, as after any other gap in history.
 fn ahead(after: Version, latest: Version) -> ClientError {
     let detail = format!(
         "version {after} is newer than the cluster's latest, {latest}, as after a restore: read the keys again"
     );
     ClientError::Refused(Box::new(Problem::new(ErrorCode::HistoryGone, detail)))
-}
-
-/// Whether a storage no longer keeps what it was asked for.
-fn gone(error: &CallError) -> Option<Box<Problem>> {
-    match error {
-        CallError::Problem(problem) if problem.code == ErrorCode::HistoryGone => {
-            Some(problem.clone())
-        }
-        _ => None,
-    }
 }

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::attempts::{Attempts, Deadline};
 use crate::raw::check_origin;
-use crate::reads::PEER;
+use crate::reads::{PEER, no_storage};
 use crate::{ClientError, Database, RangeOptions, Read, VersionedRead};
 
 /// The time after which a range read returns what it has. Any number of keys may be younger than the version.
@@ -160,8 +160,7 @@ impl Database {
             }
             match (gone, failure) {
                 (Some(detail), None) => return Err(refused(ErrorCode::HistoryGone, detail)),
-                (_, failure) => attempts
-                    .failed(failure.unwrap_or_else(|| format!("no storage of tag {tag} runs"))),
+                (_, failure) => attempts.failed(failure.unwrap_or_else(|| no_storage(tag))),
             }
             turn = turn.wrapping_add(1);
         }

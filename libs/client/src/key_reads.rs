@@ -10,7 +10,7 @@ use plinth_api::storage::{KeysAnswer, KeysRead, READ_BATCH, READ_BATCH_KEYS, Rea
 use plinth_api::{CallError, ErrorCode, Problem, Target, TransportError};
 use plinth_runtime::Scope;
 use plinth_service::Peers;
-use plinth_types::{Epoch, Key, Value, Version};
+use plinth_types::{Epoch, Key, Tag, Value, Version};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 use tracing::{Instrument as _, Span};
@@ -27,6 +27,8 @@ const QUEUE: usize = 4_096;
 #[derive(Clone, Debug)]
 pub(crate) struct KeyRead {
     pub(crate) epoch: Epoch,
+    /// The shard of all the keys.
+    pub(crate) tag: Tag,
     pub(crate) version: Version,
     /// Rather at the newest version that the storage knows to be committed.
     pub(crate) newest: bool,
@@ -121,8 +123,9 @@ async fn serve(peers: Peers, storage: Target, mut queue: mpsc::Receiver<Request>
 /// What goes in one request.
 struct Batch {
     epoch: Epoch,
-    /// Readers by what they share: version, and whether a newer one is welcome.
-    groups: BTreeMap<(Version, bool), Vec<Request>>,
+    /// Readers by version, by whether a newer one is welcome, and by shard. A shard that lags or has moved away then
+    /// affects only its own readers.
+    groups: BTreeMap<(Version, bool, Tag), Vec<Request>>,
 }
 
 impl Batch {
@@ -138,13 +141,14 @@ impl Batch {
         });
         let count = fitting.count();
         for request in waiting.drain(..count) {
-            groups.entry((request.read.version, request.read.newest)).or_default().push(request);
+            let KeyRead { version, newest, tag, .. } = request.read;
+            groups.entry((version, newest, tag)).or_default().push(request);
         }
         Some(Batch { epoch, groups })
     }
 
     fn reads(&self) -> Vec<KeysRead> {
-        let groups = self.groups.iter().map(|(&(version, newest), requests)| KeysRead {
+        let groups = self.groups.iter().map(|(&(version, newest, _), requests)| KeysRead {
             version,
             newest,
             keys: requests.iter().flat_map(|request| request.read.keys.iter().cloned()).collect(),
@@ -205,6 +209,7 @@ mod tests {
     fn request(epoch: u64, version: u64, keys: &[&str]) -> (Request, oneshot::Receiver<Answer>) {
         let (answer, answered) = oneshot::channel();
         let read = KeyRead {
+            tag: Tag(1),
             epoch: Epoch(epoch),
             version: Version(version),
             newest: false,

@@ -24,6 +24,11 @@ pub(crate) const PEER: Duration = Duration::from_millis(1_500);
 /// How long one replica may take before the next one is asked as well.
 const HEDGE: Duration = Duration::from_millis(100);
 
+/// Returns the reason for a read of a shard whose storages are all down.
+pub(crate) fn no_storage(tag: Tag) -> String {
+    format!("no storage of shard {tag} is running; see `plinth status`")
+}
+
 /// Some of a range, read from one of its ends.
 pub(crate) struct Chunk {
     /// The keys that have been read.
@@ -187,7 +192,7 @@ impl Database {
         version: Version,
         left: Duration,
     ) -> Result<Attempt<VersionedRead>, ClientError> {
-        let keys = keys_to_read(topology, key, versioned);
+        let keys = keys_to_read(key, versioned);
         self.try_key(topology, keys, version, false, left).await
     }
 
@@ -198,7 +203,7 @@ impl Database {
         versioned: bool,
         left: Duration,
     ) -> Result<Attempt<VersionedRead>, ClientError> {
-        let keys = keys_to_read(topology, key, versioned);
+        let keys = keys_to_read(key, versioned);
         match self.try_key(topology, keys, Version::ZERO, true, left).await {
             Err(ClientError::TooOld) => Ok(Attempt::Again(ClientError::TooOld.to_string())),
             other => other,
@@ -240,7 +245,7 @@ impl Database {
     ) -> Result<Attempt<Found>, ClientError> {
         let Some(first) = keys.first() else { return Ok(Attempt::Done((version, Vec::new()))) };
         let tag = topology
-            .tag_of(first.as_bytes())
+            .tag_to_read(first)
             .ok_or_else(|| ClientError::NoStorage { key: first.clone(), version })?;
         let epoch = topology.epoch();
         let request = ReadRequest { epoch, version, newest, keys, ranges: Vec::new() };
@@ -268,17 +273,18 @@ impl Database {
             Some(first) if request.keys.len() >= READ_BATCH_KEYS => {
                 usize::from(first.as_bytes().last().copied().unwrap_or(0))
             }
-            _ => self.shared.key_reads.turn(),
+            // Shards begin at different replicas, or all reads of a moment would go to one storage of their team.
+            _ => self.shared.key_reads.turn() + tag.0.saturating_sub(1) as usize,
         };
         let start = turn % replicas.len().max(1);
         replicas.rotate_left(start);
         let limit = left.min(PEER);
         let mut unasked = replicas.into_iter();
         let Some(first) = unasked.next() else {
-            return Ok(Attempt::Again(format!("no storage of tag {tag} runs")));
+            return Ok(Attempt::Again(no_storage(tag)));
         };
         // Nearly always that is all.
-        let mut first = pin!(self.ask_replica(first, request, limit));
+        let mut first = pin!(self.ask_replica(first, tag, request, limit));
         let first = match timeout(HEDGE, first.as_mut()).await {
             Ok(Ok(answer)) => return Ok(Attempt::Done(answer)),
             Ok(Err(failure)) => ready(Err(failure)).boxed(),
@@ -289,7 +295,7 @@ impl Database {
         let mut all_too_old = true;
         loop {
             if let Some(replica) = unasked.next() {
-                asked.push(self.ask_replica(replica, request, limit).boxed());
+                asked.push(self.ask_replica(replica, tag, request, limit).boxed());
             }
             let hedge = async {
                 match unasked.len() {
@@ -319,12 +325,13 @@ impl Database {
     async fn ask_replica(
         &self,
         replica: &Pid,
+        tag: Tag,
         request: &ReadRequest,
         limit: Duration,
     ) -> Result<ReadAnswer, Failure> {
         let target = Target::from(replica);
         let answer = if request.ranges.is_empty() {
-            self.ask_for_keys(&target, request, limit).await
+            self.ask_for_keys(&target, tag, request, limit).await
         } else {
             self.ask_alone(&target, request, limit).await
         };
@@ -349,11 +356,12 @@ impl Database {
     async fn ask_for_keys(
         &self,
         storage: &Target,
+        tag: Tag,
         request: &ReadRequest,
         limit: Duration,
     ) -> Result<ReadAnswer, CallError> {
         let ReadRequest { epoch, version, newest, keys, ranges: _ } = request.clone();
-        let read = KeyRead { epoch, version, newest, keys };
+        let read = KeyRead { epoch, tag, version, newest, keys };
         let started = Instant::now();
         match self.shared.key_reads.get(storage, read, limit).await {
             Ok((version, values)) => Ok(ReadAnswer { version, values, ranges: Vec::new() }),
@@ -366,12 +374,9 @@ impl Database {
     }
 }
 
-/// The key, and the row that has its version if that is wanted. A row that another shard has is never asked for: it is
-/// not kept there.
-fn keys_to_read(topology: &Topology, key: &Key, versioned: bool) -> Vec<Key> {
-    let row = versioned.then(|| key.version_row());
-    let is_beside = |row: &Key| topology.tag_of(row.as_bytes()) == topology.tag_of(key.as_bytes());
-    let row = row.filter(|row| !key.is_system() && is_beside(row));
+/// Returns the key, followed by its version row if the version is wanted.
+fn keys_to_read(key: &Key, versioned: bool) -> Vec<Key> {
+    let row = (versioned && !key.is_system()).then(|| key.version_row());
     [key.clone()].into_iter().chain(row).collect()
 }
 
@@ -385,7 +390,7 @@ fn by_shard(
     let mut shards: BTreeMap<Tag, Vec<usize>> = BTreeMap::new();
     for place in places {
         let Some(key) = keys.get(*place) else { continue };
-        let tag = topology.tag_of(key.as_bytes());
+        let tag = topology.tag_to_read(key);
         let tag = tag.ok_or_else(|| ClientError::NoStorage { key: key.clone(), version })?;
         shards.entry(tag).or_default().push(*place);
     }

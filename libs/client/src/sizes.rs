@@ -7,7 +7,7 @@ use plinth_api::storage::{SIZE, SizeRequest};
 use plinth_types::{KeyRange, Version};
 
 use crate::attempts::{Attempts, Deadline};
-use crate::reads::PEER;
+use crate::reads::{PEER, no_storage};
 use crate::{ClientError, Database};
 
 /// How much the first part of a range has.
@@ -40,7 +40,7 @@ impl Database {
             };
             let epoch = topology.epoch();
             let request = SizeRequest { epoch, range: part.clone() };
-            let mut why = format!("no storage of tag {tag} runs");
+            let mut why = no_storage(tag);
             for storage in topology.storages(tag) {
                 let (target, limit) = (Target::from(storage), left.min(PEER));
                 let answer =

@@ -10,7 +10,7 @@ use plinth_runtime::Scope;
 use plinth_service::{KnownCoordinators, Peers};
 use plinth_system_config::backup::Backups;
 use plinth_system_config::{Service, SystemConfig};
-use plinth_types::{Epoch, KeyRange, Pid, Tag};
+use plinth_types::{Epoch, Key, KeyRange, Pid, Tag};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
@@ -70,6 +70,11 @@ impl Topology {
     #[must_use]
     pub fn tag_of(&self, key: &[u8]) -> Option<Tag> {
         self.live.recorded.shards.tag_of(key)
+    }
+
+    /// Returns the tag that serves a key. A key's version is served with the key.
+    pub(crate) fn tag_to_read(&self, key: &Key) -> Option<Tag> {
+        self.tag_of(key.of_version_row().as_ref().unwrap_or(key).as_bytes())
     }
 
     /// The shards that a range touches, each with its part of the range, in key order.

@@ -52,6 +52,14 @@ impl Import {
         Import { keys: keys.max(1), order, progress: Mutex::default() }
     }
 
+    /// Returns this import as it was after `count` keys.
+    #[must_use]
+    pub fn after(&self, count: u64) -> Import {
+        let earlier = Import::new(self.keys, self.order);
+        earlier.progress().next = count;
+        earlier
+    }
+
     /// The number of keys up to the first one that is not yet acknowledged.
     pub fn written(&self) -> u64 {
         let progress = self.progress();

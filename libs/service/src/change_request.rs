@@ -9,6 +9,7 @@ use plinth_api::config_change::{ConfigChange, ConfigChanged, JudgedChange, Repor
 use plinth_api::issuers::{CHANGE_ISSUER, ChangeIssuer};
 use plinth_api::members::{RECORD_MEMBERS, RecordMembers};
 use plinth_api::nodes::{ORDER_NODE, OrderNode};
+use plinth_api::shards::{self, ChangeShards};
 use plinth_api::users::{CHANGE_USER, ChangeUser};
 use plinth_api::{Answered, CallError, Endpoint, Target};
 use plinth_system_config::Recorded;
@@ -52,6 +53,12 @@ impl From<ChangeIssuer> for ChangeRequest {
 impl From<ChangeBackup> for ChangeRequest {
     fn from(order: ChangeBackup) -> Self {
         ChangeRequest::new(ConfigChange::Backup(order), None, false)
+    }
+}
+
+impl From<ChangeShards> for ChangeRequest {
+    fn from(order: ChangeShards) -> Self {
+        ChangeRequest::new(ConfigChange::Shards(order), None, false)
     }
 }
 
@@ -130,6 +137,10 @@ impl ChangeRequest {
             ConfigChange::Backup(order) => {
                 let answer = self.send(peers, target, &CHANGE_BACKUP, order, limit).await?;
                 Ok(answer.map(ConfigChanged::Backup))
+            }
+            ConfigChange::Shards(order) => {
+                let answer = self.send(peers, target, &shards::CHANGE, order, limit).await?;
+                Ok(answer.map(ConfigChanged::Shards))
             }
             ConfigChange::Coordinators(order) => {
                 let answer = self.send(peers, target, &RECORD_MEMBERS, order, limit).await?;

@@ -12,6 +12,7 @@
 pub mod child;
 mod faults;
 mod network;
+mod processor;
 mod random;
 mod time;
 mod trace;
@@ -28,6 +29,7 @@ use plinth_store::{DiskDelays, SimulatedDisk};
 
 pub use faults::{Faults, When};
 pub use network::{DROP_REPLY, NO_OUTGOING, UNRESPONSIVE};
+pub use processor::{MessageCost, Processor};
 pub use trace::{Trace, TraceHash};
 pub use traffic::Traffic;
 
@@ -79,6 +81,7 @@ pub struct Simulation {
     streams: Arc<Mutex<BTreeMap<String, Arc<dyn Random>>>>,
     traffic: Option<Traffic>,
     clocks: Arc<Mutex<BTreeMap<String, Arc<AtomicI64>>>>,
+    processors: Arc<Mutex<BTreeMap<String, Processor>>>,
 }
 
 impl Simulation {
@@ -89,8 +92,8 @@ impl Simulation {
         let random = SeededRandom::new(seed, "faults", trace.clone());
         let faults = Arc::new(Faults::new(Arc::new(random), trace.clone()));
         let traffic = options.counts_requests.then(Traffic::default);
-        let (streams, clocks) = Default::default();
-        Simulation { seed, options, trace, faults, streams, traffic, clocks }
+        let (streams, clocks, processors) = Default::default();
+        Simulation { seed, options, trace, faults, streams, traffic, clocks, processors }
     }
 
     /// The number it is made of.
@@ -133,9 +136,17 @@ impl Simulation {
                 self.faults.at(process),
                 self.trace.clone(),
                 self.traffic.clone(),
+                self.processors.lock().unwrap_or_else(PoisonError::into_inner).get(host).cloned(),
             )),
             self.faults.at(process),
         )
+    }
+
+    /// Makes the processes that start on a host from now on pay for their messages. Otherwise computing takes no time.
+    #[must_use]
+    pub fn limit_processor(&self, host: &str, cost: MessageCost) -> Processor {
+        let mut processors = self.processors.lock().unwrap_or_else(PoisonError::into_inner);
+        processors.entry(host.to_owned()).or_insert_with(|| Processor::new(cost)).clone()
     }
 
     /// Sets the wall clock of a host, and of everything that runs there, so far ahead of the right

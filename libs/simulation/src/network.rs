@@ -5,13 +5,16 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use plinth_runtime::{Accept, Faults, Listener, Network, Stream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::{Sleep, sleep};
 use turmoil::net::{TcpListener, TcpStream};
 
+use crate::processor::Processor;
 use crate::trace::Trace;
 use crate::traffic::Traffic;
 
@@ -30,6 +33,7 @@ pub(crate) struct SimulatedNetwork {
     faults: Arc<dyn Faults>,
     trace: Trace,
     traffic: Option<Traffic>,
+    processor: Option<Processor>,
 }
 
 impl SimulatedNetwork {
@@ -38,8 +42,9 @@ impl SimulatedNetwork {
         faults: Arc<dyn Faults>,
         trace: Trace,
         traffic: Option<Traffic>,
+        processor: Option<Processor>,
     ) -> Self {
-        SimulatedNetwork { host: host.to_owned(), faults, trace, traffic }
+        SimulatedNetwork { host: host.to_owned(), faults, trace, traffic, processor }
     }
 
     /// The address to bind and, if that is not what was asked for, the one that was: turmoil binds a
@@ -77,8 +82,9 @@ impl Network for SimulatedNetwork {
             let local = SocketAddr::new(asked_for.unwrap_or(bound.ip()), bound.port());
             self.trace.record(&self.host, "listen", &[local.to_string().as_bytes()]);
             let (host, trace) = (self.host.clone(), self.trace.clone());
-            let faults = Arc::clone(&self.faults);
-            Ok(Box::new(SimulatedListener { inner, local, host, faults, trace }) as Listener)
+            let (faults, processor) = (Arc::clone(&self.faults), self.processor.clone());
+            Ok(Box::new(SimulatedListener { inner, local, host, faults, trace, processor })
+                as Listener)
         }
         .boxed()
     }
@@ -93,7 +99,13 @@ impl Network for SimulatedNetwork {
             let stream = TcpStream::connect(target).await;
             let outcome: &[u8] = if stream.is_ok() { b"ok" } else { b"refused" };
             self.trace.record(&self.host, "connect", &[address.as_bytes(), outcome]);
-            TracedStream::boxed(stream?, None, self.traffic.clone(), &self.trace)
+            TracedStream::boxed(
+                stream?,
+                None,
+                self.traffic.clone(),
+                self.processor.clone(),
+                &self.trace,
+            )
         }
         .boxed()
     }
@@ -112,6 +124,7 @@ struct SimulatedListener {
     host: String,
     faults: Arc<dyn Faults>,
     trace: Trace,
+    processor: Option<Processor>,
 }
 
 impl Accept for SimulatedListener {
@@ -120,7 +133,10 @@ impl Accept for SimulatedListener {
             let (stream, from) = self.inner.accept().await?;
             self.trace.record(&self.host, "accept", &[from.to_string().as_bytes()]);
             let faults = Some(Arc::clone(&self.faults));
-            Ok((TracedStream::boxed(stream, faults, None, &self.trace)?, from))
+            Ok((
+                TracedStream::boxed(stream, faults, None, self.processor.clone(), &self.trace)?,
+                from,
+            ))
         }
         .boxed()
     }
@@ -140,6 +156,9 @@ struct TracedStream {
     /// Where the requests of one that was made are counted.
     traffic: Option<Traffic>,
     trace: Trace,
+    processor: Option<Processor>,
+    /// Ends when the processor has reached the pending write.
+    turn: Option<Pin<Box<Sleep>>>,
 }
 
 impl TracedStream {
@@ -147,11 +166,34 @@ impl TracedStream {
         inner: TcpStream,
         faults: Option<Arc<dyn Faults>>,
         traffic: Option<Traffic>,
+        processor: Option<Processor>,
         trace: &Trace,
     ) -> io::Result<Stream> {
         let ends = format!("{} - {}", inner.local_addr()?, inner.peer_addr()?);
         let trace = trace.clone();
-        Ok(Box::new(TracedStream { inner, ends, faults, is_lost: false, traffic, trace }))
+        Ok(Box::new(TracedStream {
+            inner,
+            ends,
+            faults,
+            is_lost: false,
+            traffic,
+            trace,
+            processor,
+            turn: None,
+        }))
+    }
+
+    /// Delays a write by the host's queue. Timers have a grain of 1 ms, so shorter queues delay nothing.
+    fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if let Some(processor) = self.processor.as_ref().filter(|_| self.turn.is_none()) {
+            let wait = processor.charge(1, 0).checked_sub(Duration::from_millis(2));
+            self.turn = wait.map(|wait| Box::pin(sleep(wait)));
+        }
+        if let Some(turn) = &mut self.turn {
+            ready!(turn.poll_unpin(cx));
+            self.turn = None;
+        }
+        Poll::Ready(())
     }
 
     fn fires(&self, point: &'static str) -> bool {
@@ -167,6 +209,9 @@ impl AsyncRead for TracedStream {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let outcome = ready!(Pin::new(&mut self.inner).poll_read(cx, buffer));
+        if let Some(processor) = &self.processor {
+            processor.charge(1, buffer.filled().len() - before);
+        }
         match &outcome {
             Ok(()) => self.trace.record(&self.ends, "received", &[&buffer.filled()[before..]]),
             Err(error) => self.trace.record(
@@ -193,7 +238,11 @@ impl AsyncWrite for TracedStream {
         if self.is_lost {
             return Poll::Ready(Err(ErrorKind::ConnectionReset.into()));
         }
+        ready!(self.poll_turn(cx));
         let outcome = ready!(Pin::new(&mut self.inner).poll_write(cx, bytes));
+        if let (Some(processor), Ok(sent)) = (&self.processor, &outcome) {
+            processor.charge(0, *sent);
+        }
         if let (Some(traffic), Ok(sent)) = (&self.traffic, &outcome) {
             traffic.sent(&bytes[..*sent]);
         }

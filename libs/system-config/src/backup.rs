@@ -122,6 +122,9 @@ pub struct Target {
     pub into: Key,
     /// True if existing keys below `into` are deleted first.
     pub overwrite: bool,
+    /// Restricts the restore to these keys, which keep their names. Needs format level 11.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub range: Option<KeyRange>,
 }
 
 /// A restore that is in progress.
@@ -152,7 +155,8 @@ impl Restore {
     /// Returns the keys that are unavailable until the restore ends.
     #[must_use]
     pub fn range(&self) -> KeyRange {
-        self.target.as_ref().map_or_else(KeyRange::user_keys, |it| KeyRange::of_prefix(&it.into))
+        let range = |it: &Target| it.range.clone().unwrap_or_else(|| KeyRange::of_prefix(&it.into));
+        self.target.as_ref().map_or_else(KeyRange::user_keys, range)
     }
 }
 

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::backup::Backups;
 use crate::migration::{APPENDED_STAMPS_LEVEL, UNIQUE_VERSIONS_LEVEL};
-use crate::{Issuer, NodeState, User};
+use crate::{Issuer, NodeState, Sharding, User};
 
 /// A service as memory knows it.
 #[derive(
@@ -64,6 +64,9 @@ pub struct SystemConfig<S = Service> {
     /// The continuous backup and the restore in progress. Left out if there are none.
     #[serde(default, skip_serializing_if = "Backups::is_empty")]
     pub backups: Backups,
+    /// Orders about shards, and the splits, merges and moves in progress. Left out if there are none.
+    #[serde(default, skip_serializing_if = "Sharding::is_empty")]
+    pub sharding: Sharding,
     /// Which service has which role.
     pub layout: Layout<S>,
     /// Number and checksum of the shards, which are written apart.
@@ -167,10 +170,19 @@ pub struct Parameters {
     /// The most history that a storage keeps on disk. 1 MiB to 1 TiB. Left out if 1 GiB. A change begins an epoch.
     #[serde(skip_serializing_if = "is_default::<HISTORY_BYTES>")]
     pub history_bytes: u64,
+    /// The smallest size that automatic splits aim at; shards grow beyond it with the data. 1 KiB to 1 TiB. Left out if
+    /// 32 MiB. Applied live.
+    #[serde(skip_serializing_if = "is_default::<SHARD_BYTES>")]
+    pub shard_bytes: u64,
+    /// The speed limit of each voluntary move of a shard. 1 KiB to 1 TiB. Left out if 32 MiB. Applied live.
+    #[serde(skip_serializing_if = "is_default::<MOVE_BYTES_PER_SECOND>")]
+    pub move_bytes_per_second: u64,
 }
 
 const HISTORY_MS: u64 = 300_000;
 const HISTORY_BYTES: u64 = 1 << 30;
+const SHARD_BYTES: u64 = 32 << 20;
+const MOVE_BYTES_PER_SECOND: u64 = 32 << 20;
 
 const fn is_default<const DEFAULT: u64>(number: &u64) -> bool {
     *number == DEFAULT
@@ -213,6 +225,8 @@ impl Default for Parameters {
             legacy_versionstamps: 0,
             history_ms: HISTORY_MS,
             history_bytes: HISTORY_BYTES,
+            shard_bytes: SHARD_BYTES,
+            move_bytes_per_second: MOVE_BYTES_PER_SECOND,
         }
     }
 }

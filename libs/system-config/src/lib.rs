@@ -19,8 +19,11 @@ mod node_state;
 mod parameters;
 mod phases;
 mod recorded;
+mod reshape;
 mod rows;
 mod services;
+mod shard_change;
+mod sharding;
 mod shards;
 mod users;
 mod validation;
@@ -44,13 +47,15 @@ pub use level_change::{LevelError, NotReading, Readers, UNSAID_LEVEL};
 pub use members::{MembersError, MembersStep, check_majority, names_of};
 pub use migration::{
     BACKUP_LEVEL, FORMAT_LEVEL, LEASES_LEVEL, LONG_LEASES_LEVEL, MEMBERS_LEVEL, MigrationError,
-    SUBJECTS_LEVEL, UNIQUE_VERSIONS_LEVEL, USERS_LEVEL, VERSIONS_LEVEL,
+    SHARDS_LEVEL, SUBJECTS_LEVEL, UNIQUE_VERSIONS_LEVEL, USERS_LEVEL, VERSIONS_LEVEL,
 };
 pub use node_state::{NodeState, NodeStateError};
 pub use parameters::{Applied, Parameter, ParameterError};
 pub use phases::{RecoveryPhase, UnknownPhase};
 pub use recorded::Stamp;
 pub use rows::{recorded_from_rows, shards_from_rows, system_mutations, system_rows};
+pub use shard_change::{ShardChange, ShardError};
+pub use sharding::{BOUNDARY_BYTES, MOST_SHARDS, Move, RetiredTag, Sharding, TagOrigin};
 pub use shards::ShardProblem;
 pub use users::{
     ANONYMOUS, Amendment, Grant, Permission, TokenHash, User, UserChange, UserError, by_token,

@@ -8,7 +8,7 @@ use plinth_types::UserName;
 use serde_json::{Map, Value};
 
 /// The newest level of the written form that this release reads and writes.
-pub const FORMAT_LEVEL: u32 = 10;
+pub const FORMAT_LEVEL: u32 = 11;
 
 /// The level that can say where coordinators answer, and that their membership changes.
 pub const MEMBERS_LEVEL: u32 = 4;
@@ -34,6 +34,8 @@ pub const UNIQUE_VERSIONS_LEVEL: u32 = 9;
 
 /// The level that has backups: storages record leases and idempotency records in their history, and accept restored rows.
 pub const BACKUP_LEVEL: u32 = 10;
+/// The level at which shards split, merge and move.
+pub const SHARDS_LEVEL: u32 = 11;
 
 /// The first level of the releases that append a versionstamp without an offset.
 pub(crate) const APPENDED_STAMPS_LEVEL: u32 = 5;
@@ -56,6 +58,7 @@ const STEPS: [Step; FORMAT_LEVEL as usize] = [
     Step { up: written_the_same, down: from_8_to_7 },
     Step { up: written_the_same, down: from_9_to_8 },
     Step { up: written_the_same, down: from_10_to_9 },
+    Step { up: written_the_same, down: from_11_to_10 },
 ];
 
 /// Why a body can't be brought from one level to the next.
@@ -240,6 +243,19 @@ fn from_10_to_9(config: &mut Map<String, Value>) -> Result<(), String> {
         Some(_) => Err("level 9 has no backups: run `plinth config raise` first".to_owned()),
         None => Ok(()),
     }
+}
+
+fn from_11_to_10(config: &mut Map<String, Value>) -> Result<(), String> {
+    let is_stored =
+        |name: &str| config.get("parameters").is_some_and(|all| all.get(name).is_some());
+    if config.contains_key("sharding")
+        || ["shard_bytes", "move_bytes_per_second"].into_iter().any(is_stored)
+    {
+        return Err(
+            "level 10 has one shard of users' keys: run `plinth config raise` first".to_owned()
+        );
+    }
+    Ok(())
 }
 
 /// Spelled out, as are the default policies of level 1.

@@ -88,6 +88,7 @@ fn names() -> String {
 
 const MINUTE_MS: u64 = 60_000;
 const WEEK_MS: u64 = 7 * 24 * 60 * MINUTE_MS;
+const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 const TIB: u64 = 1 << 40;
 
@@ -123,6 +124,8 @@ impl Parameters {
             "legacy_versionstamps" => self.legacy_versionstamps = count,
             "history_ms" => self.history_ms = value,
             "history_bytes" => self.history_bytes = value,
+            "shard_bytes" => self.shard_bytes = value,
+            "move_bytes_per_second" => self.move_bytes_per_second = value,
             _ => return Err(ParameterError::Unknown { name: name.to_owned() }),
         }
         Ok(())
@@ -130,7 +133,7 @@ impl Parameters {
 
     /// Every parameter by name, in the order of the fields.
     #[must_use]
-    pub fn all(&self) -> [Parameter; 16] {
+    pub fn all(&self) -> [Parameter; 18] {
         // Taken apart by name, so that a new field can't be forgotten here.
         let Parameters {
             replication,
@@ -149,6 +152,8 @@ impl Parameters {
             legacy_versionstamps,
             history_ms,
             history_bytes,
+            shard_bytes,
+            move_bytes_per_second,
         } = *self;
         [
             new_epoch("replication", replication.into(), 1, 5),
@@ -172,6 +177,8 @@ impl Parameters {
             live("legacy_versionstamps", legacy_versionstamps.into(), 0, 1),
             new_epoch("history_ms", history_ms, 0, WEEK_MS),
             new_epoch("history_bytes", history_bytes, MIB, TIB),
+            live("shard_bytes", shard_bytes, KIB, TIB),
+            live("move_bytes_per_second", move_bytes_per_second, KIB, TIB),
         ]
     }
 
@@ -203,6 +210,8 @@ mod tests {
             legacy_versionstamps: 1,
             history_ms: 1,
             history_bytes: MIB,
+            shard_bytes: MIB,
+            move_bytes_per_second: MIB,
             ..Parameters::default()
         };
         let Value::Object(json) = serde_json::to_value(&parameters).unwrap() else {

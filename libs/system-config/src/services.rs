@@ -176,6 +176,7 @@ impl<S> SystemConfig<S> {
             users: self.users.clone(),
             issuers: self.issuers.clone(),
             backups: self.backups.clone(),
+            sharding: self.sharding.clone(),
             layout: self.layout.try_map_services(name)?,
             shards: self.shards,
         })

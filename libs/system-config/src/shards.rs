@@ -41,12 +41,47 @@ impl ShardMap {
     /// The map of a new cluster: the configuration apart, everything else in one shard's tag.
     #[must_use]
     pub fn initial() -> ShardMap {
-        let data = Tag(1);
-        ShardMap(vec![
-            (Key::default(), data),
-            (Key::from_static(SYSTEM_SHARD), Tag::SYSTEM),
-            (Key::from_static(SYSTEM_SHARD_END), data),
-        ])
+        ShardMap::of_users(vec![(Key::default(), Tag(1))])
+    }
+
+    /// Creates the map in which users' shards begin at these keys, the first of which is empty.
+    ///
+    /// A key's lease row belongs to the key's shard, because storages drop it whenever they write the key. All other
+    /// system keys outside the configuration belong to the last shard.
+    #[must_use]
+    pub fn of_users(mut starts: Vec<(Key, Tag)>) -> ShardMap {
+        let last = starts.last().map_or(Tag(1), |(_, tag)| *tag);
+        if starts.len() > 1 {
+            let leases: Vec<_> = starts.iter().map(|(key, tag)| (key.lease_row(), *tag)).collect();
+            starts.extend(leases);
+        }
+        starts.push((Key::from_static(SYSTEM_SHARD), Tag::SYSTEM));
+        starts.push((Key::from_static(SYSTEM_SHARD_END), last));
+        ShardMap(starts)
+    }
+
+    /// Returns the shards of users' keys in order. The last one ends at `\xff`.
+    pub fn user_shards(&self) -> impl Iterator<Item = (KeyRange, Tag)> {
+        let users = KeyRange::user_keys();
+        self.shards().map_while(move |(range, tag)| Some((range.intersection(&users)?, tag)))
+    }
+
+    /// Returns true if users' keys are divided among several shards.
+    #[must_use]
+    pub fn is_split(&self) -> bool {
+        self.0.get(1).is_some_and(|(start, _)| !start.is_system())
+    }
+
+    /// Returns true if two shards of users' keys meet at this key.
+    #[must_use]
+    pub fn is_boundary(&self, key: &Key) -> bool {
+        !key.is_system()
+            && self.0.binary_search_by(|(start, _)| start.cmp(key)).is_ok_and(|at| at > 0)
+    }
+
+    fn range_at(&self, index: usize) -> KeyRange {
+        let to = self.0.get(index + 1).map(|(next, _)| next.clone());
+        KeyRange { from: self.0[index].0.clone(), to }
     }
 
     /// The tag of a key; none only if the map is not valid.
@@ -58,24 +93,23 @@ impl ShardMap {
 
     /// Every shard, as the range of its keys and their tag, in order.
     pub fn shards(&self) -> impl Iterator<Item = (KeyRange, Tag)> {
-        self.0.iter().enumerate().map(|(index, (start, tag))| {
-            let to = self.0.get(index + 1).map(|(next, _)| next.clone());
-            (KeyRange { from: start.clone(), to }, *tag)
-        })
+        (0..self.0.len()).map(|index| (self.range_at(index), self.0[index].1))
     }
 
     /// The parts of `range` by shard, in order, each with its tag.
     pub fn within<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = (KeyRange, Tag)> + 'a {
         let first = self.0.partition_point(|(start, _)| *start <= range.from).saturating_sub(1);
-        self.shards()
-            .skip(first)
+        (first..self.0.len())
+            .map(|index| (self.range_at(index), self.0[index].1))
             .take_while(|(shard, _)| range.to.as_ref().is_none_or(|to| shard.from < *to))
             .filter_map(|(shard, tag)| Some((shard.intersection(range)?, tag)))
     }
 
     /// The ranges of a tag, in order.
     pub fn ranges_of(&self, tag: Tag) -> impl Iterator<Item = KeyRange> {
-        self.shards().filter(move |(_, of)| *of == tag).map(|(range, _)| range)
+        (0..self.0.len())
+            .filter(move |index| self.0[*index].1 == tag)
+            .map(|index| self.range_at(index))
     }
 
     /// Every tag, once, in order.

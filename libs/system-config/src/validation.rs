@@ -105,6 +105,9 @@ pub enum Problem {
     /// A shard's tag has no storages.
     #[error("tag {0} has shards, but no storage team")]
     NoTeam(Tag),
+    /// A retired tag still has keys.
+    #[error("tag {0} is retired, but still has shards")]
+    RetiredInUse(Tag),
     /// Two teams have the same tag.
     #[error("two storage teams have tag {0}")]
     TwoTeams(Tag),
@@ -215,6 +218,9 @@ pub enum Problem {
         /// This one's recovery version.
         recovery: Version,
     },
+    /// Proxies and storages would disagree about the tag of a key.
+    #[error("the shard map would change within epoch {0}")]
+    ShardsWithinEpoch(Epoch),
     /// It would be written at a lower level than before.
     #[error("format_level would go back from {previous} to {next}")]
     FormatLevelBack {
@@ -277,6 +283,10 @@ impl Recorded {
     pub fn validate_after(&self, previous: &Recorded) -> Result<(), Invalid> {
         let mut problems = self.problems();
         problems.extend(succession_problems(&previous.config, &self.config));
+        let epoch = self.config.layout.epoch;
+        if epoch == previous.config.layout.epoch && self.shards != previous.shards {
+            problems.push(Problem::ShardsWithinEpoch(epoch));
+        }
         verdict(problems)
     }
 
@@ -318,7 +328,10 @@ impl Recorded {
         resolver_problems(&config.layout, &mut problems);
         problems.extend(self.shards.problems().into_iter().map(Problem::Shards));
         problems.extend(self.check_shards().err().map(Problem::ShardSummary));
-        tag_problems(&config.layout, &self.shards.tags(), &mut problems);
+        let used = self.shards.tags();
+        tag_problems(&config.layout, &used, &mut problems);
+        let retired = used.into_iter().filter(|tag| config.sharding.is_retired(*tag));
+        problems.extend(retired.map(Problem::RetiredInUse));
         store_problems(&config.layout, &mut problems);
         problems
     }

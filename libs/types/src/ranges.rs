@@ -66,6 +66,18 @@ impl RangeSet {
         before.is_some_and(|(_, end)| end.as_ref().is_none_or(|end| key < end))
     }
 
+    /// Returns the parts of a range that are not in the set, in order.
+    #[must_use]
+    pub fn gaps(&self, range: &KeyRange) -> Vec<KeyRange> {
+        let (mut gaps, mut next) = (Vec::new(), Some(range.from.clone()));
+        for KeyRange { from, to } in self.within(range) {
+            gaps.extend(std::mem::replace(&mut next, to).map(|start| KeyRange::new(start, from)));
+        }
+        gaps.extend(next.map(|from| KeyRange { from, to: range.to.clone() }));
+        gaps.retain(|gap| !gap.is_empty());
+        gaps
+    }
+
     /// What it has of a range, in order.
     pub fn within<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = KeyRange> + 'a {
         let first = self.ends.range::<Key, _>(..=&range.from).next_back();

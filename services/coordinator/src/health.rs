@@ -199,7 +199,9 @@ pub(crate) fn assess(seen: &Seen<'_>) -> ClusterHealth {
     for node in expected_nodes(config).filter(|node| !seen.reports(node)) {
         reasons.push(format!("{node} does not report"));
     }
-    for team in &config.layout.storage_teams {
+    // A voluntary move leaves every copy in place until the new one is complete.
+    let teams = config.layout.storage_teams.iter();
+    for team in teams.filter(|team| config.sharding.move_of(team.tag).is_none()) {
         for newcomer in &team.joining {
             let (service, tag) = (&newcomer.service, team.tag);
             reasons.push(format!("{service} is receiving a copy of tag {tag}"));

@@ -17,8 +17,10 @@ pub struct Config {
     pub foreman: Option<Target>,
     /// The parameters that a new cluster begins with.
     pub parameters: Parameters,
-    /// The shards that a new cluster begins with. Each tag of users' data gets storages of its own.
+    /// The shards that a new cluster begins with. Each tag of users' data gets storages of its own, up to `most_storages`.
     pub shards: ShardMap,
+    /// The most storages that a new cluster begins with.
+    pub most_storages: usize,
     /// The backup that a new cluster restores.
     pub restore: Option<Restore>,
 }

@@ -89,6 +89,7 @@ fn routes() -> Routes<DirectorHandle> {
         .service(routes!(record_members).fails(MEMBERS_REFUSALS))
         .observer(routes!(status))
         .merge(crate::checker::http::routes())
+        .merge(crate::distributor::http::routes())
 }
 
 /// Begins an epoch. The answer comes at once; the monitor stream shows the recovery.

@@ -105,6 +105,7 @@ pub(crate) fn recorded() -> Recorded {
         users: std::collections::BTreeMap::new(),
         issuers: std::collections::BTreeMap::new(),
         backups: Default::default(),
+        sharding: Default::default(),
         nodes: nodes
             .iter()
             .map(|name| {

@@ -184,6 +184,59 @@ function drawFigures() {
 
 const isTimed = (phase) => phase.duration_ms !== null && phase.name !== 'fully_recovered';
 
+function size(bytes) {
+  if (bytes === null) return '–';
+  const power = Math.min(4, Math.floor(Math.log2(Math.max(bytes, 1)) / 10));
+  return `${(bytes / 1024 ** power).toFixed(power ? 1 : 0)} ${['B', 'KiB', 'MiB', 'GiB', 'TiB'][power]}`;
+}
+
+/** Returns each shard's place on the axis of keys, in percent. Small shards get a minimum width. */
+function shardPlaces(shards) {
+  const least = Math.max(1, shards.reduce((sum, shard) => sum + shard.bytes, 0) / shards.length / 5);
+  const weights = shards.map((shard) => Math.max(shard.bytes, least));
+  const total = weights.reduce((sum, weight) => sum + weight, 0);
+  let end = 0;
+  return weights.map((weight) => {
+    end += weight;
+    return { left: `${(100 * (end - weight)) / total}%`, width: `${(100 * weight) / total}%` };
+  });
+}
+
+function shardRow(node, shards, places) {
+  const load = (shard) => shard.reads_per_second + shard.writes_per_second;
+  const most = Math.max(1, ...shards.map(load));
+  const blocks = shards.map((shard, at) => {
+    const range = `from "${text(shard.from)}" to ${shard.to === null ? 'the end' : `"${text(shard.to)}"`}`;
+    const title = `Shard ${shard.shard}, ${range}: ${size(shard.bytes)}, ${number(load(shard))} operations per second, ${shard.state}`;
+    const move = shard.moves.find((it) => it.to === node.node);
+    if (move) return el('span', { className: 'incoming', title, style: places[at] }, el('i', { style: { width: `${move.percent}%` } }));
+    if (!shard.nodes.includes(node.node)) return null;
+    return el('span', { className: shard.state, title, style: { ...places[at], opacity: 0.4 + (0.6 * load(shard)) / most } });
+  });
+  const summary = `${plural(node.shards, 'shard')}, ${size(node.bytes)}`;
+  return el('div', { className: 'shard-row' }, el('b', {}, node.node),
+    el('div', { className: 'shard-strip', role: 'img', 'aria-label': `${node.node}: ${summary}` }, ...blocks), note(summary));
+}
+
+function drawShards() {
+  const listing = value('shards');
+  const state = listing && `${plural(listing.shards.length, 'shard')}${listing.paused ? ' · balancing is paused' : ''}`;
+  $('shards-note').textContent = heard.shards.error ?? state;
+  if (!listing) return;
+  const { shards, nodes } = listing;
+  const places = shardPlaces(shards);
+  show('shard-map', ...nodes.map((node) => shardRow(node, shards, places)));
+  show('shard-moves', ...shards.flatMap((shard) => shard.moves.map((move) => el('li', {},
+    el('progress', { max: 100, value: move.percent }),
+    ` Shard ${shard.shard}${move.from ? ` from ${move.from}` : ''} to ${move.to}: ${spaced(move.state)}, ${move.percent} % `,
+    note(`(${move.reason})`)))));
+  const rate = (count) => (count === null ? '–' : number(count));
+  show('shard-list', ...shards.map((shard) => el('tr', {}, ...[
+    `${shard.shard}`, el('code', {}, text(shard.from)), size(shard.bytes), rate(shard.reads_per_second),
+    rate(shard.writes_per_second), shard.nodes.join(', '), shard.state,
+  ].map((cell) => el('td', {}, cell)))));
+}
+
 function drawRecoveries() {
   const recoveries = value('recoveries')?.recoveries ?? [];
   const traces = value('settings')?.traces;
@@ -356,6 +409,7 @@ function refresh() {
   hear('resilience', '/v1/cluster/health', drawNodes);
   hear('nodes', '/v1/nodes', drawNodes);
   hear('config', '/v1/config', drawConfig);
+  hear('shards', '/v1/shards', drawShards);
   hear('backup', '/v1/backup', drawBackup);
   hear('recoveries', '/v1/recoveries', drawRecoveries);
   hear('traffic', '/v1/traffic', drawCharts);

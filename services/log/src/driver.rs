@@ -47,6 +47,7 @@ pub(crate) enum Command {
     Assign(Assignment, Reply<Nothing>),
     Push(Entry, Span, Reply<PushAnswer>),
     Pull(PullQuery, Reply<PullAnswer>),
+    LazyPull(PullQuery, Reply<PullAnswer>),
     Pop(PopRequest, Reply<Nothing>),
     Confirm(Epoch, Reply<Nothing>),
     Keep(Box<KeepRequest>, Reply<Nothing>),
@@ -69,7 +70,9 @@ impl Command {
                 answer(reply, Err(refusal.clone()));
             }
             Command::Push(_, _, reply) => answer(reply, Err(refusal.clone())),
-            Command::Pull(_, reply) => answer(reply, Err(refusal.clone())),
+            Command::Pull(_, reply) | Command::LazyPull(_, reply) => {
+                answer(reply, Err(refusal.clone()))
+            }
             Command::Probe(_, reply) => answer(reply, Err(refusal.clone())),
             Command::Status(reply) => answer(reply, Err(refusal.clone())),
         }
@@ -218,7 +221,8 @@ impl Driver {
             Command::Lock(request, reply) => self.lock(request, reply),
             Command::Assign(assignment, reply) => self.assign(assignment, reply),
             Command::Push(entry, span, reply) => self.push(entry, span, reply),
-            Command::Pull(query, reply) => self.pull(query, reply),
+            Command::Pull(query, reply) => self.pull(query, false, reply),
+            Command::LazyPull(query, reply) => self.pull(query, true, reply),
             Command::Pop(request, reply) => {
                 let result = self.machine.pop(&request);
                 answer(reply, result.map(|()| Nothing {}));

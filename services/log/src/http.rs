@@ -31,6 +31,7 @@ fn routes() -> Routes<Handle> {
         .service(routes!(assign).fails(FENCED).fails(WRITE))
         .service(routes!(push).fails(FENCED).fails(WRITE).fails(&[ErrorCode::Overloaded]))
         .service(routes!(pull).fails(FENCED).fails(PULL))
+        .service(routes!(lazy_pull).fails(FENCED).fails(PULL))
         .service(routes!(pop).fails(FENCED).fails(&[ErrorCode::NotFound, ErrorCode::Damaged]))
         .service(routes!(confirm).fails(FENCED).fails(&[ErrorCode::Damaged]))
         .service(routes!(probe).fails(WRITE).fails(&[ErrorCode::NotReady]))
@@ -39,6 +40,7 @@ fn routes() -> Routes<Handle> {
         .observer(routes!(status).fails(&[ErrorCode::NotReady, ErrorCode::Damaged]))
         .linked(&log::PUSH, |handle, entry| push(State(handle), Json(entry)))
         .linked(&log::PULL, |handle, query| pull(State(handle), Query(query)))
+        .linked(&log::LAZY_PULL, |handle, query| lazy_pull(State(handle), Query(query)))
         .linked(&log::POP, |handle, request| pop(State(handle), Json(request)))
         .linked(&log::CONFIRM, |handle, query| confirm(State(handle), Query(query)))
 }
@@ -77,6 +79,16 @@ async fn push(State(handle): State<Handle>, Json(entry): Json<Entry>) -> Answer<
     responses((status = 200, body = PullAnswer)))]
 async fn pull(State(handle): State<Handle>, Query(query): Query<PullQuery>) -> Answer<PullAnswer> {
     handle.answer(|reply| Command::Pull(query, reply)).await
+}
+
+/// Returns a tag's entries after a version. Commits to other tags do not end the wait.
+#[utoipa::path(get, path = "/v1/tag_entries", tag = "log", params(PullQuery),
+    responses((status = 200, body = PullAnswer)))]
+async fn lazy_pull(
+    State(handle): State<Handle>,
+    Query(query): Query<PullQuery>,
+) -> Answer<PullAnswer> {
+    handle.answer(|reply| Command::LazyPull(query, reply)).await
 }
 
 /// Notes that a member of a tag's team has everything up to a version durably.

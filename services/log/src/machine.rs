@@ -536,7 +536,10 @@ impl Machine {
 pub(crate) fn copies_everything(assignment: &Assignment) -> bool {
     let copied: BTreeSet<Tag> =
         assignment.copy.iter().flat_map(|source| source.tags.iter().copied()).collect();
-    assignment.tags.iter().all(|team| copied.contains(&team.tag))
+    assignment
+        .tags
+        .iter()
+        .all(|it| copied.contains(&it.tag) || assignment.new_tags.contains(&it.tag))
 }
 
 /// Whether two entries carry the same; whose trace they belong to and what their senders knew to be

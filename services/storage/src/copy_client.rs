@@ -7,7 +7,7 @@ use plinth_api::storage::{PAGE, Page, PageRequest};
 use plinth_service::Context;
 use plinth_types::{Epoch, StoreId, Tag};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::config::Limits;
 use crate::copy::Want;
@@ -16,6 +16,19 @@ use crate::log_client::{Task, pause};
 
 /// The pause between two pages, where a simulation wants something to happen between them.
 const SLOW_PAGE: Duration = Duration::from_millis(100);
+
+/// A voluntary move takes small pages, since each holds up the requests at both ends.
+const MOVE_PAGE_BYTES: u64 = 128 << 10;
+/// A voluntary move pauses this many times as long as its last page took. Pages take longer on busy storages, so the
+/// move yields to their users.
+const MOVE_PAUSE_FACTOR: u32 = 2;
+/// Bounds the pause after a page that was slow for another reason, so that the move does not count as stalled.
+const LONGEST_YIELD: Duration = Duration::from_millis(500);
+
+fn move_pause(bytes: usize, bytes_per_second: u64, took: Duration) -> Duration {
+    let allowed = Duration::from_secs_f64(bytes as f64 / bytes_per_second.max(1) as f64);
+    allowed.saturating_sub(took).max((took * MOVE_PAUSE_FACTOR).min(LONGEST_YIELD))
+}
 
 /// How the driver took a page.
 pub(crate) enum NextPage {
@@ -47,6 +60,8 @@ pub(crate) struct Fetch {
     /// The storages to ask, best first; at least one.
     pub(crate) sources: Vec<(StoreId, Target)>,
     pub(crate) want: Want,
+    /// The speed limit of a voluntary move.
+    pub(crate) bytes_per_second: Option<u64>,
 }
 
 /// Fetches until the driver wants no more.
@@ -61,12 +76,16 @@ pub(crate) fn fetch(
 }
 
 async fn fetch_on(context: Context, limits: Limits, fetch: Fetch, commands: mpsc::Sender<Command>) {
-    let Fetch { session, epoch, tag, newcomer, sources, mut want } = fetch;
+    let Fetch { session, epoch, tag, newcomer, sources, mut want, bytes_per_second } = fetch;
+    let page_bytes = limits.page_bytes as u64;
+    let limit_bytes =
+        bytes_per_second.map_or(page_bytes, |rate| MOVE_PAGE_BYTES.min(rate).min(page_bytes));
     let wait_ms = u64::try_from(limits.pull_wait.as_millis()).unwrap_or(u64::MAX);
     let time_limit = limits.pull_wait + limits.peer_timeout;
     let mut failures = 0;
     for (source, target) in sources.iter().cycle() {
         let detail = loop {
+            let started = Instant::now();
             let request = PageRequest {
                 epoch,
                 source: *source,
@@ -74,7 +93,7 @@ async fn fetch_on(context: Context, limits: Limits, fetch: Fetch, commands: mpsc
                 tag,
                 range: want.range.clone(),
                 at_least: want.at_least,
-                limit_bytes: limits.page_bytes as u64,
+                limit_bytes,
                 wait_ms,
                 with_versions: want.with_versions,
             };
@@ -87,6 +106,7 @@ async fn fetch_on(context: Context, limits: Limits, fetch: Fetch, commands: mpsc
                 Ok(page) => break format!("{} answers instead of {source}", page.source),
                 Err(error) => break error.to_string(),
             };
+            let bytes: usize = page.items.iter().map(|it| it.key.0.len() + it.value.0.len()).sum();
             let (taken, next) = oneshot::channel();
             let fetched = Fetched { session, tag, page, taken };
             if commands.send(Command::Fetched(fetched)).await.is_err() {
@@ -95,6 +115,9 @@ async fn fetch_on(context: Context, limits: Limits, fetch: Fetch, commands: mpsc
             match next.await {
                 Ok(NextPage::Go(next)) => {
                     (want, failures) = (next, 0);
+                    if let Some(rate) = bytes_per_second {
+                        sleep(move_pause(bytes, rate, started.elapsed())).await;
+                    }
                     if context.runtime().fault("storage.slow_copy") {
                         sleep(SLOW_PAGE).await;
                     }

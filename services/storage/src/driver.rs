@@ -3,14 +3,18 @@
 
 mod archive;
 mod assignment;
+mod budget;
 mod conversion;
 mod copies;
 mod disk_reads;
 mod followers;
 mod log_stream;
+mod measurements;
 mod persistence;
 mod pull_pauses;
 mod requests;
+mod succession;
+mod sweep;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -22,11 +26,12 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use plinth_api::check::Checkpoint;
 use plinth_api::commit_proxy::LogPeer;
-use plinth_api::log::{KeepRequest, Kept};
+use plinth_api::log::{Generation, KeepRequest, Kept};
+use plinth_api::shards::{MeasureRequest, Measurement, SweepRequest};
 use plinth_api::storage::{
     Assignment, ChangesAnswer, ChangesRequest, HistoryLimits, Joining, Page, PageRequest, PastRead,
     PastRows, ReadAnswer, ReadRequest, ShardConfig, ShardConfigQuery, Size, SizeRequest, Status,
-    WatchAnswer, WatchRequest,
+    TagAssignment, TagStatus, WatchAnswer, WatchRequest,
 };
 use plinth_api::{EpochFence, Nothing};
 use plinth_service::{Context, Exit, Failure, Reply};
@@ -40,7 +45,8 @@ use self::conversion::Conversion;
 use self::copies::{PageWrite, WaitingPage};
 use self::disk_reads::DiskRead;
 use self::followers::Follower;
-use self::pull_pauses::Pause;
+use self::pull_pauses::Pulls;
+use self::succession::Succession;
 use crate::check::CheckCommand;
 use crate::config::{Config, Limits};
 use crate::copy_client::Fetched;
@@ -50,6 +56,7 @@ use crate::prefetch::{Fetcher, Prefetched};
 use crate::records::{self, Found};
 use crate::refusal::{Breach, Refusal};
 use crate::row_store::RowStore;
+use crate::sample::Sample;
 use crate::stream::Stream;
 use crate::version_waiters::Waiting;
 use crate::watches::Watches;
@@ -91,6 +98,8 @@ pub(crate) enum Command {
     Kept(Reply<Kept>),
     Check(CheckCommand),
     Status(Reply<Status>),
+    Measure(MeasureRequest, Reply<Measurement>),
+    Sweep(SweepRequest, Reply<Nothing>),
     /// A log has answered a pull.
     Pulled(Pulled),
     /// No log of a tag brings anything, or no member gives a page.
@@ -117,7 +126,10 @@ impl Command {
     pub(crate) fn refuse(self, reason: &'static str) {
         let failure = || Failure::from(Refusal::Starting(reason));
         match self {
-            Command::Assign(_, reply) | Command::Keep(_, reply) => drop(reply.send(Err(failure()))),
+            Command::Assign(_, reply) | Command::Keep(_, reply) | Command::Sweep(_, reply) => {
+                drop(reply.send(Err(failure())))
+            }
+            Command::Measure(_, reply) => drop(reply.send(Err(failure()))),
             Command::Read(_, reply) | Command::BatchedRead(_, reply) => {
                 drop(reply.send(Err(failure())))
             }
@@ -141,10 +153,18 @@ impl Command {
 
 /// A write that has ended.
 enum Written {
-    Tag { tag: Tag, is_partial: bool, result: Result<(), StoreError> },
+    Tag {
+        tag: Tag,
+        is_partial: bool,
+        result: Result<(), StoreError>,
+    },
     Kept(Box<Recorded>, Reply<Nothing>, Result<(), StoreError>),
     Page(Box<PageWrite>),
     Converted(Result<(), StoreError>),
+    Succession(Succession, Result<(), StoreError>),
+    Sweep(Vec<Tag>, Reply<Nothing>, Result<(), StoreError>),
+    /// The deletion of a former parent's history.
+    Ancestor(Tag, Result<(), StoreError>),
 }
 
 /// Owns the streams and the store.
@@ -167,6 +187,20 @@ pub(crate) struct Driver {
     fence: EpochFence,
     /// The configuration that the assignment came from.
     assigned: ConfigVersion,
+    assigned_tags: Vec<TagAssignment>,
+    /// The assignment's generation, and the width of its windows in versions.
+    term: Option<(Generation, u64)>,
+    /// Assigned tags whose parents have not ended here yet.
+    waiting_children: Vec<TagAssignment>,
+    /// Former parents whose history is still on disk.
+    ancestors: BTreeSet<Tag>,
+    /// True while a write adds or removes tags. Assignments are refused meanwhile.
+    is_reshaping: bool,
+    /// When to retry a succession that found the disk full.
+    succession_due: Option<Instant>,
+    sample: Option<Sample>,
+    /// The pause before the sample's next page.
+    sample_pause: Duration,
     /// The newest epoch that the disk or a caller spoke of; lower ones are over.
     seen: Epoch,
     kept: Option<Recorded>,
@@ -186,10 +220,7 @@ pub(crate) struct Driver {
     behind: BTreeSet<Tag>,
     /// Pullers that wait until the disk has taken some of what they brought.
     held: BTreeMap<Tag, oneshot::Sender<Next>>,
-    /// Pullers that wait because no request needs what they bring.
-    pauses: BTreeMap<Tag, Pause>,
-    /// When each tag was last read.
-    last_reads: BTreeMap<Tag, Instant>,
+    pulls: Pulls,
     /// Tags that no log brings, each with the reason.
     stuck: BTreeMap<Tag, String>,
     /// Tags of which it has lost what it had made durable.
@@ -228,7 +259,7 @@ impl Driver {
         sender: mpsc::Sender<Command>,
         found: Found,
     ) -> Driver {
-        let Found { tags, mut archives, copies, kept, lost } = found;
+        let Found { tags, mut archives, ancestors, copies, kept, lost } = found;
         let damage = kept.as_ref().err().cloned().or_else(|| lost.clone());
         let kept = kept.unwrap_or_default();
         let meters = Meters::new(context.metrics());
@@ -261,6 +292,14 @@ impl Driver {
             sender,
             fence: EpochFence::default(),
             assigned: ConfigVersion::default(),
+            assigned_tags: Vec::new(),
+            term: None,
+            waiting_children: Vec::new(),
+            ancestors,
+            is_reshaping: false,
+            succession_due: None,
+            sample: None,
+            sample_pause: Duration::ZERO,
             seen,
             keeping: kept.clone(),
             kept,
@@ -272,8 +311,7 @@ impl Driver {
             session: 0,
             behind: BTreeSet::new(),
             held: BTreeMap::new(),
-            pauses: BTreeMap::new(),
-            last_reads: BTreeMap::new(),
+            pulls: Pulls::default(),
             stuck: BTreeMap::new(),
             lacks: BTreeSet::new(),
             lost,
@@ -306,7 +344,8 @@ impl Driver {
                 self.pages_due(),
                 self.retention_due,
                 self.conversion.deadline(),
-                self.pauses.values().map(|pause| pause.until).min(),
+                self.pulls.deadline(),
+                self.succession_due,
             ];
             let deadline = deadlines.into_iter().flatten().min();
             let step = tokio::select! {
@@ -366,6 +405,10 @@ impl Driver {
             Command::Status(reply) => {
                 let _ = reply.send(Ok(self.status()));
             }
+            Command::Measure(request, reply) => {
+                let _ = reply.send(self.measure(request).map_err(Failure::from));
+            }
+            Command::Sweep(request, reply) => self.sweep(&request, reply),
             Command::Pulled(pulled) => self.pulled(pulled)?,
             Command::Dropped { session, tag, detail, retry } => {
                 self.dropped(session, tag, detail, retry);
@@ -374,7 +417,7 @@ impl Driver {
             Command::Page(request, reply) => self.page(request, reply),
             Command::Fetched(fetched) => self.fetched(fetched)?,
             Command::Stuck { session, tag, detail } => {
-                if session == self.session {
+                if session == self.session && self.streams.contains_key(&tag) {
                     self.stuck.insert(tag, detail);
                     self.show_streams();
                     self.follow_users();
@@ -385,7 +428,9 @@ impl Driver {
     }
 
     fn status(&self) -> Status {
-        let tags = self.streams.values().map(Stream::status).collect();
+        let status =
+            |it: &Stream| TagStatus { is_idle: self.pulls.is_idle(it.tag()), ..it.status() };
+        let tags = self.streams.values().map(status).collect();
         let queue_bytes: usize = self.streams.values().map(Stream::window_bytes).sum();
         let queue_bytes = u64::try_from(queue_bytes).unwrap_or(u64::MAX);
         let (epoch, lacks) = (self.fence.epoch(), self.lacks.clone());
@@ -417,6 +462,7 @@ impl Driver {
         self.give_pages();
         self.check_retention(now);
         self.conversion.wake(now);
+        self.succession_due.take_if(|due| *due <= now);
     }
 }
 

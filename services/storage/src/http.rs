@@ -2,6 +2,7 @@
 
 use axum::extract::State;
 use plinth_api::log::{KeepRequest, Kept};
+use plinth_api::shards::{MeasureRequest, Measurement, SweepRequest};
 use plinth_api::storage::{
     self, Assignment, ChangesAnswer, ChangesRequest, Page, PageRequest, PastRead, PastRows,
     ReadAnswer, ReadBatch, ReadBatchAnswer, ReadRequest, ShardConfig, ShardConfigQuery, Size,
@@ -56,6 +57,8 @@ fn routes() -> Routes<Handle> {
         .service(routes!(check::checksum).fails(FENCED).fails(STORED).fails(READ))
         .service(routes!(check::estimate_size).fails(FENCED).fails(STORED).fails(READ))
         .service(routes!(check::checkpoint).fails(&[ErrorCode::NotReady]))
+        .service(routes!(measure).fails(FENCED).fails(&[ErrorCode::NotReady]))
+        .service(routes!(sweep).fails(FENCED).fails(STORED).fails(&[ErrorCode::NotReady]))
         .service(routes!(keep).fails(FENCED).fails(STORED))
         .service(routes!(kept).fails(STORED).fails(&[ErrorCode::NotReady]))
         .observer(routes!(status).fails(&[ErrorCode::NotReady, ErrorCode::Damaged]))
@@ -150,6 +153,23 @@ async fn shard_config(
     Query(query): Query<ShardConfigQuery>,
 ) -> Answer<ShardConfig> {
     handle.answer(|reply| Command::ShardConfig(query, reply)).await
+}
+
+/// Returns the size and load of each shard. The first request starts a scan, and shards appear as it passes them.
+#[utoipa::path(post, path = "/v1/measurements", tag = "storage", request_body = MeasureRequest,
+    responses((status = 200, body = Measurement)))]
+async fn measure(
+    State(handle): State<Handle>,
+    Json(request): Json<MeasureRequest>,
+) -> Answer<Measurement> {
+    handle.answer(|reply| Command::Measure(request, reply)).await
+}
+
+/// Deletes the tags that have moved away.
+#[utoipa::path(post, path = "/v1/sweeps", tag = "storage", request_body = SweepRequest,
+    responses((status = 200, body = Nothing)))]
+async fn sweep(State(handle): State<Handle>, Json(request): Json<SweepRequest>) -> Answer<Nothing> {
+    handle.answer(|reply| Command::Sweep(request, reply)).await
 }
 
 /// Keeps a configuration durably. An older one than is kept already is refused.

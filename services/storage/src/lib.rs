@@ -23,6 +23,8 @@
 //! - what a clear of a range costs has a limit, whatever the range holds. Beyond it older reads of
 //!   that range are refused as too old, and never answered wrongly;
 //! - a log is told to drop only what is durable here;
+//! - a tag that was split or merged is applied to its end before any of its children, and nothing on disk changes for
+//!   the children until a commit under their shard map is known;
 //! - a kept configuration is never replaced by an older one;
 //! - a part of a copy is never taken for a whole one, whatever happens while it is taken, and
 //!   nothing of it is read: [`copy`] has the argument.
@@ -52,6 +54,7 @@ mod refusal;
 pub mod row;
 mod row_reads;
 pub mod row_store;
+mod sample;
 mod startup;
 pub mod stream;
 pub mod tables;

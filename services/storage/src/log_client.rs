@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use plinth_api::log::{POP, PULL, PopRequest, PullAnswer, PullQuery};
+use plinth_api::log::{LAZY_PULL, POP, PULL, PopRequest, PullAnswer, PullQuery};
 use plinth_api::{ErrorCode, Target};
 use plinth_service::Context;
 use plinth_types::{Epoch, StoreId, Tag, Version};
@@ -12,6 +12,9 @@ use tokio::time::sleep;
 
 use crate::config::Limits;
 use crate::driver::Command;
+
+/// An idle tag's pull waits this many times `pull_wait`.
+const LAZY_WAIT_FACTOR: u32 = 4;
 
 /// A task that ends when nobody wants its work any more.
 pub(crate) struct Task(JoinHandle<Option<()>>);
@@ -39,6 +42,8 @@ pub(crate) struct Place {
 pub(crate) enum Next {
     /// It was applied.
     Go(Place),
+    /// It was applied, and the next pull may wait for the tag's next mutation until this channel closes.
+    Idle(Place, oneshot::Receiver<()>),
     /// It could not be: another log may do better.
     Other(Place),
 }
@@ -76,22 +81,29 @@ pub(crate) fn pull(
 
 async fn pull_on(context: Context, limits: Limits, pull: Pull, commands: mpsc::Sender<Command>) {
     let Pull { session, epoch, tag, logs, mut from } = pull;
-    let wait_ms = u64::try_from(limits.pull_wait.as_millis()).unwrap_or(u64::MAX);
-    let time_limit = limits.pull_wait + limits.peer_timeout;
+    let mut woken = None;
     let mut failures = 0;
     let mut last_error = None;
     // Logs in a row that have dropped what is to come next.
     let mut dropped = 0;
     for log in logs.iter().cycle() {
         loop {
+            let is_lazy = woken.is_some();
+            let wait = limits.pull_wait * if is_lazy { LAZY_WAIT_FACTOR } else { 1 };
             let Place { after, known_committed } = from;
-            let limit_bytes = limits.pull_bytes;
+            let (wait_ms, limit_bytes) =
+                (u64::try_from(wait.as_millis()).unwrap_or(u64::MAX), limits.pull_bytes);
             let query = PullQuery { tag, epoch, after, known_committed, wait_ms, limit_bytes };
-            let answer = match context
-                .peers()
-                .call(log, &PULL, &query, Some(epoch), time_limit)
-                .await
-            {
+            let endpoint = if is_lazy { &LAZY_PULL } else { &PULL };
+            let call = context.peers().call(
+                log,
+                endpoint,
+                &query,
+                Some(epoch),
+                wait + limits.peer_timeout,
+            );
+            let Some(answer) = unless_woken(call, woken.take()).await else { continue };
+            let answer = match answer {
                 Ok(answer) => answer,
                 Err(error) => {
                     // Said once, not at each attempt.
@@ -112,6 +124,9 @@ async fn pull_on(context: Context, limits: Limits, pull: Pull, commands: mpsc::S
             match taken.await {
                 Ok(Next::Go(on)) => {
                     (from, failures, dropped, last_error) = (on, 0, 0, None);
+                }
+                Ok(Next::Idle(on, wake)) => {
+                    (from, failures, dropped, last_error, woken) = (on, 0, 0, None, Some(wake));
                 }
                 Ok(Next::Other(on)) => {
                     from = on;
@@ -138,6 +153,18 @@ async fn pull_on(context: Context, limits: Limits, pull: Pull, commands: mpsc::S
             }
             sleep(pause(limits.retry_delay, failures / logs.len())).await;
         }
+    }
+}
+
+async fn unless_woken<T>(
+    call: impl Future<Output = T>,
+    woken: Option<oneshot::Receiver<()>>,
+) -> Option<T> {
+    let Some(woken) = woken else { return Some(call.await) };
+    tokio::select! {
+        biased;
+        answer = call => Some(answer),
+        _ = woken => None,
     }
 }
 

@@ -97,9 +97,19 @@ fn newest(streams: &BTreeMap<Tag, Stream>, request: &ReadRequest) -> Result<Vers
     Ok(newest.unwrap_or(Version::ZERO))
 }
 
+/// Returns the number of keys and ranges that a request reads, not counting the keys' versions.
+pub(crate) fn count(request: &ReadRequest) -> u64 {
+    let keys = request.keys.iter().filter(|key| key.of_version_row().is_none());
+    (keys.count() + request.ranges.len()) as u64
+}
+
+/// Returns the stream that serves a key. A key's version is in the key's own row.
 pub(crate) fn holder<'a>(streams: &'a BTreeMap<Tag, Stream>, key: &Key) -> Option<&'a Stream> {
-    let holds =
-        |stream: &&Stream| stream.ranges().iter().any(|range| range.contains(key.as_bytes()));
+    let owner = key.of_version_row();
+    let key = owner.as_ref().unwrap_or(key);
+    let holds = |stream: &&Stream| {
+        stream.served_ranges().iter().any(|range| range.contains(key.as_bytes()))
+    };
     streams.values().find(holds)
 }
 
@@ -145,7 +155,7 @@ fn parts<'a>(
     while !rest.is_empty() {
         let held = streams.values().find_map(|stream| {
             let shard =
-                stream.ranges().iter().find(|shard| shard.contains(rest.from.as_bytes()))?;
+                stream.served_ranges().iter().find(|shard| shard.contains(rest.from.as_bytes()))?;
             Some((stream, shard.intersection(&rest)?))
         });
         let (stream, part) = held.ok_or_else(|| Refusal::WrongShard(rest.from.clone()))?;

@@ -1,6 +1,6 @@
 //! What a storage has on disk: which tables and rows there are, and how they are read back.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use plinth_api::log::Kept;
@@ -29,6 +29,8 @@ const TAGS: &[u8] = b"tag/";
 const TAGS_END: &[u8] = b"tag0";
 const ASSIGNED: &[u8] = b"assigned/";
 const ASSIGNED_END: &[u8] = b"assigned0";
+const ANCESTORS: &[u8] = b"retired/";
+const ANCESTORS_END: &[u8] = b"retired0";
 const COPIES: &[u8] = b"copy/";
 const COPIES_END: &[u8] = b"copy0";
 const PARTS: &[u8] = b"part/";
@@ -50,6 +52,8 @@ pub struct Found {
     pub tags: BTreeMap<Tag, Position>,
     /// Each tag's history.
     pub archives: BTreeMap<Tag, Archive>,
+    /// Former parents whose history is still on disk.
+    pub ancestors: BTreeSet<Tag>,
     /// The copies that are not whole.
     pub copies: BTreeMap<Tag, Copying>,
     /// The kept configuration, or what is wrong with it.
@@ -69,7 +73,8 @@ pub fn read(store: &dyn Store) -> Result<Found, ReadError> {
     tags.retain(|tag, _| !copies.contains_key(tag));
     let archives = tags.iter().map(|(tag, at)| Ok((*tag, Archive::read(store, *tag, at.version)?)));
     let archives = archives.collect::<Result<_, StoreError>>()?;
-    Ok(Found { tags, archives, copies, kept, lost: None })
+    let ancestors = rows_of_tags(store, ANCESTORS, ANCESTORS_END)?.into_keys().collect();
+    Ok(Found { tags, archives, ancestors, copies, kept, lost: None })
 }
 
 /// Why a storage's directory can't be taken up.
@@ -117,6 +122,18 @@ pub fn tag_value(position: Position) -> Result<Bytes, RecordError> {
 #[must_use]
 pub fn assigned_key(tag: Tag) -> Bytes {
     [ASSIGNED, &tag.0.to_be_bytes()].concat().into()
+}
+
+/// Returns the row that marks a former parent, whose history its children still read.
+pub(crate) fn ancestor_key(tag: Tag) -> Bytes {
+    [ANCESTORS, &tag.0.to_be_bytes()].concat().into()
+}
+
+/// Removes all records of a tag, but neither its keys nor the segments of its history.
+pub(crate) fn delete_tag(batch: &mut Batch, tag: Tag) {
+    batch.delete(META, tag_key(tag)).delete(META, assigned_key(tag)).delete(META, copy_key(tag));
+    delete_parts(batch, tag);
+    Archive::delete_extent(batch, tag);
 }
 
 /// The row that says how far the copy of a tag is. A tag has this or [`tag_key`]'s row.

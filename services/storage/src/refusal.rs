@@ -77,8 +77,8 @@ pub enum Refusal {
     /// A member is assigned of whose tag there is only a part.
     #[error("only a part of tag {0} is here: this storage can't be a member of its team yet")]
     HalfCopy(Tag),
-    /// A copy of a tag would begin while something else of it is being written.
-    #[error("tag {0} is being written: its copy can't begin yet")]
+    /// A tag would be copied or deleted while something else of it is being written.
+    #[error("tag {0} is being written; retry shortly")]
     Writing(Tag),
     /// Another directory is asked for.
     #[error("this storage has directory {here}, not {asked}")]
@@ -125,7 +125,7 @@ pub enum Refusal {
     /// The disk refuses.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// There is no store yet.
+    /// The storage is not ready for this request yet.
     #[error("{0}")]
     Starting(&'static str),
 }

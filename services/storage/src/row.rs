@@ -33,6 +33,11 @@ impl Row {
         bytes.into()
     }
 
+    /// Returns the length of the value in a stored row.
+    pub(crate) fn value_bytes(stored: &[u8]) -> usize {
+        stored.len().saturating_sub(if stored.first() == Some(&HAS_VERSION) { 9 } else { 1 })
+    }
+
     /// Parses the stored form without copying the value.
     ///
     /// # Errors

@@ -10,6 +10,7 @@
 mod flush;
 mod history;
 mod reads;
+mod shard;
 
 use plinth_api::log::{Entry, Generation, PullAnswer};
 use plinth_api::storage::TagStatus;
@@ -17,6 +18,7 @@ use plinth_store::{Reader, StoreError};
 use plinth_types::{Epoch, KeyRange, Mutation, Tag, Version};
 
 pub use self::flush::{Flush, Urgency};
+use self::shard::Load;
 use crate::copy::Copying;
 use crate::history::Recent;
 use crate::history::archive::Archive;
@@ -37,6 +39,8 @@ pub struct Faults {
     pub flush_inside_batch: bool,
     /// Older reads stay allowed where their rows were not kept.
     pub no_range_floors: bool,
+    /// A retired tag answers reads as if it still had every change.
+    pub serves_retired: bool,
     /// No fault: few changes stay in memory, and the archive has small segments and chunks.
     pub short_history: bool,
 }
@@ -78,6 +82,10 @@ struct Term {
     window_versions: u64,
     /// Whether the storage only joins the team: it is not to be read.
     joining: bool,
+    /// True if the tag has only some of the users' keys.
+    is_partial: bool,
+    /// For a retired tag, the first version of its children.
+    end: Option<Version>,
 }
 
 /// A tag's stream.
@@ -85,6 +93,8 @@ struct Term {
 pub struct Stream {
     tag: Tag,
     term: Option<Term>,
+    /// The epoch of the last term, which the versions in memory belong to.
+    last_epoch: Epoch,
     durable: Position,
     writing: Option<Position>,
     version: Version,
@@ -96,12 +106,14 @@ pub struct Stream {
     copy: Option<Copying>,
     /// What was committed lately, up to `told`.
     recent: Recent,
+    recent_bytes: usize,
     told: Version,
     archive: Archive,
     /// Some history has expired, so a flush is due even without new versions.
     must_expire: bool,
     /// Set only by tests.
     pub faults: Faults,
+    pub(crate) load: Load,
     /// None while nobody has looked.
     rows: Option<KeptRows>,
 }
@@ -113,6 +125,9 @@ impl Stream {
         Stream {
             tag,
             term: None,
+            last_epoch: Epoch::ZERO,
+            recent_bytes: RECENT_BYTES,
+            load: Load::default(),
             durable,
             writing: None,
             version: durable.version,
@@ -238,6 +253,9 @@ impl Stream {
             oldest: self.oldest,
             known_committed: self.known_committed,
             copying: self.copy.as_ref().map(Copying::status),
+            history: self.archive.floor(),
+            is_idle: false,
+            flushed: self.flushed_through(),
         }
     }
 
@@ -270,7 +288,8 @@ impl Stream {
     /// The newest epoch that anything here belongs to.
     fn held_epoch(&self) -> Epoch {
         let copied = self.copy.as_ref().map_or(Epoch::ZERO, |copy| copy.record().newest.epoch);
-        self.generation().map_or(self.durable.epoch.max(copied), |held| held.epoch)
+        let unassigned = self.durable.epoch.max(copied).max(self.last_epoch);
+        self.generation().map_or(unassigned, |held| held.epoch)
     }
 
     /// Begins a generation, or goes on in it with other ranges.
@@ -311,7 +330,11 @@ impl Stream {
         window_versions: u64,
         joining: bool,
     ) {
-        self.term = Some(Term { generation, ranges, window_versions, joining });
+        let is_partial =
+            self.tag != Tag::SYSTEM && !ranges.iter().any(|it| it.covers(&KeyRange::user_keys()));
+        self.term =
+            Some(Term { generation, ranges, window_versions, joining, is_partial, end: None });
+        self.last_epoch = generation.epoch;
     }
 
     /// Ends the stream's part in an epoch: nothing is served or made durable until it is assigned
@@ -370,7 +393,7 @@ impl Stream {
         mut room: ValueBudget,
     ) -> Result<(), StoreError> {
         let base = OnDisk { store, table: tables::table(self.tag) };
-        let mut rows = self.rows.map_or_else(|| KeptRows::read(&base), Ok)?;
+        let mut rows = self.rows.map_or_else(|| KeptRows::read(&base, self.is_partial()), Ok)?;
         self.rows = Some(rows);
         for (version, mutations) in transactions(entry, self.tag) {
             let mutations = applied(version, mutations, &self.scope(version), &mut rows);
@@ -389,6 +412,7 @@ impl Stream {
         }
         self.rows = Some(rows);
         self.version = entry.version;
+        self.load.writes += entry.messages.iter().map(|it| it.mutations.len() as u64).sum::<u64>();
         Ok(())
     }
 
@@ -444,7 +468,7 @@ impl Stream {
     }
 
     fn evict(&mut self, window_bytes: usize) {
-        let recent_bytes = if self.faults.short_history { 2 << 10 } else { RECENT_BYTES };
+        let recent_bytes = if self.faults.short_history { 2 << 10 } else { self.recent_bytes };
         self.recent.shrink(recent_bytes, self.durable.version);
         let ceiling = self.pins.lowest().unwrap_or(self.durable.version).min(self.durable.version);
         let window_versions = self.term.as_ref().map_or(0, |term| term.window_versions);

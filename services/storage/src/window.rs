@@ -479,7 +479,13 @@ impl Window {
     /// Whether anything changed after `from`, up to `to`.
     #[must_use]
     pub fn changed(&self, from: Version, to: Version) -> bool {
-        self.between(from, to).any(|step| !step.keys.is_empty() || !step.cleared.is_empty())
+        self.next_change(from).is_some_and(|next| next <= to)
+    }
+
+    /// Returns the first version after `from` that changed anything.
+    pub(crate) fn next_change(&self, from: Version) -> Option<Version> {
+        let mut steps = self.between(from, Version(u64::MAX));
+        steps.find(|it| !it.keys.is_empty() || !it.cleared.is_empty()).map(|step| step.version)
     }
 
     /// The epoch of the newest version up to this one that is in the window.

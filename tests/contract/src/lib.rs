@@ -218,6 +218,7 @@ async fn serve(
                 parameters: Default::default(),
                 shards: plinth_system_config::ShardMap::initial(),
                 restore: None,
+                most_storages: usize::MAX,
             };
             plinth_director::serve(host, config).await
         }

@@ -108,7 +108,11 @@ pub fn make(archive: &Path) -> anyhow::Result<()> {
         write(&cluster, round, &mut values)?;
         if round < 2 {
             let epoch = cluster.epoch()?;
-            cluster.begin_recovery("a golden directory has several epochs")?;
+            crate::added::done(
+                &cluster,
+                &["shards", "split", ["overwritten", "round-1/10"][round as usize]],
+                "ordered",
+            )?;
             cluster.ready_above(epoch)?;
         }
     }

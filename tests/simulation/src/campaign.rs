@@ -59,6 +59,26 @@ pub fn print(report: &Report) -> io::Result<()> {
     Ok(())
 }
 
+/// What a seed is about. Without any of these, and without a named fault or control, the seed decides.
+#[derive(Clone, Copy, Debug, Default, clap::Args)]
+pub struct Focus {
+    /// Four nodes, of which one is lost, for good or for a while.
+    #[arg(long, group = "cluster")]
+    pub lose_node: bool,
+    /// Change parameters.
+    #[arg(long)]
+    pub change_parameters: bool,
+    /// Four nodes, which are drained, used again and removed.
+    #[arg(long, group = "cluster")]
+    pub drain_nodes: bool,
+    /// Five nodes, whose coordinators join and leave.
+    #[arg(long, group = "cluster")]
+    pub change_members: bool,
+    /// Five nodes, whose shards are split, merged and moved.
+    #[arg(long, group = "cluster")]
+    pub change_shards: bool,
+}
+
 /// How seeds are run.
 #[derive(Clone, Debug)]
 pub struct Campaign {
@@ -72,14 +92,8 @@ pub struct Campaign {
     pub overtaking_ms: Option<u64>,
     /// How many processes run at a time.
     pub jobs: usize,
-    /// Whether each cluster has four nodes and loses one for good.
-    pub loses_a_node: bool,
-    /// Whether parameters are changed in every seed.
-    pub changes_parameters: bool,
-    /// Whether each cluster has four nodes, which are drained and removed.
-    pub drains_nodes: bool,
-    /// Whether each cluster has five nodes whose coordinators join and leave.
-    pub changes_members: bool,
+    /// What every seed is about.
+    pub focus: Focus,
 }
 
 impl Campaign {
@@ -93,10 +107,7 @@ impl Campaign {
             faults: Vec::new(),
             overtaking_ms: None,
             jobs,
-            loses_a_node: false,
-            changes_parameters: false,
-            drains_nodes: false,
-            changes_members: false,
+            focus: Focus::default(),
         }
     }
 
@@ -116,25 +127,31 @@ impl Campaign {
     /// The same with clusters of four nodes that lose one for good.
     #[must_use]
     pub fn losing_a_node(self) -> Campaign {
-        Campaign { loses_a_node: true, ..self }
+        Campaign { focus: Focus { lose_node: true, ..self.focus }, ..self }
     }
 
     /// The same with changes of parameters in every seed.
     #[must_use]
     pub fn changing_parameters(self) -> Campaign {
-        Campaign { changes_parameters: true, ..self }
+        Campaign { focus: Focus { change_parameters: true, ..self.focus }, ..self }
     }
 
     /// The same with clusters of four nodes that are drained and removed.
     #[must_use]
     pub fn draining_nodes(self) -> Campaign {
-        Campaign { drains_nodes: true, ..self }
+        Campaign { focus: Focus { drain_nodes: true, ..self.focus }, ..self }
     }
 
     /// The same with clusters of five nodes whose coordinators join and leave.
     #[must_use]
     pub fn changing_members(self) -> Campaign {
-        Campaign { changes_members: true, ..self }
+        Campaign { focus: Focus { change_members: true, ..self.focus }, ..self }
+    }
+
+    /// The same with clusters of five nodes whose shards are split, merged and moved.
+    #[must_use]
+    pub fn changing_shards(self) -> Campaign {
+        Campaign { focus: Focus { change_shards: true, ..self.focus }, ..self }
     }
 
     /// The same with these kinds of what befalls the cluster alone.
@@ -151,12 +168,16 @@ impl Campaign {
         let faults = self.faults.iter().map(|fault| ("--fault", fault));
         let both = controls.chain(faults).flat_map(|(flag, of)| [flag.to_owned(), of.clone()]);
         let overtaking = self.overtaking_ms.map(|ms| format!("--overtaking-ms={ms}"));
-        let lose_node = self.loses_a_node.then(|| "--lose-node".to_owned());
-        let change = self.changes_parameters.then(|| "--change-parameters".to_owned());
-        let drain = self.drains_nodes.then(|| "--drain-nodes".to_owned());
-        let members = self.changes_members.then(|| "--change-members".to_owned());
-        let setups = [overtaking, lose_node, change, drain, members];
-        both.chain(setups.into_iter().flatten()).collect()
+        let flags = [
+            ("--lose-node", self.focus.lose_node),
+            ("--change-parameters", self.focus.change_parameters),
+            ("--drain-nodes", self.focus.drain_nodes),
+            ("--change-members", self.focus.change_members),
+            ("--change-shards", self.focus.change_shards),
+        ];
+        let flags =
+            flags.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag.to_owned());
+        both.chain(overtaking).chain(flags).collect()
     }
 
     /// Runs one seed.

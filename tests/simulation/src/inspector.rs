@@ -150,6 +150,9 @@ async fn complete(scene: &Scene) -> anyhow::Result<()> {
     let layout = &live.recorded.config.layout;
     // Those in force, which a workload may have changed.
     let parameters = &live.recorded.config.parameters;
+    let sharding = &live.recorded.config.sharding;
+    let orders = sharding.splits.len() + sharding.merges.len() + sharding.moves.len();
+    ensure!(orders == 0 && sharding.retired.is_empty(), "shards are still changing: {sharding:?}");
     for team in &layout.storage_teams {
         let tag = team.tag;
         up(scene, &live, tag)?;

@@ -28,6 +28,7 @@ mod report;
 mod run;
 pub mod scale;
 mod scene;
+mod setup;
 mod user;
 pub mod workloads;
 
@@ -36,7 +37,8 @@ pub use findings::{Findings, Violation};
 pub use history::{History, Moment, Read, Told, Write};
 pub use log::log_if_asked;
 pub use report::Report;
-pub use run::{Setup, run};
+pub use run::run;
 pub use scene::{Scene, Stage, Weather};
+pub use setup::Setup;
 pub use user::{Fate, Gateway, User};
 pub use workloads::Workloads;

@@ -1,7 +1,7 @@
 //! The rare paths that a campaign has to take. What it never takes, it has not tested.
 
 /// Every mark that is expected to be passed in some seed of a long campaign.
-pub const ALL: [&str; 89] = [
+pub const ALL: [&str; 95] = [
     "backup.expired",
     "backup.interrupted",
     "backup.leases_checked",
@@ -47,6 +47,7 @@ pub const ALL: [&str; 89] = [
     "director.leaves_draining_nodes",
     "director.log_damaged",
     "director.replaced.log",
+    "director.reshapes",
     "director.retired_a_storage",
     "director.spreads_the_logs",
     "director.stalled.accepting_commits",
@@ -69,8 +70,10 @@ pub const ALL: [&str; 89] = [
     "director.teams.cancel",
     "director.teams.complete",
     "director.teams.drop",
+    "director.teams.forget",
     "director.teams.join",
     "director.teams.leave",
+    "director.teams.orders",
     "gateway.outcome_given_again",
     "log.answers.damaged",
     "log.answers.disk_full",
@@ -87,8 +90,11 @@ pub const ALL: [&str; 89] = [
     "model.old_watch",
     "model.range_event",
     "model.settled",
+    "shards.ordered",
     "storage.answers.damaged",
     "storage.copy_again",
     "storage.copy_resumed",
     "storage.dropped_back",
+    "storage.succession",
+    "storage.swept",
 ];

@@ -30,13 +30,12 @@ use crate::nemesis::Nemesis;
 use crate::reordering::overtake;
 use crate::report::{self, Report};
 use crate::scene::{Scene, Stage, Weather};
+use crate::setup::{RARE, Setup};
 use crate::user::User;
-use crate::workloads::Workloads;
+use crate::workloads::{self, Workloads};
 
 /// How long a cluster may take to start, where nothing is broken.
 const START: Duration = Duration::from_secs(30);
-/// Which of sixteen seeds is about what is rare.
-const RARE: u64 = 9;
 /// The longest that a message takes on a network that is well, in milliseconds.
 const LATENCIES: [u64; 4] = [2, 5, 10, 20];
 /// How long messages overtake others, where they do.
@@ -54,164 +53,8 @@ const OVERTIME: Duration = Duration::from_secs(20);
 const LOSS: Duration = Duration::from_secs(2);
 /// How long a node is away that comes back.
 const AWAY: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(14);
-/// How long a recovery waits for further logs, in milliseconds, where disks of logs go back to what they had: only
-/// by what the others know is one of those found out.
-pub(crate) const PATIENT_MS: u64 = 1_000;
 /// The simulated time after which a history has failed to end.
 const END: Duration = Duration::from_secs(400);
-
-/// What a history is like, apart from its seed.
-#[derive(Clone, Debug)]
-pub struct Setup {
-    /// How large the cluster is.
-    pub shape: Shape,
-    /// How long things break.
-    pub chaos: RangeInclusive<Duration>,
-    /// Deliberate faults that are switched on from the beginning.
-    pub controls: Vec<(String, When)>,
-    /// The kinds of what befalls the cluster, by their names; without any the seed chooses.
-    pub faults: Vec<String>,
-    /// Whether the seed turns knobs ([`knobs`]).
-    pub knobs: bool,
-    /// The moment from which on, for a while, messages overtake others.
-    pub overtaking: Option<Duration>,
-    /// How many of the last events are kept as text, to compare two runs.
-    pub kept_events: usize,
-    /// Whether a node that has data is lost for good meanwhile, so that another one must take a copy.
-    pub loses_a_node: bool,
-    /// Whether parameters are changed meanwhile; without it the seed decides.
-    pub changes_parameters: Option<bool>,
-    /// Whether nodes are drained and removed meanwhile.
-    pub drains_nodes: bool,
-    /// Whether coordinators join and leave meanwhile.
-    pub changes_members: bool,
-}
-
-impl Setup {
-    /// What a seed is about, where nobody says. One in eight loses a node, one has nodes drained,
-    /// one has its parameters changed all the while, and one its coordinators. One in sixteen
-    /// is about what is too rare for the others.
-    #[must_use]
-    pub fn of(seed: u64) -> Setup {
-        match seed % 16 {
-            0 | 8 => Setup::losing_a_node(),
-            2 | 10 => Setup::draining_nodes(),
-            6 | 14 => Setup::changing_members(),
-            4 | 12 => Setup { changes_parameters: Some(true), ..Setup::default() },
-            RARE => Setup::rare(seed / 16),
-            _ => Setup::default(),
-        }
-    }
-
-    /// Controls of other parts run without a backup, which would only slow them down.
-    fn has_backup(&self) -> bool {
-        let allowed = ["backup.", "restoring", "storage.small_pages", "storage.slow_copy"];
-        self.controls.iter().all(|(control, _)| allowed.iter().any(|part| control.contains(part)))
-    }
-
-    /// A few kinds of fault, and often, that lead to what other seeds hardly ever meet: a director that
-    /// is stopped in a short phase, disks that go back to what they had before.
-    #[must_use]
-    pub fn rare(number: u64) -> Setup {
-        let setup = |faults: &[&str]| Setup {
-            faults: faults.iter().map(|fault| (*fault).to_owned()).collect(),
-            ..Setup::default()
-        };
-        match number % 4 {
-            0 => setup(&["kill", "stop directors"]),
-            1 => {
-                let parameters =
-                    Parameters { rejoin_grace_ms: PATIENT_MS, ..Parameters::default() };
-                let shape = Shape { parameters, ..Shape::default() };
-                let setup = setup(&["kill", "kill several", "delay", "rolled-back log"]);
-                Setup { shape, changes_parameters: Some(false), ..setup }
-            }
-            2 => Setup {
-                chaos: Duration::from_secs(12)..=Duration::from_secs(18),
-                ..setup(&["kill", "power loss", "rolled-back coordinators"])
-            },
-            // A storage that is found to have lost something takes a copy again, and may lose part of that, too.
-            _ => {
-                let Setup { shape, chaos, controls, .. } = Setup::losing_a_node();
-                let shape = Shape { nodes: 3, ..shape };
-                let rest = setup(&["kill", "slow disk", "rolled-back storage"]);
-                let (knobs, changes_parameters) = (false, Some(false));
-                Setup { shape, chaos, controls, knobs, changes_parameters, ..rest }
-            }
-        }
-    }
-
-    /// A cluster of four nodes that loses one for good. What else befalls it leaves it a chance:
-    /// nothing takes the disks of others, or all power.
-    #[must_use]
-    pub fn losing_a_node() -> Setup {
-        let parameters = Parameters { storage_lost_ms: 1_500, ..Parameters::default() };
-        Setup {
-            shape: Shape { nodes: 4, parameters, ..Shape::default() },
-            chaos: Duration::from_secs(9)..=Duration::from_secs(16),
-            // So that the little data makes many pages, and things break between them.
-            controls: [
-                ("storage.small_pages", When::Always),
-                ("storage.slow_copy", When::OneIn(20)),
-            ]
-            .map(|(point, when)| (point.to_owned(), when))
-            .to_vec(),
-            loses_a_node: true,
-            // A config team of two, which is one of them, does not outlive the loss of one.
-            knobs: false,
-            changes_parameters: Some(false),
-            ..Setup::default()
-        }
-    }
-
-    /// A cluster of four nodes that are drained, used again and removed all the while.
-    #[must_use]
-    pub fn draining_nodes() -> Setup {
-        let parameters = Parameters { storage_lost_ms: 5_000, ..Parameters::default() };
-        Setup {
-            shape: Shape { nodes: 4, parameters, ..Shape::default() },
-            chaos: Duration::from_secs(10)..=Duration::from_secs(20),
-            // A config team of two, which is one of them, can't change its members.
-            knobs: false,
-            changes_parameters: Some(false),
-            drains_nodes: true,
-            ..Setup::default()
-        }
-    }
-
-    /// A cluster of five nodes whose coordinators join and leave all the while: three at the beginning,
-    /// and two more that wait. Whatever a seed has may befall it. All coordinators may lose their disks in
-    /// the middle of a change: the configuration names both memberships then, in storage and in the logs,
-    /// and a founding needs a majority of each. One node's disk may be damaged: the workload leaves the
-    /// group three members that no order is about, so that those who stay are a majority.
-    #[must_use]
-    pub fn changing_members() -> Setup {
-        Setup {
-            shape: Shape { nodes: 5, waiting: 2, ..Shape::default() },
-            chaos: Duration::from_secs(12)..=Duration::from_secs(22),
-            changes_members: true,
-            ..Setup::default()
-        }
-    }
-}
-
-impl Default for Setup {
-    fn default() -> Self {
-        Setup {
-            shape: Shape::default(),
-            chaos: Duration::from_secs(4)..=Duration::from_secs(9),
-            controls: Vec::new(),
-            faults: Vec::new(),
-            knobs: true,
-            overtaking: None,
-            kept_events: 0,
-            loses_a_node: false,
-            changes_parameters: None,
-            drains_nodes: false,
-            changes_members: false,
-        }
-    }
-}
 
 /// Runs a seed's history. What went wrong in it stands in the report.
 ///
@@ -233,10 +76,7 @@ pub fn run(seed: u64, setup: &Setup) -> anyhow::Result<(Report, Simulation)> {
     let world = Simulation::new(seed, options);
     switch_on_faults(&world, setup);
     let mut sim = world.sim();
-    let mut shape = setup.shape.clone();
-    let turned =
-        if setup.knobs { knobs::turn(&*world.random("knobs"), &mut shape) } else { vec![] };
-    setup.controls.iter().for_each(|(control, _)| knobs::expose(control, &mut shape));
+    let (mut shape, turned) = shape(&world, setup);
     let backup = setup.has_backup().then(|| Backup::new(&world, &mut shape.tuning));
     let mut cluster = Cluster::new(&world, &shape)?;
     cluster.power_on(&mut sim);
@@ -245,11 +85,7 @@ pub fn run(seed: u64, setup: &Setup) -> anyhow::Result<(Report, Simulation)> {
     let stage = Arc::new(stage);
     let (history, weather) = (History::default(), Weather::default());
     let journal = Journal::default();
-    let mut workloads = Workloads::choose(&*world.random("workloads"));
-    if let Some(changes) = setup.changes_parameters {
-        workloads = workloads.changing(changes);
-    }
-    workloads = workloads.draining(setup.drains_nodes).joining(setup.changes_members);
+    let workloads = Workloads::choose(&*world.random("workloads")).within(setup);
     // One of the three that have data. No user asks it, since it never answers again.
     let mut doomed = cluster.nodes().get(usize::try_from(seed % 3)?).map(|node| node.id.clone());
     doomed.take_if(|_| !setup.loses_a_node);
@@ -292,6 +128,18 @@ pub fn run(seed: u64, setup: &Setup) -> anyhow::Result<(Report, Simulation)> {
 }
 
 /// Switches on the fault points that the seed and the setup select.
+/// Returns the seed's cluster, and the knobs that were turned.
+fn shape(world: &Simulation, setup: &Setup) -> (Shape, Vec<String>) {
+    let mut shape = setup.shape.clone();
+    let turned =
+        if setup.knobs { knobs::turn(&*world.random("knobs"), &mut shape) } else { vec![] };
+    setup.controls.iter().for_each(|(control, _)| knobs::expose(control, &mut shape));
+    if setup.has_fixed_shards {
+        shape.tuning.first_shards = workloads::random_shards(&*world.random("shards"));
+    }
+    (shape, turned)
+}
+
 fn switch_on_faults(world: &Simulation, setup: &Setup) {
     if setup.changes_parameters == Some(true) {
         // So that the leader often makes a change itself, past a director that recovers.

@@ -194,6 +194,34 @@ fn logs_that_keep_nothing_for_a_newcomer() {
     is_noticed_in(campaign().losing_a_node(), "log.forgets_newcomers", 5, &by);
 }
 
+/// What a shard that has missed mutations, or has stale ones, leads to.
+const DIVERGED: [&str; 9] = [
+    "replicas_are_identical",
+    "model",
+    "registers",
+    "increment",
+    "replay",
+    "acknowledged",
+    "sideband",
+    "lists",
+    "backup",
+];
+
+#[test]
+fn a_child_shard_that_starts_before_its_parent_has_ended() {
+    is_noticed_in(campaign().changing_shards(), "storage.child_starts_early", 1, &DIVERGED);
+}
+
+#[test]
+fn a_parent_shard_that_serves_after_its_end() {
+    is_noticed_in(campaign().changing_shards(), "storage.parent_serves", 1, &DIVERGED);
+}
+
+#[test]
+fn a_watch_that_runs_ahead_of_its_slowest_shard() {
+    is_noticed_in(campaign().changing_shards(), "client.feed_ahead", 1, &["model: watch"]);
+}
+
 /// Failure 23: a director that goes on from the parameters that it was started with.
 #[test]
 fn a_director_that_writes_old_parameters_back() {

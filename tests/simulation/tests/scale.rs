@@ -19,7 +19,7 @@ fn cost(test: &str, number: u64) -> Cost {
 
 /// Heartbeats and reports are left out: in so short a time they don't average out.
 fn for_data(requests: &Requests) -> f64 {
-    let paths = ["/keys", "/read", "/confirmation", "/commit", "/resolutions", "/entries", "/pops"];
+    let paths = ["/keys", "/read", "/confirmation", "/commit", "/resolutions", "entries", "/pops"];
     let is_for_data = |kind: &str| paths.iter().any(|path| kind.contains(path));
     requests.iter().filter(|(kind, _)| is_for_data(kind)).map(|(_, count)| count).sum()
 }
@@ -31,7 +31,7 @@ fn recovery(cost: &Cost) -> f64 {
 #[test]
 fn what_a_commit_waits_for_grows_with_no_storage_and_no_node() {
     let test = "what_a_commit_waits_for_grows_with_no_storage_and_no_node";
-    let sizes = [SMALL, Size { shards: 5, ..SMALL }, Size { nodes: 10, ..SMALL }];
+    let sizes = [SMALL, Size { shards: 20, ..SMALL }, Size { nodes: 10, ..SMALL }];
     if let Some(number) = child::seed() {
         let index = usize::try_from(number).expect("a small number");
         let cost = measure(1, &sizes[index]).expect("a cost");
@@ -39,7 +39,7 @@ fn what_a_commit_waits_for_grows_with_no_storage_and_no_node() {
         return;
     }
     let [small, storages, nodes] = [0, 1, 2].map(|number| cost(test, number));
-    assert_eq!((small.storages, storages.storages), (3, 15));
+    assert_eq!((small.storages, storages.storages), (3, 5));
     // From the user, to the proxy; then, for the commit's batch and the empty one that follows, verdicts and three logs;
     // and a report at the end.
     assert_eq!(pipeline(&small).round(), 11.0, "{:?}", small.commit);
@@ -50,6 +50,8 @@ fn what_a_commit_waits_for_grows_with_no_storage_and_no_node() {
         println!("{count:.2} requests, of at most {most}");
         assert!((1.0..most).contains(&count), "{count} requests: {requests:?}");
     }
+    // A commit wakes only the storages of its own shard.
+    assert!(beside(&storages) < beside(&small) * 1.5, "{:?}", storages.commit);
     for (larger, times) in [(&storages, 5.0), (&nodes, 2.0)] {
         assert_eq!(pipeline(larger).round(), 11.0, "{:?}", larger.commit);
         assert!(beside(larger) < beside(&small) * times, "{:?}", larger.commit);

@@ -105,6 +105,17 @@ fn coordinators_join_and_leave_by_orders_whatever_fails_meanwhile() {
     assert!(joined >= enough && left >= enough, "{joined} joined and {left} left");
 }
 
+/// Each of these seeds is another variant of the setup.
+#[test]
+fn shards_split_merge_and_move_during_failures() {
+    let outcomes = all_well(&campaign().changing_shards(), (500..).step_by(5).take(4));
+    for mark in
+        ["director.reshapes", "storage.succession", "director.teams.complete", "storage.swept"]
+    {
+        assert!(passed(&outcomes, mark) > 0, "never {mark}");
+    }
+}
+
 /// Directors are stopped in the middle of recoveries; the disks of a log, of a storage and of all coordinators
 /// go back to what they had before. A worker that has lost something by it is found out and replaced.
 #[test]

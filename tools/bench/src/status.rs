@@ -16,6 +16,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(900);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
+#[derive(Clone)]
 pub(crate) struct StatusClient {
     client: reqwest::Client,
     url: String,
@@ -28,7 +29,9 @@ impl StatusClient {
     }
 
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
-        let response = self.client.get(format!("{}{path}", self.url)).send().await?;
+        // The gateway closes idle connections after 30 s, which is also how long a figure takes.
+        let request = self.client.get(format!("{}{path}", self.url)).header("connection", "close");
+        let response = request.send().await?;
         Ok(response.error_for_status()?.json().await?)
     }
 

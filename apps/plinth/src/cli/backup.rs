@@ -102,12 +102,18 @@ pub struct RestoreArgs {
     #[command(flatten)]
     pub ask: AskArgs,
     /// Keys to restore; '' selects all. For a whole new cluster, use `plinth up --from` or `plinth init --from`
-    #[arg(long, value_name = "PREFIX", required_unless_present = "cancel")]
+    #[arg(long, value_name = "PREFIX", required_unless_present_any = ["cancel", "from", "to"])]
     pub prefix: Option<OsString>,
     /// Prefix that replaces --prefix in the restored keys
     #[arg(long, value_name = "PREFIX")]
     pub into: Option<OsString>,
-    /// Interpret \xNN in the prefixes as a byte
+    /// Restore only the keys from this one on
+    #[arg(long, value_name = "KEY", conflicts_with = "into")]
+    pub from: Option<OsString>,
+    /// Restore only the keys before this one
+    #[arg(long, value_name = "KEY", conflicts_with = "into")]
+    pub to: Option<OsString>,
+    /// Interpret \xNN in the prefixes and keys as a byte
     #[arg(long, short)]
     pub escaped: bool,
     /// Delete the keys that exist below the target prefix

@@ -23,8 +23,8 @@ pub(super) const GROUPS: [(&str, &[&str]); 5] = [
     (
         "Administration",
         &[
-            "status", "config", "nodes", "members", "layout", "users", "certs", "check", "health",
-            "recover", "backup", "restore",
+            "status", "config", "nodes", "shards", "members", "layout", "users", "certs", "check",
+            "health", "recover", "backup", "restore",
         ],
     ),
     ("Tools", &["drill", "bench", "jaeger", "completions", "man", "version"]),

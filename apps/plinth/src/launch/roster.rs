@@ -179,9 +179,17 @@ async fn serve(world: World, launch: Launch, host: Host) -> Exit {
         ServiceKind::Director => {
             let parameters = cluster.parameters.clone();
             let shards = tuning.first_shards;
+            let most_storages =
+                if shards.is_split() { cluster.initial_nodes.len() } else { usize::MAX };
             let restore = cluster.from.as_ref().map(|from| from.restore.clone());
-            let config =
-                plinth_director::Config { coordinators, foreman, parameters, shards, restore };
+            let config = plinth_director::Config {
+                coordinators,
+                foreman,
+                parameters,
+                shards,
+                most_storages,
+                restore,
+            };
             plinth_director::serve(host, config).await
         }
         ServiceKind::Sequencer => {

@@ -217,13 +217,22 @@ fn restore_prefix(args: &RestoreArgs) -> Result<(), Refused> {
         unix_ms: if let Some(At::Time(unix_ms)) = args.at { Some(unix_ms) } else { None },
         prefix: key(args.prefix.as_deref().unwrap_or_default())?,
         into: args.into.as_deref().map(key).transpose()?,
+        from: args.from.as_deref().map(key).transpose()?,
+        to: args.to.as_deref().map(key).transpose()?,
         overwrite: args.overwrite,
         dry_run: args.dry_run,
     };
     let plan: RestorePlan = send(ask, path, &Sent::Post(&json!(request)))?.read()?;
     let into = request.into.as_ref().unwrap_or(&request.prefix);
     let deleting = if args.overwrite { ", whose present keys are deleted first," } else { "" };
-    let what = format!("'{}' into '{into}'{deleting} in {}", request.prefix, describe(&plan));
+    let (source, target) = match plan.restore.target.as_ref().and_then(|it| it.range.as_ref()) {
+        Some(range) => {
+            let to = range.to.clone().unwrap_or_default();
+            (String::new(), format!("the keys from '{}' to '{to}'", range.from))
+        }
+        None => (format!("'{}' into ", request.prefix), format!("'{into}'")),
+    };
+    let what = format!("{source}{target}{deleting} in {}", describe(&plan));
     if args.dry_run || args.job.no_wait {
         print(
             ask,
@@ -238,12 +247,16 @@ fn restore_prefix(args: &RestoreArgs) -> Result<(), Refused> {
         return Err(Refused::new(FAILURE, job.problems.join("\n")));
     }
     if job.rows == 0 {
-        eprintln!("plinth: warning: the backup has no key with the prefix '{}'", request.prefix);
+        let selected = match source.is_empty() {
+            true => "in that range".to_owned(),
+            false => format!("with the prefix '{}'", request.prefix),
+        };
+        eprintln!("plinth: warning: the backup has no key {selected}");
     }
     if job.leased_keys > 0 {
         eprintln!("plinth: warning: keys with a lease were left out: {}", job.leased_keys);
     }
-    print(ask, &json!(job), &format!("restored '{into}' from {} rows and changes", job.rows));
+    print(ask, &json!(job), &format!("restored {target} from {} rows and changes", job.rows));
     Ok(())
 }
 

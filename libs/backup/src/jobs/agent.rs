@@ -9,10 +9,10 @@ use plinth_api::backup::{
 };
 use plinth_client::{ClientError, Database};
 use plinth_service::Context;
-use plinth_system_config::BACKUP_LEVEL;
 use plinth_system_config::backup::{BackupChange, BackupError, Backups, Location, Target};
+use plinth_system_config::{BACKUP_LEVEL, SHARDS_LEVEL};
 use plinth_telemetry::MetricError;
-use plinth_types::{ClusterId, KeyRange, Mutation};
+use plinth_types::{ClusterId, Key, KeyRange, Mutation};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
@@ -235,6 +235,30 @@ impl Agent {
         .await
     }
 
+    /// Returns the keys that a request's bounds select, if it has any.
+    fn restored_range(
+        &self,
+        prefix: &Key,
+        into: &Key,
+        from: Option<Key>,
+        to: Option<Key>,
+    ) -> Result<Option<KeyRange>, Error> {
+        if from.is_none() && to.is_none() {
+            return Ok(None);
+        }
+        let refused = |why: &str| Error::Settings(why.to_owned());
+        if prefix != into {
+            return Err(refused("from and to cannot be combined with into"));
+        }
+        // A gateway of an earlier release would ignore the range, and overwrite the whole prefix.
+        if self.env.topology()?.live.recorded.config.format_level < SHARDS_LEVEL {
+            return Err(refused("from and to need format level 11: run `plinth config raise`"));
+        }
+        let range = KeyRange { from: from.unwrap_or_default(), to }
+            .intersection(&KeyRange::of_prefix(prefix));
+        range.map(Some).ok_or_else(|| refused("no key with the prefix lies between from and to"))
+    }
+
     /// Plans the restore of a prefix, and starts it unless this is a dry run.
     ///
     /// # Errors
@@ -247,10 +271,14 @@ impl Agent {
             unix_ms,
             prefix,
             into,
+            from,
+            to,
             overwrite,
             dry_run,
         } = request;
-        let target = Target { into: into.unwrap_or_else(|| prefix.clone()), prefix, overwrite };
+        let into = into.unwrap_or_else(|| prefix.clone());
+        let range = self.restored_range(&prefix, &into, from, to)?;
+        let target = Target { prefix, into, overwrite, range };
         if target.prefix.is_system() || target.into.is_system() {
             return Err(ClientError::SystemKey.into());
         }

@@ -339,6 +339,7 @@ impl World {
             users: BTreeMap::new(),
             issuers: BTreeMap::new(),
             backups: Default::default(),
+            sharding: Default::default(),
             nodes: BTreeMap::new(),
             layout,
             shards: shards.summary(),

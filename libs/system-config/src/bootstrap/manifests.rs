@@ -51,14 +51,16 @@ pub(super) fn rebuild(
         doubts.push(Doubt::OlderLog { log: keeper(manifest), epoch: held.generation, newest });
     }
     let storages = workers(inputs, ServiceKind::Storage);
-    let tags: BTreeSet<Tag> =
+    let stored: BTreeSet<Tag> =
         storages.iter().flat_map(|(_, held)| held.tags.iter().copied()).collect();
-    let shards = shards(&storages, &tags)?;
-    for tag in tags.iter().copied().chain(shards.tags()) {
-        if !logs.iter().any(|(_, held)| held.tags.contains(&tag)) {
+    let shards = shards(&storages, &stored)?;
+    // A storage that has missed a split still has the parent. It counts for none of the children.
+    let tags: BTreeSet<Tag> = shards.tags().into_iter().collect();
+    for tag in &tags {
+        if !logs.iter().any(|(_, held)| held.tags.contains(tag)) {
             return Err(format!("no responding log of epoch {newest} holds tag {tag}"));
         }
-        if !tags.contains(&tag) {
+        if !stored.contains(tag) {
             return Err(format!("no responding storage holds tag {tag}"));
         }
     }
@@ -100,6 +102,7 @@ pub(super) fn rebuild(
         users: closed_users()?,
         issuers: BTreeMap::new(),
         backups: Default::default(),
+        sharding: Default::default(),
         layout,
         shards: shards.summary(),
     };

@@ -28,7 +28,12 @@ pub(crate) fn sample() -> Backups {
         point,
         config_object: "o".to_owned(),
         version_floor: Version(9),
-        target: Some(Target { prefix: "x/".into(), into: "y/".into(), overwrite: true }),
+        target: Some(Target {
+            prefix: "x/".into(),
+            into: "y/".into(),
+            overwrite: true,
+            range: None,
+        }),
     };
     Backups {
         continuous: Some(Continuous { since: ConfigVersion(3), location, retention_ms: 1_000 }),

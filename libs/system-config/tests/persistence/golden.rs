@@ -41,6 +41,11 @@ fn golden(level: u32) -> Recorded {
     if level >= 10 {
         recorded.config.backups = crate::backup::sample();
     }
+    if level >= 11 {
+        let parameters = &mut recorded.config.parameters;
+        (parameters.shard_bytes, parameters.move_bytes_per_second) = (1 << 20, 1 << 22);
+        recorded = crate::sharding::in_the_middle(recorded);
+    }
     if level >= 6 {
         recorded.config.users = users();
         let mut issuer = Issuer::new(vec!["-----BEGIN PUBLIC KEY-----\n…".to_owned()], "plinth");
@@ -69,7 +74,7 @@ fn users() -> BTreeMap<UserName, User> {
     [(name("anonymous"), everybody), (name("worker"), worker)].into()
 }
 
-const CONFIGS: [&[u8]; 11] = [
+const CONFIGS: [&[u8]; 12] = [
     include_bytes!("../golden/config-level-0.json"),
     include_bytes!("../golden/config-level-1.json"),
     include_bytes!("../golden/config-level-2.json"),
@@ -81,8 +86,9 @@ const CONFIGS: [&[u8]; 11] = [
     include_bytes!("../golden/config-level-8.json"),
     include_bytes!("../golden/config-level-9.json"),
     include_bytes!("../golden/config-level-10.json"),
+    include_bytes!("../golden/config-level-11.json"),
 ];
-const RECORDED: [&[u8]; 11] = [
+const RECORDED: [&[u8]; 12] = [
     include_bytes!("../golden/recorded-level-0.json"),
     include_bytes!("../golden/recorded-level-1.json"),
     include_bytes!("../golden/recorded-level-2.json"),
@@ -94,6 +100,7 @@ const RECORDED: [&[u8]; 11] = [
     include_bytes!("../golden/recorded-level-8.json"),
     include_bytes!("../golden/recorded-level-9.json"),
     include_bytes!("../golden/recorded-level-10.json"),
+    include_bytes!("../golden/recorded-level-11.json"),
 ];
 
 #[test]

@@ -17,4 +17,5 @@ mod members;
 mod node_state;
 mod rows;
 mod samples;
+mod sharding;
 mod validation;

@@ -64,6 +64,7 @@ pub(crate) fn recorded(epoch: u64, config_version: u64) -> Recorded {
         users: std::collections::BTreeMap::new(),
         issuers: std::collections::BTreeMap::new(),
         backups: Default::default(),
+        sharding: Default::default(),
         nodes: nodes
             .clone()
             .map(|on| {

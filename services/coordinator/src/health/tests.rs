@@ -49,6 +49,7 @@ fn config() -> SystemConfig<ServiceRef> {
         users: std::collections::BTreeMap::new(),
         issuers: std::collections::BTreeMap::new(),
         backups: Default::default(),
+        sharding: Default::default(),
         nodes: (1..=3).map(entry).collect(),
         layout: Layout {
             epoch: Epoch(1),

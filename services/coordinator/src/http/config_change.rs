@@ -133,6 +133,7 @@ fn check_recordable(
         | ConfigChange::User(_)
         | ConfigChange::Issuer(_)
         | ConfigChange::Backup(_)
+        | ConfigChange::Shards(_)
         | ConfigChange::Coordinators(_) => Ok(()),
     }
 }
@@ -164,7 +165,8 @@ fn command(
         ConfigChange::Coordinators(_)
         | ConfigChange::User(_)
         | ConfigChange::Issuer(_)
-        | ConfigChange::Backup(_) => Err(Failure::new(ErrorCode::NotReady, "no epoch is ready")),
+        | ConfigChange::Backup(_)
+        | ConfigChange::Shards(_) => Err(Failure::new(ErrorCode::NotReady, "no epoch is ready")),
     }
 }
 

@@ -38,6 +38,7 @@ fn recorded(epoch: u64, config_version: u64, team: &[u128]) -> Recorded {
         users: std::collections::BTreeMap::new(),
         issuers: std::collections::BTreeMap::new(),
         backups: Default::default(),
+        sharding: Default::default(),
         nodes: Default::default(),
         layout: Layout {
             epoch: Epoch(epoch),

@@ -11,7 +11,7 @@ use futures::future::join_all;
 use plinth_api::storage::{self, TagStatus};
 use plinth_api::{ErrorCode, Nothing, Target, director};
 use plinth_system_config::bootstrap::VERSION_GAPS;
-use plinth_system_config::{RecoveryPhase, StorageMember, StorageTeam};
+use plinth_system_config::{Recorded, RecoveryPhase, StorageMember, StorageTeam};
 use plinth_types::{Pid, ServiceRef, StoreId, Tag, VERSION_GAP, Version};
 use tokio::time::{Duration, Instant};
 
@@ -107,18 +107,65 @@ fn going(team: &StorageTeam<ServiceRef>, told: &Told) -> Result<Option<Going>, S
     Ok(Some(Going { members, version }))
 }
 
+/// Removes the retired tags whose children have begun on some storage. Storages that have not got so far are behind.
+fn without_ended_parents(recorded: &Recorded, told: &Told) -> Recorded {
+    let mut next = recorded.clone();
+    let has_begun =
+        |child: Tag| told.values().flatten().any(|it| it.tag == child && it.copying.is_none());
+    next.config
+        .layout
+        .storage_teams
+        .retain(|team| !recorded.config.sharding.children(team.tag).any(has_begun));
+    next.prune_sharding();
+    next
+}
+
+/// Returns the members that go on in each team. A storage that has the parents of a tag has that tag's data.
+fn survivors(recorded: &Recorded, told: &Told) -> Result<Vec<Option<Going>>, String> {
+    let teams = &recorded.config.layout.storage_teams;
+    let survivors = |team: &StorageTeam<ServiceRef>| {
+        let parents: Vec<Tag> = recorded.config.sharding.unfinished_parents(team.tag).collect();
+        if parents.is_empty() {
+            return going(team, told);
+        }
+        let mut heirs = Going { members: team.members.clone(), version: Version(u64::MAX) };
+        for parent in teams.iter().filter(|it| parents.contains(&it.tag)) {
+            let Some(Going { members, version }) = going(parent, told)? else { return Ok(None) };
+            heirs.members.retain(|member| members.contains(member));
+            heirs.version = heirs.version.min(version);
+        }
+        Ok(Some(heirs).filter(|heirs| !heirs.members.is_empty()))
+    };
+    teams.iter().map(survivors).collect()
+}
+
+/// Removes all other members and the newcomers from a team. Returns the risks.
+fn keep_only(
+    team: &mut StorageTeam<ServiceRef>,
+    staying: &[StorageMember<ServiceRef>],
+) -> Vec<String> {
+    // Newcomers followed logs that are given up.
+    team.joining.clear();
+    let (tag, gone) = (team.tag, team.members.extract_if(.., |member| !staying.contains(member)));
+    let risk = |StorageMember { store, service }| {
+        format!("{service} (store {store}) is left out: its copy of tag {tag} will be ignored")
+    };
+    gone.map(risk).collect()
+}
+
 /// The recorded configuration without its logs, and what is lost by that.
 pub(super) fn change(state: &ClusterState, problem: &str, told: &Told) -> Result<Forced, String> {
     let Some(recorded) = &state.recorded else {
         return Err("no layout is recorded yet: the founding continues automatically".to_owned());
     };
-    let mut next = recorded.clone();
-    let layout = &mut next.config.layout;
+    let mut next = without_ended_parents(recorded, told);
+    let survivors = survivors(&next, told)?;
+    let (layout, sharding) = (&mut next.config.layout, &mut next.config.sharding);
     let known = told.values().flatten().map(|status| status.version.max(status.known_committed));
     let newest = known.max().unwrap_or_default();
     let (mut risks, mut kept) = (Vec::new(), Vec::new());
-    for team in &mut layout.storage_teams {
-        let (tag, going) = (team.tag, going(team, told)?);
+    for (team, going) in layout.storage_teams.iter_mut().zip(survivors) {
+        let tag = team.tag;
         let is_config = tag == Tag::SYSTEM;
         if let Some(Going { members, version }) = &going
             && !is_config
@@ -134,20 +181,14 @@ pub(super) fn change(state: &ClusterState, problem: &str, told: &Told) -> Result
             ));
         } else if going.is_none() && !is_config {
             kept.push(format!("tag {tag} empty"));
+            sharding.origins.retain(|origin| origin.tag != tag);
             let who = names(team.members.iter().map(|member| &member.service));
             risks.push(format!("all keys of tag {tag} are lost: none of {who} has it"));
         }
-        let stay = going.map_or_else(Vec::new, |going| going.members);
-        let gone = team.members.iter().filter(|member| !stay.contains(member));
-        for member in gone.cloned().collect::<Vec<_>>() {
-            risks.push(format!(
-                "{} (store {}) is left out: its copy of tag {tag} will be ignored",
-                member.service, member.store
-            ));
-            team.drop_member(member.store);
-        }
-        // They followed logs that are given up.
-        team.joining.clear();
+        risks.extend(keep_only(team, &going.map_or_else(Vec::new, |going| going.members)));
+    }
+    if recorded.shards.is_split() {
+        risks.push("each shard keeps its own last version, so a transaction across shards may survive in part; for a consistent state, start a new cluster from a backup with `plinth init --from`".to_owned());
     }
     for log in std::mem::take(&mut layout.logs) {
         risks.push(format!(
@@ -159,6 +200,7 @@ pub(super) fn change(state: &ClusterState, problem: &str, told: &Told) -> Result
     // Nobody knows how far the versions went that are lost.
     let gap = VERSION_GAPS.saturating_mul(VERSION_GAP);
     layout.first_version = layout.first_version.max(newest).plus(gap);
+    next.prune_sharding();
     let expected = recorded.config.config_version;
     next.config.config_version = expected.next();
     Ok(Forced {
@@ -185,7 +227,18 @@ mod tests {
         let (durable, known_committed) = (Version(durable), Version(known));
         let (version, oldest) = (durable, durable);
         let durable_epoch = Epoch(4);
-        TagStatus { tag, version, durable, durable_epoch, oldest, known_committed, copying: None }
+        TagStatus {
+            tag,
+            version,
+            durable,
+            history: Version::ZERO,
+            is_idle: false,
+            flushed: Version::ZERO,
+            durable_epoch,
+            oldest,
+            known_committed,
+            copying: None,
+        }
     }
 
     fn told(storages: &[(u128, u64, u64)]) -> Told {

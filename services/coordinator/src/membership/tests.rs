@@ -54,6 +54,7 @@ fn recorded(now: &[u64], next: &[u64]) -> Recorded {
         users: std::collections::BTreeMap::new(),
         issuers: std::collections::BTreeMap::new(),
         backups: Default::default(),
+        sharding: Default::default(),
         nodes: Default::default(),
         layout: Layout {
             epoch: Epoch(3),

@@ -53,6 +53,7 @@ fn recorded(epoch: u64, config_version: u64) -> Recorded {
         users: std::collections::BTreeMap::new(),
         issuers: std::collections::BTreeMap::new(),
         backups: Default::default(),
+        sharding: Default::default(),
         nodes: Default::default(),
         layout: Layout {
             epoch: Epoch(epoch),

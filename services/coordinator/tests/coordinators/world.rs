@@ -470,6 +470,7 @@ pub(crate) fn configuration(holding: &CoordinatedState, epoch: Epoch) -> Recorde
         users: BTreeMap::new(),
         issuers: BTreeMap::new(),
         backups: Default::default(),
+        sharding: Default::default(),
         nodes: BTreeMap::new(),
         layout: Layout {
             epoch,

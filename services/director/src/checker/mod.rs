@@ -90,8 +90,8 @@ async fn step(
     };
     let team = plan.layout().team(tag);
     let (outcome, work) = comparer.compare(ctx, pass, tag, team, &range).await;
-    if !pass.fast && outcome.skipped.len() == team.len() {
-        // Keep the position. Only a fast pass gives up the shard, because an operator is waiting for its result.
+    if !pass.fast && outcome.skipped.len() == team.len() && !plan.recorded.shards.is_split() {
+        // Keep the position. A shard is given up only if an operator is waiting, or if there are others to check.
         return IDLE_PAUSE;
     }
     for damage in outcome.damaged.iter().filter(|damage| !passes::includes(&pass.damaged, damage)) {

@@ -42,8 +42,15 @@ pub(super) async fn refresh(ctx: &EpochContext, current: &CurrentPlan) {
 /// Adds up the estimates of one member of each team. Returns `None` if a whole team fails to respond.
 pub(super) async fn estimate(ctx: &EpochContext, plan: &Plan) -> Option<Estimate> {
     let mut total = Estimate { size: DataSize::default(), counted: true };
+    if plan.recorded.shards.is_split() {
+        // The engine's statistics cannot tell shards apart, and the distributor measures them anyway.
+        for shard in &ctx.shards.borrow().as_ref()?.shards {
+            total.size += DataSize { keys: shard.keys?, bytes: shard.bytes?, rows: shard.keys? };
+        }
+        return Some(total);
+    }
     let mut covered = BTreeSet::from([Tag::SYSTEM]);
-    for team in &plan.layout().storage_teams {
+    for team in plan.recorded.current_teams() {
         let mut members = team.members.iter();
         while !covered.contains(&team.tag) {
             let member = members.next()?;

@@ -229,7 +229,7 @@ mod tests {
     }
 
     fn told(tag: u32) -> Told {
-        let tag = TagAssignment { tag: plinth_types::Tag(tag), ranges: vec![], joining: None };
+        let tag = TagAssignment::new(plinth_types::Tag(tag), vec![]);
         Told { service: service("storage-1@node-1"), tags: vec![tag] }
     }
 

@@ -32,27 +32,32 @@
 //! end the epoch otherwise, and each one after it.
 //!
 //! An order to remove a directory goes to a storage that no layout names and that *has data*: it was a
-//! member or a newcomer once, and is never recruited again. Only blank storages are recruited. So no
+//! member or a newcomer once, and is never recruited again. Only blank storages and those of the layout join a team. So no
 //! directory is ordered away while it is being taken in, not even by a director that is no longer the
 //! latest. And none is while a copy is lacking.
 
+pub(crate) mod balance;
 mod copy_progress;
 mod drain;
+pub(crate) mod listing;
 mod logs;
+mod placement;
 mod repair;
+mod sizes;
 mod view;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use plinth_system_config::{
-    FORMAT_LEVEL, JoiningMember, NodeEntry, Recorded, StorageMember, StorageTeam,
+    FORMAT_LEVEL, JoiningMember, NodeEntry, Recorded, Sharding, StorageMember, StorageTeam,
 };
 use plinth_types::{NodeId, ServiceRef, StoreId, Tag};
 
 pub(crate) use self::copy_progress::Advances;
 pub(crate) use self::drain::Leaving;
 pub(crate) use self::logs::LogSite;
+pub(crate) use self::sizes::{ShardSize, Sizes};
 pub(crate) use self::view::View;
 
 /// The level of the written form that can name a newcomer.
@@ -71,6 +76,10 @@ pub(crate) enum Change {
     Drop { store: StoreId, service: ServiceRef, why: String },
     /// A member leaves one team, which has more copies than it should have.
     Leave { store: StoreId, service: ServiceRef, tag: Tag },
+    /// Splits, merges or moves are ordered or withdrawn.
+    Orders { sharding: Box<Sharding>, what: String },
+    /// Retired tags leave the layout.
+    Forget { tags: Vec<Tag> },
 }
 
 /// What is to be done next.
@@ -90,6 +99,8 @@ impl Change {
             Change::Cancel { .. } => "cancel",
             Change::Drop { .. } => "drop",
             Change::Leave { .. } => "leave",
+            Change::Orders { .. } => "orders",
+            Change::Forget { .. } => "forget",
         }
     }
 
@@ -110,6 +121,8 @@ impl Change {
             }
             Change::Cancel { service, why, .. } => format!("{service} no longer joins: {why}"),
             Change::Drop { service, why, .. } => format!("{service} is dropped: {why}"),
+            Change::Orders { what, .. } => what.clone(),
+            Change::Forget { tags } => format!("retired tags have ended: {}", tags.len()),
             Change::Leave { service, tag, .. } => {
                 format!(
                     "{service} leaves the team of tag {tag}: there are more copies than asked for"
@@ -129,9 +142,19 @@ impl Change {
         for (node, entry) in nodes {
             NodeEntry::note(&mut next.config.nodes, node, entry.clone());
         }
-        for team in &mut next.config.layout.storage_teams {
+        let config = &mut next.config;
+        for team in &mut config.layout.storage_teams {
+            if let Change::Cancel { store, .. } = self
+                && team.joining.iter().any(|newcomer| newcomer.store == *store)
+            {
+                config.sharding.moves.retain(|order| order.tag != team.tag);
+            }
             self.apply_to(team);
         }
+        if let Change::Orders { sharding, .. } = self {
+            config.sharding.clone_from(sharding);
+        }
+        next.prune_sharding();
         next
     }
 
@@ -156,8 +179,12 @@ impl Change {
             Change::Leave { store, tag, .. } if *tag == team.tag => {
                 team.drop_member(*store);
             }
-            Change::Leave { .. } => {}
-            Change::Drop { store, .. } => team.drop_member(*store),
+            Change::Drop { store, .. } => {
+                team.joining.retain(|newcomer| newcomer.store != *store);
+                team.drop_member(*store);
+            }
+            Change::Forget { tags } if tags.contains(&team.tag) => team.members.clear(),
+            Change::Leave { .. } | Change::Orders { .. } | Change::Forget { .. } => {}
         }
     }
 }
@@ -176,8 +203,12 @@ pub(crate) fn next(view: &View<'_>) -> Option<Step> {
     {
         return Some(Step::Change(change));
     }
-    // One at a time: a second copy would only slow the first one down.
-    if !joining.is_empty() {
+    if let Some(change) = placement::forget_parents(view) {
+        return Some(Step::Change(change));
+    }
+    // With one shard, a second copy would only slow the first one down.
+    let is_split = view.recorded.shards.is_split();
+    if !joining.is_empty() && !is_split {
         return None;
     }
     if let Some(change) = surplus(view) {
@@ -186,7 +217,11 @@ pub(crate) fn next(view: &View<'_>) -> Option<Step> {
     if view.recorded.config.format_level < LEVEL.min(FORMAT_LEVEL) {
         return None;
     }
-    repair::drop_damaged(view).map(Step::Change).or_else(|| wanted(view))
+    let damaged = repair::drop_damaged(view).filter(|_| joining.is_empty());
+    damaged
+        .map(Step::Change)
+        .or_else(|| if is_split { placement::repair(view) } else { wanted(view) })
+        .or_else(|| placement::start_move(view))
 }
 
 /// What may become of a newcomer, the best first.
@@ -194,7 +229,9 @@ fn of_newcomer(view: &View<'_>, store: StoreId, service: &ServiceRef) -> Vec<Cha
     let complete = |beside| Change::Complete { store, service: service.clone(), beside };
     let unwanted = unwanted(view, store, service);
     let cancel = unwanted.map(|why| Change::Cancel { store, service: service.clone(), why });
-    if !view.is_whole(store) {
+    let awaits_history =
+        || view.places_of(store).any(|(team, newcomer)| view.awaits_history(team, newcomer));
+    if !view.is_whole(store) || awaits_history() {
         return cancel.into_iter().collect();
     }
     if !view.is_stuck(store) {
@@ -220,21 +257,23 @@ fn unwanted(view: &View<'_>, store: StoreId, service: &ServiceRef) -> Option<Str
     if !view.is_usable(&service.node) {
         return Some(format!("{} is being drained", service.node));
     }
-    let layout = &view.recorded.config.layout;
-    let mut places = layout.storage_teams.iter().flat_map(|team| {
-        let newcomers = team.joining.iter().filter(|newcomer| newcomer.store == store);
-        newcomers.map(move |newcomer| (team, newcomer.replaces))
-    });
-    let is_wanted = |(team, replaces): (&StorageTeam<ServiceRef>, Option<StoreId>)| match replaces {
-        None => team.members.len() < view.copies(team.tag),
-        // How long it has been gone, only one director knows: it must be seen to be back.
-        Some(member) => {
-            !view.is_current(member, team.tag)
-                || view.is_lagging(member)
-                || view.is_crowded(member, &service.node)
-                || view.is_to_go(member)
-        }
-    };
+    let mut places = view.places_of(store);
+    if view.places_of(store).any(|(team, newcomer)| view.move_of(team.tag, newcomer).is_some()) {
+        return view.needs_repair().then(|| "a missing copy comes first".to_owned());
+    }
+    let is_wanted =
+        |(team, newcomer): (&StorageTeam<ServiceRef>, &JoiningMember<ServiceRef>)| match newcomer
+            .replaces
+        {
+            None => team.members.len() < view.copies(team.tag),
+            // How long it has been gone, only one director knows: it must be seen to be back.
+            Some(member) => {
+                !view.is_current(member, team.tag)
+                    || view.is_lagging(member)
+                    || view.spreads_better(team, member, &service.node)
+                    || view.is_to_go(member)
+            }
+        };
     if places.any(is_wanted) {
         return None;
     }
@@ -262,7 +301,8 @@ fn lagging(view: &View<'_>) -> Option<Change> {
 /// A member that is one too many, where enough of the others have everything: rather one that has not,
 /// or that shares its zone.
 fn surplus(view: &View<'_>) -> Option<Change> {
-    view.recorded.config.layout.storage_teams.iter().find_map(|team| {
+    let is_large = |team: &&StorageTeam<ServiceRef>| team.members.len() > view.copies(team.tag);
+    view.teams().filter(is_large).filter(|team| team.joining.is_empty()).find_map(|team| {
         let is_whole = |store| view.is_good_copy(store, team.tag);
         let zones = view.zones_of(team);
         let can_leave = |leaver: &&StorageMember<ServiceRef>| {
@@ -282,7 +322,7 @@ fn surplus(view: &View<'_>) -> Option<Change> {
     })
 }
 
-/// A copy that is wanted, and who is to take it.
+/// Returns the next copy of a cluster with one shard, where a blank storage takes all tags of the one that it replaces.
 fn wanted(view: &View<'_>) -> Option<Step> {
     let members = view.members();
     // What is lost comes first, then what is too little, then what is to go, then what could be spread
@@ -292,8 +332,7 @@ fn wanted(view: &View<'_>) -> Option<Step> {
         Some((replacing(view, *store), why))
     });
     let short = || {
-        let teams = view.recorded.config.layout.storage_teams.iter();
-        let short = teams.filter(|team| team.members.len() < view.copies(team.tag));
+        let short = view.teams().filter(|team| team.members.len() < view.copies(team.tag));
         let places: Vec<_> = short.map(|team| (team.tag, None)).collect();
         (!places.is_empty()).then(|| (places, "there are too few copies".to_owned()))
     };
@@ -327,8 +366,8 @@ fn replacing(view: &View<'_>, store: StoreId) -> Vec<(Tag, Option<StoreId>)> {
 
 /// Where copies are lacking, or they or the logs are not spread, in words.
 pub(crate) fn degraded(view: &View<'_>) -> Vec<String> {
-    let mut words = Vec::new();
-    for team in &view.recorded.config.layout.storage_teams {
+    let mut words = listing::unavailable(view);
+    for team in view.teams() {
         let tag = team.tag;
         let (here, wanted) = (view.here(team).count(), view.copies(tag));
         if here < wanted {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use plinth_api::check::CheckStatus;
 use plinth_api::commit_proxy::Peer;
 use plinth_api::director::Appointment;
+use plinth_api::shards::Shards;
 use plinth_api::{CallError, Endpoint, Nothing, Target, coordinator};
 use plinth_service::{Context, KnownCoordinators};
 use plinth_system_config::backup::Restore;
@@ -62,9 +63,12 @@ pub(crate) struct EpochContext {
     pub(crate) changes: ChangeQueue,
     /// The state of the replica check; `None` until it has been restored from the previous epoch.
     pub(crate) check: watch::Sender<Option<CheckStatus>>,
+    /// The distributor's latest description of the shards.
+    pub(crate) shards: watch::Sender<Option<Shards>>,
     /// What a new cluster begins with.
     pub(crate) first_parameters: Arc<Parameters>,
     pub(crate) first_shards: Arc<ShardMap>,
+    pub(crate) most_first_storages: usize,
     pub(crate) first_restore: Option<Arc<Restore>>,
     pub(crate) meters: Arc<Meters>,
     registry: watch::Receiver<Arc<Registry>>,
@@ -104,8 +108,10 @@ impl EpochContext {
             meters,
             changes: handle.changes.clone(),
             check: handle.check.clone(),
+            shards: handle.shards.clone(),
             first_parameters,
             first_shards: Arc::new(ShardMap::initial()),
+            most_first_storages: usize::MAX,
             first_restore: None,
             registry,
             failure,

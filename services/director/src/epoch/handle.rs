@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use plinth_api::check::CheckStatus;
 use plinth_api::director::Dismissal;
+use plinth_api::shards::Shards;
 use plinth_service::Context;
 use plinth_types::Epoch;
 use tokio::sync::watch;
@@ -22,6 +23,8 @@ pub(crate) struct DirectorHandle {
     pub(crate) changes: ChangeQueue,
     /// The state of the replica check; `None` until it has been restored from the previous epoch.
     pub(crate) check: watch::Sender<Option<CheckStatus>>,
+    /// The distributor's latest description of the shards.
+    pub(crate) shards: watch::Sender<Option<Shards>>,
     appointed: watch::Sender<Option<Accepted>>,
     /// The highest epoch that it was asked to serve.
     highest: watch::Sender<Epoch>,
@@ -36,6 +39,7 @@ impl DirectorHandle {
             live: Live::new(),
             changes: ChangeQueue::new(),
             check: watch::Sender::new(None),
+            shards: watch::Sender::new(None),
             appointed: watch::Sender::new(None),
             highest: watch::Sender::new(Epoch::ZERO),
             dismissed: watch::Sender::new(None),

@@ -10,7 +10,7 @@ use plinth_api::{commit_proxy, log, resolver, sequencer, storage};
 use plinth_system_config::backup::{Backups, Restore};
 use plinth_system_config::{
     Coordinator, FORMAT_LEVEL, Layout, LogEntry, NodeEntry, Parameters, Policies, Recorded,
-    ResolverEntry, ShardMap, StorageMember, StorageTeam, SystemConfig,
+    ResolverEntry, ShardMap, Sharding, StorageMember, StorageTeam, SystemConfig,
 };
 use plinth_types::{
     ClusterId, ConfigVersion, Epoch, GroupId, Incarnation, Key, KeyRange, NodeId, Pid, ServiceRef,
@@ -106,6 +106,8 @@ pub(crate) struct Plan {
     /// What each log copies and from which logs.
     copies: BTreeMap<StoreId, Vec<log::CopySource>>,
     given_up: Vec<log::TagExtent>,
+    /// The tags that this epoch's splits and merges create.
+    new_tags: Vec<Tag>,
 }
 
 /// Why there is no plan.
@@ -161,15 +163,69 @@ fn copy_sources(
     Ok(sources)
 }
 
-/// Cuts the key space into ranges of equal width by first byte, one a resolver.
-fn resolver_ranges(count: usize) -> Vec<KeyRange> {
-    let cut = |index: usize| {
-        let byte = u8::try_from(index * 256 / count.max(1)).unwrap_or(u8::MAX);
-        if index == 0 { Key::default() } else { Key::from(vec![byte]) }
+/// Divides the key space among resolvers: at shard boundaries, which follow the data, or else evenly by first byte.
+fn resolver_ranges(count: usize, shards: &ShardMap) -> Vec<KeyRange> {
+    let starts: Vec<Key> = shards.user_shards().map(|(range, _)| range.from).collect();
+    let cut = |index: usize| match index {
+        0 => Key::default(),
+        _ if starts.len() >= count => starts[index * starts.len() / count].clone(),
+        _ => Key::from(vec![u8::try_from(index * 256 / count).unwrap_or(u8::MAX)]),
     };
     let range =
         |index| KeyRange { from: cut(index), to: (index + 1 < count).then(|| cut(index + 1)) };
     (0..count).map(range).collect()
+}
+
+/// Returns the new epoch's configuration with the previous shards. Logs have no tags yet, and resolvers no ranges.
+fn carry_over(
+    frame: &Frame,
+    previous: Option<&Recorded>,
+    versions: Versions,
+    recruits: &Recruits,
+) -> Recorded {
+    let resolver =
+        |peer: &Peer| ResolverEntry { service: peer.service.clone(), range: KeyRange::all() };
+    let log = |log: &LogRecruit| LogEntry {
+        store: log.store,
+        service: log.peer.service.clone(),
+        tags: Vec::new(),
+    };
+    let layout = Layout {
+        epoch: frame.epoch,
+        recovery_version: versions.recovery,
+        first_version: versions.first,
+        director: frame.director.clone(),
+        sequencer: recruits.sequencer.service.clone(),
+        commit_proxies: recruits.commit_proxies.iter().map(|p| p.service.clone()).collect(),
+        resolvers: recruits.resolvers.iter().map(resolver).collect(),
+        logs: recruits.logs.iter().map(log).collect(),
+        storage_teams: recruits.teams.clone(),
+    };
+    let shards = previous.map_or(&frame.first_shards, |p| &p.shards).clone();
+    let previous = previous.map(|previous| &previous.config);
+    let format_level = previous.map_or(FORMAT_LEVEL, |p| p.format_level);
+    let named = |members: &[Coordinator]| {
+        members.iter().map(|member| member.clone().at_level(format_level)).collect()
+    };
+    let config = SystemConfig {
+        cluster_id: frame.cluster,
+        group_id: frame.group,
+        format_level,
+        epoch: frame.epoch,
+        config_version: frame.follows.next(),
+        coordinators: named(&frame.coordinators),
+        next_coordinators: named(&frame.next_coordinators),
+        parameters: previous.map_or(&frame.first_parameters, |p| &p.parameters).clone(),
+        policies: previous.map_or_else(Policies::default, |p| p.policies.clone()),
+        nodes: every_node(frame, &layout, recruits),
+        users: previous.map(|p| p.users.clone()).unwrap_or_default(),
+        issuers: previous.map(|p| p.issuers.clone()).unwrap_or_default(),
+        backups: previous.map_or_else(|| frame.first_backups(), |p| p.backups.clone()),
+        sharding: previous.map_or_else(|| Sharding::pinning(&shards), |p| p.sharding.clone()),
+        layout,
+        shards: shards.summary(),
+    };
+    Recorded::new(config, shards)
 }
 
 impl Plan {
@@ -185,72 +241,44 @@ impl Plan {
         survivors: &[LockedLog],
         recruits: Recruits,
     ) -> Result<Plan, PlanError> {
-        let parameters = previous.map_or(&frame.first_parameters, |p| &p.config.parameters).clone();
-        let shards = previous.map_or(&frame.first_shards, |p| &p.shards).clone();
-        let mut tags: BTreeSet<Tag> = shards.tags().into_iter().collect();
-        tags.extend(recruits.teams.iter().map(|team| team.tag));
-        let tags: Vec<Tag> = tags.into_iter().collect();
-        let copies_of_tag = usize::try_from(parameters.replication).unwrap_or(usize::MAX);
-        let assigned = assign_tags(&recruits.logs, &tags, copies_of_tag);
+        let mut recorded = carry_over(frame, previous, versions, &recruits);
+        // The first epoch has nothing to copy from before it, nor has one whose logs were given up.
+        let continued = previous.filter(|_| frame.given_up.is_empty());
+        let tags_of = |it: &Recorded| {
+            it.config.layout.storage_teams.iter().map(|team| team.tag).collect::<BTreeSet<Tag>>()
+        };
+        let old_tags = tags_of(&recorded);
+        if continued.is_some() {
+            recorded.reshape();
+        }
+        let tags = tags_of(&recorded);
+        let new_tags: Vec<Tag> = tags.difference(&old_tags).copied().collect();
+        let copies_of_tag =
+            usize::try_from(recorded.config.parameters.replication).unwrap_or(usize::MAX);
+        let assigned = assign_tags(&recruits.logs, &Vec::from_iter(tags), copies_of_tag);
 
-        let mut logs = Vec::new();
-        let mut copies = BTreeMap::new();
-        for (log, tags) in recruits.logs.iter().zip(assigned) {
-            // The first epoch has nothing to copy from before it, nor has one whose logs were given up.
-            if let Some(previous) = previous.filter(|_| frame.given_up.is_empty()) {
+        let (layout, mut copies) = (&mut recorded.config.layout, BTreeMap::new());
+        for ((log, entry), tags) in recruits.logs.iter().zip(&mut layout.logs).zip(assigned) {
+            if let Some(previous) = continued {
                 // Should this layout never be recorded, the one before goes on counting. So a log that was
                 // locked too late to count, and begins anew, gets back what that one gave it.
                 let before =
                     previous.config.layout.logs.iter().filter(|old| old.store == log.store);
                 let needed: BTreeSet<&Tag> =
                     before.flat_map(|old| &old.tags).chain(&tags).collect();
-                let missing = needed.into_iter().copied().filter(|tag| !log.holds.contains(tag));
-                copies.insert(log.store, copy_sources(missing, survivors)?);
+                let is_missing = |tag: &Tag| !log.holds.contains(tag) && !new_tags.contains(tag);
+                copies.insert(
+                    log.store,
+                    copy_sources(needed.into_iter().copied().filter(is_missing), survivors)?,
+                );
             }
-            logs.push(LogEntry { store: log.store, service: log.peer.service.clone(), tags });
+            entry.tags = tags;
         }
-        let ranges = resolver_ranges(recruits.resolvers.len());
-        let layout = Layout {
-            epoch: frame.epoch,
-            recovery_version: versions.recovery,
-            first_version: versions.first,
-            director: frame.director.clone(),
-            sequencer: recruits.sequencer.service.clone(),
-            commit_proxies: recruits.commit_proxies.iter().map(|p| p.service.clone()).collect(),
-            resolvers: recruits
-                .resolvers
-                .iter()
-                .zip(ranges)
-                .map(|(peer, range)| ResolverEntry { service: peer.service.clone(), range })
-                .collect(),
-            logs,
-            storage_teams: recruits.teams.clone(),
-        };
-        let format_level = previous.map_or(FORMAT_LEVEL, |p| p.config.format_level);
-        let named = |members: &[Coordinator]| {
-            members.iter().map(|member| member.clone().at_level(format_level)).collect()
-        };
-        let config = SystemConfig {
-            cluster_id: frame.cluster,
-            group_id: frame.group,
-            format_level,
-            epoch: frame.epoch,
-            config_version: frame.follows.next(),
-            coordinators: named(&frame.coordinators),
-            next_coordinators: named(&frame.next_coordinators),
-            parameters,
-            policies: previous.map_or_else(Policies::default, |p| p.config.policies.clone()),
-            nodes: every_node(frame, &layout, &recruits),
-            users: previous.map(|p| p.config.users.clone()).unwrap_or_default(),
-            issuers: previous.map(|p| p.config.issuers.clone()).unwrap_or_default(),
-            backups: previous.map_or_else(|| frame.first_backups(), |p| p.config.backups.clone()),
-            layout,
-            shards: shards.summary(),
-        };
-        let recorded = Recorded::new(config, shards);
+        let ranges = resolver_ranges(layout.resolvers.len(), &recorded.shards);
+        layout.resolvers.iter_mut().zip(ranges).for_each(|(entry, range)| entry.range = range);
         recorded.validate()?;
         let (incarnation, given_up) = (frame.incarnation, frame.given_up.clone());
-        Ok(Plan { recorded, versions, recruits, incarnation, copies, given_up })
+        Ok(Plan { recorded, versions, recruits, incarnation, copies, given_up, new_tags })
     }
 
     pub(crate) fn layout(&self) -> &Layout<ServiceRef> {
@@ -297,6 +325,7 @@ impl Plan {
                 tags: tags.collect(),
                 copy: self.copies.get(&log.store).cloned().unwrap_or_default(),
                 given_up: self.given_up.clone(),
+                new_tags: self.new_tags.clone(),
             };
             (log.peer.clone(), assignment)
         });
@@ -378,7 +407,7 @@ impl Plan {
     /// The tags that a storage is a member of. It may also have begun a copy of others, or have left their teams:
     /// nobody reads these from it.
     pub(crate) fn tags_held_by(&self, store: StoreId) -> BTreeSet<Tag> {
-        let teams = self.layout().storage_teams.iter();
+        let teams = self.recorded.current_teams();
         let holds =
             |team: &&StorageTeam<_>| team.members.iter().any(|member| member.store == store);
         teams.filter(holds).map(|team| team.tag).collect()
@@ -389,13 +418,31 @@ impl Plan {
         let assignment = |team: &StorageTeam<ServiceRef>| {
             let is_member = team.members.iter().any(|member| member.store == store);
             let is_joining = team.joining.iter().any(|newcomer| newcomer.store == store);
+            let sharding = &self.recorded.config.sharding;
             (is_member || is_joining).then(|| TagAssignment {
                 tag: team.tag,
-                ranges: self.recorded.shards.ranges_of(team.tag).collect(),
-                joining: (!is_member).then(|| Joining { sources: sources(team, nodes) }),
+                ranges: self.recorded.ranges_of(team.tag),
+                joining: (!is_member).then(|| self.joining(team, nodes)),
+                origin: sharding.origin(team.tag).cloned(),
+                is_retired: sharding.is_retired(team.tag),
             })
         };
         self.layout().storage_teams.iter().filter_map(assignment).collect()
+    }
+
+    fn joining(&self, team: &StorageTeam<ServiceRef>, nodes: &Registry) -> Joining {
+        let mut sources = sources(team, nodes);
+        let order = self.recorded.config.sharding.move_of(team.tag);
+        let order = order.filter(|it| team.joining.iter().any(|one| one.service.node == it.to));
+        // Moves have distinct leavers, and repairs of different tags should not all read from one storage.
+        let leaver =
+            order.and_then(|it| sources.iter().position(|one| one.peer.service.node == it.from));
+        let turn = (team.tag.0.saturating_sub(1) as usize).checked_rem(sources.len());
+        sources.rotate_left(leaver.or(turn).unwrap_or(0));
+        Joining {
+            sources,
+            bytes_per_second: order.map(|_| self.parameters().move_bytes_per_second),
+        }
     }
 
     /// What a storage is told.

@@ -68,6 +68,10 @@ impl Progress {
         timeline.phases.last().filter(|_| has_changed).map(|(phase, ..)| *phase)
     }
 
+    pub(crate) fn data(&self) -> Option<DataEstimate> {
+        self.timeline().data
+    }
+
     pub(crate) fn show_data(&self, data: DataEstimate) {
         self.timeline().data = Some(data);
     }

@@ -116,6 +116,13 @@ impl Controller {
         }
     }
 
+    /// Returns true if a storage runs and has reported lately.
+    pub(crate) fn is_alive(&self, now: Duration, service: &ServiceRef) -> bool {
+        self.storages
+            .get(service)
+            .is_some_and(|it| !it.is_down && now - it.reported_at < LONG_PATIENCE)
+    }
+
     pub(crate) fn judge(&mut self, now: Duration, teams: &Teams) -> Verdict {
         self.storages.retain(|service, _| teams.values().any(|team| team.contains(service)));
         for team in teams.values() {

@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_api::common::DiskSpace;
+use plinth_system_config::{Layout, StorageTeam};
 use plinth_types::{NodeId, ServiceRef};
 
 /// What follows from the disks.
@@ -25,6 +26,16 @@ pub(crate) struct DiskLimits {
 }
 
 impl DiskLimits {
+    /// Withdraws the refusal unless the full nodes share a shard or its logs.
+    pub(crate) fn refuse_only_for_one_team(&mut self, layout: &Layout<ServiceRef>, copies: u32) {
+        let (nodes, spared) = (&self.nodes, usize::from(copies > 1));
+        let is_short = |team: &StorageTeam<ServiceRef>| {
+            let storages = team.members.iter().filter(|it| nodes.contains(&it.service.node));
+            let logs = layout.logs_of(team.tag).filter(|it| nodes.contains(&it.service.node));
+            storages.count().max(logs.count()) > spared
+        };
+        self.refusal.take_if(|_| !layout.storage_teams.iter().any(is_short));
+    }
     /// Judges by the disks of the epoch's logs and storages. `copies` is how many there are of each key.
     /// A service that does not answer is missing.
     pub(crate) fn next(&self, disks: &BTreeMap<ServiceRef, DiskSpace>, copies: u32) -> DiskLimits {

@@ -20,7 +20,8 @@ use plinth_api::commit_proxy::{
 use plinth_api::common::{DiskSpace, INFO};
 use plinth_api::director::{RateStatus, ServiceDisk, StorageStanding};
 use plinth_api::{Nothing, storage};
-use plinth_types::{ServiceRef, Tag};
+use plinth_system_config::StorageTeam;
+use plinth_types::{ServiceRef, Tag, Version};
 use tokio::time::{Instant, sleep_until};
 
 use self::controller::{Controller, Report, StorageLoad, Teams, Verdict};
@@ -103,7 +104,8 @@ impl Ratekeeper {
             }
             while !self.asked.is_subset(&overdue) && self.receive(began + ROUND_PATIENCE).await {}
 
-            let verdict = self.controller.judge(self.started.elapsed(), &teams(&plan));
+            let teams = self.teams(&plan);
+            let verdict = self.controller.judge(self.started.elapsed(), &teams);
             self.judge_disks(&plan);
             self.show(&verdict);
             self.tell_proxies(&plan, verdict.progress(), period);
@@ -159,6 +161,25 @@ impl Ratekeeper {
         storages.collect()
     }
 
+    /// Returns the teams that commits wait for. A newcomer serves no reads, and a lost shard must not stop the others.
+    fn teams(&self, plan: &Plan) -> Teams {
+        let members = |team: &StorageTeam<ServiceRef>| {
+            team.members.iter().map(|it| it.service.clone()).collect()
+        };
+        let mut teams: Teams =
+            plan.recorded.current_teams().map(|it| (it.tag, members(it))).collect();
+        if plan.recorded.shards.is_split() {
+            let is_alive = |service| self.controller.is_alive(self.started.elapsed(), service);
+            let lost: Vec<Tag> = teams
+                .iter()
+                .filter(|(_, it)| !it.iter().any(is_alive))
+                .map(|(tag, _)| *tag)
+                .collect();
+            teams.retain(|tag, _| *tag == Tag::SYSTEM || !lost.contains(tag));
+        }
+        teams
+    }
+
     fn ask_storages(&mut self, plan: &Plan) {
         for (service, tags, peer) in self.storages(plan) {
             match peer {
@@ -186,7 +207,10 @@ impl Ratekeeper {
     }
 
     fn judge_disks(&mut self, plan: &Plan) {
-        let next = self.room.next(&self.disks, plan.parameters().replication);
+        let mut next = self.room.next(&self.disks, plan.parameters().replication);
+        if plan.recorded.shards.is_split() {
+            next.refuse_only_for_one_team(plan.layout(), plan.parameters().replication);
+        }
         match (&next.refusal, &self.room.refusal) {
             (Some(why), None) => tracing::error!(why, "commits that add data are refused"),
             (None, Some(_)) => tracing::info!("there is room for data again"),
@@ -254,14 +278,6 @@ impl Ratekeeper {
     }
 }
 
-/// A storage that is still joining a team serves no reads, and does not limit commits.
-fn teams(plan: &Plan) -> Teams {
-    let teams = plan.layout().storage_teams.iter();
-    teams
-        .map(|team| (team.tag, team.members.iter().map(|member| member.service.clone()).collect()))
-        .collect()
-}
-
 async fn ask_storage(ctx: EpochContext, peer: Peer, held: Vec<Tag>) -> Response {
     let status = match ctx.call(&peer, storage::STATUS, &Nothing {}, CALL_LIMIT).await {
         Ok(status) if status.epoch == ctx.epoch => status,
@@ -270,14 +286,19 @@ async fn ask_storage(ctx: EpochContext, peer: Peer, held: Vec<Tag>) -> Response 
     };
     let tags = || status.tags.iter().filter(|tag| held.contains(&tag.tag));
     let report = Report {
-        tags: tags()
-            .map(|tag| (tag.tag, StorageProgress { applied: tag.version, durable: tag.durable }))
-            .collect(),
+        tags: tags().map(|tag| (tag.tag, progress(tag))).collect(),
         committed: tags().map(|tag| tag.known_committed).max().unwrap_or_default(),
         queue_bytes: status.queue_bytes,
         is_full: status.is_full,
     };
     Response::Storage(peer.service, report)
+}
+
+/// An idle tag has applied every commit, although it has not heard of the latest versions.
+fn progress(tag: &storage::TagStatus) -> StorageProgress {
+    let applied = if tag.is_idle { Version(u64::MAX) } else { tag.version };
+    let durable = tag.durable.max(tag.flushed);
+    StorageProgress { applied, durable: if durable >= tag.version { applied } else { durable } }
 }
 
 /// Returns the storage that commits wait for at a stage, and a sentence about it.

@@ -65,6 +65,9 @@ mod tests {
     #[test]
     fn a_storage_is_past_when_all_tags_that_it_holds_are() {
         let tag = |tag, version, durable| TagStatus {
+            history: Version::ZERO,
+            is_idle: false,
+            flushed: Version::ZERO,
             tag: Tag(tag),
             version: Version(version),
             durable: Version(durable),

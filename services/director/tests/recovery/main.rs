@@ -53,6 +53,7 @@ impl Director {
         let context = host.context();
         let config = Config {
             restore: None,
+            most_storages: usize::MAX,
             coordinators: neighbours.coordinators(),
             foreman: None,
             // A killed service closes its connections; a busy machine must not cause timeouts.

@@ -44,6 +44,7 @@ pub(crate) struct Observation {
 /// How the director describes a shortcoming of a running epoch.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Shortcoming {
+    Unavailable,
     Redundancy,
     Disk,
     Damage,
@@ -54,7 +55,9 @@ impl Shortcoming {
     /// Directors of all releases report these as sentences. Any other sentence is about a slow or partly connected node.
     fn of(sentence: &str) -> Shortcoming {
         let has = |phrases: &[&str]| phrases.iter().any(|phrase| sentence.contains(phrase));
-        if has(&[" copies of tag ", " logs of tag "]) {
+        if sentence.starts_with("shard ") {
+            Shortcoming::Unavailable
+        } else if has(&[" copies of tag ", " logs of tag "]) {
             Shortcoming::Redundancy
         } else if has(&[" MiB left"]) {
             Shortcoming::Disk
@@ -131,6 +134,7 @@ impl Observation {
         findings.extend(self.missing());
         let is_explained = !findings.is_empty();
         let blamed: Vec<NodeId> = findings.iter().flat_map(|it| &it.nodes).cloned().collect();
+        findings.extend(self.unavailable_shards());
         findings.extend(self.recovery());
         findings.extend(self.cut_off().filter(|_| !self.has_lost_quorum()));
         findings.extend(self.damage());
@@ -265,6 +269,15 @@ impl Observation {
         let finding = self.finding("gateway_cut_off", CRITICAL, cause);
         let action = format!("use another gateway, and check the network of {node}");
         Some(finding.effect("requests to this gateway fail").action(action))
+    }
+
+    fn unavailable_shards(&self) -> Option<Finding> {
+        let shards = self.shortcomings(Shortcoming::Unavailable);
+        (!shards.is_empty()).then(|| {
+self.finding("shard_unavailable", CRITICAL, shards.join("; "))
+.effect("these keys cannot be read, and a backup cannot advance; other shards are served")
+.action("start one of these storages; if all are lost for good, run `plinth shards abandon SHARD`, then `plinth restore --from KEY --to KEY`")
+})
     }
 
     fn damage(&self) -> Option<Finding> {

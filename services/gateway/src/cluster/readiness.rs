@@ -1,22 +1,25 @@
 //! Probes whether this gateway can serve reads and writes, for `/readyz`, status and health.
 //!
 //! A known layout says little about what the gateway can reach now. The probe gets a read version, which a commit
-//! proxy returns only once the sequencer and every log have confirmed the epoch, and then reads from one storage of
-//! each shard. A lagging storage counts as ready, because reads wait for it.
+//! proxy returns only once the sequencer and every log have confirmed the epoch, and then reads the configuration
+//! and some shards. A lagging storage counts as ready, because reads wait for it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use futures::future::try_join_all;
+use futures::future::{select_ok, try_join};
 use plinth_client::{Database, Topology};
 use plinth_service::Context;
-use plinth_types::KeyRange;
+use plinth_types::{Key, KeyRange, Tag};
 
 /// The name of the check in `/readyz`.
 const CHECK: &str = "cluster";
 /// The time limit for each step of the probe.
 const WITHIN: Duration = Duration::from_secs(1);
+
+/// The most shards that one probe reads.
+const PROBED_SHARDS: usize = 8;
 
 pub(crate) struct Readiness {
     context: Context,
@@ -70,8 +73,15 @@ impl Readiness {
         }
         let version = self.database.read_version(WITHIN).await;
         self.context.set_version(version.map_err(|error| error.to_string())?);
-        let shards = topology.within(&KeyRange::all());
-        let reads = shards.keys().map(|range| self.database.get_stale(&range.from, WITHIN));
-        try_join_all(reads).await.map(drop).map_err(|error| error.to_string())
+        // One readable shard is enough, so that a lost one does not take every gateway out of service.
+        let is_running = |(_, tag): &(KeyRange, Tag)| topology.storages(*tag).next().is_some();
+        let shards: Vec<_> =
+            topology.live.recorded.shards.user_shards().filter(is_running).collect();
+        let probed = shards.iter().step_by(shards.len().div_ceil(PROBED_SHARDS).max(1));
+        let keys: Vec<Key> = probed.map(|(range, _)| range.from.clone()).collect();
+        let read = |key| self.database.get_stale(key, WITHIN).boxed();
+        let (first, system) = (Key::default(), KeyRange::system_shard().from);
+        let users = select_ok(keys.iter().chain(keys.is_empty().then_some(&first)).map(read));
+        try_join(read(&system), users).await.map(drop).map_err(|error| error.to_string())
     }
 }

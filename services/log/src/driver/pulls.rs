@@ -22,6 +22,8 @@ const READ_ENTRIES: usize = 1_000;
 pub(super) struct WaitingPull {
     query: PullQuery,
     pub(super) deadline: Instant,
+    /// True if only an entry of the tag ends the wait.
+    is_lazy: bool,
     reply: Reply<PullAnswer>,
 }
 
@@ -84,7 +86,7 @@ impl Spilled for Fetched {
 }
 
 impl Driver {
-    pub(super) fn pull(&mut self, mut query: PullQuery, reply: Reply<PullAnswer>) {
+    pub(super) fn pull(&mut self, mut query: PullQuery, is_lazy: bool, reply: Reply<PullAnswer>) {
         if self.context.runtime().fault("log.forgets_newcomers") {
             // It does not even say that something is missing.
             query.after = query.after.max(self.machine.popped(query.tag));
@@ -93,12 +95,16 @@ impl Driver {
             self.pulls.retain(|pull| !pull.reply.is_closed());
         }
         let deadline = Instant::now() + Duration::from_millis(query.wait_ms).min(LONGEST_WAIT);
-        self.serve(WaitingPull { query, deadline, reply }, &Fetched::default());
+        self.serve(WaitingPull { query, deadline, is_lazy, reply }, &Fetched::default());
     }
 
     /// Answers a pull from memory and the fetched entries, or lets it wait.
     fn serve(&mut self, pull: WaitingPull, fetched: &Fetched) {
         let is_full = self.pulls.len() + self.disk_reads.len() >= self.limits.pulls;
+        if pull.is_lazy && !is_full && self.machine.is_quiet(&pull.query) {
+            // A storage cancels a lazy pull whenever a reader needs the tag's newest version.
+            return self.pulls.extend((!pull.reply.is_closed()).then_some(pull));
+        }
         let result = match (self.machine.pull(&pull.query, fetched), fetched.miss.get()) {
             (Ok(Some(found)), Some(miss)) if found.end == pull.query.after && !is_full => {
                 return self.read_from_disk(pull, miss);
@@ -136,8 +142,15 @@ impl Driver {
 
     pub(super) fn end_pulls(&mut self) {
         let now = Instant::now();
-        for pull in self.pulls.extract_if(.., |pull| pull.deadline <= now) {
-            answer(pull.reply, Ok(self.machine.nothing_new(&pull.query)));
+        let expired: Vec<_> = self.pulls.extract_if(.., |pull| pull.deadline <= now).collect();
+        for mut pull in expired {
+            if std::mem::take(&mut pull.is_lazy) {
+                // Report the versions that have passed meanwhile.
+                pull.query.wait_ms = 0;
+                self.serve(pull, &Fetched::default());
+            } else {
+                answer(pull.reply, Ok(self.machine.nothing_new(&pull.query)));
+            }
         }
     }
 

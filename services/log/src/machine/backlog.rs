@@ -67,6 +67,11 @@ impl Sizes {
         }
     }
 
+    /// Removes a tag that the log no longer holds.
+    pub fn forget(&mut self, tag: Tag) {
+        self.0.remove(&tag);
+    }
+
     /// Everything above this version has been dropped.
     pub fn drop_above(&mut self, version: Version) {
         for chunks in self.0.values_mut() {

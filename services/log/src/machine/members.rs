@@ -8,6 +8,8 @@
 //! configuration, before that is answered. So once every log keeps a configuration
 //! all data is there from where a member's disk ends, for every store that it names.
 
+use std::collections::BTreeSet;
+
 use plinth_api::log::{MemberBacklog, PopRequest};
 use plinth_system_config::StorageTeam;
 use plinth_types::{StoreId, Tag, Version};
@@ -24,7 +26,14 @@ impl Machine {
         if !self.open || Some(kept.config.layout.epoch) != epoch {
             return;
         }
+        // A retired tag leaves the layout once no storage needs it.
+        let teams: BTreeSet<Tag> =
+            kept.config.layout.storage_teams.iter().map(|it| it.tag).collect();
         let mut is_dropped = false;
+        for (tag, _) in self.tags.extract_if(.., |tag, it| it.assigned && !teams.contains(tag)) {
+            self.sizes.forget(tag);
+            is_dropped = true;
+        }
         for team in &kept.config.layout.storage_teams {
             let Some(record) = self.tags.get_mut(&team.tag).filter(|record| record.assigned) else {
                 continue;

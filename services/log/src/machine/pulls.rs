@@ -156,6 +156,14 @@ impl Machine {
         Ok((page.entries, ceiling))
     }
 
+    /// Returns true if a pull could report only that versions have passed.
+    #[must_use]
+    pub fn is_quiet(&self, query: &PullQuery) -> bool {
+        self.generation().is_some_and(|generation| generation.epoch == query.epoch)
+            && self.tags.get(&query.tag).is_some_and(|record| record.popped <= query.after)
+            && self.sizes.next(query.tag, query.after).is_none_or(|next| next > self.durable)
+    }
+
     /// The answer to a pull that has waited in vain.
     #[must_use]
     pub fn nothing_new(&self, query: &PullQuery) -> PullAnswer {

@@ -8,7 +8,7 @@ use plinth_api::common::DiskSpace;
 use plinth_api::storage::{ChangesAnswer, ChangesRequest, HistoryLimits, PastRead, PastRows};
 use plinth_service::{Failure, Reply};
 use plinth_store::StoreError;
-use plinth_types::KeyRange;
+use plinth_types::{KeyRange, Tag};
 use tokio::time::Instant;
 
 use super::Driver;
@@ -32,38 +32,53 @@ pub(super) enum Archived {
 }
 
 impl Driver {
-    /// Returns the archive's limits now. History never takes more space than is still free above the disk's reserve, so it
-    /// is gone before commits are refused for lack of space.
-    pub(super) fn retention(&self) -> Retention {
-        let runtime = self.context.runtime();
-        let spare = runtime.disk_space(&self.directory).map_or(u64::MAX, |disk| {
+    /// Returns the bytes of history that all tags may keep now. History never takes more space than is still free above the
+    /// disk's reserve, so it is gone before commits are refused for lack of space.
+    pub(super) fn history_bytes(&self) -> u64 {
+        let spare = self.context.runtime().disk_space(&self.directory).map_or(u64::MAX, |disk| {
             let disk = DiskSpace { free_bytes: disk.free, total_bytes: disk.total };
             disk.free_bytes.saturating_sub(disk.reserve())
         });
-        Retention::new(
-            HistoryLimits { bytes: self.history.bytes.min(spare), ..self.history },
-            runtime.unix_ms(),
-        )
+        self.history.bytes.min(spare)
+    }
+
+    /// Returns the limits of one tag's archive.
+    pub(super) fn retention(&self, tag: Tag, history_bytes: u64) -> Retention {
+        let bytes = self.share(tag, history_bytes, |stream| stream.archive().bytes());
+        Retention::new(HistoryLimits { bytes, ..self.history }, self.context.runtime().unix_ms())
     }
 
     /// Schedules a check for expired history, if there is any history.
     pub(super) fn schedule_retention(&mut self) {
         let has_history = |it: &Stream| it.generation().is_some() && it.archive().bytes() > 0;
-        if self.retention_due.is_none() && self.streams.values().any(has_history) {
+        if self.retention_due.is_none()
+            && (!self.ancestors.is_empty() || self.streams.values().any(has_history))
+        {
             self.retention_due = Some(Instant::now() + RETENTION_CHECK);
         }
     }
 
     pub(super) fn check_retention(&mut self, now: Instant) {
         if self.retention_due.take_if(|due| *due <= now).is_some() {
-            let retention = self.retention();
-            self.streams.values_mut().for_each(|stream| stream.check_retention(&retention));
+            let bytes = self.history_bytes();
+            let limits: Vec<_> =
+                self.streams.keys().map(|tag| self.retention(*tag, bytes)).collect();
+            self.streams
+                .values_mut()
+                .zip(limits)
+                .for_each(|(it, limit)| it.check_retention(&limit));
+            self.expire_ancestors();
         }
     }
 
     pub(super) fn stream_of(&self, ranges: &[KeyRange]) -> Result<&Stream, Refusal> {
         let first = ranges.first().map(|range| range.from.clone()).unwrap_or_default();
-        reads::holder(&self.streams, &first).ok_or(Refusal::WrongShard(first))
+        // Earlier releases ask the only shard for ranges that reach into the configuration.
+        let holds_all = |stream: &&Stream| {
+            let is_held = |range| stream.ranges().iter().any(|held| held.covers(range));
+            !stream.is_partial() || ranges.iter().all(is_held)
+        };
+        reads::holder(&self.streams, &first).filter(holds_all).ok_or(Refusal::WrongShard(first))
     }
 
     fn plan_past(&self, request: &PastRead) -> Result<ArchiveRead, Refusal> {

@@ -3,11 +3,12 @@
 use plinth_api::storage::{Assignment, Joining, TagAssignment};
 use plinth_api::{EpochFence, Target};
 use plinth_service::Exit;
-use plinth_types::{Epoch, Tag};
+use plinth_types::{Epoch, Tag, Version};
+use tokio::time::Instant;
 
 use super::{DISK, Driver, breached};
 use crate::records::Position;
-use crate::refusal::Refusal;
+use crate::refusal::{Breach, Refusal};
 use crate::stream::{Faults, Stream};
 
 impl Driver {
@@ -19,56 +20,32 @@ impl Driver {
         (self.row_headers, self.history) = (assignment.row_headers, assignment.history);
         let Assignment { epoch, generation, config_version, tags, logs, window_versions, .. } =
             assignment;
-        let (with_versions, runtime) = (self.copies_with_versions(), self.context.runtime());
-        for tag in &tags {
-            let fresh = || Stream::restore(tag.tag, Position::default());
-            let stream = self.streams.entry(tag.tag).or_insert_with(fresh);
-            if begins_copy(stream, tag, with_versions) {
-                stream.begin_copy(tag.ranges.clone(), with_versions);
-            }
-            stream.faults = Faults {
-                no_range_floors: runtime.fault("storage.clear_without_floor"),
-                short_history: runtime.fault("storage.short_history"),
-                ..stream.faults
-            };
-        }
+        self.forget_earlier_assignment();
+        self.assigned_tags.clone_from(&tags);
+        let tags = self.hold_back_children(tags);
+        tags.iter().for_each(|(tag, _)| self.prepare_stream(tag));
         let breach = self.streams.values().find_map(|stream| stream.check(generation).err());
         if let Some(breach) = breach {
             return Err(breached(&breach));
         }
+
         self.fence = fence;
         self.assigned = config_version;
+        self.term = Some((generation, window_versions));
         self.seen = epoch;
         self.session += 1;
-        self.forget_earlier_assignment();
         self.logs = logs;
-        let mut left: Vec<Tag> = self.streams.keys().copied().collect();
-        let mut taken = Vec::new();
-        for tag in tags {
-            left.retain(|other| *other != tag.tag);
-            let joins = tag.joining.is_some();
-            let keeps_void = self.context.runtime().fault("storage.keep_void");
-            if let Some(stream) = self.streams.get_mut(&tag.tag) {
-                let applied = stream.version();
-                if keeps_void {
-                    stream.begin(generation, tag.ranges.clone(), window_versions, joins);
-                }
-                stream
-                    .assign(generation, tag.ranges, window_versions, joins)
-                    .map_err(|breach| breached(&breach))?;
-                if stream.version() < applied {
-                    self.context.runtime().mark("storage.dropped_back");
-                }
-            }
-            taken.push((tag.tag, tag.joining));
+        for (tag, end) in &tags {
+            self.assign_stream(tag, *end).map_err(|breach| breached(&breach))?;
         }
-        for (tag, joining) in taken {
-            self.take_up(tag, epoch, joining);
-        }
-        for tag in left {
-            if let Some(stream) = self.streams.get_mut(&tag) {
+        for stream in self.streams.values_mut() {
+            if tags.iter().all(|(tag, _)| tag.tag != stream.tag()) {
                 stream.release();
             }
+        }
+        self.share_memory();
+        for (tag, _) in tags {
+            self.take_up(tag.tag, epoch, tag.joining);
         }
         // Whatever the disk refused may have been of a tag that was released. What is left says so again.
         self.context.set_check(DISK, Ok(()));
@@ -86,20 +63,62 @@ impl Driver {
         Ok(Ok(()))
     }
 
+    /// Creates a tag's stream if there is none, and begins its copy if it needs one.
+    fn prepare_stream(&mut self, tag: &TagAssignment) {
+        let with_versions = self.copies_with_versions();
+        let fresh = || Stream::restore(tag.tag, Position::default());
+        let stream = self.streams.entry(tag.tag).or_insert_with(fresh);
+        if begins_copy(stream, tag, with_versions) {
+            stream.begin_copy(tag.ranges.clone(), with_versions);
+        }
+    }
+
+    /// Begins the assignment's generation in a stream. `end` is the version at which a retired tag ends.
+    pub(super) fn assign_stream(
+        &mut self,
+        tag: &TagAssignment,
+        end: Option<Version>,
+    ) -> Result<(), Breach> {
+        let (Some(stream), Some((generation, window_versions))) =
+            (self.streams.get_mut(&tag.tag), self.term)
+        else {
+            return Ok(());
+        };
+        let (runtime, joins, applied) =
+            (self.context.runtime(), tag.joining.is_some(), stream.version());
+        stream.faults = Faults {
+            no_range_floors: runtime.fault("storage.clear_without_floor"),
+            short_history: runtime.fault("storage.short_history"),
+            serves_retired: end.is_some() && runtime.fault("storage.parent_serves"),
+            ..stream.faults
+        };
+        if runtime.fault("storage.keep_void") {
+            stream.begin(generation, tag.ranges.clone(), window_versions, joins);
+        }
+        stream.assign(generation, tag.ranges.clone(), window_versions, joins)?;
+        end.into_iter().for_each(|end| stream.retire(end));
+        if stream.version() < applied {
+            runtime.mark("storage.dropped_back");
+        }
+        Ok(())
+    }
+
     fn forget_earlier_assignment(&mut self) {
         self.tasks.clear();
         self.behind.clear();
         self.held.clear();
-        self.pauses.clear();
+        self.pulls.clear();
+        self.waiting_children.clear();
         self.stuck.clear();
         self.lacks.clear();
         self.due.clear();
         self.joining.clear();
     }
 
-    /// Requests that wait belong to an earlier epoch, and are told so.
-    fn answer_earlier_requests(&mut self) {
+    /// Retries the waiting requests. Those of an earlier epoch, or for keys that have moved away, are refused.
+    pub(super) fn answer_earlier_requests(&mut self) {
         for (deadline, (request, reply)) in self.reads.take_all() {
+            self.note_read(&request, Instant::now());
             self.read(request, reply, deadline);
         }
         let watches = [self.watches.take_all(), self.early_watches.take_all()];
@@ -113,6 +132,9 @@ impl Driver {
         let Assignment { epoch, director, generation, config_version, tags, logs, .. } = assignment;
         self.fence(*epoch)?;
         fence.take(*epoch, *director)?;
+        if self.is_reshaping {
+            return Err(Refusal::Starting("the storage is adding or deleting shards"));
+        }
         let invalid = |detail: String| Err(Refusal::Assignment(detail));
         if *epoch == self.fence.epoch() && *config_version < self.assigned {
             return invalid(format!(
@@ -153,7 +175,7 @@ impl Driver {
     }
 
     /// Fetches what is lacking of a tag's copy, or follows the logs.
-    fn take_up(&mut self, tag: Tag, epoch: Epoch, joining: Option<Joining>) {
+    pub(super) fn take_up(&mut self, tag: Tag, epoch: Epoch, joining: Option<Joining>) {
         let copy = self.streams.get(&tag).and_then(Stream::copy);
         let is_fetched = copy.is_some_and(|copy| !copy.has_everything());
         if let Some(joining) = joining {

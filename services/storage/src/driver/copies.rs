@@ -58,6 +58,7 @@ impl Driver {
             .and_then(|()| copy_pages::page(self.id, &self.streams, &page.request, self.limits));
         match result {
             Err(Refusal::Future { .. }) if Instant::now() < page.deadline => {
+                self.want(page.request.tag, page.request.at_least.plus(1));
                 if self.pages.len() < self.limits.pages {
                     self.pages.push(page);
                 } else {
@@ -129,8 +130,9 @@ impl Driver {
             self.stuck.insert(tag, detail);
             return;
         }
-        let newcomer = self.id;
-        let fetch = Fetch { session: self.session, epoch, tag, newcomer, sources, want };
+        let (newcomer, bytes_per_second) = (self.id, joining.bytes_per_second);
+        let fetch =
+            Fetch { session: self.session, epoch, tag, newcomer, sources, want, bytes_per_second };
         let task = copy_client::fetch(&self.context, self.limits, fetch, self.sender.clone());
         self.tasks.push(task);
     }
@@ -143,7 +145,9 @@ impl Driver {
         };
         let Some(copy) = stream.copy() else { return Ok(()) };
         let Some(want) = copy.want() else { return Ok(()) };
-        if stream.is_writing() || self.conversion.holds(tag) {
+        // The first page deletes the tag's keys. In the old format, other shards keep their versions among them.
+        let awaits_conversion = stream.is_partial() && !self.store.is_converted();
+        if stream.is_writing() || self.conversion.holds(tag) || awaits_conversion {
             // A page of an earlier assignment, or of the conversion, is being written.
             let _ = taken.send(NextPage::Later(want));
             return Ok(());
@@ -163,6 +167,7 @@ impl Driver {
             .batch(tag, page, &next)
             .map_err(|error| Exit::failure(format!("a record can't be written: {error}")))?;
         stream.begin_page();
+        self.sample_write(&batch);
         let store = if want.with_versions { &*self.store } else { self.store.stored() };
         let write = store.write(batch, Durability::Synced);
         let done = write.map(move |result| {
@@ -213,7 +218,7 @@ impl Driver {
         detail: String,
         retry: oneshot::Sender<()>,
     ) {
-        if session != self.session {
+        if session != self.session || !self.streams.contains_key(&tag) {
             return;
         }
         let joining = self.joining.get(&tag).cloned();
@@ -234,7 +239,7 @@ impl Driver {
         let ranges = stream.ranges().to_vec();
         stream.begin_copy(ranges, with_versions);
         self.held.remove(&tag);
-        self.pauses.remove(&tag);
+        self.pulls.forget(tag);
         self.due.remove(&tag);
         self.fetch(tag, self.fence.epoch(), &joining);
         self.show_streams();

@@ -1,5 +1,7 @@
 //! Requests that wait for rows from the disk, and their next attempt.
 
+use std::time::Duration;
+
 use futures::FutureExt as _;
 use plinth_api::storage::{Page, ReadAnswer, ReadRequest, Size, SizeRequest};
 use plinth_service::{Exit, Reply};
@@ -9,6 +11,7 @@ use tokio::time::Instant;
 use super::archive::Archived;
 use super::copies::WaitingPage;
 use super::log_stream::Apply;
+use super::measurements::SamplePage;
 use super::{Driver, Watch};
 use crate::prefetch::Prefetched;
 use crate::refusal::Refusal;
@@ -28,6 +31,8 @@ pub(super) enum DiskRead {
     Rows(Box<(Suspended, Prefetched)>),
     Page(Box<(WaitingPage, Result<Page, Refusal>)>),
     Archive(Box<Archived>),
+    /// A page for the sample, and the pause that must follow.
+    Sample(SamplePage, Duration),
 }
 
 impl Driver {
@@ -72,6 +77,11 @@ impl Driver {
             DiskRead::Page(page) => return self.page_read(page.0, page.1),
             DiskRead::Archive(read) => {
                 self.archive_read(*read);
+                return Ok(());
+            }
+            DiskRead::Sample(page, pause) => {
+                self.sample_pause = pause;
+                self.sampled(page);
                 return Ok(());
             }
             DiskRead::Rows(rows) => *rows,

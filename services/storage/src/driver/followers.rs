@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use super::{Driver, LONGEST_WAIT};
 use crate::refusal::Refusal;
+use crate::stream::Stream;
 
 /// How long a response may be held beyond its wait, for the stream to reach the request's read version.
 const CATCH_UP: Duration = Duration::from_millis(500);
@@ -47,6 +48,9 @@ impl Driver {
             Ok(answer) if waits_on(&answer) => {
                 // Up to there nothing concerns it, and need not be looked at again.
                 follower.request.after = answer.version;
+                if let Ok(tag) = self.stream_of(&follower.request.ranges).map(Stream::tag) {
+                    self.want(tag, follower.request.read_version);
+                }
                 self.followers.push(follower);
             }
             Err(Refusal::HistoryGone { .. }) => {

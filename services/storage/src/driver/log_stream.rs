@@ -8,11 +8,11 @@ use plinth_service::Exit;
 use plinth_store::StoreError;
 use plinth_telemetry::{deferred_span, record_epoch, record_version, set_parent_from_traceparent};
 use plinth_types::{Epoch, Tag, Version};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::disk_reads::Suspended;
-use super::pull_pauses::Pause;
+use super::pull_pauses::Puller;
 use super::{CHECK, Driver, Watch, disk_failed};
 use crate::log_client::{self, Next, Place, Pop, Pull, Pulled};
 use crate::prefetch::Prefetched;
@@ -29,7 +29,7 @@ pub(super) struct Apply {
     known_committed: Version,
     /// The stream's committed version before the pull.
     committed: Version,
-    next: oneshot::Sender<Next>,
+    puller: Puller,
 }
 
 impl Driver {
@@ -100,8 +100,9 @@ impl Driver {
             }
         };
         let Accepted { entries, end, known_committed } = accepted;
+        let puller = Puller { next, is_quiet: entries.is_empty() };
         let (entries, committed) = (entries.into(), stream.committed());
-        let apply = Apply { session, tag, entries, end, known_committed, committed, next };
+        let apply = Apply { session, tag, entries, end, known_committed, committed, puller };
         self.apply(apply, Prefetched::default())
     }
 
@@ -112,6 +113,7 @@ impl Driver {
         mut prefetched: Prefetched,
     ) -> Result<(), Exit> {
         let Apply { session, tag, known_committed, .. } = apply;
+        let window_bytes = self.window_limit(tag);
         let Some(stream) = self.streams.get_mut(&tag).filter(|_| session == self.session) else {
             return Ok(());
         };
@@ -119,7 +121,7 @@ impl Driver {
         let view = prefetched.over(&*self.store, self.context.runtime());
         while let Some(entry) = apply.entries.front() {
             // What is left is pulled again once there is room: a small entry can make for large values.
-            if stream.is_full(self.limits.window_bytes, known_committed) {
+            if stream.is_full(window_bytes, known_committed) {
                 break;
             }
             if !self.context.runtime().fault("storage.skip_entry") {
@@ -128,7 +130,7 @@ impl Driver {
                     .as_deref()
                     .map(|parent| apply_span(&self.service, parent, entry));
                 let _entered = span.as_ref().map(tracing::Span::enter);
-                let left = self.limits.window_bytes.saturating_sub(stream.window_bytes());
+                let left = window_bytes.saturating_sub(stream.window_bytes());
                 let room = ValueBudget { clears: self.limits.clear_bytes.min(left), keys: left };
                 match stream.apply(entry, &view, room) {
                     Ok(()) => {}
@@ -152,7 +154,7 @@ impl Driver {
         } else {
             Changes::default()
         };
-        stream.advance(end, known_committed, self.limits.window_bytes);
+        stream.advance(end, known_committed, window_bytes);
         let committed = stream.committed();
         if self.context.runtime().fault("storage.pop_above_durable")
             && let Some(watched) = self.durable.get(&tag)
@@ -163,14 +165,14 @@ impl Driver {
             let likely = stream.lookups_to_apply(apply.entries.iter());
             let likely = likely.into_iter().map(|lookup| (tables::table(tag), lookup)).collect();
             self.suspend(Suspended::Apply(apply), prefetched, miss, likely);
-        } else if stream.is_congested(self.limits.window_bytes) {
-            self.held.insert(tag, apply.next);
+        } else if stream.is_congested(window_bytes) {
+            self.held.insert(tag, apply.puller.next);
         } else if end > known_committed && committed > apply.committed {
             // It has caught up, and commits go on.
             let until = Instant::now() + self.limits.pull_pause;
-            self.pauses.insert(tag, Pause { until, next: apply.next });
+            self.pulls.pause(tag, until, apply.puller);
         } else {
-            let _ = apply.next.send(Next::Go(place(stream)));
+            self.pull_next(tag, apply.puller);
         }
         self.advanced(tag, &changed)
     }

@@ -17,6 +17,9 @@ use crate::records;
 use crate::refusal::Refusal;
 use crate::stream::{Flush, Stream, Urgency};
 
+/// A shard without mutations records its version this many times less often, since each flush costs a sync and pops.
+const IDLE_FLUSH_FACTOR: u32 = 16;
+
 impl Driver {
     /// Begins the writes that are due.
     pub(super) fn flush(&mut self) -> Result<(), Exit> {
@@ -25,6 +28,7 @@ impl Driver {
         let system_first = self.awaits_system_transaction();
         if !system_first {
             self.convert();
+            self.succeed()?;
         }
         let mut ready = Vec::new();
         for (tag, stream) in &self.streams {
@@ -34,9 +38,14 @@ impl Driver {
                 Urgency::None => None,
                 Urgency::Now => Some(now),
                 // Nothing more is pulled before it, so there is nothing to wait for.
-                Urgency::Soon if stream.is_congested(self.limits.window_bytes) => Some(now),
-                Urgency::Soon => {
-                    Some(*self.due.entry(*tag).or_insert(now + self.limits.flush_delay))
+                Urgency::Soon if self.is_congested(stream) => Some(now),
+                urgency @ (Urgency::Soon | Urgency::Eventually) => {
+                    let is_lazy = urgency == Urgency::Eventually && self.pages.is_empty();
+                    let latest =
+                        now + self.limits.flush_delay * if is_lazy { IDLE_FLUSH_FACTOR } else { 1 };
+                    let due = self.due.entry(*tag).or_insert(latest);
+                    *due = latest.min(*due);
+                    Some(*due)
                 }
             };
             match due {
@@ -50,14 +59,21 @@ impl Driver {
         Ok(())
     }
 
-    /// Returns false while a page of the tag's rows is being read for a copy or converted.
+    fn is_congested(&self, stream: &Stream) -> bool {
+        // The first test spares most calls the sum over all shards.
+        stream.is_congested(self.limits.window_bytes / self.streams.len())
+            && stream.is_congested(self.window_limit(stream.tag()))
+    }
+
+    /// Returns false while a page of the tag's rows is being read for a copy or converted, or its children are taking over.
     pub(super) fn may_flush(&self, tag: Tag) -> bool {
-        !self.paging.contains(&tag) && !self.conversion.holds(tag)
+        let is_ending = self.is_reshaping && self.streams.get(&tag).is_some_and(Stream::is_retired);
+        !is_ending && !self.paging.contains(&tag) && !self.conversion.holds(tag)
     }
 
     fn begin_flush(&mut self, tag: Tag) -> Result<(), Exit> {
         self.due.remove(&tag);
-        let retention = self.retention();
+        let retention = self.retention(tag, self.history_bytes());
         let Some(stream) = self.streams.get_mut(&tag) else { return Ok(()) };
         // A disk that is too slow for what comes, in a simulation of that.
         let slow = self.context.runtime().fault("storage.slow_flush");
@@ -68,6 +84,7 @@ impl Driver {
         else {
             return Ok(());
         };
+        self.sample_write(&batch);
         let careless = self.context.runtime().fault("storage.durable_before_sync");
         let durability = if careless { Durability::Buffered } else { Durability::Synced };
         let write = self.store.write(batch, durability);
@@ -101,6 +118,13 @@ impl Driver {
             }
             Written::Page(write) => self.page_written(*write)?,
             Written::Converted(result) => self.page_converted(result)?,
+            Written::Succession(succession, result) => self.succeeded(succession, result)?,
+            Written::Sweep(tags, reply, result) => self.swept(tags, reply, result)?,
+            Written::Ancestor(_, Ok(())) => {}
+            Written::Ancestor(tag, Err(error)) => {
+                self.cannot_write(tag, &error)?;
+                self.ancestors.insert(tag);
+            }
             Written::Kept(recorded, reply, Ok(())) => {
                 // Of two writes the later may be heard of first.
                 let is_newer = |than: &Option<Recorded>| {
@@ -142,10 +166,11 @@ impl Driver {
     }
 
     fn durable(&mut self, tag: Tag) {
+        let window_bytes = self.window_limit(tag);
         let Some(stream) = self.streams.get_mut(&tag) else { return };
-        stream.flushed(self.limits.window_bytes);
+        stream.flushed(window_bytes);
         let durable = stream.durable();
-        if !stream.is_congested(self.limits.window_bytes)
+        if !stream.is_congested(window_bytes)
             && let Some(next) = self.held.remove(&tag)
         {
             let _ = next.send(Next::Go(place(stream)));
@@ -197,7 +222,9 @@ impl Driver {
         let mut batch = Batch::new();
         batch.put(records::META, records::CONFIG, encode_stored(recorded)?);
         // Those of the epoch, that is: of others it may only have heard once.
-        let is_here = |stream: &Stream| stream.generation().is_some() && stream.copy().is_none();
+        let is_here = |stream: &Stream| {
+            stream.generation().is_some() && stream.copy().is_none() && !stream.is_retired()
+        };
         for (tag, _) in self.streams.iter().filter(|(_, stream)| is_here(stream)) {
             batch.put(records::META, records::assigned_key(*tag), Bytes::new());
         }

@@ -1,8 +1,16 @@
-//! Pauses between pulls. While no request needs a tag's newest versions, one pull brings many batches, which saves the
-//! storage and the log a message for each. A request that needs them ends the pause at once.
+//! Decides when a tag is pulled next, so that commits cause few messages.
+//!
+//! | state | when | ends |
+//! |---|---|---|
+//! | paused | the tag has caught up; one later pull brings many batches | after `pull_pause`, or when a request needs the tag |
+//! | idle | one of several shards has nothing new; its pull waits at the log for a mutation of this tag | with that mutation, or when a request needs a newer version |
+//!
+//! The only shard of a cluster is never idle, and does not pause while it is being read.
+
+use std::collections::BTreeMap;
 
 use plinth_api::storage::ReadRequest;
-use plinth_types::Tag;
+use plinth_types::{Tag, Version};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -11,46 +19,121 @@ use super::log_stream::place;
 use crate::log_client::Next;
 use crate::reads;
 
-/// A puller that waits.
-pub(super) struct Pause {
-    pub(super) until: Instant,
+/// A puller that waits for the driver.
+pub(super) struct Puller {
     pub(super) next: oneshot::Sender<Next>,
+    /// True if its last pull brought no mutation.
+    pub(super) is_quiet: bool,
+}
+
+/// The pullers that do not pull at once, and the demand that wakes them.
+#[derive(Default)]
+pub(super) struct Pulls {
+    paused: BTreeMap<Tag, (Instant, Puller)>,
+    /// Dropping a sender ends the tag's lazy pull.
+    idle: BTreeMap<Tag, oneshot::Sender<()>>,
+    last_reads: BTreeMap<Tag, Instant>,
+    /// The newest version that a request has needed.
+    wanted: BTreeMap<Tag, Version>,
+}
+
+impl Pulls {
+    pub(super) fn pause(&mut self, tag: Tag, until: Instant, puller: Puller) {
+        self.paused.insert(tag, (until, puller));
+    }
+
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.paused.values().map(|(until, _)| *until).min()
+    }
+
+    pub(super) fn is_idle(&self, tag: Tag) -> bool {
+        self.idle.get(&tag).is_some_and(|wake| !wake.is_closed())
+    }
+
+    pub(super) fn forget(&mut self, tag: Tag) {
+        self.paused.remove(&tag);
+        self.idle.remove(&tag);
+        self.last_reads.remove(&tag);
+        self.wanted.remove(&tag);
+    }
+
+    /// Ends all pullers, for a new assignment.
+    pub(super) fn clear(&mut self) {
+        self.paused.clear();
+        self.idle.clear();
+    }
 }
 
 impl Driver {
-    /// Notes which tag is read. More reads are likely to follow, and they should not wait for a pull.
+    /// Records a read. Clients put the keys of only one shard in a request.
     pub(super) fn note_read(&mut self, request: &ReadRequest, now: Instant) {
         let first = request.keys.first().or(request.ranges.first().map(|read| &read.range.from));
-        if let Some(stream) = first.and_then(|key| reads::holder(&self.streams, key)) {
-            self.last_reads.insert(stream.tag(), now);
+        let Some(tag) = first.and_then(|key| reads::holder(&self.streams, key)).map(|it| it.tag())
+        else {
+            return;
+        };
+        self.pulls.last_reads.insert(tag, now);
+        if let Some(stream) = self.streams.get_mut(&tag) {
+            stream.load.reads += reads::count(request);
+        }
+        self.want(tag, request.version);
+    }
+
+    /// Keeps a tag pulling until it has reached a version.
+    pub(super) fn want(&mut self, tag: Tag, version: Version) {
+        if self.streams.get(&tag).is_some_and(|it| it.is_partial() && it.version() < version) {
+            let wanted = self.pulls.wanted.entry(tag).or_default();
+            *wanted = version.max(*wanted);
+            self.pulls.idle.remove(&tag);
         }
     }
 
-    /// Lets the pullers go on whose pause is over, or whose tag is needed.
+    /// Lets a puller continue.
+    pub(super) fn pull_next(&mut self, tag: Tag, Puller { next, is_quiet }: Puller) {
+        let Some(stream) = self.streams.get(&tag) else { return };
+        let step = if is_quiet && stream.may_idle() && !self.is_wanted(tag, stream.version()) {
+            let (wake, woken) = oneshot::channel();
+            self.pulls.idle.insert(tag, wake);
+            Next::Idle(place(stream), woken)
+        } else {
+            Next::Go(place(stream))
+        };
+        let _ = next.send(step);
+    }
+
+    /// Resumes the pullers whose pause is over, or whose tag is needed.
     pub(super) fn resume_pulls(&mut self) {
-        if self.pauses.is_empty() {
+        if self.pulls.paused.is_empty() {
             return;
         }
-        let (now, mut pauses) = (Instant::now(), std::mem::take(&mut self.pauses));
-        let is_over =
-            |tag: &Tag, pause: &mut Pause| pause.until <= now || self.is_needed(*tag, now);
-        for (tag, pause) in pauses.extract_if(.., is_over) {
-            if let Some(stream) = self.streams.get(&tag) {
-                let _ = pause.next.send(Next::Go(place(stream)));
-            }
-        }
-        self.pauses = pauses;
+        let (now, mut paused) = (Instant::now(), std::mem::take(&mut self.pulls.paused));
+        let is_over = |tag: &Tag, (until, _): &mut (Instant, Puller)| {
+            *until <= now || self.is_needed(*tag, now)
+        };
+        let resumed: Vec<_> = paused.extract_if(.., is_over).collect();
+        self.pulls.paused = paused;
+        resumed.into_iter().for_each(|(tag, (_, puller))| self.pull_next(tag, puller));
+    }
+
+    fn is_wanted(&self, tag: Tag, applied: Version) -> bool {
+        self.pulls.wanted.get(&tag).is_some_and(|wanted| applied < *wanted)
     }
 
     fn is_needed(&self, tag: Tag, now: Instant) -> bool {
-        let is_read =
-            self.last_reads.get(&tag).is_some_and(|at| now < *at + self.limits.pull_pause);
-        let is_awaited = if tag == Tag::SYSTEM {
-            self.configs.len() > 0 || self.awaits_system_transaction()
-        } else {
-            self.reads.len() + self.watches.len() + self.early_watches.len() + self.followers.len()
-                > 0
-        };
-        is_read || is_awaited || !self.pages.is_empty()
+        let Some(stream) = self.streams.get(&tag) else { return true };
+        let is_watched = self.watches.len() + self.early_watches.len() + self.followers.len() > 0;
+        if stream.is_retired() || !self.pages.is_empty() {
+            return true;
+        }
+        if stream.is_partial() {
+            // Pulling ahead of the reads of many shards would cost a message for each shard and batch.
+            return is_watched || self.is_wanted(tag, stream.version());
+        }
+        let last_read = self.pulls.last_reads.get(&tag);
+        last_read.is_some_and(|at| now < *at + self.limits.pull_pause)
+            || match tag {
+                Tag::SYSTEM => self.configs.len() > 0 || self.awaits_system_transaction(),
+                _ => is_watched || self.reads.len() > 0,
+            }
     }
 }

@@ -8,7 +8,7 @@ use plinth_api::storage::{
 };
 use plinth_service::{Failure, Reply};
 use plinth_store::{Reader, Table};
-use plinth_types::{Tag, Version};
+use plinth_types::{Key, Tag, Version};
 use tokio::time::Instant;
 
 use super::disk_reads::Suspended;
@@ -69,6 +69,13 @@ impl Driver {
             }
         };
         let result = match result {
+            // A new shard is about to begin, so the read waits as for a version that has not arrived.
+            Err(Refusal::WrongShard(key)) if self.is_in_waiting_child(&key) => {
+                Err(Refusal::Future { asked: request.version, at: Version::ZERO })
+            }
+            result => result,
+        };
+        let result = match result {
             Err(Refusal::Future { .. }) if Instant::now() < deadline => {
                 let waiting = self.reads.len();
                 if waiting < self.limits.waiting {
@@ -80,6 +87,10 @@ impl Driver {
         };
         self.meters.count_read(result.is_ok());
         let _ = reply.send(result.map_err(Failure::from));
+    }
+
+    fn is_in_waiting_child(&self, key: &Key) -> bool {
+        self.waiting_children.iter().flat_map(|it| &it.ranges).any(|it| it.contains(key.as_bytes()))
     }
 
     /// Reads without waiting for the disk. The outer error is the lookup that needs it.

@@ -2,6 +2,10 @@
 //!
 //! The archive holds every change after its *floor*, up to the durable version. A *range floor* refuses older reads of
 //! keys whose replaced rows were not kept, as after the removal of a large range; the feed is unaffected by it.
+//!
+//! After a split or merge, the archive also refers to the segments of the tag's ancestors until they expire.
+
+mod inheritance;
 
 use plinth_api::storage::HistoryLimits;
 use plinth_store::record::{self, RecordError};
@@ -17,6 +21,7 @@ use crate::tables::{self, META};
 
 const EXTENT: &[u8] = b"retained/";
 const RANGE_FLOORS: &[u8] = b"range-floors/";
+const INHERITED: &[u8] = b"segments/";
 const FORMAT: u8 = 1;
 /// A segment spans this fraction of the limits. History expires a segment at a time, and an old read consults each.
 const SEGMENTS: u64 = 8;
@@ -61,19 +66,27 @@ struct Extent {
     /// The durable version when this row was written.
     through: Version,
     segments: Vec<Segment>,
+    /// The segments of ancestors, by their last version. They are stored once, in a row of their own.
+    #[serde(skip)]
+    inherited: Vec<(Tag, Segment)>,
 }
 
 impl Extent {
     fn bytes(&self) -> u64 {
-        self.segments.iter().map(|segment| segment.bytes).sum()
+        self.all_segments().map(|segment| segment.bytes).sum()
+    }
+
+    /// Returns inherited and own segments, in the order in which they expire.
+    fn all_segments(&self) -> impl Iterator<Item = &Segment> {
+        self.inherited.iter().map(|(_, segment)| segment).chain(&self.segments)
     }
 
     fn oldest_has_expired(&self, retention: &Retention) -> bool {
         let HistoryLimits { ms, bytes } = retention.limits;
         let is_old = |oldest: &Segment| retention.now_ms.abs_diff(oldest.last_ms) >= ms;
-        self.segments.first().is_some_and(is_old)
+        self.all_segments().next().is_some_and(is_old)
             || self.bytes() > bytes
-            || self.segments.len() > MOST_SEGMENTS
+            || self.inherited.len() + self.segments.len() > MOST_SEGMENTS
     }
 
     /// Returns the segment for changes that begin at a version.
@@ -125,7 +138,7 @@ impl Archive {
     /// Creates an archive without changes up to `floor`. Its first flush deletes whatever history the disk has.
     #[must_use]
     pub fn empty(floor: Version) -> Archive {
-        let durable = Extent { floor, through: floor, segments: Vec::new() };
+        let durable = Extent { floor, through: floor, ..Extent::default() };
         Archive { durable, floors_changed: true, has_garbage: true, ..Archive::default() }
     }
 
@@ -138,7 +151,8 @@ impl Archive {
         let extent =
             read_row::<Extent>(store, &row_key(EXTENT, tag))?.filter(|it| it.through == durable);
         Ok(match extent.zip(read_row(store, &row_key(RANGE_FLOORS, tag))?) {
-            Some((durable, range_floors)) => {
+            Some((mut durable, range_floors)) => {
+                durable.read_inherited(store, tag)?;
                 Archive { durable, range_floors, ..Archive::default() }
             }
             None => Archive::empty(durable),
@@ -162,9 +176,11 @@ impl Archive {
         self.extent().bytes()
     }
 
-    /// Returns the names of the segments with changes after a version, oldest first.
-    pub(crate) fn segments_after(&self, version: Version) -> Vec<Version> {
-        self.extent().segments.iter().filter(|it| it.last > version).map(|it| it.first).collect()
+    /// Returns the tag and name of each segment with changes after a version. Those of each key come oldest first.
+    pub(crate) fn segments_after(&self, tag: Tag, version: Version) -> Vec<(Tag, Version)> {
+        let Extent { inherited, segments, .. } = self.extent();
+        let all = inherited.iter().copied().chain(segments.iter().map(|segment| (tag, *segment)));
+        all.filter(|(_, it)| it.last > version).map(|(tag, it)| (tag, it.first)).collect()
     }
 
     /// Refuses reads of a range below a version from now on.
@@ -215,9 +231,13 @@ impl Archive {
         }
         let mut has_garbage = self.has_garbage;
         while extent.oldest_has_expired(retention) {
-            extent.floor = extent.floor.max(extent.segments.remove(0).last);
-            has_garbage = true;
+            let is_own = extent.inherited.is_empty();
+            let oldest =
+                if is_own { extent.segments.remove(0) } else { extent.inherited.remove(0).1 };
+            extent.floor = extent.floor.max(oldest.last);
+            has_garbage |= is_own;
         }
+        extent.inherited.retain(|(_, segment)| segment.last > extent.floor);
         if has_garbage {
             // Leftovers of a discarded archive can have any name, so all of them go.
             let kept = extent.segments.first().filter(|_| !self.has_garbage);

@@ -59,6 +59,13 @@ impl RangeVersions {
         }
     }
 
+    pub(super) fn add_all(&mut self, other: &RangeVersions) {
+        other
+            .ranges
+            .iter()
+            .for_each(|(start, (end, version))| self.add(start, Some(end), *version));
+    }
+
     /// Returns false only if no key of the range was added with a version above `version`.
     pub(super) fn is_after(&self, range: &KeyRange, version: Version) -> bool {
         let end = range.to.as_ref().map_or(Bound::Unbounded, Bound::Excluded);

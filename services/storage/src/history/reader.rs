@@ -42,7 +42,8 @@ pub struct ArchiveRead {
     pub(crate) tag: Tag,
     /// The version to read at, or after which to return changes.
     pub(crate) version: Version,
-    pub(crate) segments: Vec<Version>,
+    /// Each segment with the tag that wrote it, which may be an ancestor.
+    pub(crate) segments: Vec<(Tag, Version)>,
     /// A deliberate fault: rows that were created after the version are returned.
     pub(crate) is_unchecked: bool,
 }
@@ -52,7 +53,7 @@ type Replaced = BTreeMap<Key, Key>;
 
 impl ArchiveRead {
     fn segment_keys(&self) -> impl Iterator<Item = SegmentKeys> {
-        self.segments.iter().map(|segment| SegmentKeys::new(self.tag, *segment))
+        self.segments.iter().map(|(tag, segment)| SegmentKeys::new(*tag, *segment))
     }
 
     /// Returns the next changes of some ranges, up to the durable version `through`.
@@ -60,6 +61,28 @@ impl ArchiveRead {
     /// # Errors
     /// The disk fails, or the archive is damaged.
     pub fn changes(
+        &self,
+        store: &dyn Reader,
+        ranges: &[KeyRange],
+        through: Version,
+    ) -> Result<ChangesAnswer, StoreError> {
+        // The parents of a merge wrote at the same time, so each writer's segments are read separately.
+        let mut segments = self.segments.clone();
+        segments.sort_by_key(|(_, first)| *first);
+        let mut answer =
+            ChangesAnswer { version: through.max(self.version), ..ChangesAnswer::default() };
+        while let Some(&(writer, _)) =
+            segments.first().filter(|(_, first)| *first <= answer.version)
+        {
+            let own = segments.extract_if(.., |(tag, _)| *tag == writer).collect();
+            let read = ArchiveRead { segments: own, ..*self };
+            answer = answer.merge(read.changes_of_writer(store, ranges, through)?);
+            answer.limit(2 * RESPONSE_BYTES);
+        }
+        Ok(answer)
+    }
+
+    fn changes_of_writer(
         &self,
         store: &dyn Reader,
         ranges: &[KeyRange],

@@ -25,6 +25,8 @@ pub struct Flush {
 pub enum Urgency {
     /// Nothing is to be written, or a write is under way.
     None,
+    /// One of several shards has only its version to record.
+    Eventually,
     /// It may wait for more.
     Soon,
     /// At once.
@@ -39,11 +41,29 @@ impl Stream {
         if self.writing.is_some() || (target <= durable && !self.must_expire) || self.term.is_none()
         {
             Urgency::None
+        } else if let Some(end) = self.end() {
+            match () {
+                () if durable >= end => Urgency::None,
+                // Reads of its children are waiting.
+                () if target >= end => Urgency::Now,
+                () => Urgency::Soon,
+            }
         } else if self.tag == Tag::SYSTEM && self.window.changed(durable, target) {
             Urgency::Now
+        } else if self.is_only_passing_versions() {
+            Urgency::Eventually
         } else {
             Urgency::Soon
         }
+    }
+
+    fn is_only_passing_versions(&self) -> bool {
+        let durable = self.durable.version;
+        self.is_partial()
+            && self.is_readable()
+            && !self.must_expire
+            && self.generation().is_some_and(|generation| durable >= generation.first_version)
+            && self.window.next_change(durable).is_none()
     }
 
     /// Whether what the epoch begins with is yet to come to the disk.

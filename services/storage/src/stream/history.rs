@@ -43,7 +43,7 @@ impl Stream {
         if after < oldest {
             return Err(Refusal::HistoryGone { asked: after, oldest });
         }
-        let segments = self.archive.segments_after(after);
+        let segments = self.archive.segments_after(self.tag, after);
         Ok(ArchiveRead { tag: self.tag, version: after, segments, is_unchecked: false })
     }
 

@@ -99,8 +99,16 @@ pub(crate) fn assignment(generation: Generation, logs: &[&Log]) -> Assignment {
                 tag: Tag::SYSTEM,
                 ranges: vec![KeyRange::system_shard()],
                 joining: None,
+                origin: None,
+                is_retired: false,
             },
-            TagAssignment { tag: USER, ranges: vec![below], joining: None },
+            TagAssignment {
+                tag: USER,
+                ranges: vec![below],
+                joining: None,
+                origin: None,
+                is_retired: false,
+            },
         ],
         logs: logs.iter().map(peer).collect(),
         window_versions: 5_000_000,
@@ -113,7 +121,7 @@ pub(crate) fn assignment(generation: Generation, logs: &[&Log]) -> Assignment {
 pub(crate) fn joining(generation: Generation, logs: &[&Log], sources: &[CopySource]) -> Assignment {
     let mut assignment = assignment(generation, logs);
     for tag in &mut assignment.tags {
-        tag.joining = Some(Joining { sources: sources.to_vec() });
+        tag.joining = Some(Joining { sources: sources.to_vec(), bytes_per_second: None });
     }
     assignment
 }

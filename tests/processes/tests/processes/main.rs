@@ -35,6 +35,7 @@ mod parameters;
 mod recover;
 mod replicas;
 mod requests;
+mod shards;
 mod shell;
 mod soak;
 mod tls;

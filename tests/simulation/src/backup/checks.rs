@@ -90,6 +90,10 @@ async fn converge(
     while Instant::now() < deadline {
         sleep(PAUSE).await;
         let Ok(now) = scene.any_gateway().ask(&STATUS).await else { continue };
+        // A restore may have begun and ended since the state was read.
+        let restore =
+            |it: &BackupStatus| it.restore.as_ref().map(|job| (job.state.clone(), job.point));
+        state.take_if(|_| restore(&now) != restore(&status));
         status = now;
         let Some(continuous) = &status.continuous else {
             let _ = workload::start(scene, backup).await;

@@ -63,6 +63,8 @@ async fn restore_prefix(scene: &Scene, backup: &Backup) -> anyhow::Result<()> {
     anyhow::ensure!(backup.retention > PATIENCE);
     let version = backup.recorded().states.iter().rev().nth(2).map(|state| state.version);
     let request = RestoreRequest {
+        from: None,
+        to: None,
         version: Some(version.context("no state")?),
         into: Some(INTO.into()),
         ..RestoreRequest::default()

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use clap::{Parser, Subcommand};
 use plinth_simulation::When;
-use plinth_test_simulation::campaign::{self, Campaign, Outcome, Summary};
+use plinth_test_simulation::campaign::{self, Campaign, Focus, Outcome, Summary};
 use plinth_test_simulation::record::{self, Heading, Record};
 use plinth_test_simulation::scale::{self, Size};
 use plinth_test_simulation::{Setup, log_if_asked, run};
@@ -49,19 +49,8 @@ enum Command {
         /// Print this many of the last events, to compare two runs.
         #[arg(long, default_value_t = 0)]
         events: usize,
-        /// Four nodes, of which one is lost, for good or for a while. One seed in eight is so anyway
-        /// where no kind of fault is named.
-        #[arg(long)]
-        lose_node: bool,
-        /// Change parameters, whatever the seed chooses.
-        #[arg(long)]
-        change_parameters: bool,
-        /// Four nodes, which are drained, used again and removed.
-        #[arg(long, conflicts_with = "lose_node")]
-        drain_nodes: bool,
-        /// Five nodes, whose coordinators join and leave.
-        #[arg(long, conflicts_with_all = ["lose_node", "drain_nodes"])]
-        change_members: bool,
+        #[command(flatten)]
+        focus: Focus,
     },
     /// What a cluster of a size costs, as a line of JSON.
     Cost {
@@ -71,6 +60,11 @@ enum Command {
         /// The seed.
         #[arg(long, default_value_t = 1)]
         seed: u64,
+    },
+    /// The reads and writes per second of a cluster whose processors are the limit, as a line of JSON.
+    Throughput {
+        #[command(flatten)]
+        size: Size,
     },
     /// What clusters of many sizes cost, as tables in Markdown.
     Scale,
@@ -96,74 +90,41 @@ enum Command {
         /// campaign of the same build and the same faults are not run again.
         #[arg(long)]
         record: Option<PathBuf>,
-        /// Four nodes, of which one is lost, for good or for a while. One seed in eight is so anyway
-        /// where no kind of fault is named.
-        #[arg(long)]
-        lose_node: bool,
-        /// Change parameters, whatever the seed chooses.
-        #[arg(long)]
-        change_parameters: bool,
-        /// Four nodes, which are drained, used again and removed.
-        #[arg(long, conflicts_with = "lose_node")]
-        drain_nodes: bool,
-        /// Five nodes, whose coordinators join and leave.
-        #[arg(long, conflicts_with_all = ["lose_node", "drain_nodes"])]
-        change_members: bool,
+        #[command(flatten)]
+        focus: Focus,
     },
 }
 
 fn main() -> ExitCode {
     let result = match Cli::parse().command {
-        Command::Seed {
-            seed,
-            control,
-            fault,
-            overtaking_ms,
-            events,
-            lose_node,
-            change_parameters,
-            drain_nodes,
-            change_members,
-        } => {
+        Command::Seed { seed, control, fault, overtaking_ms, events, focus } => {
             let overtaking = overtaking_ms.map(Duration::from_millis);
             // What is named at all is all that is to be.
-            let is_free = control.is_empty() && fault.is_empty() && !change_parameters;
+            let is_free = control.is_empty() && fault.is_empty() && !focus.change_parameters;
             let mut setup = match () {
-                () if lose_node => Setup::losing_a_node(),
-                () if drain_nodes => Setup::draining_nodes(),
-                () if change_members => Setup::changing_members(),
+                () if focus.lose_node => Setup::losing_a_node(),
+                () if focus.drain_nodes => Setup::draining_nodes(),
+                () if focus.change_shards => Setup::changing_shards(seed / 4),
+                () if focus.change_members => Setup::changing_members(),
                 () if is_free => Setup::of(seed),
                 () => Setup::default(),
             };
             setup.changes_parameters =
-                change_parameters.then_some(true).or(setup.changes_parameters);
+                focus.change_parameters.then_some(true).or(setup.changes_parameters);
             let faults = if fault.is_empty() { setup.faults } else { fault };
             let setup = Setup { faults, overtaking, kept_events: events, ..setup };
             one(seed, &control, setup)
         }
         Command::Cost { size, seed } => cost(seed, &size),
+        Command::Throughput { size } => throughput(&size),
         Command::Scale => {
             scale::print_tables(Path::new(SELF), &mut std::io::stdout()).map(|()| true)
         }
-        Command::Campaign {
-            seeds,
-            first,
-            control,
-            fault,
-            jobs,
-            record,
-            lose_node,
-            change_parameters,
-            drain_nodes,
-            change_members,
-        } => {
+        Command::Campaign { seeds, first, control, fault, jobs, record, focus } => {
             let mut campaign =
                 Campaign { controls: control, faults: fault, ..Campaign::new(Path::new(SELF)) };
             campaign.jobs = jobs.unwrap_or(campaign.jobs);
-            campaign.loses_a_node = lose_node;
-            campaign.changes_parameters = change_parameters;
-            campaign.drains_nodes = drain_nodes;
-            campaign.changes_members = change_members;
+            campaign.focus = focus;
             many(seeds, first, &campaign, record.as_deref())
         }
     };
@@ -221,6 +182,12 @@ fn parse(control: &str) -> anyhow::Result<(String, When)> {
 fn cost(seed: u64, size: &Size) -> anyhow::Result<bool> {
     log_if_asked();
     println!("{}", serde_json::to_string(&scale::measure(seed, size)?)?);
+    Ok(true)
+}
+
+fn throughput(size: &Size) -> anyhow::Result<bool> {
+    log_if_asked();
+    println!("{}", serde_json::to_string(&scale::throughput(size)?)?);
     Ok(true)
 }
 

@@ -10,7 +10,8 @@ use turmoil::Sim;
 
 use super::{Nemesis, Undo, names};
 use crate::cluster::Cluster;
-use crate::run::{PATIENT_MS, commits};
+use crate::run::commits;
+use crate::setup::PATIENT_MS;
 
 /// How long foremen are unresponsive after a start, where they are: longer than a bootstrap waits for them.
 const SLOW_FOREMEN: Duration = Duration::from_secs(7);

@@ -2,6 +2,7 @@
 //! how many messages a commit, a read and a recovery take. A message is a request; its answer is not counted.
 
 mod tables;
+mod throughput;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use plinth_api::coordinator::RECOVERIES;
 use plinth_runtime::Scope;
 use plinth_simulation::{Options, Simulation, Traffic};
 use plinth_system_config::{Parameters, ShardMap};
-use plinth_types::{Key, SYSTEM_SHARD, SYSTEM_SHARD_END, ServiceKind, Tag};
+use plinth_types::{Key, ServiceKind, Tag};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -22,6 +23,7 @@ use crate::user::{Fate, Gateway, User};
 use crate::workloads::LAYOUT;
 
 pub use tables::{beside, pipeline, print_tables};
+pub use throughput::{Throughput, throughput};
 
 /// How long a cluster may take to start or to recover.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -56,7 +58,7 @@ pub struct Size {
     /// Resolvers.
     #[arg(long, default_value_t = 1)]
     pub resolvers: u32,
-    /// Shards of users' data, each with three storages of its own. 1 to 99.
+    /// Shards of users' data, 1 to 512. They are spread over one storage per node.
     #[arg(long, default_value_t = 1)]
     pub shards: u32,
 }
@@ -90,21 +92,14 @@ pub struct Cost {
     pub busy_commit: Requests,
 }
 
-/// The shards of a new cluster: users' keys cut at `01/`, `02/` …
+/// The shards of a new cluster: users' keys cut at `001/`, `002/` …
 fn shards(count: u32) -> ShardMap {
-    let mut shards: Vec<(Key, Tag)> = (0..count)
-        .map(|number| match number {
-            0 => (Key::default(), Tag(1)),
-            _ => (Key::from(prefix(number).as_str()), Tag(number + 1)),
-        })
-        .collect();
-    shards.push((Key::from_static(SYSTEM_SHARD), Tag::SYSTEM));
-    shards.push((Key::from_static(SYSTEM_SHARD_END), Tag(count)));
-    ShardMap(shards)
+    let start = |number| if number == 0 { Key::default() } else { prefix(number).as_str().into() };
+    ShardMap::of_users((0..count).map(|number| (start(number), Tag(number + 1))).collect())
 }
 
 fn prefix(shard: u32) -> String {
-    format!("{shard:02}/")
+    format!("{shard:03}/")
 }
 
 fn shape(size: &Size) -> Shape {
@@ -209,9 +204,8 @@ impl Meter {
         let idle = scaled(self.since(&mark, &Requests::new()), IDLE.as_secs_f64());
 
         // What the first commit brings about, such as connections, is not every commit's.
-        for shard in 0..size.shards {
-            self.commit(shard, 0).await?;
-        }
+        futures::future::try_join_all((0..size.shards.min(COMMITS)).map(|it| self.commit(it, 0)))
+            .await?;
         sleep(CALM).await;
         let mark = self.mark();
         for number in 1..=COMMITS {

@@ -6,8 +6,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::Context as _;
+use serde::de::DeserializeOwned;
 
-use super::{Cost, Requests, Size};
+use super::{Cost, Requests, Size, Throughput};
 
 /// The cluster of which one measure is varied at a time.
 const BASE: Size =
@@ -26,7 +27,7 @@ const PIPELINE: [&str; 6] = [
     "POST /v1/committed_versions",
 ];
 /// What storages do about a commit, for which nobody waits: they pull it, and say what is durable.
-const STORAGES: [&str; 2] = ["GET /v1/entries", "POST /v1/pops"];
+const STORAGES: [&str; 3] = ["GET /v1/entries", "GET /v1/tag_entries", "POST /v1/pops"];
 
 /// The requests of a commit that go through the pipeline.
 #[must_use]
@@ -40,7 +41,7 @@ pub fn beside(cost: &Cost) -> f64 {
     STORAGES.iter().filter_map(|kind| cost.commit.get(*kind)).sum()
 }
 
-/// Tables of costs by nodes, logs, proxies, resolvers and storages, and of one large cluster.
+/// Tables of costs by nodes, logs, proxies, resolvers and shards, of one large cluster, and of throughput.
 ///
 /// # Errors
 /// A cluster's process fails, or nothing can be written.
@@ -51,24 +52,54 @@ pub fn print_tables(executable: &Path, out: &mut dyn Write) -> anyhow::Result<()
         ("logs", vary(&[3, 6, 12, 24], |logs| Size { logs, ..BASE })),
         ("commit proxies", vary(&[1, 2, 4, 8], |commit_proxies| Size { commit_proxies, ..BASE })),
         ("resolvers", vary(&[1, 2, 4, 8], |resolvers| Size { resolvers, ..BASE })),
-        ("storages", vary(&[1, 4, 16, 34], |shards| Size { shards, ..BASE })),
+        ("shards", vary(&[1, 16, 128, 512], |shards| Size { nodes: 50, shards, ..BASE })),
         (
             "all of it",
-            vec![Size { nodes: 50, logs: 6, commit_proxies: 3, resolvers: 3, shards: 34, ..BASE }],
+            vec![Size { nodes: 50, logs: 6, commit_proxies: 3, resolvers: 3, shards: 512, ..BASE }],
         ),
     ];
     for (what, sizes) in series {
         let costs: Vec<(Size, Cost)> = sizes
             .into_iter()
-            .map(|size| Ok((size, cost(executable, &size)?)))
+            .map(|size| Ok((size, measure(executable, "cost", &size)?)))
             .collect::<anyhow::Result<_>>()?;
         table(what, &costs, out)?;
+    }
+    print_throughput(executable, out)
+}
+
+/// Prints the throughput of clusters with about eight shards per node.
+fn print_throughput(executable: &Path, out: &mut dyn Write) -> anyhow::Result<()> {
+    writeln!(
+        out,
+        "\n## Throughput\n\n| nodes | shards | logs | proxies | resolvers | GET/s | busiest, median node | PUT/s | busiest, median node |\n|---|---|---|---|---|---|---|---|---|"
+    )?;
+    for (nodes, logs, commit_proxies) in
+        [(3, 3, 1), (6, 3, 1), (12, 3, 1), (12, 6, 3), (48, 3, 1), (48, 12, 6)]
+    {
+        let shards = if nodes == 3 { 1 } else { nodes * 8 / 3 };
+        let size = Size {
+            nodes,
+            coordinators: 3,
+            logs,
+            commit_proxies,
+            resolvers: commit_proxies.div_ceil(3),
+            shards,
+        };
+        let Throughput { reads, writes } = measure(executable, "throughput", &size)?;
+        let [reads, writes] = [reads, writes]
+            .map(|it| format!("{} | {} %, {} %", it.per_second, it.busiest, it.median));
+        writeln!(
+            out,
+            "| {nodes} | {shards} | {logs} | {commit_proxies} | {} | {reads} | {writes} |",
+            size.resolvers
+        )?;
     }
     Ok(())
 }
 
 /// Measures in a process of its own.
-fn cost(executable: &Path, size: &Size) -> anyhow::Result<Cost> {
+fn measure<T: DeserializeOwned>(executable: &Path, what: &str, size: &Size) -> anyhow::Result<T> {
     let Size { nodes, coordinators, logs, commit_proxies, resolvers, shards } = size;
     let arguments = [
         ("--nodes", nodes),
@@ -80,7 +111,7 @@ fn cost(executable: &Path, size: &Size) -> anyhow::Result<Cost> {
     ];
     let arguments = arguments.iter().flat_map(|(flag, n)| [(*flag).to_owned(), n.to_string()]);
     let mut command = Command::new(executable);
-    let output = command.arg("cost").args(arguments).stdin(Stdio::null()).output()?;
+    let output = command.arg(what).args(arguments).stdin(Stdio::null()).output()?;
     let printed = String::from_utf8_lossy(&output.stdout);
     let last = printed.lines().last().unwrap_or_default();
     serde_json::from_str(last).with_context(|| {
@@ -93,17 +124,17 @@ fn table(what: &str, costs: &[(Size, Cost)], out: &mut dyn Write) -> io::Result<
     writeln!(out, "\n## By {what}\n")?;
     writeln!(
         out,
-        "| nodes | logs | proxies | resolvers | storages | start ms | recovery ms | messages a \
+        "| nodes | logs | proxies | resolvers | shards | start ms | recovery ms | messages a \
          recovery | pipeline, a commit | storages, a commit | idle a second |\n\
          |---|---|---|---|---|---|---|---|---|---|---|"
     )?;
     for (size, cost) in costs {
-        let Size { nodes, logs, commit_proxies, resolvers, .. } = size;
-        let Cost { storages, start_ms, recovery_ms, .. } = cost;
+        let Size { nodes, logs, commit_proxies, resolvers, shards, .. } = size;
+        let Cost { start_ms, recovery_ms, .. } = cost;
         let sum = |requests: &Requests| requests.values().sum::<f64>();
         writeln!(
             out,
-            "| {nodes} | {logs} | {commit_proxies} | {resolvers} | {storages} | {start_ms} | \
+            "| {nodes} | {logs} | {commit_proxies} | {resolvers} | {shards} | {start_ms} | \
              {recovery_ms} | {:.0} | {:.0} | {:.0} | {:.0} |",
             sum(&cost.recovery),
             pipeline(cost),

@@ -10,6 +10,7 @@ mod parameters;
 mod recorded;
 mod registers;
 mod selectors;
+mod shards;
 mod sideband;
 mod status;
 mod stores;
@@ -22,8 +23,10 @@ use plinth_test_histories::model::Model;
 use plinth_test_histories::workloads as histories;
 
 use crate::scene::Scene;
+use crate::setup::Setup;
 
 pub(crate) use config::{CONFIG, look as look_at_config};
+pub(crate) use shards::random_map as random_shards;
 pub(crate) use stores::LAYOUT;
 pub(crate) use transactions::user;
 pub(crate) use watches::fires as watch_fires;
@@ -58,6 +61,8 @@ pub struct Workloads {
     drains: bool,
     /// Whether coordinators join and leave.
     joins: bool,
+    /// Whether shards are split, merged and moved.
+    reshapes: bool,
 }
 
 /// The model's lease holders.
@@ -68,6 +73,8 @@ const PARAMETERS: &str = "parameters";
 const DRAINING: &str = "draining";
 /// The workload that lets coordinators join and leave.
 const MEMBERS: &str = "members";
+/// The workload that splits, merges and moves shards.
+const SHARDS: &str = "shards";
 /// One seed in so many has parameters changed.
 const CHANGING: u64 = 3;
 
@@ -88,13 +95,28 @@ impl Workloads {
         let changes = random.next_u64().is_multiple_of(CHANGING);
         let other = OTHERS.get(other).copied();
         let leases = random.next_u64().is_multiple_of(3);
-        Workloads { singles, transactions, other, leases, changes, drains: false, joins: false }
+        Workloads {
+            singles,
+            transactions,
+            other,
+            leases,
+            changes,
+            drains: false,
+            joins: false,
+            reshapes: false,
+        }
     }
 
-    /// The same, with or without changes of parameters.
+    /// Adds the orders that a setup asks for.
     #[must_use]
-    pub fn changing(self, changes: bool) -> Workloads {
-        Workloads { changes, ..self }
+    pub fn within(self, setup: &Setup) -> Workloads {
+        Workloads {
+            changes: setup.changes_parameters.unwrap_or(self.changes),
+            drains: setup.drains_nodes,
+            joins: setup.changes_members,
+            reshapes: setup.changes_shards,
+            ..self
+        }
     }
 
     /// Whether parameters are changed.
@@ -103,24 +125,16 @@ impl Workloads {
         self.changes
     }
 
-    /// The same, with or without orders about nodes.
-    #[must_use]
-    pub fn draining(self, drains: bool) -> Workloads {
-        Workloads { drains, ..self }
-    }
-
-    /// The same, with or without orders about the coordinators' membership.
-    #[must_use]
-    pub fn joining(self, joins: bool) -> Workloads {
-        Workloads { joins, ..self }
-    }
-
     /// Their names.
     pub fn names(&self) -> impl Iterator<Item = &'static str> {
         let changes = self.changes.then_some(PARAMETERS);
         let both = self.singles.iter().chain(&self.transactions).chain(&self.other).copied();
         let both = both.chain([MODEL]);
-        let orders = [self.drains.then_some(DRAINING), self.joins.then_some(MEMBERS)];
+        let orders = [
+            self.drains.then_some(DRAINING),
+            self.joins.then_some(MEMBERS),
+            self.reshapes.then_some(SHARDS),
+        ];
         both.chain(self.leases.then_some(LEASES)).chain(changes).chain(orders.into_iter().flatten())
     }
 
@@ -168,6 +182,9 @@ impl Workloads {
         }
         if self.joins {
             tasks.push((MEMBERS, members::run(scene.clone()).boxed()));
+        }
+        if self.reshapes {
+            tasks.push((SHARDS, shards::run(scene.clone()).boxed()));
         }
         tasks.push(("check", check::run(scene.clone()).boxed()));
         tasks.push(("config", config::run(scene.clone()).boxed()));

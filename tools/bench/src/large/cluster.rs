@@ -1,4 +1,4 @@
-//! Three `plinth node` processes on loopback, each with its services in a memory cgroup.
+//! Up to six `plinth node` processes on loopback, each with its services in a memory cgroup.
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
@@ -17,10 +17,13 @@ use crate::processes::{Owned, kill_all};
 pub(super) const NEEDS_CGROUPS: &str =
     "cannot limit the nodes' memory: the large trial needs root, or a delegated memory cgroup";
 const NAMES: [&str; 3] = ["node-1", "node-2", "node-3"];
+const ADDED: [&str; 3] = ["node-4", "node-5", "node-6"];
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) struct Cluster {
     pub(super) nodes: Vec<Node>,
+    /// Nodes that only the phase `grow` starts. They have no gateway at a known address.
+    pub(super) added: Vec<Node>,
     pub(super) directory: PathBuf,
     executable: PathBuf,
     coordinators: String,
@@ -53,7 +56,7 @@ impl Cluster {
         let entries: Vec<String> = NAMES.iter().zip(coordinators..).map(entry).collect();
 
         let mut nodes = Vec::new();
-        for (name, port) in NAMES.into_iter().zip(gateways..) {
+        for (name, port) in NAMES.into_iter().zip(gateways..).chain(ADDED.map(|name| (name, 0))) {
             let cgroup = parent.create(name, memory_mib << 20).context(NEEDS_CGROUPS)?;
             let mut command = cgroup.command(&bench.plinth);
             command.args(["node", "--node", name, "--gateway-bind", &format!("127.0.0.1:{port}")]);
@@ -73,6 +76,7 @@ impl Cluster {
             });
         }
         let cluster = Cluster {
+            added: nodes.split_off(NAMES.len()),
             nodes,
             directory,
             executable: bench.plinth.clone(),
@@ -123,7 +127,9 @@ impl Cluster {
     }
 
     pub(super) async fn kill(&self) -> anyhow::Result<()> {
-        futures::future::try_join_all(self.nodes.iter().map(Node::kill)).await.map(drop)
+        futures::future::try_join_all(self.nodes.iter().chain(&self.added).map(Node::kill))
+            .await
+            .map(drop)
     }
 
     pub(super) fn processes(&self) -> Vec<u32> {

@@ -24,7 +24,7 @@ pub(crate) struct LargeArgs {
     /// The memory limit of each node in `large`, page cache included
     #[arg(long, default_value_t = 1_024, value_parser = clap::value_parser!(u64).range(1..1 << 30))]
     memory_mib: u64,
-    /// The phases of `large`. The last four use the cluster of the first import, by default a sorted one
+    /// The phases of `large`. The others use the cluster of the first import, by default a sorted one
     #[arg(
         long,
         value_enum,
@@ -48,6 +48,8 @@ enum Phase {
     Rebuild,
     /// Back up at a tenth of the keys and at all keys, and finally restore both backups
     Backup,
+    /// Add three nodes under load, then drain one and lose another. Not together with `backup`
+    Grow,
 }
 
 /// Returns the results and the number of missed targets.
@@ -56,7 +58,7 @@ pub(crate) async fn run(bench: &Bench, args: &LargeArgs) -> anyhow::Result<(Valu
     let import = |phase: &Phase| match phase {
         Phase::Sorted => Some(("sorted", Order::Sorted)),
         Phase::Random => Some(("random", Order::Random)),
-        Phase::Rates | Phase::Restart | Phase::Rebuild | Phase::Backup => None,
+        Phase::Rates | Phase::Restart | Phase::Rebuild | Phase::Backup | Phase::Grow => None,
     };
     let mut imports: Vec<_> = args.phases.iter().filter_map(import).collect();
     if imports.is_empty() {

@@ -1,6 +1,7 @@
 //! The phases of the large trial on one cluster.
 
 mod backup;
+mod growth;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,6 +83,10 @@ impl<'a> Trial<'a> {
             let outcome = self.rebuild().await;
             self.results.completed("rebuild", outcome);
             self.verify("rebuild").await;
+        }
+        if phases.contains(&Phase::Grow) {
+            let outcome = self.grow().await;
+            self.results.completed("growth", outcome);
         }
         for backup in &backups {
             let outcome = self.restore(backup).await;
@@ -181,8 +186,14 @@ impl<'a> Trial<'a> {
 
     async fn verify_first(&mut self, keys: u64, after: &str) {
         let urls = self.cluster.nodes.iter().map(|node| node.url.clone()).collect();
-        let load =
-            Load { urls, keys, amount: Amount::Requests(SAMPLE), ..self.load(Operation::Get) };
+        let import = Some(Arc::new(self.import.after(keys)));
+        let load = Load {
+            urls,
+            keys,
+            import,
+            amount: Amount::Requests(SAMPLE),
+            ..self.load(Operation::Get)
+        };
         let outcome =
             async { Ok(timeout(SAMPLE_TIMEOUT, drive(&self.bench.world, load)).await??) }.await;
         let name = format!("values after the {after}");

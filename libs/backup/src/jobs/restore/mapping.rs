@@ -26,6 +26,9 @@ pub(super) fn leased_key(target: &Target, row: &Key) -> Key {
 pub(super) fn ranges(restore: &Restore) -> Vec<KeyRange> {
     match &restore.target {
         None => vec![KeyRange::all()],
+        Some(Target { range: Some(range), .. }) => {
+            std::iter::once(range.clone()).chain(range.rows(Key::lease_row)).collect()
+        }
         Some(Target { prefix, .. }) => {
             vec![KeyRange::of_prefix(prefix), KeyRange::of_prefix(&prefix.lease_row())]
         }
@@ -45,6 +48,7 @@ pub(super) fn mutation(
             Action::ClearUntil(end) => Mutation::ClearRange(KeyRange::new(key, end)),
         }));
     };
+    let Some((key, action)) = clipped(target, key, action) else { return Ok(None) };
     let (prefix, into) = match key.is_system() {
         false => (target.prefix.clone(), target.into.clone()),
         true => (target.prefix.lease_row(), leased_prefix()),
@@ -81,6 +85,22 @@ pub(super) fn mutation(
     }))
 }
 
+/// Returns the part of an entry that lies in the target's range, or in the lease rows of that range.
+fn clipped(target: &Target, key: Key, action: Action) -> Option<(Key, Action)> {
+    let range = match &target.range {
+        None => return Some((key, action)),
+        Some(range) if key.is_system() => range.rows(Key::lease_row)?,
+        Some(range) => range.clone(),
+    };
+    match action {
+        Action::ClearUntil(end) => {
+            let KeyRange { from, to } = KeyRange::new(key, end).intersection(&range)?;
+            Some((from, Action::ClearUntil(to?)))
+        }
+        action => range.contains(key.as_bytes()).then_some((key, action)),
+    }
+}
+
 fn moved(key: &Key, prefix: &Key, into: &Key) -> Key {
     Key::from([into.as_bytes(), key.as_bytes().get(prefix.0.len()..).unwrap_or_default()].concat())
 }
@@ -101,7 +121,12 @@ mod tests {
             point: Default::default(),
             config_object: String::new(),
             version_floor: Version::ZERO,
-            target: Some(Target { prefix: prefix.into(), into: into.into(), overwrite: false }),
+            target: Some(Target {
+                prefix: prefix.into(),
+                into: into.into(),
+                overwrite: false,
+                range: None,
+            }),
         };
         mutation(&restore, Entry { key, version: Some(Version(7)), action }).unwrap()
     }

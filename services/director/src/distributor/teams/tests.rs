@@ -1,3 +1,4 @@
+mod balance;
 mod copy_progress;
 mod drain;
 mod repair;
@@ -26,11 +27,15 @@ struct Scene {
     unable: BTreeSet<NodeId>,
     unfit: BTreeSet<NodeId>,
     damaged: BTreeSet<Incarnation>,
+    sizes: Sizes,
 }
 
 fn tag_status(tag: u32, copying: Option<CopyStatus>) -> TagStatus {
     TagStatus {
         tag: Tag(tag),
+        history: Version::ZERO,
+        is_idle: false,
+        flushed: Version::ZERO,
         version: Version(10_000_000),
         durable: Version(10_000_000),
         durable_epoch: Epoch(3),
@@ -92,6 +97,7 @@ impl Scene {
         });
         Scene {
             recorded: recorded(),
+            sizes: Sizes::default(),
             reports: reports.collect(),
             statuses: (11..=13).map(|store| (StoreId(store), whole(store))).collect(),
             gone: BTreeMap::new(),
@@ -123,6 +129,7 @@ impl Scene {
     fn look<T>(&self, see: impl FnOnce(&View<'_>) -> T) -> T {
         let nodes = Registry::new(self.reports.clone());
         see(&View {
+            sizes: &self.sizes,
             recorded: &self.recorded,
             nodes: &nodes,
             statuses: &self.statuses,

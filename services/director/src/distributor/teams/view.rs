@@ -6,12 +6,14 @@ use std::time::Duration;
 use plinth_api::check::CheckStatus;
 use plinth_api::foreman::{Worker, WorkerState};
 use plinth_api::storage::{Status, TagStatus};
-use plinth_system_config::{NodeEntry, Recorded, StorageMember, StorageTeam};
+use plinth_system_config::{
+    JoiningMember, NodeEntry, Recorded, SHARDS_LEVEL, StorageMember, StorageTeam,
+};
 use plinth_types::{
     Incarnation, NodeId, Pid, ServiceKind, ServiceName, ServiceRef, StoreId, Tag, Zone,
 };
 
-use super::{Change, LAG, milliseconds};
+use super::{Change, LAG, Sizes, milliseconds};
 use crate::epoch::registry::Registry;
 
 /// A busy storage may be this many times `max_log_backlog_bytes` behind. The logs' disks need some bound.
@@ -43,6 +45,7 @@ pub(crate) struct View<'a> {
     pub(crate) unfit: &'a BTreeSet<NodeId>,
     /// Logs that no epoch can use again, though they run.
     pub(crate) damaged: &'a BTreeSet<Incarnation>,
+    pub(crate) sizes: &'a Sizes,
 }
 
 fn is_majority(some: usize, all: usize) -> bool {
@@ -51,7 +54,48 @@ fn is_majority(some: usize, all: usize) -> bool {
 
 impl View<'_> {
     pub(super) fn teams(&self) -> impl Iterator<Item = &StorageTeam<ServiceRef>> {
-        self.recorded.config.layout.storage_teams.iter()
+        self.recorded.current_teams()
+    }
+
+    /// Returns the teams that a storage is joining, each with its entry there.
+    pub(super) fn places_of(
+        &self,
+        store: StoreId,
+    ) -> impl Iterator<Item = (&StorageTeam<ServiceRef>, &JoiningMember<ServiceRef>)> {
+        self.teams()
+            .filter_map(move |team| Some((team, team.joining.iter().find(|it| it.store == store)?)))
+    }
+
+    /// Returns true if a storage has just responded, and has taken up the epoch.
+    pub(super) fn is_serving(&self, store: StoreId) -> bool {
+        self.statuses.get(&store).is_some_and(|it| it.epoch == self.recorded.config.epoch)
+    }
+
+    /// Returns the storages of the layout that still have tags which they have left, each with its current tags. A tag is
+    /// kept while its team lacks a copy.
+    pub(crate) fn unswept(&self) -> Vec<(StoreId, BTreeSet<Tag>)> {
+        let mut assigned: BTreeMap<StoreId, BTreeSet<Tag>> = BTreeMap::new();
+        for team in &self.recorded.config.layout.storage_teams {
+            for (store, _) in team.everybody() {
+                assigned.entry(store).or_default().insert(team.tag);
+            }
+        }
+        let is_spare = |tag: &Tag| {
+            self.teams()
+                .find(|team| team.tag == *tag)
+                .is_none_or(|it| self.here(it).count() >= self.copies(*tag))
+        };
+        assigned.retain(|store, tags| {
+            let held = self.statuses.get(store).into_iter().flat_map(|status| &status.tags);
+            let left: Vec<Tag> = held
+                .map(|it| it.tag)
+                .filter(|tag| *tag != Tag::SYSTEM && !tags.contains(tag))
+                .collect();
+            self.recorded.config.format_level >= SHARDS_LEVEL
+                && !left.is_empty()
+                && left.iter().all(is_spare)
+        });
+        assigned.into_iter().collect()
     }
 
     /// Every member of a team, once.
@@ -128,7 +172,7 @@ impl View<'_> {
         let members = self.recorded.config.layout.team(tag).iter();
         let newest = members.filter_map(|member| self.status(member.store, tag)).map(|s| s.version);
         let newest = newest.max().unwrap_or_default();
-        status.copying.is_none() && status.version.plus(LAG) >= newest
+        status.copying.is_none() && (status.is_idle || status.version.plus(LAG) >= newest)
     }
 
     /// Whether a newcomer has a whole copy of everything that it joins the teams of.
@@ -206,17 +250,23 @@ impl View<'_> {
         zones
     }
 
-    /// Whether each team of a member is spread better with somebody on that node in its place.
-    pub(super) fn is_crowded(&self, member: StoreId, node: &NodeId) -> bool {
-        let to = self.zone(node);
-        let is_better = |team: &StorageTeam<ServiceRef>| {
-            let zones = self.zones_of(team);
-            let count = |zone: &Zone| zones.get(zone).copied().unwrap_or(0);
-            let from = team.members.iter().find(|one| one.store == member);
-            from.is_some_and(|from| count(&self.zone(&from.service.node)) >= count(&to) + 2)
-        };
+    /// Returns true if a team is spread better with a copy on that node in place of a member.
+    pub(super) fn spreads_better(
+        &self,
+        team: &StorageTeam<ServiceRef>,
+        member: StoreId,
+        node: &NodeId,
+    ) -> bool {
+        let zones = self.zones_of(team);
+        let count = |node: &NodeId| zones.get(&self.zone(node)).copied().unwrap_or(0);
+        let from = team.members.iter().find(|one| one.store == member);
+        from.is_some_and(|from| count(&from.service.node) >= count(node) + 2)
+    }
+
+    /// Returns true if that holds for every team of the member.
+    fn is_crowded(&self, member: StoreId, node: &NodeId) -> bool {
         let mut teams = self.teams_of(member).peekable();
-        teams.peek().is_some() && teams.all(is_better)
+        teams.peek().is_some() && teams.all(|team| self.spreads_better(team, member, node))
     }
 
     /// Whether there is a node where a member's copy would be spread better.
@@ -225,7 +275,7 @@ impl View<'_> {
     }
 
     /// The nodes that may get a storage.
-    fn sites(&self) -> impl Iterator<Item = &NodeId> {
+    pub(super) fn sites(&self) -> impl Iterator<Item = &NodeId> {
         let can = |node: &&NodeId| {
             let makes = self.nodes.node(node).is_some_and(|report| {
                 report.settled && report.kinds.contains(&ServiceKind::Storage)

@@ -187,7 +187,7 @@ fn the_first_epoch_has_defaults_and_copies_nothing() {
 proptest! {
     #[test]
     fn resolvers_cover_every_key_once(count in 1usize..=100) {
-        let ranges = resolver_ranges(count);
+        let ranges = resolver_ranges(count, &ShardMap::initial());
         prop_assert_eq!(ranges.len(), count);
         prop_assert_eq!(&ranges[0].from, &Key::default());
         prop_assert_eq!(&ranges[count - 1].to, &None);

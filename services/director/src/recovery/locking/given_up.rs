@@ -95,6 +95,10 @@ fn remains(
         for member in &team.members {
             let told = storages.get(&member.store).into_iter().flatten();
             let Some(status) = told.into_iter().find(|status| status.tag == tag) else {
+                // A child that has not begun starts from its parents, which are teams of their own.
+                if recorded.config.sharding.unfinished_parents(tag).next().is_some() {
+                    continue;
+                }
                 return Err(format!("{} has not reported its data for tag {tag}", member.service));
             };
             if status.durable < status.version.min(status.known_committed) {
@@ -118,6 +122,9 @@ mod tests {
 
     fn has(tag: Tag, version: u64, known: u64, durable: u64) -> TagStatus {
         TagStatus {
+            history: Version::ZERO,
+            is_idle: false,
+            flushed: Version::ZERO,
             tag,
             version: Version(version),
             durable: Version(durable),

@@ -61,7 +61,7 @@ pub(crate) async fn run(
     locked: &Locked,
 ) -> Result<Recruits, Fatal> {
     let parameters = parameters(ctx, locked);
-    let wanted = wanted(&parameters, &ctx.first_shards, locked);
+    let wanted = wanted(ctx, &parameters, locked);
     let mut registry = ctx.registry();
     let mut probes = ProbeResults::default();
     loop {
@@ -131,11 +131,13 @@ fn parameters(ctx: &EpochContext, locked: &Locked) -> Parameters {
     recorded.unwrap_or(&ctx.first_parameters).clone()
 }
 
-fn wanted(parameters: &Parameters, shards: &ShardMap, locked: &Locked) -> Wanted {
+fn wanted(ctx: &EpochContext, parameters: &Parameters, locked: &Locked) -> Wanted {
     let size = |count: u32| usize::try_from(count).unwrap_or(usize::MAX);
     let storages = match &locked.recorded {
-        None => first_storages(parameters, shards),
-        Some(recorded) if lacks_a_team(recorded) => first_storages(parameters, &recorded.shards),
+        None => first_storages(parameters, &ctx.first_shards).min(ctx.most_first_storages),
+        Some(recorded) if lacks_a_team(recorded) => {
+            first_storages(parameters, &ShardMap::initial())
+        }
         Some(_) => 0,
     };
     Wanted {

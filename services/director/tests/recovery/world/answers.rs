@@ -230,6 +230,9 @@ impl World {
             }
             ("GET", "/v1/status") => {
                 let tag = TagStatus {
+                    history: Version::ZERO,
+                    is_idle: false,
+                    flushed: Version::ZERO,
                     tag: Tag(0),
                     version: self.committed,
                     durable: self.committed,

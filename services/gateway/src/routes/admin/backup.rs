@@ -7,7 +7,7 @@ use plinth_api::backup::{
 };
 use plinth_api::{ErrorCode, Nothing, Problem};
 use plinth_backup::{Agent, Error, JobKind};
-use plinth_service::{Answer, Fails as _, Failure, Json, LED, Routes};
+use plinth_service::{Answer, Fails as _, Failure, Json, LED, Query, Routes};
 use utoipa_axum::routes;
 
 use crate::routes::state::Gateway;
@@ -105,6 +105,8 @@ async fn cancel_verify(State(gateway): State<Gateway>) -> Answer<Nothing> {
 #[utoipa::path(post, path = "/v1/backup/restore", operation_id = "restore_backup", tag = "backup", request_body = RestoreRequest, responses((status = 200, body = RestorePlan)))]
 async fn restore(
     State(gateway): State<Gateway>,
+    // Refuses `?dry_run`, which other routes take and this one would ignore.
+    _: Query<Nothing>,
     Json(request): Json<RestoreRequest>,
 ) -> Answer<RestorePlan> {
     answer(agent(&gateway).await?.restore(request).await)

@@ -6,6 +6,7 @@ mod cluster;
 mod issuers;
 mod members;
 mod nodes;
+mod shards;
 mod users;
 
 use plinth_service::Routes;
@@ -17,6 +18,7 @@ pub(super) fn routes() -> Routes<Gateway> {
         .merge(cluster::routes())
         .merge(nodes::routes())
         .merge(check::routes())
+        .merge(shards::routes())
         .merge(backup::routes())
         .merge(members::routes())
         .merge(users::routes())

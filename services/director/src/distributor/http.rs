@@ -1,0 +1,58 @@
+//! The routes for shards, to which gateways forward.
+
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::response::Response;
+use plinth_api::ErrorCode;
+use plinth_api::shards::{ChangeShards, REFUSALS, Shards, ShardsChanged};
+use plinth_service::{Answer, Fails as _, Failure, Json, Routes, changed};
+use plinth_system_config::ShardChange;
+use tokio::time::timeout;
+use utoipa_axum::routes;
+
+use super::teams::listing::UNAVAILABLE;
+use crate::epoch::handle::DirectorHandle;
+
+/// How long a request waits for the distributor to describe the current configuration.
+const LISTING_WAIT: Duration = Duration::from_secs(2);
+
+pub(crate) fn routes() -> Routes<DirectorHandle> {
+    Routes::new()
+        .service(routes!(list_shards).fails(&[ErrorCode::NotReady]))
+        .service(routes!(change_shards).fails(REFUSALS))
+}
+
+/// Returns the shards with their sizes, nodes and moves.
+#[utoipa::path(get, path = "/v1/shards", responses((status = 200, description = "The shards", body = Shards)))]
+async fn list_shards(State(handle): State<DirectorHandle>) -> Answer<Shards> {
+    let not_ready =
+        || Failure::new(ErrorCode::NotReady, "the epoch is still recovering; retry shortly");
+    let live = handle.live.subscribe();
+    let current =
+        live.borrow().as_ref().filter(|it| it.accepting_commits).map(|it| it.config.config_version);
+    let (current, mut listing) = (current.ok_or_else(not_ready)?, handle.shards.subscribe());
+    let is_current =
+        |it: &Option<Shards>| it.as_ref().is_some_and(|it| it.config_version >= current);
+    let _ = timeout(LISTING_WAIT, listing.wait_for(is_current)).await;
+    let listing = listing.borrow().clone();
+    listing.map(Json).ok_or_else(not_ready)
+}
+
+/// Stores an order about shards.
+#[utoipa::path(put, path = "/v1/shards", request_body = ChangeShards,
+    responses((status = 200, description = "The order is durable, or was not needed", body = ShardsChanged)))]
+async fn change_shards(
+    State(handle): State<DirectorHandle>,
+    Json(order): Json<ChangeShards>,
+) -> Result<Response, Failure> {
+    let Json(listing) = list_shards(State(handle.clone())).await?;
+    if let ShardChange::Abandon(tag) = order.change
+        && listing.shards.iter().any(|shard| shard.shard == tag && shard.state != UNAVAILABLE)
+    {
+        let detail =
+            format!("shard {tag} still has a copy; only an unavailable shard can be abandoned");
+        return Err(Failure::new(ErrorCode::Unsatisfiable, detail));
+    }
+    Ok(changed(None, handle.changes.make(order.into()).await?))
+}

@@ -1,0 +1,105 @@
+//! Collects the storages' measurements of their shards.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::join_all;
+use plinth_api::commit_proxy::Peer;
+use plinth_api::shards::{MEASURE, MeasureRequest, MeasuredShard, Measurement};
+use plinth_types::{NodeId, StoreId, Tag};
+use tokio::time::Instant;
+
+use super::teams::{ShardSize, Sizes, View};
+use crate::config::{PROBE_LIMIT, REPLICATION_PERIOD};
+use crate::epoch::context::EpochContext;
+
+/// The time after a move in which its source has probably not freed the space yet.
+const COMPACTION: Duration = Duration::from_secs(15);
+
+#[derive(Default)]
+pub(super) struct Meter {
+    sizes: Sizes,
+    measured_at: Option<Instant>,
+    /// Each copy's reads and writes at the last measurement.
+    counters: BTreeMap<(StoreId, Tag), (u64, u64)>,
+    /// When each node was last the source of a move.
+    sources: BTreeMap<NodeId, Instant>,
+}
+
+impl Meter {
+    pub(super) fn sizes(&self) -> Sizes {
+        self.sizes.clone()
+    }
+
+    /// Measures again if that is due. A single shard is left alone until it could be split.
+    pub(super) async fn refresh(
+        &mut self,
+        ctx: &EpochContext,
+        view: &View<'_>,
+        storages: &BTreeMap<StoreId, Peer>,
+    ) {
+        let (recorded, now) = (view.recorded, Instant::now());
+        self.sources.extend(recorded.config.sharding.moves.iter().map(|it| (it.from.clone(), now)));
+        self.sources.retain(|_, at| now < *at + COMPACTION);
+        self.sizes.compacting = self.sources.keys().cloned().collect();
+        let is_large = || {
+            ctx.progress.data().is_some_and(|it| it.bytes > recorded.config.parameters.shard_bytes)
+        };
+        if !(recorded.shards.is_split() || is_large() && view.can_spread()) {
+            return self.sizes.shards.clear();
+        }
+        let elapsed = self.measured_at.map(|at| now - at);
+        if elapsed.is_some_and(|elapsed| elapsed < REPLICATION_PERIOD) {
+            return;
+        }
+        // The target follows the total size, so cuts are of use only once that is known.
+        let is_measured =
+            recorded.shards.user_shards().all(|(_, it)| self.sizes.shards.contains_key(&it));
+        let request = &MeasureRequest {
+            epoch: ctx.epoch,
+            piece_bytes: is_measured.then(|| view.target_bytes()),
+        };
+        let responding = storages.iter().filter(|(store, _)| view.statuses.contains_key(store));
+        let calls = responding.map(|(store, peer)| async move {
+            let measurement = ctx.call(peer, MEASURE, request, PROBE_LIMIT).await.ok()?;
+            Some((*store, (peer.service.node.clone(), measurement)))
+        });
+        let measurements = join_all(calls).await.into_iter().flatten().collect();
+        self.record(view, &measurements, elapsed.unwrap_or(Duration::MAX));
+        self.measured_at = Some(now);
+    }
+
+    /// A shard that no member has reported keeps its last size.
+    fn record(
+        &mut self,
+        view: &View<'_>,
+        measurements: &BTreeMap<StoreId, (NodeId, Measurement)>,
+        elapsed: Duration,
+    ) {
+        let disks = measurements.values().filter_map(|(node, it)| Some((node.clone(), it.disk?)));
+        self.sizes.disks.extend(disks);
+        let before = std::mem::take(&mut self.counters);
+        let per_second = |count: u64| (count as f64 / elapsed.as_secs_f64()).round() as u64;
+        for team in view.recorded.current_teams() {
+            let (mut first, mut reads, mut writes) = (None::<&MeasuredShard>, 0, 0);
+            for store in team.members.iter().map(|member| member.store) {
+                let mut shards =
+                    measurements.get(&store).into_iter().flat_map(|(_, it)| &it.shards);
+                let Some(shard) = shards.find(|shard| shard.tag == team.tag) else { continue };
+                if let Some((old_reads, old_writes)) = before.get(&(store, team.tag)) {
+                    reads += shard.reads.saturating_sub(*old_reads);
+                    writes = shard.writes.saturating_sub(*old_writes).max(writes);
+                }
+                self.counters.insert((store, team.tag), (shard.reads, shard.writes));
+                first.get_or_insert(shard);
+            }
+            if let Some(MeasuredShard { keys, bytes, cuts, .. }) = first.cloned() {
+                let (reads_per_second, writes_per_second) = (per_second(reads), per_second(writes));
+                self.sizes.shards.insert(
+                    team.tag,
+                    ShardSize { keys, bytes, cuts, reads_per_second, writes_per_second },
+                );
+            }
+        }
+    }
+}

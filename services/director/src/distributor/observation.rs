@@ -1,0 +1,381 @@
+//! Asks the storages and logs for their state, and remembers what they have said over time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use plinth_api::check::CheckStatus;
+use plinth_api::commit_proxy::Peer;
+use plinth_api::director::CopyProgress;
+use plinth_api::foreman::WorkerState;
+use plinth_api::storage::{self, Status};
+use plinth_api::{Nothing, log};
+use plinth_types::{Incarnation, NodeId, Pid, ServiceKind, ServiceRef, StoreId, Tag};
+use tokio::time::Instant;
+
+use super::activity::{Activity, silent_majorities};
+use super::meter::Meter;
+use super::teams::{Advances, Sizes, View};
+use crate::config::{PROBE_LIMIT, STEADY_AFTER};
+use crate::config_commit::CurrentPlan;
+use crate::epoch::context::EpochContext;
+use crate::epoch::plan::Plan;
+use crate::epoch::registry::Registry;
+
+/// While most of a team is silent, its members take this many times `storage_lost_ms` to count as lost. The wait is
+/// finite because the remaining copy needs new replicas if they really are.
+const SILENT_MAJORITY_FACTOR: u32 = 10;
+
+/// What has been seen over time.
+#[derive(Default)]
+pub(super) struct ReplicaHistory {
+    /// Since when storages of the layout have not answered, or have ended again and again.
+    gone: BTreeMap<StoreId, Instant>,
+    /// Which process of each has answered last, and since when it has been that one.
+    lives: BTreeMap<StoreId, (Incarnation, Instant)>,
+    /// Since when newcomers have been whole.
+    whole: BTreeMap<StoreId, Instant>,
+    /// How far newcomers' copies have come, and where one has stood still.
+    pub(super) advances: Advances,
+    activity: Activity,
+    meter: Meter,
+    last_look: Option<Instant>,
+    /// Foremen that could not do what they were asked to, and until when they are left alone.
+    pub(super) unable: BTreeMap<NodeId, Instant>,
+    /// Logs that stand by for good, as they are damaged. They count as if they were not there.
+    pub(super) damaged: BTreeSet<Incarnation>,
+    /// Storages that were ordered away. They are ordered again, but never recruited.
+    pub(super) retired: BTreeSet<StoreId>,
+    /// Since when the logs could be spread better.
+    pub(super) uneven: Option<Instant>,
+    /// Since when something of the epoch has been on nodes that are being drained.
+    pub(super) leaving: Option<Instant>,
+    /// What was lacking at the last look.
+    lacking: Vec<String>,
+}
+
+/// What is seen at one moment.
+pub(super) struct Observation {
+    pub(super) plan: Arc<Plan>,
+    pub(super) nodes: Arc<Registry>,
+    pub(super) storages: BTreeMap<StoreId, Peer>,
+    sizes: Sizes,
+    statuses: BTreeMap<StoreId, Status>,
+    gone: BTreeMap<StoreId, Duration>,
+    whole: BTreeMap<StoreId, Duration>,
+    stalled: BTreeMap<StoreId, Duration>,
+    backlogs: BTreeMap<StoreId, u64>,
+    busy: BTreeSet<StoreId>,
+    check: CheckStatus,
+    /// Bytes that the fullest log holds; none where no log says so.
+    pub(super) held: Option<u64>,
+    pub(super) unable: BTreeSet<NodeId>,
+    unfit: BTreeSet<NodeId>,
+    damaged: BTreeSet<Incarnation>,
+}
+
+impl Observation {
+    pub(super) fn view(&self) -> View<'_> {
+        View {
+            recorded: &self.plan.recorded,
+            nodes: &self.nodes,
+            statuses: &self.statuses,
+            gone: &self.gone,
+            whole: &self.whole,
+            stalled: &self.stalled,
+            backlogs: &self.backlogs,
+            busy: &self.busy,
+            check: &self.check,
+            unable: &self.unable,
+            unfit: &self.unfit,
+            damaged: &self.damaged,
+            sizes: &self.sizes,
+        }
+    }
+}
+
+impl ReplicaHistory {
+    /// Discounts most of the time since the previous look from the silence of these storages.
+    fn discount_silence(&mut self, stores: &BTreeSet<StoreId>, now: Instant) {
+        let elapsed = now - self.last_look.replace(now).unwrap_or(now);
+        for (_, since) in self.gone.iter_mut().filter(|(store, _)| stores.contains(store)) {
+            *since += elapsed - elapsed / SILENT_MAJORITY_FACTOR;
+        }
+    }
+
+    /// Notes which storages answer, and tells for how long the others have been gone. One that ends soon after
+    /// each start has been so since it ended first.
+    fn note_gone(
+        &mut self,
+        named: &BTreeMap<StoreId, ServiceRef>,
+        answering: &BTreeMap<StoreId, Incarnation>,
+        now: Instant,
+    ) -> BTreeMap<StoreId, Duration> {
+        self.gone.retain(|store, _| named.contains_key(store));
+        self.lives.retain(|store, _| named.contains_key(store));
+        for store in named.keys() {
+            let Some(process) = answering.get(store) else {
+                self.gone.entry(*store).or_insert(now);
+                continue;
+            };
+            let life = self.lives.entry(*store).or_insert((*process, now));
+            if life.0 != *process {
+                *life = (*process, now);
+                self.gone.entry(*store).or_insert(now);
+            }
+            if now - life.1 >= STEADY_AFTER {
+                self.gone.remove(store);
+            }
+        }
+        let silent = self.gone.iter().filter(|(store, _)| !answering.contains_key(store));
+        silent.map(|(store, since)| (*store, now - *since)).collect()
+    }
+
+    /// Notes since when newcomers have been whole, and answers for how long. One that does not answer for
+    /// a moment has not lost what it has.
+    fn note_whole(
+        &mut self,
+        plan: &Plan,
+        statuses: &BTreeMap<StoreId, Status>,
+        now: Instant,
+    ) -> BTreeMap<StoreId, Duration> {
+        let joining = joining_tags(plan);
+        self.whole.retain(|store, _| joining.iter().any(|(newcomer, _)| newcomer == store));
+        for &(store, _) in &joining {
+            let is_whole = |status: &&Status| {
+                let has =
+                    |tag: Tag| status.tags.iter().any(|it| it.tag == tag && it.copying.is_none());
+                status.epoch == plan.layout().epoch
+                    && joining.iter().all(|(newcomer, tag)| *newcomer != store || has(*tag))
+            };
+            if statuses.get(&store).filter(is_whole).is_some() {
+                self.whole.entry(store).or_insert(now);
+            }
+        }
+        self.whole.iter().map(|(store, since)| (*store, now - *since)).collect()
+    }
+
+    /// What is told to be lacking: what was lacking at the last look too. A storage that is slow to
+    /// answer once is not missed.
+    pub(super) fn degraded(&mut self, lacking: Vec<String>) -> Vec<String> {
+        let told = lacking.iter().filter(|words| self.lacking.contains(words)).cloned().collect();
+        self.lacking = lacking;
+        told
+    }
+}
+
+/// Asks every storage and every log how it is.
+pub(super) async fn look(
+    ctx: &EpochContext,
+    current: &CurrentPlan,
+    history: &mut ReplicaHistory,
+) -> Observation {
+    let plan = Arc::clone(&current.borrow());
+    let nodes = ctx.nodes();
+    let storages = find_storages(ctx, &plan, &nodes);
+    let mut processes: BTreeMap<StoreId, Incarnation> =
+        storages.iter().map(|(store, peer)| (*store, peer.pid.incarnation)).collect();
+    let asked = storages.iter().map(|(&store, peer)| async move {
+        let status = ctx.call(peer, storage::STATUS, &Nothing {}, PROBE_LIMIT).await;
+        status.ok().filter(|status| status.store == store).map(|status| (store, status))
+    });
+    let statuses: BTreeMap<StoreId, Status> = join_all(asked).await.into_iter().flatten().collect();
+    let LogBacklogs { reports, backlogs, held } = probe_logs(ctx, &plan).await;
+    let now = Instant::now();
+    let named = plan.storages();
+    let popping = history.activity.record(&reports, now);
+    processes.retain(|store, _| statuses.contains_key(store) || popping.contains(store));
+    let mut busy =
+        silent_majorities(&plan.layout().storage_teams, |store| !statuses.contains_key(store));
+    history.discount_silence(&busy, now);
+    busy.extend(history.activity.progressing(
+        &reports,
+        plan.parameters().max_log_backlog_bytes,
+        now,
+    ));
+    let gone = history.note_gone(&named, &processes, now);
+    history.unable.retain(|_, until| *until > now);
+    let whole = history.note_whole(&plan, &statuses, now);
+    let mut unable: BTreeSet<NodeId> = history.unable.keys().cloned().collect();
+    unable.extend(ctx.faulty_nodes().excluded().map(|(node, _)| node.clone()));
+    let unfit = history.advances.unfit(now);
+    let retired = |store: &StoreId| history.retired.contains(store) && !named.contains_key(store);
+    let recruits = statuses.iter().filter(|(store, status)| {
+        // One that was ordered away and has lost what it had is still not blank.
+        !(retired(store) && status.tags.is_empty())
+    });
+    let statuses = recruits.map(|(store, status)| (*store, status.clone())).collect();
+    let stalled = BTreeMap::new();
+    let damaged = history.damaged.clone();
+    let mut observed = Observation {
+        plan,
+        nodes,
+        storages,
+        sizes: history.meter.sizes(),
+        statuses,
+        gone,
+        whole,
+        stalled,
+        backlogs,
+        busy,
+        check: ctx.check.borrow().clone().unwrap_or_default(),
+        held,
+        unable,
+        unfit,
+        damaged,
+    };
+    observed.stalled = history.advances.note(&observed.view(), now);
+    history.meter.refresh(ctx, &observed.view(), &observed.storages).await;
+    observed.sizes = history.meter.sizes();
+    observed
+}
+
+/// Returns the process of every storage that may be running, in the layout or not.
+fn find_storages(ctx: &EpochContext, plan: &Plan, nodes: &Registry) -> BTreeMap<StoreId, Peer> {
+    let up = storages_up(nodes).into_iter();
+    let mut storages: BTreeMap<StoreId, Peer> =
+        up.map(|(service, store, pid)| (store, Peer { service, pid })).collect();
+    // Workers outlive their foreman: one that is silent says nothing about them.
+    let directory = ctx.live.directory();
+    for (store, service) in plan.storages() {
+        if let Some(pid) = directory.pid_of(&service) {
+            storages.entry(store).or_insert_with(|| Peer { service, pid: pid.clone() });
+        }
+    }
+    storages
+}
+
+fn joining_tags(plan: &Plan) -> BTreeSet<(StoreId, Tag)> {
+    let teams = plan.layout().storage_teams.iter();
+    teams.flat_map(|team| team.joining.iter().map(|newcomer| (newcomer.store, team.tag))).collect()
+}
+
+/// The data that the logs keep for storages.
+struct LogBacklogs {
+    reports: Vec<log::MemberBacklog>,
+    /// Each storage's largest backlog, in bytes.
+    backlogs: BTreeMap<StoreId, u64>,
+    /// Bytes in the fullest log.
+    held: Option<u64>,
+}
+
+async fn probe_logs(ctx: &EpochContext, plan: &Plan) -> LogBacklogs {
+    let asked =
+        plan.recruits.logs.iter().map(|log| async move {
+            ctx.call(&log.peer, log::STATUS, &Nothing {}, PROBE_LIMIT).await
+        });
+    let mut backlogs: BTreeMap<StoreId, u64> = BTreeMap::new();
+    let mut held: Option<u64> = None;
+    let mut reports = Vec::new();
+    // A member is not behind because the logs keep another shard for it while it copies.
+    let (members, joining) = (plan.members(), joining_tags(plan));
+    let counts = |it: &log::MemberBacklog| {
+        !members.contains_key(&it.store) || !joining.contains(&(it.store, it.tag))
+    };
+    for status in join_all(asked).await.into_iter().flatten() {
+        held = held.max(Some(log::bytes_of(&status.tags)));
+        for backlog in status.backlogs.into_iter().filter(counts) {
+            let most = backlogs.entry(backlog.store).or_default();
+            *most = (*most).max(backlog.bytes);
+            reports.push(backlog);
+        }
+    }
+    LogBacklogs { reports, backlogs, held }
+}
+
+fn storages_up(nodes: &Registry) -> Vec<(ServiceRef, StoreId, Pid)> {
+    let mut storages = Vec::new();
+    for report in nodes.nodes() {
+        let workers = report.workers.iter().filter(|worker| {
+            worker.name.kind == ServiceKind::Storage && worker.state == WorkerState::Up
+        });
+        for worker in workers {
+            if let (Some(store), Some(pid)) = (worker.store, worker.pid.clone()) {
+                storages.push((ServiceRef::new(worker.name, report.node.clone()), store, pid));
+            }
+        }
+    }
+    storages
+}
+
+/// How far the copies are.
+pub(super) fn copies(observed: &Observation) -> Vec<CopyProgress> {
+    let mut copies = Vec::new();
+    let named = observed.plan.storages();
+    for team in &observed.plan.layout().storage_teams {
+        for newcomer in &team.joining {
+            let status = observed.statuses.get(&newcomer.store);
+            let epoch = observed.plan.layout().epoch;
+            let status = status.filter(|status| status.epoch == epoch);
+            let tag = status.and_then(|status| status.tags.iter().find(|tag| tag.tag == team.tag));
+            let copying = tag.and_then(|tag| tag.copying).unwrap_or_default();
+            let state = match tag.map(|tag| tag.copying) {
+                None => "waiting",
+                Some(None) => "whole",
+                Some(Some(copying)) if copying.catching_up => "catching_up",
+                Some(Some(_)) => "copying",
+            };
+            copies.push(CopyProgress {
+                tag: team.tag,
+                service: newcomer.service.clone(),
+                store: newcomer.store,
+                replaces: newcomer.replaces.and_then(|store| named.get(&store).cloned()),
+                keys: copying.keys,
+                bytes: copying.bytes,
+                backlog_bytes: observed.backlogs.get(&newcomer.store).copied().unwrap_or(0),
+                state: state.to_owned(),
+            });
+        }
+    }
+    copies
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::samples::service;
+
+    #[test]
+    fn silence_counts_for_a_tenth_while_most_of_the_team_is_silent() {
+        let teams = crate::samples::recorded().config.layout.storage_teams;
+        let named = BTreeMap::from([(StoreId(13), service("storage-1@node-3"))]);
+        let (mut history, start) = (ReplicaHistory::default(), Instant::now());
+        let mut gone = |second, silent: &[u128]| {
+            let now = start + Duration::from_secs(second);
+            history.discount_silence(
+                &silent_majorities(&teams, |store| silent.contains(&store.0)),
+                now,
+            );
+            history.note_gone(&named, &BTreeMap::new(), now)[&StoreId(13)].as_secs()
+        };
+        assert_eq!([gone(0, &[12, 13]), gone(100, &[12, 13]), gone(105, &[13])], [0, 10, 15]);
+    }
+
+    /// It answers nearly always, but is unusable.
+    #[test]
+    fn a_storage_that_ends_again_and_again_has_been_gone_since_it_ended_first() {
+        let (store, mut history, began) = (StoreId(1), ReplicaHistory::default(), Instant::now());
+        let named = BTreeMap::from([(store, service("storage-1@node-1"))]);
+        let mut gone = |second: u64, process: Option<u64>| {
+            let answering = process.map(|process| (store, Incarnation(process)));
+            let now = began + Duration::from_secs(second);
+            let gone = history.note_gone(&named, &answering.into_iter().collect(), now);
+            gone.get(&store).map(Duration::as_secs)
+        };
+        assert_eq!(gone(0, Some(1)), None);
+        // One that was only slow is not on its way out.
+        assert_eq!((gone(20, None), gone(21, Some(1)), gone(25, None)), (Some(0), None, Some(0)));
+        assert_eq!((gone(26, Some(1)), gone(30, None)), (None, Some(0)));
+        // It has ended, and ends again.
+        for second in 31..60 {
+            assert_eq!(gone(second, Some(second)), None);
+        }
+        assert_eq!(gone(60, None), Some(30));
+        // It has come back for good.
+        assert_eq!(
+            (gone(61, Some(100)), gone(71, Some(100)), gone(72, None)),
+            (None, None, Some(0))
+        );
+    }
+}

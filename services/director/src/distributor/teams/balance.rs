@@ -1,0 +1,231 @@
+//! Orders splits, merges and moves so that every node holds about the same number of bytes. Pure.
+//!
+//! Nothing is ordered while a copy is missing. Sizes are estimates, so every rule leaves a margin in which nothing happens.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use plinth_system_config::{MOST_SHARDS, Move, SHARDS_LEVEL, Sharding};
+use plinth_types::{Key, NodeId, Tag};
+
+use super::placement::Team;
+use super::{Change, Step, View};
+
+/// The number of shards that a node should hold. More would balance better, but enlarge every configuration.
+const SHARDS_PER_NODE: u64 = 8;
+/// Boundaries change at most this often, since each change ends the epoch.
+const RESHAPE_INTERVAL: Duration = Duration::from_secs(600);
+/// A shard of this many times the target size does not wait for that interval.
+const URGENT_FACTOR: u64 = 4;
+/// The age of an epoch before it is ended automatically.
+const LEAST_EPOCH: Duration = Duration::from_secs(3);
+/// Two nodes count as balanced while they differ by less than the mean load divided by this.
+const TOLERANCE: u64 = 7;
+const FOR_MERGE: &str = "to be merged with its neighbour";
+
+impl View<'_> {
+    /// Returns true if the cluster has more nodes than each key has copies.
+    pub(crate) fn can_spread(&self) -> bool {
+        self.recorded.config.format_level >= SHARDS_LEVEL
+            && self.hosts().count() > self.copies(Tag(1))
+    }
+
+    /// Returns the size that automatic splits aim at.
+    pub(crate) fn target_bytes(&self) -> u64 {
+        let parameters = &self.recorded.config.parameters;
+        let total: u64 = self.teams().map(|team| self.sizes.bytes(team.tag)).sum();
+        let shards =
+            SHARDS_PER_NODE * self.hosts().count() as u64 / u64::from(parameters.replication);
+        (total / shards.clamp(1, MOST_SHARDS as u64 * 2 / 3)).max(parameters.shard_bytes)
+    }
+
+    /// Returns the step that records an edited copy of the orders.
+    pub(super) fn order(&self, what: String, edit: impl FnOnce(&mut Sharding)) -> Option<Step> {
+        let mut sharding = Box::new(self.recorded.config.sharding.clone());
+        edit(&mut sharding);
+        let change = Change::Orders { sharding, what };
+        self.is_provable(&change).then_some(Step::Change(change))
+    }
+
+    fn order_move(&self, tag: Tag, from: &NodeId, to: &NodeId, reason: String) -> Option<Step> {
+        let what = format!("shard {tag} is to move from {from} to {to}: {reason}");
+        let order = Move { tag, from: from.clone(), to: to.clone(), reason };
+        self.order(what, |sharding| sharding.moves.push(order))
+    }
+
+    /// Returns true if the epoch should end so that the next one changes boundaries. Merges whose shards are still moving
+    /// together are waited for, so that one recovery serves all.
+    pub(crate) fn should_reshape(&self) -> bool {
+        let sharding = &self.recorded.config.sharding;
+        let is_aligning = sharding.moves.iter().any(|order| order.reason == FOR_MERGE);
+        self.recorded.can_reshape() && (!is_aligning || !sharding.abandoned.is_empty())
+    }
+
+    /// Returns each boundary with the shards before and after it.
+    fn boundaries(&self) -> Vec<(Tag, Key, Tag)> {
+        let shards: Vec<_> = self.recorded.shards.user_shards().collect();
+        shards.windows(2).map(|pair| (pair[0].1, pair[1].0.from.clone(), pair[1].1)).collect()
+    }
+
+    /// Returns the shards on either side of these boundaries.
+    fn beside(&self, keys: &BTreeSet<Key>) -> BTreeSet<Tag> {
+        let boundaries = self.boundaries().into_iter().filter(|(_, key, _)| keys.contains(key));
+        boundaries.flat_map(|(left, _, right)| [left, right]).collect()
+    }
+}
+
+/// Returns the next order, if one is due in an epoch of this age.
+pub(crate) fn next(view: &View<'_>, epoch_age: Duration) -> Option<Step> {
+    let is_complete = |team: &Team| view.here(team).count() >= view.copies(team.tag);
+    if view.recorded.config.format_level < SHARDS_LEVEL || !view.teams().all(is_complete) {
+        return None;
+    }
+    align(view).or_else(|| {
+        let is_measured = |(_, tag)| view.sizes.shards.contains_key(&tag);
+        let is_automatic = !view.recorded.config.sharding.paused
+            && !view.should_reshape()
+            && view.recorded.shards.user_shards().all(is_measured);
+        is_automatic.then(|| reshape(view, epoch_age).or_else(|| balance(view)))?
+    })
+}
+
+/// Moves a shard to the nodes of the one before it, since a merge copies nothing.
+fn align(view: &View<'_>) -> Option<Step> {
+    let recorded = view.recorded;
+    let merges = &recorded.config.sharding.merges;
+    let nodes = |tag| -> BTreeSet<&NodeId> {
+        recorded.config.layout.team(tag).iter().map(|member| &member.service.node).collect()
+    };
+    let mut pending = view.boundaries().into_iter().filter(|(_, key, _)| merges.contains(key));
+    // In a run of merges each shard follows the first, so a pair waits for those before it.
+    let (left, key, right) =
+        pending.find(|(left, _, right)| recorded.stores_of(*left) != recorded.stores_of(*right))?;
+    if !recorded.is_settled(left) || !recorded.is_settled(right) {
+        return None;
+    }
+    let (wanted, held) = (nodes(left), nodes(right));
+    let pairs = held
+        .difference(&wanted)
+        .flat_map(|from| wanted.difference(&held).map(move |to| (*from, *to)));
+    let can_receive = |node| {
+        view.hosts().any(|it| it == node) && view.sizes.has_room(node, view.sizes.bytes(right))
+    };
+    match pairs
+        .filter(|(_, to)| can_receive(*to))
+        .min_by_key(|(from, to)| view.zone(from) != view.zone(to))
+    {
+        Some((from, to)) => view.order_move(right, from, to, FOR_MERGE.to_owned()),
+        None => {
+            let what = format!(
+                "shards {left} and {right} are not merged: they cannot share their storages"
+            );
+            view.order(what, |sharding| sharding.merges.retain(|it| *it != key))
+        }
+    }
+}
+
+/// Orders the splits of large shards and the merges of small ones, all for the same recovery.
+fn reshape(view: &View<'_>, epoch_age: Duration) -> Option<Step> {
+    let (recorded, target) = (view.recorded, view.target_bytes());
+    let sharding = &recorded.config.sharding;
+    let (mut splits, mut is_urgent) = (BTreeSet::new(), false);
+    let room =
+        MOST_SHARDS.saturating_sub(recorded.shards.user_shards().count() + sharding.splits.len());
+    let can_spread = view.can_spread();
+    for (range, tag) in recorded.shards.user_shards().filter(|_| can_spread) {
+        let is_large = |size: &&super::ShardSize| size.bytes > target + target / 2;
+        if let Some(size) = view.sizes.shards.get(&tag).filter(is_large)
+            && recorded.is_settled(tag)
+        {
+            let cuts =
+                size.cuts.iter().filter(|key| **key > range.from && range.contains(key.as_bytes()));
+            splits.extend(cuts.take(room - splits.len()).cloned());
+            is_urgent |= !size.cuts.is_empty() && size.bytes > URGENT_FACTOR * target;
+        }
+    }
+    let (mut merges, mut run) = (BTreeSet::new(), None);
+    for (left, key, right) in view.boundaries() {
+        let bytes = run.take().unwrap_or_else(|| view.sizes.bytes(left)) + view.sizes.bytes(right);
+        let is_free = || [left, right].into_iter().all(|tag| recorded.is_settled(tag));
+        // Members that differ must be able to move, or the order would be withdrawn and given again for ever.
+        let can_align = || {
+            let to = recorded.config.layout.team(left).iter().map(|it| &it.service.node);
+            recorded.stores_of(left) == recorded.stores_of(right)
+                || to.into_iter().all(|node| {
+                    view.sizes.has_room(node, bytes) && view.hosts().any(|it| it == node)
+                })
+        };
+        if bytes < target / 2 && !sharding.pinned.contains(&key) && is_free() && can_align() {
+            merges.insert(key);
+            run = Some(bytes);
+        }
+    }
+    let has_reshaped = sharding.origins.iter().any(|it| it.epoch == recorded.config.layout.epoch);
+    let wait = if has_reshaped && !is_urgent { RESHAPE_INTERVAL } else { LEAST_EPOCH };
+    if epoch_age < wait
+        || (splits.is_subset(&sharding.splits) && merges.is_subset(&sharding.merges))
+    {
+        return None;
+    }
+    let what = format!("shard boundaries to add: {}, to remove: {}", splits.len(), merges.len());
+    view.order(what, |sharding| {
+        sharding.splits.append(&mut splits);
+        sharding.merges.append(&mut merges);
+    })
+}
+
+/// Orders one move, from a nearly full node or from one that holds more than another.
+fn balance(view: &View<'_>) -> Option<Step> {
+    let (recorded, target) = (view.recorded, view.target_bytes());
+    let sharding = &recorded.config.sharding;
+    // An operator splits ahead of an import, and wants those shards spread while they are still empty.
+    let pinned = view.beside(&sharding.pinned);
+    let weight =
+        |tag| view.sizes.bytes(tag).max(if pinned.contains(&tag) { target / 2 } else { 0 });
+    let mut loads: Vec<(&NodeId, u64)> = view.loads(weight).into_iter().collect();
+    loads.sort_by_key(|(node, load)| (view.sizes.is_nearly_full(node), *load));
+    let mean = loads.iter().map(|(_, load)| load).sum::<u64>() / loads.len().max(1) as u64;
+
+    let merging = view.beside(&sharding.merges);
+    let mut movable: BTreeMap<&NodeId, Vec<&Team>> = BTreeMap::new();
+    for team in
+        view.teams().filter(|it| weight(it.tag) >= target / 16 && !merging.contains(&it.tag))
+    {
+        if team.tag != Tag::SYSTEM && recorded.is_settled(team.tag) {
+            team.members
+                .iter()
+                .for_each(|it| movable.entry(&it.service.node).or_default().push(team));
+        }
+    }
+    let teams: BTreeSet<_> = view.teams().map(|team| view.holders(team)).collect();
+    let hosts: BTreeSet<&NodeId> = view.hosts().collect();
+    let is_idle =
+        |node: &NodeId| sharding.moves.iter().all(|it| it.from != *node && it.to != *node);
+    loads.retain(|(node, _)| is_idle(node));
+    let pairs = loads.iter().rev().flat_map(|from| loads.iter().map(move |to| (*from, *to)));
+    pairs.filter(|(_, (to, _))| hosts.contains(to)).find_map(|((from, more), (to, less))| {
+        let is_shedding = view.sizes.is_nearly_full(from) && !view.sizes.compacting.contains(from);
+        let difference = more.saturating_sub(less);
+        if !is_shedding && difference <= mean / TOLERANCE {
+            return None;
+        }
+        let fits = |team: &&&Team| {
+            (is_shedding || weight(team.tag) <= difference - difference / 4)
+                && team.members.iter().all(|member| member.service.node != *to)
+                && view.sizes.has_room(to, view.sizes.bytes(team.tag))
+                && view.neighbours(team, to, Some(from)) <= view.neighbours(team, from, Some(from))
+        };
+        // The more distinct teams there are, the likelier it is that any three lost disks make up one of them.
+        let rank = |team: &&&Team| {
+            let after =
+                view.holders(team).into_iter().filter(|it| *it != from).chain([to]).collect();
+            (!teams.contains(&after), weight(team.tag).abs_diff(difference / 2))
+        };
+        let team = movable.get(from)?.iter().filter(fits).min_by_key(rank)?;
+        let reason = match is_shedding {
+            true => format!("the disk of {from} is nearly full"),
+            false => format!("{from} holds more than {to}"),
+        };
+        view.order_move(team.tag, from, to, reason)
+    })
+}

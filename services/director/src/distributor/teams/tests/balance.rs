@@ -1,0 +1,112 @@
+//! Automatic splits and moves, with every order carried out at once.
+
+use plinth_api::common::DiskSpace;
+use plinth_system_config::Sharding;
+use plinth_types::{Key, NodeId};
+
+use super::*;
+use crate::distributor::teams::{ShardSize, balance};
+
+const GIB: u64 = 1 << 30;
+const OLD_EPOCH: Duration = Duration::from_secs(3_600);
+
+/// Returns a cluster of `nodes` nodes whose first three hold `shards` shards of 1 GiB.
+fn cluster(nodes: u128, shards: u32) -> Scene {
+    let mut scene = Scene::new();
+    scene.reports =
+        (1..=nodes).map(|on| report(&format!("node-{on}"), vec![storage(1, 10 + on)])).collect();
+    let boundaries = (1..shards).map(|it| Key::from(format!("{it:03}").as_str()));
+    scene.recorded.config.sharding.splits = boundaries.collect();
+    scene.recorded.reshape();
+    let config = &mut scene.recorded.config;
+    config.layout.storage_teams.retain(|team| !config.sharding.is_retired(team.tag));
+    scene.recorded.prune_sharding();
+    for (_, tag) in scene.recorded.shards.user_shards() {
+        scene.sizes.shards.insert(tag, ShardSize { bytes: GIB, ..ShardSize::default() });
+    }
+    scene
+}
+
+fn id(number: u128) -> NodeId {
+    format!("node-{number}").parse().unwrap()
+}
+
+impl Scene {
+    fn next_orders(&mut self) -> Option<Sharding> {
+        let held: Vec<_> =
+            self.recorded.current_teams().map(|team| tag_status(team.tag.0, None)).collect();
+        for store in 11..11 + self.reports.len() as u128 {
+            self.statuses.insert(StoreId(store), Status { tags: held.clone(), ..whole(store) });
+        }
+        match self.look(|view| balance::next(view, OLD_EPOCH))? {
+            Step::Change(Change::Orders { sharding, .. }) => Some(*sharding),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Carries out moves until none is ordered, and returns their number.
+    fn balance(&mut self) -> usize {
+        for count in 0..500 {
+            let Some(orders) = self.next_orders() else { return count };
+            let [order] = &orders.moves[..] else { panic!("{orders:?}") };
+            let teams = self.recorded.config.layout.storage_teams.iter_mut();
+            let members =
+                teams.filter(|team| team.tag == order.tag).flat_map(|team| &mut team.members);
+            for member in members.filter(|member| member.service.node == order.from) {
+                member.store = StoreId(10 + order.to.as_str()[5..].parse::<u128>().unwrap());
+                member.service.node = order.to.clone();
+            }
+        }
+        panic!("the balancer does not stop");
+    }
+
+    fn shards_on(&self, node: u128) -> usize {
+        let teams = self.recorded.current_teams().filter(|team| team.tag != Tag::SYSTEM);
+        teams.filter(|team| team.members.iter().any(|it| it.service.node == id(node))).count()
+    }
+}
+
+#[test]
+fn a_large_shard_splits_only_if_there_is_somewhere_to_move() {
+    for (nodes, splits) in [(3, None), (4, Some(2))] {
+        let mut scene = cluster(nodes, 1);
+        scene.sizes.shards.get_mut(&Tag(1)).unwrap().cuts = vec!["g".into(), "p".into()];
+        assert_eq!(scene.next_orders().map(|it| it.splits.len()), splits);
+        scene.recorded.config.sharding.paused = true;
+        assert_eq!(scene.next_orders(), None);
+    }
+}
+
+#[test]
+fn new_nodes_get_an_equal_share_with_no_needless_move() {
+    let mut scene = cluster(6, 16);
+    assert_eq!(scene.balance(), 24);
+    assert!((1..=6).all(|node| scene.shards_on(node) == 8));
+}
+
+#[test]
+fn copies_stay_in_different_zones() {
+    let mut scene = cluster(4, 10);
+    scene.reports[3].zone = scene.recorded.config.nodes[&id(1)].zone.clone();
+    scene.balance();
+    assert_eq!([1, 2, 3, 4].map(|node| scene.shards_on(node)), [5, 10, 10, 5]);
+}
+
+#[test]
+fn a_full_node_sheds_shards_and_receives_none() {
+    let mut scene = cluster(6, 16);
+    scene.sizes.disks.insert(id(6), DiskSpace { free_bytes: GIB / 100, total_bytes: 100 * GIB });
+    scene.balance();
+    assert_eq!(scene.shards_on(6), 0);
+    scene.sizes.disks.insert(id(1), DiskSpace { free_bytes: GIB / 100, total_bytes: 100 * GIB });
+    let orders = scene.next_orders().unwrap();
+    assert_eq!(orders.moves[0].reason, "the disk of node-1 is nearly full");
+}
+
+#[test]
+fn small_neighbours_merge_unless_an_operator_split_them() {
+    let mut scene = cluster(3, 3);
+    scene.sizes.shards.values_mut().for_each(|size| size.bytes = 1_000);
+    scene.recorded.config.sharding.pinned.insert("002".into());
+    assert_eq!(scene.next_orders().unwrap().merges, ["001".into()].into());
+}

@@ -1,0 +1,86 @@
+//! Hands history from parents to their children, so that watches, old reads and backups continue across a split or merge.
+//!
+//! Segments stay under the tag that wrote them. Each child refers to all of them and reads only its own keys.
+
+use plinth_store::record::{self, RecordError};
+use plinth_store::{Batch, Reader, StoreError};
+use plinth_types::{Tag, Version};
+
+use super::{Archive, EXTENT, Extent, FORMAT, INHERITED, RANGE_FLOORS, Segment, read_row, row_key};
+use crate::history::segment::SegmentKeys;
+use crate::tables::META;
+
+impl Extent {
+    /// Adds the inherited segments that have not expired. If their list is damaged, the history begins after them.
+    pub(super) fn read_inherited(
+        &mut self,
+        store: &dyn Reader,
+        tag: Tag,
+    ) -> Result<(), StoreError> {
+        let key = row_key(INHERITED, tag);
+        if store.get(META, &key) == Ok(None) {
+            return Ok(());
+        }
+        match read_row::<Vec<(Tag, Segment)>>(store, &key)? {
+            Some(inherited) => self.inherited = inherited,
+            None => {
+                let own = self.segments.first().map_or(self.through, |it| it.first.minus(1));
+                self.floor = self.floor.max(own);
+            }
+        }
+        self.inherited.retain(|(_, segment)| segment.last > self.floor);
+        Ok(())
+    }
+}
+
+impl Archive {
+    /// Creates the archive of a child that begins at `through`. Each of the `siblings` counts its share of the bytes.
+    pub(crate) fn inherit(
+        parents: &[(Tag, &Archive)],
+        through: Version,
+        siblings: usize,
+    ) -> Archive {
+        let floors = parents.iter().map(|(_, archive)| archive.floor().min(through));
+        let floor = floors.max().unwrap_or(through);
+        let mut child = Archive::default();
+        let mut inherited = Vec::new();
+        for (tag, Archive { durable, range_floors, .. }) in parents {
+            inherited.extend(&durable.inherited);
+            inherited.extend(durable.segments.iter().map(|segment| (*tag, *segment)));
+            child.range_floors.add_all(range_floors);
+        }
+        inherited.retain(|(_, segment)| segment.last > floor);
+        // The parents of a merge may have a common ancestor.
+        inherited.sort_by_key(|(tag, segment)| (segment.last, *tag));
+        inherited.dedup_by_key(|(tag, segment)| (segment.last, *tag));
+        inherited.iter_mut().for_each(|(_, it)| it.bytes = it.bytes.div_ceil(siblings as u64));
+        child.durable = Extent { floor, through, segments: Vec::new(), inherited };
+        child
+    }
+
+    /// Adds the rows that describe a child's new archive.
+    pub(crate) fn put_inherited(&self, batch: &mut Batch, tag: Tag) -> Result<(), RecordError> {
+        batch.put(META, row_key(EXTENT, tag), record::seal(FORMAT, &self.durable)?);
+        batch.put(META, row_key(RANGE_FLOORS, tag), record::seal(FORMAT, &self.range_floors)?);
+        batch.put(META, row_key(INHERITED, tag), record::seal(FORMAT, &self.durable.inherited)?);
+        Ok(())
+    }
+
+    /// Returns true if this archive would need a segment of `ancestor` after a restart.
+    pub(crate) fn refers_to(&self, ancestor: Tag) -> bool {
+        self.durable.inherited.iter().any(|(tag, _)| *tag == ancestor)
+    }
+
+    /// Removes the rows that describe a tag's archive.
+    pub(crate) fn delete_extent(batch: &mut Batch, tag: Tag) {
+        for prefix in [EXTENT, RANGE_FLOORS, INHERITED] {
+            batch.delete(META, row_key(prefix, tag));
+        }
+    }
+
+    /// Removes the segments that a tag has written.
+    pub(crate) fn delete_segments(batch: &mut Batch, tag: Tag) {
+        let [from, to] = [0, u64::MAX].map(|it| SegmentKeys::new(tag, Version(it)).start());
+        batch.delete_range(META, from, to);
+    }
+}

@@ -1,0 +1,201 @@
+//! The kinds of history that a seed can have.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use plinth_simulation::When;
+use plinth_system_config::Parameters;
+
+use crate::cluster::Shape;
+
+/// Which of sixteen seeds is about what is rare.
+pub(crate) const RARE: u64 = 9;
+/// How long a recovery waits for further logs, in milliseconds, where disks of logs go back to what they had: only
+/// by what the others know is one of those found out.
+pub(crate) const PATIENT_MS: u64 = 1_000;
+
+/// What a history is like, apart from its seed.
+#[derive(Clone, Debug)]
+pub struct Setup {
+    /// How large the cluster is.
+    pub shape: Shape,
+    /// How long things break.
+    pub chaos: RangeInclusive<Duration>,
+    /// Deliberate faults that are switched on from the beginning.
+    pub controls: Vec<(String, When)>,
+    /// The kinds of what befalls the cluster, by their names; without any the seed chooses.
+    pub faults: Vec<String>,
+    /// Whether the seed turns knobs ([`knobs`]).
+    pub knobs: bool,
+    /// The moment from which on, for a while, messages overtake others.
+    pub overtaking: Option<Duration>,
+    /// How many of the last events are kept as text, to compare two runs.
+    pub kept_events: usize,
+    /// Whether a node that has data is lost for good meanwhile, so that another one must take a copy.
+    pub loses_a_node: bool,
+    /// Whether parameters are changed meanwhile; without it the seed decides.
+    pub changes_parameters: Option<bool>,
+    /// Whether nodes are drained and removed meanwhile.
+    pub drains_nodes: bool,
+    /// Whether coordinators join and leave meanwhile.
+    pub changes_members: bool,
+    /// Whether the cluster begins with several shards, at random boundaries.
+    pub has_fixed_shards: bool,
+    /// Whether shards are split, merged and moved meanwhile.
+    pub changes_shards: bool,
+}
+
+impl Setup {
+    /// Returns the default setup of a seed. One seed in eight each loses a node, drains nodes, changes parameters,
+    /// changes coordinators and changes shards. One in sixteen has fixed shards, and one has rare faults.
+    #[must_use]
+    pub fn of(seed: u64) -> Setup {
+        match seed % 16 {
+            0 | 8 => Setup::losing_a_node(),
+            2 | 10 => Setup::draining_nodes(),
+            6 | 14 => Setup::changing_members(),
+            4 | 12 => Setup { changes_parameters: Some(true), ..Setup::default() },
+            3 | 13 => Setup::changing_shards(seed / 16),
+            5 => Setup::with_fixed_shards(),
+            RARE => Setup::rare(seed / 16),
+            _ => Setup::default(),
+        }
+    }
+
+    /// Controls of other parts run without a backup, which would only slow them down.
+    pub(crate) fn has_backup(&self) -> bool {
+        let allowed = ["backup.", "restoring", "storage.small_pages", "storage.slow_copy"];
+        self.controls.iter().all(|(control, _)| allowed.iter().any(|part| control.contains(part)))
+    }
+
+    /// A few kinds of fault, and often, that lead to what other seeds hardly ever meet: a director that
+    /// is stopped in a short phase, disks that go back to what they had before.
+    #[must_use]
+    pub fn rare(number: u64) -> Setup {
+        let setup = |faults: &[&str]| Setup {
+            faults: faults.iter().map(|fault| (*fault).to_owned()).collect(),
+            ..Setup::default()
+        };
+        match number % 4 {
+            0 => setup(&["kill", "stop directors"]),
+            1 => {
+                let parameters =
+                    Parameters { rejoin_grace_ms: PATIENT_MS, ..Parameters::default() };
+                let shape = Shape { parameters, ..Shape::default() };
+                let setup = setup(&["kill", "kill several", "delay", "rolled-back log"]);
+                Setup { shape, changes_parameters: Some(false), ..setup }
+            }
+            2 => Setup {
+                chaos: Duration::from_secs(12)..=Duration::from_secs(18),
+                ..setup(&["kill", "power loss", "rolled-back coordinators"])
+            },
+            // A storage that is found to have lost something takes a copy again, and may lose part of that, too.
+            _ => {
+                let Setup { shape, chaos, controls, .. } = Setup::losing_a_node();
+                let shape = Shape { nodes: 3, ..shape };
+                let rest = setup(&["kill", "slow disk", "rolled-back storage"]);
+                let (knobs, changes_parameters) = (false, Some(false));
+                Setup { shape, chaos, controls, knobs, changes_parameters, ..rest }
+            }
+        }
+    }
+
+    /// A cluster of four nodes that loses one for good. What else befalls it leaves it a chance:
+    /// nothing takes the disks of others, or all power.
+    #[must_use]
+    pub fn losing_a_node() -> Setup {
+        let parameters = Parameters { storage_lost_ms: 1_500, ..Parameters::default() };
+        Setup {
+            shape: Shape { nodes: 4, parameters, ..Shape::default() },
+            chaos: Duration::from_secs(9)..=Duration::from_secs(16),
+            // So that the little data makes many pages, and things break between them.
+            controls: [
+                ("storage.small_pages", When::Always),
+                ("storage.slow_copy", When::OneIn(20)),
+            ]
+            .map(|(point, when)| (point.to_owned(), when))
+            .to_vec(),
+            loses_a_node: true,
+            // A config team of two, which is one of them, does not outlive the loss of one.
+            knobs: false,
+            changes_parameters: Some(false),
+            ..Setup::default()
+        }
+    }
+
+    /// A cluster of four nodes that are drained, used again and removed all the while.
+    #[must_use]
+    pub fn draining_nodes() -> Setup {
+        let parameters = Parameters { storage_lost_ms: 5_000, ..Parameters::default() };
+        Setup {
+            shape: Shape { nodes: 4, parameters, ..Shape::default() },
+            chaos: Duration::from_secs(10)..=Duration::from_secs(20),
+            // A config team of two, which is one of them, can't change its members.
+            knobs: false,
+            changes_parameters: Some(false),
+            drains_nodes: true,
+            ..Setup::default()
+        }
+    }
+
+    /// Four nodes with several shards from the start.
+    #[must_use]
+    pub fn with_fixed_shards() -> Setup {
+        let shape = Shape { nodes: 4, ..Shape::default() };
+        Setup { shape, has_fixed_shards: true, ..Setup::default() }
+    }
+
+    /// Five nodes whose shards are split, merged and moved, by orders and automatically. Depending on `variant`, a node
+    /// is also lost, or nodes are drained.
+    #[must_use]
+    pub fn changing_shards(variant: u64) -> Setup {
+        let mut setup = match variant % 4 {
+            2 => Setup::losing_a_node(),
+            3 => Setup::draining_nodes(),
+            _ => Setup {
+                chaos: Duration::from_secs(9)..=Duration::from_secs(16),
+                ..Setup::default()
+            },
+        };
+        setup.shape.nodes = 5;
+        // A run writes only kilobytes.
+        setup.shape.parameters.shard_bytes = 4_096;
+        setup.shape.parameters.history_ms = 60_000;
+        Setup { changes_shards: true, has_fixed_shards: variant % 3 == 1, ..setup }
+    }
+
+    /// A cluster of five nodes whose coordinators join and leave all the while: three at the beginning,
+    /// and two more that wait. Whatever a seed has may befall it. All coordinators may lose their disks in
+    /// the middle of a change: the configuration names both memberships then, in storage and in the logs,
+    /// and a founding needs a majority of each. One node's disk may be damaged: the workload leaves the
+    /// group three members that no order is about, so that those who stay are a majority.
+    #[must_use]
+    pub fn changing_members() -> Setup {
+        Setup {
+            shape: Shape { nodes: 5, waiting: 2, ..Shape::default() },
+            chaos: Duration::from_secs(12)..=Duration::from_secs(22),
+            changes_members: true,
+            ..Setup::default()
+        }
+    }
+}
+
+impl Default for Setup {
+    fn default() -> Self {
+        Setup {
+            shape: Shape::default(),
+            chaos: Duration::from_secs(4)..=Duration::from_secs(9),
+            controls: Vec::new(),
+            faults: Vec::new(),
+            knobs: true,
+            overtaking: None,
+            kept_events: 0,
+            loses_a_node: false,
+            changes_parameters: None,
+            drains_nodes: false,
+            changes_members: false,
+            has_fixed_shards: false,
+            changes_shards: false,
+        }
+    }
+}
