@@ -265,8 +265,7 @@ impl Driver {
         let meters = Meters::new(context.metrics());
         meters.show_damage(damage.is_some());
         let kept_epoch = kept.as_ref().map_or(Epoch::ZERO, |kept| kept.stamp().epoch);
-        let copied = copies.values().map(|copy| copy.record().newest);
-        let positions = tags.values().copied().chain(copied);
+        let positions = tags.values().copied().chain(copies.values().map(|it| it.record().newest));
         let seen = positions.map(|position| position.epoch).fold(kept_epoch, Epoch::max);
         let whole = tags.into_iter().map(|(tag, durable)| {
             let stream = Stream::restore(tag, durable);

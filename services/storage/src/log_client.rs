@@ -95,13 +95,8 @@ async fn pull_on(context: Context, limits: Limits, pull: Pull, commands: mpsc::S
                 (u64::try_from(wait.as_millis()).unwrap_or(u64::MAX), limits.pull_bytes);
             let query = PullQuery { tag, epoch, after, known_committed, wait_ms, limit_bytes };
             let endpoint = if is_lazy { &LAZY_PULL } else { &PULL };
-            let call = context.peers().call(
-                log,
-                endpoint,
-                &query,
-                Some(epoch),
-                wait + limits.peer_timeout,
-            );
+            let limit = wait + limits.peer_timeout;
+            let call = context.peers().call(log, endpoint, &query, Some(epoch), limit);
             let Some(answer) = unless_woken(call, woken.take()).await else { continue };
             let answer = match answer {
                 Ok(answer) => answer,

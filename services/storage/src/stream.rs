@@ -15,7 +15,7 @@ mod shard;
 use plinth_api::log::{Entry, Generation, PullAnswer};
 use plinth_api::storage::TagStatus;
 use plinth_store::{Reader, StoreError};
-use plinth_types::{Epoch, KeyRange, Mutation, Tag, Version};
+use plinth_types::{Epoch, KeyRange, Mutation, Tag, VERSIONS_SINCE, Version};
 
 pub use self::flush::{Flush, Urgency};
 use self::shard::Load;
@@ -330,8 +330,9 @@ impl Stream {
         window_versions: u64,
         joining: bool,
     ) {
-        let is_partial =
-            self.tag != Tag::SYSTEM && !ranges.iter().any(|it| it.covers(&KeyRange::user_keys()));
+        // Only the first shard has the empty key, and only the last has the system's rows.
+        let holds = |key: &[u8]| ranges.iter().any(|range| range.contains(key));
+        let is_partial = self.tag != Tag::SYSTEM && !(holds(b"") && holds(VERSIONS_SINCE));
         self.term =
             Some(Term { generation, ranges, window_versions, joining, is_partial, end: None });
         self.last_epoch = generation.epoch;

@@ -36,7 +36,7 @@ fn load(cluster: &Cluster) -> Outcome {
 
 /// Exports the keys, which reads all shards in order at one version.
 fn has_all_keys(cluster: &Cluster) -> Outcome {
-    let (is_done, dump) = operate(cluster, &["export", "--prefix", "key/"])?;
+    let (is_done, dump) = operate(cluster, &["export", "key/"])?;
     let rows = dump.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
     let rows: Vec<Value> = rows.filter(|row| row["key"].is_string()).collect();
     ensure!(is_done && rows.len() == KEYS, "{} keys: {:?}", rows.len(), dump.lines().last());
@@ -152,11 +152,13 @@ fn a_lost_shard_leaves_the_others_serving_and_is_restored_from_a_backup() -> Out
     done(&cluster, &["shards", "split", &key(1_000), &key(2_000)], "ordered")?;
     let lost = settled(&cluster, |it| it.shards.len() == 3)?.shards[1].clone();
     let added = add(&cluster, 4..=6)?;
+    // The last move waits for a fifth of this.
+    done(&cluster, &["config", "set", "history_ms=10000"], "")?;
     for (from, to) in [("node-1", "node-4"), ("node-2", "node-5"), ("node-3", "node-6")] {
         start_move(&cluster, &lost, from, to)?;
         settled(&cluster, |it| it.shards[1].nodes.iter().all(|node| node.as_str() != from))?;
     }
-    done(&cluster, &["backup", "start", backup.path().to_str().context("a path")?], "")?;
+    done(&cluster, &["backup", "start", &format!("file://{}", backup.path().display())], "")?;
     eventually("a restorable point", || {
         ensure!(!cluster.get_json::<Value>("/v1/backup")?["continuous"]["latest"].is_null());
         Ok(())
