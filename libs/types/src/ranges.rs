@@ -161,6 +161,8 @@ mod tests {
                 prop_assert_eq!(set.contains(&key), expected);
                 let inside = within.iter().any(|piece| piece.contains(bytes));
                 prop_assert_eq!(inside, expected && part.contains(bytes));
+                let in_gap = set.gaps(&part).iter().any(|gap| gap.contains(bytes));
+                prop_assert_eq!(in_gap, !expected && part.contains(bytes));
             }
         }
     }
