@@ -82,6 +82,8 @@ pub struct ShardNode {
     pub bytes: u64,
     /// Free space on its disk; null until measured.
     pub free_bytes: Option<u64>,
+    /// The part of that space that is kept for deletions and compaction; null until measured.
+    pub reserve_bytes: Option<u64>,
 }
 
 /// The keys at which shards are split or merged.

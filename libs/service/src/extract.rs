@@ -310,7 +310,10 @@ impl<S: Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
 fn only_known(query: &str, known: &[&str]) -> Result<(), Failure> {
     let mut names = form_urlencoded::parse(query.as_bytes()).map(|(name, _)| name);
     let Some(name) = names.find(|name| !known.contains(&name.as_ref())) else { return Ok(()) };
-    let detail = format!("unknown parameter {name:?}; known: {}", known.join(", "));
+    let detail = match known {
+        [] => format!("unknown parameter {name:?}: this request takes none"),
+        _ => format!("unknown parameter {name:?}; known: {}", known.join(", ")),
+    };
     Err(invalid(detail).with("field", name))
 }
 

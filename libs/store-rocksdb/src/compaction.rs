@@ -226,7 +226,7 @@ fn singles(engine: &Engine) -> usize {
 }
 
 /// Waits until the store is quiet, or deletions have waited for that for long. None once it is closed.
-fn next(shared: &Shared, mut pause: Duration) -> Option<Pending> {
+fn next(shared: &Shared, engine: &Engine, mut pause: Duration) -> Option<Pending> {
     let mut pending = shared.lock();
     while !pending.unwritten && !pending.closed {
         pending = shared.changed.wait(pending).unwrap_or_else(PoisonError::into_inner);
@@ -238,7 +238,7 @@ fn next(shared: &Shared, mut pause: Duration) -> Option<Pending> {
         (waited, pause) = (waited + LOOK, pause.saturating_sub(LOOK));
         let is_quiet = pending.writes == writes;
         let is_due = match pending.is_worth_it() {
-            true => is_quiet || waited >= PAUSE,
+            true => is_quiet || waited >= PAUSE || engine.is_short_of_space(),
             false => is_quiet && pause.is_zero(),
         };
         if is_due && !pending.closed {
@@ -254,7 +254,7 @@ fn next(shared: &Shared, mut pause: Duration) -> Option<Pending> {
 
 fn run(shared: &Shared, engine: &Engine) {
     let mut pause = Duration::ZERO;
-    while let Some(pending) = next(shared, pause) {
+    while let Some(pending) = next(shared, engine, pause) {
         pause = PAUSE;
         if let Err(error) = write_out(engine) {
             // There is no room now, or the store has failed. It is tried again.

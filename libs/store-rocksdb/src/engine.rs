@@ -45,6 +45,15 @@ impl Engine {
         Some(disk.f_bavail.saturating_mul(disk.f_frsize))
     }
 
+    /// Returns true if the disk is close to the point at which the cluster refuses commits.
+    pub(crate) fn is_short_of_space(&self) -> bool {
+        rustix::fs::statvfs(&self.directory).is_ok_and(|disk| {
+            let [free, total] =
+                [disk.f_bavail, disk.f_blocks].map(|it| it.saturating_mul(disk.f_frsize));
+            free < (total / 4).clamp(192 << 20, 6 << 30)
+        })
+    }
+
     /// Refuses a write that may not find room. RocksDB must not find that out: once its log has refused a record, the
     /// next one ends the process, or none is taken any more.
     pub(crate) fn check_room(&self, bytes: usize) -> Result<(), StoreError> {

@@ -186,8 +186,8 @@ const isTimed = (phase) => phase.duration_ms !== null && phase.name !== 'fully_r
 
 function size(bytes) {
   if (bytes === null) return '–';
-  const power = Math.min(4, Math.floor(Math.log2(Math.max(bytes, 1)) / 10));
-  return `${(bytes / 1024 ** power).toFixed(power ? 1 : 0)} ${['B', 'KiB', 'MiB', 'GiB', 'TiB'][power]}`;
+  const power = Math.min(4, Math.floor(Math.log10(Math.max(bytes, 1)) / 3));
+  return `${(bytes / 1000 ** power).toFixed(power ? 1 : 0)} ${['B', 'kB', 'MB', 'GB', 'TB'][power]}`;
 }
 
 /** Returns each shard's place on the axis of keys, in percent. Small shards get a minimum width. */
@@ -225,7 +225,9 @@ function drawShards() {
   if (!listing) return;
   const { shards, nodes } = listing;
   const places = shardPlaces(shards);
-  show('shard-map', ...nodes.map((node) => shardRow(node, shards, places)));
+  const labels = shards.map((shard, at) => el('span', { style: places[at], title: text(shard.from) }, `${shard.shard} `, el('code', {}, text(shard.from))));
+  const axis = el('div', { className: 'shard-row' }, note('shard, from'), el('div', { className: 'shard-axis' }, ...labels));
+  show('shard-map', axis, ...nodes.map((node) => shardRow(node, shards, places)));
   show('shard-moves', ...shards.flatMap((shard) => shard.moves.map((move) => el('li', {},
     el('progress', { max: 100, value: move.percent }),
     ` Shard ${shard.shard}${move.from ? ` from ${move.from}` : ''} to ${move.to}: ${spaced(move.state)}, ${move.percent} % `,

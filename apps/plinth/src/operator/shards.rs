@@ -94,18 +94,26 @@ fn abandon(ask: &AskArgs, tag: Tag, is_confirmed: bool) -> Result<(), Refused> {
     let backup = exchange(ask, "/v1/backup", &Sent::Nothing, CHANGE).and_then(|it| it.read());
     match backup.ok().and_then(|status: BackupStatus| status.continuous?.latest) {
         Some(point) => restore += &format!(" --at {}", point.version),
-        None => restore += " --at POINT BACKUP",
+        None => {
+            restore +=
+                " --at POINT\nwhere POINT is the last one before the loss in `plinth backup list`"
+        }
     }
-    let mut effect = format!("the keys from {} to {} are lost", quoted(&shard.from), end(&shard));
+    let mut effect = format!(
+        "the keys from {} to {} are lost, including those written since it became unavailable",
+        quoted(&shard.from),
+        end(&shard)
+    );
     if shard.to.is_none() {
-        effect += ", with all leases and idempotency keys; keys that had a lease no longer expire";
+        effect +=
+            ", and so are all leases and idempotency keys; keys that had a lease no longer expire";
     }
     if !is_confirmed {
         let advice = format!("if shard {tag} is abandoned, {effect}. Repeat with --yes to proceed");
         return Err(Refused::new(FAILURE, advice));
     }
     let done = format!(
-        "shard {tag} is abandoned: {effect}. To restore them from a backup, run\n  {restore}"
+        "shard {tag} is abandoned: {effect}. To restore them from a backup, keep writers out of that range and run\n  {restore}"
     );
     order(ask, ABANDON.path, &Sent::Post(&json!(AbandonShard { shard: tag })), &done)
 }
@@ -158,8 +166,7 @@ fn describe(shards: &Shards) -> String {
             format!("balancing is on; the target size of a shard is {}", size(target))
         }
         (false, None) => {
-            "shards split automatically at format level 11, once there are more nodes than copies"
-                .to_owned()
+            "balancing needs more nodes than copies, and format level 11 or higher".to_owned()
         }
     });
     lines.join("\n")

@@ -47,12 +47,51 @@ async fn change_shards(
     Json(order): Json<ChangeShards>,
 ) -> Result<Response, Failure> {
     let Json(listing) = list_shards(State(handle.clone())).await?;
-    if let ShardChange::Abandon(tag) = order.change
-        && listing.shards.iter().any(|shard| shard.shard == tag && shard.state != UNAVAILABLE)
-    {
-        let detail =
-            format!("shard {tag} still has a copy; only an unavailable shard can be abandoned");
+    if let Some(detail) = objection(&listing, &order.change) {
         return Err(Failure::new(ErrorCode::Unsatisfiable, detail));
     }
     Ok(changed(None, handle.changes.make(order.into()).await?))
+}
+
+/// Checks an order against the measurements, which the configuration does not have.
+fn objection(listing: &Shards, change: &ShardChange) -> Option<String> {
+    let shard = |tag| listing.shards.iter().find(|shard| shard.shard == tag);
+    match change {
+        ShardChange::Abandon(tag) => (shard(*tag)?.state != UNAVAILABLE).then(|| {
+            format!("shard {tag} still has a copy; only an unavailable shard can be abandoned")
+        }),
+        ShardChange::Move { tag, to, .. } => {
+            let (shard, node) = (shard(*tag)?, listing.nodes.iter().find(|it| it.node == *to)?);
+            let (bytes, spare) =
+                (shard.bytes?, node.free_bytes?.saturating_sub(node.reserve_bytes?));
+            (bytes > spare && shard.moves.is_empty() && !shard.nodes.contains(to)).then(|| {
+                let [bytes, spare] = [bytes, spare].map(|it| it / 1_000_000);
+                format!("shard {tag} has {bytes} MB, and {to} has only {spare} MB free above its reserve")
+            })
+        }
+        ShardChange::Split(_) | ShardChange::Merge(_) | ShardChange::Pause(_) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use plinth_types::Tag;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_move_into_a_reserve_is_refused() {
+        let objects = |free_bytes: u64| {
+            let listing = json!({
+                "config_version": 1, "paused": false, "splits": [], "merges": [],
+                "shards": [{"shard": 2, "from": "", "bytes": 50, "nodes": ["node-1"], "state": "healthy", "moves": []}],
+                "nodes": [{"node": "node-2", "zone": "b", "shards": 0, "bytes": 0, "free_bytes": free_bytes, "reserve_bytes": 64}],
+            });
+            let (from, to) = ("node-1".parse().unwrap(), "node-2".parse().unwrap());
+            let change = ShardChange::Move { tag: Tag(2), from, to };
+            objection(&serde_json::from_value(listing).unwrap(), &change).is_some()
+        };
+        assert!(objects(113) && !objects(114));
+    }
 }

@@ -276,7 +276,7 @@ impl Observation {
         (!shards.is_empty()).then(|| {
 self.finding("shard_unavailable", CRITICAL, shards.join("; "))
 .effect("these keys cannot be read, and a backup cannot advance; other shards are served")
-.action("start one of these storages; if all are lost for good, run `plinth shards abandon SHARD`, then `plinth restore --from KEY --to KEY`")
+.action("start one of these storages; if all are lost for good, run `plinth shards abandon SHARD`, and then the restore command that it prints")
 })
     }
 

@@ -149,7 +149,7 @@ impl Writer<'_> {
                 .await
             {
                 Err(ClientError::Refused(problem)) if problem.code == ErrorCode::HistoryGone => {
-                    let why = "the cluster no longer had the changes that were not uploaded yet; see history_ms and history_bytes";
+                    let why = "the cluster no longer had the changes that were not uploaded yet; see history_ms and history_bytes, unless a shard was abandoned";
                     return Err(Error::Interrupted(why.to_owned()));
                 }
                 result => result?,

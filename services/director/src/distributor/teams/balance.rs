@@ -140,7 +140,10 @@ fn reshape(view: &View<'_>, epoch_age: Duration) -> Option<Step> {
             let cuts =
                 size.cuts.iter().filter(|key| **key > range.from && range.contains(key.as_bytes()));
             splits.extend(cuts.take(room - splits.len()).cloned());
-            is_urgent |= !size.cuts.is_empty() && size.bytes > URGENT_FACTOR * target;
+            // On disks that are filling up, a large shard soon fits nowhere.
+            let is_cramped = view.hosts().any(|node| !view.sizes.has_room(node, size.bytes));
+            is_urgent |=
+                !size.cuts.is_empty() && (is_cramped || size.bytes > URGENT_FACTOR * target);
         }
     }
     let (mut merges, mut run) = (BTreeSet::new(), None);
@@ -210,7 +213,9 @@ fn balance(view: &View<'_>) -> Option<Step> {
             return None;
         }
         let fits = |team: &&&Team| {
-            (is_shedding || weight(team.tag) <= difference - difference / 4)
+            // Moving an empty shard would free no space, and delay the moves that do.
+            (!view.sizes.is_nearly_full(from) || view.sizes.bytes(team.tag) >= target / 16)
+                && (is_shedding || weight(team.tag) <= difference - difference / 4)
                 && team.members.iter().all(|member| member.service.node != *to)
                 && view.sizes.has_room(to, view.sizes.bytes(team.tag))
                 && view.neighbours(team, to, Some(from)) <= view.neighbours(team, from, Some(from))

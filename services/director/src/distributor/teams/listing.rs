@@ -70,6 +70,7 @@ fn nodes(view: &View<'_>, shards: &[Shard]) -> Vec<ShardNode> {
         shards,
         bytes,
         free_bytes: view.sizes.disks.get(node).map(|disk| disk.free_bytes),
+        reserve_bytes: view.sizes.disks.get(node).map(|disk| disk.reserve()),
     };
     totals.into_iter().map(node).collect()
 }

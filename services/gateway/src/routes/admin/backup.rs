@@ -8,6 +8,7 @@ use plinth_api::backup::{
 use plinth_api::{ErrorCode, Nothing, Problem};
 use plinth_backup::{Agent, Error, JobKind};
 use plinth_service::{Answer, Fails as _, Failure, Json, LED, Query, Routes};
+use tokio::time::{Duration, timeout};
 use utoipa_axum::routes;
 
 use crate::routes::state::Gateway;
@@ -19,6 +20,9 @@ const SUBMITTED: &[ErrorCode] = &[
     ErrorCode::SystemKey,
     ErrorCode::HistoryGone,
 ];
+
+/// The state is in the last shard, which may be unavailable while the others serve.
+const STATUS_LIMIT: Duration = Duration::from_secs(4);
 
 pub(crate) fn routes() -> Routes<Gateway> {
     Routes::new()
@@ -47,7 +51,13 @@ async fn cancel(gateway: &Gateway, kind: JobKind) -> Answer<Nothing> {
 /// Returns the state of the continuous backup, and of the latest one-off backup, verification and restore.
 #[utoipa::path(get, path = "/v1/backup", operation_id = "get_backup", tag = "backup", responses((status = 200, body = BackupStatus)))]
 async fn status(State(gateway): State<Gateway>) -> Answer<BackupStatus> {
-    answer(agent(&gateway).await?.status().await)
+    let status = timeout(STATUS_LIMIT, agent(&gateway).await?.status()).await.map_err(|_| {
+        Failure::new(
+            ErrorCode::NotReady,
+            "the state of backups cannot be read; see `plinth status`",
+        )
+    })?;
+    answer(status)
 }
 
 /// Checks a destination and starts the continuous backup, or changes its settings.

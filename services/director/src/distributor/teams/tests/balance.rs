@@ -104,6 +104,32 @@ fn a_full_node_sheds_shards_and_receives_none() {
 }
 
 #[test]
+fn a_full_node_does_not_shed_empty_shards() {
+    let mut scene = cluster(4, 3);
+    scene.recorded.config.sharding.pinned = ["001".into(), "002".into()].into();
+    for empty in [Tag(2), Tag(4)] {
+        scene.sizes.shards.insert(empty, ShardSize::default());
+    }
+    scene.sizes.disks.insert(id(1), DiskSpace { free_bytes: GIB, total_bytes: 100 * GIB });
+    assert_eq!(scene.next_orders().unwrap().moves[0].tag, Tag(3));
+}
+
+#[test]
+fn a_split_does_not_wait_for_its_interval_while_disks_fill_up() {
+    let mut scene = cluster(4, 10);
+    scene.balance();
+    let large = ShardSize { bytes: 2 * GIB, cuts: vec!["0001".into()], ..ShardSize::default() };
+    scene.sizes.shards.insert(Tag(2), large);
+    let orders_a_split = |scene: &Scene| {
+        let step = scene.look(|view| balance::next(view, Duration::from_secs(10)));
+        matches!(step, Some(Step::Change(Change::Orders { sharding, .. })) if !sharding.splits.is_empty())
+    };
+    assert!(!orders_a_split(&scene));
+    scene.sizes.disks.insert(id(1), DiskSpace { free_bytes: 8 * GIB, total_bytes: 100 * GIB });
+    assert!(orders_a_split(&scene));
+}
+
+#[test]
 fn small_neighbours_merge_unless_an_operator_split_them() {
     let mut scene = cluster(3, 3);
     scene.sizes.shards.values_mut().for_each(|size| size.bytes = 1_000);
