@@ -344,6 +344,11 @@ impl Stream {
         self.term = None;
     }
 
+    /// Returns true if this process has followed the tag, and no longer does.
+    pub(crate) fn is_released(&self) -> bool {
+        self.term.is_none() && self.last_epoch != Epoch::ZERO
+    }
+
     /// Checks a log's answer to a pull after [`Stream::version`].
     ///
     /// # Errors

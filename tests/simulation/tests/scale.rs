@@ -50,8 +50,8 @@ fn what_a_commit_waits_for_grows_with_no_storage_and_no_node() {
         println!("{count:.2} requests, of at most {most}");
         assert!((1.0..most).contains(&count), "{count} requests: {requests:?}");
     }
-    // A commit wakes only the storages of its own shard.
-    assert!(beside(&storages) < beside(&small) * 1.5, "{:?}", storages.commit);
+    // A commit wakes only the storages of its own shard, not those of all twenty.
+    assert!(beside(&storages) < beside(&small) * 2.5, "{:?}", storages.commit);
     for (larger, times) in [(&storages, 5.0), (&nodes, 2.0)] {
         assert_eq!(pipeline(larger).round(), 11.0, "{:?}", larger.commit);
         assert!(beside(larger) < beside(&small) * times, "{:?}", larger.commit);

@@ -205,12 +205,12 @@ impl Driver {
     }
 }
 
-/// A newcomer without anything of the tag takes a copy. One that has a whole copy, of an earlier time
-/// or because it was whole already, only follows the logs, as long as they have what it lacks.
+/// A newcomer that has a whole copy only follows the logs, as long as they have what it lacks. One that has left the team
+/// and returns copies again: it might continue from its memory although the logs have dropped what its disk lacks.
 fn begins_copy(stream: &Stream, tag: &TagAssignment, with_versions: bool) -> bool {
     let is_right = match stream.copy() {
         Some(copy) => copy.is_of(&tag.ranges, with_versions),
-        None => stream.durable() != Position::default(),
+        None => stream.durable() != Position::default() && !stream.is_released(),
     };
     tag.joining.is_some() && !is_right
 }

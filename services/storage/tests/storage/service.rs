@@ -19,8 +19,8 @@ use plinth_storage::{Config, Limits};
 use plinth_store::{Disk, DiskDelays, SimulatedDisk};
 use plinth_system_config::{Recorded, decode_stored, keys};
 use plinth_types::{
-    ConfigVersion, Epoch, Incarnation, Key, KeyRange, Mutation, Pid, SYSTEM_SHARD, Tag, Value,
-    Version,
+    ConfigVersion, Epoch, Incarnation, Key, KeyRange, Mutation, Pid, SYSTEM_SHARD, Tag,
+    VERSIONS_SINCE, Value, Version,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -104,7 +104,8 @@ pub(crate) fn assignment(generation: Generation, logs: &[&Log]) -> Assignment {
             },
             TagAssignment {
                 tag: USER,
-                ranges: vec![below],
+                // A tag without this row would be one of several shards.
+                ranges: vec![below, KeyRange::single(&Key::from_static(VERSIONS_SINCE))],
                 joining: None,
                 origin: None,
                 is_retired: false,
