@@ -25,7 +25,7 @@ pub struct Setup {
     pub controls: Vec<(String, When)>,
     /// The kinds of what befalls the cluster, by their names; without any the seed chooses.
     pub faults: Vec<String>,
-    /// Whether the seed turns knobs ([`knobs`]).
+    /// Whether the seed turns knobs ([`crate::knobs`]).
     pub knobs: bool,
     /// The moment from which on, for a while, messages overtake others.
     pub overtaking: Option<Duration>,

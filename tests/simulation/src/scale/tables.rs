@@ -52,7 +52,7 @@ pub fn print_tables(executable: &Path, out: &mut dyn Write) -> anyhow::Result<()
         ("logs", vary(&[3, 6, 12, 24], |logs| Size { logs, ..BASE })),
         ("commit proxies", vary(&[1, 2, 4, 8], |commit_proxies| Size { commit_proxies, ..BASE })),
         ("resolvers", vary(&[1, 2, 4, 8], |resolvers| Size { resolvers, ..BASE })),
-        ("shards", vary(&[1, 16, 128, 512], |shards| Size { nodes: 50, shards, ..BASE })),
+        ("shards", vary(&[16, 512], |shards| Size { nodes: 50, shards, ..BASE })),
         (
             "all of it",
             vec![Size { nodes: 50, logs: 6, commit_proxies: 3, resolvers: 3, shards: 512, ..BASE }],
@@ -74,9 +74,7 @@ fn print_throughput(executable: &Path, out: &mut dyn Write) -> anyhow::Result<()
         out,
         "\n## Throughput\n\n| nodes | shards | logs | proxies | resolvers | GET/s | busiest, median node | PUT/s | busiest, median node |\n|---|---|---|---|---|---|---|---|---|"
     )?;
-    for (nodes, logs, commit_proxies) in
-        [(3, 3, 1), (6, 3, 1), (12, 3, 1), (12, 6, 3), (48, 3, 1), (48, 12, 6)]
-    {
+    for (nodes, logs, commit_proxies) in [(3, 3, 1), (6, 3, 1), (12, 3, 1), (12, 6, 3)] {
         let shards = if nodes == 3 { 1 } else { nodes * 8 / 3 };
         let size = Size {
             nodes,
