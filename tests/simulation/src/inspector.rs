@@ -15,6 +15,7 @@ use plinth_test_histories::{Anomaly, Marks, examine, look};
 use plinth_types::{Epoch, KeyRange, NodeId, Pid, ServiceRef, Tag, Version};
 use tokio::time::{Instant, sleep};
 
+use crate::backup::{self, Backup};
 use crate::invariants::{
     acknowledged_is_kept, check_history, epochs_increase, no_pid_is_stored, replicas_are_identical,
     stored_config_is_recorded,
@@ -31,7 +32,12 @@ const PAUSE: Duration = Duration::from_millis(300);
 const ASK: Duration = Duration::from_secs(5);
 
 /// Inspects the cluster, as users and as a service of it would.
-pub(crate) async fn inspect(scene: &Scene, workloads: &Workloads, model: &Model) {
+pub(crate) async fn inspect(
+    scene: &Scene,
+    workloads: &Workloads,
+    model: &Model,
+    backup: Option<&Backup>,
+) {
     // What users were told counts however the rest goes on.
     let marks = match serves(scene, workloads).await {
         Ok(marks) => Some(marks),
@@ -50,6 +56,13 @@ pub(crate) async fn inspect(scene: &Scene, workloads: &Workloads, model: &Model)
         examine(&scene.journal, marks.as_ref()).into_iter().chain(contradictions)
     {
         scene.findings.report(&name, seen);
+    }
+    if let Some(backup) = backup {
+        backup::inspect(scene, backup).await;
+        // A backup commits every second. Reading a replica in small parts could then outlast a small window.
+        if let Err(error) = eventually(async || backup::stop(scene).await).await {
+            scene.findings.report("serves", format!("stopping the backup: {error:#}"));
+        }
     }
     if marks.is_some() {
         inspect_inside(scene, &Client::new(scene.peers.clone())).await;

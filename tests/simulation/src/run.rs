@@ -419,10 +419,7 @@ impl Users {
         scene.until(Stage::Healed).await;
         // A panic among them has been reported.
         let _ = working.await;
-        inspect(&scene, &self.workloads, &model).await;
-        if let Some(backup) = &self.backup {
-            backup::inspect(&scene, backup).await;
-        }
+        inspect(&scene, &self.workloads, &model, self.backup.as_ref()).await;
         self.stage.send_replace(Stage::Done);
         Ok(())
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use plinth_api::backup::{BackupStatus, RestorePlan, RestoreRequest, StartBackup};
+use plinth_api::backup::{BackupStatus, BackupStopped, RestorePlan, RestoreRequest, StartBackup};
 use plinth_api::{Client, Endpoint, Nothing, Target};
 use plinth_backup::format::{Object, Segment};
 use plinth_client::Database;
@@ -15,6 +15,9 @@ use super::{Backup, states};
 use crate::scene::Scene;
 
 pub(super) const STATUS: Endpoint<Nothing, BackupStatus> = Endpoint::get("/v1/backup");
+
+/// A stop waits up to 10 s for the last upload.
+const STOP_PATIENCE: Duration = Duration::from_secs(25);
 const START: Endpoint<StartBackup, Nothing> = Endpoint::put("/v1/backup");
 const RESTORE: Endpoint<RestoreRequest, RestorePlan> = Endpoint::post("/v1/backup/restore");
 /// The target of the prefix restore, which no other workload uses.
@@ -33,6 +36,14 @@ pub(super) async fn start(scene: &Scene, backup: &Backup) -> anyhow::Result<()> 
     let request = StartBackup { location: backup.location.clone(), retention_ms };
     let target = Target::address(scene.any_gateway().address());
     Client::new(scene.peers.clone()).call(&target, &START, &request, None, PATIENCE).await?;
+    Ok(())
+}
+
+pub(crate) async fn stop(scene: &Scene) -> anyhow::Result<()> {
+    let target = Target::address(scene.any_gateway().address());
+    let mut stop = Endpoint::<Nothing, BackupStopped>::put(START.path);
+    stop.method = http::Method::DELETE;
+    Client::new(scene.peers.clone()).call(&target, &stop, &Nothing {}, None, STOP_PATIENCE).await?;
     Ok(())
 }
 
