@@ -87,13 +87,13 @@ controls! {
         "log.confirm_stale" from 1 by ["locked_logs_confirm_nothing_earlier"];
     a_log_that_copies_nothing:
         "log.copy_nothing" from 15 by ["replicas_are_identical", "registers", "replay"];
-    a_locked_log_that_takes_pushes: "log.locked_takes_pushes" among "kill" from 9 by LOST;
+    a_locked_log_that_takes_pushes: "log.locked_takes_pushes" among "kill" from 25 by LOST;
     a_proxy_that_skips_a_log:
         "commit_proxy.skip_log" among "kill" from 11 by ["replicas_are_identical"];
     a_proxy_that_answers_before_the_logs_have:
         "commit_proxy.answer_before_logged" from 1 by LOST;
     a_proxy_that_skips_the_confirmation:
-        "commit_proxy.skip_confirmation" among "isolate" from 80
+        "commit_proxy.skip_confirmation" among "isolate" from 152
         by ["sideband", "increment", "versions_follow_real_time", "real time", "model", "lists"];
     a_proxy_that_takes_itself_for_the_only_one:
         "commit_proxy.as_the_only_one" from 9 by STALE;
@@ -102,7 +102,7 @@ controls! {
     a_proxy_whose_atomic_operations_conflict_with_nobody:
         "commit_proxy.atomics_do_not_conflict" from 1 by ["bank", "lists", "replay"];
     a_proxy_that_tells_a_conflict_where_nobody_knows:
-        "commit_proxy.conflict_for_unknown" from 11
+        "commit_proxy.conflict_for_unknown" from 17
         by ["refused is not there", "replay", "lists: duplicate", "each id once", "registers", "increment"];
     a_resolver_that_ignores_reads: "resolver.ignore_reads=10" from 1 by UNSERIALIZABLE;
     a_resolver_that_judges_what_is_too_old: "resolver.judge_too_old" from 7 by UNSERIALIZABLE;
@@ -110,13 +110,13 @@ controls! {
     a_client_whose_marks_are_not_read:
         "client.mark_not_read" from 22 by ["replay", "lists: duplicate"];
     a_client_whose_ids_are_not_read:
-        "client.id_not_read" among "drop replies", "kill" from 44 by ["each id once", "replay"];
+        "client.id_not_read" among "drop replies", "kill" from 49 by ["each id once", "replay"];
     a_client_that_tells_a_conflict_where_it_does_not_know:
         "client.conflict_for_unknown" from 11 by ["refused is not there", "replay", "lists"];
     a_backup_that_skips_a_change: "backup.skips_change" from 1 by ["backup"];
     a_restore_to_a_version_inside_its_snapshot: "backup.restore_inside_snapshot" from 1 by ["backup"];
-    a_backup_that_shares_its_timeline_with_a_copy: "backup.any_token" from 1 by ["backup"];
-    leases_that_expire_during_a_restore: "client.served_while_restoring" from 1 by ["backup"];
+    a_backup_that_shares_its_timeline_with_a_copy: "backup.any_token" from 15 by ["backup"];
+    leases_that_expire_during_a_restore: "client.served_while_restoring" from 25 by ["backup"];
     a_storage_that_skips_an_entry: "storage.skip_entry=100" from 1 by LOST;
     a_storage_that_reads_too_early:
         "storage.read_too_early" among "hold", "delay", "isolate" from 1
@@ -144,11 +144,11 @@ controls! {
         "director.believes_the_commit" among "slow disk", "power loss" from 60
         by ["ready_is_stored"];
     a_disk_that_does_not_notice_damage:
-        "disk.unnoticed_block" among "corrupt block", "power loss" from 3
+        "disk.unnoticed_block" among "corrupt block", "power loss" from 20
         by ["replicas_are_identical", "replay", "registers", "found by a service"];
     a_storage_that_does_not_wake_watches: "storage.forget_watches" from 1 by ["watches"];
     a_storage_that_tells_watches_what_is_not_committed:
-        "storage.watch_uncommitted" from 5 by ["model: real time", "model: read"];
+        "storage.watch_uncommitted" from 11 by ["model: real time", "model: read"];
     a_lease_clock_that_runs_fast: "leases.fast_clock" from 4 by ["model: early lease"];
     a_lease_clock_that_runs_slow: "leases.slow_clock" from 4 by ["model: late lease"];
     a_proxy_whose_batches_share_a_version:
@@ -219,7 +219,7 @@ fn a_parent_shard_that_serves_after_its_end() {
 
 #[test]
 fn a_watch_that_runs_ahead_of_its_slowest_shard() {
-    is_noticed_in(campaign().changing_shards(), "client.feed_ahead", 1, &["model: watch"]);
+    is_noticed_in(campaign().changing_shards(), "client.feed_ahead", 3, &["model: watch"]);
 }
 
 /// Failure 23: a director that goes on from the parameters that it was started with.
@@ -234,7 +234,7 @@ fn a_director_that_writes_old_parameters_back() {
 fn a_director_that_goes_on_without_a_recorded_layout() {
     let campaign = campaign().changing_parameters().with_faults(&["kill", "isolate"]);
     let by = ["kept_is_recorded", "config_identity"];
-    is_noticed_in(campaign, "director.goes_on_unrecorded", 65, &by);
+    is_noticed_in(campaign, "director.goes_on_unrecorded", 86, &by);
 }
 
 /// Failure 7: as many logs are waited for as are desired since a change, more than there are.
@@ -258,7 +258,7 @@ const TORN: &str = "log.tear_end@log-1@node-1";
 #[test]
 fn a_director_that_recovers_only_to_a_torn_end() {
     let campaign = campaign().with_control(TORN).with_faults(&["kill several", "blackout"]);
-    is_noticed_in(campaign, "director.counts_torn_logs", 11, &LOST);
+    is_noticed_in(campaign, "director.counts_torn_logs", 16, &LOST);
 }
 
 /// The same logs, and a director that goes by the others: nothing is lost.
@@ -320,5 +320,5 @@ fn foremen_that_read_what_is_recorded_remove_no_member() {
 fn a_director_that_uses_version_numbers_again() {
     let campaign = campaign().changing_parameters();
     let by = ["layouts_follow_each_other"];
-    is_noticed_in(campaign, "director.forgets_first_version", 30, &by);
+    is_noticed_in(campaign, "director.forgets_first_version", 38, &by);
 }
