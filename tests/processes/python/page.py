@@ -11,6 +11,7 @@ from pathlib import Path
 
 from selenium import webdriver
 from selenium.common.exceptions import StaleElementReferenceException, TimeoutException
+from selenium.webdriver.common.action_chains import ActionChains
 from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.remote.webelement import WebElement
@@ -61,7 +62,8 @@ class Page:
                 outline = element.value_of_css_property("outline-style")
                 assert outline != "none", f"nothing shows that {name} of {form} has the focus"
                 return element
-            element.send_keys(Keys.TAB)
+            # WebDriver refuses to send keys to some elements that take the focus, so press the key in the window.
+            ActionChains(self.driver).send_keys(Keys.TAB).perform()
         raise AssertionError(f"Tab does not reach {name} of {form}")
 
     def picture(self, name: str) -> None:
