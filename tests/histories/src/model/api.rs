@@ -251,12 +251,18 @@ impl Model {
         let response = self.send::<Page>(get(&path), expected).await;
         let (page, _) = response.map_err(|failure| self.count_gone(failure))?;
         let Page { items, cursor: next, version } = page;
+        // Only an old listing may give up its search for the next key, and return an empty page.
+        let is_stalled = next.is_some() && items.is_empty();
         if items.len() > *limit
-            || (next.is_some() && items.is_empty())
+            || (is_stalled && at.is_none())
             || !items.iter().all(|item| range.contains(item.key.as_bytes()))
             || !items.is_sorted_by(|a, b| if *reverse { a.key > b.key } else { a.key < b.key })
         {
             return Err(self.complain("response", format!("{path} of {range:?}: {items:?}")));
+        }
+        if is_stalled {
+            let rest = Listing { range: range.clone(), cursor: next, ..*listing };
+            return Box::pin(self.page(&rest)).await;
         }
         self.answered_at(*at, version, if cursor.is_some() { "old_cursor" } else { "old_listing" });
         let (mut covered, mut rest) = (range.clone(), range.clone());
