@@ -37,6 +37,10 @@ fn hash(key: &[u8]) -> u32 {
     (u64::from(crc32c::crc32c(key)).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as u32
 }
 
+fn size(key: &[u8], row: &bytes::Bytes) -> u64 {
+    (key.len() + Row::value_bytes(row)) as u64
+}
+
 fn is_sampled(hash: u32, size: u64, unit: u64) -> bool {
     u128::from(hash) * u128::from(unit) < u128::from(size) << 32
 }
@@ -58,6 +62,12 @@ impl Sample {
     /// Returns true if the initial scan has covered a range.
     pub(crate) fn covers(&self, range: &KeyRange) -> bool {
         KeyRange { from: Key::default(), to: self.unscanned.clone() }.covers(range)
+    }
+
+    /// Returns a test that every row passes which can enter the sample, now or later.
+    pub(crate) fn filter(&self) -> impl Fn(&bytes::Bytes, &bytes::Bytes) -> bool + Copy + use<> {
+        let unit = self.unit;
+        move |key, row| is_sampled(hash(key), size(key, row), unit)
     }
 
     /// Records the changes of a write.
@@ -82,7 +92,7 @@ impl Sample {
             return;
         }
         let (hash, prefix) = (hash(key), key.slice(..key.len().min(BOUNDARY_BYTES)));
-        let size = row.map_or(0, |row| (key.len() + Row::value_bytes(row)) as u64);
+        let size = row.map_or(0, |row| size(key, row));
         if !is_sampled(hash, size, self.unit) {
             let name = (Key(prefix), hash);
             self.memory -= self.sizes.remove(&name).map_or(0, |_| memory(&name));

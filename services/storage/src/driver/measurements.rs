@@ -64,6 +64,7 @@ impl Driver {
 
     fn scan_for_sample(&mut self, from: Key) {
         let (runtime, store) = (self.context.runtime().clone(), Arc::clone(&self.store));
+        let filter = self.sample.as_ref().map(Sample::filter);
         let read = move || {
             let (mut rows, mut bytes) = (Rows::new(), 0);
             let mut rest = Some(KeyRange { from, ..KeyRange::user_keys() });
@@ -71,7 +72,10 @@ impl Driver {
                 let chunk = tables::scan(&*store, USER, &range, Direction::Forward, SCAN)?;
                 rest = tables::split(&range, &chunk, Direction::Forward, SCAN).1;
                 bytes += chunk.iter().map(|(key, row)| key.len() + row.len()).sum::<usize>();
-                rows.extend(chunk);
+                // Filtering here spares the driver all but a few rows.
+                rows.extend(
+                    chunk.into_iter().filter(|(key, row)| filter.is_some_and(|it| it(key, row))),
+                );
             }
             Ok((rows, rest.map(|rest| rest.from)))
         };
