@@ -219,6 +219,43 @@ pub struct PopRequest {
     pub version: Version,
 }
 
+/// One shard's part of a shared pull.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ShardPull {
+    /// The pull.
+    pub query: PullQuery,
+    /// True if commits to other tags do not end the wait.
+    pub is_lazy: bool,
+}
+
+/// The pulls of several shards of one storage. All are answered as soon as one would be.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct SharedPull {
+    /// The pulls.
+    pub pulls: Vec<ShardPull>,
+}
+
+/// The responses to a shared pull.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct SharedPullAnswer {
+    /// One item per pull. It is null if the pull must be sent alone: it fails, needs the disk, or does not fit.
+    pub answers: Vec<Option<PullAnswer>>,
+}
+
+/// The pops of several shards of one storage.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct SharedPop {
+    /// The pops.
+    pub pops: Vec<PopRequest>,
+}
+
+/// The responses to a shared pop.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct SharedPopAnswer {
+    /// One item per pop. A pop that was not accepted can be sent alone to learn the reason.
+    pub accepted: Vec<bool>,
+}
+
 /// Asks whether the log still serves this epoch.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema, utoipa::IntoParams)]
 pub struct ConfirmQuery {
@@ -338,8 +375,12 @@ pub const ASSIGN: Endpoint<Assignment, Nothing> = Endpoint::put("/v1/assignment"
 pub const PUSH: Endpoint<Entry, PushAnswer> = Endpoint::linked_post("/v1/entries");
 /// `GET /v1/entries`.
 pub const PULL: Endpoint<PullQuery, PullAnswer> = Endpoint::linked_get("/v1/entries");
-/// `GET /v1/tag_entries`: like [`PULL`], but commits to other tags do not end the wait. Needs format level 11.
-pub const LAZY_PULL: Endpoint<PullQuery, PullAnswer> = Endpoint::linked_get("/v1/tag_entries");
+/// `POST /v1/shared_pulls`. Needs format level 11.
+pub const SHARED_PULL: Endpoint<SharedPull, SharedPullAnswer> =
+    Endpoint::linked_post("/v1/shared_pulls");
+/// `POST /v1/shared_pops`. Needs format level 11.
+pub const SHARED_POP: Endpoint<SharedPop, SharedPopAnswer> =
+    Endpoint::linked_post("/v1/shared_pops");
 /// `POST /v1/pops`.
 pub const POP: Endpoint<PopRequest, Nothing> = Endpoint::linked_post("/v1/pops");
 /// `GET /v1/confirmation`.

@@ -3,6 +3,7 @@
 
 mod assignment;
 mod pulls;
+mod shared_pulls;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
@@ -14,7 +15,8 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use plinth_api::log::{
     Assignment, Entry, KeepRequest, Kept, LockAnswer, LockRequest, PopRequest, ProbeAnswer,
-    ProbeRequest, PullAnswer, PullQuery, PushAnswer, Status, SyncTimes,
+    ProbeRequest, PullAnswer, PullQuery, PushAnswer, SharedPop, SharedPopAnswer, SharedPull,
+    SharedPullAnswer, Status, SyncTimes,
 };
 use plinth_api::{ErrorCode, Nothing, Problem};
 use plinth_service::{Context, Exit};
@@ -27,6 +29,7 @@ use tracing::Span;
 
 use self::assignment::Copying;
 use self::pulls::{DiskRead, WaitingPull};
+use self::shared_pulls::WaitingSharedPull;
 use crate::config::Limits;
 use crate::machine::{Machine, Mark};
 use crate::probe::probe;
@@ -47,7 +50,8 @@ pub(crate) enum Command {
     Assign(Assignment, Reply<Nothing>),
     Push(Entry, Span, Reply<PushAnswer>),
     Pull(PullQuery, Reply<PullAnswer>),
-    LazyPull(PullQuery, Reply<PullAnswer>),
+    SharedPull(SharedPull, Reply<SharedPullAnswer>),
+    SharedPop(SharedPop, Reply<SharedPopAnswer>),
     Pop(PopRequest, Reply<Nothing>),
     Confirm(Epoch, Reply<Nothing>),
     Keep(Box<KeepRequest>, Reply<Nothing>),
@@ -70,9 +74,9 @@ impl Command {
                 answer(reply, Err(refusal.clone()));
             }
             Command::Push(_, _, reply) => answer(reply, Err(refusal.clone())),
-            Command::Pull(_, reply) | Command::LazyPull(_, reply) => {
-                answer(reply, Err(refusal.clone()))
-            }
+            Command::Pull(_, reply) => answer(reply, Err(refusal.clone())),
+            Command::SharedPull(_, reply) => answer(reply, Err(refusal.clone())),
+            Command::SharedPop(_, reply) => answer(reply, Err(refusal.clone())),
             Command::Probe(_, reply) => answer(reply, Err(refusal.clone())),
             Command::Status(reply) => answer(reply, Err(refusal.clone())),
         }
@@ -115,6 +119,7 @@ pub(crate) struct Driver {
     machine: Machine,
     pushes: BTreeMap<Version, Vec<WaitingPush>>,
     pulls: Vec<WaitingPull>,
+    shared_pulls: Vec<WaitingSharedPull>,
     disk_reads: FuturesUnordered<BoxFuture<'static, DiskRead>>,
     /// By the sequence of the rows that must be written before.
     promises: VecDeque<(u64, Promise)>,
@@ -154,6 +159,7 @@ impl Driver {
             machine,
             pushes: BTreeMap::new(),
             pulls: Vec::new(),
+            shared_pulls: Vec::new(),
             promises: VecDeque::new(),
             written: 0,
             write: None,
@@ -189,7 +195,8 @@ impl Driver {
             if let Err(exit) = self.begin_write() {
                 return Ok(exit);
             }
-            let deadline = self.pulls.iter().map(|pull| pull.deadline).min();
+            let shared = self.shared_pulls.iter().map(|pull| pull.deadline);
+            let deadline = self.pulls.iter().map(|pull| pull.deadline).chain(shared).min();
             tokio::select! {
                 biased;
                 result = wait_for(self.write.as_mut().map(|write| &mut write.done)) => {
@@ -221,8 +228,12 @@ impl Driver {
             Command::Lock(request, reply) => self.lock(request, reply),
             Command::Assign(assignment, reply) => self.assign(assignment, reply),
             Command::Push(entry, span, reply) => self.push(entry, span, reply),
-            Command::Pull(query, reply) => self.pull(query, false, reply),
-            Command::LazyPull(query, reply) => self.pull(query, true, reply),
+            Command::Pull(query, reply) => self.pull(query, reply),
+            Command::SharedPull(request, reply) => self.shared_pull(request, reply),
+            Command::SharedPop(request, reply) => {
+                let accepted = self.machine.pop_all(&request.pops);
+                answer(reply, Ok(SharedPopAnswer { accepted }));
+            }
             Command::Pop(request, reply) => {
                 let result = self.machine.pop(&request);
                 answer(reply, result.map(|()| Nothing {}));

@@ -3,7 +3,8 @@
 use axum::extract::State;
 use plinth_api::log::{
     self, Assignment, ConfirmQuery, Entry, KeepRequest, Kept, LockAnswer, LockRequest, PopRequest,
-    ProbeAnswer, ProbeRequest, PullAnswer, PullQuery, PushAnswer, Status,
+    ProbeAnswer, ProbeRequest, PullAnswer, PullQuery, PushAnswer, SharedPop, SharedPopAnswer,
+    SharedPull, SharedPullAnswer, Status,
 };
 use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{Answer, FENCED, Fails as _, Json, Mailbox, Query, Routes, SharedRoutes};
@@ -31,7 +32,10 @@ fn routes() -> Routes<Handle> {
         .service(routes!(assign).fails(FENCED).fails(WRITE))
         .service(routes!(push).fails(FENCED).fails(WRITE).fails(&[ErrorCode::Overloaded]))
         .service(routes!(pull).fails(FENCED).fails(PULL))
-        .service(routes!(lazy_pull).fails(FENCED).fails(PULL))
+        .service(
+            routes!(shared_pull).fails(FENCED).fails(&[ErrorCode::Overloaded, ErrorCode::Damaged]),
+        )
+        .service(routes!(shared_pop).fails(FENCED).fails(&[ErrorCode::Damaged]))
         .service(routes!(pop).fails(FENCED).fails(&[ErrorCode::NotFound, ErrorCode::Damaged]))
         .service(routes!(confirm).fails(FENCED).fails(&[ErrorCode::Damaged]))
         .service(routes!(probe).fails(WRITE).fails(&[ErrorCode::NotReady]))
@@ -40,7 +44,8 @@ fn routes() -> Routes<Handle> {
         .observer(routes!(status).fails(&[ErrorCode::NotReady, ErrorCode::Damaged]))
         .linked(&log::PUSH, |handle, entry| push(State(handle), Json(entry)))
         .linked(&log::PULL, |handle, query| pull(State(handle), Query(query)))
-        .linked(&log::LAZY_PULL, |handle, query| lazy_pull(State(handle), Query(query)))
+        .linked(&log::SHARED_PULL, |handle, request| shared_pull(State(handle), Json(request)))
+        .linked(&log::SHARED_POP, |handle, request| shared_pop(State(handle), Json(request)))
         .linked(&log::POP, |handle, request| pop(State(handle), Json(request)))
         .linked(&log::CONFIRM, |handle, query| confirm(State(handle), Query(query)))
 }
@@ -81,14 +86,24 @@ async fn pull(State(handle): State<Handle>, Query(query): Query<PullQuery>) -> A
     handle.answer(|reply| Command::Pull(query, reply)).await
 }
 
-/// Returns a tag's entries after a version. Commits to other tags do not end the wait.
-#[utoipa::path(get, path = "/v1/tag_entries", tag = "log", params(PullQuery),
-    responses((status = 200, body = PullAnswer)))]
-async fn lazy_pull(
+/// Answers the pulls of several shards together, as soon as one of them has something new.
+#[utoipa::path(post, path = "/v1/shared_pulls", tag = "log", request_body = SharedPull,
+    responses((status = 200, body = SharedPullAnswer)))]
+async fn shared_pull(
     State(handle): State<Handle>,
-    Query(query): Query<PullQuery>,
-) -> Answer<PullAnswer> {
-    handle.answer(|reply| Command::LazyPull(query, reply)).await
+    Json(request): Json<SharedPull>,
+) -> Answer<SharedPullAnswer> {
+    handle.answer(|reply| Command::SharedPull(request, reply)).await
+}
+
+/// Applies the pops of several shards together.
+#[utoipa::path(post, path = "/v1/shared_pops", tag = "log", request_body = SharedPop,
+    responses((status = 200, body = SharedPopAnswer)))]
+async fn shared_pop(
+    State(handle): State<Handle>,
+    Json(request): Json<SharedPop>,
+) -> Answer<SharedPopAnswer> {
+    handle.answer(|reply| Command::SharedPop(request, reply)).await
 }
 
 /// Notes that a member of a tag's team has everything up to a version durably.

@@ -57,6 +57,7 @@ use crate::records::{self, Found};
 use crate::refusal::{Breach, Refusal};
 use crate::row_store::RowStore;
 use crate::sample::Sample;
+use crate::shared_calls::SharedCalls;
 use crate::stream::Stream;
 use crate::version_waiters::Waiting;
 use crate::watches::Watches;
@@ -153,11 +154,8 @@ impl Command {
 
 /// A write that has ended.
 enum Written {
-    Tag {
-        tag: Tag,
-        is_partial: bool,
-        result: Result<(), StoreError>,
-    },
+    /// A flush of these tags, each with whether it left committed changes for the next one.
+    Flush(Vec<(Tag, bool)>, Result<(), StoreError>),
     Kept(Box<Recorded>, Reply<Nothing>, Result<(), StoreError>),
     Page(Box<PageWrite>),
     Converted(Result<(), StoreError>),
@@ -215,6 +213,8 @@ pub(crate) struct Driver {
     durable: BTreeMap<Tag, watch::Sender<Version>>,
     /// Pullers and poppers of the assignment.
     tasks: Vec<Task>,
+    /// The combined requests to each log, by its index in `logs`.
+    shared_calls: BTreeMap<usize, SharedCalls>,
     session: u64,
     /// Tags of users' data that are followed once the epoch's system transaction is here.
     behind: BTreeSet<Tag>,
@@ -307,6 +307,7 @@ impl Driver {
             streams: whole.chain(copies).collect(),
             durable: BTreeMap::new(),
             tasks: Vec::new(),
+            shared_calls: BTreeMap::new(),
             session: 0,
             behind: BTreeSet::new(),
             held: BTreeMap::new(),

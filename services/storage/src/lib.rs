@@ -55,6 +55,7 @@ pub mod row;
 mod row_reads;
 pub mod row_store;
 mod sample;
+mod shared_calls;
 mod startup;
 pub mod stream;
 pub mod tables;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use plinth_api::log::{LAZY_PULL, POP, PULL, PopRequest, PullAnswer, PullQuery};
-use plinth_api::{ErrorCode, Target};
+use plinth_api::log::{POP, PULL, PopRequest, PullAnswer, PullQuery, ShardPull};
+use plinth_api::{CallError, ErrorCode, Target};
 use plinth_service::Context;
 use plinth_types::{Epoch, StoreId, Tag, Version};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -12,6 +12,7 @@ use tokio::time::sleep;
 
 use crate::config::Limits;
 use crate::driver::Command;
+use crate::shared_calls::SharedCalls;
 
 /// An idle tag's pull waits this many times `pull_wait`.
 const LAZY_WAIT_FACTOR: u32 = 4;
@@ -28,6 +29,48 @@ impl Task {
 impl Drop for Task {
     fn drop(&mut self) {
         self.0.abort();
+    }
+}
+
+/// A log, as one tag calls it.
+#[derive(Clone)]
+pub(crate) struct LogRoute {
+    pub(crate) target: Target,
+    /// Present if the tag is one of several shards.
+    pub(crate) shared: Option<SharedCalls>,
+}
+
+impl LogRoute {
+    async fn pull(
+        &self,
+        context: &Context,
+        mut query: PullQuery,
+        is_lazy: bool,
+        timeout: Duration,
+    ) -> Result<PullAnswer, CallError> {
+        if let Some(shared) = &self.shared {
+            if let Some(answer) = shared.pull(ShardPull { query: query.clone(), is_lazy }).await? {
+                return Ok(answer);
+            }
+            // The waiting is over; this call only fetches the entries or the error.
+            query.wait_ms = 0;
+        }
+        context.peers().call(&self.target, &PULL, &query, Some(query.epoch), timeout).await
+    }
+
+    async fn pop(
+        &self,
+        context: &Context,
+        request: PopRequest,
+        timeout: Duration,
+    ) -> Result<(), CallError> {
+        if let Some(shared) = &self.shared
+            && shared.pop(request.clone()).await?.is_some()
+        {
+            return Ok(());
+        }
+        let epoch = Some(request.epoch);
+        context.peers().call(&self.target, &POP, &request, epoch, timeout).await.map(drop)
     }
 }
 
@@ -64,7 +107,7 @@ pub(crate) struct Pull {
     pub(crate) epoch: Epoch,
     pub(crate) tag: Tag,
     /// Logs that hold the tag, best first; at least one.
-    pub(crate) logs: Vec<Target>,
+    pub(crate) logs: Vec<LogRoute>,
     pub(crate) from: Place,
 }
 
@@ -94,16 +137,14 @@ async fn pull_on(context: Context, limits: Limits, pull: Pull, commands: mpsc::S
             let (wait_ms, limit_bytes) =
                 (u64::try_from(wait.as_millis()).unwrap_or(u64::MAX), limits.pull_bytes);
             let query = PullQuery { tag, epoch, after, known_committed, wait_ms, limit_bytes };
-            let endpoint = if is_lazy { &LAZY_PULL } else { &PULL };
-            let limit = wait + limits.peer_timeout;
-            let call = context.peers().call(log, endpoint, &query, Some(epoch), limit);
+            let call = log.pull(&context, query, is_lazy, wait + limits.peer_timeout);
             let Some(answer) = unless_woken(call, woken.take()).await else { continue };
             let answer = match answer {
                 Ok(answer) => answer,
                 Err(error) => {
                     // Said once, not at each attempt.
                     if failures < logs.len() {
-                        tracing::warn!(log = log.address, %tag, %error, "the log can't be pulled from");
+                        tracing::warn!(log = log.target.address, %tag, %error, "the log can't be pulled from");
                     }
                     let is_dropped = error.code() == Some(ErrorCode::TransactionTooOld);
                     dropped = if is_dropped { dropped + 1 } else { 0 };
@@ -174,7 +215,7 @@ pub(crate) struct Pop {
     pub(crate) epoch: Epoch,
     pub(crate) tag: Tag,
     pub(crate) store: StoreId,
-    pub(crate) log: Target,
+    pub(crate) log: LogRoute,
     /// What is durable.
     pub(crate) durable: watch::Receiver<Version>,
 }
@@ -191,15 +232,15 @@ async fn pop_on(context: Context, limits: Limits, pop: Pop) {
     while durable.wait_for(|version| *version > popped).await.is_ok() {
         let version = *durable.borrow();
         let request = PopRequest { epoch, tag, store, version };
-        match context.peers().call(&log, &POP, &request, Some(epoch), limits.peer_timeout).await {
-            Ok(_) => {
+        match log.pop(&context, request, limits.peer_timeout).await {
+            Ok(()) => {
                 (popped, round) = (version, 0);
                 if tag == Tag::SYSTEM {
                     sleep(limits.pop_pause).await;
                 }
             }
             Err(error) => {
-                tracing::debug!(log = log.address, %tag, %error, "the log can't be popped");
+                tracing::debug!(log = log.target.address, %tag, %error, "the log can't be popped");
                 round += 1;
                 sleep(pause(limits.retry_delay, round)).await;
             }

@@ -194,7 +194,7 @@ fn logs_that_keep_nothing_for_a_newcomer() {
     is_noticed_in(campaign().losing_a_node(), "log.forgets_newcomers", 5, &by);
 }
 
-/// What a shard that has missed mutations, or has stale ones, leads to.
+/// The checks that notice a shard with missed or stale mutations.
 const DIVERGED: [&str; 9] = [
     "replicas_are_identical",
     "model",
@@ -215,6 +215,16 @@ fn a_child_shard_that_starts_before_its_parent_has_ended() {
 #[test]
 fn a_parent_shard_that_serves_after_its_end() {
     is_noticed_in(campaign().changing_shards(), "storage.parent_serves", 1, &DIVERGED);
+}
+
+#[test]
+fn a_parent_shard_that_is_narrowed_instead_of_retired() {
+    is_noticed_in(campaign().changing_shards(), "storage.narrow_parent", 1, &DIVERGED);
+}
+
+#[test]
+fn a_read_from_a_member_that_has_left() {
+    is_noticed_in(campaign().changing_shards(), "storage.leaver_serves", 1, &DIVERGED);
 }
 
 #[test]

@@ -19,7 +19,8 @@ fn cost(test: &str, number: u64) -> Cost {
 
 /// Heartbeats and reports are left out: in so short a time they don't average out.
 fn for_data(requests: &Requests) -> f64 {
-    let paths = ["/keys", "/read", "/confirmation", "/commit", "/resolutions", "entries", "/pops"];
+    let paths =
+        ["/keys", "/read", "/confirmation", "/commit", "/resolutions", "entries", "pops", "pulls"];
     let is_for_data = |kind: &str| paths.iter().any(|path| kind.contains(path));
     requests.iter().filter(|(kind, _)| is_for_data(kind)).map(|(_, count)| count).sum()
 }

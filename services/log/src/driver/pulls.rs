@@ -22,8 +22,6 @@ const READ_ENTRIES: usize = 1_000;
 pub(super) struct WaitingPull {
     query: PullQuery,
     pub(super) deadline: Instant,
-    /// True if only an entry of the tag ends the wait.
-    is_lazy: bool,
     reply: Reply<PullAnswer>,
 }
 
@@ -86,25 +84,42 @@ impl Spilled for Fetched {
 }
 
 impl Driver {
-    pub(super) fn pull(&mut self, mut query: PullQuery, is_lazy: bool, reply: Reply<PullAnswer>) {
-        if self.context.runtime().fault("log.forgets_newcomers") {
-            // It does not even say that something is missing.
-            query.after = query.after.max(self.machine.popped(query.tag));
-        }
+    pub(super) fn pull(&mut self, mut query: PullQuery, reply: Reply<PullAnswer>) {
+        self.hide_dropped(&mut query);
         if self.pulls.len() >= self.limits.pulls {
             self.pulls.retain(|pull| !pull.reply.is_closed());
         }
         let deadline = Instant::now() + Duration::from_millis(query.wait_ms).min(LONGEST_WAIT);
-        self.serve(WaitingPull { query, deadline, is_lazy, reply }, &Fetched::default());
+        self.serve(WaitingPull { query, deadline, reply }, &Fetched::default());
+    }
+
+    /// A deliberate fault: the log skips what it has dropped instead of reporting it.
+    pub(super) fn hide_dropped(&self, query: &mut PullQuery) {
+        if self.context.runtime().fault("log.forgets_newcomers") {
+            query.after = query.after.max(self.machine.popped(query.tag));
+        }
+    }
+
+    /// Answers a pull at once. Returns `None` if it fails or needs the disk.
+    pub(super) fn answer_from_memory(&self, query: &PullQuery) -> Option<PullAnswer> {
+        let fetched = Fetched::default();
+        match self.machine.pull(query, &fetched).ok()? {
+            None => Some(self.machine.nothing_new(query)),
+            Some(found) => {
+                (fetched.miss.get().is_none() || found.end > query.after).then_some(found)
+            }
+        }
+    }
+
+    /// Returns true if a pull has no reason to wait.
+    pub(super) fn has_news(&self, query: &PullQuery) -> bool {
+        let probe = PullQuery { limit_bytes: 0, ..query.clone() };
+        !matches!(self.machine.pull(&probe, &Fetched::default()), Ok(None))
     }
 
     /// Answers a pull from memory and the fetched entries, or lets it wait.
     fn serve(&mut self, pull: WaitingPull, fetched: &Fetched) {
         let is_full = self.pulls.len() + self.disk_reads.len() >= self.limits.pulls;
-        if pull.is_lazy && !is_full && self.machine.is_quiet(&pull.query) {
-            // A storage cancels a lazy pull whenever a reader needs the tag's newest version.
-            return self.pulls.extend((!pull.reply.is_closed()).then_some(pull));
-        }
         let result = match (self.machine.pull(&pull.query, fetched), fetched.miss.get()) {
             (Ok(Some(found)), Some(miss)) if found.end == pull.query.after && !is_full => {
                 return self.read_from_disk(pull, miss);
@@ -143,20 +158,16 @@ impl Driver {
     pub(super) fn end_pulls(&mut self) {
         let now = Instant::now();
         let expired: Vec<_> = self.pulls.extract_if(.., |pull| pull.deadline <= now).collect();
-        for mut pull in expired {
-            if std::mem::take(&mut pull.is_lazy) {
-                // Report the versions that have passed meanwhile.
-                pull.query.wait_ms = 0;
-                self.serve(pull, &Fetched::default());
-            } else {
-                answer(pull.reply, Ok(self.machine.nothing_new(&pull.query)));
-            }
+        for pull in expired {
+            answer(pull.reply, Ok(self.machine.nothing_new(&pull.query)));
         }
+        self.wake_shared_pulls();
     }
 
     pub(super) fn wake_pulls(&mut self) {
         for pull in std::mem::take(&mut self.pulls) {
             self.serve(pull, &Fetched::default());
         }
+        self.wake_shared_pulls();
     }
 }

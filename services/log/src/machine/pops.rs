@@ -13,6 +13,23 @@ impl Machine {
     /// # Errors
     /// The epoch is not the one served, the tag is not held, or the version is not there yet.
     pub fn pop(&mut self, request: &PopRequest) -> Result<(), Refusal> {
+        if self.note_pop(request)? {
+            self.drop_what_is_popped();
+        }
+        Ok(())
+    }
+
+    /// Applies several pops, and returns for each whether it was accepted.
+    pub fn pop_all(&mut self, requests: &[PopRequest]) -> Vec<bool> {
+        let results: Vec<_> = requests.iter().map(|request| self.note_pop(request)).collect();
+        if results.iter().any(|result| matches!(result, Ok(true))) {
+            self.drop_what_is_popped();
+        }
+        results.iter().map(Result::is_ok).collect()
+    }
+
+    /// Returns true if the version that all members have popped has advanced.
+    fn note_pop(&mut self, request: &PopRequest) -> Result<bool, Refusal> {
         self.serves(request.epoch)?;
         if request.version > self.durable {
             return Err(Refusal::PopAhead { version: request.version, durable: self.durable });
@@ -20,16 +37,16 @@ impl Machine {
         let record = self.tags.get_mut(&request.tag).ok_or(Refusal::UnknownTag(request.tag))?;
         // A store that is not a recorded member has no say in what may be dropped.
         let Some(popped) = record.members.get_mut(&request.store) else {
-            return Ok(());
+            return Ok(false);
         };
         *popped = (*popped).max(request.version);
         let least = record.members.values().copied().min().unwrap_or(record.popped);
-        if least > record.popped {
-            record.popped = least;
-            self.sizes.drop_through(request.tag, least);
-            self.drop_what_is_popped();
+        if least <= record.popped {
+            return Ok(false);
         }
-        Ok(())
+        record.popped = least;
+        self.sizes.drop_through(request.tag, least);
+        Ok(true)
     }
 
     pub(super) fn drop_what_is_popped(&mut self) {

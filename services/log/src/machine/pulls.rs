@@ -58,7 +58,10 @@ impl Page<'_> {
             return Err(entry.prev.max(self.query.after));
         }
         self.walked += 1;
-        self.read += entry_bytes(entry);
+        // Measuring an entry visits the mutations of all tags, so skip it when there is no limit.
+        if self.read_limit < u64::MAX {
+            self.read += entry_bytes(entry);
+        }
         self.bytes += size;
         self.entries.extend(message.map(|message| of_tag(entry, message)));
         Ok(())

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use plinth_api::log::{
     ASSIGN, Assignment, CONFIRM, ConfirmQuery, CopySource, KEEP, KEPT, KeepRequest, LOCK, POP,
-    PULL, PUSH, PopRequest, STATUS,
+    PULL, PUSH, PopRequest, PullQuery, SHARED_POP, SHARED_PULL, STATUS, ShardPull, SharedPop,
+    SharedPull,
 };
 use plinth_api::{Endpoint, ErrorCode, Nothing, Target};
 use plinth_log::{Config, Limits};
@@ -152,6 +153,44 @@ async fn a_pull_waits_for_the_next_entry() {
         second,
         "one that does not wait is answered at once"
     );
+}
+
+#[tokio::test]
+async fn a_lazy_shared_pull_waits_for_a_mutation_of_one_of_its_tags() {
+    let log = start(&new_disk()).await;
+    log.recover(1, &assignment(1, Version::ZERO)).await;
+    let first = log.append(1, Version::ZERO, &[USER]).await;
+    let lazy = |tag| {
+        let query = PullQuery { wait_ms: 30_000, ..pull_query(tag, 1, first) };
+        ShardPull { query, is_lazy: true }
+    };
+    let request = SharedPull { pulls: vec![lazy(Tag::SYSTEM), lazy(USER)] };
+    let push = async {
+        let empty = log.append(1, first, &[]).await;
+        log.append(1, empty, &[USER]).await
+    };
+    let (pulled, third) = tokio::join!(log.ask(SHARED_PULL, &request), push);
+    let answers = pulled.unwrap().answers.into_iter().flatten();
+    let answers: Vec<_> = answers.map(|it| (versions(&it), it.end)).collect();
+    assert_eq!(answers, [(vec![], third), (vec![third], third)]);
+}
+
+#[tokio::test]
+async fn a_failing_part_of_a_shared_request_leaves_the_others_alone() {
+    let log = start(&new_disk()).await;
+    log.recover(1, &assignment(1, Version::ZERO)).await;
+    let first = log.append(1, Version::ZERO, &[Tag::SYSTEM, USER]).await;
+    let pop = |tag, store| PopRequest { epoch: Epoch(1), tag, store, version: first };
+    let mut pops = vec![pop(Tag(99), MEMBERS[0])];
+    pops.extend(MEMBERS.map(|store| pop(USER, store)));
+    let accepted = log.ask(SHARED_POP, &SharedPop { pops }).await.unwrap().accepted;
+    assert!(!accepted[0] && accepted[1..].iter().all(|it| *it), "{accepted:?}");
+
+    let pull = |tag| ShardPull { query: pull_query(tag, 1, Version::ZERO), is_lazy: false };
+    let pulls = vec![pull(USER), pull(Tag::SYSTEM)];
+    let answers = log.ask(SHARED_PULL, &SharedPull { pulls }).await.unwrap().answers;
+    let answers: Vec<_> = answers.iter().map(|it| it.as_ref().map(versions)).collect();
+    assert_eq!(answers, [None, Some(vec![first])], "the popped tag must be pulled alone");
 }
 
 /// Pushes that arrive in another order than their chain's are all answered.

@@ -1,7 +1,7 @@
 //! An epoch is taken up: what is here of its tags is followed, or copied.
 
+use plinth_api::EpochFence;
 use plinth_api::storage::{Assignment, Joining, TagAssignment};
-use plinth_api::{EpochFence, Target};
 use plinth_service::Exit;
 use plinth_types::{Epoch, Tag, Version};
 use tokio::time::Instant;
@@ -95,7 +95,11 @@ impl Driver {
         if runtime.fault("storage.keep_void") {
             stream.begin(generation, tag.ranges.clone(), window_versions, joins);
         }
-        stream.assign(generation, tag.ranges.clone(), window_versions, joins)?;
+        // A deliberate fault: the parent of a split is narrowed to its first child.
+        let is_child = |it: &&TagAssignment| it.origin.iter().any(|it| it.parents == [tag.tag]);
+        let child = self.waiting_children.iter().find(is_child);
+        let owner = child.filter(|_| runtime.fault("storage.narrow_parent")).unwrap_or(tag);
+        stream.assign(generation, owner.ranges.clone(), window_versions, joins)?;
         end.into_iter().for_each(|end| stream.retire(end));
         if stream.version() < applied {
             runtime.mark("storage.dropped_back");
@@ -105,6 +109,7 @@ impl Driver {
 
     fn forget_earlier_assignment(&mut self) {
         self.tasks.clear();
+        self.shared_calls.clear();
         self.behind.clear();
         self.held.clear();
         self.pulls.clear();
@@ -193,15 +198,8 @@ impl Driver {
         if tag != Tag::SYSTEM && self.awaits_system_transaction() {
             self.behind.insert(tag);
         } else {
-            let logs = self.logs_of(tag);
-            self.follow(tag, epoch, logs);
+            self.follow(tag, epoch);
         }
-    }
-
-    /// The logs that hold a tag.
-    pub(super) fn logs_of(&self, tag: Tag) -> Vec<Target> {
-        let holders = self.logs.iter().filter(|log| log.tags.contains(&tag));
-        holders.map(|log| Target::from(&log.peer.pid)).collect()
     }
 }
 

@@ -201,8 +201,7 @@ impl Driver {
             None => {
                 let (keys, bytes) = (progress.keys, progress.bytes);
                 tracing::info!(%tag, keys, bytes, "a copy has come, and follows the logs now");
-                let logs = self.logs_of(tag);
-                self.follow(tag, self.fence.epoch(), logs);
+                self.follow(tag, self.fence.epoch());
             }
         }
         Ok(())

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use plinth_api::Target;
+use plinth_api::commit_proxy::LogPeer;
 use plinth_api::log::Entry;
 use plinth_service::Exit;
 use plinth_store::StoreError;
@@ -14,8 +15,9 @@ use tokio::time::Instant;
 use super::disk_reads::Suspended;
 use super::pull_pauses::Puller;
 use super::{CHECK, Driver, Watch, disk_failed};
-use crate::log_client::{self, Next, Place, Pop, Pull, Pulled};
+use crate::log_client::{self, LogRoute, Next, Place, Pop, Pull, Pulled, Task};
 use crate::prefetch::Prefetched;
+use crate::shared_calls::SharedCalls;
 use crate::stream::{Accepted, Stream, Unusable};
 use crate::tables;
 use crate::window::{Changes, ValueBudget};
@@ -34,28 +36,52 @@ pub(super) struct Apply {
 
 impl Driver {
     /// Starts to pull a tag, and to pop it from every log that holds it.
-    pub(super) fn follow(&mut self, tag: Tag, epoch: Epoch, mut logs: Vec<Target>) {
+    pub(super) fn follow(&mut self, tag: Tag, epoch: Epoch) {
         let Some(stream) = self.streams.get(&tag) else { return };
-        let durable = watch::Sender::new(stream.durable().version);
-        for log in logs.clone() {
+        let (from, durable) = (place(stream), watch::Sender::new(stream.durable().version));
+        let mut logs = self.routes_to_logs(tag, epoch, stream.is_partial());
+        for (_, log) in logs.clone() {
             let pop = Pop { epoch, tag, store: self.id, log, durable: durable.subscribe() };
             self.tasks.push(log_client::pop(&self.context, self.limits, pop));
         }
         self.durable.insert(tag, durable);
-        // A tag's storages begin at different logs, so that the load spreads.
-        let count = logs.len() as u128;
-        if let Some(first) =
-            self.id.0.checked_rem(count).and_then(|first| usize::try_from(first).ok())
-        {
-            logs.rotate_left(first);
-            let pull = Pull { session: self.session, epoch, tag, logs, from: place(stream) };
-            self.tasks.push(log_client::pull(
-                &self.context,
-                self.limits,
-                pull,
-                self.sender.clone(),
-            ));
+        if logs.is_empty() {
+            return;
         }
+        // Storages begin at different logs, so that the load spreads. A storage's shards prefer the same logs, so that
+        // they share their pulls.
+        let first = (self.id.0 % self.logs.len() as u128) as usize;
+        logs.sort_by_key(|(index, _)| *index < first);
+        let logs = logs.into_iter().map(|(_, log)| log).collect();
+        let pull = Pull { session: self.session, epoch, tag, logs, from };
+        self.tasks.push(log_client::pull(&self.context, self.limits, pull, self.sender.clone()));
+    }
+
+    /// Returns the logs that hold a tag, each with its index in the assignment.
+    fn routes_to_logs(
+        &mut self,
+        tag: Tag,
+        epoch: Epoch,
+        is_shared: bool,
+    ) -> Vec<(usize, LogRoute)> {
+        let holders = self.logs.iter().enumerate().filter(|(_, log)| log.tags.contains(&tag));
+        let route = |(index, log): (usize, &LogPeer)| {
+            let target = Target::from(&log.peer.pid);
+            let start = || {
+                let (calls, serve) = SharedCalls::new(
+                    self.context.clone(),
+                    target.clone(),
+                    epoch,
+                    self.limits.peer_timeout,
+                );
+                self.tasks.push(Task::new(self.context.scope().spawn("sharing", serve)));
+                calls
+            };
+            let shared =
+                is_shared.then(|| self.shared_calls.entry(index).or_insert_with(start).clone());
+            (index, LogRoute { target, shared })
+        };
+        holders.map(route).collect()
     }
 
     /// Whether a recovery waits for the system transaction to be on this disk. Nothing else is pulled or
@@ -72,8 +98,7 @@ impl Driver {
             return;
         }
         for tag in std::mem::take(&mut self.behind) {
-            let logs = self.logs_of(tag);
-            self.follow(tag, self.fence.epoch(), logs);
+            self.follow(tag, self.fence.epoch());
         }
     }
 

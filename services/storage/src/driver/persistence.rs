@@ -1,5 +1,7 @@
 //! What is made durable, and what follows from it.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use futures::FutureExt as _;
 use plinth_api::Nothing;
@@ -54,7 +56,18 @@ impl Driver {
                 Some(_) => {}
             }
         }
-        ready.into_iter().try_for_each(|tag| self.begin_flush(tag))?;
+        let is_shard = |tag: &Tag| self.streams.get(tag).is_some_and(Stream::is_partial);
+        let (mut shards, others): (BTreeSet<_>, BTreeSet<_>) =
+            ready.into_iter().partition(is_shard);
+        if !shards.is_empty() {
+            // Shards that are due soon come along, so that all share one sync and one pop at each log.
+            let is_soon = |(tag, due): &(&Tag, &Instant)| {
+                **due <= now + self.limits.flush_delay && is_shard(tag) && self.may_flush(**tag)
+            };
+            shards.extend(self.due.iter().filter(is_soon).map(|(tag, _)| *tag));
+        }
+        others.into_iter().try_for_each(|tag| self.begin_flush(&[tag].into()))?;
+        self.begin_flush(&shards)?;
         self.schedule_retention();
         Ok(())
     }
@@ -71,19 +84,27 @@ impl Driver {
         !is_ending && !self.paging.contains(&tag) && !self.conversion.holds(tag)
     }
 
-    fn begin_flush(&mut self, tag: Tag) -> Result<(), Exit> {
-        self.due.remove(&tag);
-        let retention = self.retention(tag, self.history_bytes());
-        let Some(stream) = self.streams.get_mut(&tag) else { return Ok(()) };
+    /// Flushes tags in one write.
+    fn begin_flush(&mut self, tags: &BTreeSet<Tag>) -> Result<(), Exit> {
         // A disk that is too slow for what comes, in a simulation of that.
-        let slow = self.context.runtime().fault("storage.slow_flush");
-        let flush =
-            stream.flush(if slow { SLOW_BYTES } else { self.limits.flush_bytes }, &retention);
-        let Some(Flush { batch, is_partial, .. }) =
-            flush.map_err(|error| Exit::failure(error.to_string()))?
-        else {
+        let slow = !tags.is_empty() && self.context.runtime().fault("storage.slow_flush");
+        let limit = if slow { SLOW_BYTES } else { self.limits.flush_bytes };
+        let (mut batch, mut flushed) = (Batch::new(), Vec::new());
+        for tag in tags {
+            self.due.remove(tag);
+            let retention = self.retention(*tag, self.history_bytes());
+            let Some(stream) = self.streams.get_mut(tag) else { continue };
+            let flush = stream.flush(limit.div_ceil(tags.len()), &retention);
+            if let Some(Flush { batch: own, is_partial, .. }) =
+                flush.map_err(|error| Exit::failure(error.to_string()))?
+            {
+                batch.0.extend(own.0);
+                flushed.push((*tag, is_partial));
+            }
+        }
+        if flushed.is_empty() {
             return Ok(());
-        };
+        }
         self.sample_write(&batch);
         let careless = self.context.runtime().fault("storage.durable_before_sync");
         let durability = if careless { Durability::Buffered } else { Durability::Synced };
@@ -92,7 +113,7 @@ impl Driver {
             if slow {
                 sleep(SLOW_FLUSH).await;
             }
-            Written::Tag { tag, is_partial, result: write.await }
+            Written::Flush(flushed, write.await)
         };
         self.writes.push(write.boxed());
         Ok(())
@@ -100,20 +121,24 @@ impl Driver {
 
     pub(super) fn written(&mut self, written: Written) -> Result<(), Exit> {
         match written {
-            Written::Tag { tag, is_partial, result: Ok(()) } => {
-                if is_partial {
-                    // The remaining changes have already waited for their delay.
-                    self.due.insert(tag, Instant::now());
-                }
+            Written::Flush(tags, Ok(())) => {
                 self.context.set_check(DISK, Ok(()));
-                self.durable(tag);
-            }
-            Written::Tag { tag, result: Err(error), .. } => {
-                self.cannot_write(tag, &error)?;
-                if let Some(stream) = self.streams.get_mut(&tag) {
-                    stream.unflushed();
+                for (tag, is_partial) in tags {
+                    if is_partial {
+                        // The remaining changes have already waited for their delay.
+                        self.due.insert(tag, Instant::now());
+                    }
+                    self.durable(tag);
                 }
-                self.due.insert(tag, Instant::now() + FULL_PAUSE);
+            }
+            Written::Flush(tags, Err(error)) => {
+                for (tag, _) in tags {
+                    self.cannot_write(tag, &error)?;
+                    if let Some(stream) = self.streams.get_mut(&tag) {
+                        stream.unflushed();
+                    }
+                    self.due.insert(tag, Instant::now() + FULL_PAUSE);
+                }
                 return Ok(());
             }
             Written::Page(write) => self.page_written(*write)?,

@@ -5,7 +5,8 @@
 //! | paused | the tag has caught up; one later pull brings many batches | after `pull_pause`, or when a request needs the tag |
 //! | idle | one of several shards has nothing new; its pull waits at the log for a mutation of this tag | with that mutation, or when a request needs a newer version |
 //!
-//! The only shard of a cluster is never idle, and does not pause while it is being read.
+//! The only shard of a cluster is never idle, and does not pause while it is being read. Several shards resume
+//! together, because they then share one request to the log.
 
 use std::collections::BTreeMap;
 
@@ -18,6 +19,7 @@ use super::Driver;
 use super::log_stream::place;
 use crate::log_client::Next;
 use crate::reads;
+use crate::stream::Stream;
 
 /// A puller that waits for the driver.
 pub(super) struct Puller {
@@ -84,7 +86,9 @@ impl Driver {
         if self.streams.get(&tag).is_some_and(|it| it.is_partial() && it.version() < version) {
             let wanted = self.pulls.wanted.entry(tag).or_default();
             *wanted = version.max(*wanted);
-            self.pulls.idle.remove(&tag);
+            if self.pulls.idle.contains_key(&tag) {
+                self.pulls.idle.clear();
+            }
         }
     }
 
@@ -107,10 +111,14 @@ impl Driver {
             return;
         }
         let (now, mut paused) = (Instant::now(), std::mem::take(&mut self.pulls.paused));
-        let is_over = |tag: &Tag, (until, _): &mut (Instant, Puller)| {
-            *until <= now || self.is_needed(*tag, now)
+        let is_over = |tag: &Tag, until: Instant| until <= now || self.is_needed(*tag, now);
+        let is_shard = |tag: &Tag| self.streams.get(tag).is_some_and(Stream::is_partial);
+        let shards_resume =
+            paused.iter().any(|(tag, (until, _))| is_shard(tag) && is_over(tag, *until));
+        let resumes = |tag: &Tag, (until, _): &mut (Instant, Puller)| {
+            if is_shard(tag) { shards_resume } else { is_over(tag, *until) }
         };
-        let resumed: Vec<_> = paused.extract_if(.., is_over).collect();
+        let resumed: Vec<_> = paused.extract_if(.., resumes).collect();
         self.pulls.paused = paused;
         resumed.into_iter().for_each(|(tag, (_, puller))| self.pull_next(tag, puller));
     }
@@ -126,7 +134,7 @@ impl Driver {
             return true;
         }
         if stream.is_partial() {
-            // Pulling ahead of the reads of many shards would cost a message for each shard and batch.
+            // Pulling ahead of the reads of many shards would cost a message for each storage and batch.
             return is_watched || self.is_wanted(tag, stream.version());
         }
         let last_read = self.pulls.last_reads.get(&tag);

@@ -73,6 +73,14 @@ impl Driver {
             Err(Refusal::WrongShard(key)) if self.is_in_waiting_child(&key) => {
                 Err(Refusal::Future { asked: request.version, at: Version::ZERO })
             }
+            // A deliberate fault: a storage that has left a team reports its keys as absent.
+            Err(Refusal::WrongShard(_))
+                if request.ranges.is_empty()
+                    && self.context.runtime().fault("storage.leaver_serves") =>
+            {
+                let values = vec![None; request.keys.len()];
+                Ok(ReadAnswer { version: request.version, values, ranges: Vec::new() })
+            }
             result => result,
         };
         let result = match result {

@@ -102,13 +102,18 @@ fn add_logs(table: &mut Table) {
     });
     table.add(&log::PUSH, std::slice::from_ref(&entry), json!({"durable": "1"}));
     let generation = json!({"epoch": 8, "recovery_version": "9", "first_version": "10"});
-    table.add(
-        &log::PULL,
-        &[json!({"tag": 1, "epoch": 2, "after": "3", "known_committed": "4", "wait_ms": 5, "limit_bytes": 6})],
-        json!({"entries": [entry], "end": "6", "known_committed": "7", "generation": generation}),
-    );
+    let query = json!({"tag": 1, "epoch": 2, "after": "3", "known_committed": "4", "wait_ms": 5, "limit_bytes": 6});
+    let pulled =
+        json!({"entries": [entry], "end": "6", "known_committed": "7", "generation": generation});
+    table.add(&log::PULL, std::slice::from_ref(&query), pulled.clone());
     let pop = json!({"epoch": 1, "tag": 2, "store": format!("{:032x}", 3), "version": "4"});
-    table.add(&log::POP, &[pop], json!({}));
+    table.add(&log::POP, std::slice::from_ref(&pop), json!({}));
+    table.add(
+        &log::SHARED_PULL,
+        &[json!({"pulls": [{"query": query, "is_lazy": true}]})],
+        json!({"answers": [pulled, null]}),
+    );
+    table.add(&log::SHARED_POP, &[json!({"pops": [pop]})], json!({"accepted": [true, false]}));
     table.add(&log::CONFIRM, &[json!({"epoch": 1})], json!({}));
 }
 

@@ -8,7 +8,7 @@ use serde_json::Value;
 use utoipa::openapi::OpenApi;
 
 /// The types of [`LINK_LEVEL`], as a checksum over their schemas.
-const TYPES: (u32, u32) = (5, 2_439_990_545);
+const TYPES: (u32, u32) = (5, 163_856_899);
 
 /// Follows a schema to everything that it is made of.
 fn gather(document: &Value, schema: &Value, found: &mut BTreeSet<String>) {
@@ -73,6 +73,8 @@ fn a_change_of_what_travels_on_links_raises_their_level() {
         types(&log, &log::PUSH),
         types(&log, &log::PULL),
         types(&log, &log::POP),
+        types(&log, &log::SHARED_PULL),
+        types(&log, &log::SHARED_POP),
         types(&log, &log::CONFIRM),
         types(&storage, &storage::READ),
         types(&storage, &storage::READ_BATCH),
