@@ -22,7 +22,7 @@
 //! |---|---|
 //! | `epoch` | the appointment, what all parts of an epoch share, and what is told of it |
 //! | `config_commit` | a change of the configuration while the epoch lasts, each whole and durable before the next |
-//! | `distributor` | storage teams: which storage gets a copy, joins or leaves, and what each one is told; splits, merges and moves of shards |
+//! | `distributor` | membership of storage teams, and the storages' assignments; splits, merges and moves of shards |
 //! | `checker` | compares the replicas of each team, and estimates the size of the data |
 //! | `ratekeeper` | reports the storages' progress and free space to the commit proxies |
 //! | `watchdog` | finds slow and half-connected nodes, which later recoveries avoid |

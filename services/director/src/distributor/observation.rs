@@ -1,4 +1,4 @@
-//! Asks the storages and logs for their state, and remembers what they have said over time.
+//! Asks the storages and logs for their state, and keeps a history of their reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,35 +27,35 @@ use crate::epoch::registry::Registry;
 /// finite because the remaining copy needs new replicas if they really are.
 const SILENT_MAJORITY_FACTOR: u32 = 10;
 
-/// What has been seen over time.
+/// The state of the replicas across observations.
 #[derive(Default)]
 pub(super) struct ReplicaHistory {
-    /// Since when storages of the layout have not answered, or have ended again and again.
+    /// The time at which each storage of the layout stopped responding or began to crash repeatedly.
     gone: BTreeMap<StoreId, Instant>,
-    /// Which process of each has answered last, and since when it has been that one.
+    /// Each storage's latest process, and the time at which it first responded.
     lives: BTreeMap<StoreId, (Incarnation, Instant)>,
-    /// Since when newcomers have been whole.
+    /// The time at which each newcomer's copy became complete.
     whole: BTreeMap<StoreId, Instant>,
-    /// How far newcomers' copies have come, and where one has stood still.
+    /// The progress of copies, for detecting stalled ones.
     pub(super) advances: Advances,
     activity: Activity,
     meter: Meter,
     last_look: Option<Instant>,
-    /// Foremen that could not do what they were asked to, and until when they are left alone.
+    /// Nodes whose foreman failed a request, with the end of their backoff.
     pub(super) unable: BTreeMap<NodeId, Instant>,
-    /// Logs that stand by for good, as they are damaged. They count as if they were not there.
+    /// Damaged logs, which are treated as absent.
     pub(super) damaged: BTreeSet<Incarnation>,
-    /// Storages that were ordered away. They are ordered again, but never recruited.
+    /// Storages whose removal was ordered. The order is repeated, and they are never recruited.
     pub(super) retired: BTreeSet<StoreId>,
-    /// Since when the logs could be spread better.
+    /// The time at which a better placement of the logs became possible.
     pub(super) uneven: Option<Instant>,
-    /// Since when something of the epoch has been on nodes that are being drained.
+    /// The time at which a worker of the epoch was first seen on a draining node.
     pub(super) leaving: Option<Instant>,
-    /// What was lacking at the last look.
+    /// The missing replicas of the previous observation.
     lacking: Vec<String>,
 }
 
-/// What is seen at one moment.
+/// The state of the storages and logs at one moment.
 pub(super) struct Observation {
     pub(super) plan: Arc<Plan>,
     pub(super) nodes: Arc<Registry>,
@@ -68,7 +68,7 @@ pub(super) struct Observation {
     backlogs: BTreeMap<StoreId, u64>,
     busy: BTreeSet<StoreId>,
     check: CheckStatus,
-    /// Bytes that the fullest log holds; none where no log says so.
+    /// Bytes in the fullest log, if any log responded.
     pub(super) held: Option<u64>,
     pub(super) unable: BTreeSet<NodeId>,
     unfit: BTreeSet<NodeId>,
@@ -104,8 +104,8 @@ impl ReplicaHistory {
         }
     }
 
-    /// Notes which storages answer, and tells for how long the others have been gone. One that ends soon after
-    /// each start has been so since it ended first.
+    /// Returns how long each silent storage has been gone. A storage that exits soon after each start counts as gone since
+    /// its first exit.
     fn note_gone(
         &mut self,
         named: &BTreeMap<StoreId, ServiceRef>,
@@ -132,8 +132,7 @@ impl ReplicaHistory {
         silent.map(|(store, since)| (*store, now - *since)).collect()
     }
 
-    /// Notes since when newcomers have been whole, and answers for how long. One that does not answer for
-    /// a moment has not lost what it has.
+    /// Returns how long each newcomer's copy has been complete. A missed response does not reset that time.
     fn note_whole(
         &mut self,
         plan: &Plan,
@@ -156,8 +155,7 @@ impl ReplicaHistory {
         self.whole.iter().map(|(store, since)| (*store, now - *since)).collect()
     }
 
-    /// What is told to be lacking: what was lacking at the last look too. A storage that is slow to
-    /// answer once is not missed.
+    /// Returns the replicas that were missing in the previous observation too, so that one slow response is not reported.
     pub(super) fn degraded(&mut self, lacking: Vec<String>) -> Vec<String> {
         let told = lacking.iter().filter(|words| self.lacking.contains(words)).cloned().collect();
         self.lacking = lacking;
@@ -165,7 +163,7 @@ impl ReplicaHistory {
     }
 }
 
-/// Asks every storage and every log how it is.
+/// Collects the status of every storage and log.
 pub(super) async fn look(
     ctx: &EpochContext,
     current: &CurrentPlan,
@@ -202,7 +200,7 @@ pub(super) async fn look(
     let unfit = history.advances.unfit(now);
     let retired = |store: &StoreId| history.retired.contains(store) && !named.contains_key(store);
     let recruits = statuses.iter().filter(|(store, status)| {
-        // One that was ordered away and has lost what it had is still not blank.
+        // A retired storage is no candidate, even once it is empty.
         !(retired(store) && status.tags.is_empty())
     });
     let statuses = recruits.map(|(store, status)| (*store, status.clone())).collect();
@@ -236,7 +234,7 @@ fn find_storages(ctx: &EpochContext, plan: &Plan, nodes: &Registry) -> BTreeMap<
     let up = storages_up(nodes).into_iter();
     let mut storages: BTreeMap<StoreId, Peer> =
         up.map(|(service, store, pid)| (store, Peer { service, pid })).collect();
-    // Workers outlive their foreman: one that is silent says nothing about them.
+    // Workers outlive their foreman, so keep those of silent nodes.
     let directory = ctx.live.directory();
     for (store, service) in plan.storages() {
         if let Some(pid) = directory.pid_of(&service) {
@@ -299,7 +297,7 @@ fn storages_up(nodes: &Registry) -> Vec<(ServiceRef, StoreId, Pid)> {
     storages
 }
 
-/// How far the copies are.
+/// Returns the progress of each copy.
 pub(super) fn copies(observed: &Observation) -> Vec<CopyProgress> {
     let mut copies = Vec::new();
     let named = observed.plan.storages();
@@ -352,7 +350,7 @@ mod tests {
         assert_eq!([gone(0, &[12, 13]), gone(100, &[12, 13]), gone(105, &[13])], [0, 10, 15]);
     }
 
-    /// It answers nearly always, but is unusable.
+    /// Such a storage nearly always responds, but is unusable.
     #[test]
     fn a_storage_that_ends_again_and_again_has_been_gone_since_it_ended_first() {
         let (store, mut history, began) = (StoreId(1), ReplicaHistory::default(), Instant::now());

@@ -12,6 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_types::{NodeId, Pid, ServiceKind, ServiceName, ServiceRef, StoreId, Tag, Zone};
 
+/// The smallest cluster whose stateless workers avoid the nodes of logs.
+const SPREAD_NODES: usize = 6;
+
 /// A worker that runs and answers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Candidate {
@@ -111,6 +114,10 @@ pub(crate) fn place(
     candidates: &[Candidate],
 ) -> Result<Placement, String> {
     let mut placement = Placement::default();
+    // Every commit passes through a proxy and all logs, so a node with both limits a large cluster. A small one keeps them
+    // together, and then fewer nodes can cause a recovery.
+    let has_spare_nodes =
+        sites.iter().filter(|site| !site.draining).count() >= (2 * wanted.logs).max(SPREAD_NODES);
     for (kind, count) in [
         (ServiceKind::Log, wanted.logs),
         (ServiceKind::Storage, wanted.storages),
@@ -119,6 +126,10 @@ pub(crate) fn place(
         (ServiceKind::Resolver, wanted.resolvers),
     ] {
         let mut seating = Seating::new(kind, wanted, sites, candidates);
+        if has_spare_nodes && !kind.is_durable() {
+            let logs = placement.seats.get(&ServiceKind::Log).into_iter().flatten();
+            seating.log_nodes = logs.map(|seat| seat.service().node.clone()).collect();
+        }
         for seated in 0..count {
             seating.seat_one().ok_or_else(|| {
                 format!(
@@ -143,6 +154,8 @@ struct Seating<'a> {
     seats: Vec<Seat>,
     by_zone: BTreeMap<&'a Zone, usize>,
     by_node: BTreeMap<&'a NodeId, usize>,
+    /// Nodes to avoid because they have a log.
+    log_nodes: BTreeSet<NodeId>,
 }
 
 /// What makes one seat better than another; the least is the best.
@@ -159,6 +172,7 @@ struct Rank {
     draining: bool,
     /// For what keeps nothing: whether it would sit with a suspect.
     suspect: bool,
+    beside_log: bool,
     choice: Choice,
     /// Workers of this kind on the same node so far.
     node: usize,
@@ -190,7 +204,18 @@ impl<'a> Seating<'a> {
         let can_leave = sites.iter().filter(can).count() >= needed;
         let keeps_logs = wanted.keeps_logs && kind == ServiceKind::Log;
         let (seats, by_zone, by_node) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
-        Seating { kind, can_leave, keeps_logs, sites, candidates, seats, by_zone, by_node }
+        let log_nodes = BTreeSet::new();
+        Seating {
+            kind,
+            can_leave,
+            keeps_logs,
+            sites,
+            candidates,
+            seats,
+            by_zone,
+            by_node,
+            log_nodes,
+        }
     }
 
     fn rank(&self, site: &Site, choice: Choice, service: ServiceRef) -> Rank {
@@ -202,6 +227,7 @@ impl<'a> Seating<'a> {
             zone: if durable { self.by_zone.get(&site.zone).copied().unwrap_or(0) } else { 0 },
             draining: site.draining,
             suspect: !durable && site.suspect,
+            beside_log: self.log_nodes.contains(&site.node),
             choice,
             node: self.by_node.get(&site.node).copied().unwrap_or(0),
             service,
@@ -321,6 +347,18 @@ mod tests {
             logs.iter().map(|name| candidate(name, &[0, 1])).collect();
         candidates.push(candidate("resolver-1@node-3", &[]));
         (sites, candidates)
+    }
+
+    #[test]
+    fn stateless_workers_leave_the_nodes_of_logs_in_a_large_cluster() {
+        let proxy = |nodes: u32| {
+            let sites: Vec<_> =
+                (1..=nodes).map(|n| format!("node-{n}")).map(|it| site(&it, &it)).collect();
+            let placement = place(WANTED, &sites, &[candidate("commit-proxy-1@node-1", &[])]);
+            names(&placement.unwrap(), ServiceKind::CommitProxy)
+        };
+        assert_eq!(proxy(5), ["commit-proxy-1@node-1"]);
+        assert_eq!(proxy(6), ["make commit-proxy-1@node-4"]);
     }
 
     #[test]
