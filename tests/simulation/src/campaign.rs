@@ -59,7 +59,7 @@ pub fn print(report: &Report) -> io::Result<()> {
     Ok(())
 }
 
-/// What a seed is about. Without any of these, and without a named fault or control, the seed decides.
+/// The operations that a history concentrates on. The seed chooses them unless a flag, fault or control is given.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub struct Focus {
     /// Four nodes, of which one is lost, for good or for a while.
@@ -92,7 +92,7 @@ pub struct Campaign {
     pub overtaking_ms: Option<u64>,
     /// How many processes run at a time.
     pub jobs: usize,
-    /// What every seed is about.
+    /// The focus of every seed.
     pub focus: Focus,
 }
 
@@ -148,7 +148,7 @@ impl Campaign {
         Campaign { focus: Focus { change_members: true, ..self.focus }, ..self }
     }
 
-    /// The same with clusters of five nodes whose shards are split, merged and moved.
+    /// Uses clusters of five nodes whose shards are split, merged and moved.
     #[must_use]
     pub fn changing_shards(self) -> Campaign {
         Campaign { focus: Focus { change_shards: true, ..self.focus }, ..self }

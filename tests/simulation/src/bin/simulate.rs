@@ -19,8 +19,10 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// This executable as it was started, even if another build has taken its place since.
 const SELF: &str = "/proc/self/exe";
-/// The real time that a seed may take. Generous: on a machine of its own it is seconds.
+/// The processor time that a seed may use. It normally needs seconds.
 const PATIENCE: Duration = Duration::from_secs(300);
+/// The real time that a seed may take, even at a low priority on a busy machine.
+const LONGEST_RUN: Duration = Duration::from_secs(3_600);
 
 /// Runs simulated histories of the whole cluster.
 #[derive(Debug, Parser)]
@@ -143,12 +145,22 @@ fn main() -> ExitCode {
 fn watch_over() {
     let began = Instant::now();
     std::thread::spawn(move || {
-        while let Some(left) = PATIENCE.checked_sub(began.elapsed()) {
-            std::thread::park_timeout(left);
+        let used = || processor_time().unwrap_or(began.elapsed());
+        while used() < PATIENCE && began.elapsed() < LONGEST_RUN {
+            std::thread::park_timeout(Duration::from_secs(5));
         }
-        eprintln!("it has not ended after {} s of real time: something spins", PATIENCE.as_secs());
+        eprintln!("the seed has not ended after {} s: something spins", began.elapsed().as_secs());
         std::process::exit(3);
     });
+}
+
+/// Returns the time that this process has spent in user mode.
+#[expect(clippy::disallowed_methods, reason = "it is about the real process")]
+fn processor_time() -> Option<Duration> {
+    // `utime` is the twelfth field after the command's name, in hundredths of a second.
+    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
+    let ticks: u64 = stat.rsplit_once(')')?.1.split_whitespace().nth(11)?.parse().ok()?;
+    Some(Duration::from_millis(ticks * 10))
 }
 
 fn one(seed: u64, controls: &[String], mut setup: Setup) -> anyhow::Result<bool> {
