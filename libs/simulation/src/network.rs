@@ -159,6 +159,8 @@ struct TracedStream {
     processor: Option<Processor>,
     /// Ends when the processor has reached the pending write.
     turn: Option<Pin<Box<Sleep>>>,
+    /// The delay before the next read.
+    read_turn: Option<Pin<Box<Sleep>>>,
 }
 
 impl TracedStream {
@@ -170,6 +172,8 @@ impl TracedStream {
         trace: &Trace,
     ) -> io::Result<Stream> {
         let ends = format!("{} - {}", inner.local_addr()?, inner.peer_addr()?);
+        let ports = [inner.local_addr()?.port(), inner.peer_addr()?.port()];
+        let processor = processor.filter(|it| ports.iter().all(|port| it.charges_for(*port)));
         let trace = trace.clone();
         Ok(Box::new(TracedStream {
             inner,
@@ -180,14 +184,14 @@ impl TracedStream {
             trace,
             processor,
             turn: None,
+            read_turn: None,
         }))
     }
 
-    /// Delays a write by the host's queue. Timers have a grain of 1 ms, so shorter queues delay nothing.
+    /// Delays a write by the host's queue.
     fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if let Some(processor) = self.processor.as_ref().filter(|_| self.turn.is_none()) {
-            let wait = processor.charge(1, 0).checked_sub(Duration::from_millis(2));
-            self.turn = wait.map(|wait| Box::pin(sleep(wait)));
+            self.turn = wait_for_queue(processor.charge(1, 0));
         }
         if let Some(turn) = &mut self.turn {
             ready!(turn.poll_unpin(cx));
@@ -201,17 +205,25 @@ impl TracedStream {
     }
 }
 
+/// Timers have a grain of 1 ms, so shorter queues delay nothing.
+fn wait_for_queue(queue: Duration) -> Option<Pin<Box<Sleep>>> {
+    queue.checked_sub(Duration::from_millis(2)).map(|wait| Box::pin(sleep(wait)))
+}
+
 impl AsyncRead for TracedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if let Some(turn) = &mut self.read_turn {
+            ready!(turn.poll_unpin(cx));
+        }
         let before = buffer.filled().len();
         let outcome = ready!(Pin::new(&mut self.inner).poll_read(cx, buffer));
-        if let Some(processor) = &self.processor {
-            processor.charge(1, buffer.filled().len() - before);
-        }
+        // A busy host returns to a connection only after its queue, and then reads all that has arrived at once.
+        let queue = self.processor.as_ref().map(|it| it.charge(1, buffer.filled().len() - before));
+        self.read_turn = queue.and_then(wait_for_queue);
         match &outcome {
             Ok(()) => self.trace.record(&self.ends, "received", &[&buffer.filled()[before..]]),
             Err(error) => self.trace.record(

@@ -20,7 +20,7 @@ use plinth_system_config::{Parameters, keys};
 use plinth_types::{ClusterId, NodeId, ServiceKind, ServiceName, ServiceRef};
 
 /// Where the coordinators listen, each on its node.
-const COORDINATOR_PORT: u16 = 4500;
+pub(crate) const COORDINATOR_PORT: u16 = 4500;
 /// Where the gateways listen, each on its node.
 const GATEWAY_PORT: u16 = 4000;
 /// Where a node keeps its data.

@@ -27,7 +27,8 @@ const PIPELINE: [&str; 6] = [
     "POST /v1/committed_versions",
 ];
 /// What storages do about a commit, for which nobody waits: they pull it, and say what is durable.
-const STORAGES: [&str; 3] = ["GET /v1/entries", "GET /v1/tag_entries", "POST /v1/pops"];
+const STORAGES: [&str; 4] =
+    ["GET /v1/entries", "POST /v1/pops", "POST /v1/shared_pulls", "POST /v1/shared_pops"];
 
 /// The requests of a commit that go through the pipeline.
 #[must_use]
@@ -74,14 +75,16 @@ fn print_throughput(executable: &Path, out: &mut dyn Write) -> anyhow::Result<()
         out,
         "\n## Throughput\n\n| nodes | shards | logs | proxies | resolvers | GET/s | busiest, median node | PUT/s | busiest, median node |\n|---|---|---|---|---|---|---|---|---|"
     )?;
-    for (nodes, logs, commit_proxies) in [(3, 3, 1), (6, 3, 1), (12, 3, 1), (12, 6, 3)] {
+    for (nodes, logs, commit_proxies) in
+        [(3, 3, 1), (6, 3, 1), (6, 3, 2), (12, 3, 1), (12, 6, 4), (48, 12, 12)]
+    {
         let shards = if nodes == 3 { 1 } else { nodes * 8 / 3 };
         let size = Size {
             nodes,
             coordinators: 3,
             logs,
             commit_proxies,
-            resolvers: commit_proxies.div_ceil(3),
+            resolvers: commit_proxies.div_ceil(6),
             shards,
         };
         let Throughput { reads, writes } = measure(executable, "throughput", &size)?;

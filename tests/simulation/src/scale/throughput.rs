@@ -12,15 +12,19 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::{CALM, PATIENCE, Size, prefix, shape};
-use crate::cluster::Cluster;
+use crate::cluster::{COORDINATOR_PORT, Cluster};
 use crate::user::{Fate, Gateway, User};
 
 /// What a node pays to send or receive. It is about ten times the real cost, so that few users saturate a cluster.
-const COST: MessageCost =
-    MessageCost { per_message: Duration::from_micros(100), per_byte: Duration::from_nanos(200) };
+/// Heartbeats are as frequent as in a real cluster, and at this cost they alone would saturate the leading coordinator.
+const COST: MessageCost = MessageCost {
+    per_message: Duration::from_micros(100),
+    per_byte: Duration::from_nanos(200),
+    free_port: COORDINATOR_PORT,
+};
 const USERS_PER_NODE: usize = 96;
 const WARM_UP: Duration = Duration::from_millis(700);
-const MEASURED: Duration = Duration::from_secs(1);
+const MEASURED: Duration = Duration::from_secs(2);
 const VALUE: &[u8] = &[b'v'; 100];
 
 /// The result of one kind of request.
@@ -64,6 +68,7 @@ pub fn throughput(size: &Size) -> anyhow::Result<Throughput> {
         let gateways: Vec<Gateway> = addresses.iter().map(|it| user.gateway(it)).collect();
         try_join_all(gateways.iter().map(|gateway| gateway.ready(PATIENCE))).await?;
         sleep(CALM).await;
+        processors.iter().for_each(Processor::start);
         let key = || {
             let number = runtime.random_u64();
             format!("{}{}", prefix((number % shards) as u32), (number >> 32) % 20)
