@@ -439,10 +439,19 @@ impl Plan {
             order.and_then(|it| sources.iter().position(|one| one.peer.service.node == it.from));
         let turn = (team.tag.0.saturating_sub(1) as usize).checked_rem(sources.len());
         sources.rotate_left(leaver.or(turn).unwrap_or(0));
-        Joining {
-            sources,
-            bytes_per_second: order.map(|_| self.parameters().move_bytes_per_second),
-        }
+        let is_voluntary = order.is_some() || self.is_only_draining(team, sources.len());
+        let bytes_per_second = is_voluntary.then(|| self.parameters().move_bytes_per_second);
+        Joining { sources, bytes_per_second }
+    }
+
+    /// Returns true if one of several shards is copied only because a node is being drained. All its copies are
+    /// available meanwhile, so the copy can yield to users as a move does.
+    fn is_only_draining(&self, team: &StorageTeam<ServiceRef>, running: usize) -> bool {
+        let config = &self.recorded.config;
+        self.recorded.shards.user_shards().count() > 1
+            && running == team.members.len()
+            && running >= config.parameters.replication as usize
+            && team.members.iter().any(|it| !config.node_state(&it.service.node).is_in_use())
     }
 
     /// What a storage is told.

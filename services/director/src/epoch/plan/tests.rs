@@ -224,3 +224,22 @@ proptest! {
         prop_assert!(assigned.iter().all(|tags| tags.is_sorted_by(|a, b| a < b)));
     }
 }
+
+#[test]
+fn a_drain_of_shards_is_paced_only_while_every_copy_is_available() {
+    let logs = (1..=3).map(|n| log(n, &format!("log-1@node-{n}"), "a", &[0, 1])).collect();
+    let survivors = [survivor(1, &[0, 1])];
+    let plan = Plan::draw_up(&frame(), Some(&recorded()), versions(), &survivors, recruits(logs));
+    let mut plan = plan.unwrap();
+    let team = plan.layout().storage_teams[1].clone();
+    let shards = ShardMap::of_users([("".into(), Tag(1)), ("m".into(), Tag(2))].into());
+    let single = std::mem::replace(&mut plan.recorded.shards, shards);
+    assert!(!plan.is_only_draining(&team, 3), "no node is draining");
+
+    let node = plan.recorded.config.nodes.get_mut(&team.members[0].service.node).unwrap();
+    node.standing = plinth_system_config::NodeState::Draining;
+    assert!(plan.is_only_draining(&team, 3));
+    assert!(!plan.is_only_draining(&team, 2), "a member is down");
+    plan.recorded.shards = single;
+    assert!(!plan.is_only_draining(&team, 3), "the cluster has one shard");
+}
