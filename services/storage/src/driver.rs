@@ -434,9 +434,11 @@ impl Driver {
         let queue_bytes: usize = self.streams.values().map(Stream::window_bytes).sum();
         let queue_bytes = u64::try_from(queue_bytes).unwrap_or(u64::MAX);
         let (epoch, lacks) = (self.fence.epoch(), self.lacks.clone());
-        let checks = self.context.readiness().checks;
-        let is_full = checks.iter().any(|check| check.name == DISK && !check.ok);
-        Status { store: self.id, epoch, tags, queue_bytes, lacks, is_full }
+        Status { store: self.id, epoch, tags, queue_bytes, lacks, is_full: self.is_full() }
+    }
+
+    fn is_full(&self) -> bool {
+        self.context.readiness().checks.iter().any(|check| check.name == DISK && !check.ok)
     }
 
     fn fence(&self, asked: Epoch) -> Result<(), Refusal> {

@@ -167,14 +167,14 @@ impl Driver {
                 let _ = reply.send(Ok(Nothing {}));
             }
             Written::Kept(failed, reply, Err(error)) => {
-                let full = matches!(error, StoreError::Full { .. });
-                let exit = disk_failed(&error);
+                let is_full = matches!(error, StoreError::Full { .. });
+                let result = if is_full { Ok(()) } else { Err(disk_failed(&error)) };
                 let _ = reply.send(Err(Refusal::Store(error).into()));
                 // A later one may be under way, and come to the disk.
                 if self.keeping.as_ref().map(Recorded::stamp) == Some(failed.stamp()) {
                     self.keeping.clone_from(&self.kept);
                 }
-                return if full { Ok(()) } else { Err(exit) };
+                return result;
             }
         }
         self.flush()
@@ -185,7 +185,10 @@ impl Driver {
         if !matches!(error, StoreError::Full { .. }) {
             return Err(disk_failed(error));
         }
-        tracing::warn!(%tag, %error, "nothing can be made durable; it is tried again");
+        // Log only the first failure: the log file may be on the same disk.
+        if !self.is_full() {
+            tracing::warn!(%tag, %error, "nothing can be made durable; it is tried again");
+        }
         self.context.set_check(DISK, Err(error.to_string()));
         Ok(())
     }
