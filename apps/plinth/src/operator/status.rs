@@ -117,7 +117,10 @@ impl Seen {
             say("storage lag", format!("{lag} ms"));
             if let Some(ServiceDisk { service, free_bytes, total_bytes }) = &rate.fullest_disk {
                 let (free, node) = (100 * free_bytes / (*total_bytes).max(1), &service.node);
-                say("fullest disk", format!("{free}% free ({} GiB) on {node}", free_bytes >> 30));
+                say(
+                    "fullest disk",
+                    format!("{free}% free ({}) on {node}", bytesize::ByteSize(*free_bytes)),
+                );
             }
         }
         if let Some(backup) = &self.backup {

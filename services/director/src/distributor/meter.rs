@@ -1,6 +1,6 @@
 //! Collects the storages' measurements of their shards.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -78,6 +78,13 @@ impl Meter {
     ) {
         let disks = measurements.values().filter_map(|(node, it)| Some((node.clone(), it.disk?)));
         self.sizes.disks.extend(disks);
+        // A node whose storage is gone may come back with an empty disk, which it reports only once it has a shard.
+        let members = view.recorded.current_teams().flat_map(|team| &team.members);
+        let responding = members.filter(|it| view.statuses.contains_key(&it.store));
+        let nodes: BTreeSet<_> = responding.map(|it| &it.service.node).collect();
+        self.sizes.disks.retain(|node, _| {
+            nodes.contains(node) || measurements.values().any(|(it, _)| it == node)
+        });
         let before = std::mem::take(&mut self.counters);
         let per_second = |count: u64| (count as f64 / elapsed.as_secs_f64()).round() as u64;
         for team in view.recorded.current_teams() {

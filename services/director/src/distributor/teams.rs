@@ -371,8 +371,11 @@ pub(crate) fn degraded(view: &View<'_>) -> Vec<String> {
         let tag = team.tag;
         let (here, wanted) = (view.here(team).count(), view.copies(tag));
         if here < wanted {
-            words.push(format!("{here} of {wanted} copies of tag {tag} are available"));
+            let absent = team.members.iter().filter(|it| view.status(it.store, tag).is_none());
+            let absent: String = absent.map(|it| format!(" ({} is not)", it.service)).collect();
+            words.push(format!("{here} of {wanted} copies of tag {tag} are available{absent}"));
         }
+        words.extend(view.lacks_space(team));
         for (zone, count) in view.zones_of(team) {
             if count > 1 {
                 words.push(format!("{count} copies of tag {tag} are in zone {zone}"));

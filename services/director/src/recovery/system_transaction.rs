@@ -116,7 +116,14 @@ async fn await_storages(ctx: &EpochContext, plan: &Plan, read: &Read) {
             let team = layout.config_team();
             let (here, missing): (Vec<_>, Vec<_>) = team.iter().partition(is_up);
             let enough = here.len() > team.len() / 2;
-            let names = missing.iter().map(|member| member.service.to_string());
+            let names = missing.iter().map(|StorageMember { store, service }| {
+                match nodes.find(service, *store) {
+                    WorkerStatus::Up(_) => {
+                        format!("{service} (it runs; check its disk for free space)")
+                    }
+                    _ => service.to_string(),
+                }
+            });
             (!enough).then(|| names.collect::<Vec<_>>().join(", "))
         };
         let ready = read.ready();

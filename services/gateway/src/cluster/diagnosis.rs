@@ -313,8 +313,13 @@ self.finding("shard_unavailable", CRITICAL, shards.join("; "))
     fn redundancy(&self) -> Option<Finding> {
         let lacking = self.shortcomings(Shortcoming::Redundancy);
         let is_copying = self.director.as_ref().is_some_and(|it| !it.copies.is_empty());
+        let has = |phrase| lacking.iter().any(|sentence| sentence.contains(phrase));
         let action = match is_copying {
             true => "wait for the copy that is in progress",
+            false if has(" of free space ") => "add a node or disk space, or delete keys",
+            false if has(" is not)") => {
+                "check the storage that is named; if it is lost, start a node in another zone"
+            }
             false => "if this persists, start a node in another zone",
         };
         (!lacking.is_empty()).then(|| {

@@ -76,7 +76,15 @@ impl View<'_> {
 
 /// Returns the next order, if one is due in an epoch of this age.
 pub(crate) fn next(view: &View<'_>, epoch_age: Duration) -> Option<Step> {
-    let is_complete = |team: &Team| view.here(team).count() >= view.copies(team.tag);
+    // A storage with a full disk may be unable to take up an epoch, and only a move can help it.
+    let is_complete = |team: &Team| {
+        let is_full = |store| view.statuses.get(store).is_some_and(|status| status.is_full);
+        let present = team
+            .members
+            .iter()
+            .filter(|it| view.status(it.store, team.tag).is_some() || is_full(&it.store));
+        present.count() >= view.copies(team.tag)
+    };
     if view.recorded.config.format_level < SHARDS_LEVEL || !view.teams().all(is_complete) {
         return None;
     }
@@ -213,11 +221,13 @@ fn balance(view: &View<'_>) -> Option<Step> {
             return None;
         }
         let fits = |team: &&&Team| {
+            let bytes = view.sizes.bytes(team.tag);
             // Moving an empty shard would free no space, and delay the moves that do.
-            (!view.sizes.is_nearly_full(from) || view.sizes.bytes(team.tag) >= target / 16)
+            (!view.sizes.is_nearly_full(from) || bytes >= target / 16)
                 && (is_shedding || weight(team.tag) <= difference - difference / 4)
                 && team.members.iter().all(|member| member.service.node != *to)
-                && view.sizes.has_room(to, view.sizes.bytes(team.tag))
+                && (view.sizes.has_room(to, bytes)
+                    || is_shedding && view.sizes.relieves(from, to, bytes))
                 && view.neighbours(team, to, Some(from)) <= view.neighbours(team, from, Some(from))
         };
         // The more distinct teams there are, the likelier it is that any three lost disks make up one of them.

@@ -143,28 +143,49 @@ impl View<'_> {
         })
     }
 
-    /// Returns the best node for a copy: by zone, then by free space, then by load. Never one that has a copy.
-    fn destination(&self, need: &Need<'_>) -> Option<&NodeId> {
-        if !self.has_source(need.team) {
-            return None;
-        }
+    /// Returns the nodes that could take a copy if they had the space. Never one that has a copy.
+    fn candidates(&self, need: &Need<'_>) -> Vec<&NodeId> {
         let leaver = need.replaces.map(|member| &member.service.node);
         let others = || need.team.members.iter().filter(|it| Some(*it) != need.replaces);
-        // Counting a byte for each shard spreads those that are not measured yet.
-        let loads = self.loads(|tag| self.sizes.bytes(tag) + 1);
-        let bytes = self.sizes.bytes(need.team.tag);
         let is_free = |node: &&NodeId| {
             let is_leaver_alive =
                 || need.replaces.is_some_and(|it| self.gone(it.store) < self.patience());
             others().all(|it| it.service.node != **node)
                 && !(Some(*node) == leaver && is_leaver_alive())
         };
-        self.hosts().filter(is_free).min_by_key(|node| {
+        self.hosts().filter(is_free).collect()
+    }
+
+    /// Returns the best node for a copy: by zone, then by free space, then by load. Even a repair leaves the reserve
+    /// alone, because full disks would stop the whole cluster, deletions included.
+    fn destination(&self, need: &Need<'_>) -> Option<&NodeId> {
+        if !self.has_source(need.team) {
+            return None;
+        }
+        let leaver = need.replaces.map(|member| &member.service.node);
+        // Counting a byte for each shard spreads those that are not measured yet.
+        let loads = self.loads(|tag| self.sizes.bytes(tag) + 1);
+        let bytes = self.sizes.bytes(need.team.tag);
+        let fitting = self.candidates(need).into_iter().filter(|node| self.sizes.fits(node, bytes));
+        fitting.min_by_key(|node| {
             (
                 self.neighbours(need.team, node, leaver),
                 !self.sizes.has_room(node, bytes),
                 loads.get(node).copied(),
             )
+        })
+    }
+
+    /// Describes the repair or drain of a team, if it waits for free space.
+    pub(super) fn lacks_space(&self, team: &Team) -> Option<String> {
+        let need = self
+            .missing(team)
+            .or_else(|| self.draining(team))
+            .filter(|_| team.joining.is_empty())?;
+        let (tag, bytes, nodes) = (team.tag, self.sizes.bytes(team.tag), self.candidates(&need));
+        (!nodes.is_empty() && nodes.iter().all(|node| !self.sizes.fits(node, bytes))).then(|| {
+            let (why, megabytes) = (&need.why, bytes.div_ceil(1_000_000));
+            format!("new copies of tag {tag} wait for a node with {megabytes} MB of free space above its reserve ({why})")
         })
     }
 

@@ -35,6 +35,20 @@ impl Sizes {
         self.disks.get(node).is_some_and(|disk| disk.free_bytes < 2 * disk.reserve())
     }
 
+    /// Returns true if a node can take a shard without using its reserve.
+    pub(super) fn fits(&self, node: &NodeId, bytes: u64) -> bool {
+        bytes == 0
+            || self.disks.get(node).is_none_or(|disk| disk.free_bytes >= disk.reserve() + bytes)
+    }
+
+    /// Returns true if a shard fits on `to`, and `to` then still has more free space than `from`. The shard cannot move back
+    /// by the same rule.
+    pub(super) fn relieves(&self, from: &NodeId, to: &NodeId, bytes: u64) -> bool {
+        let free = |node| self.disks.get(node).map(|disk| disk.free_bytes);
+        self.fits(to, 2 * bytes)
+            && free(from).zip(free(to)).is_some_and(|(from, to)| from + 2 * bytes < to)
+    }
+
     /// Returns true if a node can take a shard, compact it, and still be far from giving it away again.
     pub(super) fn has_room(&self, node: &NodeId, bytes: u64) -> bool {
         self.disks.get(node).is_none_or(|disk| disk.free_bytes >= 3 * disk.reserve() + 2 * bytes)

@@ -185,7 +185,9 @@ fn nothing_is_done_where_all_is_well_or_nobody_is_lost_yet() {
     assert_eq!(scene.next(), None);
     assert_eq!(
         scene.look(degraded),
-        ["2 of 3 copies of tag 0 are available", "2 of 3 copies of tag 1 are available"]
+        [0, 1].map(|tag| format!(
+            "2 of 3 copies of tag {tag} are available (storage-1@node-3 is not)"
+        ))
     );
 }
 

@@ -1,7 +1,7 @@
 //! Automatic splits and moves, with every order carried out at once.
 
 use plinth_api::common::DiskSpace;
-use plinth_system_config::Sharding;
+use plinth_system_config::{NodeState, Sharding};
 use plinth_types::{Key, NodeId};
 
 use super::*;
@@ -101,6 +101,34 @@ fn a_full_node_sheds_shards_and_receives_none() {
     scene.sizes.disks.insert(id(1), DiskSpace { free_bytes: GIB / 100, total_bytes: 100 * GIB });
     let orders = scene.next_orders().unwrap();
     assert_eq!(orders.moves[0].reason, "the disk of node-1 is nearly full");
+}
+
+fn free(gib: u64) -> DiskSpace {
+    DiskSpace { free_bytes: gib * GIB, total_bytes: 100 * GIB }
+}
+
+#[test]
+fn a_nearly_full_node_sheds_to_one_that_is_clearly_better_off() {
+    for (gib, moves) in [(5, false), (6, true)] {
+        let mut scene = cluster(4, 10);
+        scene.sizes.disks = [(id(1), free(3)), (id(4), free(gib))].into();
+        assert_eq!(scene.next_orders().is_some(), moves, "{gib} GiB");
+    }
+}
+
+#[test]
+fn a_drain_waits_instead_of_using_up_a_reserve() {
+    let mut scene = cluster(4, 2);
+    scene.sizes.disks.insert(id(4), free(2));
+    assert_eq!(scene.next_orders(), None);
+    scene.recorded.config.nodes.get_mut(&id(1)).unwrap().standing = NodeState::Draining;
+    scene.recorded.config.layout.storage_teams[0].members[0] =
+        StorageMember { store: StoreId(14), service: service("storage-1@node-4") };
+    assert_eq!(scene.next(), None);
+    let waiting = "new copies of tag 2 wait for a node with 1074 MB of free space above its reserve (node-1 is being drained)";
+    assert!(scene.look(degraded).iter().any(|it| it == waiting), "{:?}", scene.look(degraded));
+    scene.sizes.disks.insert(id(4), free(3));
+    assert!(matches!(scene.next(), Some(Step::Change(Change::Join { store: StoreId(14), .. }))));
 }
 
 #[test]
