@@ -228,14 +228,35 @@ pub(super) fn start_move(view: &View<'_>) -> Option<Step> {
     })
 }
 
+/// Returns true if a child's repair waits for its parent to be forgotten, because the new copy goes to one of the
+/// parent's members.
+fn blocks_repair(view: &View<'_>, parent: Tag, child: &Team) -> bool {
+    let need = view.missing(child).filter(|_| child.joining.is_empty());
+    let members = view.recorded.config.layout.team(parent);
+    let destination = need.and_then(|need| view.destination(&need));
+    destination.is_some_and(|node| {
+        members.iter().any(|it| it.service.node == *node && view.is_serving(it.store))
+    })
+}
+
 /// Removes the retired tags whose members have all begun their children.
+///
+/// A lost member normally stops counting once it has been replaced. If that replacement waits for the parent, the member
+/// is given up instead. Should it return, it reports that it lacks the children, and copies them.
 pub(super) fn forget_parents(view: &View<'_>) -> Option<Change> {
     let sharding = &view.recorded.config.sharding;
     let has_ended = |parent: &Tag| {
+        let children =
+            || view.teams().filter(|team| sharding.children(*parent).any(|it| it == team.tag));
+        let gives_up = children().any(|child| blocks_repair(view, *parent, child))
+            && children().all(|child| view.has_source(child));
         let stores = view.recorded.stores_of(*parent);
         sharding.children(*parent).all(|child| {
             let heirs = view.recorded.stores_of(child);
-            stores.intersection(&heirs).all(|store| view.status(*store, child).is_some())
+            stores.intersection(&heirs).all(|store| {
+                view.status(*store, child).is_some()
+                    || gives_up && view.should_leave(*store).is_some()
+            })
         })
     };
     let tags: Vec<Tag> = sharding.retired.iter().map(|it| it.tag).filter(has_ended).collect();

@@ -131,6 +131,24 @@ fn a_drain_waits_instead_of_using_up_a_reserve() {
     assert!(matches!(scene.next(), Some(Step::Change(Change::Join { store: StoreId(14), .. }))));
 }
 
+/// The parent waits for its lost member to be replaced, and the only node for that is another of its members.
+#[test]
+fn a_parent_is_forgotten_if_it_blocks_the_repair_of_its_child() {
+    let mut scene = cluster(4, 1);
+    scene.recorded.config.sharding.splits.insert("m".into());
+    scene.recorded.reshape();
+    assert_eq!(scene.next_orders(), None);
+    let teams = &mut scene.recorded.config.layout.storage_teams;
+    teams.last_mut().unwrap().members[1] =
+        StorageMember { store: StoreId(14), service: service("storage-1@node-4") };
+    scene.statuses.remove(&StoreId(13));
+    scene.reports.remove(2);
+    let forgets = |scene: &Scene| matches!(scene.next(), Some(Step::Change(Change::Forget { .. })));
+    assert!(!forgets(&scene), "the member is not lost yet");
+    scene.gone.insert(StoreId(13), Duration::from_secs(60));
+    assert!(forgets(&scene), "{:?}", scene.next());
+}
+
 #[test]
 fn a_full_node_does_not_shed_empty_shards() {
     let mut scene = cluster(4, 3);
