@@ -266,7 +266,7 @@ fn spare(nemesis: &mut Nemesis, setup: &Setup, workloads: &Workloads) {
     if setup.drains_nodes {
         nemesis.spare_disks();
     }
-    if workloads.changes_parameters() {
+    if workloads.changes_parameters() || setup.changes_shards {
         nemesis.spare_config();
     }
 }

@@ -229,7 +229,7 @@ fn a_read_from_a_member_that_has_left() {
 
 #[test]
 fn a_watch_that_runs_ahead_of_its_slowest_shard() {
-    is_noticed_in(campaign().changing_shards(), "client.feed_ahead", 3, &["model: watch"]);
+    is_noticed_in(campaign().changing_shards(), "client.feed_ahead", 4, &["model: watch"]);
 }
 
 /// Failure 23: a director that goes on from the parameters that it was started with.

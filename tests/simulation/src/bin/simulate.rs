@@ -155,7 +155,6 @@ fn watch_over() {
 }
 
 /// Returns the time that this process has spent in user mode.
-#[expect(clippy::disallowed_methods, reason = "it is about the real process")]
 fn processor_time() -> Option<Duration> {
     // `utime` is the twelfth field after the command's name, in hundredths of a second.
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
