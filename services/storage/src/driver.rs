@@ -261,8 +261,7 @@ impl Driver {
     ) -> Driver {
         let Found { tags, mut archives, ancestors, copies, kept, lost } = found;
         let damage = kept.as_ref().err().cloned().or_else(|| lost.clone());
-        let kept = kept.unwrap_or_default();
-        let meters = Meters::new(context.metrics());
+        let (kept, meters) = (kept.unwrap_or_default(), Meters::new(context.metrics()));
         meters.show_damage(damage.is_some());
         let kept_epoch = kept.as_ref().map_or(Epoch::ZERO, |kept| kept.stamp().epoch);
         let positions = tags.values().copied().chain(copies.values().map(|it| it.record().newest));

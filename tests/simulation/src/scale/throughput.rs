@@ -23,6 +23,8 @@ const COST: MessageCost = MessageCost {
     free_port: COORDINATOR_PORT,
 };
 const USERS_PER_NODE: usize = 96;
+/// With more users, the queue of the busiest node exceeds the timeout of the failure detector.
+const MOST_USERS: usize = 1_536;
 const WARM_UP: Duration = Duration::from_millis(700);
 const MEASURED: Duration = Duration::from_secs(2);
 const VALUE: &[u8] = &[b'v'; 100];
@@ -102,7 +104,8 @@ async fn saturate(
         }
         anyhow::Ok(())
     };
-    let users = gateways.iter().cycle().take(gateways.len() * USERS_PER_NODE).map(&user);
+    let users =
+        gateways.iter().cycle().take(MOST_USERS.min(gateways.len() * USERS_PER_NODE)).map(&user);
     let meter = async {
         sleep(WARM_UP).await;
         let (first, before): (u64, Vec<_>) =
