@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::{CALM, PATIENCE, Size, prefix, shape};
+use super::{PATIENCE, Size, prefix, shape};
 use crate::cluster::{COORDINATOR_PORT, Cluster};
 use crate::user::{Fate, Gateway, User};
 
@@ -25,6 +25,9 @@ const COST: MessageCost = MessageCost {
 const USERS_PER_NODE: usize = 96;
 /// With more users, the queue of the busiest node exceeds the timeout of the failure detector.
 const MOST_USERS: usize = 1_536;
+/// Short enough for the run to end before the gateways' long polls for the layout, which all return after ten seconds.
+/// At this cost, sending the layout to 48 gateways would stall the director's node for half a second.
+const CALM: Duration = Duration::from_secs(2);
 const WARM_UP: Duration = Duration::from_millis(700);
 const MEASURED: Duration = Duration::from_secs(2);
 const VALUE: &[u8] = &[b'v'; 100];
