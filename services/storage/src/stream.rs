@@ -95,6 +95,7 @@ pub struct Stream {
     term: Option<Term>,
     /// The epoch of the last term, which the versions in memory belong to.
     last_epoch: Epoch,
+    is_released: bool,
     durable: Position,
     writing: Option<Position>,
     version: Version,
@@ -126,6 +127,7 @@ impl Stream {
             tag,
             term: None,
             last_epoch: Epoch::ZERO,
+            is_released: false,
             recent_bytes: RECENT_BYTES,
             load: Load::default(),
             durable,
@@ -336,17 +338,19 @@ impl Stream {
         self.term =
             Some(Term { generation, ranges, window_versions, joining, is_partial, end: None });
         self.last_epoch = generation.epoch;
+        self.is_released = false;
     }
 
     /// Ends the stream's part in an epoch: nothing is served or made durable until it is assigned
     /// again.
     pub fn release(&mut self) {
         self.term = None;
+        self.is_released = true;
     }
 
-    /// Returns true if this process has followed the tag, and no longer does.
+    /// Returns true if the latest assignment has left the tag out.
     pub(crate) fn is_released(&self) -> bool {
-        self.term.is_none() && self.last_epoch != Epoch::ZERO
+        self.is_released
     }
 
     /// Checks a log's answer to a pull after [`Stream::version`].

@@ -11,7 +11,7 @@ use plinth_api::director::CopyProgress;
 use plinth_api::foreman::WorkerState;
 use plinth_api::storage::{self, Status};
 use plinth_api::{Nothing, log};
-use plinth_types::{Incarnation, NodeId, Pid, ServiceKind, ServiceRef, StoreId, Tag};
+use plinth_types::{Incarnation, NodeId, Pid, ServiceKind, ServiceRef, StoreId, Tag, Version};
 use tokio::time::Instant;
 
 use super::activity::{Activity, silent_majorities};
@@ -38,6 +38,9 @@ pub(super) struct ReplicaHistory {
     whole: BTreeMap<StoreId, Instant>,
     /// The progress of copies, for detecting stalled ones.
     pub(super) advances: Advances,
+    /// The versions that the logs had dropped in the previous observation. Those of the current one are newer than the
+    /// storages' statuses, and could make a storage look behind.
+    dropped: BTreeMap<Tag, Version>,
     activity: Activity,
     meter: Meter,
     last_look: Option<Instant>,
@@ -66,6 +69,7 @@ pub(super) struct Observation {
     whole: BTreeMap<StoreId, Duration>,
     stalled: BTreeMap<StoreId, Duration>,
     backlogs: BTreeMap<StoreId, u64>,
+    dropped: BTreeMap<Tag, Version>,
     busy: BTreeSet<StoreId>,
     check: CheckStatus,
     /// Bytes in the fullest log, if any log responded.
@@ -85,6 +89,7 @@ impl Observation {
             whole: &self.whole,
             stalled: &self.stalled,
             backlogs: &self.backlogs,
+            dropped: &self.dropped,
             busy: &self.busy,
             check: &self.check,
             unable: &self.unable,
@@ -179,7 +184,7 @@ pub(super) async fn look(
         status.ok().filter(|status| status.store == store).map(|status| (store, status))
     });
     let statuses: BTreeMap<StoreId, Status> = join_all(asked).await.into_iter().flatten().collect();
-    let LogBacklogs { reports, backlogs, held } = probe_logs(ctx, &plan).await;
+    let LogBacklogs { reports, backlogs, dropped, held } = probe_logs(ctx, &plan).await;
     let now = Instant::now();
     let named = plan.storages();
     let popping = history.activity.record(&reports, now);
@@ -216,6 +221,7 @@ pub(super) async fn look(
         whole,
         stalled,
         backlogs,
+        dropped: std::mem::replace(&mut history.dropped, dropped),
         busy,
         check: ctx.check.borrow().clone().unwrap_or_default(),
         held,
@@ -254,6 +260,7 @@ struct LogBacklogs {
     reports: Vec<log::MemberBacklog>,
     /// Each storage's largest backlog, in bytes.
     backlogs: BTreeMap<StoreId, u64>,
+    dropped: BTreeMap<Tag, Version>,
     /// Bytes in the fullest log.
     held: Option<u64>,
 }
@@ -265,7 +272,7 @@ async fn probe_logs(ctx: &EpochContext, plan: &Plan) -> LogBacklogs {
         });
     let mut backlogs: BTreeMap<StoreId, u64> = BTreeMap::new();
     let mut held: Option<u64> = None;
-    let mut reports = Vec::new();
+    let (mut reports, mut dropped) = (Vec::new(), BTreeMap::<Tag, Version>::new());
     // A member is not behind because the logs keep another shard for it while it copies.
     let (members, joining) = (plan.members(), joining_tags(plan));
     let counts = |it: &log::MemberBacklog| {
@@ -273,13 +280,17 @@ async fn probe_logs(ctx: &EpochContext, plan: &Plan) -> LogBacklogs {
     };
     for status in join_all(asked).await.into_iter().flatten() {
         held = held.max(Some(log::bytes_of(&status.tags)));
+        for extent in &status.tags {
+            let most = dropped.entry(extent.tag).or_default();
+            *most = (*most).max(extent.popped);
+        }
         for backlog in status.backlogs.into_iter().filter(counts) {
             let most = backlogs.entry(backlog.store).or_default();
             *most = (*most).max(backlog.bytes);
             reports.push(backlog);
         }
     }
-    LogBacklogs { reports, backlogs, held }
+    LogBacklogs { reports, backlogs, dropped, held }
 }
 
 fn storages_up(nodes: &Registry) -> Vec<(ServiceRef, StoreId, Pid)> {

@@ -204,11 +204,11 @@ impl Driver {
 }
 
 /// A newcomer that has a whole copy only follows the logs, as long as they have what it lacks. One that has left the team
-/// and returns copies again: it might continue from its memory although the logs have dropped what its disk lacks.
+/// and returns copies again: the logs have not kept the tag for it meanwhile, even if one of them still has it.
 fn begins_copy(stream: &Stream, tag: &TagAssignment, with_versions: bool) -> bool {
     let is_right = match stream.copy() {
         Some(copy) => copy.is_of(&tag.ranges, with_versions),
-        None => stream.durable() != Position::default() && !stream.is_released(),
+        None => stream.durable() != Position::default(),
     };
-    tag.joining.is_some() && !is_right
+    tag.joining.is_some() && (!is_right || stream.is_released())
 }

@@ -237,14 +237,21 @@ async fn a_page_is_served_only_for_this_directory_and_this_epoch() {
 
 #[tokio::test]
 async fn a_member_that_leaves_and_returns_is_not_whole_before_it_has_copied_again() {
-    let first = generation(1, Version::ZERO);
-    let log = Log::start("log-1@node-1", first).await;
-    let storage = member(&log, &new_disk(), first, 10).await;
-    let mut without = assignment(first, &[&log]);
-    without.tags.retain(|it| it.tag != USER);
-    storage.ask(ASSIGN, &without).await.unwrap();
-    // This source has no assignment, so it gives no page.
-    let source = start_as("storage-1@node-2", &new_disk(), Limits::default()).await;
-    storage.ask(ASSIGN, &joining(first, &[&log], &[source.source().await])).await.unwrap();
-    assert!(storage.ask(STATUS, &Nothing {}).await.unwrap().tags[1].copying.is_some());
+    for restarts in [false, true] {
+        let (first, disk) = (generation(1, Version::ZERO), new_disk());
+        let log = Log::start("log-1@node-1", first).await;
+        let mut storage = member(&log, &disk, first, 10).await;
+        if restarts {
+            disk.power_loss(&*Runtime::real().random());
+            drop(storage);
+            storage = start(&disk).await;
+        }
+        let mut without = assignment(first, &[&log]);
+        without.tags.retain(|it| it.tag != USER);
+        storage.ask(ASSIGN, &without).await.unwrap();
+        // This source has no assignment, so it gives no page.
+        let source = start_as("storage-1@node-2", &new_disk(), Limits::default()).await;
+        storage.ask(ASSIGN, &joining(first, &[&log], &[source.source().await])).await.unwrap();
+        assert!(storage.ask(STATUS, &Nothing {}).await.unwrap().tags[1].copying.is_some());
+    }
 }

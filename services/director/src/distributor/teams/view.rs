@@ -10,7 +10,7 @@ use plinth_system_config::{
     JoiningMember, NodeEntry, Recorded, SHARDS_LEVEL, StorageMember, StorageTeam,
 };
 use plinth_types::{
-    Incarnation, NodeId, Pid, ServiceKind, ServiceName, ServiceRef, StoreId, Tag, Zone,
+    Incarnation, NodeId, Pid, ServiceKind, ServiceName, ServiceRef, StoreId, Tag, Version, Zone,
 };
 
 use super::{Change, LAG, Sizes, milliseconds};
@@ -35,6 +35,8 @@ pub(crate) struct View<'a> {
     pub(crate) stalled: &'a BTreeMap<StoreId, Duration>,
     /// Log bytes that each storage of the layout is behind.
     pub(crate) backlogs: &'a BTreeMap<StoreId, u64>,
+    /// For each tag, the highest version up to which a log has dropped it.
+    pub(crate) dropped: &'a BTreeMap<Tag, Version>,
     /// Storages that are working through their backlog, or that are silent together with most of their team.
     pub(crate) busy: &'a BTreeSet<StoreId>,
     /// The findings of the replica check.
@@ -177,9 +179,14 @@ impl View<'_> {
 
     /// Whether a newcomer has a whole copy of everything that it joins the teams of.
     pub(super) fn is_whole(&self, store: StoreId) -> bool {
+        // A returning storage may have caught up in memory from one log, while the others have dropped what its disk lacks.
+        let is_durable = |tag| {
+            let dropped = self.dropped.get(&tag).copied().unwrap_or_default();
+            self.status(store, tag).is_some_and(|status| status.durable >= dropped)
+        };
         self.teams()
             .filter(|team| team.joining.iter().any(|newcomer| newcomer.store == store))
-            .all(|team| self.is_current(store, team.tag))
+            .all(|team| self.is_current(store, team.tag) && is_durable(team.tag))
     }
 
     /// Whether a newcomer has been whole for so long that the storages that must confirm it are not just slow.

@@ -150,6 +150,23 @@ fn a_parent_is_forgotten_if_it_blocks_the_repair_of_its_child() {
 }
 
 #[test]
+fn a_newcomer_is_not_whole_while_its_disk_lacks_what_a_log_has_dropped() {
+    let mut scene = cluster(4, 2);
+    scene.next_orders();
+    let team = scene.recorded.config.layout.storage_teams.last_mut().unwrap();
+    team.joining.push(JoiningMember {
+        store: StoreId(14),
+        service: service("storage-1@node-4"),
+        replaces: None,
+    });
+    let (tag, durable) = (team.tag, tag_status(0, None).durable);
+    for (dropped, is_whole) in [(durable.plus(1), false), (durable, true)] {
+        scene.dropped.insert(tag, dropped);
+        assert_eq!(scene.look(|view| view.is_whole(StoreId(14))), is_whole);
+    }
+}
+
+#[test]
 fn a_full_node_does_not_shed_empty_shards() {
     let mut scene = cluster(4, 3);
     scene.recorded.config.sharding.pinned = ["001".into(), "002".into()].into();
