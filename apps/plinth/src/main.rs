@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use plinth_store_rocksdb::{RocksDisk, RocksOptions};
 
-/// A request makes many small allocations, which take it less time than glibc's allocator.
+/// A request makes many small allocations, which mimalloc serves faster than glibc. It also replaces `malloc` for RocksDB.
+/// glibc keeps freed memory in the arena that it came from, so a block cache filled by several threads takes twice its size.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

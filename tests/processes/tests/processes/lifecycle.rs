@@ -100,3 +100,14 @@ fn a_second_cluster_on_the_same_directory_is_refused() -> Outcome {
     cluster.put(cluster.gateway()?, "still", "served")?;
     cluster.stop()
 }
+
+/// With glibc's allocator, the block cache takes twice the memory that `--memory` gives it.
+#[test]
+fn rocksdb_does_not_allocate_from_glibc() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    let cluster = Cluster::start(directory.path())?;
+    let storage = cluster.process(|row| row.service == "storage-1")?;
+    let maps = std::fs::read_to_string(format!("/proc/{}/maps", storage.os_pid))?;
+    ensure!(!maps.contains("[heap]"), "glibc's malloc has grown the heap:\n{maps}");
+    cluster.kill_all()
+}
