@@ -68,7 +68,7 @@ pub struct EstimateRequest {
 pub struct Estimate {
     /// The amount.
     pub size: DataSize,
-    /// True if the keys were few enough to count, false if the figures come from the engine's statistics.
+    /// True if the keys were few enough to count, false if the figures come from a sample or the engine's statistics.
     pub counted: bool,
 }
 

@@ -24,7 +24,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use plinth_api::check::Checkpoint;
+use plinth_api::check::{Checkpoint, DataSize};
 use plinth_api::commit_proxy::LogPeer;
 use plinth_api::log::{Generation, KeepRequest, Kept};
 use plinth_api::shards::{MeasureRequest, Measurement, SweepRequest};
@@ -37,7 +37,7 @@ use plinth_api::{EpochFence, Nothing};
 use plinth_service::{Context, Exit, Failure, Reply};
 use plinth_store::StoreError;
 use plinth_system_config::Recorded;
-use plinth_types::{ConfigVersion, Epoch, StoreId, Tag, Version};
+use plinth_types::{ConfigVersion, Epoch, KeyRange, StoreId, Tag, Version};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
@@ -98,6 +98,11 @@ pub(crate) enum Command {
     Keep(Box<KeepRequest>, Reply<Nothing>),
     Kept(Reply<Kept>),
     Check(CheckCommand),
+    SampledSize {
+        ranges: Vec<KeyRange>,
+        may_scan: bool,
+        reply: Reply<Option<DataSize>>,
+    },
     Status(Reply<Status>),
     Measure(MeasureRequest, Reply<Measurement>),
     Sweep(SweepRequest, Reply<Nothing>),
@@ -141,6 +146,7 @@ impl Command {
             Command::Changes(_, reply) => drop(reply.send(Err(failure()))),
             Command::ShardConfig(_, reply) => drop(reply.send(Err(failure()))),
             Command::Check(command) => command.refuse(failure()),
+            Command::SampledSize { reply, .. } => drop(reply.send(Err(failure()))),
             Command::Kept(reply) => drop(reply.send(Err(failure()))),
             Command::Status(reply) => drop(reply.send(Err(failure()))),
             Command::Page(_, reply) => drop(reply.send(Err(failure()))),
@@ -397,6 +403,9 @@ impl Driver {
             Command::Keep(request, reply) => self.keep(*request, reply),
             Command::Check(command) => {
                 command.execute(&mut self.checkpoint, &self.store, self.context.runtime());
+            }
+            Command::SampledSize { ranges, may_scan, reply } => {
+                let _ = reply.send(Ok(self.sampled_size(&ranges, may_scan)));
             }
             Command::Kept(reply) => {
                 let _ = reply.send(records::kept(self.kept.as_ref(), self.damage.as_deref()));

@@ -71,8 +71,7 @@ pub(super) async fn estimate(ctx: &EpochContext, plan: &Plan) -> Option<Estimate
     Some(total)
 }
 
-/// Prefers the last pass's count to the engine's statistics, which include overwritten rows, unless the statistics
-/// have moved by more than 5% since that pass started.
+/// Prefers the last pass's count to an estimate, unless the estimate has moved by more than 5% since that pass started.
 fn refine(estimate: Estimate, last: Option<&CheckPass>) -> DataSize {
     let is_near = |now: u64, then: u64| now.abs_diff(then) <= then / 20;
     let is_current = |pass: &&CheckPass| {

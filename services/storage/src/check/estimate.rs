@@ -1,8 +1,9 @@
 //! Estimates the number and size of users' keys.
 //!
-//! A small store is counted. For a larger one the engine supplies the number of rows, and a sample of keys shows how
-//! large a key is and how many rows it occupies: its own, perhaps one for its lease, and below format level 9 one for its version.
-//! Overwritten rows inflate the estimate until they are compacted.
+//! A small store is counted, and a larger one is measured by the driver's [sample](crate::sample), which follows every
+//! write. Building that sample reads all data, so a very large store relies on the engine's number of rows instead. A few
+//! keys then show how large a key is and how many rows it occupies: its own, perhaps one for its lease, and below format
+//! level 9 one for its version. That number includes overwritten rows until they are compacted.
 
 use plinth_api::ErrorCode;
 use plinth_api::check::{CHECKSUM_ROWS, DataSize, Estimate};
@@ -21,6 +22,8 @@ use crate::refusal::Refusal;
 const SAMPLES: u64 = 16;
 /// Keys read at each position.
 const SAMPLE_KEYS: u32 = 8;
+/// The most rows that are scanned for a sample. In larger stores, the newest levels and their overwritten rows are a small part.
+const MOST_SCANNED_ROWS: u64 = 4_000_000;
 
 pub(super) async fn estimate(
     reader: &Reader<'_>,
@@ -46,9 +49,17 @@ pub(super) async fn estimate(
     if sample.keys == 0 {
         sample = seen;
     }
-    let rows = live_rows(&groups).max(seen.rows);
+    let mut rows = live_rows(&groups).max(seen.rows);
     let scaled = |part: u64| (part as f64 * rows as f64 / sample.rows.max(1) as f64) as u64;
-    let (keys, bytes) = (scaled(sample.keys).max(seen.keys), scaled(sample.bytes).max(seen.bytes));
+    let (mut keys, mut bytes) = (scaled(sample.keys), scaled(sample.bytes));
+    let (ranges, may_scan) = (ranges.to_vec(), rows <= MOST_SCANNED_ROWS);
+    if let Some(size) =
+        reader.handle.ask(|reply| Command::SampledSize { ranges, may_scan, reply }).await?
+    {
+        (keys, bytes) = (size.keys, size.bytes);
+        rows = (keys * sample.rows / sample.keys.max(1)).max(seen.rows);
+    }
+    let (keys, bytes) = (keys.max(seen.keys), bytes.max(seen.bytes));
     // The check does not count version rows, and this figure scales its progress.
     let rows = if has_version_rows { keys } else { rows };
     Ok(Estimate { size: DataSize { keys, bytes, rows }, counted })

@@ -1,8 +1,9 @@
-//! Measures shards for the distributor. Nothing is sampled until it asks, which it does only if shards can spread.
+//! Measures shards for the distributor, and all data for status. Nothing is sampled until one of them asks.
 
 use std::sync::Arc;
 
 use futures::FutureExt as _;
+use plinth_api::check::DataSize;
 use plinth_api::common::DiskSpace;
 use plinth_api::shards::{MeasureRequest, MeasuredShard, Measurement};
 use plinth_store::{Batch, Direction, Rows, StoreError};
@@ -28,10 +29,7 @@ pub(super) type SamplePage = Result<(Rows, Option<Key>), StoreError>;
 impl Driver {
     pub(super) fn measure(&mut self, request: MeasureRequest) -> Result<Measurement, Refusal> {
         self.fence.serves(request.epoch)?;
-        if self.store.is_converted() && self.sample.as_ref().is_none_or(Sample::is_too_coarse) {
-            self.sample = Some(Sample::new());
-            self.scan_for_sample(Key::default());
-        }
+        self.ensure_sample();
         let measure = |stream: &Stream| {
             let range = stream.served_ranges().first()?.intersection(&KeyRange::user_keys())?;
             let is_complete = |it: &&Sample| stream.is_readable() && it.covers(&range);
@@ -53,6 +51,26 @@ impl Driver {
             shards: self.streams.values().filter_map(measure).collect(),
             disk: disk.map(|it| DiskSpace { free_bytes: it.free, total_bytes: it.total }),
         })
+    }
+
+    /// Returns the size of the ranges once the sample covers them. Starts a sample only if `may_scan` is set.
+    pub(super) fn sampled_size(&mut self, ranges: &[KeyRange], may_scan: bool) -> Option<DataSize> {
+        if may_scan {
+            self.ensure_sample();
+        }
+        let sample = self.sample.as_ref().filter(|sample| !sample.is_too_coarse())?;
+        let mut total = DataSize::default();
+        for range in ranges {
+            total += sample.covers(range).then(|| sample.size(range))?;
+        }
+        Some(total)
+    }
+
+    fn ensure_sample(&mut self) {
+        if self.store.is_converted() && self.sample.as_ref().is_none_or(Sample::is_too_coarse) {
+            self.sample = Some(Sample::new());
+            self.scan_for_sample(Key::default());
+        }
     }
 
     /// Keeps the sample current. Must see every write of users' keys.

@@ -28,7 +28,11 @@ fn plinth(cluster: &Cluster, args: &[&str]) -> anyhow::Result<String> {
 }
 
 fn import(cluster: &Cluster) -> Outcome {
-    for batch in 0..KEYS / 1_000 {
+    import_batches(cluster, 0..KEYS / 1_000)
+}
+
+fn import_batches(cluster: &Cluster, batches: std::ops::Range<u64>) -> Outcome {
+    for batch in batches {
         let set =
             |number| json!({"set": {"key": format!("{batch:02}/{number:03}"), "value": "good"}});
         let body = json!({"mutations": (0..1_000).map(set).collect::<Vec<_>>()});
@@ -58,6 +62,24 @@ fn three_replicas_agree(cluster: &Cluster) -> Outcome {
         ensure!((pass.checked.keys, pass.checked.bytes) == (KEYS, 10 * KEYS), "{pass:?}");
         Ok(())
     })
+}
+
+#[test]
+fn overwritten_keys_do_not_inflate_the_size_in_status() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    let cluster = Cluster::start(directory.path())?;
+    for _ in 0..3 {
+        import(&cluster)?;
+    }
+    // A different total shows that the estimate was made after the overwrites.
+    import_batches(&cluster, KEYS / 1_000..KEYS / 1_000 + 5)?;
+    let keys = KEYS + 5_000;
+    eventually("an estimate of the live keys", || {
+        let data = cluster.status()?.director.and_then(|it| it.data).context("no estimate")?;
+        ensure!((data.keys, data.bytes) == (keys, 10 * keys), "{data:?}");
+        Ok(())
+    })?;
+    cluster.kill_all()
 }
 
 #[test]
