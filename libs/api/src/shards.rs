@@ -48,7 +48,7 @@ pub struct Shard {
     pub writes_per_second: Option<u64>,
     /// The nodes that have a copy.
     pub nodes: Vec<NodeId>,
-    /// `healthy`, `degraded` if a copy is missing, or `unavailable` if none responds.
+    /// `healthy`, `degraded` if a copy is missing or on a full disk, or `unavailable` if none responds.
     pub state: String,
     /// Copies that are being made.
     pub moves: Vec<ShardMove>,

@@ -8,7 +8,7 @@ use plinth_service::Context;
 
 use super::backups;
 use super::coordinators::{ASK, Coordinators};
-use super::diagnosis::Observation;
+use super::diagnosis::{Observation, Shortcoming};
 use super::readiness::Readiness;
 
 pub(crate) struct Observer {
@@ -23,17 +23,9 @@ pub(crate) struct Observer {
 impl Observer {
     /// Queries the coordinators and the director, and tries a read. Every step has a time limit.
     pub(crate) async fn observe(&self) -> Observation {
-        let statuses = async {
-            let coordinator = self.coordinators.status(self.context.epoch()).await.ok();
-            let Some(appointed) = coordinator.as_ref().and_then(|it| it.director.as_ref()) else {
-                return (coordinator, None);
-            };
-            let (peers, target) = (self.context.peers(), Target::from(&appointed.pid));
-            let director = peers.call(&target, &director::STATUS, &Nothing {}, None, ASK).await;
-            (coordinator, director.ok())
-        };
         let ((coordinator, director), health) =
-            futures::future::join(statuses, self.coordinators.ask(&coordinator::HEALTH)).await;
+            futures::future::join(self.statuses(), self.coordinators.ask(&coordinator::HEALTH))
+                .await;
         let backups = self.backups.last_status().unwrap_or_default();
         let mut seen = Observation {
             node: self.context.service().node.clone(),
@@ -55,5 +47,22 @@ impl Observer {
             seen.probe = Some(self.readiness.serves().await);
         }
         seen
+    }
+
+    /// Describes each node whose disk is below its reserve. The coordinators cannot see this, because its services still run.
+    pub(crate) async fn full_disks(&self) -> Vec<String> {
+        let (_, director) = self.statuses().await;
+        let degraded = director.into_iter().flat_map(|director| director.degraded);
+        degraded.filter(|sentence| Shortcoming::of(sentence) == Shortcoming::Disk).collect()
+    }
+
+    async fn statuses(&self) -> (Option<coordinator::Status>, Option<director::Status>) {
+        let coordinator = self.coordinators.status(self.context.epoch()).await.ok();
+        let Some(appointed) = coordinator.as_ref().and_then(|it| it.director.as_ref()) else {
+            return (coordinator, None);
+        };
+        let (peers, target) = (self.context.peers(), Target::from(&appointed.pid));
+        let director = peers.call(&target, &director::STATUS, &Nothing {}, None, ASK).await;
+        (coordinator, director.ok())
     }
 }

@@ -360,6 +360,13 @@ fn a_node_whose_disk_is_full_holds_nobody_up_and_is_used_again() -> Outcome {
         ensure!(said.contains("o space"), "{said}");
         Ok(())
     })?;
+    eventually("the cluster's health names the disk", || {
+        let health: plinth_api::coordinator::ClusterHealth =
+            cluster.get_json("/v1/cluster/health")?;
+        let is_named = health.reasons.iter().any(|it| it.contains("node-3 has 0 MiB left"));
+        ensure!(!health.healthy && is_named, "{health:?}");
+        Ok(())
+    })?;
     eventually("there is one director again", || {
         let directors = processes_with(&["director", "node-3"], directory.path())?;
         ensure!(directors == 1, "{directors} of them");

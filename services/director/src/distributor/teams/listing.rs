@@ -21,10 +21,12 @@ pub(crate) fn shards(view: &View<'_>, data: Option<DataEstimate>) -> Shards {
     let shard = |(KeyRange { from, to }, tag)| {
         let (team, size) = (*teams.get(&tag)?, sizes.shards.get(&tag));
         let bytes = size.map(|it| it.bytes).or(data.map(|it| it.bytes));
-        let responding = team.members.iter().filter(|it| view.statuses.contains_key(&it.store));
+        let responding = team.members.iter().filter_map(|it| view.statuses.get(&it.store));
+        // A storage with a full disk responds, but its copy falls behind.
+        let current = responding.clone().filter(|status| !status.is_full);
         let state = match responding.count() {
             0 => UNAVAILABLE,
-            count if count < view.copies(tag) => "degraded",
+            _ if current.count() < view.copies(tag) => "degraded",
             _ => "healthy",
         };
         let mut nodes: Vec<NodeId> =

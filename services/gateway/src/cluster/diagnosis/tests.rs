@@ -185,6 +185,24 @@ const SITUATIONS: &[Situation] = &[
         "another zone",
     ),
     (
+        "no space for a new copy",
+        |seen| {
+            let waiting =
+                "new copies of tag 2 wait for a node with 9 MB of free space above its reserve";
+            degrade(seen, waiting);
+        },
+        "degraded",
+        &["warning under_replicated"],
+        "add a node or disk space",
+    ),
+    (
+        "frozen storage",
+        |seen| degrade(seen, "2 of 3 copies of tag 1 are available (storage-1@node-3 is not)"),
+        "degraded",
+        &["warning under_replicated node-3"],
+        "check the storage that is named",
+    ),
+    (
         "routine recovery",
         |seen| recover(seen, 300),
         "recovering",

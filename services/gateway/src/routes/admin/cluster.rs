@@ -234,6 +234,10 @@ async fn health(State(gateway): State<Gateway>) -> Response {
                 health.may_lose_for_availability = None;
                 health.reasons.insert(0, format!("this gateway can't serve: {why}"));
             }
+            if health.may_lose_for_availability.is_some() {
+                health.reasons.extend(gateway.observer().full_disks().await);
+                health.healthy &= health.reasons.is_empty();
+            }
             served(answer)
         }
         Err(Failure(problem)) => Json(ClusterHealth {

@@ -5,7 +5,7 @@ use plinth_system_config::{NodeState, Sharding};
 use plinth_types::{Key, NodeId};
 
 use super::*;
-use crate::distributor::teams::{ShardSize, balance};
+use crate::distributor::teams::{ShardSize, balance, listing};
 
 const GIB: u64 = 1 << 30;
 const OLD_EPOCH: Duration = Duration::from_secs(3_600);
@@ -105,6 +105,22 @@ fn a_full_node_sheds_shards_and_receives_none() {
 
 fn free(gib: u64) -> DiskSpace {
     DiskSpace { free_bytes: gib * GIB, total_bytes: 100 * GIB }
+}
+
+#[test]
+fn a_storage_that_is_stalled_on_a_full_disk_still_gives_shards_away() {
+    let mut scene = cluster(4, 4);
+    scene.sizes.disks.insert(id(1), free(0));
+    scene.next_orders();
+    let stalled = |is_full| Status { epoch: Epoch(2), is_full, ..whole(11) };
+    scene.statuses.insert(StoreId(11), stalled(false));
+    assert_eq!(scene.look(|view| balance::next(view, OLD_EPOCH)), None, "a copy is missing");
+    scene.statuses.insert(StoreId(11), stalled(true));
+    let step = scene.look(|view| balance::next(view, OLD_EPOCH));
+    let Some(Step::Change(Change::Orders { sharding, .. })) = step else { panic!("{step:?}") };
+    assert_eq!(sharding.moves[0].from, id(1));
+    let listed = scene.look(|view| listing::shards(view, None));
+    assert!(listed.shards.iter().all(|shard| shard.state == "degraded"), "{listed:?}");
 }
 
 #[test]
