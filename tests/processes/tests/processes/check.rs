@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, ensure};
-use plinth_api::check::CheckPass;
+use plinth_api::check::{CheckPass, Estimate, EstimateRequest};
 use plinth_api::coordinator::Recoveries;
 use plinth_storage::records::{TABLES, USER};
 use plinth_storage::row::Row;
@@ -12,6 +12,7 @@ use plinth_store::{Batch, Disk as _, Durability};
 use plinth_store_rocksdb::RocksDisk;
 use plinth_test_processes::cluster::Cluster;
 use plinth_test_processes::{eventually, executable, stores};
+use plinth_types::{Epoch, KeyRange};
 use serde_json::json;
 
 use crate::Outcome;
@@ -28,11 +29,7 @@ fn plinth(cluster: &Cluster, args: &[&str]) -> anyhow::Result<String> {
 }
 
 fn import(cluster: &Cluster) -> Outcome {
-    import_batches(cluster, 0..KEYS / 1_000)
-}
-
-fn import_batches(cluster: &Cluster, batches: std::ops::Range<u64>) -> Outcome {
-    for batch in batches {
+    for batch in 0..KEYS / 1_000 {
         let set =
             |number| json!({"set": {"key": format!("{batch:02}/{number:03}"), "value": "good"}});
         let body = json!({"mutations": (0..1_000).map(set).collect::<Vec<_>>()});
@@ -65,18 +62,20 @@ fn three_replicas_agree(cluster: &Cluster) -> Outcome {
 }
 
 #[test]
-fn overwritten_keys_do_not_inflate_the_size_in_status() -> Outcome {
+fn overwritten_keys_do_not_inflate_the_estimated_size() -> Outcome {
     let directory = tempfile::tempdir()?;
     let cluster = Cluster::start(directory.path())?;
     for _ in 0..3 {
         import(&cluster)?;
     }
-    // A different total shows that the estimate was made after the overwrites.
-    import_batches(&cluster, KEYS / 1_000..KEYS / 1_000 + 5)?;
-    let keys = KEYS + 5_000;
+    // Status would show the next estimate only after 30 s, so ask a storage as the director does.
+    let storage = cluster.process(|row| row.service == "storage-1")?;
     eventually("an estimate of the live keys", || {
-        let data = cluster.status()?.director.and_then(|it| it.data).context("no estimate")?;
-        ensure!((data.keys, data.bytes) == (keys, 10 * keys), "{data:?}");
+        let ranges = vec![KeyRange::user_keys()];
+        let body = EstimateRequest { epoch: Epoch(cluster.epoch()?), ranges };
+        let request = cluster.http().post(format!("{}/v1/estimates", storage.url)).json(&body);
+        let Estimate { size, counted } = cluster.as_service(request)?.send()?.json()?;
+        ensure!((size.keys, size.bytes, counted) == (KEYS, 10 * KEYS, false), "{size:?}");
         Ok(())
     })?;
     cluster.kill_all()
