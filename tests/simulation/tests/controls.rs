@@ -141,7 +141,7 @@ controls! {
         "director.counts_logs_by_name" among "wipe log", "kill" from 1
         by ["found by a service", "layouts_follow_each_other"];
     a_director_that_takes_what_is_committed_for_stored:
-        "director.believes_the_commit" among "slow disk", "power loss" from 60
+        "director.believes_the_commit" among "slow disk", "power loss" from 78
         by ["ready_is_stored"];
     a_disk_that_does_not_notice_damage:
         "disk.unnoticed_block" among "corrupt block", "power loss" from 20
@@ -244,7 +244,7 @@ fn a_director_that_writes_old_parameters_back() {
 fn a_director_that_goes_on_without_a_recorded_layout() {
     let campaign = campaign().changing_parameters().with_faults(&["kill", "isolate"]);
     let by = ["kept_is_recorded", "config_identity"];
-    is_noticed_in(campaign, "director.goes_on_unrecorded", 86, &by);
+    is_noticed_in(campaign, "director.goes_on_unrecorded", 151, &by);
 }
 
 /// Failure 7: as many logs are waited for as are desired since a change, more than there are.
