@@ -10,8 +10,14 @@ use serde::{Deserialize, Serialize};
 
 /// Between two heartbeats of the Raft leader.
 pub(crate) const HEARTBEAT: Duration = Duration::from_millis(50);
-/// A follower that hears of no leader stands for election after a time between these.
+/// The bounds of the election timeout. For a follower it starts when the leader's lease ends.
 pub(crate) const ELECTION: [Duration; 2] = [Duration::from_millis(150), Duration::from_millis(300)];
+/// How long after a leader's message a follower refuses to vote. openraft uses the longest election timeout for this.
+pub(crate) const LEADER_LEASE: Duration = ELECTION[1];
+/// How long a heartbeat or a vote may take. A new connection with TLS needs three round trips of up to 200 ms.
+pub(crate) const RAFT_CALL_LIMIT: Duration = Duration::from_millis(1_000);
+/// How long a message with entries or with a piece of a snapshot may take.
+pub(crate) const RAFT_TRANSFER_LIMIT: Duration = Duration::from_millis(2_000);
 /// A leader that a quorum has not acknowledged for so long answers `no_quorum` at once.
 pub(crate) const QUORUM_PATIENCE: Duration = Duration::from_millis(1_000);
 /// How long a write may take before its fate is unknown.
@@ -75,6 +81,8 @@ pub(crate) const SNAPSHOT_ENTRIES: u64 = 500;
 pub(crate) const ENTRIES_KEPT: u64 = 100;
 /// Log entries of one message. Each may carry a whole configuration.
 pub(crate) const ENTRIES_PER_MESSAGE: u64 = 16;
+/// Bytes of log entries in one message, unless its first entry alone is larger.
+pub(crate) const MESSAGE_BYTES: usize = 256 << 10;
 /// Bytes of a snapshot in one message; about four times as much in JSON.
 pub(crate) const SNAPSHOT_CHUNK_BYTES: u64 = 256 << 10;
 

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::config::QUORUM_PATIENCE;
 use crate::membership::{Seat, Seats};
-use crate::raft::{Admission, Member, ProgressTable, Raft};
+use crate::raft::{Admission, LeaderContact, Member, ProgressTable, Raft};
 use crate::state::ClusterState;
 
 /// The group that a coordinator is active in.
@@ -34,6 +34,8 @@ pub(crate) struct Group {
     pub(crate) progress: ProgressTable,
     /// Whether this one takes part.
     pub(crate) admission: Admission,
+    /// The time since the leader's last message.
+    pub(crate) contact: LeaderContact,
     /// Set once the state has everything that was answered from before this process was started.
     pub(crate) caught_up: Arc<OnceCell<()>>,
 }
@@ -76,10 +78,12 @@ impl Group {
             .collect()
     }
 
-    /// The Raft leader's id, where one is known.
+    /// Returns the Raft leader's id, unless the leader has been silent for [`QUORUM_PATIENCE`]. A follower without a
+    /// majority never stands for election, so Raft itself names the last leader indefinitely.
     #[must_use]
     pub(crate) fn leader(&self) -> Option<u64> {
-        self.metrics().borrow().current_leader
+        let leader = self.metrics().borrow().current_leader?;
+        (leader == self.raft_id || self.contact.silence() <= QUORUM_PATIENCE).then_some(leader)
     }
 
     /// Whether it leads, and no majority has answered it for a while. Raft lets such a leader lead on, since

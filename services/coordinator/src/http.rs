@@ -94,6 +94,7 @@ fn routes() -> Routes<Shared> {
         .service(routes!(creation::accept).fails(STORED))
         .service(routes!(creation::chosen).fails(STORED))
         .service(routes!(group::append).fails(&[ErrorCode::WrongGroup, ErrorCode::NotReady]))
+        .service(routes!(group::pre_vote).fails(&[ErrorCode::WrongGroup, ErrorCode::NotReady]))
         .service(routes!(group::vote).fails(&[ErrorCode::WrongGroup, ErrorCode::NotReady]))
         .service(routes!(group::snapshot).fails(&[ErrorCode::WrongGroup, ErrorCode::NotReady]))
         .service(routes!(group::progress).fails(&[ErrorCode::WrongGroup]))

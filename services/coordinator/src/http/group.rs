@@ -1,6 +1,7 @@
 //! Raft's messages.
 
 use axum::extract::State;
+use openraft::raft::AppendEntriesResponse;
 use plinth_api::ErrorCode;
 use plinth_service::{Answer, Failure, Json};
 use plinth_types::GroupId;
@@ -11,8 +12,8 @@ use crate::config::ADMISSION_PATIENCE;
 use crate::group::Group;
 use crate::node::Node;
 use crate::raft::{
-    AppendAnswer, AppendMessage, ProgressAnswer, ProgressMessage, ProgressQuery, SnapshotAnswer,
-    SnapshotMessage, VoteAnswer, VoteMessage,
+    AppendAnswer, AppendMessage, PreVoteAnswer, PreVoteMessage, ProgressAnswer, ProgressMessage,
+    ProgressQuery, SnapshotAnswer, SnapshotMessage, VoteAnswer, VoteMessage, grants_pre_vote,
 };
 use crate::rollback::second_process;
 
@@ -55,7 +56,31 @@ pub(super) async fn append(
     }
     let group = member_of(&node, request.group_id, request.to).await?;
     group.progress.note_leader(&request.message);
-    Ok(Json(group.raft.append_entries(request.message).await))
+    let _receiving = group.contact.receiving();
+    let answer = group.raft.append_entries(request.message).await;
+    // A deposed leader must not hold off an election.
+    if !matches!(answer, Ok(AppendEntriesResponse::HigherVote(_))) {
+        group.contact.renew();
+    }
+    Ok(Json(answer))
+}
+
+/// `POST /v1/raft/pre_vote`.
+#[utoipa::path(
+    post,
+    path = "/v1/raft/pre_vote",
+    tag = "raft",
+    summary = "Asks whether a vote would be granted, and changes nothing",
+    request_body = Object,
+    responses((status = 200, body = Object))
+)]
+pub(super) async fn pre_vote(
+    State(node): State<Shared>,
+    Json(request): Json<PreVoteMessage>,
+) -> Answer<PreVoteAnswer> {
+    let group = member_of(&node, request.group_id, request.to).await?;
+    let granted = grants_pre_vote(&group.raft, &group.contact, &request.message);
+    Ok(Json(PreVoteAnswer { granted }))
 }
 
 /// `POST /v1/raft/vote`.
@@ -74,7 +99,11 @@ pub(super) async fn vote(
     let group = member_of(&node, request.group_id, request.to).await?;
     let candidate = request.message.vote.leader_id;
     group.progress.note_vote(candidate.node_id, candidate);
-    Ok(Json(group.raft.vote(request.message).await))
+    let answer = group.raft.vote(request.message).await;
+    if answer.as_ref().is_ok_and(|answer| answer.vote_granted) {
+        group.contact.renew();
+    }
+    Ok(Json(answer))
 }
 
 /// `POST /v1/raft/snapshot`.
@@ -91,7 +120,12 @@ pub(super) async fn snapshot(
     Json(request): Json<SnapshotMessage>,
 ) -> Answer<SnapshotAnswer> {
     let group = member_of(&node, request.group_id, request.to).await?;
-    Ok(Json(group.raft.install_snapshot(request.message).await))
+    let (vote, _receiving) = (request.message.vote, group.contact.receiving());
+    let answer = group.raft.install_snapshot(request.message).await;
+    if answer.as_ref().is_ok_and(|answer| answer.vote == vote) {
+        group.contact.renew();
+    }
+    Ok(Json(answer))
 }
 
 /// `POST /v1/raft/progress`.

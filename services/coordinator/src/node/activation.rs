@@ -11,8 +11,8 @@ use crate::config::INITIALIZE_TURN;
 use crate::group::Group;
 use crate::membership_watch::belong;
 use crate::raft::{
-    self, Admission, LogStore, Machine, Member, Network, ProgressTable, Raft, StoredProgress,
-    Trust, with_random,
+    self, Admission, ElectionTimer, LeaderContact, LogStore, Machine, Member, Network,
+    ProgressTable, Raft, StoredProgress, Trust, with_random,
 };
 use crate::records::Records;
 
@@ -53,7 +53,7 @@ impl Node {
         let config = raft::config().map_err(|error| error.to_string())?;
         let log = LogStore::new(store).behind(machine.saved());
         let log = log.with_faults_of(self.context.runtime());
-        let raft = Raft::new(raft_id, config, network, log, machine);
+        let raft = Raft::new(raft_id, config, network.clone(), log, machine);
         let raft = self
             .context
             .scope()
@@ -71,11 +71,25 @@ impl Node {
             since: Instant::now(),
             progress,
             admission,
+            contact: LeaderContact::new(),
             caught_up,
         };
         self.group.send_replace(Some(group.clone()));
         let scope = self.context.scope();
         drop(scope.spawn("group", follow(Arc::clone(self), group.clone())));
+        let timer = ElectionTimer {
+            raft_id,
+            raft: group.raft.clone(),
+            network,
+            contact: group.contact.clone(),
+            runtime: self.context.runtime().clone(),
+        };
+        let admission = group.admission.clone();
+        drop(scope.spawn("elections", async move {
+            if admission.decided().await {
+                timer.run().await;
+            }
+        }));
         drop(scope.spawn("belonging", belong(Arc::clone(self), group.clone())));
         if let Some(founding) = group.founding.clone() {
             drop(scope.spawn("initialize", initialize(group, founding)));

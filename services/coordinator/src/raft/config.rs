@@ -6,7 +6,8 @@ use std::time::Duration;
 use openraft::{Config, ConfigError, SnapshotPolicy};
 
 use crate::config::{
-    ELECTION, ENTRIES_KEPT, ENTRIES_PER_MESSAGE, HEARTBEAT, SNAPSHOT_CHUNK_BYTES, SNAPSHOT_ENTRIES,
+    ELECTION, ENTRIES_KEPT, ENTRIES_PER_MESSAGE, HEARTBEAT, RAFT_TRANSFER_LIMIT,
+    SNAPSHOT_CHUNK_BYTES, SNAPSHOT_ENTRIES,
 };
 
 /// Raft's configuration.
@@ -20,7 +21,9 @@ pub(crate) fn config() -> Result<Arc<Config>, Box<ConfigError>> {
         heartbeat_interval: ms(HEARTBEAT),
         election_timeout_min: ms(ELECTION[0]),
         election_timeout_max: ms(ELECTION[1]),
-        install_snapshot_timeout: 2_000,
+        // See `election.rs`.
+        enable_elect: false,
+        install_snapshot_timeout: ms(RAFT_TRANSFER_LIMIT),
         max_payload_entries: ENTRIES_PER_MESSAGE,
         replication_lag_threshold: SNAPSHOT_ENTRIES,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_ENTRIES),

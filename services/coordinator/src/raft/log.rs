@@ -14,6 +14,7 @@ use plinth_store::{Batch, Direction, Durability, Store};
 use tokio::sync::watch;
 
 use super::{COMMITTED_KEY, LOG_TABLE, META_TABLE, PURGED_KEY, TypeConfig, VOTE_KEY};
+use crate::config::MESSAGE_BYTES;
 use crate::records::{self, RecordError};
 
 /// The log in a store. A clone reads the same one.
@@ -77,6 +78,31 @@ impl LogStore {
         rows.iter().map(|(key, bytes)| records::decode(key, bytes)).collect()
     }
 
+    /// Returns the first entries of `from..to` that fit [`MESSAGE_BYTES`], and at least one. An entry may hold a whole
+    /// configuration, and a follower that is behind would never catch up if its messages always timed out.
+    fn entries_for_message(
+        &self,
+        from: u64,
+        to: u64,
+    ) -> Result<Vec<Entry<TypeConfig>>, RecordError> {
+        let rows = self.store.scan(
+            LOG_TABLE,
+            &key(from),
+            Some(&key(to)),
+            Direction::Forward,
+            usize::MAX,
+        )?;
+        let (mut entries, mut total) = (Vec::new(), 0);
+        for (key, bytes) in &rows {
+            total += bytes.len();
+            if total > MESSAGE_BYTES && !entries.is_empty() {
+                break;
+            }
+            entries.push(records::decode(key, bytes)?);
+        }
+        Ok(entries)
+    }
+
     /// Whether anything was ever voted or entered.
     ///
     /// # Errors
@@ -127,6 +153,14 @@ impl RaftLogReader<TypeConfig> for LogStore {
             Bound::Unbounded => None,
         };
         self.entries(from, to).map_err(failure(ErrorSubject::Logs, ErrorVerb::Read))
+    }
+
+    async fn limited_get_log_entries(
+        &mut self,
+        from: u64,
+        to: u64,
+    ) -> Result<Vec<Entry<TypeConfig>>, Failure> {
+        self.entries_for_message(from, to).map_err(failure(ErrorSubject::Logs, ErrorVerb::Read))
     }
 }
 

@@ -1,6 +1,7 @@
 //! Raft: openraft on our store, our network, our clock, tasks and randomness.
 
 mod config;
+mod election;
 mod log;
 mod machine;
 mod network;
@@ -18,11 +19,13 @@ use plinth_types::ServiceRef;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use config::config;
+pub(crate) use election::{ElectionTimer, LeaderContact, grants_pre_vote};
 pub(crate) use log::LogStore;
 pub(crate) use machine::{Machine, peek, voters};
 pub(crate) use network::{
-    AppendAnswer, AppendMessage, Grouped, Network, PROGRESS, ProgressAnswer, ProgressMessage,
-    ProgressQuery, SnapshotAnswer, SnapshotMessage, VoteAnswer, VoteMessage,
+    AppendAnswer, AppendMessage, Grouped, Network, PROGRESS, PreVoteAnswer, PreVoteMessage,
+    PreVoteRequest, ProgressAnswer, ProgressMessage, ProgressQuery, SnapshotAnswer,
+    SnapshotMessage, VoteAnswer, VoteMessage,
 };
 pub(crate) use progress::{Admission, Progress, ProgressTable, StoredProgress, Trust};
 pub(crate) use world::{World, with_random};

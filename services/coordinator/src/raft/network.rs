@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use openraft::LogId;
 use openraft::error::{
     InstallSnapshotError, NetworkError, RPCError, RaftError, RemoteError, Timeout, Unreachable,
 };
@@ -21,6 +22,7 @@ use tokio::time::{Instant, timeout};
 
 use super::progress::last_of;
 use super::{Admission, Member, Progress, ProgressTable, TypeConfig};
+use crate::config::{RAFT_CALL_LIMIT, RAFT_TRANSFER_LIMIT};
 use crate::contacts::Contacts;
 
 /// A message within a group.
@@ -45,11 +47,27 @@ pub(crate) type AppendAnswer = Result<AppendEntriesResponse<u64>, RaftError<u64>
 pub(crate) type VoteMessage = Grouped<VoteRequest<u64>>;
 /// The answer to it.
 pub(crate) type VoteAnswer = Result<VoteResponse<u64>, RaftError<u64>>;
+/// Asks whether the receiver would vote for the sender.
+pub(crate) type PreVoteMessage = Grouped<PreVoteRequest>;
 /// A piece of a snapshot.
 pub(crate) type SnapshotMessage = Grouped<InstallSnapshotRequest<TypeConfig>>;
 /// The answer to it.
 pub(crate) type SnapshotAnswer =
     Result<InstallSnapshotResponse<u64>, RaftError<u64, InstallSnapshotError>>;
+
+/// Describes a member that wants to stand for election.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct PreVoteRequest {
+    /// The last entry of the sender's log.
+    pub(crate) last_log_id: Option<LogId<u64>>,
+}
+
+/// The response to a pre-vote.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct PreVoteAnswer {
+    /// True if the receiver would vote for the sender.
+    pub(crate) granted: bool,
+}
 
 /// Asks what a member has shown, before that one takes part again.
 pub(crate) type ProgressMessage = Grouped<ProgressQuery>;
@@ -83,6 +101,8 @@ pub(crate) const PROGRESS: Endpoint<ProgressMessage, ProgressAnswer> =
 pub(crate) const APPEND: Endpoint<AppendMessage, AppendAnswer> = Endpoint::post("/v1/raft/append");
 /// `POST /v1/raft/vote`.
 pub(crate) const VOTE: Endpoint<VoteMessage, VoteAnswer> = Endpoint::post("/v1/raft/vote");
+/// `POST /v1/raft/pre_vote`.
+const PRE_VOTE: Endpoint<PreVoteMessage, PreVoteAnswer> = Endpoint::post("/v1/raft/pre_vote");
 /// `POST /v1/raft/snapshot`.
 pub(crate) const SNAPSHOT: Endpoint<SnapshotMessage, SnapshotAnswer> =
     Endpoint::post("/v1/raft/snapshot");
@@ -120,13 +140,19 @@ impl Network {
     ) -> Network {
         Network { peers, contacts, group_id, own, progress, admission }
     }
+
+    /// Returns a handle for calls to one member.
+    #[must_use]
+    pub(crate) fn connect(&self, target: u64, member: &Member) -> Connection {
+        Connection { network: self.clone(), target, member: member.clone(), is_silent: false }
+    }
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Connection;
 
     async fn new_client(&mut self, target: u64, member: &Member) -> Connection {
-        Connection { network: self.clone(), target, member: member.clone(), is_silent: false }
+        self.connect(target, member)
     }
 }
 
@@ -188,6 +214,17 @@ impl Connection {
         Err(CallError::Request("it has no address".to_owned()))
     }
 
+    /// Returns whether the member would vote for this one. Silence counts as a refusal.
+    pub(crate) async fn pre_vote(&self, message: PreVoteRequest) -> bool {
+        let message =
+            Grouped { group_id: self.network.group_id, to: self.target, shown: None, message };
+        match self.call(&PRE_VOTE, &message, RAFT_CALL_LIMIT).await {
+            Ok(answer) => answer.granted,
+            // Releases before 0.2 lack the route. During a rolling upgrade, the real vote decides for them.
+            Err(error) => error.code() == Some(ErrorCode::NotFound),
+        }
+    }
+
     async fn send<Req, Resp, E>(
         &self,
         endpoint: &Endpoint<Grouped<Req>, Result<Resp, E>>,
@@ -232,10 +269,11 @@ impl RaftNetwork<TypeConfig> for Connection {
     async fn append_entries(
         &mut self,
         message: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RPCError<u64, Member, RaftError<u64>>> {
         let (vote, prev, last) = (message.vote, message.prev_log_id, last_of(&message));
-        let answer = self.send(&APPEND, message, RPCTypes::AppendEntries, option.hard_ttl()).await;
+        let limit = if message.entries.is_empty() { RAFT_CALL_LIMIT } else { RAFT_TRANSFER_LIMIT };
+        let answer = self.send(&APPEND, message, RPCTypes::AppendEntries, limit).await;
         // Said when it changes: openraft tries again for as long as that lasts.
         let is_silent = matches!(&answer, Err(error) if !matches!(error, RPCError::RemoteError(_)));
         let was_silent = std::mem::replace(&mut self.is_silent, is_silent);
@@ -269,20 +307,20 @@ impl RaftNetwork<TypeConfig> for Connection {
     async fn install_snapshot(
         &mut self,
         message: InstallSnapshotRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<
         InstallSnapshotResponse<u64>,
         RPCError<u64, Member, RaftError<u64, InstallSnapshotError>>,
     > {
-        self.send(&SNAPSHOT, message, RPCTypes::InstallSnapshot, option.hard_ttl()).await
+        self.send(&SNAPSHOT, message, RPCTypes::InstallSnapshot, RAFT_TRANSFER_LIMIT).await
     }
 
     async fn vote(
         &mut self,
         message: VoteRequest<u64>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<VoteResponse<u64>, RPCError<u64, Member, RaftError<u64>>> {
-        let answer = self.send(&VOTE, message, RPCTypes::Vote, option.hard_ttl()).await?;
+        let answer = self.send(&VOTE, message, RPCTypes::Vote, RAFT_CALL_LIMIT).await?;
         self.network.progress.note_vote(self.target, answer.vote.leader_id);
         Ok(answer)
     }

@@ -12,6 +12,8 @@ use openraft::{AsyncRuntime, OptionalSend, TokioInstant, TokioRuntime};
 use plinth_runtime::{Random, Runtime, Scope};
 use rand_core_06::{Error, RngCore};
 
+use crate::config::RAFT_TRANSFER_LIMIT;
+
 tokio::task_local! {
     static RANDOM: Arc<dyn Random>;
 }
@@ -117,7 +119,9 @@ impl AsyncRuntime for World {
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        tokio::time::timeout(duration, future)
+        // openraft uses this for its calls, and allows them only one heartbeat interval. That is less than a round trip
+        // between regions or a sync on a busy disk, so the limits in `network.rs` apply instead.
+        tokio::time::timeout(duration.max(RAFT_TRANSFER_LIMIT), future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(

@@ -1,0 +1,237 @@
+//! Decides when this member stands for election.
+//!
+//! openraft's own election timer is switched off. It raises the term as soon as one follower misses the leader, which
+//! deposes a healthy leader whenever that follower was paused or cut off. It also repeats an election every 150 to 300 ms,
+//! which is sooner than votes return over a slow network.
+//!
+//! This timer holds a pre-vote first (Ongaro's dissertation, section 9.6): the member stands only if a majority misses the
+//! leader too and would accept its log. A pre-vote changes no state, so safety rests on the real election alone.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use openraft::ServerState;
+use plinth_runtime::Runtime;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{Member, Network, PreVoteRequest, Raft};
+use crate::config::{ELECTION, HEARTBEAT, LEADER_LEASE, QUORUM_PATIENCE, RAFT_CALL_LIMIT};
+
+/// The election timeout doubles with each election that ends without a leader, at most this often.
+const MAX_DOUBLINGS: u32 = 3;
+
+/// Measures how long this member has gone without a leader's message or a vote of its own. Clones share the measurement.
+#[derive(Clone, Debug)]
+pub(crate) struct LeaderContact(Arc<Mutex<Contact>>);
+
+#[derive(Debug)]
+struct Contact {
+    last: Instant,
+    /// The number of a leader's messages that Raft is working on.
+    in_progress: usize,
+}
+
+/// Marks a leader's message as in progress until it is dropped.
+pub(crate) struct Receiving<'a>(&'a LeaderContact);
+
+impl LeaderContact {
+    /// Starts the measurement now.
+    #[must_use]
+    pub(crate) fn new() -> LeaderContact {
+        LeaderContact(Arc::new(Mutex::new(Contact { last: Instant::now(), in_progress: 0 })))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Contact> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Restarts the measurement.
+    pub(crate) fn renew(&self) {
+        self.lock().last = Instant::now();
+    }
+
+    /// Suspends the measurement while a message is written to disk. The leader sends its next message only after the
+    /// response, so a slow disk here would otherwise look like a silent leader.
+    #[must_use]
+    pub(crate) fn receiving(&self) -> Receiving<'_> {
+        self.lock().in_progress += 1;
+        Receiving(self)
+    }
+
+    /// Returns the time since the last contact.
+    #[must_use]
+    pub(crate) fn silence(&self) -> Duration {
+        let contact = self.lock();
+        if contact.in_progress > 0 { Duration::ZERO } else { contact.last.elapsed() }
+    }
+}
+
+impl Drop for Receiving<'_> {
+    fn drop(&mut self) {
+        self.0.lock().in_progress -= 1;
+    }
+}
+
+/// Returns how long after its last contact a member refuses to vote.
+fn lease(raft: &Raft) -> Duration {
+    let has_leader = raft.server_metrics().borrow().current_leader.is_some();
+    if has_leader { LEADER_LEASE } else { Duration::ZERO }
+}
+
+/// Returns whether this member would vote for the sender of a pre-vote.
+#[must_use]
+pub(crate) fn grants_pre_vote(
+    raft: &Raft,
+    contact: &LeaderContact,
+    request: &PreVoteRequest,
+) -> bool {
+    let is_leader = raft.server_metrics().borrow().state == ServerState::Leader;
+    let misses_leader = if is_leader {
+        // A leader that reaches no majority gives way. A new leader has no acknowledgement yet, so its election counts as one.
+        let acknowledged = raft.metrics().borrow().millis_since_quorum_ack;
+        let silence = acknowledged.map_or_else(|| contact.silence(), Duration::from_millis);
+        silence > QUORUM_PATIENCE
+    } else {
+        contact.silence() >= lease(raft)
+    };
+    misses_leader && request.last_log_id >= raft.data_metrics().borrow().last_log
+}
+
+/// The election timer of one member.
+pub(crate) struct ElectionTimer {
+    pub(crate) raft_id: u64,
+    pub(crate) raft: Raft,
+    pub(crate) network: Network,
+    pub(crate) contact: LeaderContact,
+    pub(crate) runtime: Runtime,
+}
+
+impl ElectionTimer {
+    /// Runs until Raft stops.
+    pub(crate) async fn run(self) {
+        let mut metrics = self.raft.server_metrics();
+        let mut failed_elections = 0;
+        let mut jitter = self.jitter();
+        loop {
+            let (state, has_leader) = {
+                let metrics = metrics.borrow_and_update();
+                (metrics.state, metrics.current_leader.is_some())
+            };
+            if has_leader {
+                failed_elections = 0;
+            }
+            if !matches!(state, ServerState::Follower | ServerState::Candidate) {
+                // The silence counts from the start and from the end of a term as leader or learner.
+                self.contact.renew();
+                if metrics.changed().await.is_err() {
+                    return;
+                }
+                self.contact.renew();
+                continue;
+            }
+            let patience = lease(&self.raft) + jitter * (1 << failed_elections.min(MAX_DOUBLINGS));
+            let remaining = patience.saturating_sub(self.contact.silence());
+            if !remaining.is_zero() {
+                if matches!(timeout(remaining, metrics.changed()).await, Ok(Err(_))) {
+                    return;
+                }
+                continue;
+            }
+            if timeout(RAFT_CALL_LIMIT, self.pre_vote()).await == Ok(true) {
+                self.runtime.mark("coordinator.stood_for_election");
+                self.contact.renew();
+                if self.raft.trigger().elect().await.is_err() {
+                    return;
+                }
+                // The first election has the usual timeout.
+                failed_elections += u32::from(state == ServerState::Candidate);
+                jitter = self.jitter();
+            } else if metrics.has_changed().is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Returns a random time within [`ELECTION`], so that members rarely stand at the same moment.
+    fn jitter(&self) -> Duration {
+        let [least, most] = ELECTION;
+        let thousandths = (self.runtime.random_u64() % 1_000) as u32;
+        least + (most - least) * thousandths / 1_000
+    }
+
+    /// Returns true once a majority would vote for this member, and false if a leader or candidate gets in touch first.
+    async fn pre_vote(&self) -> bool {
+        let began = Instant::now();
+        let config = Arc::clone(&self.raft.server_metrics().borrow().membership_config);
+        let membership = config.membership();
+        let voters: BTreeSet<u64> = membership.voter_ids().collect();
+        let others =
+            membership.nodes().filter(|(id, _)| **id != self.raft_id && voters.contains(id));
+        let mut grants: FuturesUnordered<_> =
+            others.map(|(id, member)| self.until_granted(*id, member)).collect();
+        let mut granted = BTreeSet::from([self.raft_id]);
+        loop {
+            if self.contact.silence() < began.elapsed() {
+                self.runtime.mark("coordinator.pre_vote_abandoned");
+                return false;
+            }
+            if is_quorum(membership.get_joint_config(), &granted) {
+                return true;
+            }
+            tokio::select! {
+                biased;
+                Some(voter) = grants.next() => {
+                    granted.insert(voter);
+                }
+                () = sleep(HEARTBEAT) => {}
+            }
+        }
+    }
+
+    /// Asks one voter repeatedly, because its lease may expire a moment later than this member's. Returns its identity.
+    async fn until_granted(&self, voter: u64, member: &Member) -> u64 {
+        loop {
+            let request =
+                PreVoteRequest { last_log_id: self.raft.data_metrics().borrow().last_log };
+            if self.network.connect(voter, member).pre_vote(request).await {
+                return voter;
+            }
+            sleep(ELECTION[0]).await;
+        }
+    }
+}
+
+/// Returns whether `granted` has a majority of each set of voters. There are two sets while the membership changes.
+fn is_quorum(voter_sets: &[BTreeSet<u64>], granted: &BTreeSet<u64>) -> bool {
+    voter_sets.iter().all(|voters| 2 * voters.intersection(granted).count() > voters.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn joint_membership_needs_both_majorities() {
+        let sets = [BTreeSet::from([1, 2, 3]), BTreeSet::from([1, 2, 3, 4])];
+        assert!(is_quorum(&sets[..1], &BTreeSet::from([1, 2])));
+        assert!(!is_quorum(&sets, &BTreeSet::from([1, 2])));
+        assert!(!is_quorum(&sets, &BTreeSet::from([1, 4, 5])));
+        assert!(is_quorum(&sets, &BTreeSet::from([1, 2, 4])));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_write_of_a_leaders_message_is_not_silence() {
+        let (contact, second) = (LeaderContact::new(), Duration::from_secs(1));
+        let receiving = contact.receiving();
+        sleep(second).await;
+        assert_eq!(contact.silence(), Duration::ZERO);
+        // A message that Raft refuses does not renew the contact.
+        drop(receiving);
+        assert_eq!(contact.silence(), second);
+        contact.renew();
+        assert_eq!(contact.silence(), Duration::ZERO);
+    }
+}
