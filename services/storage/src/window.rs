@@ -385,19 +385,22 @@ impl Window {
         version: Version,
         room: &mut usize,
     ) -> Result<(), StoreError> {
-        let set: Vec<Key> = self.chains.present(range).cloned().collect();
-        for key in set {
+        let mut keys: Vec<Key> = self.chains.present(range).cloned().collect();
+        let rows = self.few_rows(base, range, version, room)?;
+        let is_key_by_key = rows.is_some();
+        for (key, row) in rows.into_iter().flatten() {
+            if self.chains.get(&key).is_none() {
+                self.begin_chain(&key, self.first_item(Some(row)));
+                keys.push(key);
+            }
+        }
+        // Watchers get the deletions in key order, whichever keys this replica happens to have in memory.
+        keys.sort_unstable();
+        for key in keys {
             self.tell(&key, None);
             self.change(&key, version, None);
         }
-        if let Some(rows) = self.few_rows(base, range, version, room)? {
-            for (key, row) in rows {
-                if self.chains.get(&key).is_none() {
-                    self.begin_chain(&key, self.first_item(Some(row)));
-                    self.tell(&key, None);
-                    self.change(&key, version, None);
-                }
-            }
+        if is_key_by_key {
             return Ok(());
         }
         let parts = self.cleared.add(range, version);

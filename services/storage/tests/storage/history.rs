@@ -131,3 +131,29 @@ async fn history_survives_a_power_cut_and_then_expires() {
     assert_eq!(storage.ask(CHANGES, &feed).await.unwrap_err(), ErrorCode::HistoryGone);
     assert_eq!(list(&storage, last, false).await.unwrap().len(), 200);
 }
+
+#[tokio::test]
+async fn range_deletion_is_reported_in_key_order_wherever_the_keys_are() {
+    let (disk, first) = (new_disk(), generation(1, Version::ZERO));
+    let log = Log::start("log-1@node-1", first).await;
+    let storage = start(&disk).await;
+    storage.ask(ASSIGN, &assignment(first, &[&log])).await.unwrap();
+    let flushed = log.push(USER, [set("a", "1"), set("c", "1")].concat());
+    log.commit();
+    storage.status_when(|status| status.tags[1].durable == flushed).await;
+    // After a restart these two keys are only on disk, and the next one is only in memory.
+    drop(storage);
+    disk.process_crash();
+    let storage = start(&disk).await;
+    storage.ask(ASSIGN, &assignment(first, &[&log])).await.unwrap();
+    let after = log.push(USER, set("b", "1"));
+    let last = log.push(USER, vec![Mutation::ClearRange(KeyRange::user_keys())]);
+    log.commit();
+    storage.status_when(|status| status.tags[1].durable == last).await;
+
+    let ranges = vec![KeyRange::user_keys()];
+    let feed = ChangesRequest { epoch: Epoch(1), ranges, after, read_version: last, wait_ms: 0 };
+    let page = storage.ask(CHANGES, &feed).await.unwrap();
+    let keys: Vec<Key> = page.changes.into_iter().map(|change| change.key).collect();
+    assert_eq!(keys, ["a", "b", "c"].map(Key::from));
+}
