@@ -1,6 +1,11 @@
 """What schemathesis must know beyond the documents."""
 
+import gc
+
 import schemathesis
+
+# Generating requests makes millions of short-lived objects. At the default threshold, collecting them takes a tenth of a run.
+gc.set_threshold(100_000)
 
 
 def first_line(response, **_):

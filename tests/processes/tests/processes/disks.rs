@@ -363,7 +363,9 @@ fn a_node_whose_disk_is_full_holds_nobody_up_and_is_used_again() -> Outcome {
     eventually("the cluster's health names the disk", || {
         let health: plinth_api::coordinator::ClusterHealth =
             cluster.get_json("/v1/cluster/health")?;
-        let is_named = health.reasons.iter().any(|it| it.contains("node-3 has 0 MiB left"));
+        // Not always 0 MiB: RocksDB may delete a file after the disk has filled up.
+        let is_named =
+            health.reasons.iter().any(|it| it.contains("@node-3 has ") && it.contains("MiB left"));
         ensure!(!health.healthy && is_named, "{health:?}");
         Ok(())
     })?;
