@@ -10,7 +10,7 @@ use plinth_runtime::Scope;
 use plinth_simulation::{Options, Simulation};
 use plinth_store::DiskDelays;
 use plinth_test_simulation::{Cluster, Fate, Gateway, Shape, User, log_if_asked};
-use plinth_types::{Epoch, NodeId};
+use plinth_types::{Epoch, NodeId, ServiceKind, ServiceRef};
 use tokio::time::{Instant, sleep};
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -162,7 +162,7 @@ fn follower_that_was_cut_off_does_not_depose_the_leader() {
 }
 
 #[test]
-fn slow_syncs_of_both_followers_do_not_stop_a_recovery() {
+fn slow_syncs_of_both_followers_stop_neither_a_recovery_nor_an_election() {
     let mut testbed = Testbed::start(1, Duration::from_millis(2));
     let before = testbed.leadership(&testbed.nodes()[0]);
     let sync = Duration::from_millis(700);
@@ -174,15 +174,31 @@ fn slow_syncs_of_both_followers_do_not_stop_a_recovery() {
         );
     }
     let services = testbed.cluster.nodes().iter().flat_map(|node| node.services());
-    for director in services.filter(|service| service.kind() == plinth_types::ServiceKind::Director)
-    {
+    for director in services.filter(|service| service.kind() == ServiceKind::Director) {
         testbed.cluster.kill(&director);
     }
     testbed.pass(Duration::from_secs(1));
     testbed.time_to_commit(&before.node);
     let after = testbed.leadership(&before.node);
     assert!(after.epoch > before.epoch);
-    assert_eq!((after.node, after.term), (before.node, before.term));
+    assert_eq!((&after.node, after.term), (&before.node, before.term));
+
+    // The two slow ones elect a leader without voiding each other's elections.
+    assert!(testbed.cluster.power_loss(&mut testbed.sim, &before.node, true));
+    let survivor = testbed.other_than(&before.node).remove(0);
+    let term = testbed.as_user(&survivor, async move |gateway| {
+        let began = Instant::now();
+        loop {
+            let status = gateway.status().await.ok().and_then(|status| status.coordinator);
+            let is_new = |leader: &ServiceRef| leader.node != after.node;
+            if let Some(status) = status.filter(|it| it.leader.as_ref().is_some_and(is_new)) {
+                return status.term;
+            }
+            assert!(began.elapsed() < PATIENCE, "no leader is elected");
+            sleep(Duration::from_millis(100)).await;
+        }
+    });
+    assert!(term <= before.term + 2, "term {term} follows term {}", before.term);
 }
 
 #[test]

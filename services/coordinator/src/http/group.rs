@@ -79,7 +79,7 @@ pub(super) async fn pre_vote(
     Json(request): Json<PreVoteMessage>,
 ) -> Answer<PreVoteAnswer> {
     let group = member_of(&node, request.group_id, request.to).await?;
-    let granted = grants_pre_vote(&group.raft, &group.contact, &request.message);
+    let granted = grants_pre_vote(&group.raft, &group.contact, &request.message).await;
     Ok(Json(PreVoteAnswer { granted }))
 }
 
@@ -99,6 +99,7 @@ pub(super) async fn vote(
     let group = member_of(&node, request.group_id, request.to).await?;
     let candidate = request.message.vote.leader_id;
     group.progress.note_vote(candidate.node_id, candidate);
+    let _receiving = group.contact.receiving();
     let answer = group.raft.vote(request.message).await;
     if answer.as_ref().is_ok_and(|answer| answer.vote_granted) {
         group.contact.renew();

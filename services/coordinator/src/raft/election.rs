@@ -14,6 +14,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use openraft::ServerState;
+use openraft::error::Fatal;
 use plinth_runtime::Runtime;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -22,6 +23,8 @@ use crate::config::{ELECTION, HEARTBEAT, LEADER_LEASE, QUORUM_PATIENCE, RAFT_CAL
 
 /// The election timeout doubles with each election that ends without a leader, at most this often.
 const MAX_DOUBLINGS: u32 = 3;
+/// How long a new leader may take to reach a majority. On slow disks this is four syncs after it stood for election.
+const FIRST_ACKNOWLEDGEMENT: Duration = RAFT_CALL_LIMIT.saturating_mul(4);
 
 /// Measures how long this member has gone without a leader's message or a vote of its own. Clones share the measurement.
 #[derive(Clone, Debug)]
@@ -53,7 +56,7 @@ impl LeaderContact {
         self.lock().last = Instant::now();
     }
 
-    /// Suspends the measurement while a message is written to disk. The leader sends its next message only after the
+    /// Suspends the measurement while entries or a vote are written to disk. The leader sends its next message only after the
     /// response, so a slow disk here would otherwise look like a silent leader.
     #[must_use]
     pub(crate) fn receiving(&self) -> Receiving<'_> {
@@ -75,27 +78,24 @@ impl Drop for Receiving<'_> {
     }
 }
 
-/// Returns how long after its last contact a member refuses to vote.
-fn lease(raft: &Raft) -> Duration {
-    let has_leader = raft.server_metrics().borrow().current_leader.is_some();
-    if has_leader { LEADER_LEASE } else { Duration::ZERO }
-}
-
 /// Returns whether this member would vote for the sender of a pre-vote.
-#[must_use]
-pub(crate) fn grants_pre_vote(
+pub(crate) async fn grants_pre_vote(
     raft: &Raft,
     contact: &LeaderContact,
     request: &PreVoteRequest,
 ) -> bool {
-    let is_leader = raft.server_metrics().borrow().state == ServerState::Leader;
-    let misses_leader = if is_leader {
-        // A leader that reaches no majority gives way. A new leader has no acknowledgement yet, so its election counts as one.
-        let acknowledged = raft.metrics().borrow().millis_since_quorum_ack;
-        let silence = acknowledged.map_or_else(|| contact.silence(), Duration::from_millis);
-        silence > QUORUM_PATIENCE
-    } else {
-        contact.silence() >= lease(raft)
+    // Metrics lag while Raft waits for its disk. This call waits too, so an election that was just won is not overlooked.
+    let state = raft.with_raft_state(|it| (it.server_state, it.vote_ref().is_committed())).await;
+    let misses_leader = match state {
+        Err(_) => false,
+        // A leader that reaches no majority gives way.
+        Ok((ServerState::Leader, _)) => match raft.metrics().borrow().millis_since_quorum_ack {
+            Some(ms) => Duration::from_millis(ms) > QUORUM_PATIENCE,
+            None => contact.silence() > FIRST_ACKNOWLEDGEMENT,
+        },
+        Ok((_, true)) => contact.silence() >= LEADER_LEASE,
+        // The candidate that this member has just voted for gets a moment to win.
+        Ok((_, false)) => contact.silence() >= HEARTBEAT,
     };
     misses_leader && request.last_log_id >= raft.data_metrics().borrow().last_log
 }
@@ -113,15 +113,18 @@ impl ElectionTimer {
     /// Runs until Raft stops.
     pub(crate) async fn run(self) {
         let mut metrics = self.raft.server_metrics();
-        let mut failed_elections = 0;
+        let mut last_vote = metrics.borrow().vote;
+        // The votes that this member has cast, for itself or for others, since it last knew a leader.
+        let mut votes: u32 = 0;
         let mut jitter = self.jitter();
         loop {
-            let (state, has_leader) = {
+            let (state, vote) = {
                 let metrics = metrics.borrow_and_update();
-                (metrics.state, metrics.current_leader.is_some())
+                (metrics.state, metrics.vote)
             };
-            if has_leader {
-                failed_elections = 0;
+            if std::mem::replace(&mut last_vote, vote) != vote {
+                votes = if vote.is_committed() { 0 } else { votes.saturating_add(1) };
+                jitter = self.jitter();
             }
             if !matches!(state, ServerState::Follower | ServerState::Candidate) {
                 // The silence counts from the start and from the end of a term as leader or learner.
@@ -132,27 +135,30 @@ impl ElectionTimer {
                 self.contact.renew();
                 continue;
             }
-            let patience = lease(&self.raft) + jitter * (1 << failed_elections.min(MAX_DOUBLINGS));
+            let lease = if vote.is_committed() { LEADER_LEASE } else { Duration::ZERO };
+            let patience = lease + jitter * (1 << votes.saturating_sub(1).min(MAX_DOUBLINGS));
             let remaining = patience.saturating_sub(self.contact.silence());
             if !remaining.is_zero() {
                 if matches!(timeout(remaining, metrics.changed()).await, Ok(Err(_))) {
                     return;
                 }
-                continue;
-            }
-            if timeout(RAFT_CALL_LIMIT, self.pre_vote()).await == Ok(true) {
-                self.runtime.mark("coordinator.stood_for_election");
-                self.contact.renew();
-                if self.raft.trigger().elect().await.is_err() {
+            } else if timeout(RAFT_CALL_LIMIT, self.pre_vote()).await == Ok(true) {
+                if self.stand().await.is_err() {
                     return;
                 }
-                // The first election has the usual timeout.
-                failed_elections += u32::from(state == ServerState::Candidate);
-                jitter = self.jitter();
             } else if metrics.has_changed().is_err() {
                 return;
             }
         }
+    }
+
+    /// Begins an election. Its timeout starts once this member's own vote is on disk, when the requests leave.
+    async fn stand(&self) -> Result<(), Fatal<u64>> {
+        self.runtime.mark("coordinator.stood_for_election");
+        self.raft.trigger().elect().await?;
+        self.raft.with_raft_state(|_| ()).await?;
+        self.contact.renew();
+        Ok(())
     }
 
     /// Returns a random time within [`ELECTION`], so that members rarely stand at the same moment.
