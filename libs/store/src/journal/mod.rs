@@ -121,7 +121,11 @@ impl JournalEngine {
     /// The disk refuses. A full one may have room later.
     pub fn tidy(&self, is_idle: bool) -> Result<(), StoreError> {
         let mut journal = self.journal();
-        while let Some(oldest) = self.reclaimable(&journal) {
+        // Writes wait for this call, so it copies about one segment of rows at most, and leaves the rest to later calls.
+        // Otherwise the whole backlog of a lost shard would be copied at once to reach the garbage behind it.
+        let mut budget = journal.segments().next().map_or(0, |(_, size)| u64::from(size) / 2);
+        while let Some(oldest) = self.reclaimable(&journal).filter(|_| budget > 0) {
+            budget = budget.saturating_sub(self.index().live(oldest));
             let rows = self.live_rows(&journal, oldest)?;
             if !rows.is_empty() {
                 self.append(&mut journal, &[codec::encode(&rows)])?;
@@ -290,4 +294,36 @@ fn failed(directory: &str, error: JournalError) -> StoreError {
 
 fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+}
+
+#[cfg(test)]
+mod tests {
+    use plinth_journal::PagedFiles;
+
+    use super::*;
+
+    const TABLE: Table = "rows";
+    const SEGMENT: u32 = 64 << 10;
+
+    #[test]
+    fn backlog_in_front_of_garbage_is_copied_in_small_steps() {
+        let options = Options { segment_size: SEGMENT, id: 1, drops_damage: false };
+        let files = Arc::new(PagedFiles::default());
+        let (engine, _) = JournalEngine::open("", files, options, &[TABLE]).unwrap();
+        let numbers = || engine.journal().segments().map(|(number, _)| number).collect::<Vec<_>>();
+        // Returns the number of segments that tidying has begun.
+        let put = |key: u32| {
+            let mut batch = Batch::new();
+            batch.put(TABLE, key.to_be_bytes().to_vec(), vec![7; 4_000]);
+            engine.write(&[&batch], true).unwrap();
+            let before = numbers().pop().unwrap();
+            engine.tidy(false).unwrap();
+            numbers().pop().unwrap() - before
+        };
+        // About ten segments of rows that stay, then sixty of one row that is overwritten.
+        let most = (1..=150).chain([0; 900]).map(put).max().unwrap();
+        assert!((1..=2).contains(&most), "one call wrote {most} segments");
+        assert!(numbers().len() <= 48, "the garbage was not reclaimed: {:?}", numbers());
+        assert!((1..=150_u32).all(|key| engine.get(TABLE, &key.to_be_bytes()).unwrap().is_some()));
+    }
 }
