@@ -1,6 +1,7 @@
 # promtool test rules alerts.test.yml
 rule_files: [alerts.yml]
-evaluation_interval: 15s
+# A real server evaluates out of step with its scrapes, and a range then holds one sample less.
+evaluation_interval: 13s
 
 tests:
   - name: a healthy cluster wakes nobody
@@ -163,10 +164,148 @@ tests:
     alert_rule_test:
       - {eval_time: 4m, alertname: PlinthBackupBehind}
       - {eval_time: 10m, alertname: PlinthBackupBehind}
-      - eval_time: 13m15s
+      - eval_time: 13m26s
         alertname: PlinthBackupBehind
         exp_alerts:
           - exp_labels: {severity: page}
             exp_annotations:
               summary: The newest restorable point is 3m 0s old.
               description: '`plinth backup status` shows the cause.'
+
+  - name: a format level below 9 is a ticket once an upgrade should be over
+    interval: 1m
+    input_series:
+      - series: 'plinth_cluster_format_level{instance="gateway"}'
+        values: 7x370 11x20
+      - series: 'plinth_cluster_format_level{instance="starting"}'
+        values: 0x390
+    alert_rule_test:
+      - {eval_time: 5h, alertname: PlinthFormatLevelUnsafe}
+      - eval_time: 365m
+        alertname: PlinthFormatLevelUnsafe
+        exp_alerts:
+          - exp_labels: {severity: ticket}
+            exp_annotations:
+              summary: If-Match can lose updates at format level 7.
+              description: '`plinth status` shows whether the level can be raised.'
+      - {eval_time: 375m, alertname: PlinthFormatLevelUnsafe}
+
+  # The remaining tests use Prometheus' default scrape interval.
+  - name: scraped once a minute, neither a recovery nor a single bad sample fires any alert
+    interval: 1m
+    input_series:
+      # The first proxy exits, and its successor is first scraped a minute later.
+      - series: 'plinth_commit_batches_total{instance="first"}'
+        values: 600+600x19 stale
+      - series: 'plinth_commit_batches_total{instance="second"}'
+        values: _x21 300+600x39
+      - series: 'plinth_commit_batches_total{instance="standby"}'
+        values: 0x60
+      - series: 'plinth_transactions_limit_per_second{instance="second"}'
+        values: _x21 -1x9 250 -1x29
+      - series: 'plinth_transactions_limit_per_second{instance="standby"}'
+        values: 0x60
+      - series: 'plinth_cluster_finding{kind="no_quorum", level="critical", subject="node-2"}'
+        values: _x20 1 stale
+      - series: 'plinth_cluster_finding{kind="node_down", level="warning", subject="node-2"}'
+        values: _x20 1 stale
+      - series: 'plinth_cluster_format_level{instance="gateway"}'
+        values: 11x60
+      - series: 'plinth_coordinator_appointments_total{instance="coordinator"}'
+        values: 1x19 2x40
+      - series: 'plinth_coordinator_backoff_milliseconds{instance="coordinator"}'
+        values: 0x19 200 0x39
+      - series: 'plinth_storage_config_damaged{instance="storage"}'
+        values: 0x19 1 0x39
+      - series: 'plinth_storage_durable_lag_versions{instance="storage"}'
+        values: 5000000x19 105000000 5000000x39
+      - series: 'plinth_backup_behind_seconds{instance="gateway"}'
+        values: 2x19 70 2x39
+      - series: 'plinth_http_requests_total{service="gateway-1", route="/v1/keys", status="200"}'
+        values: 0+6000x60
+      - series: 'plinth_http_requests_total{service="gateway-1", route="/v1/keys", status="503"}'
+        values: 0x19 100x40
+      - series: 'plinth_log_fsync_seconds_bucket{le="0.01"}'
+        values: 0+600x60
+      - series: 'plinth_log_fsync_seconds_bucket{le="+Inf"}'
+        values: 0+600x60
+      - series: 'up{job="plinth", instance="storage"}'
+        values: 1x19 0 1x39
+    promql_expr_test:
+      - {eval_time: 1h, expr: 'count_over_time(ALERTS{alertstate="firing"}[1h])'}
+
+  - name: scraped once a minute, a proxy that stops committing is an outage within four minutes
+    interval: 1m
+    input_series:
+      - series: 'plinth_commit_batches_total{instance="proxy"}'
+        values: 600+600x10 6600x9
+      - series: 'plinth_commit_batches_total{instance="standby"}'
+        values: 0x20
+    promql_expr_test:
+      - eval_time: 14m
+        expr: group by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - {labels: '{alertname="PlinthDown"}', value: 1}
+
+  - name: scraped once a minute, a proxy that exits without a successor is an outage within three minutes
+    interval: 1m
+    input_series:
+      - series: 'plinth_commit_batches_total{instance="proxy"}'
+        values: 600+600x10 stale
+      - series: 'plinth_commit_batches_total{instance="standby"}'
+        values: 0x20
+    promql_expr_test:
+      - eval_time: 13m
+        expr: group by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - {labels: '{alertname="PlinthDown"}', value: 1}
+
+  - name: scraped once a minute, every lasting fault fires its alert
+    interval: 1m
+    input_series:
+      - series: 'plinth_commit_batches_total{instance="proxy"}'
+        values: 600+600x30
+      - series: 'plinth_transactions_limit_per_second{instance="proxy"}'
+        values: 250x30
+      - series: 'plinth_cluster_finding{kind="no_quorum", level="critical", subject="node-2"}'
+        values: 1x30
+      - series: 'plinth_cluster_finding{kind="disk_full", level="warning", subject="node-1"}'
+        values: 1x30
+      - series: 'plinth_http_requests_total{service="gateway-1", route="/v1/keys", status="503"}'
+        values: 0+60x30
+      - series: 'plinth_coordinator_backoff_milliseconds'
+        values: 200x30
+      - series: 'plinth_coordinator_appointments_total'
+        values: 0+1x30
+      - series: 'plinth_storage_config_damaged'
+        values: 1x30
+      - series: 'plinth_check_damaged_replicas{kind="differs"}'
+        values: 1x30
+      - series: 'up{job="plinth"}'
+        values: 0x30
+      - series: 'plinth_storage_durable_lag_versions'
+        values: 90000000x30
+      - series: 'plinth_log_fsync_seconds_bucket{le="0.1"}'
+        values: 0x30
+      - series: 'plinth_log_fsync_seconds_bucket{le="1"}'
+        values: 0+60x30
+      - series: 'plinth_log_fsync_seconds_bucket{le="+Inf"}'
+        values: 0+60x30
+      - series: 'plinth_backup_behind_seconds'
+        values: 90+60x30
+    promql_expr_test:
+      - eval_time: 20m
+        expr: group by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - {labels: '{alertname="PlinthBackupBehind"}', value: 1}
+          - {labels: '{alertname="PlinthConfigurationDamaged"}', value: 1}
+          - {labels: '{alertname="PlinthCritical"}', value: 1}
+          - {labels: '{alertname="PlinthDegraded"}', value: 1}
+          - {labels: '{alertname="PlinthEpochsFail"}', value: 1}
+          - {labels: '{alertname="PlinthLogDiskSlow"}', value: 1}
+          - {labels: '{alertname="PlinthProcessDown"}', value: 1}
+          - {labels: '{alertname="PlinthRecoversOften"}', value: 1}
+          - {labels: '{alertname="PlinthReplicaDamaged"}', value: 1}
+          - {labels: '{alertname="PlinthRequestsFail"}', value: 1}
+          - {labels: '{alertname="PlinthStorageLags"}', value: 1}
+          - {labels: '{alertname="PlinthTransactionsLimited"}', value: 1}

@@ -1,11 +1,16 @@
 # `page` needs an operator now; `ticket` can wait until the morning.
+#
+# The rules work with scrape intervals up to one minute, Prometheus' default. So a range spans at least four minutes, and
+# `for` is longer than one minute, or a single sample would be enough to fire.
 groups:
   - name: plinth
     rules:
       - alert: PlinthDown
         # Commit proxies commit batches all the time, empty ones where nobody writes.
-        expr: (sum(rate(plinth_commit_batches_total[1m])) or vector(0)) == 0
-        for: 1m
+        # A proxy counts as working unless its last two samples are equal, so one that a recovery has just started counts
+        # from its first sample.
+        expr: absent(plinth_commit_batches_total > 0 unless irate(plinth_commit_batches_total[5m]) == 0)
+        for: 90s
         labels: {severity: page}
         annotations:
           summary: The cluster accepts no commits.
@@ -14,7 +19,7 @@ groups:
       # The next two alerts report the findings of `plinth status`, as the gateways export them.
       - alert: PlinthCritical
         expr: max by (kind, subject) (plinth_cluster_finding{level="critical"}) > 0
-        for: 1m
+        for: 90s
         labels: {severity: page}
         annotations:
           summary: '{{ $labels.subject }}: {{ $labels.kind }}'
@@ -48,7 +53,7 @@ groups:
 
       - alert: PlinthConfigurationDamaged
         expr: plinth_storage_config_damaged > 0 or plinth_coordinator_rejected_configurations > 0
-        for: 1m
+        for: 90s
         labels: {severity: page}
         annotations:
           summary: '{{ $labels.service }} on {{ $labels.node }} has an unusable configuration.'
@@ -82,7 +87,7 @@ groups:
         # A proxy that stands by has a limit of 0, and commits no batches.
         expr: |
           plinth_transactions_limit_per_second >= 0
-            and on (instance) rate(plinth_commit_batches_total[1m]) > 0
+            and on (instance) irate(plinth_commit_batches_total[5m]) > 0
         for: 10m
         labels: {severity: ticket}
         annotations:
@@ -109,11 +114,20 @@ groups:
       - alert: PlinthBackupBehind
         # Commits that are not uploaded within history_ms, five minutes by default, leave a gap in the backup.
         expr: min(plinth_backup_behind_seconds >= 0) > 60
-        for: 1m
+        for: 90s
         labels: {severity: page}
         annotations:
           summary: The newest restorable point is {{ $value | humanizeDuration }} old.
           description: '`plinth backup status` shows the cause.'
+
+      - alert: PlinthFormatLevelUnsafe
+        expr: max(plinth_cluster_format_level > 0) < 9
+        # The level stays low for the duration of a rolling upgrade.
+        for: 6h
+        labels: {severity: ticket}
+        annotations:
+          summary: If-Match can lose updates at format level {{ $value }}.
+          description: '`plinth status` shows whether the level can be raised.'
 
       - alert: PlinthCertificateExpires
         expr: min by (node) (plinth_tls_certificate_expiry_timestamp_seconds) - time() < 30 * 86400

@@ -27,7 +27,17 @@ def exported(gateway: str) -> set[str]:
     return names
 
 
+def check_ranges() -> None:
+    """A rate needs several samples, and by default Prometheus scrapes once a minute."""
+    dashboard = (MONITORING / "dashboard.json").read_text()
+    window = next(it for it in json.loads(dashboard)["templating"]["list"] if it["name"] == "window")
+    text = (MONITORING / "alerts.yml").read_text() + dashboard.replace("$window", window["current"]["value"])
+    ranges = {int(count) * {"s": 1, "m": 60, "h": 3600}[unit] for count, unit in re.findall(r"\[(\d+)([smh])\]", text)}
+    assert min(ranges) >= 240, f"a range has only {min(ranges)} s"
+
+
 def main() -> None:
+    check_ranges()
     gateway = sys.argv[1]
     used = set()
     for name in ("alerts.yml", "dashboard.json"):
