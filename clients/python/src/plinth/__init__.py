@@ -24,6 +24,8 @@ from plinth.errors import (
     UnavailableError,
 )
 
+__version__ = "0.1.0"
+
 __all__ = [
     "AbortedError",
     "AsyncDatabase",

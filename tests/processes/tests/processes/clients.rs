@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, ensure};
-use plinth_test_processes::{Cluster, python};
+use plinth_test_processes::{Cluster, executable, python};
 
 use crate::Outcome;
 
@@ -64,6 +64,17 @@ fn the_page_is_used_in_a_browser_by_keyboard() -> Outcome {
     let said = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{said}");
     cluster.stop()
+}
+
+#[test]
+fn the_python_client_has_the_version_of_the_executable() -> Outcome {
+    let client = Command::new(python()?)
+        .args(["-B", "-c", "import plinth; print('plinth', plinth.__version__)"])
+        .env("PYTHONPATH", Path::new(env!("CARGO_MANIFEST_DIR")).join("../../clients/python/src"))
+        .output()?;
+    let server = Command::new(executable()?).arg("--version").output()?;
+    ensure!(client.status.success() && client.stdout == server.stdout, "{client:?}\n{server:?}");
+    Ok(())
 }
 
 /// It kills a gateway and commit proxies itself.
