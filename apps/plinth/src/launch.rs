@@ -13,5 +13,6 @@ pub(crate) mod process;
 mod resources;
 pub mod roster;
 pub mod settings;
+mod temporary;
 pub(crate) mod trace_store;
 pub(crate) mod up;

@@ -11,9 +11,12 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, ensure};
-use plinth_tls::{Callers, Credentials, PemFiles, Role};
+use anyhow::ensure;
+use plinth_runtime::Runtime;
+use plinth_tls::{Callers, CertificateInfo, Credentials, PemFiles, Role};
 use rustix::fs::{MemfdFlags, memfd_create};
+
+use super::temporary::Temporary;
 
 /// The foreman's copy of its certificate files.
 pub(crate) struct SharedFiles {
@@ -55,8 +58,17 @@ pub(crate) fn load(
         directory.is_dir(),
         "--tls-dir: there is no certificate in {shown}; create one with `plinth certs issue` or `plinth init --tls`"
     );
-    PemFiles::read(directory)
-        .and_then(start_with)
-        .map_err(|error| anyhow::anyhow!("{error}"))
-        .with_context(|| format!("--tls-dir {shown} can't be used"))
+    let files = PemFiles::read(directory);
+    let is_early = files.as_ref().is_ok_and(is_not_valid_yet);
+    files.and_then(start_with).map_err(|error| {
+        let error = anyhow::anyhow!("{error}");
+        let context = format!("--tls-dir {shown} can't be used");
+        if is_early { error.context(Temporary(context)) } else { error.context(context) }
+    })
+}
+
+/// Returns true if the clock is behind the start of a certificate's validity, as it may be until it is first synchronized.
+fn is_not_valid_yet(files: &PemFiles) -> bool {
+    let now = Runtime::real().unix_ms();
+    CertificateInfo::all(files.certificate()).iter().any(|it| it.not_before_unix_ms > now)
 }

@@ -22,9 +22,9 @@ use super::process::{self, MakeDisk, Threads};
 use super::resources::Resources;
 use super::roster::{self, ForemanLaunch, World, default_statics};
 use super::settings::{Launch, check_bind};
+use super::temporary::refuse_start;
 use crate::cli::{ANYWHERE, ForemanArgs, LogFormat, NodeArgs};
 use crate::files::cluster_file::ClusterFile;
-use crate::output;
 
 /// The file in the node's directory with the foreman's last address.
 const ADDRESS: &str = "address";
@@ -41,7 +41,7 @@ pub(crate) fn node(disk: MakeDisk, args: &NodeArgs) -> ExitCode {
     for (flag, bind) in binds {
         let checked = bind.map(|bind| check_bind(flag, bind, has_secret, cluster.insecure));
         if let Some(Err(error)) = checked {
-            return output::usage(&error);
+            return refuse_start(ServiceKind::Foreman, &error);
         }
     }
     let threads = if args.one_process { Threads::Many } else { Threads::One };

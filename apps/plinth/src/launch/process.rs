@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use super::resources::Resources;
 use super::roster::{self, World};
 use super::settings::Launch;
+use super::temporary::refuse_start;
 use crate::cli::{LogFormat, ServiceArgs, TelemetryArgs};
 use crate::output::{failure, usage, with_sources};
 use crate::signals::stop_on_signals;
@@ -92,7 +93,7 @@ where
     let (stop, stopped) = watch::channel(false);
     let launch = match Launch::from_args(kind, args, stopped) {
         Ok(launch) => launch,
-        Err(error) => return usage(&error),
+        Err(error) => return refuse_start(kind, &error),
     };
     let telemetry = match start_telemetry(&launch.service, &args.telemetry, &launch) {
         Ok(telemetry) => telemetry,

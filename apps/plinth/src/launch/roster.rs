@@ -8,12 +8,13 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use plinth_foreman::Spawner;
 use plinth_runtime::Runtime;
-use plinth_service::{Exit, Host, HostOptions};
+use plinth_service::{Exit, Host, HostError, HostOptions};
 use plinth_store::Disk;
 use plinth_types::{ServiceKind, ServiceName, ServiceRef};
 
 use super::limits::Tuning;
 use super::settings::Launch;
+use super::temporary::{asks_for_restart, is_temporary};
 use crate::files::cluster_file::ClusterFile;
 
 /// What a foreman is told beside.
@@ -112,7 +113,14 @@ pub(crate) async fn bind(world: &World, launch: &Launch) -> Result<Host, Exit> {
         Some(tls) => runtime = tls.encrypt(runtime),
         None => warn_of_plaintext(launch),
     }
-    let host = Host::bind(runtime, options).await.map_err(|error| refused(&error))?;
+    let host = Host::bind(runtime, options).await.map_err(|error| {
+        let exit = refused(&error);
+        let may_pass = matches!(&error, HostError::Bind { source, .. } if is_temporary(source));
+        if may_pass && asks_for_restart(launch.service.kind()) {
+            return Exit::failure(exit.reason);
+        }
+        exit
+    })?;
     let host = host.with_state_reads(launch.state_reads);
     let context = host.context();
     if launch.no_links {

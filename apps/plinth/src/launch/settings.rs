@@ -13,6 +13,7 @@ use plinth_types::{ServiceKind, ServiceName, ServiceRef, Zone};
 use tokio::sync::watch;
 
 use super::certificate_handover;
+use super::temporary::{Temporary, is_temporary};
 use crate::cli::{ANYWHERE, ClusterArgs, ServiceArgs};
 pub use crate::connection::tls::Tls;
 use crate::files::certificates;
@@ -155,10 +156,16 @@ pub(crate) fn check_bind(
     has_secret: bool,
     insecure: bool,
 ) -> anyhow::Result<()> {
-    let addresses: Vec<_> = bind
-        .to_socket_addrs()
-        .with_context(|| format!("{flag} {bind} is not an address of the form host:port"))?
-        .collect();
+    let addresses: Vec<_> = match bind.to_socket_addrs() {
+        Ok(addresses) => addresses.collect(),
+        Err(error) if is_temporary(&error) && has_host_name(bind) => {
+            return Err(error).context(Temporary(format!("cannot resolve {flag} {bind}")));
+        }
+        Err(error) => {
+            return Err(error)
+                .context(format!("{flag} {bind} is not an address of the form host:port"));
+        }
+    };
     let is_local = |ip: IpAddr| ip.is_loopback();
     if has_secret || insecure || addresses.iter().all(|address| is_local(address.ip())) {
         return Ok(());
@@ -166,6 +173,14 @@ pub(crate) fn check_bind(
     bail!(
         "{flag} {bind} is reachable from other machines, but no cluster secret is set; specify --secret-file or --insecure"
     )
+}
+
+/// Returns true if the host of `host:port` could be a name. The resolver fails in the same way for a name that it does not
+/// know yet as for a URL or a mistyped IP address.
+fn has_host_name(bind: &str) -> bool {
+    let host = bind.rsplit_once(':').map_or(bind, |(host, _)| host);
+    host.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
+        && host.contains(|c: char| c.is_ascii_alphabetic())
 }
 
 #[cfg(test)]
@@ -181,5 +196,13 @@ mod tests {
         let error = check_bind("--bind", "0.0.0.0:4000", false, false).unwrap_err();
         assert!(error.to_string().contains("--secret-file"), "{error}");
         assert!(check_bind("--bind", "nonsense", true, false).is_err());
+    }
+
+    #[test]
+    fn urls_and_mistyped_addresses_are_not_host_names() {
+        assert!(has_host_name("db-1.example.com:4500") && has_host_name("node_1:0"));
+        for bind in ["http://db-1:4500", "10.0.0.256:4500", ":4500", "[::g]:4500"] {
+            assert!(!has_host_name(bind), "{bind}");
+        }
     }
 }

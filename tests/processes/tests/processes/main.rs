@@ -38,6 +38,7 @@ mod requests;
 mod shards;
 mod shell;
 mod soak;
+mod systemd;
 mod tls;
 mod traces;
 mod transactions;

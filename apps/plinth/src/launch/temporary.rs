@@ -1,0 +1,34 @@
+//! Separates obstacles to a start that can disappear by themselves from mistakes in the settings.
+//!
+//! At boot, an address may not be assigned yet, a name may not resolve yet, a port may be taken for a moment, and the
+//! clock may be behind the start of a certificate's validity. `plinth.service` restarts a node after exit status 1 and
+//! gives up after status 2, so a foreman reports these with status 1.
+
+use std::io;
+use std::process::ExitCode;
+
+use plinth_types::ServiceKind;
+
+use crate::output::{failure, usage};
+
+/// The context of an error that may not recur at the next start, although the settings stay the same.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct Temporary(pub(crate) String);
+
+/// Returns true if resolving or binding an address may succeed later. The resolver's errors have no kind of their own, so
+/// this lists the permanent ones: a malformed address, and a privileged port.
+pub(crate) fn is_temporary(error: &io::Error) -> bool {
+    !matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::PermissionDenied)
+}
+
+/// Returns true if the service reports temporary obstacles with status 1. Workers keep status 2, which scripts may test
+/// for; their foreman restarts them after any status.
+pub(crate) fn asks_for_restart(kind: ServiceKind) -> bool {
+    kind == ServiceKind::Foreman
+}
+
+/// Prints why a service cannot start, and returns its exit status.
+pub(crate) fn refuse_start(kind: ServiceKind, error: &anyhow::Error) -> ExitCode {
+    if asks_for_restart(kind) && error.is::<Temporary>() { failure(error) } else { usage(error) }
+}
