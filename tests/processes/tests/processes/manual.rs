@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, ensure};
-use plinth_test_processes::{Cluster, eventually, executable};
+use plinth_test_processes::{Cluster, eventually, executable, python};
 
 use crate::Outcome;
 
@@ -75,6 +75,23 @@ fn the_tour_restores_the_configuration_from_storage() -> Outcome {
         })?;
     }
     terminal.cluster.stop()
+}
+
+#[test]
+fn the_packaged_manual_contains_the_files_that_it_links_to() -> Outcome {
+    let docs = tempfile::tempdir()?;
+    let copied = Command::new(repository().join("packages/copy-docs")).arg(docs.path()).output()?;
+    ensure!(copied.status.success(), "{copied:?}");
+    let mut check = Command::new(python()?);
+    check.arg(repository().join("packages/check_links.py")).arg(docs.path());
+    let whole = check.output()?;
+    ensure!(whole.status.success(), "{}", String::from_utf8_lossy(&whole.stderr));
+
+    std::fs::remove_file(docs.path().join("docs/api.md"))?;
+    let damaged = check.output()?;
+    let complaint = String::from_utf8_lossy(&damaged.stderr);
+    ensure!(!damaged.status.success() && complaint.contains("links to docs/api.md"), "{damaged:?}");
+    Ok(())
 }
 
 #[test]
