@@ -234,9 +234,21 @@ tests:
     promql_expr_test:
       - {eval_time: 1h, expr: 'count_over_time(ALERTS{alertstate="firing"}[1h])'}
 
+  - name: scraped once a minute, an idle cluster that commits nothing is not down
+    interval: 1m
+    input_series:
+      - series: 'plinth_commit_batches_total{instance="proxy"}'
+        values: 2x20
+      - series: 'plinth_cluster_available{instance="gateway"}'
+        values: 1x20
+    promql_expr_test:
+      - {eval_time: 20m, expr: 'count_over_time(ALERTS{alertstate="firing"}[20m])'}
+
   - name: scraped once a minute, a proxy that stops committing is an outage within four minutes
     interval: 1m
     input_series:
+      - series: 'plinth_cluster_available{instance="gateway"}'
+        values: 1x10 0x9
       - series: 'plinth_commit_batches_total{instance="proxy"}'
         values: 600+600x10 6600x9
       - series: 'plinth_commit_batches_total{instance="standby"}'

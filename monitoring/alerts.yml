@@ -6,10 +6,13 @@ groups:
   - name: plinth
     rules:
       - alert: PlinthDown
-        # Commit proxies commit batches all the time, empty ones where nobody writes.
-        # A proxy counts as working unless its last two samples are equal, so one that a recovery has just started counts
-        # from its first sample.
-        expr: absent(plinth_commit_batches_total > 0 unless irate(plinth_commit_batches_total[5m]) == 0)
+        # An idle cluster may commit nothing, so a gateway's successful probe is evidence enough. A proxy counts as working
+        # unless its last two samples are equal, so one that a recovery has just started counts from its first sample.
+        expr: |
+          absent(
+            plinth_cluster_available == 1
+              or (plinth_commit_batches_total > 0 unless irate(plinth_commit_batches_total[5m]) == 0)
+          )
         for: 90s
         labels: {severity: page}
         annotations:
