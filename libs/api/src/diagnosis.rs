@@ -34,6 +34,17 @@ impl fmt::Display for Finding {
     }
 }
 
+/// The releases of Plinth that the processes of one node run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct NodeReleases {
+    /// The node.
+    pub node: NodeId,
+    /// The distinct releases, as `plinth version` prints them. A node may run several during an upgrade.
+    pub releases: Vec<String>,
+    /// The number of running processes whose release is unknown, because they have not responded to this gateway.
+    pub unknown: u32,
+}
+
 /// The nodes and services that a coordinator expects, compared with those that report to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Census {

@@ -580,6 +580,12 @@ pub struct ClusterStatus {
     /// What is wrong, root cause first.
     #[serde(default)]
     pub findings: Vec<crate::diagnosis::Finding>,
+    /// Advice that does not indicate a fault, such as a format level that can be raised.
+    #[serde(default)]
+    pub notices: Vec<crate::diagnosis::Finding>,
+    /// The releases of Plinth that run on each node that reports.
+    #[serde(default)]
+    pub releases: Vec<crate::diagnosis::NodeReleases>,
     /// The status of a coordinator.
     pub coordinator: Option<crate::coordinator::Status>,
     /// The status of the director.

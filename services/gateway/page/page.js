@@ -61,6 +61,12 @@ const plural = (count, noun) => `${count} ${noun}${count === 1 ? '' : 's'}`;
 /** The last response, unless the latest request failed. */
 const current = (name) => (heard[name]?.error ? undefined : value(name));
 
+const findingCard = ({ severity, cause, effect, action }) => el('div',
+  { className: `finding ${{ critical: 'bad', warning: 'warn' }[severity] ?? 'soft'}` },
+  el('b', {}, cause),
+  effect && el('p', {}, el('span', { className: 'soft' }, 'Effect: '), effect),
+  action && el('p', {}, el('span', { className: 'soft' }, 'Action: '), ...withCode(action)));
+
 function drawStatus() {
   const status = value('status');
   const lost = heard.status?.error;
@@ -72,11 +78,10 @@ function drawStatus() {
   document.title = `${health} · Plinth`;
   const findings = lost ? [{ severity: 'critical', cause: `This gateway did not return the status: ${lost}` }] : status.findings;
   $('problems').hidden = findings.length === 0;
-  show('problem-list', ...findings.map(({ severity, cause, effect, action }) => el('div',
-    { className: `finding ${{ critical: 'bad', warning: 'warn' }[severity] ?? 'soft'}` },
-    el('b', {}, cause),
-    effect && el('p', {}, el('span', { className: 'soft' }, 'Effect: '), effect),
-    action && el('p', {}, el('span', { className: 'soft' }, 'Action: '), ...withCode(action)))));
+  show('problem-list', ...findings.map(findingCard));
+  const notices = current('status')?.notices ?? [];
+  $('notices').hidden = notices.length === 0;
+  show('notice-list', ...notices.map(findingCard));
   if (!status) return;
   const { census, may_lose_for_availability: spare } = current('resilience') ?? {};
   const words = [];
@@ -113,6 +118,12 @@ function roleOf(worker, node, inUse) {
   return worker.name.startsWith('gateway') || inUse.has(service) ? 'serving' : 'standby';
 }
 
+/** Names every release that runs on a node; during an upgrade there may be several. */
+function releasesOf(node) {
+  const { releases = [], unknown = 1 } = value('status')?.releases?.find((it) => it.node === node) ?? {};
+  return [...releases, ...(unknown ? ['unknown'] : [])].join(' and ');
+}
+
 function drawNodes() {
   const reports = new Map((value('nodes')?.nodes ?? []).map((report) => [report.node, report]));
   const ordered = new Map((value('nodes')?.ordered ?? []).map((node) => [node.node, node.standing]));
@@ -128,7 +139,7 @@ function drawNodes() {
     });
     return el('article', { className: 'node' },
       el('h3', {}, name, el('span', { className: { up: 'good', down: 'bad' }[state] ?? 'warn' }, state)),
-      el('p', { className: 'soft' }, report ? `zone ${report.zone}` : 'This node does not report to the coordinators.'),
+      el('p', { className: 'soft' }, report ? `zone ${report.zone} · version ${releasesOf(name)}` : 'This node does not report to the coordinators.'),
       el('ul', {}, ...workers));
   }));
   drawStatus();

@@ -1,10 +1,11 @@
 //! `plinth status` and `plinth nodes`.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use plinth_api::backup::BackupStatus;
 use plinth_api::coordinator::{ClusterHealth, Nodes, Recoveries};
-use plinth_api::diagnosis::{Census, Traffic};
+use plinth_api::diagnosis::{Census, Finding, NodeReleases, Traffic};
 use plinth_api::director::ServiceDisk;
 use plinth_api::gateway::ClusterStatus;
 use plinth_runtime::Runtime;
@@ -60,6 +61,16 @@ fn ask<T: for<'a> Deserialize<'a>>(args: &AskArgs, path: &str) -> Option<T> {
     T::deserialize(document).ok()
 }
 
+/// Returns one line for each combination of releases, with the nodes that run it.
+fn versions(nodes: &[NodeReleases]) -> Vec<String> {
+    let mut groups: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for NodeReleases { node, releases, unknown } in nodes {
+        let names = releases.iter().map(String::as_str).chain((*unknown > 0).then_some("unknown"));
+        groups.entry(Vec::from_iter(names).join(" and ")).or_default().push(node.as_str());
+    }
+    groups.iter().map(|(releases, nodes)| format!("{releases} on {}", nodes.join(", "))).collect()
+}
+
 /// The cluster's responses.
 struct Seen {
     status: ClusterStatus,
@@ -75,20 +86,24 @@ impl Seen {
     fn problems(&self) -> Vec<[String; 2]> {
         let mut rows = Vec::new();
         let mut say = |name: &str, value: &str| rows.push([name.to_owned(), value.to_owned()]);
-        let ClusterStatus { health, epoch, phase, findings, problems, .. } = &self.status;
+        let ClusterStatus { health, epoch, phase, findings, problems, notices, releases, .. } =
+            &self.status;
         let phase = match health.as_str() {
             "recovering" => format!(", {}", phase.replace('_', " ")),
             _ => String::new(),
         };
         say("health", &format!("{health}; epoch {epoch}{phase}"));
-        for finding in findings {
-            say("problem", &finding.cause);
+        // Gateways of earlier releases report no findings.
+        problems.iter().skip(findings.len()).for_each(|problem| say("problem", problem));
+        let label = |notice: &Finding| if notice.severity == "info" { "notice" } else { "warning" };
+        let problems = findings.iter().map(|finding| ("problem", finding));
+        for (label, finding) in problems.chain(notices.iter().map(|it| (label(it), it))) {
+            say(label, &finding.cause);
             finding.effect.iter().for_each(|effect| say("  effect", effect));
             finding.action.iter().for_each(|action| say("  action", action));
         }
-        // Gateways of earlier releases report no findings.
-        problems.iter().skip(findings.len()).for_each(|problem| say("problem", problem));
         say("nodes", &self.nodes());
+        versions(releases).iter().for_each(|line| say("version", line));
         rows
     }
 
@@ -231,5 +246,20 @@ mod tests {
         seen.status.findings.clear();
         assert_eq!(lines(&seen)[1], "problem the same");
         assert_eq!(seen.ago(0), "119 min ago");
+    }
+
+    #[test]
+    fn nodes_are_grouped_by_the_releases_that_they_run() {
+        let nodes = json!([
+            {"node": "a", "releases": ["0.2.0"], "unknown": 0},
+            {"node": "b", "releases": ["0.1.0", "0.2.0"], "unknown": 0},
+            {"node": "c", "releases": ["0.2.0"], "unknown": 0},
+            {"node": "d", "releases": ["0.2.0"], "unknown": 1},
+            {"node": "e", "releases": [], "unknown": 9},
+        ]);
+        assert_eq!(
+            versions(&Vec::deserialize(nodes).unwrap()),
+            ["0.1.0 and 0.2.0 on b", "0.2.0 on a, c", "0.2.0 and unknown on d", "unknown on e"]
+        );
     }
 }

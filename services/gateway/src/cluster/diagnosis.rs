@@ -14,8 +14,8 @@ use plinth_types::{Epoch, NodeId};
 const ROUTINE_MS: u64 = 5_000;
 
 const CRITICAL: &str = "critical";
-const WARNING: &str = "warning";
-const INFO: &str = "info";
+pub(super) const WARNING: &str = "warning";
+pub(super) const INFO: &str = "info";
 
 const STOPPED: &str = "commits are not accepted";
 
@@ -93,6 +93,7 @@ impl Observation {
         self.probe == Some(Ok(()))
     }
 
+    /// Returns the status without notices and releases, which need the reports of the nodes.
     pub(crate) fn into_status(self) -> ClusterStatus {
         let findings = self.findings();
         let ready = self.is_epoch_ready() && self.serves();
@@ -114,6 +115,8 @@ impl Observation {
             ready,
             problems: findings.iter().map(ToString::to_string).collect(),
             findings,
+            notices: Vec::new(),
+            releases: Vec::new(),
             coordinator: self.coordinator,
             director: self.director,
         }
@@ -350,7 +353,7 @@ fn is_ready_phase(phase: &str) -> bool {
 }
 
 /// Formats names as `a, b and c`.
-fn list(names: &[impl ToString]) -> String {
+pub(super) fn list(names: &[impl ToString]) -> String {
     let names: Vec<String> = names.iter().map(ToString::to_string).collect();
     match names.split_last() {
         Some((last, others)) if !others.is_empty() => format!("{} and {last}", others.join(", ")),

@@ -19,6 +19,7 @@ const WAIT: Duration = Duration::from_millis(500);
 
 struct Gauges {
     available: Gauge,
+    format_level: Gauge,
     nodes: GaugeVec,
     findings: GaugeVec,
     updated: Option<Instant>,
@@ -29,6 +30,8 @@ impl Gauges {
         Ok(Gauges {
             available: metrics
                 .gauge("cluster_available", "1 if this gateway can serve reads and commits")?,
+            format_level: metrics
+                .gauge("cluster_format_level", "The format level of the cluster; 0 if unknown")?,
             nodes: metrics.gauge_vec("cluster_nodes", "Nodes that are up or down", &["state"])?,
             findings: metrics.gauge_vec(
                 "cluster_finding",
@@ -77,6 +80,9 @@ pub(crate) fn export_diagnosis(observer: &Arc<Observer>) {
             if gauges.updated.is_some_and(|updated| updated.elapsed() < FRESH) {
                 return;
             }
+            let level =
+                observer.readiness.topology().map(|it| it.live.recorded.config.format_level);
+            gauges.format_level.set(level.map_or(0, i64::from));
             let scope = observer.context.scope().clone();
             let update = async move { gauges.show(observer.observe().await) };
             let _ = timeout(WAIT, scope.spawn("diagnosis", update)).await;

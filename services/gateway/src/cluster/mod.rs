@@ -3,9 +3,11 @@
 mod backups;
 mod coordinators;
 mod diagnosis;
+mod format_level;
 mod metrics;
 mod observer;
 mod readiness;
+mod releases;
 mod traffic;
 
 pub(crate) use backups::start_backups;
@@ -13,4 +15,5 @@ pub(crate) use coordinators::{ASK, CHANGE, Coordinators};
 pub(crate) use metrics::export_diagnosis;
 pub(crate) use observer::Observer;
 pub(crate) use readiness::Readiness;
+pub(crate) use releases::ReleaseCache;
 pub(crate) use traffic::TrafficHistory;

@@ -2,14 +2,16 @@
 
 use std::sync::Arc;
 
+use plinth_api::gateway::ClusterStatus;
 use plinth_api::{Nothing, Target, coordinator, director};
 use plinth_backup::Agent;
 use plinth_service::Context;
 
-use super::backups;
 use super::coordinators::{ASK, Coordinators};
 use super::diagnosis::{Observation, Shortcoming};
 use super::readiness::Readiness;
+use super::releases::ReleaseCache;
+use super::{backups, format_level};
 
 pub(crate) struct Observer {
     pub(crate) context: Context,
@@ -18,9 +20,30 @@ pub(crate) struct Observer {
     /// Returns the current problems with identity providers.
     pub(crate) issuers: Box<dyn Fn() -> Vec<String> + Send + Sync>,
     pub(crate) backups: Arc<Agent>,
+    pub(crate) releases: ReleaseCache,
 }
 
 impl Observer {
+    /// Returns the response of `/v1/status`.
+    pub(crate) async fn status(&self) -> ClusterStatus {
+        let inventory = async {
+            let reports = self.coordinators.ask(&coordinator::NODES).await.ok()?.body.nodes;
+            let releases = self.releases.resolve(self.context.peers(), &reports).await;
+            Some((reports, releases))
+        };
+        let (seen, inventory) = futures::future::join(self.observe(), inventory).await;
+        let (reports, releases) = inventory.unzip();
+        let notice = self
+            .readiness
+            .topology()
+            .and_then(|topology| format_level::notice(&topology.live.recorded, reports.as_deref()));
+        ClusterStatus {
+            notices: Vec::from_iter(notice),
+            releases: releases.unwrap_or_default(),
+            ..seen.into_status()
+        }
+    }
+
     /// Queries the coordinators and the director, and tries a read. Every step has a time limit.
     pub(crate) async fn observe(&self) -> Observation {
         let ((coordinator, director), health) =

@@ -11,7 +11,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::access::Gatekeeper;
 use crate::cluster::{
-    Coordinators, Observer, Readiness, TrafficHistory, export_diagnosis, start_backups,
+    Coordinators, Observer, Readiness, ReleaseCache, TrafficHistory, export_diagnosis,
+    start_backups,
 };
 use crate::config::Config;
 use crate::execute::{Engine, ResponseBudget};
@@ -51,6 +52,7 @@ impl Gateway {
             backups: start_backups(&context, &database, &config)?,
             readiness: Readiness::start(context.clone(), database),
             issuers: Box::new(move || tokens.signed_tokens().problems()),
+            releases: ReleaseCache::default(),
         });
         export_diagnosis(&observer);
         Ok(Gateway(Arc::new(Inner {

@@ -40,6 +40,13 @@ fn status_nodes_and_metrics_name_the_nodes_that_are_down() -> Outcome {
         Ok(String::from_utf8(output.stdout)?.split_whitespace().collect::<Vec<_>>().join(" "))
     };
     expect("ready", &[], r#"kind="none""#)?;
+    let printed = Command::new(executable()?).arg("--version").output()?.stdout;
+    let version = String::from_utf8(printed)?.trim().replace("plinth", "version");
+    eventually("the version of every node", || {
+        let status = plinth("status")?;
+        ensure!(status.contains(&format!("{version} on node-1, node-2, node-3")), "{status}");
+        Ok(())
+    })?;
 
     machines.stop(3)?;
     expect("degraded", &["node_down"], r#"subject="node-3""#)?;

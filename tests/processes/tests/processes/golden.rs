@@ -5,11 +5,13 @@ use anyhow::{Context as _, ensure};
 use plinth_api::Problem;
 use plinth_api::coordinator::Nodes;
 use plinth_api::director::LiveLayout;
+use plinth_api::gateway::ClusterStatus;
 use plinth_system_config::{Envelope, FORMAT_LEVEL, NodeState, Parameters, SystemConfig};
 use plinth_test_processes::added::operate;
 use plinth_test_processes::golden::Expected;
-use plinth_test_processes::{Cluster, eventually, golden, stores};
+use plinth_test_processes::{Cluster, eventually, golden, signal, stores};
 use plinth_types::ServiceRef;
+use rustix::process::Signal;
 use serde_json::json;
 
 use crate::Outcome;
@@ -38,6 +40,48 @@ fn is_complete(cluster: &Cluster, expected: &Expected) -> Outcome {
 /// The versions of keys are kept from format level 7 on. Before that, an entity tag is a hash.
 fn is_versioned(cluster: &Cluster, key: &str) -> anyhow::Result<bool> {
     Ok(golden::tag(cluster, key)?.trim_matches('"').len() < 32)
+}
+
+/// Checks that status recommends the newest level to a cluster below it, without calling that a problem.
+fn advises_to_raise(cluster: &Cluster, level: u32) -> Outcome {
+    eventually("the notice about the format level", || {
+        let status: ClusterStatus = cluster.get_json("/v1/status")?;
+        ensure!(status.health == "ready" && status.problems.is_empty(), "{:?}", status.problems);
+        ensure!(status.notices.len() == usize::from(level < FORMAT_LEVEL), "{:?}", status.notices);
+        let (succeeded, text) = operate(cluster, &["status"])?;
+        ensure!(succeeded && !text.contains("problem"), "{text}");
+        let command = format!("`plinth config raise {FORMAT_LEVEL}`");
+        ensure!(text.contains(&command) == (level < FORMAT_LEVEL), "level {level}: {text}");
+        ensure!(text.contains("If-Match can lose updates") == (level < 9), "level {level}: {text}");
+        Ok(())
+    })
+}
+
+#[test]
+fn status_recommends_a_higher_level_only_while_every_node_supports_it() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    let (at, _) = golden::unpack(&golden::of_level(7), directory.path())?;
+    let cluster = Cluster::start(&at)?;
+    advises_to_raise(&cluster, 7)?;
+
+    // A node that does not report may come back with an older release.
+    let nodes: Nodes = cluster.get_json("/v1/nodes")?;
+    let silent = nodes.nodes.iter().find(|it| it.node.as_str() == "node-3").context("node-3")?;
+    signal(silent.foreman.os_pid, Signal::STOP)?;
+    let withheld = eventually("the command is withheld", || {
+        let (_, text) = operate(&cluster, &["status"])?;
+        ensure!(text.contains("start or upgrade every process on node-3"), "{text}");
+        ensure!(text.contains("If-Match") && !text.contains("config raise"), "{text}");
+        Ok(())
+    });
+    signal(silent.foreman.os_pid, Signal::CONT)?;
+    withheld?;
+
+    advises_to_raise(&cluster, 7)?;
+    let newest = FORMAT_LEVEL.to_string();
+    eventually("the level is raised", || raise(&cluster, &[&newest], true, "format level"))?;
+    advises_to_raise(&cluster, FORMAT_LEVEL)?;
+    cluster.stop()
 }
 
 #[test]
@@ -72,6 +116,7 @@ fn every_golden_directory_starts_with_its_data_and_configuration() -> Outcome {
             ensure!(config.format_level == level && level <= FORMAT_LEVEL, "{config:#?}");
             ensure!(cluster.stores()? == expected.stores, "other logs or storages");
             is_complete(&cluster, &expected)?;
+            advises_to_raise(&cluster, level)?;
             cluster.put(cluster.gateway()?, "written", "by a later release")?;
             epoch = config.epoch;
             cluster.kill_all()?;

@@ -92,7 +92,7 @@ impl Gateway {
 /// Returns a summary of the cluster and a diagnosis of its problems. Also works during an outage.
 #[utoipa::path(get, path = "/v1/status", operation_id = "get_status", tag = "cluster", responses((status = 200, body = ClusterStatus)))]
 async fn status(State(gateway): State<Gateway>) -> Answer<ClusterStatus> {
-    Ok(Json(gateway.observer().observe().await.into_status()))
+    Ok(Json(gateway.observer().status().await))
 }
 
 /// Returns the rates of requests for keys and transactions over the last five minutes, summed over all gateways.

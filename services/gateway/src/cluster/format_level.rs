@@ -1,0 +1,118 @@
+//! Advises the operator of an upgraded cluster to raise its format level. No I/O.
+//!
+//! The advice is a notice and not a finding: the cluster works as it did before the upgrade, so scripts and alerts that
+//! treat every finding as a fault must stay quiet.
+
+use std::collections::BTreeSet;
+
+use plinth_api::config_change::ReportedNodes;
+use plinth_api::diagnosis::Finding;
+use plinth_api::foreman::NodeReport;
+use plinth_system_config::{
+    BACKUP_LEVEL, FORMAT_LEVEL, LEASES_LEVEL, LONG_LEASES_LEVEL, LevelError, MEMBERS_LEVEL,
+    Recorded, SHARDS_LEVEL, SUBJECTS_LEVEL, UNIQUE_VERSIONS_LEVEL, USERS_LEVEL, VERSIONS_LEVEL,
+};
+use plinth_types::NodeId;
+
+use super::diagnosis::{INFO, WARNING, list};
+
+/// The features that each level enables, in the order of levels.
+const FEATURES: &[(u32, &str)] = &[
+    (2, "replacement of lost storages"),
+    (3, "draining of nodes"),
+    (MEMBERS_LEVEL, "changes of coordinators"),
+    (LEASES_LEVEL, "leases"),
+    (USERS_LEVEL, "users"),
+    (VERSIONS_LEVEL, "versions of keys"),
+    (SUBJECTS_LEVEL, "JWKS URLs"),
+    (LONG_LEASES_LEVEL, "leases of more than a day"),
+    (UNIQUE_VERSIONS_LEVEL, "a separate version for each transaction"),
+    (BACKUP_LEVEL, "backups"),
+    (SHARDS_LEVEL, "shards"),
+];
+
+const _: () = assert!(FEATURES[FEATURES.len() - 1].0 == FORMAT_LEVEL, "describe the new level");
+
+/// Returns a notice unless the cluster has the newest level. `reports` is none if the coordinators did not respond.
+pub(super) fn notice(recorded: &Recorded, reports: Option<&[NodeReport]>) -> Option<Finding> {
+    let level = recorded.config.format_level;
+    if level >= FORMAT_LEVEL {
+        return None;
+    }
+    // Apply the director's own rule, so that status recommends the command only if it would be accepted.
+    let verdict = reports.map(|reports| {
+        let readers = ReportedNodes::from_iter(reports).readers;
+        recorded.raised(FORMAT_LEVEL, &readers, &BTreeSet::new()).map(drop)
+    });
+    Some(describe(level, verdict))
+}
+
+/// `verdict` is the result that an order to raise the level would have, if that is known.
+fn describe(level: u32, verdict: Option<Result<(), LevelError>>) -> Finding {
+    let missing = FEATURES.iter().filter(|(needed, _)| *needed > level).map(|(_, name)| *name);
+    let enables = format!("level {FORMAT_LEVEL} enables {}", list(&Vec::from_iter(missing)));
+    let (severity, effect) = if level < UNIQUE_VERSIONS_LEVEL {
+        let risk = format!("below level {UNIQUE_VERSIONS_LEVEL}, If-Match can lose updates");
+        (WARNING, format!("{risk}; {enables}"))
+    } else {
+        (INFO, enables)
+    };
+    let can_be_raised = matches!(verdict, Some(Ok(())));
+    let mut nodes: Vec<NodeId> = Vec::new();
+    let action = match verdict {
+        // The command names the level, because without one it selects the newest that any node supports.
+        Some(Ok(())) => format!("run `plinth config raise {FORMAT_LEVEL}`; this cannot be undone"),
+        Some(Err(LevelError::Unreadable { nodes: blocking, .. })) => {
+            nodes.extend(blocking.into_iter().map(|(node, _)| node));
+            format!("first start or upgrade every process on {}", list(&nodes))
+        }
+        Some(Err(error)) => error.to_string(),
+        None => "check again when the coordinators respond".to_owned(),
+    };
+    let outlook = if can_be_raised {
+        format!("can be raised to {FORMAT_LEVEL}")
+    } else {
+        "cannot be raised yet".to_owned()
+    };
+    Finding {
+        kind: "format_level".to_owned(),
+        severity: severity.to_owned(),
+        nodes,
+        cause: format!("the format level is {level}, and {outlook}"),
+        effect: Some(effect),
+        action: Some(action),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use plinth_system_config::NotReading;
+
+    use super::*;
+
+    #[test]
+    fn the_warning_about_if_match_ends_at_level_9() {
+        for level in 1..FORMAT_LEVEL {
+            let notice = describe(level, Some(Ok(())));
+            let text = notice.to_string();
+            assert_eq!(notice.severity == "warning", level < 9, "{text}");
+            assert_eq!(text.contains("If-Match can lose updates"), level < 9, "{text}");
+            assert_eq!(text.contains("backups"), level < 10, "{text}");
+            assert!(text.contains(&format!("`plinth config raise {FORMAT_LEVEL}`")), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_command_is_withheld_until_every_node_supports_the_level() {
+        let nodes = vec![
+            ("node-2".parse().unwrap(), NotReading::UpTo(7)),
+            ("node-3".parse().unwrap(), NotReading::Silent),
+        ];
+        let refused = Err(LevelError::Unreadable { level: FORMAT_LEVEL, nodes });
+        for (verdict, phrase) in [(Some(refused), "node-2 and node-3"), (None, "coordinators")] {
+            let text = describe(7, verdict).to_string();
+            assert!(text.contains(phrase) && text.contains("If-Match can lose updates"), "{text}");
+            assert!(text.contains("cannot be raised yet") && !text.contains("plinth"), "{text}");
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! Finds out which release of Plinth each node runs.
+//!
+//! The gateway asks every process for its `/v1/info`, which names the release in all releases. A field in the foremen's
+//! reports would be wrong exactly when it matters: during a rolling upgrade, an older foreman or coordinator drops the
+//! fields that it does not know. A process never changes its release, so each is asked only until it has responded once.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream};
+use plinth_api::common::INFO;
+use plinth_api::diagnosis::NodeReleases;
+use plinth_api::foreman::{NodeReport, WorkerState};
+use plinth_api::{Nothing, Target};
+use plinth_service::Peers;
+use plinth_types::{Incarnation, Pid};
+use tokio::time::timeout;
+
+/// How long one status request waits for processes whose release is not known yet.
+const WAIT: Duration = Duration::from_millis(500);
+/// The most processes that one status request asks at a time.
+const CONCURRENCY: usize = 32;
+
+/// The release of each running process that has responded.
+#[derive(Default)]
+pub(crate) struct ReleaseCache(Mutex<BTreeMap<Incarnation, String>>);
+
+impl ReleaseCache {
+    /// Returns the releases of the reported nodes. Takes at most [`WAIT`].
+    pub(crate) async fn resolve(&self, peers: &Peers, reports: &[NodeReport]) -> Vec<NodeReleases> {
+        let lookups = stream::iter(self.refresh(reports)).for_each_concurrent(
+            CONCURRENCY,
+            |pid| async move {
+                let target = Target::from(&pid);
+                if let Ok(info) = peers.call(&target, &INFO, &Nothing {}, None, WAIT).await {
+                    self.lock().insert(info.pid.incarnation, info.release);
+                }
+            },
+        );
+        // The responses that came in time are kept, so the next request continues with the rest.
+        let _ = timeout(WAIT, lookups).await;
+        reports.iter().map(|report| self.summarize(report)).collect()
+    }
+
+    /// Forgets the processes that have exited, and returns those whose release is unknown.
+    fn refresh(&self, reports: &[NodeReport]) -> Vec<Pid> {
+        let running = || reports.iter().flat_map(processes);
+        let incarnations: BTreeSet<Incarnation> = running().map(|pid| pid.incarnation).collect();
+        let mut known = self.lock();
+        known.retain(|incarnation, _| incarnations.contains(incarnation));
+        running().filter(|pid| !known.contains_key(&pid.incarnation)).cloned().collect()
+    }
+
+    fn summarize(&self, report: &NodeReport) -> NodeReleases {
+        let known = self.lock();
+        let (mut releases, mut unknown) = (BTreeSet::new(), 0);
+        for pid in processes(report) {
+            match known.get(&pid.incarnation) {
+                Some(release) => releases.extend([release.clone()]),
+                None => unknown += 1,
+            }
+        }
+        NodeReleases { node: report.node.clone(), releases: Vec::from_iter(releases), unknown }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Incarnation, String>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns a node's foreman and its running workers.
+fn processes(report: &NodeReport) -> impl Iterator<Item = &Pid> {
+    let running = report.workers.iter().filter(|worker| worker.state == WorkerState::Up);
+    running.filter_map(|worker| worker.pid.as_ref()).chain([&report.foreman])
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    /// Returns the report of a node whose foreman has incarnation 1.
+    fn report(workers: &[(u64, &str)]) -> NodeReport {
+        let pid = |incarnation: u64| json!({"node": "a", "os_pid": 1, "incarnation": format!("{incarnation:016x}"), "address": "a:1"});
+        let worker = |(incarnation, state): &(u64, &str)| {
+            json!({"name": format!("log-{incarnation}"), "state": state, "pid": pid(*incarnation),
+                "announced": false, "exits": 0})
+        };
+        let workers: Vec<Value> = workers.iter().map(worker).collect();
+        let report = json!({"node": "a", "zone": "a", "foreman": pid(1), "kinds": [],
+            "workers": workers, "settled": true});
+        serde_json::from_value(report).unwrap()
+    }
+
+    #[test]
+    fn a_node_shows_the_release_of_every_running_process() {
+        let cache = ReleaseCache::default();
+        let learn = |incarnation, release: &str| {
+            cache.lock().insert(Incarnation(incarnation), release.to_owned());
+        };
+        let observe = |report: NodeReport| {
+            let reports = [report];
+            let to_ask: Vec<u64> =
+                cache.refresh(&reports).iter().map(|pid| pid.incarnation.0).collect();
+            let NodeReleases { releases, unknown, .. } = cache.summarize(&reports[0]);
+            (to_ask, releases.join(" "), unknown)
+        };
+        assert_eq!(observe(report(&[(2, "up"), (3, "down")])), (vec![2, 1], String::new(), 2));
+
+        // The foreman was killed and upgraded, and has adopted a worker of the old release.
+        learn(1, "0.2.0");
+        learn(2, "0.1.0");
+        assert_eq!(observe(report(&[(2, "up")])), (vec![], "0.1.0 0.2.0".to_owned(), 0));
+
+        // The worker's successor is not assumed to run either release.
+        assert_eq!(observe(report(&[(4, "up")])), (vec![4], "0.2.0".to_owned(), 1));
+        assert_eq!(cache.lock().len(), 1, "the process that exited is still cached");
+    }
+}
