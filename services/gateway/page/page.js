@@ -15,7 +15,23 @@ function el(name, properties = {}, ...children) {
   return element;
 }
 
-const show = (id, ...children) => $(id).replaceChildren(...children);
+/** Replaces an element's content. If a link in it had the keyboard focus, the new link to the same place gets it. */
+function show(id, ...children) {
+  const href = $(id).contains(document.activeElement) && document.activeElement.href;
+  $(id).replaceChildren(...children);
+  if (href) [...$(id).querySelectorAll('a')].find((link) => link.href === href)?.focus({ preventScroll: true });
+}
+
+/** Returns a version of `json` for a view that shows only its latest request. A superseded request never settles. */
+function latestOnly() {
+  let latest = 0;
+  return async (path, options) => {
+    const number = ++latest;
+    const response = json(path, options);
+    await response.catch(() => {});
+    return number === latest ? response : new Promise(() => {});
+  };
+}
 
 async function ask(path, options = {}) {
   const headers = new Headers(options.headers);
@@ -332,11 +348,13 @@ function row(item) {
   return el('tr', {}, el('td', {}, key), el('td', {}, shown), el('td', {}, ...(isText ? [edit, ' ', remove] : [])));
 }
 
+const listKeys = latestOnly();
+
 async function browse(isMore) {
   const { prefix, system } = $('browse').elements;
   const query = isMore ? `cursor=${encodeURIComponent(cursor)}` : `limit=50&prefix=${system.checked ? '%FF%2Fsystem%2F' : ''}${encodeURIComponent(prefix.value)}`;
   try {
-    const page = await json(`/v1/keys?${query}`, { headers: { accept: 'application/json' } });
+    const page = await listKeys(`/v1/keys?${query}`, { headers: { accept: 'application/json' } });
     if (!isMore) show('key-list');
     $('key-list').append(...page.items.map(row));
     cursor = page.cursor ?? null;
@@ -368,9 +386,11 @@ $('write').addEventListener('submit', async (event) => {
 });
 const mayDo = (grant) => (grant.permission === 'administer' ? 'administer' : `${grant.permission} ${grant.prefix ? `${text(grant.prefix)}*` : 'all keys'}`);
 
+const listUsers = latestOnly();
+
 async function drawUsers() {
   try {
-    const { users } = await json('/v1/users');
+    const { users } = await listUsers('/v1/users');
     $('users-note').textContent = users.length ? '' : 'None: anyone who reaches a gateway may read and write all keys. Once a user exists, requests need a token.';
     show('user-list', ...users.map((user) => {
       const remove = el('button', { type: 'button', 'aria-label': `Remove ${user.name}` }, 'Remove');

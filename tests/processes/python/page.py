@@ -5,6 +5,7 @@ usage: page.py URL TOKEN DIRECTORY, of the administrator and for pictures
 Whatever a user sees or does there is checked by what the page shows, as a user would.
 """
 
+import re
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -55,10 +56,11 @@ class Page:
 
     def tab_to(self, name: str, form: str) -> WebElement:
         """Presses Tab until a field or button has the focus, and sees that the focus shows."""
+        # One script reads the focus, because a refresh of the page may replace the focused link between two calls.
+        focus = "const it = document.activeElement; return `${it.closest('form')?.id} ${it.name || it.textContent}`"
         for _ in range(200):
-            element = self.driver.switch_to.active_element
-            place = "return arguments[0].closest('form')?.id + ' ' + (arguments[0].name || arguments[0].textContent)"
-            if self.driver.execute_script(place, element) == f"{form} {name}":
+            if self.driver.execute_script(focus) == f"{form} {name}":
+                element = self.driver.switch_to.active_element
                 outline = element.value_of_css_property("outline-style")
                 assert outline != "none", f"nothing shows that {name} of {form} has the focus"
                 return element
@@ -100,6 +102,37 @@ def keys(page: Page) -> None:
     assert not page.driver.find_elements(By.CSS_SELECTOR, "#key-list img"), "a value is taken for markup"
 
 
+def link_keeps_the_focus(page: Page) -> None:
+    """The list of recoveries is redrawn every two seconds, also while a keyboard user is on one of its links."""
+    run = page.driver.execute_script
+    run("window.link = document.querySelector('#recovery-list a'); link.focus()")
+    page.until("the list is redrawn", lambda: not run("return link.isConnected"))
+    assert run("return document.activeElement.href === link.href"), "a refresh has moved the focus"
+
+
+def late_listing_is_ignored(page: Page) -> None:
+    """The response to an earlier listing arrives after the response to the next one."""
+    run = page.driver.execute_script
+    run("""
+        const real = window.fetch;
+        window.fetch = async (path, options) => {
+          if (!path.includes('prefix=late')) return real(path, options);
+          window.fetch = real;
+          await new Promise((resolve) => { window.release = resolve; });
+          // The timer fires once the page has handled the response.
+          return { ok: true, json: async () => { setTimeout(() => { window.handled = true; }); return { items: [] }; } };
+        };
+    """)
+    prefix = page.tab_to("prefix", "browse")
+    prefix.send_keys("late", Keys.ENTER)
+    run("document.getElementById('key-list').replaceChildren()")
+    prefix.send_keys(Keys.BACKSPACE * len("late"), Keys.ENTER)
+    page.until("the second listing is shown", lambda: MARKUP in page.text("key-list"))
+    run("release()")
+    page.until("the first response is handled", lambda: run("return window.handled"))
+    assert MARKUP in page.text("key-list"), "an earlier listing has replaced the latest one"
+
+
 def users(page: Page, token: str) -> None:
     page.tab_to("token", "access").send_keys(token, Keys.ENTER)
     page.until("the users are shown", lambda: "None" in page.text("users-note"))
@@ -121,13 +154,13 @@ def main() -> None:
     with browser() as driver:
         page = Page(driver, url, Path(pictures))
         look(page)
+        link_keeps_the_focus(page)
         keys(page)
+        late_listing_is_ignored(page)
         users(page, token)
         errors = [entry for entry in driver.get_log("browser") if entry["level"] == "SEVERE"]
         # Before there is a token, the page finds out that users are the administrator's.
-        errors = [entry for entry in errors if "/v1/users" not in entry["message"]]
-        # On a busy machine the coordinators may hold an election, which the page bridges.
-        errors = [entry for entry in errors if "status of 503" not in entry["message"]]
+        errors = [entry for entry in errors if not re.search("/v1/users .*status of 401", entry["message"])]
         assert not errors, errors
 
 
