@@ -1,4 +1,4 @@
-//! Follows all ranges watched at this gateway with one storage request at a time.
+//! Follows the ranges of many watchers with one request at a time.
 //!
 //! A watcher catches up by itself and then subscribes. If its queue overflows, it is dropped and catches up again, so
 //! that no change is lost and no watcher waits for a slower one.
@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use plinth_api::storage::KeyChange;
 use plinth_client::{ClientError, Database};
 use plinth_types::{KeyRange, RangeSet, Version};
@@ -128,13 +129,16 @@ impl Feed {
         self.0.subscribers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) async fn run(self, database: Database, buffers: Arc<Buffers>) {
+    pub(super) fn is_empty(&self) -> bool {
+        self.lock().watchers.is_empty()
+    }
+
+    /// Delivers changes until no watcher is left.
+    pub(super) async fn run(&self, database: &Database, buffers: &Buffers) {
+        // The first request covers the watchers that have subscribed so far, so they need not cancel it.
+        let _ = self.0.subscribed.notified().now_or_never();
         let mut was_cancelled = false;
-        loop {
-            let Some(Demand { after, ranges, newest }) = self.demand() else {
-                self.0.subscribed.notified().await;
-                continue;
-            };
+        while let Some(Demand { after, ranges, newest }) = self.demand() {
             // A new subscriber may watch other keys, so it cancels the request. The next one must complete, or a steady
             // flow of subscribers would keep the others from ever advancing.
             let is_brief = std::mem::take(&mut was_cancelled);

@@ -3,6 +3,7 @@
 mod buffers;
 mod contact;
 mod feed;
+mod feeds;
 mod key;
 mod permit;
 mod range;
@@ -18,8 +19,8 @@ use plinth_types::{Key, KeyRange, Value, Version};
 use buffers::Buffers;
 pub(crate) use contact::Contact;
 use contact::ContactMonitor;
-use feed::Feed;
 pub(crate) use feed::Fragment;
+use feeds::Feeds;
 pub(crate) use key::KeyWatch;
 use permit::WatchPermits;
 pub(crate) use range::RangeWatch;
@@ -34,7 +35,7 @@ pub(super) struct Watches {
     deadline: Duration,
     permits: WatchPermits,
     buffers: Arc<Buffers>,
-    feed: Feed,
+    feeds: Arc<Feeds>,
     contact: ContactMonitor,
 }
 
@@ -46,15 +47,11 @@ impl Watches {
         config: &Config,
     ) -> Watches {
         let buffers = Arc::new(Buffers::new(config.watch_bytes));
-        let feed = Feed::default();
-        drop(scope.spawn(
-            "following ranges of keys",
-            feed.clone().run(database.clone(), Arc::clone(&buffers)),
-        ));
+        let feeds = Arc::new(Feeds::new(scope.clone(), database.clone(), Arc::clone(&buffers)));
         let contact = ContactMonitor::default();
         drop(scope.spawn("probing for streams", contact.clone().run(database.clone())));
         let permits = WatchPermits::new(gatekeeper, config.watches);
-        Watches { database, deadline: config.deadline, permits, buffers, feed, contact }
+        Watches { database, deadline: config.deadline, permits, buffers, feeds, contact }
     }
 
     pub(super) fn contact(&self) -> Contact {
@@ -86,7 +83,7 @@ impl Watches {
         Ok(RangeWatch::new(
             permit,
             self.database.clone(),
-            self.feed.clone(),
+            Arc::clone(&self.feeds),
             Arc::clone(&self.buffers),
             after,
             previous,

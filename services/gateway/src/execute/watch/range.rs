@@ -10,7 +10,8 @@ use plinth_types::Version;
 use tokio::time::timeout;
 
 use super::buffers::Buffers;
-use super::feed::{Delivery, Feed, Fragment, Subscription, WITHIN};
+use super::feed::{Delivery, Fragment, Subscription, WITHIN};
+use super::feeds::Feeds;
 use super::permit::WatchPermit;
 use crate::request::failed;
 
@@ -18,7 +19,7 @@ use crate::request::failed;
 pub(crate) struct RangeWatch {
     permit: WatchPermit,
     database: Database,
-    feed: Feed,
+    feeds: Arc<Feeds>,
     buffers: Arc<Buffers>,
     /// All changes up to this version have been read.
     at: Version,
@@ -33,7 +34,7 @@ impl RangeWatch {
     pub(super) fn new(
         permit: WatchPermit,
         database: Database,
-        feed: Feed,
+        feeds: Arc<Feeds>,
         buffers: Arc<Buffers>,
         at: Version,
         previous: bool,
@@ -41,7 +42,7 @@ impl RangeWatch {
         RangeWatch {
             permit,
             database,
-            feed,
+            feeds,
             buffers,
             at,
             previous,
@@ -125,7 +126,7 @@ impl RangeWatch {
             self.pending = Some(Delivery { batch, next: Some(0) });
         }
         if !answer.more {
-            self.subscription = Some(self.feed.subscribe(range.clone(), answer.version));
+            self.subscription = Some(self.feeds.subscribe(range.clone(), answer.version));
         }
         Ok(())
     }

@@ -1,0 +1,67 @@
+//! Assigns each watcher to a [`Feed`].
+//!
+//! A feed advances only as fast as the slowest shard that it follows. Each shard therefore has its own feed for the
+//! ranges that lie within it, and one more feed serves all ranges that span shards. This keeps the number of requests
+//! at two per shard, whatever ranges are watched.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use plinth_client::Database;
+use plinth_runtime::Scope;
+use plinth_types::{KeyRange, Tag, Version};
+
+use super::buffers::Buffers;
+use super::feed::{Feed, Subscription};
+
+/// The feeds that have watchers.
+pub(super) struct Feeds {
+    scope: Scope,
+    database: Database,
+    buffers: Arc<Buffers>,
+    /// By shard. The feed for ranges that span shards has none.
+    running: Mutex<BTreeMap<Option<Tag>, Feed>>,
+}
+
+impl Feeds {
+    pub(super) fn new(scope: Scope, database: Database, buffers: Arc<Buffers>) -> Feeds {
+        Feeds { scope, database, buffers, running: Mutex::default() }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Option<Tag>, Feed>> {
+        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Subscribes to the changes of `range` after `at`. A watcher keeps its feed when its shard is split or merged,
+    /// because any feed can follow any keys.
+    pub(super) fn subscribe(self: &Arc<Self>, range: KeyRange, at: Version) -> Subscription {
+        let shard = self.only_shard(&range);
+        let mut running = self.lock();
+        let feed = running.entry(shard).or_insert_with(|| {
+            let feed = Feed::default();
+            let following = Arc::clone(self).run(shard, feed.clone());
+            drop(self.scope.spawn("following ranges of keys", following));
+            feed
+        });
+        feed.subscribe(range, at)
+    }
+
+    fn only_shard(&self, range: &KeyRange) -> Option<Tag> {
+        let topology = self.database.topology()?;
+        let mut shards = topology.live.recorded.shards.within(range);
+        let (_, first) = shards.next()?;
+        shards.next().is_none().then_some(first)
+    }
+
+    async fn run(self: Arc<Self>, shard: Option<Tag>, feed: Feed) {
+        loop {
+            feed.run(&self.database, &self.buffers).await;
+            // Watchers subscribe under this lock, so none can join a feed that has stopped.
+            let mut running = self.lock();
+            if feed.is_empty() {
+                running.remove(&shard);
+                return;
+            }
+        }
+    }
+}
