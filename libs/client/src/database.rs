@@ -11,7 +11,7 @@ use plinth_api::commit_proxy::Committed;
 use plinth_api::{CallError, ErrorCode};
 use plinth_runtime::{Runtime, Scope, ScopeGuard};
 use plinth_service::{KnownCoordinators, Peers};
-use plinth_types::{Key, Mutation, Value, Version};
+use plinth_types::{Key, KeyRange, Mutation, Value, Version};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -151,6 +151,14 @@ impl Database {
     #[must_use]
     pub fn layouts(&self) -> watch::Receiver<Option<Arc<Topology>>> {
         self.shared.followed.watch()
+    }
+
+    /// Waits, without a time limit, while the layout shows a shard of `range` that has no running storage. Unlike
+    /// retrying a read, this sends no requests.
+    pub async fn until_served(&self, range: &KeyRange) {
+        let mut layouts = self.layouts();
+        // An error means that the client is stopping, which the caller's next request reports.
+        let _ = layouts.wait_for(|now| now.as_ref().is_none_or(|now| now.serves(range))).await;
     }
 
     /// Wall time in milliseconds since 1970, as this program sees it.

@@ -59,6 +59,11 @@ impl Topology {
         self.live.config.layout.team(tag).iter().filter_map(|member| up(&member.service))
     }
 
+    /// Returns true if every shard of `range` has a running storage.
+    pub(crate) fn serves(&self, range: &KeyRange) -> bool {
+        self.live.recorded.shards.within(range).all(|(_, tag)| self.storages(tag).next().is_some())
+    }
+
     /// Every storage that runs.
     #[must_use]
     pub fn all_storages(&self) -> BTreeSet<Target> {

@@ -11,7 +11,7 @@ use plinth_types::{Key, KeyRange, Value, Version};
 use super::budget::Reservation;
 use super::engine::Scoped;
 use super::operations;
-use super::watch::{Contact, KeyWatch, RangeWatch};
+use super::watch::{KeyWatch, RangeWatch};
 use crate::request::{ANSWER_BYTES, Cursor, Listing, failed, max_bytes};
 
 impl Scoped<'_> {
@@ -104,11 +104,6 @@ impl Scoped<'_> {
         previous: bool,
     ) -> Result<RangeWatch, Failure> {
         self.engine.watches.range(&self.principal, range, after, previous).await
-    }
-
-    /// Returns a signal for a stream to report that this gateway has lost the cluster.
-    pub(crate) fn contact(&self) -> Contact {
-        self.engine.watches.contact()
     }
 
     /// Waits up to `wait` for the next changes of a watch, and returns them as one response.

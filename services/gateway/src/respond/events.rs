@@ -13,7 +13,7 @@ use plinth_service::Failure;
 use serde::Serialize;
 use tokio::time::sleep;
 
-use crate::execute::{Contact, Fragment, KeyWatch, RangeWatch};
+use crate::execute::{Fragment, KeyWatch, RangeWatch};
 
 /// How long each wait for a key's next value lasts.
 const KEY_POLL: Duration = Duration::from_secs(30);
@@ -48,7 +48,8 @@ struct Unavailable<'a, T> {
 }
 
 /// Streams each new value of a key, across recoveries.
-pub(crate) async fn values(mut watch: KeyWatch, mut contact: Contact) -> Result<Response, Failure> {
+pub(crate) async fn values(mut watch: KeyWatch) -> Result<Response, Failure> {
+    let mut contact = watch.contact();
     let mut next = opened(watch.next(KEY_POLL).await)?.map(Some);
     let stream = async_stream::stream! {
         let (mut last, mut is_reported) = (None, false);
@@ -68,12 +69,14 @@ pub(crate) async fn values(mut watch: KeyWatch, mut contact: Contact) -> Result<
                 Err(failure) if failure.0.retryable => sleep(RETRY).await,
                 Err(_) => return,
             }
-            if let Some(position) = last.as_ref().filter(|_| !is_reported)
-                && let Some(reason) = contact.lost()
-            {
+            if !is_reported && let Some(reason) = contact.lost() {
                 is_reported = true;
-                let data = json(&Unavailable { position, unavailable: &reason });
-                yield Ok(Event::default().event("unavailable").data(data));
+                let event = Event::default().event("unavailable");
+                yield Ok(match &last {
+                    Some(position) => event.data(json(&Unavailable { position, unavailable: &reason })),
+                    // A client that ignores the event's name would take data without a value for a deleted key.
+                    None => event.comment(json(&reason)),
+                });
             }
             // A cancelled call makes the next one read the key again.
             next = tokio::select! {
@@ -89,10 +92,8 @@ pub(crate) async fn values(mut watch: KeyWatch, mut contact: Contact) -> Result<
 
 /// Streams the changes of a range as one event per version. The event's id is the version, so a client that resumes
 /// from it misses and repeats nothing.
-pub(crate) async fn changes(
-    mut watch: RangeWatch,
-    mut contact: Contact,
-) -> Result<Response, Failure> {
+pub(crate) async fn changes(mut watch: RangeWatch) -> Result<Response, Failure> {
+    let mut contact = watch.contact();
     // The first wait returns at once, because a client that is cut off before any change needs an id to resume from.
     let mut ready = opened(watch.wait(Duration::ZERO).await)?;
     let stream = async_stream::stream! {

@@ -1,7 +1,7 @@
 //! Follows the ranges of many watchers with one request at a time.
 //!
 //! A watcher catches up by itself and then subscribes. If its queue overflows, it is dropped and catches up again, so
-//! that no change is lost and no watcher waits for a slower one.
+//! that no change is lost and no watcher waits for a slower one. A watcher of a lost shard is dropped in the same way.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,10 +11,11 @@ use futures::FutureExt as _;
 use plinth_api::storage::KeyChange;
 use plinth_client::{ClientError, Database};
 use plinth_types::{KeyRange, RangeSet, Version};
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::sleep;
 
 use super::buffers::{Batch, Buffers, size};
+use super::contact::LostShards;
 
 /// Batches that may be queued for one watcher.
 const QUEUE: usize = 64;
@@ -134,7 +135,12 @@ impl Feed {
     }
 
     /// Delivers changes until no watcher is left.
-    pub(super) async fn run(&self, database: &Database, buffers: &Buffers) {
+    pub(super) async fn run(
+        &self,
+        database: &Database,
+        buffers: &Buffers,
+        mut lost: watch::Receiver<LostShards>,
+    ) {
         // The first request covers the watchers that have subscribed so far, so they need not cancel it.
         let _ = self.0.subscribed.notified().now_or_never();
         let mut was_cancelled = false;
@@ -149,6 +155,7 @@ impl Feed {
                     was_cancelled = true;
                     continue;
                 }
+                true = self.wait_to_drop_stalled(&mut lost) => continue,
                 response = database.changes(&ranges, after, wait, WITHIN) => response,
             };
             match response {
@@ -162,6 +169,26 @@ impl Feed {
                 Err(_) => sleep(PAUSE).await,
             }
         }
+    }
+
+    /// Returns true once watchers have been dropped, and false if the gateway is stopping.
+    async fn wait_to_drop_stalled(&self, lost: &mut watch::Receiver<LostShards>) -> bool {
+        lost.wait_for(|lost| self.drop_stalled(lost)).await.is_ok()
+    }
+
+    /// Drops the watchers of lost shards if they hold up others, and returns true if it did. While all watchers are
+    /// stalled they stay, which spares each of them a request of its own after an outage.
+    fn drop_stalled(&self, lost: &LostShards) -> bool {
+        if lost.is_empty() {
+            return false;
+        }
+        let watchers = &mut self.lock().watchers;
+        let is_stalled = |watcher: &Watcher| lost.reason(&watcher.range).is_some();
+        let is_mixed = watchers.values().any(is_stalled) && !watchers.values().all(is_stalled);
+        if is_mixed {
+            watchers.retain(|_, watcher| !is_stalled(watcher));
+        }
+        is_mixed
     }
 
     fn demand(&self) -> Option<Demand> {

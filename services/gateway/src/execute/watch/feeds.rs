@@ -2,7 +2,8 @@
 //!
 //! A feed advances only as fast as the slowest shard that it follows. Each shard therefore has its own feed for the
 //! ranges that lie within it, and one more feed serves all ranges that span shards. This keeps the number of requests
-//! at two per shard, whatever ranges are watched.
+//! at two per shard, whatever ranges are watched. Watchers in the shared feed wait for a lost shard only until the
+//! [`ContactMonitor`] has noticed the loss.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,6 +13,7 @@ use plinth_runtime::Scope;
 use plinth_types::{KeyRange, Tag, Version};
 
 use super::buffers::Buffers;
+use super::contact::ContactMonitor;
 use super::feed::{Feed, Subscription};
 
 /// The feeds that have watchers.
@@ -19,13 +21,19 @@ pub(super) struct Feeds {
     scope: Scope,
     database: Database,
     buffers: Arc<Buffers>,
+    monitor: ContactMonitor,
     /// By shard. The feed for ranges that span shards has none.
     running: Mutex<BTreeMap<Option<Tag>, Feed>>,
 }
 
 impl Feeds {
-    pub(super) fn new(scope: Scope, database: Database, buffers: Arc<Buffers>) -> Feeds {
-        Feeds { scope, database, buffers, running: Mutex::default() }
+    pub(super) fn new(
+        scope: Scope,
+        database: Database,
+        buffers: Arc<Buffers>,
+        monitor: ContactMonitor,
+    ) -> Feeds {
+        Feeds { scope, database, buffers, monitor, running: Mutex::default() }
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Option<Tag>, Feed>> {
@@ -55,7 +63,7 @@ impl Feeds {
 
     async fn run(self: Arc<Self>, shard: Option<Tag>, feed: Feed) {
         loop {
-            feed.run(&self.database, &self.buffers).await;
+            feed.run(&self.database, &self.buffers, self.monitor.lost_shards()).await;
             // Watchers subscribe under this lock, so none can join a feed that has stopped.
             let mut running = self.lock();
             if feed.is_empty() {

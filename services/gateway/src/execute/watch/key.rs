@@ -7,11 +7,13 @@ use plinth_client::{Database, Read};
 use plinth_service::Failure;
 use plinth_types::Value;
 
+use super::contact::Contact;
 use super::permit::WatchPermit;
 use crate::request::failed;
 
 pub(crate) struct KeyWatch {
     permit: WatchPermit,
+    contact: Contact,
     database: Database,
     deadline: Duration,
     /// The value or absence that the caller knows, if any.
@@ -23,11 +25,17 @@ pub(crate) struct KeyWatch {
 impl KeyWatch {
     pub(super) fn new(
         permit: WatchPermit,
+        contact: Contact,
         database: Database,
         deadline: Duration,
         seen: Option<Option<Value>>,
     ) -> KeyWatch {
-        KeyWatch { permit, database, deadline, seen, last: None }
+        KeyWatch { permit, contact, database, deadline, seen, last: None }
+    }
+
+    /// Returns a signal for a stream to report that the key cannot be read.
+    pub(crate) fn contact(&self) -> Contact {
+        self.contact.clone()
     }
 
     /// Reads the key on the first call and after an error. Otherwise waits up to `wait` for another value.

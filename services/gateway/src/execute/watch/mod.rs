@@ -17,7 +17,6 @@ use plinth_service::Failure;
 use plinth_types::{Key, KeyRange, Value, Version};
 
 use buffers::Buffers;
-pub(crate) use contact::Contact;
 use contact::ContactMonitor;
 pub(crate) use feed::Fragment;
 use feeds::Feeds;
@@ -47,15 +46,13 @@ impl Watches {
         config: &Config,
     ) -> Watches {
         let buffers = Arc::new(Buffers::new(config.watch_bytes));
-        let feeds = Arc::new(Feeds::new(scope.clone(), database.clone(), Arc::clone(&buffers)));
         let contact = ContactMonitor::default();
-        drop(scope.spawn("probing for streams", contact.clone().run(database.clone())));
+        drop(scope.spawn("probing watched shards", contact.clone().run(database.clone())));
+        let feeds =
+            Feeds::new(scope.clone(), database.clone(), Arc::clone(&buffers), contact.clone());
+        let feeds = Arc::new(feeds);
         let permits = WatchPermits::new(gatekeeper, config.watches);
         Watches { database, deadline: config.deadline, permits, buffers, feeds, contact }
-    }
-
-    pub(super) fn contact(&self) -> Contact {
-        self.contact.subscribe()
     }
 
     pub(super) fn key(
@@ -65,7 +62,8 @@ impl Watches {
         seen: Option<Option<Value>>,
     ) -> Result<KeyWatch, Failure> {
         let permit = self.permits.issue(principal, KeyRange::single(&key))?;
-        Ok(KeyWatch::new(permit, self.database.clone(), self.deadline, seen))
+        let contact = self.contact.subscribe(permit.range.clone());
+        Ok(KeyWatch::new(permit, contact, self.database.clone(), self.deadline, seen))
     }
 
     pub(super) async fn range(
@@ -80,8 +78,10 @@ impl Watches {
             Some(after) => after,
             None => self.database.read_version(self.deadline).await.map_err(failed)?,
         };
+        let contact = self.contact.subscribe(permit.range.clone());
         Ok(RangeWatch::new(
             permit,
+            contact,
             self.database.clone(),
             Arc::clone(&self.feeds),
             Arc::clone(&self.buffers),

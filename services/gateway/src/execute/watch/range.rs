@@ -10,6 +10,7 @@ use plinth_types::Version;
 use tokio::time::timeout;
 
 use super::buffers::Buffers;
+use super::contact::Contact;
 use super::feed::{Delivery, Fragment, Subscription, WITHIN};
 use super::feeds::Feeds;
 use super::permit::WatchPermit;
@@ -18,6 +19,7 @@ use crate::request::failed;
 /// Alternate between [`RangeWatch::wait`] and calling [`RangeWatch::read`] until it returns `None`.
 pub(crate) struct RangeWatch {
     permit: WatchPermit,
+    contact: Contact,
     database: Database,
     feeds: Arc<Feeds>,
     buffers: Arc<Buffers>,
@@ -33,6 +35,7 @@ pub(crate) struct RangeWatch {
 impl RangeWatch {
     pub(super) fn new(
         permit: WatchPermit,
+        contact: Contact,
         database: Database,
         feeds: Arc<Feeds>,
         buffers: Arc<Buffers>,
@@ -41,6 +44,7 @@ impl RangeWatch {
     ) -> RangeWatch {
         RangeWatch {
             permit,
+            contact,
             database,
             feeds,
             buffers,
@@ -50,6 +54,11 @@ impl RangeWatch {
             pending: None,
             is_mid_version: false,
         }
+    }
+
+    /// Returns a signal for a stream to report that part of the range cannot be read.
+    pub(crate) fn contact(&self) -> Contact {
+        self.contact.clone()
     }
 
     /// Returns the version after which a new watch would resume this one.
@@ -114,11 +123,22 @@ impl RangeWatch {
 
     /// Fetches one batch of past changes, and subscribes to the feed if it was the last.
     async fn catch_up(&mut self) -> Result<(), Failure> {
-        let _fetch = self.buffers.fetch_permit(WITHIN).await.ok_or_else(overloaded)?;
+        // Every new watch needs one of a few fetch permits, so no permit may be held while waiting for a lost shard.
+        if timeout(WITHIN, self.until_readable()).await.is_err() {
+            return Err(unavailable(self.contact.lost()));
+        }
         let range = &self.permit.range;
-        let fetch =
-            self.database.changes(std::slice::from_ref(range), self.at, Duration::ZERO, WITHIN);
-        let answer = fetch.await.map_err(failed)?;
+        let fetch = async {
+            let permit = self.buffers.fetch_permit(WITHIN).await.ok_or_else(overloaded)?;
+            let ranges = std::slice::from_ref(range);
+            let answer = self.database.changes(ranges, self.at, Duration::ZERO, WITHIN).await;
+            Ok::<_, Failure>((permit, answer.map_err(failed)?))
+        };
+        let (_permit, answer) = tokio::select! {
+            biased;
+            fetched = fetch => fetched?,
+            () = self.contact.until_lost() => return Err(unavailable(self.contact.lost())),
+        };
         if answer.changes.is_empty() {
             self.at = answer.version;
         } else {
@@ -130,6 +150,18 @@ impl RangeWatch {
         }
         Ok(())
     }
+
+    /// Waits while a shard of the range is known to be lost. The layout also shows a loss that the monitor has not
+    /// noticed because nobody was watching the shard.
+    async fn until_readable(&mut self) {
+        self.contact.until_established().await;
+        self.database.until_served(&self.permit.range).await;
+    }
+}
+
+fn unavailable(reason: Option<String>) -> Failure {
+    let unserved = || "a shard of the range has no running storage; see `plinth status`".to_owned();
+    Failure::new(ErrorCode::NotReady, reason.unwrap_or_else(unserved))
 }
 
 fn overloaded() -> Failure {
