@@ -19,8 +19,10 @@
 //! | `schedule` | finds the leases that are due, without reading the others |
 //! | `reaper` | runs the leader's scans and removals concurrently |
 //! | `removal` | removes leases and their keys in one transaction |
+//! | `lost_shards` | finds the shards whose leases must wait, so that the others need not |
 
 mod keeper;
+mod lost_shards;
 mod reaper;
 mod removal;
 pub(crate) mod rows;

@@ -2,8 +2,11 @@
 //!
 //! Removals run in two lanes with separate slots. Bulk writes and the keys of large leases go into the bulk lane, so
 //! they never delay a lock.
+//!
+//! A lease with a key in a lost shard cannot be removed. Such leases are skipped and not remembered, since writes to
+//! the shard keep adding more. When the shard returns, a new schedule finds them again.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -11,14 +14,14 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use plinth_api::storage::RangeAnswer;
-use plinth_types::{Key, KeyRange};
+use plinth_types::{Key, KeyRange, RangeSet};
 use tokio::sync::watch;
 
 use super::removal::{self, Leftover};
 use super::rows::Due;
 use super::schedule::{Overdue, Scan, Schedule};
 use super::timeline::Timeline;
-use super::{Shared, WITHIN};
+use super::{Shared, WITHIN, lost_shards};
 use crate::attempts::Deadline;
 use crate::{ClientError, Database};
 
@@ -58,11 +61,15 @@ enum Progress {
     Split(Vec<Work>),
     /// The lease has ended, and its keys from this one on remain.
     Ended(Due, Key),
+    /// These shards cannot be read. The job must be repeated without their leases.
+    Stalled(Vec<KeyRange>),
 }
 
 enum Event {
     Scanned(Scan, Result<Vec<RangeAnswer>, ClientError>),
     Finished(Lane, Job, Result<Progress, ClientError>),
+    /// A lost shard can be read again.
+    Returned(KeyRange),
 }
 
 #[derive(Default)]
@@ -86,6 +93,11 @@ struct Reaper<'a> {
     scanner: Scanner,
     queues: [Queue; 2],
     running: FuturesUnordered<BoxFuture<'a, Event>>,
+    /// The shards whose leases are skipped. For each, `running` has a task that waits for its return.
+    lost: BTreeSet<KeyRange>,
+    /// Lag is counted from this time at the earliest. A new schedule finds the leases that were skipped, however long
+    /// ago, and their age must not delay grants.
+    lag_since_ms: Option<u64>,
 }
 
 /// Removes due leases whenever this process has a timeline. Each term as leader begins with an empty schedule, which
@@ -96,20 +108,16 @@ pub(super) async fn run(
     mut timelines: watch::Receiver<Option<Timeline>>,
 ) {
     while timelines.wait_for(Option::is_some).await.is_ok() {
-        let mut reaper = Reaper {
-            database: &database,
-            schedule: Schedule::new(),
-            scanner: Scanner::Ready,
-            queues: Default::default(),
-            running: FuturesUnordered::new(),
-        };
+        let mut reaper = Reaper::new(&database);
         let mut event = None;
         loop {
             match (&*timelines.borrow(), event) {
                 (None, _) => break,
                 (Some(timeline), Some(event)) => reaper.handle(event, timeline),
                 (Some(timeline), None) => {
-                    shared.lag_ms.store(reaper.tick(timeline.now_ms()), Ordering::Relaxed);
+                    let last_lag_ms = shared.lag_ms.load(Ordering::Relaxed);
+                    let lag_ms = reaper.tick(timeline.now_ms(), last_lag_ms);
+                    shared.lag_ms.store(lag_ms, Ordering::Relaxed);
                 }
             }
             event = tokio::select! {
@@ -124,9 +132,22 @@ pub(super) async fn run(
     }
 }
 
-impl Reaper<'_> {
-    /// Retries what has failed, and returns the lag.
-    fn tick(&mut self, now_ms: u64) -> u64 {
+impl<'a> Reaper<'a> {
+    fn new(database: &'a Database) -> Reaper<'a> {
+        Reaper {
+            database,
+            schedule: Schedule::new(),
+            scanner: Scanner::Ready,
+            queues: Default::default(),
+            running: FuturesUnordered::new(),
+            lost: BTreeSet::new(),
+            lag_since_ms: None,
+        }
+    }
+
+    /// Retries what has failed, and returns the lag. `last_lag_ms` may have been measured by an earlier leader.
+    fn tick(&mut self, now_ms: u64, last_lag_ms: u64) -> u64 {
+        let since_ms = *self.lag_since_ms.get_or_insert(now_ms.saturating_sub(last_lag_ms));
         if self.scanner == Scanner::Failed {
             self.scanner = Scanner::Ready;
         }
@@ -137,7 +158,7 @@ impl Reaper<'_> {
         let waiting = self.queues.iter().flat_map(|queue| &queue.waiting);
         let oldest =
             waiting.filter_map(|job| job.deadline_ms).chain(self.schedule.oldest_ms()).min();
-        oldest.map_or(0, |oldest| now_ms.saturating_sub(oldest))
+        oldest.map_or(0, |oldest| now_ms.saturating_sub(oldest.max(since_ms)))
     }
 
     fn handle(&mut self, event: Event, timeline: &Timeline) {
@@ -158,8 +179,26 @@ impl Reaper<'_> {
                 self.scanner = Scanner::Failed;
             }
             Event::Finished(lane, job, result) => self.finished(lane, job, result),
+            Event::Returned(shard) => {
+                // Start over as a new leader would, which is safe at any point of a removal.
+                let mut lost = std::mem::take(&mut self.lost);
+                *self = Reaper::new(self.database);
+                lost.remove(&shard);
+                lost.into_iter().for_each(|shard| self.skip_until_readable(shard));
+            }
         }
         self.start(timeline.now_ms());
+    }
+
+    fn skip_until_readable(&mut self, shard: KeyRange) {
+        if self.lost.insert(shard.clone()) {
+            let database = self.database;
+            let returned = async move {
+                lost_shards::until_readable(database, &shard).await;
+                Event::Returned(shard)
+            };
+            self.running.push(returned.boxed());
+        }
     }
 
     fn enqueue(&mut self, lane: Lane, work: Work, deadline_ms: Option<u64>) {
@@ -173,6 +212,10 @@ impl Reaper<'_> {
             (Ok(Progress::Split(parts)), _) => parts,
             (Ok(Progress::Ended(due, from)), _) => {
                 return self.enqueue(Lane::Bulk, Work::Keys(due, from), None);
+            }
+            (Ok(Progress::Stalled(shards)), _) => {
+                queue.waiting.push_front(job);
+                return shards.into_iter().for_each(|shard| self.skip_until_readable(shard));
             }
             // Isolate the leases whose keys are being written, so that the others can go.
             (Err(ClientError::Conflict), Work::Leases(leases)) if leases.len() > 1 => {
@@ -203,8 +246,9 @@ impl Reaper<'_> {
                 && let Some(job) = queue.waiting.pop_front()
             {
                 queue.running += 1;
+                let lost: RangeSet = self.lost.iter().collect();
                 let finished = async move {
-                    let result = perform(database, &job.work).await;
+                    let result = perform(database, &job.work, &lost).await;
                     Event::Finished(lane, job, result)
                 };
                 self.running.push(finished.boxed());
@@ -234,7 +278,11 @@ fn split(leases: &[Due], size: usize) -> Vec<Work> {
     leases.chunks(size.div_ceil(PARTS)).map(|part| Work::Leases(part.to_vec())).collect()
 }
 
-async fn perform(database: &Database, work: &Work) -> Result<Progress, ClientError> {
+async fn perform(
+    database: &Database,
+    work: &Work,
+    lost: &RangeSet,
+) -> Result<Progress, ClientError> {
     let deadline = Deadline::after(WITHIN);
     let (leases, from) = match work {
         Work::Leases(leases) => (leases.as_slice(), Key::default()),
@@ -248,7 +296,16 @@ async fn perform(database: &Database, work: &Work) -> Result<Progress, ClientErr
             return Ok(Progress::Split(batches.chain(chunk.rest.map(Work::Rows)).collect()));
         }
     };
-    Ok(match removal::expire(database, leases, from, deadline).await? {
+    let (removal, leftover) =
+        removal::prepare_expiry(database, leases, from, lost, deadline).await?;
+    let shards = lost_shards::shards_of(database, removal.keys());
+    tokio::select! {
+        biased;
+        finished = removal.finish() => finished?,
+        // The removal may still commit after it is dropped here. Repeating it is harmless.
+        lost = lost_shards::find(database, &shards) => return Ok(Progress::Stalled(lost)),
+    }
+    Ok(match leftover {
         Leftover::Leases(rest) => Progress::Split(split(&rest, leases.len())),
         Leftover::Keys(due, from) => Progress::Ended(due, from),
     })

@@ -9,7 +9,7 @@ use plinth_api::commit_proxy::{StampPart, StampPlace};
 use plinth_api::leases::{LeaseId, Ttl};
 use plinth_api::storage::{RangeAnswer, RangeRead};
 use plinth_api::{ErrorCode, Problem};
-use plinth_types::{Key, KeyRange, Mutation, Value, Version, Versionstamp};
+use plinth_types::{Key, KeyRange, Mutation, RangeSet, Value, Version, Versionstamp};
 use tokio::time::sleep;
 
 use super::rows::{self, Due, Lease};
@@ -35,7 +35,7 @@ pub(super) enum Leftover {
 }
 
 /// A transaction under construction.
-struct Removal<'a> {
+pub(super) struct Removal<'a> {
     database: &'a Database,
     deadline: Deadline,
     version: Version,
@@ -94,6 +94,19 @@ impl<'a> Removal<'a> {
         page.items.last().filter(|_| page.more).map(|row| rows::listed_key(&row.key).successor())
     }
 
+    /// Returns the keys whose shards [`Removal::finish`] reads.
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Key> {
+        self.listed.iter().map(|(_, key)| key)
+    }
+
+    /// Commits, unless there is nothing to change.
+    pub(super) async fn finish(self) -> Result<(), ClientError> {
+        if !self.commit.mutations.is_empty() {
+            self.commit().await?;
+        }
+        Ok(())
+    }
+
     /// Removes the listed keys that still have their lease, and commits.
     async fn commit(mut self) -> Result<Versionstamp, ClientError> {
         let of: Vec<Key> = self.listed.iter().map(|(_, key)| key.lease_row()).collect();
@@ -109,13 +122,17 @@ impl<'a> Removal<'a> {
     }
 }
 
-/// Ends due leases in one transaction, skipping those that were renewed. Keys before `from` must be gone already.
-pub(super) async fn expire(
-    database: &Database,
+/// Builds the transaction that ends due leases, and returns it with the work that it will leave. Keys before `from`
+/// must be gone already.
+///
+/// Leases that were renewed are skipped. So are those with a key in `lost`, whose `due/` rows remain for a later scan.
+pub(super) async fn prepare_expiry<'a>(
+    database: &'a Database,
     leases: &[Due],
     from: Key,
+    lost: &RangeSet,
     deadline: Deadline,
-) -> Result<Leftover, ClientError> {
+) -> Result<(Removal<'a>, Leftover), ClientError> {
     let ids: Vec<LeaseId> = leases.iter().map(|due| due.id).collect();
     let (mut removal, states) = Removal::begin(database, &ids, from, deadline).await?;
     // Repeating the transaction is harmless, so it needs no marker.
@@ -126,6 +143,9 @@ pub(super) async fn expire(
         if record.is_some_and(|lease| lease != due.lease) {
             // The lease was renewed, or its id was granted again, which leaves the earlier row behind.
             removal.clear(due.key());
+        } else if page.items.iter().any(|row| lost.contains(&rows::listed_key(&row.key))) {
+            // The lease's keys in other shards wait too, because a lease ends atomically with all of them.
+            continue;
         } else if leases.len() > 1 && (page.more || removal.bytes + bytes > KEY_BYTES) {
             unchanged.push(*due);
         } else if let Some(next) = removal.end(due.id, &page) {
@@ -134,10 +154,19 @@ pub(super) async fn expire(
             removal.clear(due.key());
         }
     }
-    if !removal.commit.mutations.is_empty() {
-        removal.commit().await?;
-    }
-    Ok(unfinished.unwrap_or(Leftover::Leases(unchanged)))
+    Ok((removal, unfinished.unwrap_or(Leftover::Leases(unchanged))))
+}
+
+/// Removes the next keys of a lease that has ended.
+async fn remove_keys(
+    database: &Database,
+    due: Due,
+    from: Key,
+    deadline: Deadline,
+) -> Result<Leftover, ClientError> {
+    let (removal, leftover) =
+        prepare_expiry(database, &[due], from, &RangeSet::default(), deadline).await?;
+    removal.finish().await.map(|()| leftover)
 }
 
 /// Ends a lease in one transaction. Returns `None` if neither the lease nor any of its keys exists.
@@ -186,7 +215,7 @@ impl Database {
             }
         };
         while let Leftover::Keys(due, from) = &leftover {
-            match expire(self, &[*due], from.clone(), deadline).await {
+            match remove_keys(self, *due, from.clone(), deadline).await {
                 Ok(rest) => leftover = rest,
                 Err(error) => self.pause_to_retry(error, YIELD, deadline).await.map_err(|_| {
                     let detail = format!(
