@@ -13,7 +13,7 @@ use std::time::Duration;
 use plinth_api::commit_proxy::{COMMIT, CommitRequest, Committed, StampPart, StampPlace};
 use plinth_api::{ErrorCode, Target};
 use plinth_types::{CommitAttempt, Epoch, Key, KeyRange, Mutation, Value, Version, Versionstamp};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::attempts::{Attempt, Attempts, Deadline};
 use crate::database::retry;
@@ -112,9 +112,10 @@ impl Database {
             if marker.is_none() && !is_marked {
                 marker = Some(self.mark(&mut request));
             }
+            let sent = Instant::now();
             let error = match self.try_commit(&topology, &request, left).await {
                 Ok(Attempt::Done(committed)) => {
-                    self.shared.read_versions.learn(request.epoch, committed.version);
+                    self.shared.read_versions.learn(request.epoch, committed.version, sent);
                     return Ok(committed);
                 }
                 Ok(Attempt::Again(why)) => {

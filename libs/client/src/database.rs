@@ -352,7 +352,8 @@ impl Database {
         within: Duration,
     ) -> Result<VersionedRead, ClientError> {
         let known = self.topology().and_then(|topology| {
-            let version = self.shared.read_versions.recent(topology.epoch(), SNAPSHOT_AGE)?;
+            let version =
+                self.shared.read_versions.no_staler_than(topology.epoch(), SNAPSHOT_AGE)?;
             Some((topology, version))
         });
         if let Some((topology, version)) = known

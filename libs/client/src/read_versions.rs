@@ -36,6 +36,9 @@ struct Learnt {
     epoch: Epoch,
     version: Version,
     at: Instant,
+    /// When the request that returned it was sent. It covers every commit acknowledged before then. `at` proves no
+    /// such thing, because the response may have waited for any time in the network or for a paused process.
+    sent: Instant,
     /// Whether the last request for a version brought nothing new.
     is_steady: bool,
 }
@@ -57,17 +60,18 @@ impl ReadVersions {
             let mut waiting = Vec::new();
             // Requests left over from the last round go first in the next one.
             while collect(&mut queue, &mut waiting, QUEUE).await {
+                let sent = Instant::now();
                 if let Some((epoch, version)) = serve(&peers, &followed, lot, &mut waiting).await {
-                    learn(&learning, epoch, version, true);
+                    learn(&learning, epoch, version, sent, true);
                 }
             }
         }));
         versions
     }
 
-    /// Notes a version that a commit was answered with.
-    pub(crate) fn learn(&self, epoch: Epoch, version: Version) {
-        learn(&self.newest, epoch, version, false);
+    /// Notes the version of a commit that was sent at `sent`.
+    pub(crate) fn learn(&self, epoch: Epoch, version: Version, sent: Instant) {
+        learn(&self.newest, epoch, version, sent, false);
     }
 
     /// The newest version of an epoch that is known to be committed, if it was learnt so recently.
@@ -75,6 +79,12 @@ impl ReadVersions {
         let newest = *self.newest.lock().unwrap_or_else(PoisonError::into_inner);
         let Learnt { epoch: of, version, at, .. } = newest?;
         (of == epoch && at.elapsed() <= age).then_some(version)
+    }
+
+    /// Returns a committed version of an epoch that covers every commit acknowledged more than `age` ago.
+    pub(crate) fn no_staler_than(&self, epoch: Epoch, age: Duration) -> Option<Version> {
+        let newest = *self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        newest.filter(|it| it.epoch == epoch && it.sent.elapsed() <= age).map(|it| it.version)
     }
 
     /// The version that the next request is likely to bring, if nothing was committed lately.
@@ -95,12 +105,18 @@ impl ReadVersions {
     }
 }
 
-fn learn(newest: &Mutex<Option<Learnt>>, epoch: Epoch, version: Version, was_asked: bool) {
+fn learn(
+    newest: &Mutex<Option<Learnt>>,
+    epoch: Epoch,
+    version: Version,
+    sent: Instant,
+    was_asked: bool,
+) {
     let mut newest = newest.lock().unwrap_or_else(PoisonError::into_inner);
     let known = newest.map(|known| (known.epoch, known.version));
     if known.is_none_or(|known| known <= (epoch, version)) {
         let is_steady = was_asked && known == Some((epoch, version));
-        *newest = Some(Learnt { epoch, version, at: Instant::now(), is_steady });
+        *newest = Some(Learnt { epoch, version, at: Instant::now(), sent, is_steady });
     }
 }
 

@@ -1,6 +1,7 @@
 //! Reads at a version that the client knows already never hide what another client has committed since.
 
 use std::sync::Mutex;
+use std::time::Duration;
 
 use plinth_client::{ClientError, FirstRead, Transaction};
 use plinth_types::{Key, Mutation, Value};
@@ -29,6 +30,43 @@ async fn a_read_at_the_expected_version_is_dropped_if_there_is_a_newer_one() {
         world.first.script(|script| (script.batches.len(), script.read_versions));
     assert_eq!(versions, 12, "every read asks for a version");
     assert_eq!(reads, 14, "the first read after each change is made twice");
+}
+
+/// Delays the response to `request` for more than a second, while another client writes.
+async fn snapshot_read_after_a_late_response(request: impl AsyncFn(&World)) {
+    let world = remembering().await;
+    another_client_writes(&world, "old");
+    // A blind write needs no read version after this, so each request is one call to the proxy.
+    world.database.read_version(WITHIN).await.unwrap();
+    world.first.script(|script| script.proxy_delay = Duration::from_millis(1_200));
+    let calls = || world.first.script(|script| script.asked_for.len() + script.commits.len());
+    let before = calls();
+    let meanwhile = async {
+        while calls() == before {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        another_client_writes(&world, "new");
+    };
+    tokio::join!(request(&world), meanwhile);
+    world.first.script(|script| script.proxy_delay = Duration::ZERO);
+    let read = world.database.get_snapshot(&KEY, WITHIN).await.unwrap();
+    assert_eq!(read.value, Some("new".into()));
+}
+
+#[tokio::test]
+async fn a_snapshot_read_does_not_use_a_read_version_that_arrived_late() {
+    snapshot_read_after_a_late_response(async |world| {
+        world.database.read_version(WITHIN).await.unwrap();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_snapshot_read_does_not_use_a_commit_version_that_arrived_late() {
+    snapshot_read_after_a_late_response(async |world| {
+        world.database.write(vec![Mutation::Clear { key: "other".into() }], WITHIN).await.unwrap();
+    })
+    .await;
 }
 
 /// Runs a transaction whose first attempt reads an outdated value and then does `act`. Checks that it is run again.

@@ -48,6 +48,8 @@ pub(crate) struct Script {
     /// The proxy and the storage answer nothing.
     pub(crate) proxy_silent: bool,
     pub(crate) storage_silent: bool,
+    /// How long the proxy's responses take to arrive.
+    pub(crate) proxy_delay: Duration,
     /// What the proxy answers to the next commits, before it commits.
     pub(crate) refusals: Vec<ErrorCode>,
     pub(crate) commits: Vec<CommitRequest>,
@@ -79,6 +81,13 @@ impl Played {
 async fn silence(silent: bool) {
     if silent {
         std::future::pending::<()>().await;
+    }
+}
+
+async fn delay_proxy_response(played: &Played) {
+    let delay = played.script(|script| script.proxy_delay);
+    if !delay.is_zero() {
+        tokio::time::sleep(delay).await;
     }
 }
 
@@ -131,6 +140,7 @@ async fn read_version(
         script.asked_for.push(request.count);
         script.granted
     });
+    delay_proxy_response(&played).await;
     Ok(Json(ReadVersion { version, granted }))
 }
 
@@ -145,6 +155,7 @@ async fn commit(
         (script.proxy_silent, script.refusals.pop(), remembered)
     });
     silence(silent).await;
+    delay_proxy_response(&played).await;
     if let Some(result) = remembered {
         return result.map(Json).map_err(|code| Failure::new(code, "played"));
     }
