@@ -2,6 +2,7 @@
 //! one order. One write is under way at a time; whatever comes meanwhile goes into the next one.
 
 mod assignment;
+mod compaction;
 mod pulls;
 mod shared_pulls;
 
@@ -28,6 +29,7 @@ use tokio::time::Instant;
 use tracing::Span;
 
 use self::assignment::Copying;
+use self::compaction::Compacting;
 use self::pulls::{DiskRead, WaitingPull};
 use self::shared_pulls::WaitingSharedPull;
 use crate::config::Limits;
@@ -126,6 +128,7 @@ pub(crate) struct Driver {
     written: u64,
     write: Option<Write>,
     copying: Option<Copying>,
+    compacting: Option<Compacting>,
     full: bool,
     /// The durations of the latest syncs, oldest first.
     recent_sync_ms: VecDeque<u64>,
@@ -164,6 +167,7 @@ impl Driver {
             written: 0,
             write: None,
             copying: None,
+            compacting: None,
             full: false,
             recent_sync_ms: VecDeque::new(),
             disk_reads: FuturesUnordered::new(),
@@ -195,6 +199,8 @@ impl Driver {
             if let Err(exit) = self.begin_write() {
                 return Ok(exit);
             }
+            self.begin_compaction_if_needed();
+            let compacting = self.compacting.as_mut().filter(|it| it.sequence <= self.written);
             let shared = self.shared_pulls.iter().map(|pull| pull.deadline);
             let deadline = self.pulls.iter().map(|pull| pull.deadline).chain(shared).min();
             tokio::select! {
@@ -206,6 +212,7 @@ impl Driver {
                 }
                 copied = wait_for(self.copying.as_mut().map(|copying| &mut copying.step)) => self.copied(copied),
                 Some(read) = self.disk_reads.next() => self.resume_pull(read),
+                read = wait_for(compacting.map(|it| &mut it.read)) => self.continue_compaction(read),
                 command = commands.recv() => {
                     let Some(command) = command else {
                         return Ok(Exit::clean());

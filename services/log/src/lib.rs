@@ -4,7 +4,7 @@
 //! early waits. A push is answered once its entry, and with it all before, is fsynced; pushes that
 //! arrive during one write share the next. Storages pull their tags by long poll and see only what
 //! is durable. When every recorded member of a tag's team has popped a version, the tag's data up
-//! to there is dropped.
+//! to there is dropped, even if older data of other tags is still needed.
 //!
 //! An epoch begins with a lock and an assignment. The lock is on disk before it is answered, and
 //! from then on, restarts included, nothing of an earlier epoch is accepted, nor anything of

@@ -7,9 +7,11 @@
 //!
 //! Memory holds the newest entries. Older ones that are durable and known to be committed are
 //! spilled: they stay on disk alone until every member has popped them, and are read from there.
-//! So a storage that stays down costs disk space, and not the log.
+//! So a storage that stays down costs disk space, and not the log. Compaction limits that
+//! space to the data of the storage's own tags.
 
 mod backlog;
+mod compaction;
 mod members;
 mod pops;
 mod pulls;
@@ -30,6 +32,7 @@ use crate::records::{Found, Lock, Row, State, TagRecord};
 use crate::refusal::Refusal;
 
 pub use self::backlog::Sizes;
+pub use self::compaction::{Compaction, SpilledSizes};
 pub use self::pulls::Spilled;
 pub use self::take_up::{Copied, Holdings, merge_by_version};
 
@@ -118,6 +121,11 @@ pub struct Machine {
     entries: BTreeMap<Version, Held>,
     /// Entries up to here that were not dropped are on disk alone.
     spilled: Version,
+    spilled_sizes: SpilledSizes,
+    /// Compaction may have deleted or rewritten entries up to here.
+    compacted: Version,
+    /// Whether anything was pushed or popped since [`Machine::check_garbage`].
+    may_have_garbage: bool,
     /// Nothing up to here is left on disk, as far as is known since the epoch was taken up.
     dropped: Version,
     /// Entries by the version that they wait for.
@@ -162,6 +170,9 @@ impl Machine {
             entries,
             sizes: found.sizes,
             spilled: found.spilled,
+            spilled_sizes: found.spilled_sizes,
+            compacted: Version::ZERO,
+            may_have_garbage: false,
             dropped: Version::ZERO,
             waiting: BTreeMap::new(),
             end,
@@ -391,6 +402,8 @@ impl Machine {
         }
         if version <= self.end {
             return match self.entries.get(&version) {
+                // Nothing is left to compare it with.
+                _ if version <= self.compacted => Ok(Pushed::Duplicate),
                 Some(held) if !same(&held.entry, &entry) => {
                     misfit("another entry has this version")
                 }
@@ -459,6 +472,7 @@ impl Machine {
         debug_assert!(self.open && entry.prev == self.end && entry.version > self.end);
         debug_assert!(self.generation().is_some_and(|generation| generation.epoch == entry.epoch));
         self.end = entry.version;
+        self.may_have_garbage = true;
         self.sizes.add(&entry);
         self.hold(entry);
     }

@@ -13,7 +13,7 @@ use plinth_types::{Epoch, Incarnation, StoreId, Tag, Version};
 use serde::{Deserialize, Serialize};
 
 use crate::entry_format;
-use crate::machine::{Sizes, Spilled, entry_bytes};
+use crate::machine::{Sizes, Spilled, SpilledSizes, entry_bytes};
 use crate::refusal::Refusal;
 
 /// Entries by version.
@@ -71,11 +71,11 @@ pub enum Row {
     State(State),
     /// An entry.
     Entry(Arc<Entry>),
-    /// No entry up to a version is needed any more.
+    /// Deletes the entries in a range of versions, which nobody needs any more.
     DropThrough {
-        /// Up to here nothing is left on disk.
+        /// The range begins above this version.
         after: Version,
-        /// Up to here.
+        /// The last version of the range.
         through: Version,
     },
     /// No entry above this version counts.
@@ -97,6 +97,8 @@ pub struct Found {
     pub entries: Vec<Entry>,
     /// Entries up to here are left on disk; 0 where none are.
     pub spilled: Version,
+    /// The sizes of the entries that are left on disk.
+    pub spilled_sizes: SpilledSizes,
     /// The sizes of all entries, those on disk alone included.
     pub sizes: Sizes,
     /// The kept configuration.
@@ -195,6 +197,7 @@ pub fn read(store: &dyn Store, memory_bytes: u64) -> Result<Found, ReadError> {
     let mut state: State = read_row(store, STATE)?.unwrap_or_default();
     let mut entries = VecDeque::new();
     let (mut bytes, mut spilled, mut sizes) = (0, Version::ZERO, Sizes::default());
+    let mut spilled_sizes = SpilledSizes::default();
     let mut after = Version::ZERO;
     loop {
         let read = read_entries(store, after, None, SCAN)?;
@@ -209,8 +212,10 @@ pub fn read(store: &dyn Store, memory_bytes: u64) -> Result<Found, ReadError> {
             while bytes > memory_bytes
                 && let Some(first) = entries.pop_front_if(is_sure)
             {
-                bytes -= entry_bytes(&first);
+                let size = entry_bytes(&first);
+                bytes -= size;
                 spilled = first.version;
+                spilled_sizes.insert(spilled, size);
             }
         }
     }
@@ -223,7 +228,17 @@ pub fn read(store: &dyn Store, memory_bytes: u64) -> Result<Found, ReadError> {
         Err(damage) => (None, Some(damage)),
     };
     let (entries, torn_end) = (entries.into(), store.get(META, TORN)?.is_some());
-    Ok(Found { lock, state, entries, spilled, sizes, config, config_damage, torn_end })
+    Ok(Found {
+        lock,
+        state,
+        entries,
+        spilled,
+        spilled_sizes,
+        sizes,
+        config,
+        config_damage,
+        torn_end,
+    })
 }
 
 /// Up to `limit` entries above `after` and up to `through`, or to the end.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use plinth_api::log::{Entry, Generation, PullAnswer, PullQuery};
 use plinth_store::Store;
 use plinth_types::Version;
@@ -35,12 +36,12 @@ pub(super) struct DiskRead {
 
 /// Every spilled entry above `after` and up to `through`.
 #[derive(Default)]
-struct Fetched {
+pub(super) struct Fetched {
     after: Version,
     through: Version,
     entries: Vec<Entry>,
-    /// The range that a pull needed beyond that.
-    miss: Cell<Option<(Version, Version)>>,
+    /// The range that a pull or compaction needed beyond that.
+    pub(super) miss: Cell<Option<(Version, Version)>>,
 }
 
 impl Fetched {
@@ -133,16 +134,21 @@ impl Driver {
         answer(pull.reply, result);
     }
 
-    fn read_from_disk(&mut self, pull: WaitingPull, (after, through): (Version, Version)) {
+    fn read_from_disk(&mut self, pull: WaitingPull, range: (Version, Version)) {
+        let generation = self.machine.generation();
+        let read = self.fetch(range, pull.query.limit_bytes.min(self.limits.pull_bytes));
+        self.disk_reads.push(read.map(move |result| DiskRead { pull, generation, result }).boxed());
+    }
+
+    /// Reads about `bytes` of the first entries in a range on another thread.
+    pub(super) fn fetch(
+        &self,
+        (after, through): (Version, Version),
+        bytes: u64,
+    ) -> BoxFuture<'static, Result<Fetched, Refusal>> {
         let (runtime, store) = (self.context.runtime().clone(), Arc::clone(&self.store));
-        let (generation, bytes) =
-            (self.machine.generation(), pull.query.limit_bytes.min(self.limits.pull_bytes));
-        let read = async move {
-            let result =
-                runtime.unblock(move || Fetched::read(&*store, after, through, bytes)).await;
-            DiskRead { pull, generation, result }
-        };
-        self.disk_reads.push(read.boxed());
+        async move { runtime.unblock(move || Fetched::read(&*store, after, through, bytes)).await }
+            .boxed()
     }
 
     pub(super) fn resume_pull(&mut self, read: DiskRead) {

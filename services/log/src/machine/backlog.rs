@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use plinth_api::log::Entry;
 use plinth_types::{Tag, Version};
 
-use super::message_bytes;
+use super::{ENTRY_OVERHEAD, message_bytes};
 use crate::records::TagRecord;
 
 /// Bytes that are counted together.
@@ -27,6 +27,8 @@ struct Chunk {
     /// The version of the last one.
     last: Version,
     bytes: u64,
+    /// The tag's running total of stored bytes before this chunk, and after it.
+    stored: (u64, u64),
 }
 
 impl Sizes {
@@ -48,13 +50,21 @@ impl Sizes {
     pub fn add(&mut self, entry: &Entry) {
         for message in &entry.messages {
             let (chunks, bytes) = (self.0.entry(message.tag).or_default(), message_bytes(message));
+            let before = chunks.back().map_or(0, |chunk| chunk.stored.1);
+            let stored = (before, before + bytes + ENTRY_OVERHEAD);
             match chunks.back_mut() {
                 Some(chunk) if chunk.bytes < CHUNK && entry.version < chunk.last.plus(GAP) => {
                     chunk.last = entry.version;
                     chunk.bytes += bytes;
+                    chunk.stored.1 = stored.1;
                 }
                 Some(_) | None => {
-                    chunks.push_back(Chunk { first: entry.version, last: entry.version, bytes });
+                    chunks.push_back(Chunk {
+                        first: entry.version,
+                        last: entry.version,
+                        bytes,
+                        stored,
+                    });
                 }
             }
         }
@@ -88,6 +98,12 @@ impl Sizes {
         let chunks = self.0.get(&tag)?;
         let chunk = chunks.get(chunks.partition_point(|chunk| chunk.last <= after))?;
         Some(chunk.first.max(after.plus(1)))
+    }
+
+    /// Returns at least the size that the tag's undropped entries would have without other tags. Takes constant time.
+    pub(super) fn stored_bytes(&self, tag: Tag) -> u64 {
+        let ends = self.0.get(&tag).and_then(|chunks| chunks.front().zip(chunks.back()));
+        ends.map_or(0, |(first, last)| last.stored.1 - first.stored.0)
     }
 
     /// Bytes of a tag above a version, about.

@@ -57,28 +57,28 @@ impl Machine {
             // ask for what only earlier layouts name.
             self.tags.retain(|_, record| record.assigned);
         }
+        self.may_have_garbage = true;
         let mut through = None;
         if self.spilled > Version::ZERO {
             // Which tags an entry on disk has is not known: it is needed until all have popped it.
             let least = self.tags.values().map(|record| record.popped).min();
             let least = least.unwrap_or(self.spilled).min(self.spilled);
             through = (least > Version::ZERO).then_some(least);
+            self.spilled_sizes.drop_through(least);
             if least >= self.spilled {
                 self.spilled = Version::ZERO;
             }
         }
         while self.spilled == Version::ZERO
-            && let Some(first) = self.entries.first_entry()
+            && let Some((&version, first)) = self.entries.first_key_value()
         {
-            let entry = &first.get().entry;
-            let needed = entry.messages.iter().any(|message| {
-                self.tags.get(&message.tag).is_some_and(|record| record.popped < entry.version)
-            });
-            if needed || entry.version > self.known_committed || entry.version > self.durable {
+            let needed = self.needed_messages(&first.entry).next().is_some();
+            if needed || version > self.known_committed || version > self.durable {
                 break;
             }
-            through = Some(entry.version);
-            self.bytes -= first.remove().bytes;
+            through = Some(version);
+            self.bytes -= first.bytes;
+            self.entries.remove(&version);
         }
         if let Some(through) = through {
             self.forget_generations(through);

@@ -193,7 +193,9 @@ impl Machine {
             && *first.key() <= sure
         {
             self.spilled = *first.key();
-            self.bytes -= first.remove().bytes;
+            let bytes = first.remove().bytes;
+            self.bytes -= bytes;
+            self.spilled_sizes.insert(self.spilled, bytes);
         }
     }
 
@@ -209,7 +211,7 @@ impl Machine {
             self.bytes += held.bytes;
             self.entries.insert(after, held);
         }
-        self.spilled = Version::ZERO;
+        (self.spilled, self.spilled_sizes) = Default::default();
         Ok(())
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use plinth_api::log::{Assignment, Entry, Generation};
 use plinth_types::{Tag, Version};
 
-use super::{AssignStep, Machine, Sizes};
+use super::{AssignStep, Machine, Sizes, entry_bytes};
 use crate::records::{Row, TagRecord};
 use crate::refusal::Refusal;
 
@@ -88,6 +88,7 @@ impl Machine {
         for entry in entries {
             assert!(entry.version > self.end, "pages come in order");
             (self.end, self.spilled) = (entry.version, entry.version);
+            self.spilled_sizes.insert(entry.version, entry_bytes(&entry));
             self.sizes.add(&entry);
             self.queue(Row::Entry(Arc::new(entry)));
         }
@@ -109,7 +110,7 @@ impl Machine {
 
     fn clear(&mut self) {
         self.entries.clear();
-        (self.spilled, self.dropped) = Default::default();
+        (self.spilled, self.spilled_sizes, self.dropped, self.compacted) = Default::default();
         self.bytes = 0;
         self.sizes = Sizes::default();
         self.tags.clear();

@@ -4,15 +4,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use plinth_api::log::PopRequest;
 use plinth_log::Limits;
 use plinth_log::machine::Machine;
 use plinth_log::records::{self, ENTRIES, META, OnDisk, ReadError};
 use plinth_runtime::Random;
 use plinth_store::{Disk, DiskDelays, Durability, SimulatedDisk, Store, StoreError};
-use plinth_types::{Epoch, Version};
+use plinth_types::{Epoch, Tag, Version};
 use proptest::prelude::*;
 
-use crate::fixture::{STORE, USER, assignment, entry, lock_request};
+use crate::fixture::{MEMBERS, STORE, USER, assignment, entry, lock_request, pull_query};
 
 /// SplitMix64.
 struct Seeded(AtomicU64);
@@ -100,12 +101,65 @@ proptest! {
             Ok(())
         })?;
     }
+
+    /// Only one of two tags is popped. Power is lost during compactions, and each tag keeps all that it has not popped.
+    #[test]
+    fn a_compaction_may_lose_power_at_any_point(seed: u64, epochs in prop::collection::vec(
+        prop::collection::vec((0_usize..4, 0_usize..4, any::<bool>()), 1..25), 1..6))
+    {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+        runtime.block_on(async {
+            let random = Arc::new(Seeded(AtomicU64::new(seed)));
+            let disk = SimulatedDisk::new("node-1", random.clone(), DiskDelays::default(), None);
+            let mut acknowledged: Vec<(Version, &[Tag])> = Vec::new();
+            // The last epoch only checks what the one before it has left.
+            for (epoch, steps) in (1..).zip(epochs.into_iter().chain([Vec::new()])) {
+                let (store, mut machine) = open(&disk).await;
+                let last = acknowledged.last().map_or(Version::ZERO, |(version, _)| *version);
+                prop_assert_eq!(machine.end(), last);
+                let take_up = assignment(epoch, last);
+                machine.take_up(&take_up, Vec::new()).unwrap();
+                write(&store, &mut machine, true).await;
+                for tag in [Tag::SYSTEM, USER] {
+                    let popped = machine.popped(tag);
+                    let needed = acknowledged.iter().filter(|(version, tags)| *version > popped && tags.contains(&tag));
+                    let needed: Vec<Version> = needed.map(|(version, _)| *version).collect();
+                    prop_assert_eq!(pulled(&store, &machine, tag, popped), needed);
+                }
+                for (kind, lag, compacts) in steps {
+                    let tags: &[Tag] = [&[][..], &[USER], &[Tag::SYSTEM], &[Tag::SYSTEM, USER]][kind];
+                    let prev = machine.end();
+                    let version = prev.plus(10).max(take_up.generation.first_version);
+                    machine.push(entry(epoch, prev, version, machine.durable(), tags)).unwrap();
+                    write(&store, &mut machine, true).await;
+                    acknowledged.push((version, tags));
+                    let version = acknowledged[acknowledged.len().saturating_sub(1 + lag)].0;
+                    for store in MEMBERS {
+                        machine.pop(&PopRequest { epoch: Epoch(epoch), tag: USER, store, version }).unwrap();
+                    }
+                    if compacts {
+                        let position = machine.begin_compaction().unwrap();
+                        machine.compact(position, &OnDisk(&*store)).unwrap();
+                    }
+                    // Neither the pops nor the compaction are synced.
+                    write(&store, &mut machine, true).await;
+                }
+                disk.power_loss(&*random);
+            }
+            Ok(())
+        })?;
+    }
 }
 
 /// The versions that are acknowledged beyond the given ones: everything up to what is durable.
 fn held_since(store: &Arc<dyn Store>, machine: &Machine, acknowledged: &[Version]) -> Vec<Version> {
     let last = acknowledged.last().copied().unwrap_or_default();
-    let mut query = crate::fixture::pull_query(USER, machine.locked().0, last);
+    pulled(store, machine, USER, last)
+}
+
+/// Returns the versions of a tag's entries above `after`.
+fn pulled(store: &Arc<dyn Store>, machine: &Machine, tag: Tag, after: Version) -> Vec<Version> {
+    let mut query = pull_query(tag, machine.locked().0, after);
     let mut versions = Vec::new();
     while let Some(answer) = machine.pull(&query, &OnDisk(&**store)).unwrap() {
         versions.extend(answer.entries.iter().map(|entry| entry.version));

@@ -1,15 +1,16 @@
-//! The machine against a vector of entries, over any history of pushes, syncs, crashes, recoveries
-//! and pops.
+//! The machine against a vector of entries, over any history of pushes, syncs, crashes, recoveries,
+//! pops and compactions.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use plinth_api::log::Entry;
-use plinth_log::Limits;
-use plinth_log::machine::Pushed;
+use plinth_log::machine::{Pushed, Spilled};
+use plinth_log::{Limits, Refusal};
 use plinth_types::{StoreId, Tag, Version};
 use proptest::prelude::*;
 
-use crate::fixture::{Log, MEMBERS, USER, entry, versions};
+use crate::fixture::{Log, MEMBERS, Rows, USER, entry, versions};
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -24,6 +25,22 @@ enum Step {
     Recover(prop::sample::Index),
     Pop(bool, bool, prop::sample::Index),
     Pull(bool, prop::sample::Index),
+    /// Begins or continues a compaction, with so many entries from disk.
+    Compact(usize),
+}
+
+/// A disk that has only a few entries at hand, so that a compaction takes several steps.
+struct Rationed<'a>(&'a Rows, Cell<usize>);
+
+impl Spilled for Rationed<'_> {
+    fn next(&self, after: Version, through: Version) -> Result<Option<Entry>, Refusal> {
+        self.1.set(self.1.get() - 1);
+        self.0.next(after, through)
+    }
+
+    fn has(&self, _after: Version, _through: Version) -> bool {
+        self.1.get() > 0
+    }
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -35,6 +52,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => any::<prop::sample::Index>().prop_map(Step::Recover),
         2 => (any::<bool>(), any::<bool>(), any::<prop::sample::Index>()).prop_map(|(tag, member, at)| Step::Pop(tag, member, at)),
         2 => (any::<bool>(), any::<prop::sample::Index>()).prop_map(|(tag, at)| Step::Pull(tag, at)),
+        2 => (1_usize..6).prop_map(Step::Compact),
     ]
 }
 
@@ -134,8 +152,15 @@ proptest! {
         let mut log = Log::of_epoch_1_with(Limits { memory_bytes, ..Limits::default() });
         let mut naive =
             Naive { entries: Vec::new(), durable: 0, epoch: 1, start: Version::ZERO, popped: BTreeMap::new() };
+        let mut compaction = None;
         for step in steps {
             match step {
+                Step::Compact(entries) => {
+                    if let Some(position) = compaction.or(log.machine.begin_compaction()) {
+                        let disk = Rationed(&log.disk, Cell::new(entries));
+                        compaction = log.machine.compact(position, &disk).unwrap();
+                    }
+                }
                 Step::Push(count, turn, user) => push(&mut log, &mut naive, count, turn, user),
                 Step::PushAgain(at) => {
                     let mine: Vec<Entry> =
