@@ -1,6 +1,8 @@
 //! Runs a test against a simulated cluster, with HTTP clients for its users.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +14,9 @@ use plinth_client::Database;
 use plinth_runtime::{Random, Scope};
 use plinth_service::{Peers, Sender, Transport};
 use plinth_simulation::{Options, Simulation, When};
+use plinth_store::{DiskDelays, SimulatedDisk};
 use plinth_test_simulation::{Cluster, Shape, log_if_asked};
+use plinth_types::NodeId;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -117,6 +121,7 @@ pub(crate) struct Testbed {
     /// One bit for each node that has power.
     powered: Rc<Cell<usize>>,
     connect: Box<dyn Fn() -> Database>,
+    disks: BTreeMap<NodeId, SimulatedDisk>,
 }
 
 impl Testbed {
@@ -136,6 +141,13 @@ impl Testbed {
     /// Returns a client that bypasses the gateways.
     pub(crate) fn database(&self) -> Database {
         (self.connect)()
+    }
+
+    /// Returns a new disk with what is durable in a directory of a node.
+    pub(crate) fn copy_of_disk(&self, node: &NodeId, directory: &Path) -> SimulatedDisk {
+        let copy = SimulatedDisk::new("copy", Arc::clone(&self.random), DiskDelays::none(), None);
+        copy.put_back(&self.disks[node].image(directory)).expect("an empty disk");
+        copy
     }
 
     async fn switch(&self, powered: usize) {
@@ -166,6 +178,16 @@ pub(crate) fn simulate(
     fault: Option<&str>,
     test: impl AsyncFnOnce(&Testbed) -> anyhow::Result<()> + 'static,
 ) -> Result<(), String> {
+    simulate_on(&Shape::default(), seed, fault, test)
+}
+
+/// Runs `test` on a cluster of any shape.
+pub(crate) fn simulate_on(
+    shape: &Shape,
+    seed: u64,
+    fault: Option<&str>,
+    test: impl AsyncFnOnce(&Testbed) -> anyhow::Result<()> + 'static,
+) -> Result<(), String> {
     log_if_asked();
     let world =
         Simulation::new(seed, Options { duration: Duration::from_secs(600), ..Options::default() });
@@ -173,10 +195,11 @@ pub(crate) fn simulate(
         world.faults().switch_on(fault, When::Always);
     }
     let mut sim = world.sim();
-    let mut cluster = Cluster::new(&world, &Shape::default()).expect("a cluster");
+    let mut cluster = Cluster::new(&world, shape).expect("a cluster");
     cluster.power_on(&mut sim);
     let (nodes, gateways): (Vec<_>, Vec<_>) =
         cluster.nodes().iter().map(|node| (node.id.clone(), node.gateway())).unzip();
+    let disks = cluster.nodes().iter().map(|node| (node.id.clone(), node.disk.clone())).collect();
     let service =
         Sender { service: "gateway-99@user".parse().ok(), secrets: cluster.secrets().clone() };
     let (runtime, random) = (world.runtime("user"), world.random("requests"));
@@ -196,7 +219,7 @@ pub(crate) fn simulate(
         let peers = Peers::new(service.transport.clone());
         let connect =
             Box::new(move || Database::new(&runtime, &scope, peers.clone(), coordinators.clone()));
-        Ok(test(&Testbed { anonymous, service, random, powered: switch, connect }).await?)
+        Ok(test(&Testbed { anonymous, service, random, powered: switch, connect, disks }).await?)
     });
     while !sim.step().map_err(|error| format!("seed {seed}: {error}"))? {
         for (index, node) in nodes.iter().enumerate() {

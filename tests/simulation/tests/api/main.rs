@@ -5,6 +5,7 @@
 mod harness;
 mod isolation;
 mod leases;
+mod lost_shard;
 mod ownership;
 mod shapes;
 mod versionstamps;
