@@ -3,6 +3,7 @@
 mod buffers;
 mod contact;
 mod feed;
+mod feeds;
 mod key;
 mod permit;
 mod range;
@@ -16,10 +17,9 @@ use plinth_service::Failure;
 use plinth_types::{Key, KeyRange, Value, Version};
 
 use buffers::Buffers;
-pub(crate) use contact::Contact;
 use contact::ContactMonitor;
-use feed::Feed;
 pub(crate) use feed::Fragment;
+use feeds::Feeds;
 pub(crate) use key::KeyWatch;
 use permit::WatchPermits;
 pub(crate) use range::RangeWatch;
@@ -34,7 +34,7 @@ pub(super) struct Watches {
     deadline: Duration,
     permits: WatchPermits,
     buffers: Arc<Buffers>,
-    feed: Feed,
+    feeds: Arc<Feeds>,
     contact: ContactMonitor,
 }
 
@@ -46,19 +46,13 @@ impl Watches {
         config: &Config,
     ) -> Watches {
         let buffers = Arc::new(Buffers::new(config.watch_bytes));
-        let feed = Feed::default();
-        drop(scope.spawn(
-            "following ranges of keys",
-            feed.clone().run(database.clone(), Arc::clone(&buffers)),
-        ));
         let contact = ContactMonitor::default();
-        drop(scope.spawn("probing for streams", contact.clone().run(database.clone())));
+        drop(scope.spawn("probing watched shards", contact.clone().run(database.clone())));
+        let feeds =
+            Feeds::new(scope.clone(), database.clone(), Arc::clone(&buffers), contact.clone());
+        let feeds = Arc::new(feeds);
         let permits = WatchPermits::new(gatekeeper, config.watches);
-        Watches { database, deadline: config.deadline, permits, buffers, feed, contact }
-    }
-
-    pub(super) fn contact(&self) -> Contact {
-        self.contact.subscribe()
+        Watches { database, deadline: config.deadline, permits, buffers, feeds, contact }
     }
 
     pub(super) fn key(
@@ -68,7 +62,8 @@ impl Watches {
         seen: Option<Option<Value>>,
     ) -> Result<KeyWatch, Failure> {
         let permit = self.permits.issue(principal, KeyRange::single(&key))?;
-        Ok(KeyWatch::new(permit, self.database.clone(), self.deadline, seen))
+        let contact = self.contact.subscribe(permit.range.clone());
+        Ok(KeyWatch::new(permit, contact, self.database.clone(), self.deadline, seen))
     }
 
     pub(super) async fn range(
@@ -83,10 +78,12 @@ impl Watches {
             Some(after) => after,
             None => self.database.read_version(self.deadline).await.map_err(failed)?,
         };
+        let contact = self.contact.subscribe(permit.range.clone());
         Ok(RangeWatch::new(
             permit,
+            contact,
             self.database.clone(),
-            self.feed.clone(),
+            Arc::clone(&self.feeds),
             Arc::clone(&self.buffers),
             after,
             previous,
