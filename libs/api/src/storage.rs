@@ -412,13 +412,19 @@ pub struct Status {
     pub store: StoreId,
     /// The epoch; 0 before the first assignment of this process.
     pub epoch: Epoch,
+    /// The configuration of the assignment that this status reflects; 0 before the first one. Earlier releases omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub config_version: Option<ConfigVersion>,
     /// Where its tags stand.
     pub tags: Vec<TagStatus>,
+    /// Those of `tags` that it no longer follows. Their data is discarded if it joins their team again.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub released: BTreeSet<Tag>,
     /// Bytes of versions that it holds in memory.
     #[serde(default)]
     pub queue_bytes: u64,
-    /// Tags of which the logs have dropped what comes next here, since it once had that and said so. It
-    /// can't go on by itself.
+    /// Tags that it should hold as a member but cannot serve without a new copy: its data is incomplete, or the logs have
+    /// dropped the mutations that come next.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub lacks: BTreeSet<Tag>,
     /// Its disk is full, and takes nothing more for now.
@@ -504,6 +510,10 @@ pub struct Page {
     pub versions: Option<Vec<Version>>,
     /// CRC-32C over everything above.
     pub checksum: u32,
+    /// No key of the tag has changed between this version and `version`, so the newcomer's history can begin here. Only
+    /// the last page of a range has it. The checksum omits it, because earlier releases do not know the field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unchanged_since: Option<Version>,
 }
 
 /// `POST /v1/pages`.

@@ -237,6 +237,7 @@ impl Copying {
                 tables::delete_keys(&mut batch, tag, range);
             }
             batch.delete(records::META, records::tag_key(tag));
+            batch.delete(records::META, records::released_key(tag));
             records::delete_parts(&mut batch, tag);
         }
         let mut versions = page.versions.into_iter().flatten();
@@ -293,7 +294,7 @@ fn size(item: &KeyValue) -> u64 {
 /// The checksum that a page must bear.
 #[must_use]
 pub fn checksum(page: &Page) -> u32 {
-    let Page { source, newcomer, tag, version, epoch, range, items, versions, checksum: _ } = page;
+    let Page { source, newcomer, tag, version, epoch, range, items, versions, .. } = page;
     let mut sum = Checksum(0);
     let StoreId(source) = source;
     let StoreId(newcomer) = newcomer;

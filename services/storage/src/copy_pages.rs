@@ -91,6 +91,7 @@ pub fn page(
         items: Vec::new(),
         versions: request.with_versions.then(Vec::new),
         checksum: 0,
+        unchanged_since: None,
     };
     Ok(PageRead { page, limit })
 }

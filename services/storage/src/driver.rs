@@ -29,9 +29,9 @@ use plinth_api::commit_proxy::LogPeer;
 use plinth_api::log::{Generation, KeepRequest, Kept};
 use plinth_api::shards::{MeasureRequest, Measurement, SweepRequest};
 use plinth_api::storage::{
-    Assignment, ChangesAnswer, ChangesRequest, HistoryLimits, Joining, Page, PageRequest, PastRead,
-    PastRows, ReadAnswer, ReadRequest, ShardConfig, ShardConfigQuery, Size, SizeRequest, Status,
-    TagAssignment, TagStatus, WatchAnswer, WatchRequest,
+    Assignment, ChangesAnswer, ChangesRequest, CopyStatus, HistoryLimits, Joining, Page,
+    PageRequest, PastRead, PastRows, ReadAnswer, ReadRequest, ShardConfig, ShardConfigQuery, Size,
+    SizeRequest, Status, TagAssignment, TagStatus, WatchAnswer, WatchRequest,
 };
 use plinth_api::{EpochFence, Nothing};
 use plinth_service::{Context, Exit, Failure, Reply};
@@ -265,7 +265,7 @@ impl Driver {
         sender: mpsc::Sender<Command>,
         found: Found,
     ) -> Driver {
-        let Found { tags, mut archives, ancestors, copies, kept, lost } = found;
+        let Found { tags, mut archives, ancestors, released, copies, kept, lost } = found;
         let damage = kept.as_ref().err().cloned().or_else(|| lost.clone());
         let (kept, meters) = (kept.unwrap_or_default(), Meters::new(context.metrics()));
         meters.show_damage(damage.is_some());
@@ -277,6 +277,8 @@ impl Driver {
             (tag, archives.remove(&tag).into_iter().fold(stream, Stream::with_archive))
         });
         let copies = copies.into_iter().map(|(tag, copy)| (tag, Stream::copied(tag, copy)));
+        let mut streams: BTreeMap<Tag, Stream> = whole.chain(copies).collect();
+        streams.values_mut().filter(|it| released.contains(&it.tag())).for_each(Stream::release);
         Driver {
             service: context.service().to_string(),
             fetcher: Fetcher::new(context.runtime().clone(), store.clone()),
@@ -309,7 +311,7 @@ impl Driver {
             kept,
             damage,
             checkpoint: Checkpoint::default(),
-            streams: whole.chain(copies).collect(),
+            streams,
             durable: BTreeMap::new(),
             tasks: Vec::new(),
             shared_calls: BTreeMap::new(),
@@ -436,13 +438,29 @@ impl Driver {
     }
 
     fn status(&self) -> Status {
-        let status =
-            |it: &Stream| TagStatus { is_idle: self.pulls.is_idle(it.tag()), ..it.status() };
-        let tags = self.streams.values().map(status).collect();
+        let tags = self.streams.values().map(|stream| self.tag_status(stream)).collect();
+        let released = self.streams.values().filter(|it| it.is_released()).map(Stream::tag);
         let queue_bytes: usize = self.streams.values().map(Stream::window_bytes).sum();
-        let queue_bytes = u64::try_from(queue_bytes).unwrap_or(u64::MAX);
-        let (epoch, lacks) = (self.fence.epoch(), self.lacks.clone());
-        Status { store: self.id, epoch, tags, queue_bytes, lacks, is_full: self.is_full() }
+        Status {
+            store: self.id,
+            epoch: self.fence.epoch(),
+            config_version: Some(self.assigned),
+            tags,
+            released: released.collect(),
+            queue_bytes: u64::try_from(queue_bytes).unwrap_or(u64::MAX),
+            lacks: self.lacks.clone(),
+            is_full: self.is_full(),
+        }
+    }
+
+    fn tag_status(&self, stream: &Stream) -> TagStatus {
+        let mut status = TagStatus { is_idle: self.pulls.is_idle(stream.tag()), ..stream.status() };
+        // During a rolling upgrade, a director that ignores `released` would take a shard that has left for the new copy
+        // when it returns. Only a storage that is still in the layout can get a shard back.
+        if stream.is_released() && stream.tag() != Tag::SYSTEM && !self.assigned_tags.is_empty() {
+            status.copying = Some(CopyStatus::default());
+        }
+        status
     }
 
     fn is_full(&self) -> bool {

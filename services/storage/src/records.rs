@@ -31,6 +31,8 @@ const ASSIGNED: &[u8] = b"assigned/";
 const ASSIGNED_END: &[u8] = b"assigned0";
 const ANCESTORS: &[u8] = b"retired/";
 const ANCESTORS_END: &[u8] = b"retired0";
+const RELEASED: &[u8] = b"released/";
+const RELEASED_END: &[u8] = b"released0";
 const COPIES: &[u8] = b"copy/";
 const COPIES_END: &[u8] = b"copy0";
 const PARTS: &[u8] = b"part/";
@@ -54,6 +56,8 @@ pub struct Found {
     pub archives: BTreeMap<Tag, Archive>,
     /// Former parents whose history is still on disk.
     pub ancestors: BTreeSet<Tag>,
+    /// Tags that an assignment has left out since their copy was begun.
+    pub released: BTreeSet<Tag>,
     /// The copies that are not whole.
     pub copies: BTreeMap<Tag, Copying>,
     /// The kept configuration, or what is wrong with it.
@@ -74,7 +78,8 @@ pub fn read(store: &dyn Store) -> Result<Found, ReadError> {
     let archives = tags.iter().map(|(tag, at)| Ok((*tag, Archive::read(store, *tag, at.version)?)));
     let archives = archives.collect::<Result<_, StoreError>>()?;
     let ancestors = rows_of_tags(store, ANCESTORS, ANCESTORS_END)?.into_keys().collect();
-    Ok(Found { tags, archives, ancestors, copies, kept, lost: None })
+    let released = rows_of_tags(store, RELEASED, RELEASED_END)?.into_keys().collect();
+    Ok(Found { tags, archives, ancestors, released, copies, kept, lost: None })
 }
 
 /// Why a storage's directory can't be taken up.
@@ -129,9 +134,16 @@ pub(crate) fn ancestor_key(tag: Tag) -> Bytes {
     [ANCESTORS, &tag.0.to_be_bytes()].concat().into()
 }
 
+/// Returns the row that marks a tag whose team this storage has left. Without it, a restarted storage that joins the team
+/// again could not tell its earlier copy from a new one. The first page of the new copy removes it.
+pub(crate) fn released_key(tag: Tag) -> Bytes {
+    [RELEASED, &tag.0.to_be_bytes()].concat().into()
+}
+
 /// Removes all records of a tag, but neither its keys nor the segments of its history.
 pub(crate) fn delete_tag(batch: &mut Batch, tag: Tag) {
     batch.delete(META, tag_key(tag)).delete(META, assigned_key(tag)).delete(META, copy_key(tag));
+    batch.delete(META, released_key(tag));
     delete_parts(batch, tag);
     Archive::delete_extent(batch, tag);
 }

@@ -74,9 +74,6 @@ pub enum Refusal {
     /// The storage has no copy of the key that may be read.
     #[error("tag {0} is still being copied to this storage: ask a member of its team")]
     Joining(Tag),
-    /// A member is assigned of whose tag there is only a part.
-    #[error("only a part of tag {0} is here: this storage can't be a member of its team yet")]
-    HalfCopy(Tag),
     /// A tag would be copied or deleted while something else of it is being written.
     #[error("tag {0} is being written; retry shortly")]
     Writing(Tag),
@@ -137,9 +134,7 @@ impl Refusal {
         match self {
             Refusal::EpochFence(error) => Problem::from(*error).code,
             Refusal::Over { .. } => ErrorCode::StaleEpoch,
-            Refusal::Assignment(_) | Refusal::BadConfig(_) | Refusal::HalfCopy(_) => {
-                ErrorCode::InvalidRequest
-            }
+            Refusal::Assignment(_) | Refusal::BadConfig(_) => ErrorCode::InvalidRequest,
             Refusal::Reassigned(_) | Refusal::OlderConfig { .. } => ErrorCode::Superseded,
             Refusal::Future { .. } => ErrorCode::FutureVersion,
             Refusal::TooOld { .. } | Refusal::PastGone { .. } | Refusal::RangeGone(_) => {

@@ -181,6 +181,8 @@ async fn storage_status(State(keeps): State<Keeps>) -> Json<StorageStatus> {
         tags: vec![],
         queue_bytes: 0,
         lacks: BTreeSet::new(),
+        config_version: None,
+        released: BTreeSet::new(),
         is_full: false,
     })
 }

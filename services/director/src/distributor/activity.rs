@@ -32,25 +32,38 @@ impl Activity {
         advanced
     }
 
-    /// Returns the storages that have recently popped every tag in which they are more than `limit` bytes behind.
+    /// Returns the storages that are at most `limit` bytes behind in the tags that they have not popped recently.
     pub(super) fn progressing(
         &self,
         backlogs: &[MemberBacklog],
         limit: u64,
         now: Instant,
     ) -> BTreeSet<StoreId> {
-        let mut stores: BTreeSet<StoreId> = backlogs.iter().map(|backlog| backlog.store).collect();
-        for backlog in backlogs.iter().filter(|backlog| backlog.bytes > limit) {
-            if self
-                .0
-                .get(&(backlog.store, backlog.tag))
-                .is_none_or(|(_, at)| now - *at >= PROGRESS_TIMEOUT)
-            {
-                stores.remove(&backlog.store);
-            }
-        }
-        stores
+        let is_stalled = |backlog: &&MemberBacklog| {
+            let popped = self.0.get(&(backlog.store, backlog.tag));
+            popped.is_none_or(|(_, at)| now - *at >= PROGRESS_TIMEOUT)
+        };
+        let stalled = total_backlogs(backlogs.iter().filter(is_stalled));
+        let stores = backlogs.iter().map(|backlog| backlog.store);
+        stores.filter(|store| stalled.get(store).is_none_or(|bytes| *bytes <= limit)).collect()
     }
+}
+
+/// Returns the bytes that each storage is behind in all its tags together. Several logs report the same tag, and the
+/// largest of those reports counts.
+pub(super) fn total_backlogs<'a>(
+    reports: impl IntoIterator<Item = &'a MemberBacklog>,
+) -> BTreeMap<StoreId, u64> {
+    let mut by_tag: BTreeMap<(StoreId, Tag), u64> = BTreeMap::new();
+    for report in reports {
+        let most = by_tag.entry((report.store, report.tag)).or_default();
+        *most = report.bytes.max(*most);
+    }
+    let mut totals = BTreeMap::new();
+    for ((store, _), bytes) in by_tag {
+        *totals.entry(store).or_default() += bytes;
+    }
+    totals
 }
 
 /// Returns the silent members of teams in which most are silent. A common cause, such as overload or the director's own
@@ -70,6 +83,21 @@ pub(super) fn silent_majorities(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn backlogs_add_up_over_shards_but_not_over_logs() {
+        let (store, mut activity, start) = (StoreId(1), Activity::default(), Instant::now());
+        let reports = [(1, 60), (1, 50), (2, 60), (2, 60)].map(|(tag, bytes)| MemberBacklog {
+            tag: Tag(tag),
+            store,
+            popped: Version(1),
+            bytes,
+        });
+        assert_eq!(total_backlogs(&reports), [(store, 120)].into());
+        activity.record(&reports, start);
+        assert!(activity.progressing(&reports, 100, start).contains(&store));
+        assert!(activity.progressing(&reports, 100, start + PROGRESS_TIMEOUT).is_empty());
+    }
 
     #[test]
     fn popping_one_tag_shows_life_but_not_progress_in_another() {

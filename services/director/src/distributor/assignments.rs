@@ -3,12 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use plinth_api::commit_proxy::Peer;
 use plinth_api::storage::{ASSIGN, TagAssignment};
-use plinth_types::{Pid, ServiceRef, StoreId};
+use plinth_types::{ConfigVersion, Incarnation, Pid, ServiceRef, StoreId};
+use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::config::{ASSIGN_LIMIT, RETRY};
@@ -19,11 +21,21 @@ use crate::epoch::plan::Plan;
 use crate::epoch::registry::{Registry, WorkerStatus};
 use crate::epoch::storages::{Assigned, assign_storage, keep_at_storage};
 
+/// How long the assignment of a newcomer is held back, where a simulation wants a slow network.
+const LATE_JOIN: Duration = Duration::from_secs(1);
+
+/// The latest assignment that each storage has acknowledged, and the process that did. A storage of release 7da9564 does
+/// not report its assignment, but any status requested from that process afterwards reflects at least this one.
+pub(crate) type Acknowledged = BTreeMap<StoreId, (Incarnation, ConfigVersion)>;
+
 /// What a storage is to be told.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Told {
     service: ServiceRef,
     tags: Vec<TagAssignment>,
+    /// The configuration in which it last entered or left a team. After a change and its reversal the tags are as before,
+    /// but the storage may have seen either state and must be assigned again.
+    changed: ConfigVersion,
 }
 
 /// The storages that have taken up the epoch: by which process, and what it was told. Pure.
@@ -37,7 +49,7 @@ struct AssignedStorages {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Due {
     /// It has another process, or holds something else now: give it the epoch.
-    Assign(StoreId, Peer, Vec<TagAssignment>),
+    Assign(StoreId, Peer, Told),
     /// It does not run.
     Gone(ServiceRef),
     /// It is no part of the layout any more.
@@ -61,7 +73,7 @@ impl AssignedStorages {
                         });
                     if !is_assigned && self.under_way.insert(*store) {
                         let peer = Peer { service: service.clone(), pid: pid.clone() };
-                        due.push(Due::Assign(*store, peer, told.tags.clone()));
+                        due.push(Due::Assign(*store, peer, told.clone()));
                     }
                 }
                 WorkerStatus::Lost(_) | WorkerStatus::Coming => {
@@ -99,7 +111,7 @@ fn wanted(plan: &Plan, nodes: &Registry) -> BTreeMap<StoreId, Told> {
     let storages = plan.storages().into_iter();
     let told = storages.map(|(store, service)| {
         let tags = plan.tags_of(store, nodes);
-        (store, Told { service, tags })
+        (store, Told { service, tags, changed: plan.team_changes.latest(store) })
     });
     told.collect()
 }
@@ -111,7 +123,7 @@ pub(crate) fn start(
     current: &CurrentPlan,
     assigned: Assigned,
     told_by: &Registry,
-) {
+) -> watch::Receiver<Acknowledged> {
     let wanted = wanted(&current.borrow(), told_by);
     let assigned = assigned
         .into_iter()
@@ -119,17 +131,20 @@ pub(crate) fn start(
     let assigned_storages =
         AssignedStorages { assigned: assigned.collect(), under_way: BTreeSet::new() };
     let (scope, ctx, current) = (ctx.service.scope().clone(), ctx.clone(), current.clone());
+    let (acknowledged, receiver) = watch::channel(Acknowledged::new());
     let task = async move {
-        let fatal = assign(&ctx, &current, assigned_storages).await;
+        let fatal = assign(&ctx, &current, assigned_storages, &acknowledged).await;
         ctx.fail(fatal);
     };
     drop(scope.spawn("assigning", task));
+    receiver
 }
 
 async fn assign(
     ctx: &EpochContext,
     current: &CurrentPlan,
     mut assigned_storages: AssignedStorages,
+    acknowledged: &watch::Sender<Acknowledged>,
 ) -> Fatal {
     let mut registry = ctx.registry();
     let mut plans = current.subscribe();
@@ -143,8 +158,9 @@ async fn assign(
                     tracing::warn!(%service, "a storage is down");
                     ctx.live.place(&service, None);
                 }
-                Due::Assign(store, peer, tags) => {
-                    under_way.push(give(ctx, current, Arc::clone(&plan), store, peer, tags));
+                Due::Assign(store, peer, told) => {
+                    let plan = Arc::clone(&plan);
+                    under_way.push(give(ctx, current, acknowledged, plan, store, peer, told));
                 }
                 Due::Release(peer) => {
                     ctx.live.place(&peer.service, None);
@@ -176,18 +192,27 @@ async fn assign(
 async fn give(
     ctx: &EpochContext,
     current: &CurrentPlan,
+    acknowledged: &watch::Sender<Acknowledged>,
     plan: Arc<Plan>,
     store: StoreId,
     peer: Peer,
-    tags: Vec<TagAssignment>,
+    told: Told,
 ) -> Result<AssignmentOutcome, Fatal> {
-    let told = Told { service: peer.service.clone(), tags: tags.clone() };
+    let tags = told.tags.clone();
+    if tags.iter().any(|it| it.joining.is_some())
+        && ctx.service.runtime().fault("director.late_join")
+    {
+        sleep(LATE_JOIN).await;
+    }
     let given = async {
         let Peer { service, pid } = &peer;
         let assigned = assign_storage(ctx, &plan, store, service, pid.clone(), tags).await?;
         if assigned.is_none() {
             return Ok(None);
         }
+        acknowledged.send_modify(|latest| {
+            latest.insert(store, (pid.incarnation, plan.recorded.config.config_version));
+        });
         match keep_at_storage(ctx, &plan, store, peer.clone()).await {
             // It has a newer one of this epoch already. The next try brings the newest.
             Err(_) if current.borrow().recorded.stamp() > plan.recorded.stamp() => Ok(None),
@@ -230,12 +255,12 @@ mod tests {
 
     fn told(tag: u32) -> Told {
         let tag = TagAssignment::new(plinth_types::Tag(tag), vec![]);
-        Told { service: service("storage-1@node-1"), tags: vec![tag] }
+        Told { service: service("storage-1@node-1"), tags: vec![tag], changed: ConfigVersion(0) }
     }
 
     fn assign(incarnation: u64, tag: u32) -> Due {
-        let Told { service, tags } = told(tag);
-        Due::Assign(STORE, Peer { service, pid: pid("node-1", incarnation) }, tags)
+        let peer = Peer { service: told(tag).service, pid: pid("node-1", incarnation) };
+        Due::Assign(STORE, peer, told(tag))
     }
 
     fn took(
@@ -245,6 +270,16 @@ mod tests {
     ) -> Option<(ServiceRef, Pid)> {
         let pid = incarnation.map(|incarnation| pid("node-1", incarnation));
         assigned_storages.took(AssignmentOutcome { store: STORE, told: told(tag), pid })
+    }
+
+    #[test]
+    fn a_storage_is_assigned_again_after_a_change_and_its_reversal() {
+        let mut assigned_storages = AssignedStorages {
+            assigned: BTreeMap::from([(STORE, (pid("node-1", 1), told(1)))]),
+            under_way: BTreeSet::new(),
+        };
+        let wanted = BTreeMap::from([(STORE, Told { changed: ConfigVersion(9), ..told(1) })]);
+        assert!(matches!(assigned_storages.due(&wanted, &nodes(Some(1)))[..], [Due::Assign(..)]));
     }
 
     #[test]

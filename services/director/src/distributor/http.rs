@@ -11,7 +11,6 @@ use plinth_system_config::ShardChange;
 use tokio::time::timeout;
 use utoipa_axum::routes;
 
-use super::teams::listing::UNAVAILABLE;
 use crate::epoch::handle::DirectorHandle;
 
 /// How long a request waits for the distributor to describe the current configuration.
@@ -57,9 +56,6 @@ async fn change_shards(
 fn objection(listing: &Shards, change: &ShardChange) -> Option<String> {
     let shard = |tag| listing.shards.iter().find(|shard| shard.shard == tag);
     match change {
-        ShardChange::Abandon(tag) => (shard(*tag)?.state != UNAVAILABLE).then(|| {
-            format!("shard {tag} still has a copy; only an unavailable shard can be abandoned")
-        }),
         ShardChange::Move { tag, to, .. } => {
             let (shard, node) = (shard(*tag)?, listing.nodes.iter().find(|it| it.node == *to)?);
             let (bytes, spare) =
@@ -69,7 +65,11 @@ fn objection(listing: &Shards, change: &ShardChange) -> Option<String> {
                 format!("shard {tag} has {bytes} MB, and {to} has only {spare} MB free above its reserve")
             })
         }
-        ShardChange::Split(_) | ShardChange::Merge(_) | ShardChange::Pause(_) => None,
+        // The distributor checks an abandonment itself, because the listing may be stale.
+        ShardChange::Abandon(_)
+        | ShardChange::Split(_)
+        | ShardChange::Merge(_)
+        | ShardChange::Pause(_) => None,
     }
 }
 

@@ -9,14 +9,21 @@ mod meter;
 mod observation;
 pub(crate) mod teams;
 
+use std::sync::Arc;
+
 use futures::future::join_all;
 use plinth_api::common::INFO;
+use plinth_api::config_change::ConfigChange;
 use plinth_api::foreman::{CREATE, CreateWorker, RETIRE, RetireWorker};
-use plinth_api::shards::{SWEEP, SweepRequest};
-use plinth_api::{Nothing, Target};
+use plinth_api::shards::{ChangeShards, SWEEP, SweepRequest};
+use plinth_api::{ErrorCode, Nothing, Target};
+use plinth_service::Failure;
+use plinth_system_config::ShardChange;
 use plinth_types::{Pid, ServiceRef};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use self::assignments::Acknowledged;
 use self::observation::{Observation, ReplicaHistory, copies, look};
 use self::teams::{Leaving, LogSite, Step, balance, listing};
 use crate::config::{
@@ -25,27 +32,37 @@ use crate::config::{
 };
 use crate::config_commit::requests::carry_out;
 use crate::config_commit::{Account, CurrentPlan, commit_config};
+use crate::epoch::change_queue::WaitingChange;
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::Fatal;
 use crate::epoch::registry::Registry;
 use crate::epoch::standby::{Standby, standby};
 
 /// Looks after the teams until the epoch ends.
-pub(crate) fn start(ctx: &EpochContext, current: &CurrentPlan, account: Account) {
+pub(crate) fn start(
+    ctx: &EpochContext,
+    current: &CurrentPlan,
+    account: Account,
+    acknowledged: watch::Receiver<Acknowledged>,
+) {
     let (scope, ctx, current) = (ctx.service.scope().clone(), ctx.clone(), current.clone());
     let task = async move {
-        let fatal = replicate(&ctx, &current, account).await;
+        let fatal = replicate(&ctx, &current, account, ReplicaHistory::new(acknowledged)).await;
         ctx.fail(fatal);
     };
     drop(scope.spawn("replicating", task));
 }
 
-async fn replicate(ctx: &EpochContext, current: &CurrentPlan, mut account: Account) -> Fatal {
-    let mut history = ReplicaHistory::default();
+async fn replicate(
+    ctx: &EpochContext,
+    current: &CurrentPlan,
+    mut account: Account,
+    mut history: ReplicaHistory,
+) -> Fatal {
     let mut requests = ctx.changes.take().await;
     loop {
         while let Ok(request) = requests.try_recv() {
-            if let Err(fatal) = carry_out(ctx, current, &mut account, request).await {
+            if let Err(fatal) = serve(ctx, current, &mut account, &mut history, request).await {
                 return fatal;
             }
         }
@@ -82,13 +99,36 @@ async fn replicate(ctx: &EpochContext, current: &CurrentPlan, mut account: Accou
         tokio::select! {
             biased;
             Some(request) = requests.recv() => {
-                if let Err(fatal) = carry_out(ctx, current, &mut account, request).await {
+                if let Err(fatal) = serve(ctx, current, &mut account, &mut history, request).await {
                     return fatal;
                 }
             }
             () = pause => {}
         }
     }
+}
+
+/// Carries out a requested change. Abandoning a shard destroys data, so the storages are asked right before it: since the
+/// last look, a member may have returned or a newcomer may have completed its copy.
+async fn serve(
+    ctx: &EpochContext,
+    current: &CurrentPlan,
+    account: &mut Account,
+    history: &mut ReplicaHistory,
+    waiting: WaitingChange,
+) -> Result<(), Fatal> {
+    let plan = Arc::clone(&current.borrow());
+    if let ConfigChange::Shards(ChangeShards { change: ShardChange::Abandon(tag) }) =
+        waiting.request.change
+        && plan.recorded.shards.user_shards().any(|(_, shard)| shard == tag)
+        && look(ctx, current, history).await.view().has_whole_copy(tag)
+    {
+        let detail =
+            format!("shard {tag} still has a copy; only an unavailable shard can be abandoned");
+        let _ = waiting.reply.send(Err(Failure::new(ErrorCode::Unsatisfiable, detail)));
+        return Ok(());
+    }
+    carry_out(ctx, current, account, waiting).await
 }
 
 /// Returns the reason to end the epoch, if the next one would have better shards, logs or nodes.
@@ -121,6 +161,10 @@ async fn end_epoch(
 
 /// Has storages delete the shards that have left them. The configuration in force is durable whenever this runs.
 async fn sweep(ctx: &EpochContext, observed: &Observation) {
+    // Lets a simulation move a shard back before its earlier copy is deleted.
+    if ctx.service.runtime().fault("director.postpones_sweeps") {
+        return;
+    }
     let config_version = observed.plan.recorded.config.config_version;
     let sweeps = observed.view().unswept().into_iter().filter_map(|(store, tags)| {
         let (peer, request) = (

@@ -11,10 +11,15 @@ use plinth_api::director::CopyProgress;
 use plinth_api::foreman::WorkerState;
 use plinth_api::storage::{self, Status};
 use plinth_api::{Nothing, log};
-use plinth_types::{Incarnation, NodeId, Pid, ServiceKind, ServiceRef, StoreId, Tag, Version};
+use plinth_system_config::Layout;
+use plinth_types::{
+    ConfigVersion, Incarnation, NodeId, Pid, ServiceKind, ServiceRef, StoreId, Tag, Version,
+};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::activity::{Activity, silent_majorities};
+use super::activity::{Activity, silent_majorities, total_backlogs};
+use super::assignments::Acknowledged;
 use super::meter::Meter;
 use super::teams::{Advances, Sizes, View};
 use crate::config::{PROBE_LIMIT, STEADY_AFTER};
@@ -38,9 +43,10 @@ pub(super) struct ReplicaHistory {
     whole: BTreeMap<StoreId, Instant>,
     /// The progress of copies, for detecting stalled ones.
     pub(super) advances: Advances,
-    /// The versions that the logs had dropped in the previous observation. Those of the current one are newer than the
-    /// storages' statuses, and could make a storage look behind.
-    dropped: BTreeMap<Tag, Version>,
+    /// [`View::retained`] as of earlier observations. The logs' reports of the current one are newer than the storages'
+    /// statuses, and could make a newcomer look behind.
+    retained: BTreeMap<(StoreId, Tag), Version>,
+    acknowledged: Option<watch::Receiver<Acknowledged>>,
     activity: Activity,
     meter: Meter,
     last_look: Option<Instant>,
@@ -69,7 +75,7 @@ pub(super) struct Observation {
     whole: BTreeMap<StoreId, Duration>,
     stalled: BTreeMap<StoreId, Duration>,
     backlogs: BTreeMap<StoreId, u64>,
-    dropped: BTreeMap<Tag, Version>,
+    retained: BTreeMap<(StoreId, Tag), Version>,
     busy: BTreeSet<StoreId>,
     check: CheckStatus,
     /// Bytes in the fullest log, if any log responded.
@@ -83,13 +89,14 @@ impl Observation {
     pub(super) fn view(&self) -> View<'_> {
         View {
             recorded: &self.plan.recorded,
+            team_changes: &self.plan.team_changes,
             nodes: &self.nodes,
             statuses: &self.statuses,
             gone: &self.gone,
             whole: &self.whole,
             stalled: &self.stalled,
             backlogs: &self.backlogs,
-            dropped: &self.dropped,
+            retained: &self.retained,
             busy: &self.busy,
             check: &self.check,
             unable: &self.unable,
@@ -101,6 +108,23 @@ impl Observation {
 }
 
 impl ReplicaHistory {
+    pub(super) fn new(acknowledged: watch::Receiver<Acknowledged>) -> ReplicaHistory {
+        ReplicaHistory { acknowledged: Some(acknowledged), ..ReplicaHistory::default() }
+    }
+
+    /// Records what the logs retain for newcomers, and returns what was known before. An entry stays valid until the
+    /// newcomer leaves, and the distributor looks at the storages between any two changes of a team.
+    fn note_retained(
+        &mut self,
+        joining: &BTreeSet<(StoreId, Tag)>,
+        reported: BTreeMap<(StoreId, Tag), Version>,
+    ) -> BTreeMap<(StoreId, Tag), Version> {
+        self.retained.retain(|copy, _| joining.contains(copy));
+        let known = self.retained.clone();
+        self.retained.extend(reported);
+        known
+    }
+
     /// Discounts most of the time since the previous look from the silence of these storages.
     fn discount_silence(&mut self, stores: &BTreeSet<StoreId>, now: Instant) {
         let elapsed = now - self.last_look.replace(now).unwrap_or(now);
@@ -138,22 +162,12 @@ impl ReplicaHistory {
     }
 
     /// Returns how long each newcomer's copy has been complete. A missed response does not reset that time.
-    fn note_whole(
-        &mut self,
-        plan: &Plan,
-        statuses: &BTreeMap<StoreId, Status>,
-        now: Instant,
-    ) -> BTreeMap<StoreId, Duration> {
-        let joining = joining_tags(plan);
+    fn note_whole(&mut self, view: &View<'_>, now: Instant) -> BTreeMap<StoreId, Duration> {
+        let joining = joining_tags(&view.recorded.config.layout);
         self.whole.retain(|store, _| joining.iter().any(|(newcomer, _)| newcomer == store));
         for &(store, _) in &joining {
-            let is_whole = |status: &&Status| {
-                let has =
-                    |tag: Tag| status.tags.iter().any(|it| it.tag == tag && it.copying.is_none());
-                status.epoch == plan.layout().epoch
-                    && joining.iter().all(|(newcomer, tag)| *newcomer != store || has(*tag))
-            };
-            if statuses.get(&store).filter(is_whole).is_some() {
+            let has = |tag| view.status(store, tag).is_some_and(|it| it.copying.is_none());
+            if joining.iter().all(|(newcomer, tag)| *newcomer != store || has(*tag)) {
                 self.whole.entry(store).or_insert(now);
             }
         }
@@ -179,12 +193,9 @@ pub(super) async fn look(
     let storages = find_storages(ctx, &plan, &nodes);
     let mut processes: BTreeMap<StoreId, Incarnation> =
         storages.iter().map(|(store, peer)| (*store, peer.pid.incarnation)).collect();
-    let asked = storages.iter().map(|(&store, peer)| async move {
-        let status = ctx.call(peer, storage::STATUS, &Nothing {}, PROBE_LIMIT).await;
-        status.ok().filter(|status| status.store == store).map(|status| (store, status))
-    });
-    let statuses: BTreeMap<StoreId, Status> = join_all(asked).await.into_iter().flatten().collect();
-    let LogBacklogs { reports, backlogs, dropped, held } = probe_logs(ctx, &plan).await;
+    let acknowledged = history.acknowledged.as_ref().map(|it| it.borrow().clone());
+    let statuses = probe_storages(ctx, &storages, &acknowledged.unwrap_or_default()).await;
+    let LogBacklogs { reports, backlogs, retained, held } = probe_logs(ctx, &plan).await;
     let now = Instant::now();
     let named = plan.storages();
     let popping = history.activity.record(&reports, now);
@@ -199,7 +210,7 @@ pub(super) async fn look(
     ));
     let gone = history.note_gone(&named, &processes, now);
     history.unable.retain(|_, until| *until > now);
-    let whole = history.note_whole(&plan, &statuses, now);
+    let retained = history.note_retained(&joining_tags(plan.layout()), retained);
     let mut unable: BTreeSet<NodeId> = history.unable.keys().cloned().collect();
     unable.extend(ctx.faulty_nodes().excluded().map(|(node, _)| node.clone()));
     let unfit = history.advances.unfit(now);
@@ -218,10 +229,10 @@ pub(super) async fn look(
         sizes: history.meter.sizes(),
         statuses,
         gone,
-        whole,
+        whole: BTreeMap::new(),
         stalled,
         backlogs,
-        dropped: std::mem::replace(&mut history.dropped, dropped),
+        retained,
         busy,
         check: ctx.check.borrow().clone().unwrap_or_default(),
         held,
@@ -229,10 +240,35 @@ pub(super) async fn look(
         unfit,
         damaged,
     };
+    observed.whole = history.note_whole(&observed.view(), now);
     observed.stalled = history.advances.note(&observed.view(), now);
     history.meter.refresh(ctx, &observed.view(), &observed.storages).await;
     observed.sizes = history.meter.sizes();
     observed
+}
+
+/// Returns the status of each storage that responds, each with the assignment that it reflects. `acknowledged` must have
+/// been read before this call.
+async fn probe_storages(
+    ctx: &EpochContext,
+    storages: &BTreeMap<StoreId, Peer>,
+    acknowledged: &Acknowledged,
+) -> BTreeMap<StoreId, Status> {
+    let asked = storages.iter().map(|(&store, peer)| async move {
+        let status = ctx.call(peer, storage::STATUS, &Nothing {}, PROBE_LIMIT).await;
+        let mut status = status.ok().filter(|status| status.store == store)?;
+        let known = acknowledged.get(&store).filter(|(by, _)| *by == peer.pid.incarnation);
+        status.config_version = status.config_version.or(known.map(|(_, version)| *version));
+        // A deliberate fault: every report counts as current, and a released copy as complete.
+        if ctx.service.runtime().fault("director.trusts_stale_reports") {
+            status.config_version = Some(ConfigVersion(u64::MAX));
+            let released = std::mem::take(&mut status.released);
+            let leftovers = status.tags.iter_mut().filter(|it| released.contains(&it.tag));
+            leftovers.for_each(|it| it.copying = None);
+        }
+        Some((store, status))
+    });
+    join_all(asked).await.into_iter().flatten().collect()
 }
 
 /// Returns the process of every storage that may be running, in the layout or not.
@@ -250,17 +286,18 @@ fn find_storages(ctx: &EpochContext, plan: &Plan, nodes: &Registry) -> BTreeMap<
     storages
 }
 
-fn joining_tags(plan: &Plan) -> BTreeSet<(StoreId, Tag)> {
-    let teams = plan.layout().storage_teams.iter();
+fn joining_tags(layout: &Layout<ServiceRef>) -> BTreeSet<(StoreId, Tag)> {
+    let teams = layout.storage_teams.iter();
     teams.flat_map(|team| team.joining.iter().map(|newcomer| (newcomer.store, team.tag))).collect()
 }
 
 /// The data that the logs keep for storages.
 struct LogBacklogs {
     reports: Vec<log::MemberBacklog>,
-    /// Each storage's largest backlog, in bytes.
+    /// Each storage's backlog over all its tags, in bytes.
     backlogs: BTreeMap<StoreId, u64>,
-    dropped: BTreeMap<Tag, Version>,
+    /// See [`View::retained`].
+    retained: BTreeMap<(StoreId, Tag), Version>,
     /// Bytes in the fullest log.
     held: Option<u64>,
 }
@@ -270,27 +307,29 @@ async fn probe_logs(ctx: &EpochContext, plan: &Plan) -> LogBacklogs {
         plan.recruits.logs.iter().map(|log| async move {
             ctx.call(&log.peer, log::STATUS, &Nothing {}, PROBE_LIMIT).await
         });
-    let mut backlogs: BTreeMap<StoreId, u64> = BTreeMap::new();
-    let mut held: Option<u64> = None;
-    let (mut reports, mut dropped) = (Vec::new(), BTreeMap::<Tag, Version>::new());
+    let statuses: Vec<log::Status> = join_all(asked).await.into_iter().flatten().collect();
+    let held = statuses.iter().map(|status| log::bytes_of(&status.tags)).max();
+    let mut reports: Vec<_> = statuses.into_iter().flat_map(|status| status.backlogs).collect();
+    let retained = retained_for_newcomers(plan.layout(), &reports);
     // A member is not behind because the logs keep another shard for it while it copies.
-    let (members, joining) = (plan.members(), joining_tags(plan));
-    let counts = |it: &log::MemberBacklog| {
-        !members.contains_key(&it.store) || !joining.contains(&(it.store, it.tag))
+    let (members, joining) = (plan.members(), joining_tags(plan.layout()));
+    reports.retain(|it| !members.contains_key(&it.store) || !joining.contains(&(it.store, it.tag)));
+    LogBacklogs { backlogs: total_backlogs(&reports), reports, retained, held }
+}
+
+/// Returns the version after which the logs keep each newcomer's tag for it. A newcomer is left out unless every log of
+/// the tag has reported it: a silent log may have dropped more, and may be the one that survives the next recovery.
+fn retained_for_newcomers(
+    layout: &Layout<ServiceRef>,
+    reports: &[log::MemberBacklog],
+) -> BTreeMap<(StoreId, Tag), Version> {
+    let retained = |(store, tag): (StoreId, Tag)| {
+        let own = reports.iter().filter(|it| it.store == store && it.tag == tag);
+        let logs = layout.logs.iter().filter(|log| log.tags.contains(&tag));
+        let popped = own.clone().map(|it| it.popped).max()?;
+        (own.count() >= logs.count()).then_some(((store, tag), popped))
     };
-    for status in join_all(asked).await.into_iter().flatten() {
-        held = held.max(Some(log::bytes_of(&status.tags)));
-        for extent in &status.tags {
-            let most = dropped.entry(extent.tag).or_default();
-            *most = (*most).max(extent.popped);
-        }
-        for backlog in status.backlogs.into_iter().filter(counts) {
-            let most = backlogs.entry(backlog.store).or_default();
-            *most = (*most).max(backlog.bytes);
-            reports.push(backlog);
-        }
-    }
-    LogBacklogs { reports, backlogs, dropped, held }
+    joining_tags(layout).into_iter().filter_map(retained).collect()
 }
 
 fn storages_up(nodes: &Registry) -> Vec<(ServiceRef, StoreId, Pid)> {
@@ -311,13 +350,10 @@ fn storages_up(nodes: &Registry) -> Vec<(ServiceRef, StoreId, Pid)> {
 /// Returns the progress of each copy.
 pub(super) fn copies(observed: &Observation) -> Vec<CopyProgress> {
     let mut copies = Vec::new();
-    let named = observed.plan.storages();
+    let (named, view) = (observed.plan.storages(), observed.view());
     for team in &observed.plan.layout().storage_teams {
         for newcomer in &team.joining {
-            let status = observed.statuses.get(&newcomer.store);
-            let epoch = observed.plan.layout().epoch;
-            let status = status.filter(|status| status.epoch == epoch);
-            let tag = status.and_then(|status| status.tags.iter().find(|tag| tag.tag == team.tag));
+            let tag = view.status(newcomer.store, team.tag);
             let copying = tag.and_then(|tag| tag.copying).unwrap_or_default();
             let state = match tag.map(|tag| tag.copying) {
                 None => "waiting",
@@ -359,6 +395,26 @@ mod tests {
             history.note_gone(&named, &BTreeMap::new(), now)[&StoreId(13)].as_secs()
         };
         assert_eq!([gone(0, &[12, 13]), gone(100, &[12, 13]), gone(105, &[13])], [0, 10, 15]);
+    }
+
+    #[test]
+    fn a_newcomer_is_confirmed_by_every_log_and_only_while_it_joins() {
+        let mut layout = crate::samples::recorded().config.layout;
+        let (store, tag, service) = (StoreId(14), Tag(1), service("storage-1@node-4"));
+        let newcomer = plinth_system_config::JoiningMember { store, service, replaces: None };
+        layout.storage_teams[1].joining.push(newcomer);
+        let reports =
+            [5, 7, 6].map(|it| log::MemberBacklog { tag, store, popped: Version(it), bytes: 0 });
+        assert!(retained_for_newcomers(&layout, &reports[..2]).is_empty());
+        let retained = retained_for_newcomers(&layout, &reports);
+        assert_eq!(retained, [((store, tag), Version(7))].into());
+
+        let (mut history, joining) = (ReplicaHistory::default(), joining_tags(&layout));
+        assert!(history.note_retained(&joining, retained.clone()).is_empty());
+        assert_eq!(history.note_retained(&joining, BTreeMap::new()), retained);
+        // The copy is cancelled and begun again.
+        assert!(history.note_retained(&BTreeSet::new(), BTreeMap::new()).is_empty());
+        assert!(history.note_retained(&joining, retained).is_empty());
     }
 
     /// Such a storage nearly always responds, but is unusable.

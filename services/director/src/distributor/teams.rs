@@ -18,6 +18,14 @@
 //!    member, and the one that it replaces leaves. Only when every log keeps that layout do they stop
 //!    to keep data for the one that has left.
 //!
+//! The second step is safe only if the newcomer never discards the copy that it has reported. It discards one in two
+//! cases, and [`View::is_whole`] excludes both:
+//!
+//! - The copy is left over from an earlier time in the team. A report therefore counts only if it reflects an assignment
+//!   from the join on ([`crate::epoch::team_changes`]).
+//! - The logs cannot continue the copy. Every log of the tag must therefore have confirmed that it keeps the tag for
+//!   the newcomer from a version that the newcomer has on disk.
+//!
 //! Nothing here is remembered but in the layout. A director may end at any point, and the next one
 //! finds one of three states: the step was not recorded, and it is as if it had never been thought of;
 //! the newcomer is joining, and the new epoch's logs keep the tag for it from their assignment on, as
@@ -371,7 +379,7 @@ pub(crate) fn degraded(view: &View<'_>) -> Vec<String> {
         let tag = team.tag;
         let (here, wanted) = (view.here(team).count(), view.copies(tag));
         if here < wanted {
-            let absent = team.members.iter().filter(|it| view.status(it.store, tag).is_none());
+            let absent = team.members.iter().filter(|it| !view.is_here(it.store, tag));
             let absent: String = absent.map(|it| format!(" ({} is not)", it.service)).collect();
             words.push(format!("{here} of {wanted} copies of tag {tag} are available{absent}"));
         }

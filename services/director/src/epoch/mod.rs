@@ -12,3 +12,4 @@ pub(crate) mod progress;
 pub(crate) mod registry;
 pub(crate) mod standby;
 pub(crate) mod storages;
+pub(crate) mod team_changes;

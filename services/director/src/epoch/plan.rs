@@ -18,6 +18,7 @@ use plinth_types::{
 };
 
 use crate::epoch::registry::{Registry, WorkerStatus};
+use crate::epoch::team_changes::TeamChanges;
 
 /// The versions of an epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,6 +103,7 @@ pub(crate) struct Plan {
     pub(crate) recorded: Recorded,
     pub(crate) versions: Versions,
     pub(crate) recruits: Recruits,
+    pub(crate) team_changes: TeamChanges,
     incarnation: Incarnation,
     /// What each log copies and from which logs.
     copies: BTreeMap<StoreId, Vec<log::CopySource>>,
@@ -278,7 +280,17 @@ impl Plan {
         layout.resolvers.iter_mut().zip(ranges).for_each(|(entry, range)| entry.range = range);
         recorded.validate()?;
         let (incarnation, given_up) = (frame.incarnation, frame.given_up.clone());
-        Ok(Plan { recorded, versions, recruits, incarnation, copies, given_up, new_tags })
+        let team_changes = TeamChanges::default();
+        Ok(Plan {
+            recorded,
+            versions,
+            recruits,
+            team_changes,
+            incarnation,
+            copies,
+            given_up,
+            new_tags,
+        })
     }
 
     pub(crate) fn layout(&self) -> &Layout<ServiceRef> {
@@ -389,7 +401,9 @@ impl Plan {
 
     /// The same epoch with another configuration.
     pub(crate) fn amended(&self, recorded: Recorded) -> Plan {
-        Plan { recorded, ..self.clone() }
+        let mut plan = Plan { recorded, ..self.clone() };
+        plan.team_changes.record(&self.recorded, &plan.recorded);
+        plan
     }
 
     /// Every storage of the layout, once, newcomers included.

@@ -284,7 +284,8 @@ async fn ask_storage(ctx: EpochContext, peer: Peer, held: Vec<Tag>) -> Response 
         Err(error) if error.is_late() => return Response::Silent(peer.service),
         Ok(_) | Err(_) => return Response::Down(peer.service),
     };
-    let tags = || status.tags.iter().filter(|tag| held.contains(&tag.tag));
+    let is_followed = |tag: &Tag| held.contains(tag) && !status.released.contains(tag);
+    let tags = || status.tags.iter().filter(|tag| is_followed(&tag.tag));
     let report = Report {
         tags: tags().map(|tag| (tag.tag, progress(tag))).collect(),
         committed: tags().map(|tag| tag.known_committed).max().unwrap_or_default(),

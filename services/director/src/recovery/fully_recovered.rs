@@ -91,6 +91,8 @@ mod tests {
                 tags,
                 queue_bytes: 0,
                 lacks: BTreeSet::new(),
+                config_version: None,
+                released: BTreeSet::new(),
                 is_full: false,
             };
             let held = BTreeSet::from([Tag(0), Tag(1)]);

@@ -51,7 +51,7 @@ pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
     let recording = recording_layout::run(ctx, &plan, &read.coordinated, assigned);
     let assigned = ctx.phase(Phase::RecordingLayout, recording).await?;
     let current = watch::Sender::new(Arc::new(plan.clone()));
-    assignments::start(ctx, &current, assigned, &told_by);
+    let acknowledged = assignments::start(ctx, &current, assigned, &told_by);
     ctx.phase(Phase::Monitoring, monitoring::run(ctx, &current)).await?;
     let proving = system_transaction::run(ctx, &plan, &read);
     let last_recovery = ctx.phase(Phase::SystemTransaction, proving).await?;
@@ -61,7 +61,7 @@ pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
     watchdog::start(ctx, &current);
     checker::start(ctx, &current);
     if let Some(last_recovery) = last_recovery {
-        distributor::start(ctx, &current, Account { last_recovery, recovery });
+        distributor::start(ctx, &current, Account { last_recovery, recovery }, acknowledged);
     }
     ctx.phase(Phase::FullyRecovered, fully_recovered::run(ctx, &current)).await?;
     Err(ctx.failed().await)

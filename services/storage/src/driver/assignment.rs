@@ -22,6 +22,7 @@ impl Driver {
             assignment;
         self.forget_earlier_assignment();
         self.assigned_tags.clone_from(&tags);
+        let tags = self.without_incomplete_copies(tags);
         let tags = self.hold_back_children(tags);
         tags.iter().for_each(|(tag, _)| self.prepare_stream(tag));
         let breach = self.streams.values().find_map(|stream| stream.check(generation).err());
@@ -61,6 +62,19 @@ impl Driver {
         self.answer_earlier_requests();
         self.flush()?;
         Ok(Ok(()))
+    }
+
+    /// Leaves out the tags that this storage should hold as a member but has only partly copied, as after a disk rollback.
+    /// They are reported as lacking, and the other tags are served.
+    fn without_incomplete_copies(&mut self, mut tags: Vec<TagAssignment>) -> Vec<TagAssignment> {
+        let is_incomplete = |it: &mut TagAssignment| {
+            it.joining.is_none() && self.streams.get(&it.tag).and_then(Stream::copy).is_some()
+        };
+        for TagAssignment { tag, .. } in tags.extract_if(.., is_incomplete) {
+            tracing::error!(%tag, "this storage is a member of the team, but its copy is incomplete");
+            self.lacks.insert(tag);
+        }
+        tags
     }
 
     /// Creates a tag's stream if there is none, and begins its copy if it needs one.
@@ -156,13 +170,6 @@ impl Driver {
             tags.iter().find(|tag| !logs.iter().any(|log| log.tags.contains(&tag.tag)))
         {
             return invalid(format!("no log holds tag {}", tag.tag));
-        }
-        let is_half = |tag: &&TagAssignment| {
-            let copy = self.streams.get(&tag.tag).and_then(Stream::copy);
-            tag.joining.is_none() && copy.is_some()
-        };
-        if let Some(tag) = tags.iter().find(is_half) {
-            return Err(Refusal::HalfCopy(tag.tag));
         }
         // A write that is under way would be taken for one of the new copy's.
         let with_versions = assignment.row_headers || self.copies_with_versions();

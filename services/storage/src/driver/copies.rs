@@ -140,6 +140,8 @@ impl Driver {
     /// A page has come: it is written together with how far the copy is.
     pub(super) fn fetched(&mut self, fetched: Fetched) -> Result<(), Exit> {
         let Fetched { session, tag, page, taken } = fetched;
+        let awaits_parent =
+            self.streams.get(&tag).is_some_and(|it| self.has_unfinished_parent(it.ranges()));
         let Some(stream) = self.streams.get_mut(&tag).filter(|_| session == self.session) else {
             return Ok(());
         };
@@ -147,8 +149,8 @@ impl Driver {
         let Some(want) = copy.want() else { return Ok(()) };
         // The first page deletes the tag's keys. In the old format, other shards keep their versions among them.
         let awaits_conversion = stream.is_partial() && !self.store.is_converted();
-        if stream.is_writing() || self.conversion.holds(tag) || awaits_conversion {
-            // A page of an earlier assignment, or of the conversion, is being written.
+        if stream.is_writing() || self.conversion.holds(tag) || awaits_conversion || awaits_parent {
+            // Something else is still writing these keys: an earlier assignment, the conversion or a retired tag.
             let _ = taken.send(NextPage::Later(want));
             return Ok(());
         }

@@ -256,6 +256,10 @@ impl Driver {
         for (tag, _) in self.streams.iter().filter(|(_, stream)| is_here(stream)) {
             batch.put(records::META, records::assigned_key(*tag), Bytes::new());
         }
+        // The director has the configuration kept after each assignment, so this records a release promptly.
+        for (tag, _) in self.streams.iter().filter(|(_, stream)| stream.is_released()) {
+            batch.put(records::META, records::released_key(*tag), Bytes::new());
+        }
         Ok(batch)
     }
 }

@@ -13,7 +13,7 @@ use plinth_service::Exit;
 use plinth_store::record::RecordError;
 use plinth_store::{Batch, Durability, Store as _, StoreError};
 use plinth_system_config::TagOrigin;
-use plinth_types::{RangeSet, Tag, Version};
+use plinth_types::{KeyRange, RangeSet, Tag, Version};
 use tokio::time::Instant;
 
 use super::{Driver, FULL_PAUSE, Written, breached};
@@ -65,11 +65,20 @@ impl Driver {
             .collect()
     }
 
-    fn can_succeed(&self, origin: &TagOrigin) -> bool {
+    /// Returns true if a retired tag is still being applied to some of these keys. No other tag may write them until it
+    /// has ended, or its old mutations would overwrite newer rows.
+    pub(super) fn has_unfinished_parent(&self, ranges: &[KeyRange]) -> bool {
+        let retired = self.streams.values().filter(|stream| stream.is_retired());
+        let mut written = retired.flat_map(Stream::ranges);
+        written.any(|range| ranges.iter().any(|own| own.intersection(range).is_some()))
+    }
+
+    fn can_succeed(&self, child: &TagAssignment, origin: &TagOrigin) -> bool {
         if origin.parents.is_empty() {
             // An abandoned shard's successor deletes rows, so its layout must be known to be recorded.
             let kept = self.kept.as_ref().and_then(|it| it.config.sharding.origin(origin.tag));
-            return kept == Some(origin);
+            // A storage that was away may still follow the abandoned shard's parent, for the sake of a sibling.
+            return kept == Some(origin) && !self.has_unfinished_parent(&child.ranges);
         }
         let is_early = self.context.runtime().fault("storage.child_starts_early");
         let has_ended = |parent: &Stream| {
@@ -99,7 +108,7 @@ impl Driver {
     fn prepare_succession(&self, batch: &mut Batch) -> Result<Succession, RecordError> {
         let (mut parents, mut children) = (BTreeSet::new(), Vec::new());
         let waiting = self.waiting_children.iter().filter_map(|it| Some((it, it.origin.as_ref()?)));
-        for (child, origin) in waiting.clone().filter(|(_, origin)| self.can_succeed(origin)) {
+        for (child, origin) in waiting.clone().filter(|(it, origin)| self.can_succeed(it, origin)) {
             if origin.parents.is_empty() {
                 child.ranges.iter().for_each(|range| tables::delete_keys(batch, child.tag, range));
             }

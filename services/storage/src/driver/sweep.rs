@@ -46,7 +46,8 @@ impl Driver {
         if self.assigned > request.config_version || assigned != request.tags {
             return Err(Refusal::Starting("the storage has another assignment"));
         }
-        let is_released = |it: &&Stream| it.generation().is_none() && it.tag() != Tag::SYSTEM;
+        // A tag that is assigned but cannot be followed keeps its records, which show that it is lacking.
+        let is_released = |it: &&Stream| !assigned.contains(&it.tag()) && it.tag() != Tag::SYSTEM;
         let released = self.streams.values().filter(is_released);
         // Rows in the old format have their versions under system keys, which may lie in a gap.
         let is_busy = self.is_reshaping || !self.store.is_converted();

@@ -315,6 +315,7 @@ fn page(from: u8, to: Option<u8>, version: u64) -> Page {
         items: vec![],
         versions: None,
         checksum: 0,
+        unchanged_since: None,
     };
     page.checksum = checksum(&page);
     page

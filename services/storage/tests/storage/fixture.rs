@@ -5,7 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
-use plinth_api::log::{Entry, Generation, PopRequest, PullAnswer, PullQuery, TagMutations};
+use plinth_api::log::{
+    Entry, Generation, PopRequest, PullAnswer, PullQuery, SharedPull, SharedPullAnswer,
+    TagMutations,
+};
 use plinth_api::{ErrorCode, Nothing};
 use plinth_runtime::{Runtime, Scope, ScopeGuard};
 use plinth_service::{Answer, Exit, Failure, Host, HostOptions, Json, Query, Routes, Secrets};
@@ -96,8 +99,8 @@ impl Log {
         let (scope, end) = Scope::new();
         let host = Host::bind(Runtime::real(), options(service)).await.unwrap();
         let pid = host.context().pid().clone();
-        let routes =
-            Routes::new().service(routes!(pull)).service(routes!(pop)).with_state(held.clone());
+        let routes = Routes::new().service(routes!(pull)).service(routes!(shared_pull));
+        let routes = routes.service(routes!(pop)).with_state(held.clone());
         drop(scope.spawn("log", host.run(routes, std::future::pending::<Exit>())));
         Log { pid, held, _end: end }
     }
@@ -179,6 +182,13 @@ async fn pull(State(held): State<Shared>, Query(query): Query<PullQuery>) -> Ans
         return Err(Failure::new(ErrorCode::NotReady, "broken by the test"));
     }
     Ok(Json(held.answer(&query)))
+}
+
+/// Has each shard send its pull alone. Such a pull does not wait, so this one pauses in its place.
+#[utoipa::path(post, path = "/v1/shared_pulls", request_body = SharedPull, responses((status = 200, body = SharedPullAnswer)))]
+async fn shared_pull(Json(request): Json<SharedPull>) -> Answer<SharedPullAnswer> {
+    tokio::time::sleep(Duration::from_millis(5)).await;
+    Ok(Json(SharedPullAnswer { answers: request.pulls.iter().map(|_| None).collect() }))
 }
 
 #[utoipa::path(post, path = "/v1/pops", request_body = PopRequest, responses((status = 200, body = Nothing)))]

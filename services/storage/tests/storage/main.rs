@@ -12,3 +12,4 @@ mod model;
 mod newcomers;
 mod pull_pauses;
 mod service;
+mod succession;

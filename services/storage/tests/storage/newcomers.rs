@@ -4,18 +4,23 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use plinth_api::commit_proxy::Peer;
-use plinth_api::log::Generation;
-use plinth_api::storage::{ASSIGN, CopySource, PAGE, PageRequest, READ, STATUS, Status, TagStatus};
+use plinth_api::log::{Generation, KEEP, KeepRequest};
+use plinth_api::storage::{
+    ASSIGN, Assignment, CopySource, PAGE, PageRequest, READ, STATUS, Status, TagStatus,
+};
 use plinth_api::{ErrorCode, Nothing};
 use plinth_runtime::{Faults, Runtime};
 use plinth_storage::Limits;
 use plinth_store::SimulatedDisk;
 use plinth_system_config::keys;
-use plinth_types::{Epoch, Key, KeyRange, Mutation, SYSTEM_SHARD, StoreId, Tag, Version};
+use plinth_types::{
+    ConfigVersion, Epoch, Incarnation, Key, KeyRange, Mutation, SYSTEM_SHARD, StoreId, Tag, Version,
+};
 
 use crate::fixture::{Log, generation};
 use crate::service::{
-    Running, USER, assignment, joining, new_disk, read, set, start, start_as, start_in, values,
+    Running, USER, assignment, joining, new_disk, read, recorded, set, start, start_as, start_in,
+    values,
 };
 
 /// The marks that were passed.
@@ -127,8 +132,10 @@ async fn a_copy_that_is_broken_off_goes_on_from_another_member_and_is_no_member_
     let status = newcomer.status_when(|_| true).await;
     if status.tags.iter().any(|tag| tag.copying.is_some()) {
         // A director that takes it for a member is told better.
-        let refused = newcomer.ask(ASSIGN, &assignment(first, &[&log])).await.unwrap_err();
-        assert_eq!(refused, ErrorCode::InvalidRequest);
+        newcomer.ask(ASSIGN, &assignment(first, &[&log])).await.unwrap();
+        let incomplete = status.tags.iter().filter(|it| it.copying.is_some()).map(|it| it.tag);
+        let lacks = newcomer.status_when(|_| true).await.lacks;
+        assert!(lacks.is_superset(&incomplete.collect()), "{lacks:?}");
     }
     // The system's keys may be whole already.
     let is_half = |tag: &TagStatus| tag.tag == Tag::SYSTEM && tag.copying.is_some();
@@ -254,4 +261,75 @@ async fn a_member_that_leaves_and_returns_is_not_whole_before_it_has_copied_agai
         storage.ask(ASSIGN, &joining(first, &[&log], &[source.source().await])).await.unwrap();
         assert!(storage.ask(STATUS, &Nothing {}).await.unwrap().tags[1].copying.is_some());
     }
+}
+
+/// Returns the assignment of a configuration in which the storage has only the system tag.
+fn without_user_tag(log: &Log, generation: Generation, config_version: u64) -> Assignment {
+    let mut assignment = assignment(generation, &[log]);
+    assignment.tags.retain(|it| it.tag != USER);
+    Assignment { config_version: ConfigVersion(config_version), ..assignment }
+}
+
+/// Returns the assignment of a configuration in which the storage joins the team of the users' tag.
+fn rejoining(
+    log: &Log,
+    generation: Generation,
+    config_version: u64,
+    sources: &[CopySource],
+) -> Assignment {
+    let mut assignment = joining(generation, &[log], sources);
+    assignment.tags[0].joining = None;
+    Assignment { config_version: ConfigVersion(config_version), ..assignment }
+}
+
+#[tokio::test]
+async fn a_release_is_reported_and_survives_restarts_until_a_new_copy_begins() {
+    let (first, disks) = (generation(1, Version::ZERO), [new_disk(), new_disk()]);
+    let log = Log::start("log-1@node-1", first).await;
+    let mut storage = member(&log, &disks[0], first, 10).await;
+    let other = start_as("storage-1@node-2", &disks[1], Limits::default()).await;
+    other.ask(ASSIGN, &joining(first, &[&log], &[storage.source().await])).await.unwrap();
+    other.whole_when().await;
+    other.ask(ASSIGN, &assignment(first, &[&log])).await.unwrap();
+
+    storage.ask(ASSIGN, &without_user_tag(&log, first, 2)).await.unwrap();
+    let keep = KeepRequest { epoch: Epoch(1), director: Incarnation(1), recorded: recorded(1, 2) };
+    storage.ask(KEEP, &keep).await.unwrap();
+    let status = storage.status_when(|_| true).await;
+    assert_eq!((status.config_version, status.released), (Some(ConfigVersion(2)), [USER].into()));
+    assert!(status.tags[1].copying.is_some(), "an earlier director would take it for a new copy");
+
+    // Without a source no page arrives, so the earlier copy is still on disk at the second restart.
+    for (sources, is_whole) in [(vec![], false), (vec![other.source().await], true)] {
+        disks[0].power_loss(&*Runtime::real().random());
+        drop(storage);
+        storage = start(&disks[0]).await;
+        assert_eq!(storage.status_when(|_| true).await.released, [USER].into());
+        storage.ask(ASSIGN, &rejoining(&log, first, 3, &sources)).await.unwrap();
+        let status = storage.status_when(|it| it.tags[1].copying.is_none() == is_whole).await;
+        assert_eq!((status.config_version, status.released), (Some(ConfigVersion(3)), [].into()));
+    }
+
+    // The director may have accepted the new copy, so a restart must not discard it.
+    disks[0].power_loss(&*Runtime::real().random());
+    drop(storage);
+    let storage = start(&disks[0]).await;
+    storage.ask(ASSIGN, &rejoining(&log, first, 3, &[])).await.unwrap();
+    assert_eq!(storage.status_when(|_| true).await.tags[1].copying, None);
+}
+
+#[tokio::test]
+async fn a_member_with_an_incomplete_copy_reports_it_and_serves_its_other_tags() {
+    let (first, disk) = (generation(1, Version::ZERO), new_disk());
+    let log = Log::start("log-1@node-1", first).await;
+    let storage = member(&log, &disk, first, 10).await;
+    storage.ask(ASSIGN, &without_user_tag(&log, first, 1)).await.unwrap();
+    storage.ask(ASSIGN, &rejoining(&log, first, 1, &[])).await.unwrap();
+    storage.ask(ASSIGN, &assignment(first, &[&log])).await.unwrap();
+    assert_eq!(storage.status_when(|_| true).await.lacks, [USER].into());
+    let last = log.push(Tag::SYSTEM, set(keys::CONFIG, "config 2"));
+    log.commit();
+    assert_eq!(storage.shard_config(last).await.config, Some("config 2".into()));
+    let refused = storage.ask(READ, &read(1, last, &["key 0001"])).await.unwrap_err();
+    assert_eq!(refused, ErrorCode::WrongShard);
 }

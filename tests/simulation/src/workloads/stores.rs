@@ -65,8 +65,6 @@ pub(crate) async fn run(scene: Scene) {
             for team in now.iter().flat_map(|now| &now.layout.storage_teams) {
                 for (_, storage) in &storages {
                     let held = storage.tags.iter().find(|held| held.tag == team.tag);
-                    let held =
-                        held.filter(|held| !is_leftover(recorded, storage.store, held, &dropped));
                     if let Some(held) = held.filter(|held| counts(recorded, team, storage, held)) {
                         durable.insert((team.tag, storage.store), held.durable);
                     }
@@ -95,24 +93,9 @@ fn counts(
         .filter(|before| before.tag == team.tag)
         .any(|before| before.everybody().any(|(store, _)| store == storage.store));
     let is_named = team.everybody().any(|(store, _)| store == storage.store);
-    was_named && is_named && held.copying.is_none_or(|copying| copying.catching_up)
-}
-
-/// Returns true if a newcomer to a shard's team may be reporting an earlier copy, which it discards when its assignment
-/// arrives. Such a copy has not followed the logs.
-fn is_leftover(
-    recorded: &Layout<ServiceRef>,
-    store: StoreId,
-    held: &TagStatus,
-    dropped: &BTreeMap<Tag, Version>,
-) -> bool {
-    let was_joining = |it: &StorageTeam<ServiceRef>| {
-        it.tag == held.tag && it.joining.iter().any(|newcomer| newcomer.store == store)
-    };
-    let is_sharded = recorded.storage_teams.len() > 2;
-    is_sharded
-        && recorded.storage_teams.iter().any(was_joining)
-        && dropped.get(&held.tag).is_some_and(|dropped| held.version < *dropped)
+    // The logs keep nothing for a released copy, and a newcomer discards it.
+    let is_followed = !storage.released.contains(&team.tag);
+    was_named && is_named && is_followed && held.copying.is_none_or(|copying| copying.catching_up)
 }
 
 /// A locked log must not confirm an earlier epoch (invariant 3): by that a deposed proxy would go on

@@ -10,9 +10,6 @@ use plinth_types::{KeyRange, NodeId, ServiceRef};
 use super::View;
 use super::placement::Team;
 
-/// The state of a shard whose storages are all silent.
-pub(crate) const UNAVAILABLE: &str = "unavailable";
-
 /// Returns the listing. `data` is the size of a single shard that is not measured.
 pub(crate) fn shards(view: &View<'_>, data: Option<DataEstimate>) -> Shards {
     let (recorded, sizes) = (view.recorded, view.sizes);
@@ -21,11 +18,10 @@ pub(crate) fn shards(view: &View<'_>, data: Option<DataEstimate>) -> Shards {
     let shard = |(KeyRange { from, to }, tag)| {
         let (team, size) = (*teams.get(&tag)?, sizes.shards.get(&tag));
         let bytes = size.map(|it| it.bytes).or(data.map(|it| it.bytes));
-        let responding = team.members.iter().filter_map(|it| view.statuses.get(&it.store));
         // A storage with a full disk responds, but its copy falls behind.
-        let current = responding.clone().filter(|status| !status.is_full);
-        let state = match responding.count() {
-            0 => UNAVAILABLE,
+        let current = view.responding(tag).filter(|status| !status.is_full);
+        let state = match view.responding(tag).count() {
+            0 => "unavailable",
             _ if current.count() < view.copies(tag) => "degraded",
             _ => "healthy",
         };
@@ -121,16 +117,18 @@ fn copy(
     }
 }
 
-/// Returns a sentence for each of several shards whose storages are all silent. The gateway's diagnosis recognises it.
+/// Returns a sentence for each of several shards that has no usable copy. The gateway's diagnosis recognises it.
 pub(super) fn unavailable(view: &View<'_>) -> Vec<String> {
     let shards = view.recorded.shards.user_shards().filter(|_| view.recorded.shards.is_split());
     let describe = |(KeyRange { from, to }, tag)| {
         let members = view.recorded.config.layout.team(tag);
-        members.iter().all(|member| !view.statuses.contains_key(&member.store)).then(|| {
+        view.responding(tag).next().is_none().then(|| {
+            let is_silent = members.iter().all(|it| !view.statuses.contains_key(&it.store));
+            let fault = if is_silent { "responds" } else { "responds with a complete copy" };
             let names: Vec<String> = members.iter().map(|it| it.service.to_string()).collect();
             let to: plinth_types::Key = to.unwrap_or_default();
             format!(
-                "shard {tag} is unavailable: it has the keys from '{from}' to '{to}', and none of its storages responds ({})",
+                "shard {tag} is unavailable: it has the keys from '{from}' to '{to}', and none of its storages {fault} ({})",
                 names.join(", ")
             )
         })

@@ -98,7 +98,8 @@ impl View<'_> {
             Some((store, service)) => {
                 // A parent's rows must become its children's before a copy writes any of them.
                 let mut parents = self.recorded.config.sharding.unfinished_parents(tag);
-                let is_ready = self.is_serving(store)
+                // A storage that has just left this team must know it, or it would keep its earlier copy and go on popping.
+                let is_ready = self.report_on(store, tag).is_some()
                     && !joining.contains_key(&store)
                     && !self.is_lagging(store)
                     && self.damage(store).is_none()

@@ -2,15 +2,17 @@ mod balance;
 mod copy_progress;
 mod drain;
 mod repair;
+mod stale_reports;
 
 use super::*;
 use crate::epoch::registry::Registry;
+use crate::epoch::team_changes::TeamChanges;
 use crate::samples::{node, pid, recorded, service, worker};
 use plinth_api::check::CheckStatus;
 use plinth_api::foreman::{NodeReport, Worker, WorkerState};
 use plinth_api::storage::{CopyStatus, Status, TagStatus};
 use plinth_system_config::Parameters;
-use plinth_types::{Epoch, Incarnation, ServiceKind, Version};
+use plinth_types::{ConfigVersion, Epoch, Incarnation, ServiceKind, Version};
 use std::collections::BTreeSet;
 
 /// A cluster of four nodes, of which the first three have a member each, and what is seen of it.
@@ -22,7 +24,9 @@ struct Scene {
     whole: BTreeMap<StoreId, Duration>,
     stalled: BTreeMap<StoreId, Duration>,
     backlogs: BTreeMap<StoreId, u64>,
-    dropped: BTreeMap<Tag, Version>,
+    team_changes: TeamChanges,
+    /// The version after which the logs keep every tag for newcomers, if they have confirmed one.
+    retained: Option<Version>,
     busy: BTreeSet<StoreId>,
     check: CheckStatus,
     unable: BTreeSet<NodeId>,
@@ -54,32 +58,19 @@ fn whole(store: u128) -> Status {
         tags,
         queue_bytes: 0,
         lacks: BTreeSet::new(),
+        config_version: Some(ConfigVersion(u64::MAX)),
+        released: BTreeSet::new(),
         is_full: false,
     }
 }
 
 fn half(store: u128) -> Status {
     let copying = Some(CopyStatus::default());
-    let tags = vec![tag_status(0, copying), tag_status(1, None)];
-    Status {
-        store: StoreId(store),
-        epoch: Epoch(3),
-        tags,
-        queue_bytes: 0,
-        lacks: BTreeSet::new(),
-        is_full: false,
-    }
+    Status { tags: vec![tag_status(0, copying), tag_status(1, None)], ..whole(store) }
 }
 
 fn blank(store: u128) -> Status {
-    Status {
-        store: StoreId(store),
-        epoch: Epoch::ZERO,
-        tags: vec![],
-        queue_bytes: 0,
-        lacks: BTreeSet::new(),
-        is_full: false,
-    }
+    Status { epoch: Epoch::ZERO, tags: vec![], ..whole(store) }
 }
 
 fn storage(number: u32, store: u128) -> Worker {
@@ -105,7 +96,8 @@ impl Scene {
             whole: BTreeMap::new(),
             stalled: BTreeMap::new(),
             backlogs: BTreeMap::new(),
-            dropped: BTreeMap::new(),
+            team_changes: TeamChanges::default(),
+            retained: Some(Version::ZERO),
             busy: BTreeSet::new(),
             check: CheckStatus::default(),
             unable: BTreeSet::new(),
@@ -130,6 +122,9 @@ impl Scene {
 
     fn look<T>(&self, see: impl FnOnce(&View<'_>) -> T) -> T {
         let nodes = Registry::new(self.reports.clone());
+        let teams = self.recorded.current_teams();
+        let joining = teams.flat_map(|team| team.joining.iter().map(|it| (it.store, team.tag)));
+        let retained = joining.filter_map(|copy| Some((copy, self.retained?)));
         see(&View {
             sizes: &self.sizes,
             recorded: &self.recorded,
@@ -139,7 +134,8 @@ impl Scene {
             whole: &self.whole,
             stalled: &self.stalled,
             backlogs: &self.backlogs,
-            dropped: &self.dropped,
+            retained: &retained.collect(),
+            team_changes: &self.team_changes,
             busy: &self.busy,
             check: &self.check,
             unable: &self.unable,
@@ -157,6 +153,7 @@ impl Scene {
         let Some(Step::Change(change)) = self.next() else { panic!("{:?}", self.next()) };
         let next = self.look(|view| change.apply(&self.recorded, &view.node_entries()));
         next.validate_after(&self.recorded).unwrap();
+        self.team_changes.record(&self.recorded, &next);
         self.recorded = next;
         change.describe()
     }

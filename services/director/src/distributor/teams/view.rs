@@ -15,6 +15,7 @@ use plinth_types::{
 
 use super::{Change, LAG, Sizes, milliseconds};
 use crate::epoch::registry::Registry;
+use crate::epoch::team_changes::TeamChanges;
 
 /// A busy storage may be this many times `max_log_backlog_bytes` behind. The logs' disks need some bound.
 const BUSY_BACKLOG_FACTOR: u64 = 4;
@@ -23,6 +24,7 @@ const BUSY_BACKLOG_FACTOR: u64 = 4;
 pub(crate) struct View<'a> {
     /// The configuration that is recorded.
     pub(crate) recorded: &'a Recorded,
+    pub(crate) team_changes: &'a TeamChanges,
     /// The nodes that report.
     pub(crate) nodes: &'a Registry,
     /// The storages that have just answered, of the layout or not.
@@ -35,8 +37,8 @@ pub(crate) struct View<'a> {
     pub(crate) stalled: &'a BTreeMap<StoreId, Duration>,
     /// Log bytes that each storage of the layout is behind.
     pub(crate) backlogs: &'a BTreeMap<StoreId, u64>,
-    /// For each tag, the highest version up to which a log has dropped it.
-    pub(crate) dropped: &'a BTreeMap<Tag, Version>,
+    /// For each newcomer and tag, a version after which every log keeps the tag for it. Absent until all have confirmed.
+    pub(crate) retained: &'a BTreeMap<(StoreId, Tag), Version>,
     /// Storages that are working through their backlog, or that are silent together with most of their team.
     pub(crate) busy: &'a BTreeSet<StoreId>,
     /// The findings of the replica check.
@@ -147,19 +149,45 @@ impl View<'_> {
         self.stalled(store) >= self.patience()
     }
 
-    /// What a storage has just said of a tag, in this epoch.
-    pub(super) fn status(&self, store: StoreId, tag: Tag) -> Option<&TagStatus> {
-        let status = self.statuses.get(&store)?;
-        let is_in_epoch = status.epoch == self.recorded.config.epoch;
-        status.tags.iter().find(|status| status.tag == tag).filter(|_| is_in_epoch)
+    /// Returns a storage's report, unless it predates this epoch or the storage's latest entry into or exit from a tag's team.
+    pub(super) fn report_on(&self, store: StoreId, tag: Tag) -> Option<&Status> {
+        self.statuses.get(&store).filter(|status| {
+            status.epoch == self.recorded.config.epoch
+                && status.config_version.unwrap_or_default() >= self.team_changes.of(store, tag)
+        })
     }
 
-    /// The members of a team that are here and have taken up the epoch.
+    /// Returns the state of the copy that the layout names. A stale report would describe an earlier copy, which the
+    /// storage discards when its assignment arrives, so it counts as silence.
+    pub(crate) fn status(&self, store: StoreId, tag: Tag) -> Option<&TagStatus> {
+        let report = self.report_on(store, tag).filter(|it| !it.released.contains(&tag))?;
+        report.tags.iter().find(|status| status.tag == tag)
+    }
+
+    /// Returns true if a member has taken up the epoch with a usable copy.
+    pub(super) fn is_here(&self, member: StoreId, tag: Tag) -> bool {
+        self.status(member, tag).is_some() && !self.has_lost(member, tag)
+    }
+
+    /// Returns the members of a team for which [`View::is_here`] holds.
     pub(super) fn here<'t>(
         &'t self,
         team: &'t StorageTeam<ServiceRef>,
     ) -> impl Iterator<Item = &'t StorageMember<ServiceRef>> {
-        team.members.iter().filter(|member| self.status(member.store, team.tag).is_some())
+        team.members.iter().filter(|member| self.is_here(member.store, team.tag))
+    }
+
+    /// Returns the reports of the members that respond and have not lost their copy. They may still be taking up the epoch.
+    pub(super) fn responding(&self, tag: Tag) -> impl Iterator<Item = &Status> {
+        let members = self.recorded.config.layout.team(tag).iter();
+        let intact = members.filter(move |member| !self.has_lost(member.store, tag));
+        intact.filter_map(|member| self.statuses.get(&member.store))
+    }
+
+    /// Returns true if a member or a newcomer that responds has all of a tag's data.
+    pub(crate) fn has_whole_copy(&self, tag: Tag) -> bool {
+        let mut newcomers = self.teams().filter(|it| it.tag == tag).flat_map(|it| &it.joining);
+        self.responding(tag).next().is_some() || newcomers.any(|it| self.is_whole(it.store))
     }
 
     /// Whether a member is here that a copy can be taken from.
@@ -179,10 +207,11 @@ impl View<'_> {
 
     /// Whether a newcomer has a whole copy of everything that it joins the teams of.
     pub(super) fn is_whole(&self, store: StoreId) -> bool {
-        // A returning storage may have caught up in memory from one log, while the others have dropped what its disk lacks.
+        // A copy that the logs cannot continue is discarded, and the newcomer may not have noticed yet. Having caught up in
+        // memory proves nothing either: it pulls from one log, and the others may have dropped what its disk lacks.
         let is_durable = |tag| {
-            let dropped = self.dropped.get(&tag).copied().unwrap_or_default();
-            self.status(store, tag).is_some_and(|status| status.durable >= dropped)
+            let both = self.status(store, tag).zip(self.retained.get(&(store, tag)));
+            both.is_some_and(|(status, retained)| status.durable >= *retained)
         };
         self.teams()
             .filter(|team| team.joining.iter().any(|newcomer| newcomer.store == store))
@@ -228,16 +257,23 @@ impl View<'_> {
         self.is_current(store, tag) && !self.is_lagging(store) && self.damage(store).is_none()
     }
 
-    /// Whether a storage has lost what it had, and the logs have dropped it since.
+    /// Returns true if a storage has lost its copy in any team that it is a member of.
     pub(super) fn lacks_data(&self, store: StoreId) -> bool {
-        let Some(status) = self.statuses.get(&store) else { return false };
-        let is_in_epoch = status.epoch == self.recorded.config.epoch;
-        // A member had a whole copy once. One that has a part of it found its disk as it was before
-        // that, and takes up no epoch as a member, so it is asked whatever epoch it is in.
-        let is_half = |team: &StorageTeam<ServiceRef>| {
-            status.tags.iter().any(|held| held.tag == team.tag && held.copying.is_some())
+        let teams = self.recorded.config.layout.storage_teams.iter();
+        let mut own = teams.filter(|team| team.members.iter().any(|it| it.store == store));
+        own.any(|team| self.has_lost(store, team.tag))
+    }
+
+    /// Returns true if a member reports that its copy is incomplete, or that the logs cannot continue it.
+    fn has_lost(&self, member: StoreId, tag: Tag) -> bool {
+        // A member had a whole copy once, so a partial one means that its disk was rolled back. Earlier releases then
+        // refuse every assignment, which is why the report's epoch does not matter.
+        let is_partial = |status: &Status| {
+            !status.released.contains(&tag)
+                && status.tags.iter().any(|held| held.tag == tag && held.copying.is_some())
         };
-        (is_in_epoch && !status.lacks.is_empty()) || self.teams_of(store).any(is_half)
+        self.report_on(member, tag).is_some_and(|status| status.lacks.contains(&tag))
+            || self.statuses.get(&member).is_some_and(is_partial)
     }
 
     pub(super) fn zone(&self, node: &NodeId) -> Zone {

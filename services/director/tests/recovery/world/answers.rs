@@ -247,6 +247,8 @@ impl World {
                     tags: vec![tag],
                     queue_bytes: 0,
                     lacks: BTreeSet::new(),
+                    config_version: None,
+                    released: BTreeSet::new(),
                     is_full: false,
                 }))
             }

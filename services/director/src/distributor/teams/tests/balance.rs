@@ -175,9 +175,11 @@ fn a_newcomer_is_not_whole_while_its_disk_lacks_what_a_log_has_dropped() {
         service: service("storage-1@node-4"),
         replaces: None,
     });
-    let (tag, durable) = (team.tag, tag_status(0, None).durable);
-    for (dropped, is_whole) in [(durable.plus(1), false), (durable, true)] {
-        scene.dropped.insert(tag, dropped);
+    let durable = tag_status(0, None).durable;
+    for (retained, is_whole) in
+        [(None, false), (Some(durable.plus(1)), false), (Some(durable), true)]
+    {
+        scene.retained = retained;
         assert_eq!(scene.look(|view| view.is_whole(StoreId(14))), is_whole);
     }
 }
