@@ -80,9 +80,28 @@ pub(super) fn silent_majorities(
     majorities.flatten().collect()
 }
 
+/// Returns the members of silent majorities whose repair should be postponed. Their teams have the fewest copies left, so
+/// that needs evidence: the storage's foreman still reports it as running, or most storages of the whole cluster are
+/// silent. Two lost nodes of six are neither.
+pub(super) fn probably_slow(
+    silent_majorities: &BTreeSet<StoreId>,
+    is_running: impl Fn(&StoreId) -> bool,
+    is_cluster_silent: bool,
+) -> BTreeSet<StoreId> {
+    silent_majorities.iter().copied().filter(|it| is_cluster_silent || is_running(it)).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_repair_is_postponed_only_for_running_storages_or_a_silent_cluster() {
+        let silent = BTreeSet::from([StoreId(4), StoreId(5)]);
+        assert_eq!(probably_slow(&silent, |_| false, false), [].into());
+        assert_eq!(probably_slow(&silent, |store| store.0 == 4, false), [StoreId(4)].into());
+        assert_eq!(probably_slow(&silent, |_| false, true), silent);
+    }
 
     #[test]
     fn backlogs_add_up_over_shards_but_not_over_logs() {

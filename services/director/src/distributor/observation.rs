@@ -18,7 +18,7 @@ use plinth_types::{
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::activity::{Activity, silent_majorities, total_backlogs};
+use super::activity::{Activity, probably_slow, silent_majorities, total_backlogs};
 use super::assignments::Acknowledged;
 use super::meter::Meter;
 use super::teams::{Advances, Sizes, View};
@@ -26,10 +26,10 @@ use crate::config::{PROBE_LIMIT, STEADY_AFTER};
 use crate::config_commit::CurrentPlan;
 use crate::epoch::context::EpochContext;
 use crate::epoch::plan::Plan;
-use crate::epoch::registry::Registry;
+use crate::epoch::registry::{Registry, WorkerStatus};
 
-/// While most of a team is silent, its members take this many times `storage_lost_ms` to count as lost. The wait is
-/// finite because the remaining copy needs new replicas if they really are.
+/// Storages that are probably only slow take this many times `storage_lost_ms` to count as lost. The wait is finite
+/// because the remaining copy needs new replicas if they really are lost.
 const SILENT_MAJORITY_FACTOR: u32 = 10;
 
 /// The state of the replicas across observations.
@@ -202,7 +202,11 @@ pub(super) async fn look(
     processes.retain(|store, _| statuses.contains_key(store) || popping.contains(store));
     let mut busy =
         silent_majorities(&plan.layout().storage_teams, |store| !statuses.contains_key(store));
-    history.discount_silence(&busy, now);
+    let is_running = |store: &StoreId| {
+        named.get(store).is_some_and(|it| matches!(nodes.find(it, *store), WorkerStatus::Up(_)))
+    };
+    let silent = named.keys().filter(|store| !statuses.contains_key(store)).count();
+    history.discount_silence(&probably_slow(&busy, is_running, silent > named.len() / 2), now);
     busy.extend(history.activity.progressing(
         &reports,
         plan.parameters().max_log_backlog_bytes,
