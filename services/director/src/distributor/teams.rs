@@ -47,6 +47,7 @@
 pub(crate) mod balance;
 mod copy_progress;
 mod drain;
+mod history;
 pub(crate) mod listing;
 mod logs;
 mod placement;

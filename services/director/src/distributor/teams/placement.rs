@@ -5,14 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_system_config::{JoiningMember, Move, StorageMember, StorageTeam};
-use plinth_types::{NodeId, ServiceRef, StoreId, Tag, VERSIONS_PER_SECOND};
+use plinth_types::{NodeId, ServiceRef, StoreId, Tag};
 
-use super::{Change, Step, View, milliseconds};
+use super::{Change, Step, View};
 
 pub(super) type Team = StorageTeam<ServiceRef>;
-
-/// The most history that a voluntary move waits for, in milliseconds.
-const HISTORY_MS: u64 = 60_000;
 
 /// A copy that a team should get.
 struct Need<'a> {
@@ -25,22 +22,6 @@ impl View<'_> {
     /// Returns the ordered move that a newcomer carries out, or `None` if its copy is needed for another reason.
     pub(crate) fn move_of(&self, tag: Tag, newcomer: &JoiningMember<ServiceRef>) -> Option<&Move> {
         self.recorded.config.sharding.move_of(tag).filter(|it| it.to == newcomer.service.node)
-    }
-
-    /// Returns true if a voluntary move must keep its source for now. A new copy has no history, so watches and backups
-    /// would lose theirs if all members were replaced in quick succession.
-    pub(super) fn awaits_history(&self, team: &Team, newcomer: &JoiningMember<ServiceRef>) -> bool {
-        let wait_ms = (self.recorded.config.parameters.history_ms / 5).min(HISTORY_MS);
-        let Some(leaver) = newcomer.replaces.and_then(|store| self.status(store, team.tag)) else {
-            return false;
-        };
-        let enough =
-            leaver.version.minus(wait_ms * VERSIONS_PER_SECOND / 1_000).max(leaver.history);
-        let staying = team.everybody().filter(|(store, _)| Some(*store) != newcomer.replaces);
-        let mut statuses = staying.filter_map(|(store, _)| self.status(store, team.tag));
-        self.move_of(team.tag, newcomer).is_some()
-            && !statuses.any(|status| status.history <= enough)
-            && self.whole.get(&newcomer.store).is_none_or(|whole| *whole < milliseconds(wait_ms))
     }
 
     /// Returns the nodes that hold a tag once its copies in progress and its ordered move are complete.
@@ -110,6 +91,11 @@ impl View<'_> {
         let places = vec![(tag, need.replaces.map(|member| member.store))];
         let change = Change::Join { store, service, places, why: need.why };
         self.is_provable(&change).then_some(Step::Change(change))
+    }
+
+    /// Returns true if a team has too few copies, or a member that counts as lost.
+    pub(super) fn is_short(&self, team: &Team) -> bool {
+        self.missing(team).is_some()
     }
 
     /// Returns the copy that a team lacks.

@@ -1,6 +1,7 @@
 mod balance;
 mod copy_progress;
 mod drain;
+mod history;
 mod repair;
 mod stale_reports;
 

@@ -7,7 +7,7 @@ use super::*;
 const SHARD: Tag = Tag(1);
 
 impl Scene {
-    fn order_move(&mut self, from: &str, to: &str) {
+    pub(super) fn order_move(&mut self, from: &str, to: &str) {
         let (from, to) = (from.parse().unwrap(), to.parse().unwrap());
         let order = Move { tag: SHARD, from, to, reason: "by request".to_owned() };
         self.recorded.config.sharding.moves.push(order);
