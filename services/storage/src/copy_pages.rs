@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use plinth_api::storage::{KeyValue, Page, PageRequest};
 use plinth_store::{Direction, StoreError};
-use plinth_types::{Key, KeyRange, StoreId, Tag, Value};
+use plinth_types::{Key, KeyRange, StoreId, Tag, Value, Version};
 
 use crate::config::Limits;
 use crate::copy::checksum;
+use crate::history::reader::ArchiveRead;
 use crate::refusal::Refusal;
 use crate::row::Row;
 use crate::row_store::RowStore;
@@ -21,6 +22,36 @@ pub struct PageRead {
     /// The page without its rows.
     page: Page,
     limit: usize,
+    /// Present if the page may be the copy's last.
+    last_change: Option<LastChange>,
+}
+
+/// Finds the version since which a tag is unchanged.
+struct LastChange {
+    /// An upper bound of that version.
+    at_most: Version,
+    /// The inherited history and the tag's keys, if the tag has no history of its own.
+    inherited: Option<(ArchiveRead, Vec<KeyRange>)>,
+}
+
+impl LastChange {
+    fn of(stream: &Stream) -> LastChange {
+        let archive = stream.archive();
+        let read = stream.archived_changes(archive.readable_from()).ok();
+        let inherited = read.filter(|_| archive.is_only_inherited());
+        LastChange {
+            at_most: archive.last_change(),
+            inherited: inherited.map(|read| (read, stream.ranges().to_vec())),
+        }
+    }
+
+    /// Blocks. An empty shard that was split off a busy one is recognised, unless there is too much history for one read.
+    fn find(self, store: &RowStore, durable: Version) -> Version {
+        let untouched = self.inherited.filter(|(read, ranges)| {
+            read.changes(store, ranges, durable).is_ok_and(|it| it.changes.is_empty() && !it.more)
+        });
+        untouched.map_or(self.at_most, |(read, _)| read.version).min(durable)
+    }
 }
 
 impl PageRead {
@@ -29,7 +60,7 @@ impl PageRead {
     /// # Errors
     /// The disk fails, or rows in the old format were requested and have been converted.
     pub fn read(self, store: &RowStore) -> Result<Page, Refusal> {
-        let PageRead { mut page, limit } = self;
+        let PageRead { mut page, limit, last_change } = self;
         let (table, is_raw) = (tables::table(page.tag), page.versions.is_none());
         let scan = |range: &KeyRange| {
             if !is_raw {
@@ -43,6 +74,8 @@ impl PageRead {
         if is_raw && table == tables::USER && !store.is_unconverted() {
             return Err(Refusal::NoCopy(page.tag));
         }
+        let last_change = last_change.filter(|_| end == page.range.to);
+        page.unchanged_since = last_change.map(|it| it.find(store, page.version));
         page.range.to = end;
         if let Some(versions) = &mut page.versions {
             versions.extend(rows.iter().map(|(_, row)| row.changed.unwrap_or_default()));
@@ -93,7 +126,8 @@ pub fn page(
         checksum: 0,
         unchanged_since: None,
     };
-    Ok(PageRead { page, limit })
+    let is_last_range = stream.ranges().iter().all(|held| held.from <= range.from);
+    Ok(PageRead { page, limit, last_change: is_last_range.then(|| LastChange::of(stream)) })
 }
 
 /// The rows of a range up to about `limit` bytes, at least one, and where they end.

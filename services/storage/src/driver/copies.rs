@@ -8,7 +8,7 @@ use plinth_api::Target;
 use plinth_api::storage::{Joining, Page, PageRequest};
 use plinth_service::{Exit, Failure, Reply};
 use plinth_store::{Durability, StoreError};
-use plinth_types::{Epoch, Tag};
+use plinth_types::{Epoch, Tag, Version};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -35,6 +35,7 @@ pub(super) struct PageWrite {
     /// What was asked for: what has become of the copy since is told by it.
     want: Want,
     next: Copying,
+    unchanged_since: Option<Version>,
     taken: oneshot::Sender<NextPage>,
     result: Result<(), StoreError>,
 }
@@ -165,6 +166,7 @@ impl Driver {
         if self.context.runtime().fault("storage.whole_too_early") {
             next.pretend_whole();
         }
+        let unchanged_since = page.unchanged_since;
         let batch = copy
             .batch(tag, page, &next)
             .map_err(|error| Exit::failure(format!("a record can't be written: {error}")))?;
@@ -173,7 +175,7 @@ impl Driver {
         let store = if want.with_versions { &*self.store } else { self.store.stored() };
         let write = store.write(batch, Durability::Synced);
         let done = write.map(move |result| {
-            Written::Page(Box::new(PageWrite { tag, want, next, taken, result }))
+            Written::Page(Box::new(PageWrite { tag, want, next, unchanged_since, taken, result }))
         });
         self.writes.push(done.boxed());
         if self.stuck.remove(&tag).is_some() {
@@ -184,7 +186,7 @@ impl Driver {
 
     /// A page is durable, or could not be made so.
     pub(super) fn page_written(&mut self, write: PageWrite) -> Result<(), Exit> {
-        let PageWrite { tag, want, next, taken, result } = write;
+        let PageWrite { tag, want, next, unchanged_since, taken, result } = write;
         let Some(stream) = self.streams.get_mut(&tag) else { return Ok(()) };
         if stream.copy().and_then(Copying::want).as_ref() != Some(&want) {
             return Ok(());
@@ -201,6 +203,9 @@ impl Driver {
         match stream.copy().and_then(Copying::want) {
             Some(want) => drop(taken.send(NextPage::Go(want))),
             None => {
+                if let Some(version) = unchanged_since {
+                    stream.backdate_history(version);
+                }
                 let (keys, bytes) = (progress.keys, progress.bytes);
                 tracing::info!(%tag, keys, bytes, "a copy has come, and follows the logs now");
                 self.follow(tag, self.fence.epoch());

@@ -170,6 +170,22 @@ impl Archive {
         self.extent().floor
     }
 
+    /// Returns a version after which the archive has no change and refuses no read.
+    pub(crate) fn last_change(&self) -> Version {
+        let ends = self.extent().all_segments().map(|segment| segment.last);
+        ends.fold(self.readable_from(), Version::max)
+    }
+
+    /// Returns the oldest version at which every key can be read.
+    pub(crate) fn readable_from(&self) -> Version {
+        self.floor().max(self.range_floors.newest())
+    }
+
+    /// Returns true if all segments are inherited. Their changes may all belong to the tag's siblings.
+    pub(crate) fn is_only_inherited(&self) -> bool {
+        self.extent().segments.is_empty() && !self.extent().inherited.is_empty()
+    }
+
     /// Returns the bytes of history before compression.
     #[must_use]
     pub fn bytes(&self) -> u64 {

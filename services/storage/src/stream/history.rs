@@ -18,6 +18,12 @@ impl Stream {
         &self.archive
     }
 
+    /// Lets the history of a new copy begin before its last page, at a version since which its source saw no change.
+    pub(crate) fn backdate_history(&mut self, unchanged_since: Version) {
+        debug_assert_eq!(self.archive.bytes(), 0, "the copy has already followed the logs");
+        self.archive = Archive::empty(unchanged_since.min(self.archive.floor()));
+    }
+
     /// Makes a flush due if some history has expired.
     pub fn check_retention(&mut self, retention: &Retention) {
         self.must_expire |= self.archive.has_expired(retention);

@@ -6,7 +6,8 @@ use std::time::Duration;
 use plinth_api::commit_proxy::Peer;
 use plinth_api::log::{Generation, KEEP, KeepRequest};
 use plinth_api::storage::{
-    ASSIGN, Assignment, CopySource, PAGE, PageRequest, READ, STATUS, Status, TagStatus,
+    ASSIGN, Assignment, CHANGES, ChangesRequest, CopySource, PAGE, PageRequest, READ, STATUS,
+    Status, TagStatus,
 };
 use plinth_api::{ErrorCode, Nothing};
 use plinth_runtime::{Faults, Runtime};
@@ -332,4 +333,34 @@ async fn a_member_with_an_incomplete_copy_reports_it_and_serves_its_other_tags()
     assert_eq!(storage.shard_config(last).await.config, Some("config 2".into()));
     let refused = storage.ask(READ, &read(1, last, &["key 0001"])).await.unwrap_err();
     assert_eq!(refused, ErrorCode::WrongShard);
+}
+
+#[tokio::test]
+async fn the_history_of_a_new_copy_reaches_back_to_the_last_change() {
+    let (first, disks) = (generation(1, Version::ZERO), [new_disk(), new_disk()]);
+    let log = Log::start("log-1@node-1", first).await;
+    let source = member(&log, &disks[0], first, 30).await;
+    let changed = source.status_when(|_| true).await.tags[1].durable;
+    let later = log.push(Tag::SYSTEM, set(keys::CONFIG, "config 2"));
+    log.commit();
+    source.status_when(|status| status.tags[1].durable == later).await;
+
+    let limits = Limits { page_bytes: 1_000, ..Limits::default() };
+    let newcomer = start_as("storage-1@node-2", &disks[1], limits).await;
+    newcomer.ask(ASSIGN, &joining(first, &[&log], &[source.source().await])).await.unwrap();
+    assert_eq!(newcomer.whole_when().await.tags[1].history, changed);
+    newcomer.ask(ASSIGN, &assignment(first, &[&log])).await.unwrap();
+    let next = log.push(USER, set("next", "1"));
+    log.commit();
+    newcomer.status_when(|status| status.tags[1].durable == next).await;
+    let after = |after| ChangesRequest {
+        epoch: Epoch(1),
+        ranges: vec![KeyRange::user_keys()],
+        after,
+        read_version: next,
+        wait_ms: 0,
+    };
+    let changes = newcomer.ask(CHANGES, &after(changed)).await.unwrap().changes;
+    assert_eq!(changes.iter().map(|it| it.version).collect::<Vec<_>>(), [next]);
+    assert_eq!(newcomer.ask(CHANGES, &after(changed.minus(1))).await, Err(ErrorCode::HistoryGone));
 }
