@@ -265,20 +265,14 @@ impl Driver {
         sender: mpsc::Sender<Command>,
         found: Found,
     ) -> Driver {
-        let Found { tags, mut archives, ancestors, released, copies, kept, lost } = found;
+        let streams = restore_streams(&found);
+        let Found { tags, ancestors, copies, kept, lost, .. } = found;
         let damage = kept.as_ref().err().cloned().or_else(|| lost.clone());
         let (kept, meters) = (kept.unwrap_or_default(), Meters::new(context.metrics()));
         meters.show_damage(damage.is_some());
         let kept_epoch = kept.as_ref().map_or(Epoch::ZERO, |kept| kept.stamp().epoch);
         let positions = tags.values().copied().chain(copies.values().map(|it| it.record().newest));
         let seen = positions.map(|position| position.epoch).fold(kept_epoch, Epoch::max);
-        let whole = tags.into_iter().map(|(tag, durable)| {
-            let stream = Stream::restore(tag, durable);
-            (tag, archives.remove(&tag).into_iter().fold(stream, Stream::with_archive))
-        });
-        let copies = copies.into_iter().map(|(tag, copy)| (tag, Stream::copied(tag, copy)));
-        let mut streams: BTreeMap<Tag, Stream> = whole.chain(copies).collect();
-        streams.values_mut().filter(|it| released.contains(&it.tag())).for_each(Stream::release);
         Driver {
             service: context.service().to_string(),
             fetcher: Fetcher::new(context.runtime().clone(), store.clone()),
@@ -492,6 +486,17 @@ impl Driver {
         self.conversion.wake(now);
         self.succession_due.take_if(|due| *due <= now);
     }
+}
+
+fn restore_streams(found: &Found) -> BTreeMap<Tag, Stream> {
+    let whole = found.tags.iter().map(|(tag, durable)| {
+        let archive = found.archives.get(tag).cloned();
+        archive.into_iter().fold(Stream::restore(*tag, *durable), Stream::with_archive)
+    });
+    let copies = found.copies.iter().map(|(tag, copy)| Stream::copied(*tag, copy.clone()));
+    let mut streams: BTreeMap<_, _> = whole.chain(copies).map(|it| (it.tag(), it)).collect();
+    streams.values_mut().filter(|it| found.released.contains(&it.tag())).for_each(Stream::release);
+    streams
 }
 
 fn disk_failed(error: &StoreError) -> Exit {
