@@ -32,25 +32,38 @@ impl Activity {
         advanced
     }
 
-    /// Returns the storages that have recently popped every tag in which they are more than `limit` bytes behind.
+    /// Returns the storages that are at most `limit` bytes behind in the tags that they have not popped recently.
     pub(super) fn progressing(
         &self,
         backlogs: &[MemberBacklog],
         limit: u64,
         now: Instant,
     ) -> BTreeSet<StoreId> {
-        let mut stores: BTreeSet<StoreId> = backlogs.iter().map(|backlog| backlog.store).collect();
-        for backlog in backlogs.iter().filter(|backlog| backlog.bytes > limit) {
-            if self
-                .0
-                .get(&(backlog.store, backlog.tag))
-                .is_none_or(|(_, at)| now - *at >= PROGRESS_TIMEOUT)
-            {
-                stores.remove(&backlog.store);
-            }
-        }
-        stores
+        let is_stalled = |backlog: &&MemberBacklog| {
+            let popped = self.0.get(&(backlog.store, backlog.tag));
+            popped.is_none_or(|(_, at)| now - *at >= PROGRESS_TIMEOUT)
+        };
+        let stalled = total_backlogs(backlogs.iter().filter(is_stalled));
+        let stores = backlogs.iter().map(|backlog| backlog.store);
+        stores.filter(|store| stalled.get(store).is_none_or(|bytes| *bytes <= limit)).collect()
     }
+}
+
+/// Returns the bytes that each storage is behind in all its tags together. Several logs report the same tag, and the
+/// largest of those reports counts.
+pub(super) fn total_backlogs<'a>(
+    reports: impl IntoIterator<Item = &'a MemberBacklog>,
+) -> BTreeMap<StoreId, u64> {
+    let mut by_tag: BTreeMap<(StoreId, Tag), u64> = BTreeMap::new();
+    for report in reports {
+        let most = by_tag.entry((report.store, report.tag)).or_default();
+        *most = report.bytes.max(*most);
+    }
+    let mut totals = BTreeMap::new();
+    for ((store, _), bytes) in by_tag {
+        *totals.entry(store).or_default() += bytes;
+    }
+    totals
 }
 
 /// Returns the silent members of teams in which most are silent. A common cause, such as overload or the director's own
@@ -67,9 +80,43 @@ pub(super) fn silent_majorities(
     majorities.flatten().collect()
 }
 
+/// Returns the members of silent majorities whose repair should be postponed. Their teams have the fewest copies left, so
+/// that needs evidence: the storage's foreman still reports it as running, or most storages of the whole cluster are
+/// silent. Two lost nodes of six are neither.
+pub(super) fn probably_slow(
+    silent_majorities: &BTreeSet<StoreId>,
+    is_running: impl Fn(&StoreId) -> bool,
+    is_cluster_silent: bool,
+) -> BTreeSet<StoreId> {
+    silent_majorities.iter().copied().filter(|it| is_cluster_silent || is_running(it)).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_repair_is_postponed_only_for_running_storages_or_a_silent_cluster() {
+        let silent = BTreeSet::from([StoreId(4), StoreId(5)]);
+        assert_eq!(probably_slow(&silent, |_| false, false), [].into());
+        assert_eq!(probably_slow(&silent, |store| store.0 == 4, false), [StoreId(4)].into());
+        assert_eq!(probably_slow(&silent, |_| false, true), silent);
+    }
+
+    #[test]
+    fn backlogs_add_up_over_shards_but_not_over_logs() {
+        let (store, mut activity, start) = (StoreId(1), Activity::default(), Instant::now());
+        let reports = [(1, 60), (1, 50), (2, 60), (2, 60)].map(|(tag, bytes)| MemberBacklog {
+            tag: Tag(tag),
+            store,
+            popped: Version(1),
+            bytes,
+        });
+        assert_eq!(total_backlogs(&reports), [(store, 120)].into());
+        activity.record(&reports, start);
+        assert!(activity.progressing(&reports, 100, start).contains(&store));
+        assert!(activity.progressing(&reports, 100, start + PROGRESS_TIMEOUT).is_empty());
+    }
 
     #[test]
     fn popping_one_tag_shows_life_but_not_progress_in_another() {
