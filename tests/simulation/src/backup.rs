@@ -26,7 +26,8 @@ use plinth_system_config::backup::{Location, Restore};
 pub(crate) use self::checks::inspect;
 pub(crate) use self::rebirth::rebirth;
 use self::states::State;
-pub(crate) use self::workload::{run, stop};
+pub(crate) use self::workload::{run, stop, write_as_copy};
+use crate::scenario::Scenario;
 
 /// The name under which violations are reported.
 const NAME: &str = "backup";
@@ -37,6 +38,8 @@ pub(crate) struct Backup {
     bucket: MemoryBucket,
     location: Location,
     retention: Duration,
+    /// The scenario, if one decides what happens to the backup instead of the seed.
+    scenario: Option<Scenario>,
     recorded: Arc<Mutex<Recorded>>,
 }
 
@@ -49,19 +52,24 @@ struct Recorded {
 
 impl Backup {
     /// Draws the backup's settings, and makes gateways use a faulty bucket and small objects.
-    pub(crate) fn new(world: &Simulation, tuning: &mut Tuning) -> Backup {
+    pub(crate) fn new(
+        world: &Simulation,
+        tuning: &mut Tuning,
+        scenario: Option<&Scenario>,
+    ) -> Backup {
         let random = world.random("backup");
         let key_file = random.next_u64().is_multiple_of(2).then(|| "/key".to_owned());
         let location = Location { url: "s3://backup".to_owned(), key_file, ..Location::default() };
-        let retention =
-            Duration::from_secs(if random.next_u64().is_multiple_of(3) { 4 } else { 3_600 });
+        let expires = random.next_u64().is_multiple_of(3) && scenario.is_none();
+        let retention = Duration::from_secs(if expires { 4 } else { 3_600 });
         let backup = Backup {
             bucket: MemoryBucket::default(),
             location,
             retention,
+            scenario: scenario.cloned(),
             recorded: Arc::default(),
         };
-        configure(world, tuning, &backup.bucket);
+        backup.configure(world, tuning, &backup.bucket);
         backup
     }
 
@@ -74,21 +82,20 @@ impl Backup {
         let destinations: Arc<dyn Destinations> = Arc::new(bucket.clone());
         Ok(Store::open(runtime, &destinations, &self.location).await?)
     }
-}
 
-fn configure(world: &Simulation, tuning: &mut Tuning, bucket: &MemoryBucket) {
-    for (point, one_in) in
-        [("bucket.fails", 60), ("bucket.loses_response", 60), ("bucket.stalls", 100)]
-    {
-        world.faults().switch_on(point, When::OneIn(one_in));
+    fn configure(&self, world: &Simulation, tuning: &mut Tuning, bucket: &MemoryBucket) {
+        let faults = [("bucket.fails", 60), ("bucket.loses_response", 60), ("bucket.stalls", 100)];
+        for (point, one_in) in faults.into_iter().filter(|_| self.scenario.is_none()) {
+            world.faults().switch_on(point, When::OneIn(one_in));
+        }
+        tuning.destinations =
+            Arc::new(bucket::Faulty { bucket: bucket.clone(), runtime: world.runtime("bucket") });
+        tuning.backup = Limits {
+            segment_interval: Duration::from_millis(800),
+            object_bytes: 8 << 10,
+            scan_rows: 40,
+            least_log_bytes: 64 << 10,
+            commit_bytes: 3 << 10,
+        };
     }
-    tuning.destinations =
-        Arc::new(bucket::Faulty { bucket: bucket.clone(), runtime: world.runtime("bucket") });
-    tuning.backup = Limits {
-        segment_interval: Duration::from_millis(800),
-        object_bytes: 8 << 10,
-        scan_rows: 40,
-        least_log_bytes: 64 << 10,
-        commit_bytes: 3 << 10,
-    };
 }

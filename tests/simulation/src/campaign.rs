@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, PoisonError};
@@ -59,6 +60,17 @@ pub fn print(report: &Report) -> io::Result<()> {
     Ok(())
 }
 
+/// Returns the seeds with which tests run each negative control: 1 to `PLINTH_CONTROL_SEEDS`, which defaults to 1.
+///
+/// # Panics
+/// The variable is not a positive number.
+#[must_use]
+pub fn control_seeds() -> RangeInclusive<u64> {
+    let count = std::env::var("PLINTH_CONTROL_SEEDS").map_or(1, |it| it.parse().unwrap_or(0));
+    assert!(count > 0, "PLINTH_CONTROL_SEEDS must be a positive number");
+    1..=count
+}
+
 /// The operations that a history concentrates on. The seed chooses them unless a flag, fault or control is given.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub struct Focus {
@@ -94,6 +106,8 @@ pub struct Campaign {
     pub jobs: usize,
     /// The focus of every seed.
     pub focus: Focus,
+    /// The name of the scenario that every seed runs.
+    pub scenario: Option<String>,
 }
 
 impl Campaign {
@@ -108,6 +122,7 @@ impl Campaign {
             overtaking_ms: None,
             jobs,
             focus: Focus::default(),
+            scenario: None,
         }
     }
 
@@ -116,6 +131,12 @@ impl Campaign {
     pub fn with_control(mut self, control: &str) -> Campaign {
         self.controls.push(control.to_owned());
         self
+    }
+
+    /// Runs a scenario instead of random workloads and faults.
+    #[must_use]
+    pub fn with_scenario(self, name: &str) -> Campaign {
+        Campaign { scenario: Some(name.to_owned()), ..self }
     }
 
     /// The same with messages that overtake others from this simulated millisecond on.
@@ -177,7 +198,8 @@ impl Campaign {
         ];
         let flags =
             flags.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag.to_owned());
-        both.chain(overtaking).chain(flags).collect()
+        let scenario = self.scenario.iter().map(|name| format!("--scenario={name}"));
+        scenario.chain(both).chain(overtaking).chain(flags).collect()
     }
 
     /// Runs one seed.

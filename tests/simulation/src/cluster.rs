@@ -330,6 +330,15 @@ impl Cluster {
         Some(log)
     }
 
+    /// Kills a service if it runs, and deletes its directory.
+    pub(crate) fn wipe(&self, service: &ServiceRef) {
+        self.kill(service);
+        if let Ok(node) = self.node(&service.node) {
+            // A service without a directory has nothing to lose.
+            let _ = node.disk.remove(&directory(service));
+        }
+    }
+
     /// What a service has on its node's disk now; none where it has nothing.
     pub fn image(&self, service: &ServiceRef) -> Option<Image> {
         let disk = &self.node(&service.node).ok()?.disk;
@@ -351,7 +360,7 @@ impl Cluster {
 }
 
 /// Where a service has what it keeps, on its node's disk.
-fn directory(service: &ServiceRef) -> PathBuf {
+pub(crate) fn directory(service: &ServiceRef) -> PathBuf {
     Path::new(DATA).join(service.node.as_str()).join(service.name.to_string())
 }
 

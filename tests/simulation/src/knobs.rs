@@ -44,13 +44,6 @@ pub fn turn(random: &dyn Random, shape: &mut Shape) -> Vec<String> {
     draw.turned
 }
 
-/// Turns the knob without which a control's bug would rarely have an effect.
-pub(crate) fn expose(control: &str, shape: &mut Shape) {
-    if control == "storage.clear_without_floor" {
-        shape.tuning.storage.clear_bytes = 0;
-    }
-}
-
 fn parameters(draw: &mut Draw<'_>, shape: &mut Shape) {
     let all = &mut shape.parameters;
     // Two copies at least, so that a disk may be damaged.

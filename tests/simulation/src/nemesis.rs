@@ -2,6 +2,7 @@
 //! a while. Which kinds a seed has, and how often they come, the seed decides too, so that some
 //! histories are calm, and some have much of one kind.
 
+mod directed;
 mod kinds;
 mod rollbacks;
 
@@ -23,6 +24,7 @@ use crate::history::History;
 use crate::run::commits;
 use crate::scene::Weather;
 
+pub(crate) use self::directed::Directive;
 use self::kinds::{KINDS, Kind, ON_DEMAND};
 use self::rollbacks::is_too_early;
 

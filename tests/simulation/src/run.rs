@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 use std::panic;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use futures::FutureExt as _;
@@ -26,11 +26,12 @@ use crate::inspector::inspect;
 use crate::invariants::replicas_are_identical;
 use crate::knobs;
 use crate::log;
-use crate::nemesis::Nemesis;
+use crate::nemesis::{Directive, Nemesis};
 use crate::reordering::overtake;
 use crate::report::{self, Report};
+use crate::scenario::{self, Scenario, Script};
 use crate::scene::{Scene, Stage, Weather};
-use crate::setup::{RARE, Setup};
+use crate::setup::{RARE, Setup, switch_on};
 use crate::user::User;
 use crate::workloads::{self, Workloads};
 
@@ -67,6 +68,8 @@ pub fn run(seed: u64, setup: &Setup) -> anyhow::Result<(Report, Simulation)> {
 
     // How slow a network is when it is well belongs to the seed, too.
     let latency = Duration::from_millis(LATENCIES[usize::try_from(latency_of(seed) % 4)?]);
+    let scenario = setup.scenario.as_ref();
+    let latency = scenario.map_or(latency, |scenario| scenario.latency);
     let options = Options {
         duration: END,
         latency: Duration::ZERO..=latency,
@@ -77,15 +80,20 @@ pub fn run(seed: u64, setup: &Setup) -> anyhow::Result<(Report, Simulation)> {
     switch_on_faults(&world, setup);
     let mut sim = world.sim();
     let (mut shape, turned) = shape(&world, setup);
-    let backup = setup.has_backup().then(|| Backup::new(&world, &mut shape.tuning));
+    let backup = setup.has_backup().then(|| Backup::new(&world, &mut shape.tuning, scenario));
     let mut cluster = Cluster::new(&world, &shape)?;
     cluster.power_on(&mut sim);
-    let false_start = FalseStart::draw(&world, &cluster).filter(|_| setup.controls.is_empty());
+    let false_start = FalseStart::draw(&world, &cluster)
+        .filter(|_| setup.controls.is_empty() && scenario.is_none());
+    let (to_nemesis, directives) = mpsc::channel();
     let (stage, stages) = watch::channel(Stage::Starting);
     let stage = Arc::new(stage);
     let (history, weather) = (History::default(), Weather::default());
     let journal = Journal::default();
-    let workloads = Workloads::choose(&*world.random("workloads")).within(setup);
+    let workloads = match scenario {
+        Some(scenario) => scenario.workloads.clone(),
+        None => Workloads::choose(&*world.random("workloads")).within(setup),
+    };
     // One of the three that have data. No user asks it, since it never answers again.
     let mut doomed = cluster.nodes().get(usize::try_from(seed % 3)?).map(|node| node.id.clone());
     doomed.take_if(|_| !setup.loses_a_node);
@@ -105,14 +113,16 @@ pub fn run(seed: u64, setup: &Setup) -> anyhow::Result<(Report, Simulation)> {
         weather: weather.clone(),
         is_throttled: is_throttled(&shape.tuning),
         parameters: shape.parameters,
-        pace: pace(&*world.random("pace"), latency),
+        pace: if scenario.is_some() { 1 } else { pace(&*world.random("pace"), latency) },
         backup: backup.clone(),
+        script: scenario.map(|it| Script::new(it, &world, &setup.controls, to_nemesis)),
     };
     sim.client("users", users.act());
     let mut before: Vec<String> =
         turned.iter().map(|knob| format!("          knob {knob}")).collect();
     before.extend(false_start.iter().map(FalseStart::describe));
-    let seen = Seen { world, history, journal, findings, weather, stage, before, workloads };
+    let seen =
+        Seen { world, history, journal, findings, weather, stage, before, workloads, directives };
     let nemesis = drive(&mut sim, &mut cluster, &seen, setup, latency, doomed, false_start);
     let mut report = seen.report(seed, setup, nemesis, sim.elapsed())?;
     if let Some(backup) = backup.filter(|_| seen.findings.is_empty()) {
@@ -127,20 +137,28 @@ pub fn run(seed: u64, setup: &Setup) -> anyhow::Result<(Report, Simulation)> {
     Ok((report, seen.world))
 }
 
-/// Switches on the fault points that the seed and the setup select.
 /// Returns the seed's cluster, and the knobs that were turned.
 fn shape(world: &Simulation, setup: &Setup) -> (Shape, Vec<String>) {
     let mut shape = setup.shape.clone();
     let turned =
         if setup.knobs { knobs::turn(&*world.random("knobs"), &mut shape) } else { vec![] };
-    setup.controls.iter().for_each(|(control, _)| knobs::expose(control, &mut shape));
     if setup.has_fixed_shards {
         shape.tuning.first_shards = workloads::random_shards(&*world.random("shards"));
     }
     (shape, turned)
 }
 
+/// Switches on the fault points that the seed and the setup select.
 fn switch_on_faults(world: &Simulation, setup: &Setup) {
+    if setup.scenario.is_none() {
+        switch_on_at_random(world, setup);
+    }
+    if !setup.scenario.as_ref().is_some_and(Scenario::delays_controls) {
+        setup.controls.iter().for_each(|(point, when)| switch_on(world.faults(), point, *when));
+    }
+}
+
+fn switch_on_at_random(world: &Simulation, setup: &Setup) {
     if setup.changes_parameters == Some(true) {
         // So that the leader often makes a change itself, past a director that recovers.
         world.faults().switch_on("coordinator.impatient", When::OneIn(2));
@@ -158,12 +176,6 @@ fn switch_on_faults(world: &Simulation, setup: &Setup) {
     if world.random("history").next_u64().is_multiple_of(2) {
         world.faults().switch_on("storage.short_history", When::Always);
     }
-    for (control, when) in &setup.controls {
-        match control.split_once('@') {
-            Some((point, service)) => world.faults().switch_on_at(service, point, *when),
-            None => world.faults().switch_on(control, *when),
-        }
-    }
 }
 
 /// What a run is steered and judged by.
@@ -178,6 +190,8 @@ struct Seen {
     before: Vec<String>,
     /// What users do.
     workloads: Workloads,
+    /// The faults that a scenario orders.
+    directives: mpsc::Receiver<Directive>,
 }
 
 /// Lets the history happen: things break, are healed, and all is looked at. Ends with the first
@@ -221,6 +235,14 @@ fn drive(
                 let mut begun = Nemesis::new(world, weather, told, latency, only, now);
                 spare(&mut begun, setup, &seen.workloads);
                 nemesis = Some(begun);
+            }
+            (Stage::Working, Some(nemesis)) if setup.scenario.is_some() => {
+                for directive in seen.directives.try_iter() {
+                    nemesis.obey(sim, cluster, &directive);
+                    if matches!(directive, Directive::Finish) {
+                        stage.send_replace(Stage::Healed);
+                    }
+                }
             }
             (Stage::Working, Some(nemesis)) if now >= lose_at && doomed.is_some() => {
                 if let Some(doomed) = doomed.take() {
@@ -374,6 +396,7 @@ struct Users {
     parameters: Parameters,
     pace: u32,
     backup: Option<Backup>,
+    script: Option<Script>,
 }
 
 impl Users {
@@ -416,10 +439,18 @@ impl Users {
             self.backup.clone().map(|it| ("backup", backup::run(scene.clone(), it).boxed()));
         let working = self.workloads.start(&scene, &model).into_iter().chain(backing_up).map(spawn);
         let working = join_all(working.collect::<Vec<_>>());
+        let scripted = match self.script {
+            Some(script) => script.run(&scene, self.backup.as_ref()).await,
+            None => Ok(()),
+        };
         scene.until(Stage::Healed).await;
         // A panic among them has been reported.
         let _ = working.await;
         inspect(&scene, &self.workloads, &model, self.backup.as_ref()).await;
+        // The first finding ends the run. A step may have failed because of a bug, so the checks come first.
+        if let Err(error) = scripted {
+            scene.findings.report(scenario::NAME, format!("{error:#}"));
+        }
         self.stage.send_replace(Stage::Done);
         Ok(())
     }

@@ -3,10 +3,12 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use plinth_simulation::When;
+use anyhow::{Context as _, ensure};
+use plinth_simulation::{Faults, When};
 use plinth_system_config::Parameters;
 
 use crate::cluster::Shape;
+use crate::scenario::Scenario;
 
 /// Which of sixteen seeds is about what is rare.
 pub(crate) const RARE: u64 = 9;
@@ -43,6 +45,29 @@ pub struct Setup {
     pub has_fixed_shards: bool,
     /// Whether shards are split, merged and moved meanwhile.
     pub changes_shards: bool,
+    /// The script that replaces the seed's choice of workloads and faults.
+    pub scenario: Option<Scenario>,
+}
+
+/// Parses `POINT`, which fires always, or `POINT=N`, which fires one time in N.
+///
+/// # Errors
+/// N is not a positive number.
+pub fn parse_point(text: &str) -> anyhow::Result<(String, When)> {
+    let Some((point, times)) = text.split_once('=') else {
+        return Ok((text.to_owned(), When::Always));
+    };
+    let times = times.parse().with_context(|| format!("{text}: =N is not a number"))?;
+    ensure!(times > 0, "{text}: one time in 0 is never");
+    Ok((point.to_owned(), When::OneIn(times)))
+}
+
+/// Switches on `POINT` everywhere, or `POINT@SERVICE` at that service.
+pub(crate) fn switch_on(faults: &Faults, control: &str, when: When) {
+    match control.split_once('@') {
+        Some((point, service)) => faults.switch_on_at(service, point, when),
+        None => faults.switch_on(control, when),
+    }
 }
 
 impl Setup {
@@ -62,8 +87,18 @@ impl Setup {
         }
     }
 
+    /// Returns the setup that runs a scenario.
+    #[must_use]
+    pub fn directed(scenario: Scenario) -> Setup {
+        let shape = scenario.shape.clone();
+        Setup { shape, knobs: false, scenario: Some(scenario), ..Setup::default() }
+    }
+
     /// Controls of other parts run without a backup, which would only slow them down.
     pub(crate) fn has_backup(&self) -> bool {
+        if let Some(scenario) = &self.scenario {
+            return scenario.has_backup;
+        }
         let allowed = ["backup.", "restoring", "storage.small_pages", "storage.slow_copy"];
         self.controls.iter().all(|(control, _)| allowed.iter().any(|part| control.contains(part)))
     }
@@ -196,6 +231,7 @@ impl Default for Setup {
             changes_members: false,
             has_fixed_shards: false,
             changes_shards: false,
+            scenario: None,
         }
     }
 }

@@ -15,9 +15,10 @@ use plinth_types::{KeyRange, Version};
 use tokio::time::sleep;
 
 use super::states::{self, Rows, State, WITHIN, difference};
-use super::{Backup, NAME, configure};
+use super::{Backup, NAME};
 use crate::cluster::{Cluster, Shape};
 use crate::findings::Findings;
+use crate::scenario::Scenario;
 use crate::user::User;
 
 /// How long processes are killed.
@@ -35,18 +36,30 @@ pub(crate) fn rebirth(
     let Some((mut restorable, bucket)) = backup.recorded().restorable.take() else {
         return Ok(Default::default());
     };
+    let scripted_sync = match &backup.scenario {
+        Some(Scenario { restore_sync: None, .. }) => return Ok(Default::default()),
+        Some(scenario) => scenario.restore_sync,
+        None => None,
+    };
     let world = Simulation::new(!seed, Options { duration: END, ..Options::default() });
     let random = world.random("rebirth");
     let below = |bound: usize| (random.next_u64() % bound as u64) as usize;
-    let (restore, state) = restorable.swap_remove(below(restorable.len()));
-    let nodes = if below(4) == 0 { 1 } else { 3 };
+    let (index, nodes, chaos) = match scripted_sync {
+        // The last state is read after the users have stopped, and their leases have expired.
+        Some(_) => (restorable.len().saturating_sub(2), 1, Duration::ZERO),
+        None => (below(restorable.len()), if below(4) == 0 { 1 } else { 3 }, CHAOS),
+    };
+    let (restore, state) = restorable.swap_remove(index);
     let mut shape = Shape {
         nodes,
         coordinators: nodes,
         from: Some(FromBackup { at: None, restore }),
         ..Shape::default()
     };
-    configure(&world, &mut shape.tuning, &bucket);
+    if let Some(sync) = scripted_sync {
+        shape.disks.sync = sync..=sync;
+    }
+    backup.configure(&world, &mut shape.tuning, &bucket);
     controls.iter().for_each(|(control, when)| world.faults().switch_on(control, *when));
     let (mut sim, mut cluster) = (world.sim(), Cluster::new(&world, &shape)?);
     cluster.power_on(&mut sim);
@@ -71,10 +84,10 @@ pub(crate) fn rebirth(
         let (id, services) = (node.id.clone(), node.services());
         if let Some(off) = off.take() {
             cluster.power_back(&mut sim, &off);
-        } else if sim.elapsed() < CHAOS && below(4) == 0 {
+        } else if sim.elapsed() < chaos && below(4) == 0 {
             cluster.power_loss(&mut sim, &id, below(2) == 0);
             off = Some(id);
-        } else if sim.elapsed() < CHAOS && !services.is_empty() {
+        } else if sim.elapsed() < chaos && !services.is_empty() {
             cluster.kill(&services[below(services.len())]);
         }
     }

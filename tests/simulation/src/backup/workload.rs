@@ -53,7 +53,8 @@ pub(crate) async fn run(scene: Scene, backup: Backup) {
     while scene.is_working() && start(&scene, &backup).await.is_err() {
         sleep(PAUSE).await;
     }
-    let (mut restores, mut has_copy) = (scene.below(2) == 0, scene.below(4) == 0);
+    let one_in = |times| backup.scenario.is_none() && scene.below(times) == 0;
+    let (mut restores, mut has_copy) = (one_in(2), one_in(4));
     while scene.is_working() {
         sleep(PAUSE).await;
         if let Ok(state) = states::read(&database, None).await {
@@ -86,7 +87,7 @@ async fn restore_prefix(scene: &Scene, backup: &Backup) -> anyhow::Result<()> {
 }
 
 /// Writes the next segment first, as a copy of the cluster would that has had no commits since.
-async fn write_as_copy(scene: &Scene, backup: &Backup) -> anyhow::Result<()> {
+pub(crate) async fn write_as_copy(scene: &Scene, backup: &Backup) -> anyhow::Result<()> {
     let store = backup.open(&scene.runtime, &backup.bucket).await?;
     let name = backup
         .bucket

@@ -5,13 +5,12 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use clap::{Parser, Subcommand};
-use plinth_simulation::When;
 use plinth_test_simulation::campaign::{self, Campaign, Focus, Outcome, Summary};
 use plinth_test_simulation::record::{self, Heading, Record};
 use plinth_test_simulation::scale::{self, Size};
-use plinth_test_simulation::{Setup, log_if_asked, run};
+use plinth_test_simulation::{Scenario, Setup, log_if_asked, parse_point, run};
 
 /// A simulation allocates more than it does anything else, and this one does that faster.
 #[global_allocator]
@@ -45,6 +44,9 @@ enum Command {
         /// A kind of what befalls the cluster, such as `power loss`; the only one, and others named so.
         #[arg(long)]
         fault: Vec<String>,
+        /// Run the script `tests/simulation/scenarios/NAME.txt` instead of random workloads and faults.
+        #[arg(long, value_name = "NAME", conflicts_with_all = ["fault", "cluster", "change_parameters", "overtaking_ms"])]
+        scenario: Option<String>,
         /// From this simulated millisecond on, for a while, messages overtake others.
         #[arg(long)]
         overtaking_ms: Option<u64>,
@@ -99,7 +101,11 @@ enum Command {
 
 fn main() -> ExitCode {
     let result = match Cli::parse().command {
-        Command::Seed { seed, control, fault, overtaking_ms, events, focus } => {
+        Command::Seed { seed, control, scenario: Some(name), events, .. } => Scenario::load(&name)
+            .and_then(|it| {
+                one(seed, &control, Setup { kept_events: events, ..Setup::directed(it) })
+            }),
+        Command::Seed { seed, control, fault, scenario: None, overtaking_ms, events, focus } => {
             let overtaking = overtaking_ms.map(Duration::from_millis);
             // What is named at all is all that is to be.
             let is_free = control.is_empty() && fault.is_empty() && !focus.change_parameters;
@@ -165,7 +171,7 @@ fn processor_time() -> Option<Duration> {
 fn one(seed: u64, controls: &[String], mut setup: Setup) -> anyhow::Result<bool> {
     watch_over();
     for control in controls {
-        setup.controls.push(parse(control)?);
+        setup.controls.push(parse_point(control)?);
     }
     let (report, world) = run(seed, &setup)?;
     if setup.kept_events > 0 {
@@ -173,21 +179,6 @@ fn one(seed: u64, controls: &[String], mut setup: Setup) -> anyhow::Result<bool>
     }
     campaign::print(&report)?;
     Ok(report.violations.is_empty())
-}
-
-fn parse(control: &str) -> anyhow::Result<(String, When)> {
-    match control.split_once('=') {
-        None => Ok((control.to_owned(), When::Always)),
-        Some((point, times)) => {
-            let times = times
-                .parse()
-                .with_context(|| format!("--control {control}: =N is not a number"))?;
-            if times == 0 {
-                bail!("--control {control}: one time in 0 is never");
-            }
-            Ok((point.to_owned(), When::OneIn(times)))
-        }
-    }
 }
 
 fn cost(seed: u64, size: &Size) -> anyhow::Result<bool> {

@@ -17,6 +17,7 @@ mod stores;
 mod transactions;
 mod watches;
 
+use anyhow::bail;
 use futures::future::{BoxFuture, FutureExt as _};
 use plinth_runtime::Random;
 use plinth_test_histories::model::Model;
@@ -26,7 +27,8 @@ use crate::scene::Scene;
 use crate::setup::Setup;
 
 pub(crate) use config::{CONFIG, look as look_at_config};
-pub(crate) use shards::random_map as random_shards;
+pub(crate) use parameters::change as change_parameters;
+pub(crate) use shards::{order as order_shards, random_map as random_shards};
 pub(crate) use stores::LAYOUT;
 pub(crate) use transactions::user;
 pub(crate) use watches::fires as watch_fires;
@@ -39,6 +41,10 @@ const TRANSACTIONS: usize = 3;
 const LISTS: &str = "lists";
 /// The workloads of single keys.
 const SINGLES: [&str; 3] = ["registers", "counters", "sideband"];
+/// Users of the registers who never read. Only scenarios have them.
+const WRITES: &str = "writes";
+/// The workload that keeps replica checks running, which every seed has.
+const CHECK: &str = "check";
 /// Other kinds of reads. A seed has one of them or none.
 const OTHERS: [&str; 2] = [WATCHES, SELECTORS];
 /// A check that watches fire promptly once the cluster has healed.
@@ -48,11 +54,15 @@ const SELECTORS: &str = "selectors";
 const MODEL: &str = "model";
 
 /// What the users of a seed do.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Workloads {
     singles: Vec<&'static str>,
     transactions: Vec<&'static str>,
     other: Option<&'static str>,
+    /// How many sets of the model's clients run.
+    models: usize,
+    /// Whether replica checks run at full speed.
+    checks: bool,
     /// Whether the model's clients use leases.
     leases: bool,
     /// Whether parameters are changed.
@@ -99,12 +109,37 @@ impl Workloads {
             singles,
             transactions,
             other,
+            models: 1,
+            checks: true,
             leases,
             changes,
             drains: false,
             joins: false,
             reshapes: false,
         }
+    }
+
+    /// Returns the workloads with these names. Repeating `registers`, `writes`, `model` or a workload of transactions
+    /// other than `lists` adds users.
+    pub(crate) fn named(names: &[&str]) -> anyhow::Result<Workloads> {
+        let mut workloads = Workloads::default();
+        for &name in names {
+            let among = |all: &[&'static str]| all.iter().copied().find(|known| *known == name);
+            match name {
+                MODEL => workloads.models += 1,
+                CHECK => workloads.checks = true,
+                LEASES => workloads.leases = true,
+                MEMBERS => workloads.joins = true,
+                WRITES => workloads.singles.push(WRITES),
+                WATCHES | SELECTORS => workloads.other = among(&OTHERS),
+                _ => match (among(&SINGLES), histories::by_name(name)) {
+                    (Some(single), _) => workloads.singles.push(single),
+                    (None, Some(workload)) => workloads.transactions.push(workload.name),
+                    (None, None) => bail!("unknown workload {name}"),
+                },
+            }
+        }
+        Ok(workloads)
     }
 
     /// Adds the orders that a setup asks for.
@@ -129,7 +164,7 @@ impl Workloads {
     pub fn names(&self) -> impl Iterator<Item = &'static str> {
         let changes = self.changes.then_some(PARAMETERS);
         let both = self.singles.iter().chain(&self.transactions).chain(&self.other).copied();
-        let both = both.chain([MODEL]);
+        let both = both.chain((self.models > 0).then_some(MODEL));
         let orders = [
             self.drains.then_some(DRAINING),
             self.joins.then_some(MEMBERS),
@@ -150,10 +185,10 @@ impl Workloads {
         model: &Model,
     ) -> Vec<(&'static str, BoxFuture<'static, ()>)> {
         let mut tasks: Vec<(&str, BoxFuture<'static, ()>)> = Vec::new();
-        if self.singles.contains(&"registers") {
-            for number in 0..registers::USERS {
-                tasks.push(("registers", registers::run(scene.clone(), number).boxed()));
-            }
+        let sharing = self.singles.iter().filter(|name| ["registers", WRITES].contains(name));
+        let users = sharing.flat_map(|name| [*name; registers::USERS]);
+        for (number, name) in users.enumerate() {
+            tasks.push((name, registers::run(scene.clone(), number, name != WRITES).boxed()));
         }
         if self.singles.contains(&"counters") {
             for number in 0..counters::USERS {
@@ -173,7 +208,7 @@ impl Workloads {
                 tasks.extend((workload.start)(user.clone()).into_iter().map(|task| (*name, task)));
             }
         }
-        tasks.extend(model.clients().into_iter().map(|task| (MODEL, task)));
+        tasks.extend((0..self.models).flat_map(|_| model.clients()).map(|task| (MODEL, task)));
         if self.changes {
             tasks.push((PARAMETERS, parameters::run(scene.clone()).boxed()));
         }
@@ -186,7 +221,9 @@ impl Workloads {
         if self.reshapes {
             tasks.push((SHARDS, shards::run(scene.clone()).boxed()));
         }
-        tasks.push(("check", check::run(scene.clone()).boxed()));
+        if self.checks {
+            tasks.push((CHECK, check::run(scene.clone()).boxed()));
+        }
         tasks.push(("config", config::run(scene.clone()).boxed()));
         tasks.push(("stores", stores::run(scene.clone()).boxed()));
         tasks.push(("recorded", recorded::run(scene.clone()).boxed()));
@@ -206,7 +243,7 @@ impl Workloads {
     #[must_use]
     pub(crate) fn keys(&self) -> Vec<String> {
         let of = |name: &&str| match *name {
-            "registers" => registers::keys(),
+            "registers" | WRITES => registers::keys(),
             "counters" => (0..counters::USERS).map(counters::key).collect(),
             _ => vec![sideband::KEY.to_owned()],
         };

@@ -13,6 +13,7 @@ use plinth_types::ServiceRef;
 use super::CONFIG;
 use crate::history::{Change, ChangeFate};
 use crate::scene::Scene;
+use crate::user::Gateway;
 
 /// The longest pause between two changes.
 const PAUSE: Duration = Duration::from_millis(2_500);
@@ -39,7 +40,6 @@ const CHOICES: [(&str, &[u64]); 14] = [
 ];
 
 pub(crate) async fn run(scene: Scene) {
-    let peers = Client::new(scene.peers.clone());
     while scene.is_working() {
         scene.pause(PAUSE).await;
         let gateway = scene.any_gateway();
@@ -49,39 +49,50 @@ pub(crate) async fn run(scene: Scene) {
             let (name, values) = CHOICES[scene.below(CHOICES.len())];
             asked.insert(name.to_owned(), values[scene.below(values.len())]);
         }
-        let tag = HeaderValue::try_from(format!("\"{}\"", config.config_version));
-        let Ok(tag) = tag else { continue };
-        let patch = ConfigPatch { parameters: ParameterChanges(asked.clone()) };
-        let target = Target::address(gateway.address());
-        let path = PATCH_CONFIG.path;
-        let answer = peers.conditional(&target, &PATCH_CONFIG, path, &tag, &patch, PATIENCE).await;
-        let ended = scene.history.moment();
-        let sound = after(&config.parameters, &asked);
-        let stamp = Stamp { config_version: config.config_version.next(), ..config.stamp() };
-        let fate = match answer {
-            Ok(answer) => {
-                let made = answer.body;
-                if sound.as_ref() != Some(&made.parameters) {
-                    let what = format!("{asked:?} after {:?} made {made:?}", config.parameters);
-                    scene.findings.report("config_changes", what);
-                    return;
-                }
-                match made.state {
-                    PatchState::Durable => {
-                        let (epoch, config_version) = (made.epoch, made.config_version);
-                        ChangeFate::Durable(Stamp { epoch, config_version }, made.parameters)
-                    }
-                    PatchState::Recorded => ChangeFate::Recorded(stamp, made.parameters),
-                    PatchState::DryRun | PatchState::Unchanged => ChangeFate::Refused,
-                }
-            }
-            Err(error) => match refusal(&scene, &config, &asked, sound, stamp, &error) {
-                Some(fate) => fate,
-                None => return,
-            },
-        };
-        scene.history.record().changes.push(Change { ended, fate });
+        change(&scene, &gateway, &config, asked).await;
     }
+}
+
+/// Changes parameters on the condition that `config` is still in force, and records the outcome.
+pub(crate) async fn change(
+    scene: &Scene,
+    gateway: &Gateway,
+    config: &SystemConfig<ServiceRef>,
+    asked: BTreeMap<String, u64>,
+) {
+    let peers = Client::new(scene.peers.clone());
+    let tag = HeaderValue::try_from(format!("\"{}\"", config.config_version));
+    let Ok(tag) = tag else { return };
+    let patch = ConfigPatch { parameters: ParameterChanges(asked.clone()) };
+    let target = Target::address(gateway.address());
+    let path = PATCH_CONFIG.path;
+    let answer = peers.conditional(&target, &PATCH_CONFIG, path, &tag, &patch, PATIENCE).await;
+    let ended = scene.history.moment();
+    let sound = after(&config.parameters, &asked);
+    let stamp = Stamp { config_version: config.config_version.next(), ..config.stamp() };
+    let fate = match answer {
+        Ok(answer) => {
+            let made = answer.body;
+            if sound.as_ref() != Some(&made.parameters) {
+                let what = format!("{asked:?} after {:?} made {made:?}", config.parameters);
+                scene.findings.report("config_changes", what);
+                return;
+            }
+            match made.state {
+                PatchState::Durable => {
+                    let (epoch, config_version) = (made.epoch, made.config_version);
+                    ChangeFate::Durable(Stamp { epoch, config_version }, made.parameters)
+                }
+                PatchState::Recorded => ChangeFate::Recorded(stamp, made.parameters),
+                PatchState::DryRun | PatchState::Unchanged => ChangeFate::Refused,
+            }
+        }
+        Err(error) => match refusal(scene, config, &asked, sound, stamp, &error) {
+            Some(fate) => fate,
+            None => return,
+        },
+    };
+    scene.history.record().changes.push(Change { ended, fate });
 }
 
 /// What a change leaves behind that was not acknowledged. None where a sound one is told to be wrong.

@@ -15,13 +15,14 @@ pub(crate) fn keys() -> Vec<String> {
     (0..KEYS).map(|number| format!("register/{number}")).collect()
 }
 
-pub(crate) async fn run(scene: Scene, user: usize) {
+/// Runs one user, who only writes unless `reads` is set.
+pub(crate) async fn run(scene: Scene, user: usize, reads: bool) {
     let keys = keys();
     let mut writes = 0_u64;
     while scene.is_working() {
         let key = &keys[scene.below(KEYS)];
         let gateway = scene.any_gateway();
-        if scene.below(2) == 0 {
+        if !reads || scene.below(2) == 0 {
             writes += 1;
             let value = format!("user {user} write {writes}");
             scene.history.put(&gateway, key, value).await;

@@ -65,11 +65,11 @@ pub(crate) async fn run(scene: Scene) {
         match scene.below(5) {
             0 | 1 if listing.shards.len() < MOST_SHARDS => {
                 let keys = (0..=scene.below(3)).map(|_| random_key(&*scene.random)).collect();
-                order(&scene, &shards::SPLIT, &Boundaries { keys }).await;
+                let _ = order(&scene, &shards::SPLIT, &Boundaries { keys }).await;
             }
             0..=2 if shard.from != Key::default() => {
                 let keys = vec![shard.from.clone()];
-                order(&scene, &shards::MERGE, &Boundaries { keys }).await;
+                let _ = order(&scene, &shards::MERGE, &Boundaries { keys }).await;
             }
             _ => {
                 let others = listing.nodes.iter().filter(|it| !shard.nodes.contains(&it.node));
@@ -77,7 +77,9 @@ pub(crate) async fn run(scene: Scene) {
                 let from = shard.nodes.get(scene.below(shard.nodes.len()));
                 if let Some((from, to)) = from.zip(others.get(scene.below(others.len()))) {
                     let (from, to) = (from.clone(), to.node.clone());
-                    order(&scene, &shards::MOVE, &MoveShard { shard: shard.shard, from, to }).await;
+                    let _ =
+                        order(&scene, &shards::MOVE, &MoveShard { shard: shard.shard, from, to })
+                            .await;
                 }
             }
         }
@@ -91,13 +93,15 @@ fn covers_every_key(listing: &Shards) -> bool {
 }
 
 /// Gives an order. The listing may be stale, so it may be refused, but not as malformed.
-async fn order<T: Serialize + Sync>(
+pub(crate) async fn order<T: Serialize + Sync>(
     scene: &Scene,
     endpoint: &Endpoint<T, ShardsChanged>,
     body: &T,
-) {
+) -> anyhow::Result<()> {
     let target = Target::address(scene.any_gateway().address());
-    match Client::new(scene.peers.clone()).call(&target, endpoint, body, None, PATIENCE).await {
+    let result =
+        Client::new(scene.peers.clone()).call(&target, endpoint, body, None, PATIENCE).await;
+    match &result {
         Ok(_) => scene.runtime.mark("shards.ordered"),
         Err(error) => {
             if matches!(
@@ -108,4 +112,5 @@ async fn order<T: Serialize + Sync>(
             }
         }
     }
+    Ok(result.map(drop)?)
 }

@@ -259,9 +259,12 @@ fn callers_are_isolated_on_every_data_route() {
 
 /// Removes one check from the gateway, and expects the test to notice.
 fn control(fault: &str, phase: Phase, finding: &str) {
-    let error = simulate(1, Some(fault), async move |bed| rounds(bed, &[phase]).await.map(drop))
-        .expect_err(fault);
-    assert!(error.contains(finding), "{error}");
+    for seed in plinth_test_simulation::campaign::control_seeds() {
+        let error =
+            simulate(seed, Some(fault), async move |bed| rounds(bed, &[phase]).await.map(drop))
+                .expect_err(fault);
+        assert!(error.contains(finding), "{error}");
+    }
 }
 
 #[test]

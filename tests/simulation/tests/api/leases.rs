@@ -1,5 +1,6 @@
 //! When leases expire, and what the calls on them report.
 
+use std::cell::Cell;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -135,12 +136,16 @@ fn a_lock_expires_whichever_node_dies() {
 
 async fn outage(bed: &Testbed) -> anyhow::Result<()> {
     let client = &bed.anonymous;
+    let are_cut_off = Cell::new(false);
     let hold = async |number: u32| {
         sleep(number * SECOND / 8).await;
         let lease = grant(client, "3s").await;
         // Like a client with a short timeout, which has no renewal waiting when the cluster returns.
         loop {
             sleep(SECOND).await;
+            if are_cut_off.get() {
+                continue;
+            }
             let reply = timeout(SECOND / 10, client.send(&format!("PUT /v1/leases/{lease}"))).await;
             if reply.is_ok_and(|reply| reply.status == 404) {
                 return;
@@ -151,8 +156,13 @@ async fn outage(bed: &Testbed) -> anyhow::Result<()> {
         sleep(5 * SECOND).await;
         client.send("PUT /v1/keys/abandoned?ttl=3s v").await.json();
         bed.power(1).await;
+        are_cut_off.set(true);
         sleep(15 * SECOND).await;
         bed.power(3).await;
+        // The holders return after the gateways' lease clocks do, but within the grace of two seconds.
+        client.until(200, "GET /v1/read_version").await;
+        sleep(3 * SECOND / 2).await;
+        are_cut_off.set(false);
         client.until(404, "GET /v1/keys/abandoned").await;
         sleep(3 * SECOND).await;
     };
@@ -167,10 +177,11 @@ async fn outage(bed: &Testbed) -> anyhow::Result<()> {
 #[test]
 fn an_outage_does_not_count_against_holders() {
     simulate(4, None, outage).expect("no lease is lost");
-    // The bug shows only if the leading gateway gets back to work before the holder does.
-    let control = |seed| simulate(seed, Some("leases.count_outages"), outage).err();
-    let error = (4..24).find_map(control).expect("the control is noticed");
-    assert!(error.contains("lost its lease"), "{error}");
+    for seed in plinth_test_simulation::campaign::control_seeds() {
+        let control = simulate(seed, Some("leases.count_outages"), outage);
+        let error = control.expect_err("the control is noticed");
+        assert!(error.contains("lost its lease"), "{error}");
+    }
 }
 
 #[test]

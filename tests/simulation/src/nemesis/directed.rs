@@ -1,0 +1,87 @@
+//! Faults that a scenario aims at particular services. Each lasts until the scenario heals the cluster.
+
+use std::time::Duration;
+
+use plinth_runtime::Random;
+use plinth_store::DiskDelays;
+use plinth_types::{NodeId, ServiceKind, ServiceRef};
+use turmoil::Sim;
+
+use super::{Nemesis, UNNOTICED, Undo};
+use crate::cluster::{Cluster, directory};
+
+/// An instruction from a scenario.
+pub(crate) enum Directive {
+    /// Adds a line to the account.
+    Note(String),
+    Kill(Vec<ServiceRef>),
+    /// Kills services and deletes their directories.
+    Wipe(Vec<ServiceRef>),
+    /// Damages a block of each of these storages.
+    Corrupt(Vec<ServiceRef>),
+    /// The nodes lose their power, and everything that they have not synced.
+    PowerOff(Vec<NodeId>),
+    /// Every sync takes exactly this long.
+    SlowDisk(Vec<NodeId>, Duration),
+    /// Drops all messages between one node and the others.
+    Cut(NodeId, Vec<NodeId>),
+    Heal,
+    /// Heals the cluster and starts the final checks.
+    Finish,
+}
+
+/// Makes a disk keep none of its unsynced writes when it loses power.
+struct KeepNothing;
+
+impl Random for KeepNothing {
+    fn next_u64(&self) -> u64 {
+        0
+    }
+}
+
+impl Nemesis {
+    /// Carries out a scenario's instruction.
+    pub(crate) fn obey(&mut self, sim: &mut Sim<'_>, cluster: &mut Cluster, directive: &Directive) {
+        let now = sim.elapsed();
+        match directive {
+            Directive::Note(step) => self.note(now, step),
+            Directive::Heal | Directive::Finish => self.heal(sim, cluster),
+            Directive::Kill(services) => {
+                services.iter().for_each(|service| _ = self.kill(cluster, service, now));
+            }
+            Directive::Wipe(services) => {
+                services.iter().for_each(|service| cluster.wipe(service));
+                if services.iter().any(|service| service.kind() == ServiceKind::Coordinator) {
+                    self.history.record().is_wiped = true;
+                }
+            }
+            Directive::Corrupt(storages) => {
+                for storage in storages {
+                    let Ok(node) = cluster.node(&storage.node) else { continue };
+                    let noticed = !self.world.runtime("nemesis").fault(UNNOTICED);
+                    let store = directory(storage).join("store");
+                    node.disk.corrupt_block(&store, &*self.random, noticed);
+                    self.weather.damage(&node.id);
+                }
+            }
+            Directive::PowerOff(nodes) => {
+                for node in nodes {
+                    cluster.node(node).iter().for_each(|node| node.disk.power_loss(&KeepNothing));
+                    self.take_power(sim, cluster, node, false, Duration::MAX);
+                }
+            }
+            Directive::SlowDisk(nodes, sync) => {
+                for node in nodes {
+                    let delays = DiskDelays { sync: *sync..=*sync, ..DiskDelays::default() };
+                    cluster.set_disk(node, delays, false);
+                    self.undo.push((Duration::MAX, Undo::Disk(node.clone())));
+                }
+            }
+            Directive::Cut(node, others) => {
+                for other in others.iter().filter(|other| *other != node) {
+                    sim.partition(node.as_str(), other.as_str());
+                }
+            }
+        }
+    }
+}
