@@ -87,13 +87,14 @@ const DIVERGED: [&str; 9] = [
 controls! {
     steady {
         a_client_that_reuses_a_read_version: "client.old_read_version" by STALE;
-        a_client_whose_selectors_miss_by_one: "client.selector_off_by_one" by ["selectors"];
         a_storage_that_skips_an_entry: "storage.skip_entry=5" by LOST;
         a_storage_that_does_not_wake_watches: "storage.forget_watches" by ["watches"];
         a_proxy_that_sends_no_empty_batch: "commit_proxy.no_empty_batch" by ["starts"];
         a_director_that_skips_the_system_transaction:
             "director.skip_system_transaction" by ["stored_config_is_recorded", "ready_is_stored"];
-        a_proxy_that_skips_a_log: "commit_proxy.skip_log" by ["replicas_are_identical"];
+    }
+    selectors {
+        a_client_whose_selectors_miss_by_one: "client.selector_off_by_one" by ["selectors"];
     }
     prompt_pops {
         a_storage_that_pops_what_is_not_durable: "storage.pop_above_durable" by ["dropped_is_durable"];
@@ -116,6 +117,9 @@ controls! {
         a_storage_that_tells_watches_what_is_not_committed:
             "storage.watch_uncommitted" by ["model: real time", "model: read"];
     }
+    local_logs {
+        a_proxy_that_skips_a_log: "commit_proxy.skip_log" by ["replicas_are_identical"];
+    }
     lagging_storages {
         a_storage_that_reads_too_early:
             "storage.read_too_early" by ["replay", "cycle", "lists", "registers", "sideband", "increment"];
@@ -134,8 +138,6 @@ controls! {
         a_locked_log_that_confirms_an_earlier_epoch:
             "log.confirm_stale" by ["locked_logs_confirm_nothing_earlier"];
         a_storage_that_takes_written_for_durable: "storage.durable_before_sync" by ["dropped_is_durable"];
-        a_coordinator_whose_votes_are_not_persisted:
-            "coordinator.vote_not_persisted" by ["panic", "epochs_have_one_director"];
     }
     blackout {
         a_log_that_acknowledges_before_it_syncs:
@@ -154,6 +156,10 @@ controls! {
         a_coordinator_that_takes_silence_for_none:
             "coordinator.unknown_is_none"
             by ["epochs_have_one_director", "config_never_goes_back", "acknowledged", "found by a service"];
+    }
+    repeated_elections {
+        a_coordinator_whose_votes_are_not_persisted:
+            "coordinator.vote_not_persisted" by ["panic", "epochs_have_one_director"];
     }
     wiped_log {
         a_director_that_counts_logs_by_name:
@@ -185,6 +191,8 @@ controls! {
         a_client_that_tells_a_conflict_where_it_does_not_know:
             "client.conflict_for_unknown" by ["refused is not there", "replay", "lists"];
         a_client_whose_marks_are_not_read: "client.mark_not_read" by ["replay", "lists: duplicate"];
+    }
+    killed_gateways {
         a_client_whose_ids_are_not_read: "client.id_not_read" by ["each id once", "replay"];
     }
     slow_flushes {
@@ -230,6 +238,8 @@ controls! {
     split_behind {
         a_child_shard_that_starts_before_its_parent_has_ended: "storage.child_starts_early" by DIVERGED;
         a_parent_shard_that_serves_after_its_end: "storage.parent_serves" by DIVERGED;
+    }
+    split_and_restart {
         a_parent_shard_that_is_narrowed_instead_of_retired: "storage.narrow_parent" by DIVERGED;
     }
     sharded_feed {

@@ -1,14 +1,14 @@
 //! Faults that a scenario aims at particular services. Each lasts until the scenario heals the cluster.
 
+use std::path::Path;
 use std::time::Duration;
 
-use plinth_runtime::Random;
 use plinth_store::DiskDelays;
 use plinth_types::{NodeId, ServiceKind, ServiceRef};
 use turmoil::Sim;
 
 use super::{Nemesis, UNNOTICED, Undo};
-use crate::cluster::{Cluster, directory};
+use crate::cluster::{Cluster, DATA, directory};
 
 /// An instruction from a scenario.
 pub(crate) enum Directive {
@@ -28,15 +28,6 @@ pub(crate) enum Directive {
     Heal,
     /// Heals the cluster and starts the final checks.
     Finish,
-}
-
-/// Makes a disk keep none of its unsynced writes when it loses power.
-struct KeepNothing;
-
-impl Random for KeepNothing {
-    fn next_u64(&self) -> u64 {
-        0
-    }
 }
 
 impl Nemesis {
@@ -66,8 +57,13 @@ impl Nemesis {
             }
             Directive::PowerOff(nodes) => {
                 for node in nodes {
-                    cluster.node(node).iter().for_each(|node| node.disk.power_loss(&KeepNothing));
+                    let Ok(disk) = cluster.node(node).map(|node| node.disk.clone()) else {
+                        continue;
+                    };
+                    // A loss of power alone would keep a random part of the unsynced writes.
+                    let synced = disk.image(&Path::new(DATA).join(node.as_str()));
                     self.take_power(sim, cluster, node, false, Duration::MAX);
+                    assert!(disk.put_back(&synced).is_ok(), "cannot restore the disk of {node}");
                 }
             }
             Directive::SlowDisk(nodes, sync) => {

@@ -27,6 +27,7 @@ impl Roles {
             roles.add(node.as_str(), [&gateway]);
         }
         roles.add("coordinator", &status.members);
+        roles.add("leader", &status.leader);
         roles.add("director", status.director.iter().map(|director| &director.service));
         if let Some(recorded) = &state.recorded {
             let layout = &recorded.config.layout;

@@ -131,6 +131,9 @@ impl Workloads {
                 LEASES => workloads.leases = true,
                 MEMBERS => workloads.joins = true,
                 WRITES => workloads.singles.push(WRITES),
+                WATCHES | SELECTORS if workloads.other.is_some() => {
+                    bail!("only one of {OTHERS:?} can run")
+                }
                 WATCHES | SELECTORS => workloads.other = among(&OTHERS),
                 _ => match (among(&SINGLES), histories::by_name(name)) {
                     (Some(single), _) => workloads.singles.push(single),
