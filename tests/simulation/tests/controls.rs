@@ -109,9 +109,11 @@ controls! {
         a_storage_whose_feed_skips_a_change: "storage.feed_skips_change=2" by ["model: watch"];
     }
     several_proxies {
-        a_proxy_that_takes_itself_for_the_only_one: "commit_proxy.as_the_only_one" by STALE;
         a_proxy_that_answers_before_the_sequencer_knows: "commit_proxy.answer_before_reported" by STALE;
         a_sequencer_that_forgets_a_report: "sequencer.forget_report=5" by STALE;
+    }
+    rival_proxies {
+        a_proxy_that_takes_itself_for_the_only_one: "commit_proxy.as_the_only_one" by STALE;
     }
     slow_log {
         a_storage_that_tells_watches_what_is_not_committed:
@@ -146,10 +148,12 @@ controls! {
     blackout_before_flush {
         a_log_that_loses_an_entry: "log.lose_entry=3" by ["replicas_are_identical", "registers", "replay"];
     }
+    blackout_before_sync {
+        a_proxy_that_answers_before_the_logs_have: "commit_proxy.answer_before_logged" by LOST;
+    }
     blackout_between_syncs {
         a_director_that_recovers_only_to_what_is_known_committed:
             "director.recover_to_known_committed" by LOST;
-        a_proxy_that_answers_before_the_logs_have: "commit_proxy.answer_before_logged" by LOST;
         a_director_that_recovers_only_to_a_torn_end: "director.counts_torn_logs" by LOST;
     }
     lost_coordinators {

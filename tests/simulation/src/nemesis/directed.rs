@@ -3,12 +3,16 @@
 use std::path::Path;
 use std::time::Duration;
 
+use plinth_storage::records::USER;
 use plinth_store::DiskDelays;
 use plinth_types::{NodeId, ServiceKind, ServiceRef};
 use turmoil::Sim;
 
 use super::{Nemesis, UNNOTICED, Undo};
 use crate::cluster::{Cluster, DATA, directory};
+
+/// How many random blocks are tried to find one of users' rows.
+const DRAWS: usize = 100;
 
 /// An instruction from a scenario.
 pub(crate) enum Directive {
@@ -17,7 +21,7 @@ pub(crate) enum Directive {
     Kill(Vec<ServiceRef>),
     /// Kills services and deletes their directories.
     Wipe(Vec<ServiceRef>),
-    /// Damages a block of each of these storages.
+    /// Kills storages and damages a block of users' rows in each.
     Corrupt(Vec<ServiceRef>),
     /// The nodes lose their power, and everything that they have not synced.
     PowerOff(Vec<NodeId>),
@@ -47,13 +51,7 @@ impl Nemesis {
                 }
             }
             Directive::Corrupt(storages) => {
-                for storage in storages {
-                    let Ok(node) = cluster.node(&storage.node) else { continue };
-                    let noticed = !self.world.runtime("nemesis").fault(UNNOTICED);
-                    let store = directory(storage).join("store");
-                    node.disk.corrupt_block(&store, &*self.random, noticed);
-                    self.weather.damage(&node.id);
-                }
+                storages.iter().for_each(|storage| _ = self.corrupt_rows(cluster, storage));
             }
             Directive::PowerOff(nodes) => {
                 for node in nodes {
@@ -79,5 +77,22 @@ impl Nemesis {
                 }
             }
         }
+    }
+
+    /// Kills a storage and damages a block of its users' rows. Returns `None` if no such block was found.
+    fn corrupt_rows(&self, cluster: &Cluster, storage: &ServiceRef) -> Option<()> {
+        let (node, intact) = (cluster.node(&storage.node).ok()?, cluster.image(storage)?);
+        let noticed = !self.world.runtime("nemesis").fault(UNNOTICED);
+        let store = directory(storage).join("store");
+        self.weather.damage(&node.id);
+        // The disk chooses the block. Other tables have checksums of their own, by which the storage would give itself
+        // up before anybody reads a row.
+        for _ in 0..DRAWS {
+            cluster.put_back(storage, &intact);
+            if node.disk.corrupt_block(&store, &*self.random, noticed)?.0 == USER {
+                return Some(());
+            }
+        }
+        None
     }
 }

@@ -106,6 +106,9 @@ impl Script {
             ["controls"] => {
                 self.controls.iter().for_each(|(point, when)| switch_on(faults, point, *when));
             }
+            ["controls", "off"] => {
+                self.controls.iter().for_each(|(point, _)| faults.switch_off(point))
+            }
             ["on", point] => {
                 let (point, when) = parse_point(point)?;
                 faults.switch_on(&point, when);

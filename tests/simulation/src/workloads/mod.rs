@@ -23,6 +23,7 @@ use plinth_runtime::Random;
 use plinth_test_histories::model::Model;
 use plinth_test_histories::workloads as histories;
 
+use self::registers::Mix;
 use crate::scene::Scene;
 use crate::setup::Setup;
 
@@ -41,7 +42,8 @@ const TRANSACTIONS: usize = 3;
 const LISTS: &str = "lists";
 /// The workloads of single keys.
 const SINGLES: [&str; 3] = ["registers", "counters", "sideband"];
-/// Users of the registers who never read. Only scenarios have them.
+/// Users of the registers who only read, or only write. Only scenarios have them.
+const READS: &str = "reads";
 const WRITES: &str = "writes";
 /// The workload that keeps replica checks running, which every seed has.
 const CHECK: &str = "check";
@@ -119,7 +121,7 @@ impl Workloads {
         }
     }
 
-    /// Returns the workloads with these names. Repeating `registers`, `writes`, `model` or a workload of transactions
+    /// Returns the workloads with these names. Repeating `registers`, `reads`, `writes`, `model` or a workload of transactions
     /// other than `lists` adds users.
     pub(crate) fn named(names: &[&str]) -> anyhow::Result<Workloads> {
         let mut workloads = Workloads::default();
@@ -130,7 +132,7 @@ impl Workloads {
                 CHECK => workloads.checks = true,
                 LEASES => workloads.leases = true,
                 MEMBERS => workloads.joins = true,
-                WRITES => workloads.singles.push(WRITES),
+                READS | WRITES => workloads.singles.extend(among(&[READS, WRITES])),
                 WATCHES | SELECTORS if workloads.other.is_some() => {
                     bail!("only one of {OTHERS:?} can run")
                 }
@@ -188,10 +190,14 @@ impl Workloads {
         model: &Model,
     ) -> Vec<(&'static str, BoxFuture<'static, ()>)> {
         let mut tasks: Vec<(&str, BoxFuture<'static, ()>)> = Vec::new();
-        let sharing = self.singles.iter().filter(|name| ["registers", WRITES].contains(name));
-        let users = sharing.flat_map(|name| [*name; registers::USERS]);
-        for (number, name) in users.enumerate() {
-            tasks.push((name, registers::run(scene.clone(), number, name != WRITES).boxed()));
+        let sharing = self.singles.iter().filter_map(|&name| match name {
+            "registers" => Some((name, Mix::Both)),
+            READS => Some((name, Mix::Reads)),
+            WRITES => Some((name, Mix::Writes)),
+            _ => None,
+        });
+        for (number, (name, mix)) in sharing.flat_map(|user| [user; registers::USERS]).enumerate() {
+            tasks.push((name, registers::run(scene.clone(), number, mix).boxed()));
         }
         if self.singles.contains(&"counters") {
             for number in 0..counters::USERS {
@@ -246,7 +252,7 @@ impl Workloads {
     #[must_use]
     pub(crate) fn keys(&self) -> Vec<String> {
         let of = |name: &&str| match *name {
-            "registers" | WRITES => registers::keys(),
+            "registers" | READS | WRITES => registers::keys(),
             "counters" => (0..counters::USERS).map(counters::key).collect(),
             _ => vec![sideband::KEY.to_owned()],
         };

@@ -15,14 +15,21 @@ pub(crate) fn keys() -> Vec<String> {
     (0..KEYS).map(|number| format!("register/{number}")).collect()
 }
 
-/// Runs one user, who only writes unless `reads` is set.
-pub(crate) async fn run(scene: Scene, user: usize, reads: bool) {
+/// Which operations a user chooses from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mix {
+    Both,
+    Reads,
+    Writes,
+}
+
+pub(crate) async fn run(scene: Scene, user: usize, mix: Mix) {
     let keys = keys();
     let mut writes = 0_u64;
     while scene.is_working() {
         let key = &keys[scene.below(KEYS)];
         let gateway = scene.any_gateway();
-        if !reads || scene.below(2) == 0 {
+        if mix == Mix::Writes || (mix == Mix::Both && scene.below(2) == 0) {
             writes += 1;
             let value = format!("user {user} write {writes}");
             scene.history.put(&gateway, key, value).await;
