@@ -1,8 +1,10 @@
 //! Faults that a scenario aims at particular services. Each lasts until the scenario heals the cluster.
 
 use std::path::Path;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use plinth_runtime::Random;
 use plinth_storage::records::USER;
 use plinth_store::DiskDelays;
 use plinth_types::{NodeId, ServiceKind, ServiceRef};
@@ -13,6 +15,8 @@ use crate::cluster::{Cluster, DATA, directory};
 
 /// How many random blocks are tried to find one of users' rows.
 const DRAWS: usize = 100;
+/// A stored row begins with a flag and its version.
+const ROW_HEADER_BITS: u64 = 9 * 8;
 
 /// An instruction from a scenario.
 pub(crate) enum Directive {
@@ -32,6 +36,20 @@ pub(crate) enum Directive {
     Heal,
     /// Heals the cluster and starts the final checks.
     Finish,
+}
+
+/// The draws of one damaged block: its position and length at random, and then a bit of each row's value. A storage
+/// would itself notice a flipped bit in a row's header.
+struct InValues<'a> {
+    random: &'a dyn Random,
+    draws: AtomicU32,
+}
+
+impl Random for InValues<'_> {
+    fn next_u64(&self) -> u64 {
+        let is_bit = self.draws.fetch_add(1, Ordering::Relaxed) >= 2;
+        if is_bit { ROW_HEADER_BITS } else { self.random.next_u64() }
+    }
 }
 
 impl Nemesis {
@@ -89,7 +107,8 @@ impl Nemesis {
         // up before anybody reads a row.
         for _ in 0..DRAWS {
             cluster.put_back(storage, &intact);
-            if node.disk.corrupt_block(&store, &*self.random, noticed)?.0 == USER {
+            let random = InValues { random: &*self.random, draws: AtomicU32::new(0) };
+            if node.disk.corrupt_block(&store, &random, noticed)?.0 == USER {
                 return Some(());
             }
         }

@@ -19,7 +19,7 @@
 mod roles;
 mod steps;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
@@ -49,18 +49,12 @@ pub struct Scenario {
 }
 
 impl Scenario {
-    /// Returns the directory that has a file `NAME.txt` for each scenario.
-    #[must_use]
-    pub fn directory() -> PathBuf {
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios")
-    }
-
     /// Reads the scenario with this name.
     ///
     /// # Errors
     /// Its file cannot be read, or has an invalid setting. Steps are checked when they run.
     pub fn load(name: &str) -> anyhow::Result<Scenario> {
-        let path = Scenario::directory().join(format!("{name}.txt"));
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("scenarios/{name}.txt"));
         let text = std::fs::read_to_string(&path).map_err(anyhow::Error::from);
         text.and_then(|text| Scenario::parse(&text))
             .with_context(|| format!("cannot load {}", path.display()))
@@ -120,7 +114,6 @@ impl Scenario {
             }
             ["storage", "flush_delay", ms] => storage.flush_delay = millis(ms)?,
             ["storage", "pop_pause", ms] => storage.pop_pause = millis(ms)?,
-            ["storage", "pull_pause", ms] => storage.pull_pause = millis(ms)?,
             ["storage", "clear_bytes", bytes] => storage.clear_bytes = bytes.parse()?,
             _ => return Ok(false),
         }

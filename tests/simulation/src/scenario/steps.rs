@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::mpsc::Sender;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, bail, ensure};
+use anyhow::{Context as _, bail, ensure};
 use futures::FutureExt as _;
 use futures::future::select_ok;
 use plinth_api::coordinator::{COORDINATED_STATE, STATUS, Status};
@@ -198,9 +198,7 @@ impl Script {
         let (status, state) = retry(async || {
             let all = scene.coordinators.iter().map(|(_, target)| ask(target).boxed_local());
             let ((leader, status), _) = select_ok(all).await?;
-            if !wanted(&status) {
-                return Err(anyhow!("epoch {} is in the phase {}", status.epoch, status.phase));
-            }
+            ensure!(wanted(&status), "epoch {} is in the phase {}", status.epoch, status.phase);
             Ok((status, peers.call(&leader, &COORDINATED_STATE, &Nothing {}, None, ASK).await?))
         })
         .await?;

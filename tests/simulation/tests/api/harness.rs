@@ -113,6 +113,7 @@ pub(crate) struct Testbed {
     pub(crate) anonymous: Client,
     /// Has the cluster secret, like a gateway of an earlier release that forwards a request.
     pub(crate) service: Client,
+    pub(crate) world: Simulation,
     random: Arc<dyn Random>,
     /// One bit for each node that has power.
     powered: Rc<Cell<usize>>,
@@ -160,7 +161,7 @@ impl Testbed {
     }
 }
 
-/// Runs `test` on three nodes, with a fault point switched on if one is given.
+/// Runs `test` on three nodes, with the fault `POINT` or `POINT@SERVICE` switched on if one is given.
 pub(crate) fn simulate(
     seed: u64,
     fault: Option<&str>,
@@ -170,7 +171,10 @@ pub(crate) fn simulate(
     let world =
         Simulation::new(seed, Options { duration: Duration::from_secs(600), ..Options::default() });
     if let Some(fault) = fault {
-        world.faults().switch_on(fault, When::Always);
+        match fault.split_once('@') {
+            Some((point, service)) => world.faults().switch_on_at(service, point, When::Always),
+            None => world.faults().switch_on(fault, When::Always),
+        }
     }
     let mut sim = world.sim();
     let mut cluster = Cluster::new(&world, &Shape::default()).expect("a cluster");
@@ -196,7 +200,7 @@ pub(crate) fn simulate(
         let peers = Peers::new(service.transport.clone());
         let connect =
             Box::new(move || Database::new(&runtime, &scope, peers.clone(), coordinators.clone()));
-        Ok(test(&Testbed { anonymous, service, random, powered: switch, connect }).await?)
+        Ok(test(&Testbed { anonymous, service, world, random, powered: switch, connect }).await?)
     });
     while !sim.step().map_err(|error| format!("seed {seed}: {error}"))? {
         for (index, node) in nodes.iter().enumerate() {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use futures::future::join_all;
+use plinth_simulation::When;
 use plinth_types::{Key, Mutation, Value};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
@@ -153,9 +154,15 @@ async fn outage(bed: &Testbed) -> anyhow::Result<()> {
         }
     };
     let failure = async {
+        // Only the gateway that leads the lease clock before the outage and outlives it can count it. The others are
+        // kept from taking the lead, which they do when their own clocks find a save overdue.
+        for gateway in ["gateway-1@node-2", "gateway-1@node-3"] {
+            bed.world.faults().switch_on_at(gateway, "leases.slow_clock", When::Always);
+        }
         sleep(5 * SECOND).await;
         client.send("PUT /v1/keys/abandoned?ttl=3s v").await.json();
         bed.power(1).await;
+        bed.world.faults().switch_off("leases.slow_clock");
         are_cut_off.set(true);
         sleep(15 * SECOND).await;
         bed.power(3).await;
@@ -178,8 +185,8 @@ async fn outage(bed: &Testbed) -> anyhow::Result<()> {
 fn an_outage_does_not_count_against_holders() {
     simulate(4, None, outage).expect("no lease is lost");
     for seed in plinth_test_simulation::campaign::control_seeds() {
-        let control = simulate(seed, Some("leases.count_outages"), outage);
-        let error = control.expect_err("the control is noticed");
+        let control = simulate(seed, Some("leases.count_outages@gateway-1@node-1"), outage);
+        let error = control.expect_err(&format!("seed {seed} must notice the control"));
         assert!(error.contains("lost its lease"), "{error}");
     }
 }
