@@ -121,7 +121,12 @@ impl Script {
             }
             ["off", point] => faults.switch_off(point),
 
-            // An operator's orders.
+            // Requests of users and operators.
+            ["commit", mutation] => {
+                let body = format!(r#"{{"mutations":[{mutation}]}}"#);
+                let response = scene.any_gateway().post("/v1/transactions", body.into()).await?;
+                ensure!(response.status().is_success(), "{:?}", response.body());
+            }
             ["set", name, value] => {
                 let changes = BTreeMap::from([(name.to_owned(), value.parse()?)]);
                 let gateway = scene.any_gateway();
