@@ -237,24 +237,11 @@ fn drive(
                 nemesis = Some(begun);
             }
             (Stage::Working, Some(nemesis)) if setup.scenario.is_some() => {
-                for directive in seen.directives.try_iter() {
-                    nemesis.obey(sim, cluster, &directive);
-                    if matches!(directive, Directive::Finish) {
-                        stage.send_replace(Stage::Healed);
-                    }
-                }
+                seen.follow_scenario(nemesis, sim, cluster);
             }
             (Stage::Working, Some(nemesis)) if now >= lose_at && doomed.is_some() => {
                 if let Some(doomed) = doomed.take() {
-                    // Some come back, after others have begun to take their place.
-                    let returns = world.random("loss").next_u64().is_multiple_of(2);
-                    let back = returns.then(|| now + between(world, &AWAY));
-                    if returns {
-                        cluster.power_loss(sim, &doomed, true);
-                    } else {
-                        cluster.lose(sim, &doomed);
-                    }
-                    nemesis.lost(now, &doomed, back);
+                    lose(world, nemesis, sim, cluster, &doomed);
                 }
             }
             (Stage::Working, Some(nemesis))
@@ -280,6 +267,26 @@ fn drive(
     nemesis
 }
 
+/// Takes a node away, for good or for a while.
+fn lose(
+    world: &Simulation,
+    nemesis: &mut Nemesis,
+    sim: &mut turmoil::Sim<'_>,
+    cluster: &mut Cluster,
+    doomed: &NodeId,
+) {
+    let now = sim.elapsed();
+    // Some come back, after others have begun to take their place.
+    let returns = world.random("loss").next_u64().is_multiple_of(2);
+    let back = returns.then(|| now + between(world, &AWAY));
+    if returns {
+        cluster.power_loss(sim, doomed, true);
+    } else {
+        cluster.lose(sim, doomed);
+    }
+    nemesis.lost(now, doomed, back);
+}
+
 /// Leaves out what would be too much beside what the run is about.
 fn spare(nemesis: &mut Nemesis, setup: &Setup, workloads: &Workloads) {
     if setup.loses_a_node {
@@ -294,6 +301,21 @@ fn spare(nemesis: &mut Nemesis, setup: &Setup, workloads: &Workloads) {
 }
 
 impl Seen {
+    /// Has the nemesis carry out what the scenario has ordered since the last step of the simulation.
+    fn follow_scenario(
+        &self,
+        nemesis: &mut Nemesis,
+        sim: &mut turmoil::Sim<'_>,
+        cluster: &mut Cluster,
+    ) {
+        for directive in self.directives.try_iter() {
+            nemesis.obey(sim, cluster, &directive);
+            if matches!(directive, Directive::Finish) {
+                self.stage.send_replace(Stage::Healed);
+            }
+        }
+    }
+
     /// What became of the run.
     fn report(
         &self,
