@@ -1,10 +1,12 @@
 //! When leases expire, and what the calls on them report.
 
+use std::cell::Cell;
 use std::ops::Range;
 use std::time::Duration;
 
 use anyhow::ensure;
 use futures::future::join_all;
+use plinth_simulation::When;
 use plinth_types::{Key, Mutation, Value};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
@@ -135,12 +137,16 @@ fn a_lock_expires_whichever_node_dies() {
 
 async fn outage(bed: &Testbed) -> anyhow::Result<()> {
     let client = &bed.anonymous;
+    let are_cut_off = Cell::new(false);
     let hold = async |number: u32| {
         sleep(number * SECOND / 8).await;
         let lease = grant(client, "3s").await;
         // Like a client with a short timeout, which has no renewal waiting when the cluster returns.
         loop {
             sleep(SECOND).await;
+            if are_cut_off.get() {
+                continue;
+            }
             let reply = timeout(SECOND / 10, client.send(&format!("PUT /v1/leases/{lease}"))).await;
             if reply.is_ok_and(|reply| reply.status == 404) {
                 return;
@@ -148,11 +154,22 @@ async fn outage(bed: &Testbed) -> anyhow::Result<()> {
         }
     };
     let failure = async {
+        // Only the gateway that leads the lease clock before the outage and outlives it can count it. The others are
+        // kept from taking the lead, which they do when their own clocks find a save overdue.
+        for gateway in ["gateway-1@node-2", "gateway-1@node-3"] {
+            bed.world.faults().switch_on_at(gateway, "leases.slow_clock", When::Always);
+        }
         sleep(5 * SECOND).await;
         client.send("PUT /v1/keys/abandoned?ttl=3s v").await.json();
         bed.power(1).await;
+        bed.world.faults().switch_off("leases.slow_clock");
+        are_cut_off.set(true);
         sleep(15 * SECOND).await;
         bed.power(3).await;
+        // The holders return after the gateways' lease clocks do, but within the grace of two seconds.
+        client.until(200, "GET /v1/read_version").await;
+        sleep(3 * SECOND / 2).await;
+        are_cut_off.set(false);
         client.until(404, "GET /v1/keys/abandoned").await;
         sleep(3 * SECOND).await;
     };
@@ -167,10 +184,11 @@ async fn outage(bed: &Testbed) -> anyhow::Result<()> {
 #[test]
 fn an_outage_does_not_count_against_holders() {
     simulate(4, None, outage).expect("no lease is lost");
-    // The bug shows only if the leading gateway gets back to work before the holder does.
-    let control = |seed| simulate(seed, Some("leases.count_outages"), outage).err();
-    let error = (4..24).find_map(control).expect("the control is noticed");
-    assert!(error.contains("lost its lease"), "{error}");
+    for seed in plinth_test_simulation::campaign::control_seeds() {
+        let control = simulate(seed, Some("leases.count_outages@gateway-1@node-1"), outage);
+        let error = control.expect_err(&format!("seed {seed} must notice the control"));
+        assert!(error.contains("lost its lease"), "{error}");
+    }
 }
 
 #[test]

@@ -1,0 +1,117 @@
+//! Faults that a scenario aims at particular services. Each lasts until the scenario heals the cluster.
+
+use std::path::Path;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use plinth_runtime::Random;
+use plinth_storage::records::USER;
+use plinth_store::DiskDelays;
+use plinth_types::{NodeId, ServiceKind, ServiceRef};
+use turmoil::Sim;
+
+use super::{Nemesis, UNNOTICED, Undo};
+use crate::cluster::{Cluster, DATA, directory};
+
+/// How many random blocks are tried to find one of users' rows.
+const DRAWS: usize = 100;
+/// A stored row begins with a flag and its version.
+const ROW_HEADER_BITS: u64 = 9 * 8;
+
+/// An instruction from a scenario.
+pub(crate) enum Directive {
+    /// Adds a line to the account.
+    Note(String),
+    Kill(Vec<ServiceRef>),
+    /// Kills services and deletes their directories.
+    Wipe(Vec<ServiceRef>),
+    /// Kills storages and damages a block of users' rows in each.
+    Corrupt(Vec<ServiceRef>),
+    /// The nodes lose their power, and everything that they have not synced.
+    PowerOff(Vec<NodeId>),
+    /// Every sync takes exactly this long.
+    SlowDisk(Vec<NodeId>, Duration),
+    /// Drops all messages between one node and the others.
+    Cut(NodeId, Vec<NodeId>),
+    Heal,
+    /// Heals the cluster and starts the final checks.
+    Finish,
+}
+
+/// The draws of one damaged block: its position and length at random, and then a bit of each row's value. A storage
+/// would itself notice a flipped bit in a row's header.
+struct InValues<'a> {
+    random: &'a dyn Random,
+    draws: AtomicU32,
+}
+
+impl Random for InValues<'_> {
+    fn next_u64(&self) -> u64 {
+        let is_bit = self.draws.fetch_add(1, Ordering::Relaxed) >= 2;
+        if is_bit { ROW_HEADER_BITS } else { self.random.next_u64() }
+    }
+}
+
+impl Nemesis {
+    /// Carries out a scenario's instruction.
+    pub(crate) fn obey(&mut self, sim: &mut Sim<'_>, cluster: &mut Cluster, directive: &Directive) {
+        let now = sim.elapsed();
+        match directive {
+            Directive::Note(step) => self.note(now, step),
+            Directive::Heal | Directive::Finish => self.heal(sim, cluster),
+            Directive::Kill(services) => {
+                services.iter().for_each(|service| _ = self.kill(cluster, service, now));
+            }
+            Directive::Wipe(services) => {
+                services.iter().for_each(|service| cluster.wipe(service));
+                if services.iter().any(|service| service.kind() == ServiceKind::Coordinator) {
+                    self.history.record().is_wiped = true;
+                }
+            }
+            Directive::Corrupt(storages) => {
+                storages.iter().for_each(|storage| _ = self.corrupt_rows(cluster, storage));
+            }
+            Directive::PowerOff(nodes) => {
+                for node in nodes {
+                    let Ok(disk) = cluster.node(node).map(|node| node.disk.clone()) else {
+                        continue;
+                    };
+                    // A loss of power alone would keep a random part of the unsynced writes.
+                    let synced = disk.image(&Path::new(DATA).join(node.as_str()));
+                    self.take_power(sim, cluster, node, false, Duration::MAX);
+                    assert!(disk.put_back(&synced).is_ok(), "cannot restore the disk of {node}");
+                }
+            }
+            Directive::SlowDisk(nodes, sync) => {
+                for node in nodes {
+                    let delays = DiskDelays { sync: *sync..=*sync, ..DiskDelays::default() };
+                    cluster.set_disk(node, delays, false);
+                    self.undo.push((Duration::MAX, Undo::Disk(node.clone())));
+                }
+            }
+            Directive::Cut(node, others) => {
+                for other in others.iter().filter(|other| *other != node) {
+                    sim.partition(node.as_str(), other.as_str());
+                }
+            }
+        }
+    }
+
+    /// Kills a storage and damages a block of its users' rows. Returns `None` if no such block was found.
+    fn corrupt_rows(&self, cluster: &Cluster, storage: &ServiceRef) -> Option<()> {
+        let (node, intact) = (cluster.node(&storage.node).ok()?, cluster.image(storage)?);
+        let noticed = !self.world.runtime("nemesis").fault(UNNOTICED);
+        let store = directory(storage).join("store");
+        self.weather.damage(&node.id);
+        // The disk chooses the block. Other tables have checksums of their own, by which the storage would give itself
+        // up before anybody reads a row.
+        for _ in 0..DRAWS {
+            cluster.put_back(storage, &intact);
+            let random = InValues { random: &*self.random, draws: AtomicU32::new(0) };
+            if node.disk.corrupt_block(&store, &random, noticed)?.0 == USER {
+                return Some(());
+            }
+        }
+        None
+    }
+}
