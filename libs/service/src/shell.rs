@@ -110,9 +110,12 @@ impl Shell {
     }
 
     /// The span of a request that belongs to a trace or begins one.
-    fn span(&self, request: &Request, route: &str, request_id: &str) -> Span {
+    fn span(&self, request: &Request, route: &str, request_id: &str, sampling: Sampling) -> Span {
         let (method, service) = (request.method(), self.service.as_str());
         let span = plinth_telemetry::server_span(ServerCall { method, route, service, request_id });
+        if sampling == Sampling::Always {
+            plinth_telemetry::begin_system_trace(&span);
+        }
         plinth_telemetry::set_parent(&span, request.headers());
         // The request's epoch, if it has one: the service may be about to take it up.
         let sender = request.headers().get(HEADER_EPOCH).and_then(|value| value.to_str().ok());
@@ -145,7 +148,7 @@ impl Shell {
             _ => Sampling::Never,
         };
         let span = if plinth_telemetry::is_traced(request.headers(), sampling, random) {
-            self.span(&request, name, id.as_str())
+            self.span(&request, name, id.as_str(), sampling)
         } else {
             Span::none()
         };

@@ -25,6 +25,7 @@ mod sampler;
 mod seldom;
 mod setup;
 mod spans;
+mod system_traces;
 
 pub use log_file::LOG_FILE;
 pub use metrics::{
@@ -43,3 +44,4 @@ pub use spans::{
     record_epoch, record_error, record_status, record_version, recovery_span, server_span,
     step_span,
 };
+pub use system_traces::{SYSTEM_TRACE_PREFIX, begin_system_trace};

@@ -23,6 +23,7 @@ use crate::log_format::JsonLines;
 use crate::passthrough::PassThrough;
 use crate::sampler::{RootSampler, set_request_ratio};
 use crate::seldom::Seldom;
+use crate::system_traces::{MarkingTracer, TraceIds};
 
 /// The SDK logs every failed attempt to export; the exporter here says it once.
 const CALM: &str = "opentelemetry=off";
@@ -292,10 +293,11 @@ fn export_layer(options: &Options, endpoint: &str) -> Result<(BoxedLayer, Export
     let provider = SdkTracerProvider::builder()
         .with_resource(options.resource())
         .with_sampler(Box::new(RootSampler) as Box<_>)
+        .with_id_generator(TraceIds::default())
         .with_span_processor(processor)
         .build();
     let layer = tracing_opentelemetry::layer()
-        .with_tracer(provider.tracer(SCOPE))
+        .with_tracer(MarkingTracer(provider.tracer(SCOPE)))
         .with_location(false)
         .with_threads(false)
         .with_target(false)

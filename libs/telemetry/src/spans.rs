@@ -8,6 +8,8 @@ use opentelemetry::trace::Status;
 use tracing::{Span, info_span};
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
+use crate::begin_system_trace;
+
 pub(crate) const HTTP_ROUTE: &str = "http.route";
 const STATUS_CODE: &str = "http.response.status_code";
 const EPOCH: &str = "plinth.epoch";
@@ -78,32 +80,39 @@ pub fn server_span(call: ServerCall<'_>) -> Span {
 /// made in.
 #[must_use]
 pub fn recovery_span(service: &str, epoch: u64) -> Span {
-    info_span!(
+    system_root(info_span!(
         parent: None,
         "recovery",
         plinth.service = service,
         plinth.epoch = signed(epoch),
-    )
+    ))
 }
 
 /// The span of a change of the configuration. It is the root of an always sampled trace, unless
 /// [`crate::set_parent_from_traceparent`] attaches it to the request that asked for the change.
 #[must_use]
 pub fn config_change_span(service: &str, epoch: u64, change: &str) -> Span {
-    info_span!(
+    system_root(info_span!(
         parent: None,
         "config_change",
         plinth.service = service,
         plinth.epoch = signed(epoch),
         plinth.change = change,
-    )
+    ))
 }
 
 /// The root of an always sampled trace of a backup job, such as `backup.snapshot` or `backup.restore`.
 #[must_use]
 pub fn backup_span(step: &str, service: &str) -> Span {
     let name = format!("{}{step}", crate::sampler::BACKUP);
-    info_span!(parent: None, "step", otel.name = name.as_str(), plinth.service = service)
+    system_root(
+        info_span!(parent: None, "step", otel.name = name.as_str(), plinth.service = service),
+    )
+}
+
+fn system_root(span: Span) -> Span {
+    begin_system_trace(&span);
+    span
 }
 
 /// A named step inside a service: a recovery's phase, an fsync, the application of a batch. Child

@@ -16,10 +16,11 @@ use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::common::v1::{KeyValue, any_value};
 use opentelemetry_proto::tonic::trace::v1::Span as ProtoSpan;
 use plinth_telemetry::{
-    ClientCall, FlushError, InitError, Options, ServerCall, Telemetry, build, client_span,
-    current_trace_id, current_traceparent, init, inject, inject_from, record_epoch, record_error,
-    record_status, recovery_span, server_span, set_parent, set_parent_from_traceparent, step_span,
-    trace_id, traceparent,
+    ClientCall, FlushError, InitError, Options, SYSTEM_TRACE_PREFIX, ServerCall, Telemetry,
+    backup_span, begin_system_trace, build, client_span, config_change_span, current_trace_id,
+    current_traceparent, init, inject, inject_from, record_epoch, record_error, record_status,
+    recovery_span, server_span, set_parent, set_parent_from_traceparent, step_span, trace_id,
+    traceparent,
 };
 use prost::Message;
 use tokio::sync::watch;
@@ -213,6 +214,41 @@ async fn one_trace_runs_through_a_call_and_what_is_done_later() {
     assert_eq!(client.span.status.as_ref().unwrap().code, 2);
     assert_ne!(server.span.status.as_ref().map(|status| status.code), Some(2));
     assert_eq!(apply.span.status.as_ref().unwrap().message, "checksum differs");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_system_traces_have_the_prefix_that_jaeger_matches() {
+    let receiver = Receiver::start();
+    let (_guard, _telemetry) = start(options(Some(&receiver.url)));
+    let prefix = format!("{:08x}", u32::from_be_bytes(SYSTEM_TRACE_PREFIX));
+    let jaeger = include_str!("../../../monitoring/jaeger.yaml");
+    assert!(jaeger.contains(&format!(r#"not IsMatch(trace_id.string, "^{prefix}")"#)));
+
+    let (method, service) = (Method::PATCH, "director-1@node-1");
+    let administrative = || {
+        let span = server_span(server_call(&method, "/v1/config"));
+        begin_system_trace(&span);
+        span
+    };
+    let roots = [
+        recovery_span(service, 7),
+        config_change_span(service, 7, "a change"),
+        backup_span("snapshot", service),
+        administrative(),
+    ];
+    let mut ids = std::collections::BTreeSet::new();
+    for root in roots {
+        let id = trace_id(&root).unwrap();
+        assert!(id.starts_with(&prefix) && traceparent(&root).is_some(), "{root:?}: {id}");
+        assert!(ids.insert(id), "two traces have the same id");
+        // The mark must not leak to the thread's next trace.
+        let request = server_span(server_call(&method, "/v1/keys/{key}"));
+        assert!(!trace_id(&request).unwrap().starts_with(&prefix));
+    }
+
+    let joined = administrative();
+    set_parent_from_traceparent(&joined, PARENT);
+    assert!(PARENT.contains(&trace_id(&joined).unwrap()), "a caller's trace keeps its id");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

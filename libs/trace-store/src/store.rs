@@ -7,7 +7,7 @@ use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::resource::v1::Resource;
 use opentelemetry_proto::tonic::trace::v1::{ResourceSpans, ScopeSpans, Span};
-use plinth_telemetry::RECOVERY;
+use plinth_telemetry::{CONFIG_CHANGE, RECOVERY, SYSTEM_TRACE_PREFIX};
 use prost::Message;
 
 pub(super) type TraceId = [u8; 16];
@@ -18,6 +18,8 @@ pub(super) type SpanId = [u8; 8];
 const EXPANSION: usize = 4;
 /// What a trace or a span takes beside its content, in bytes.
 const OVERHEAD: usize = 512;
+/// System traces are evicted only while they take more than one in this many parts of a limit.
+const SYSTEM_SHARE: usize = 2;
 
 /// What is kept at most.
 #[derive(Clone, Copy, Debug)]
@@ -60,6 +62,8 @@ pub(super) struct Trace {
     pub(super) processes: Vec<Process>,
     pub(super) spans: BTreeMap<SpanId, StoredSpan>,
     root: Option<SpanId>,
+    /// Whether the trace covers a recovery or another system transaction, as opposed to a sampled request.
+    is_system: bool,
     bytes: usize,
     touched: u64,
 }
@@ -116,6 +120,9 @@ impl Trace {
         if span.parent_span_id.is_empty() {
             self.root = Some(id);
         }
+        // The id lacks the prefix if a caller or an earlier release began the trace.
+        self.is_system |= span.trace_id.starts_with(&SYSTEM_TRACE_PREFIX)
+            || [RECOVERY, CONFIG_CHANGE].contains(&span.name.as_str());
         self.bytes += bytes;
         if let Some(replaced) = self.spans.insert(id, StoredSpan { span, process, bytes }) {
             self.bytes -= replaced.bytes;
@@ -196,12 +203,17 @@ impl Store {
         true
     }
 
-    /// Makes room where there is most: the kind of trace that takes the most memory loses its
-    /// oldest ones. So a thousand requests a second don't push out the one recovery.
+    /// Evicts traces until the store is within its limits. Requests are evicted unless system traces exceed their
+    /// share. Within either group, the class that takes the most memory loses its oldest traces.
     fn shrink(&mut self) {
         while self.traces.len() > self.limits.traces || self.bytes > self.limits.bytes {
+            let system = self.traces.values().filter(|trace| trace.is_system);
+            let (count, bytes) =
+                system.fold((0, 0), |(count, bytes), trace| (count + 1, bytes + trace.bytes));
+            let evict_system = count > self.limits.traces / SYSTEM_SHARE
+                || bytes > self.limits.bytes / SYSTEM_SHARE;
             let mut classes: BTreeMap<&str, Class> = BTreeMap::new();
-            for (id, trace) in &self.traces {
+            for (id, trace) in self.traces.iter().filter(|(_, it)| it.is_system == evict_system) {
                 let class = classes.entry(trace.class()).or_default();
                 class.bytes += trace.bytes;
                 class.members.push((trace.touched, *id));
@@ -369,6 +381,52 @@ mod tests {
         assert!(store.get(&2_u128.to_be_bytes()).is_none());
         assert!(store.get(&999_u128.to_be_bytes()).is_some());
         assert_eq!(store.bytes, recount(&store));
+    }
+
+    fn system_id(number: u128) -> u128 {
+        u128::from(u32::from_be_bytes(SYSTEM_TRACE_PREFIX)) << 96 | number
+    }
+
+    #[test]
+    fn requests_evict_no_system_trace_even_if_it_is_large_or_has_no_root() {
+        let limits = Limits { traces: 50, ..Limits::default() };
+        let mut store = Store::new(limits);
+        // Each of these takes more memory than all the requests that fit.
+        let kept = [
+            (system_id(1), 0, "recovery"),
+            (system_id(2), 999, "recovery.lock_logs"),
+            (system_id(3), 0, "PATCH /v1/config"),
+            (4, 999, CONFIG_CHANGE),
+        ];
+        for (trace, parent, name) in kept {
+            let steps = (2..200).map(|id| span(trace, id, 1, "step"));
+            store.ingest(request("a", steps.chain([span(trace, 1, parent, name)]).collect()));
+        }
+        for trace in 100..1000 {
+            // A request that continues its caller's trace has no root either.
+            let parent = u64::from(trace % 2 == 0) * 999;
+            store.ingest(request("gateway", vec![span(trace, 1, parent, "GET /v1/keys/{key}")]));
+            assert!(store.traces.len() <= limits.traces);
+        }
+        for (trace, _, name) in kept {
+            let spans = store.get(&trace.to_be_bytes()).map(|trace| trace.spans.len());
+            assert_eq!(spans, Some(199), "{name}");
+        }
+    }
+
+    #[test]
+    fn system_traces_leave_space_for_requests() {
+        let limits = Limits { traces: 50, ..Limits::default() };
+        let mut store = Store::new(limits);
+        for number in 1..500 {
+            store.ingest(request("a", vec![span(system_id(number), 1, 0, "recovery")]));
+            store.ingest(request("a", vec![span(number, 1, 0, "GET /v1/keys/{key}")]));
+            assert!(store.traces.len() <= limits.traces);
+        }
+        for number in 480..500 {
+            assert!(store.get(&system_id(number).to_be_bytes()).is_some(), "{number}");
+            assert!(store.get(&number.to_be_bytes()).is_some(), "{number}");
+        }
     }
 
     #[test]
