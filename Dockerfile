@@ -1,10 +1,15 @@
-# Stages: `runtime` is what the executable needs, `prebuilt` adds one that is built already, `build`
-# builds one, `final` adds that. No BuildKit is needed.
-ARG BASE=debian:bookworm-slim
+# Two images come from this file: `final` compiles the executable, and `prebuilt` takes one that exists.
+# Docker's classic builder and BuildKit both work. See docs/containers.md#the-image.
+ARG BASE=debian:trixie-slim
+ARG RUST_BASE=rust:1.95-slim-trixie
 
 FROM ${BASE} AS runtime
+# The certificates are for S3 and for identity providers' keys.
 # Data on volumes belongs to this user on every machine: the number is part of the format.
-RUN groupadd --gid 10001 plinth \
+RUN apt-get update \
+ && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends ca-certificates \
+ && rm -rf /var/lib/apt/lists/* \
+ && groupadd --gid 10001 plinth \
  && useradd --uid 10001 --gid 10001 --no-create-home --shell /usr/sbin/nologin plinth \
  && install --directory --owner plinth --group plinth --mode 0700 /data /cluster
 # An idle process gives its free memory back, in milliseconds.
@@ -17,18 +22,33 @@ FROM runtime AS prebuilt
 ARG EXECUTABLE=tools/missing-executable
 COPY ${EXECUTABLE} /usr/local/bin/plinth
 
-FROM rust:1.95-bookworm AS build
+FROM ${RUST_BASE} AS toolchain
+# Debian's RocksDB is linked statically: docs/adr/0011-rocksdb.md. Its Rust bindings are generated with libclang.
+RUN apt-get update \
+ && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends \
+      librocksdb-dev libstdc++-14-dev libclang1-19 libclang-common-19-dev mold \
+ && rm -rf /var/lib/apt/lists/* \
+ && mkdir /rocksdb \
+ && for library in rocksdb snappy bz2 lz4 z zstd; do ln -s /usr/lib/*/lib$library.a /rocksdb; done
+# These override the settings for development builds in .cargo/config.toml.
+ENV ROCKSDB_LIB_DIR=/rocksdb CC=gcc RUSTC_WORKSPACE_WRAPPER=
 WORKDIR /plinth
-# RocksDB takes about an hour on two cores, so it has a layer that changes to Plinth do not invalidate.
-COPY .cargo .cargo
-COPY tools/setup tools/install-packages tools/rocksdb tools/rustc-wrapper tools/
-COPY libs/store-rocksdb/source libs/store-rocksdb/source
-RUN tools/setup && tools/rocksdb
+
+FROM toolchain AS outline
 COPY . .
-RUN tools/jaeger-ui \
- && ROCKSDB_LIB_DIR=$(tools/rocksdb) cargo build --locked --release --package plinth --features editor \
- && tools/require-rocksdb target/release/plinth \
- && cp target/release/plinth /usr/local/bin/plinth
+RUN tools/image-outline /outline && cp -r --parents .cargo tools/image-compile tools/jaeger-ui tools/require-rocksdb /outline
+
+# Three layers: dependencies, libraries, services. A change rebuilds its own layer and those after it.
+FROM toolchain AS build
+COPY --from=outline /outline .
+RUN tools/jaeger-ui && tools/image-compile libs services apps
+COPY libs libs
+RUN tools/image-compile services apps
+COPY services services
+COPY apps apps
+RUN tools/image-compile \
+ && tools/require-rocksdb target/image/plinth \
+ && mv target/image/plinth /usr/local/bin/plinth
 
 FROM runtime AS final
 COPY --from=build /usr/local/bin/plinth /usr/local/bin/plinth
