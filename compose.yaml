@@ -20,6 +20,8 @@ x-plinth: &plinth
   dns_opt: ["ndots:0", "timeout:1", "attempts:1"]
   environment: &environment
     PLINTH_BIND: 0.0.0.0:7000
+    # The memory of one node, of which each service takes its share. By default each would assume half of the machine.
+    PLINTH_MEMORY: ${PLINTH_MEMORY:-1GiB}
     PLINTH_CLUSTER_FILE: /cluster/cluster.json
     PLINTH_SECRET_FILE: /cluster/secret
     PLINTH_ADMIN_TOKEN_FILE: /cluster/admin-token
@@ -149,7 +151,7 @@ services:
     ports: ["127.0.0.1:${PLINTH_GATEWAY_PORT:-4000}:7000"]
 
   jaeger:
-    image: jaegertracing/jaeger:2.15.0
+    image: jaegertracing/jaeger:2.15.1
     command: [--config, /etc/jaeger/config.yaml]
     volumes: ["./monitoring/jaeger.yaml:/etc/jaeger/config.yaml:ro"]
     mem_limit: 1g

@@ -15,6 +15,7 @@ services:
     dns_opt: ["ndots:0", "timeout:1", "attempts:1"]
     environment:
       PLINTH_BIND: 0.0.0.0:7000
+      PLINTH_MEMORY: 1GiB
       PLINTH_CLUSTER_FILE: /cluster/cluster.json
       PLINTH_SECRET_FILE: /cluster/secret
       PLINTH_ADMIN_TOKEN_FILE: /cluster/admin-token

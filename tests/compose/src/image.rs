@@ -1,11 +1,11 @@
 //! The images: the Dockerfile's stage `prebuilt` around the executable of this build, and the
 //! receiver of traces on top of it.
 
-use std::ffi::OsStr;
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 
 use crate::docker::{docker, run};
 use crate::repository;
@@ -18,27 +18,24 @@ pub const RECORDER: &str = "plinth-test-compose:recorder";
 /// A temporary image of the build context.
 const CONTEXT: &str = "plinth-test-compose:context";
 
-/// The base images that will do, the first that is there: the one that the Dockerfile names, and the
-/// one that `tools/setup-compose` makes where no registry answers.
-const BASES: [&str; 2] = ["debian:bookworm-slim", "plinth-test-base:bookworm"];
+/// The directories whose sources the Dockerfile's stage `build` copies.
+const COMPILED: [&str; 3] = ["libs/", "services/", "apps/"];
+/// The stage `build` downloads these files itself.
+const JAEGER_UI: &str = "libs/jaeger-ui/files";
 
 const RECORDER_FILE: &str =
     "FROM plinth-test-compose:prebuilt\nCOPY otlp-recorder /usr/local/bin/otlp-recorder\n";
 
-fn base() -> anyhow::Result<&'static str> {
-    for base in BASES {
-        if docker(["image", "inspect", "--format", "{{.Id}}", base]).is_ok() {
-            return Ok(base);
-        }
-    }
-    bail!("none of the base images {BASES:?} is there: run the test with `make test-compose`")
+/// Returns the Dockerfile's base image, or its local stand-in.
+fn base() -> anyhow::Result<String> {
+    Ok(run(&mut Command::new(repository()?.join("tools/docker-base")))?.trim().to_owned())
 }
 
 /// Builds both images from this build's executables, and tells which base they stand on.
 ///
 /// # Errors
 /// An executable is missing, or a build fails.
-pub fn build(recorder: &Path) -> anyhow::Result<&'static str> {
+pub fn build(recorder: &Path) -> anyhow::Result<String> {
     let base = base()?;
     // The executable under test lies beside the test's own.
     let built = recorder.parent().context("the recorder is nowhere")?;
@@ -65,7 +62,7 @@ pub fn build(recorder: &Path) -> anyhow::Result<&'static str> {
 }
 
 /// Checks that `.dockerignore` admits every source file of the executable beside `recorder`, and what else the
-/// Dockerfile's stage `build` reads. That stage itself takes an hour, and its base image is on a registry.
+/// Dockerfile's stage `build` reads. `make test-image` runs that stage itself.
 ///
 /// # Errors
 /// A file is missing from the build context; the message names it.
@@ -78,26 +75,43 @@ pub fn check_build_context(recorder: &Path) -> anyhow::Result<()> {
     let manifests = run(Command::new("find").current_dir(&root).args(search.split(' ')))?;
     let prefix = format!("{}/", root.display());
     let sources = sources.split_whitespace().filter_map(|path| path.strip_prefix(&prefix));
-    let needed: Vec<&str> = (sources.filter(|path| !path.starts_with("target/")))
-        .chain(manifests.lines())
-        .chain(["Cargo.lock", ".cargo/config.toml", "tools/jaeger-ui", "tools/require-rocksdb"])
-        .collect();
+    let mut needed: Vec<&str> =
+        sources.filter(|path| !path.starts_with("target/") && *path != JAEGER_UI).collect();
+    for path in &needed {
+        let is_copied = COMPILED.iter().any(|directory| path.starts_with(directory));
+        ensure!(is_copied, "the executable needs {path}, which the stage `build` does not copy");
+    }
+    needed.extend(manifests.lines().chain([
+        "Cargo.lock",
+        ".cargo/config.toml",
+        ".cargo/image.toml",
+    ]));
+    let scripts = scripts()?;
+    needed.extend(scripts.iter().map(String::as_str));
 
     let dockerfile = tempfile::NamedTempFile::new()?;
     let (base, needed) = (base()?, needed.join(" "));
-    let steps = format!("FROM {base}\nWORKDIR /plinth\nCOPY . .\nRUN ls -d {needed} >/dev/null\n");
+    let steps =
+        format!("FROM {base}\nCOPY . /plinth\nRUN cd /plinth && ls -d {needed} >/dev/null\n");
     std::fs::write(&dockerfile, steps)?;
-    let build = |args: &[&OsStr]| {
-        let mut build = Command::new("docker");
-        run(build
-            .args(["build", "--quiet", "--force-rm", "--tag", CONTEXT])
-            .args(args)
-            .arg(&root))?;
-        docker(["image", "rm", CONTEXT]).map(drop)
-    };
-    build(&["--file".as_ref(), dockerfile.path().as_ref()])?;
-    // The classic builder runs every stage before `build` too, with its default arguments.
-    build(&["--target=prebuilt".as_ref(), format!("--build-arg=BASE={base}").as_ref()])
+    let mut build = Command::new("docker");
+    build.args(["build", "--quiet", "--force-rm", "--tag", CONTEXT, "--file"]);
+    run(build.arg(dockerfile.path()).arg(&root))?;
+    docker(["image", "rm", CONTEXT]).map(drop)
+}
+
+/// Returns the scripts that the Dockerfile names. They include the default executable of the stage `prebuilt`, which
+/// the classic builder runs on its way to `final`.
+///
+/// # Errors
+/// The Dockerfile can't be read, or names none.
+pub fn scripts() -> anyhow::Result<BTreeSet<String>> {
+    let dockerfile = std::fs::read_to_string(repository()?.join("Dockerfile"))?;
+    let words = dockerfile.split([' ', '=', '\n']);
+    let scripts: BTreeSet<String> =
+        words.filter(|word| word.starts_with("tools/")).map(str::to_owned).collect();
+    ensure!(!scripts.is_empty(), "the Dockerfile names no script");
+    Ok(scripts)
 }
 
 /// How large the cluster's image is, in bytes.

@@ -95,6 +95,7 @@ impl Stack {
         command.env("COMPOSE_FILE", "compose.yaml:tests/compose/override.yaml");
         // Port 0: any that is free.
         command.env("PLINTH_GATEWAY_PORT", "0").env("PLINTH_JAEGER_PORT", "0");
+        command.env_remove("PLINTH_MEMORY");
         command.env("PLINTH_IMAGE", image::PLINTH).current_dir(repository()?);
         Ok(command)
     }

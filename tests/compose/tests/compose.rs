@@ -26,9 +26,11 @@ type Outcome = anyhow::Result<()>;
 type Step = fn(&Stack) -> Outcome;
 
 /// One cluster, step after step: each begins with what the one before it left.
-const STEPS: [(&str, Step); 9] = [
+const STEPS: [(&str, Step); 11] = [
     ("every container comes up healthy", every_container_comes_up_healthy),
     ("containers are confined", containers_are_confined),
+    ("the image trusts public authorities", the_image_trusts_public_authorities),
+    ("storages stay within their node's memory", storages_stay_within_their_nodes_memory),
     ("the guide's commands", the_guides_commands),
     ("a recovery is one trace across the containers", a_recovery_is_one_trace),
     ("the active director's container is killed", the_active_director_is_killed),
@@ -43,6 +45,18 @@ const STEPS: [(&str, Step); 9] = [
 #[ignore = "needs a Docker engine: make test-compose"]
 fn the_build_context_has_every_source_file() -> Outcome {
     image::check_build_context(Path::new(env!("CARGO_BIN_EXE_otlp-recorder")))
+}
+
+#[test]
+#[ignore = "needs a Git checkout: make test-compose"]
+fn a_checkout_on_windows_keeps_the_line_ends_of_scripts() -> Outcome {
+    for script in image::scripts()? {
+        let mut git = Command::new("git");
+        git.args(["-c", "core.autocrlf=true", "cat-file", "--filters", &format!(":{script}")]);
+        let text = run(git.current_dir(repository()?))?;
+        ensure!(text.starts_with("#!") && !text.contains('\r'), "{script} gets CRLF");
+    }
+    Ok(())
 }
 
 #[test]
@@ -62,7 +76,7 @@ fn the_cluster_in_containers() -> Outcome {
         println!("{what}: {:.1} s", began.elapsed().as_secs_f64());
     }
     stack.finish()?;
-    println!("not run: the Dockerfile's stages `build` and `final`, whose base is on a registry");
+    println!("not run: the Dockerfile's compilation, which `make test-image` tests");
     println!("not run: Jaeger's image and its health check; a receiver of the test's stood in");
     Ok(())
 }
@@ -131,6 +145,34 @@ fn containers_are_confined(stack: &Stack) -> Outcome {
     })
 }
 
+/// Backups to Amazon S3 and public identity providers need these. The executable reads them from this file.
+fn the_image_trusts_public_authorities(stack: &Stack) -> Outcome {
+    let id = stack.container("gateway")?.id;
+    let trusted = docker(["exec", &id, "cat", "/etc/ssl/certs/ca-certificates.crt"])?;
+    for authority in ["Amazon_Root_CA_1", "ISRG_Root_X1"] {
+        let certificate = docker(["exec", &id, "cat", &format!("/etc/ssl/certs/{authority}.pem")])?;
+        ensure!(certificate.contains("BEGIN CERTIFICATE") && trusted.contains(certificate.trim()));
+    }
+    Ok(())
+}
+
+/// The block cache is the share that grows with a node's memory. RocksDB logs its size when it opens a store.
+fn storages_stay_within_their_nodes_memory(stack: &Stack) -> Outcome {
+    let id = stack.container("storage-1")?.id;
+    let log = docker(["exec", &id, "grep", "-rh", "--include=LOG", " capacity : ", "/data"])?;
+    let capacity: u64 = log.split_whitespace().next_back().context("no block cache")?.parse()?;
+    ensure!((128 << 20..512 << 20).contains(&capacity), "{capacity} bytes of a node's 1 GiB");
+    Ok(())
+}
+
+/// Returns true if Jaeger's configuration keeps this trace in the store that requests do not fill.
+fn outlives_requests(trace_id: &str) -> anyhow::Result<bool> {
+    let jaeger = std::fs::read_to_string(repository()?.join("monitoring/jaeger.yaml"))?;
+    let (_, rest) = jaeger.split_once("IsMatch(trace_id.string, \"^").context("no filter")?;
+    let (prefix, _) = rest.split_once('"').context("no prefix")?;
+    Ok(trace_id.starts_with(prefix))
+}
+
 /// The container in which a process runs.
 fn container_of(row: &ProcessRow) -> String {
     container_of_instance(&row.service, row.node.as_str())
@@ -182,6 +224,8 @@ fn the_tour(stack: &Stack) -> Outcome {
     let output = stack.script(&readme::commands(&text, "The tour")?)?;
     let (change, wipe) = output.split_once("source: ").context(output.clone())?;
     ensure!(change.contains("plinth-trace: ") && wipe.contains("45000"), "{output}");
+    let (_, trace_id) = change.split_once("/trace/").context("the change links to no trace")?;
+    ensure!(outlives_requests(trace_id)?, "requests would evict the trace of the change: {change}");
     stack.wait_until_well()?;
     stack.ready_above(before + 1_000_000)?;
     serves(stack, &[("hello", "world")])
@@ -198,6 +242,7 @@ fn a_recovery_is_one_trace(stack: &Stack) -> Outcome {
         let recovery = recoveries.recoveries.iter().find(|recovery| recovery.epoch == epoch);
         let recovery = recovery.with_context(|| format!("no recovery of epoch {epoch}"))?;
         let id = recovery.trace_id.as_ref().context("the recovery names no trace")?;
+        ensure!(outlives_requests(id)?, "requests would evict the trace {id}");
         let found = trace::recorded(&stack.get_bytes("jaeger", 16_686, "/exports")?, id)?;
         found.root()?;
         found.check_calls()?;
