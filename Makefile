@@ -1,13 +1,14 @@
 # The commands of this project. `make test` and `make up` do their own set-up on Debian.
 SHELL := /bin/bash
 .DELETE_ON_ERROR:
-.PHONY: help setup setup-test up down test test-compose test-power test-package sim scale soak check deny fix bench profile \
+.PHONY: help setup setup-test up down test test-compose test-image test-power test-package sim scale soak check deny fix bench profile \
   package release test-rocksdb test-large
 
 help:
 	@echo 'make up      set up, build, start a three-node cluster in data/, print what to curl; make down stops it'
 	@echo 'make test    set up, build, run every test; CRATE=log only those of one service or library'
 	@echo 'make test-compose   run compose.yaml on the local Docker engine and test it; make test does not'
+	@echo 'make test-image     build the image from a fresh clone, time it, run the tour and the tests of the store; PARTS=compose or store'
 	@echo 'make test-power     cut the power of a real ext4 or xfs ROUNDS=20 times and start on what is left: FILESYSTEM=ext4;'
 	@echo '             SEED=n; LIMIT=s begins no round after so many seconds; needs root, loop devices and FUSE'
 	@echo 'make test-package   build the packages, unpack them, run a cluster from each; make test does not'
@@ -53,6 +54,10 @@ test-compose: setup-test
 	cargo build --workspace --all-targets
 	RUST_LIB_BACKTRACE=0 cargo nextest run --workspace --run-ignored only --no-capture \
 	  --filterset 'package(plinth-test-compose)'
+
+# Outside CI: it compiles the image's executable twice, which takes a quarter of an hour on two cores.
+test-image:
+	@tools/test-image $(PARTS)
 
 # Its disk, what was written there, and of rounds that fail the disk and the cluster's logs.
 POWER ?= target/power
