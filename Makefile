@@ -32,7 +32,7 @@ setup-test:
 	@tools/setup test
 
 up: setup
-	@tools/build plinth
+	@tools/build --quick plinth
 	target/debug/plinth up --nodes 3 --data-dir data --detach
 
 down:
@@ -44,7 +44,7 @@ ifdef CRATE
 	cargo nextest run --package plinth-features --package plinth-$(CRATE) --no-fail-fast --test-threads $$((2 * $$(nproc)))
 else
 	cargo build --workspace --all-targets
-	cargo nextest run --workspace --no-fail-fast
+	cargo nextest run --workspace --no-fail-fast --test-threads $$(($$(nproc) + 3))
 	cargo test --quiet --doc --package plinth-features --package plinth-client
 endif
 
@@ -92,8 +92,8 @@ check: setup-test
 	.venv/bin/ruff check --quiet
 	.venv/bin/ruff format --quiet --check
 	.venv/bin/mypy
-	@! command -v promtool >/dev/null || { \
-	  promtool check rules monitoring/alerts.yml && promtool test rules monitoring/alerts.test.yml; }
+	tools/promtool check rules monitoring/alerts.yml
+	tools/promtool test rules monitoring/alerts.test.yml
 	cargo clippy --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps --quiet
 	@tools/build xtask

@@ -4,7 +4,7 @@ import gc
 
 import schemathesis
 
-# Generating requests makes millions of short-lived objects. At the default threshold, collecting them takes a tenth of a run.
+# Generating requests makes millions of short-lived objects, which the default threshold collects too often.
 gc.set_threshold(100_000)
 
 

@@ -120,7 +120,8 @@ def late_listing_is_ignored(page: Page) -> None:
           window.fetch = real;
           await new Promise((resolve) => { window.release = resolve; });
           // The timer fires once the page has handled the response.
-          return { ok: true, json: async () => { setTimeout(() => { window.handled = true; }); return { items: [] }; } };
+          const json = async () => { setTimeout(() => { window.handled = true; }); return { items: [] }; };
+          return { ok: true, json };
         };
     """)
     prefix = page.tab_to("prefix", "browse")
