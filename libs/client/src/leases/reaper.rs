@@ -191,6 +191,7 @@ impl<'a> Reaper<'a> {
     }
 
     fn skip_until_readable(&mut self, shard: KeyRange) {
+        self.schedule.keep_cursors();
         if self.lost.insert(shard.clone()) {
             let database = self.database;
             let returned = async move {

@@ -74,6 +74,8 @@ pub(super) struct Schedule {
     /// Wake times by TTL.
     ready: BTreeMap<u64, u64>,
     bands: Vec<Band>,
+    /// Set once leases are being skipped. A survey would find their rows again, and report them as overdue.
+    keeps_cursors: bool,
 }
 
 impl Schedule {
@@ -84,7 +86,12 @@ impl Schedule {
             Band { first, end, position: first, began_ms: 0, wake_ms: 0 }
         });
         let (classes, timers, ready) = Default::default();
-        Schedule { classes, timers, ready, bands: bands.collect() }
+        Schedule { classes, timers, ready, bands: bands.collect(), keeps_cursors: false }
+    }
+
+    /// Keeps the cursor of every class from now on, so that each lease is handed out only once.
+    pub(super) fn keep_cursors(&mut self) {
+        self.keeps_cursors = true;
     }
 
     /// Returns the earliest deadline among the classes that wait to be read.
@@ -171,7 +178,7 @@ impl Schedule {
 
     /// Sets the timer of a class, unless a later survey will find the class in time.
     fn track(&mut self, ttl: u64, class: Class, wake_ms: u64, now_ms: u64) {
-        if ttl < LONG || wake_ms < now_ms + LONG * 1_000 {
+        if self.keeps_cursors || ttl < LONG || wake_ms < now_ms + LONG * 1_000 {
             self.classes.insert(ttl, class);
             self.timers.insert((wake_ms, ttl));
         }
@@ -321,5 +328,21 @@ mod tests {
         model.advance(200);
         assert_eq!(model.advance(3_000), 1);
         assert!(model.rows.is_empty() && model.cost < 1_000, "{}", model.cost);
+    }
+
+    #[test]
+    fn skipped_long_lease_is_not_found_again_while_cursors_are_kept() {
+        for (keeps_cursors, found_again) in [(true, 0), (false, 1)] {
+            let mut model = Model::new();
+            if keeps_cursors {
+                model.schedule.keep_cursors();
+            }
+            model.grant(2 * LONG, 1);
+            let rows = model.rows.clone();
+            assert_eq!(model.advance(1_000) + model.advance(2 * LONG * 1_000), 1);
+            // The removal was skipped, so the row is still there.
+            model.rows = rows;
+            assert_eq!(model.advance(LONG * 1_000), found_again);
+        }
     }
 }
