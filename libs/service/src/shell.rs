@@ -110,10 +110,10 @@ impl Shell {
     }
 
     /// The span of a request that belongs to a trace or begins one.
-    fn span(&self, request: &Request, route: &str, request_id: &str, sampling: Sampling) -> Span {
+    fn span(&self, request: &Request, route: &str, request_id: &str, is_system: bool) -> Span {
         let (method, service) = (request.method(), self.service.as_str());
         let span = plinth_telemetry::server_span(ServerCall { method, route, service, request_id });
-        if sampling == Sampling::Always {
+        if is_system {
             plinth_telemetry::begin_system_trace(&span);
         }
         plinth_telemetry::set_parent(&span, request.headers());
@@ -147,11 +147,6 @@ impl Shell {
             Some(Access::Administrator) if !method.is_safe() => Sampling::Always,
             _ => Sampling::Never,
         };
-        let span = if plinth_telemetry::is_traced(request.headers(), sampling, random) {
-            self.span(&request, name, id.as_str(), sampling)
-        } else {
-            Span::none()
-        };
         let asked = Asked::new(&request, from, operation.map(|operation| operation.access));
         let mut identity = admit(context, request.headers());
         if identity.is_err()
@@ -161,6 +156,14 @@ impl Shell {
             identity = admit(context, request.headers());
         }
         let (caller, user) = identity.as_ref().ok().cloned().unzip();
+        let span = if plinth_telemetry::is_traced(request.headers(), sampling, random) {
+            // Anyone can send refused requests, so they must not evict the traces of recoveries.
+            let is_admitted = |it| Access::Administrator.admit(it, self.options.state).is_ok();
+            let is_system = sampling == Sampling::Always && caller.is_some_and(is_admitted);
+            self.span(&request, name, id.as_str(), is_system)
+        } else {
+            Span::none()
+        };
         let mut response = match (identity, operation) {
             (Err(failure), _) => failure.into_response(),
             (Ok(_), None) => unhandled(route, &method, request.uri().path()),
