@@ -15,16 +15,26 @@ use plinth_api::foreman::{NodeReport, WorkerState};
 use plinth_api::{Nothing, Target};
 use plinth_service::Peers;
 use plinth_types::{Incarnation, Pid};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 /// How long one status request waits for processes whose release is not known yet.
 const WAIT: Duration = Duration::from_millis(500);
+/// The time limit of one call. It is shorter than [`WAIT`], so that a silent process is recorded as such.
+const CALL_LIMIT: Duration = Duration::from_millis(400);
+/// How long a silent process is not asked again. Otherwise it would delay every status, and the lookups behind it.
+const RETRY_AFTER: Duration = Duration::from_secs(5);
 /// The most processes that one status request asks at a time.
 const CONCURRENCY: usize = 32;
 
-/// The release of each running process that has responded.
+/// The outcome of asking a process.
+enum Lookup {
+    Release(String),
+    FailedAt(Instant),
+}
+
+/// The latest lookup of each running process.
 #[derive(Default)]
-pub(crate) struct ReleaseCache(Mutex<BTreeMap<Incarnation, String>>);
+pub(crate) struct ReleaseCache(Mutex<BTreeMap<Incarnation, Lookup>>);
 
 impl ReleaseCache {
     /// Returns the releases of the reported nodes. Takes at most [`WAIT`].
@@ -33,8 +43,15 @@ impl ReleaseCache {
             CONCURRENCY,
             |pid| async move {
                 let target = Target::from(&pid);
-                if let Ok(info) = peers.call(&target, &INFO, &Nothing {}, None, WAIT).await {
-                    self.lock().insert(info.pid.incarnation, info.release);
+                let info = peers.call(&target, &INFO, &Nothing {}, None, CALL_LIMIT).await;
+                let mut known = self.lock();
+                match info {
+                    Ok(info) => {
+                        known.insert(info.pid.incarnation, Lookup::Release(info.release));
+                    }
+                    Err(_) => {
+                        known.entry(pid.incarnation).or_insert(Lookup::FailedAt(Instant::now()));
+                    }
                 }
             },
         );
@@ -43,12 +60,15 @@ impl ReleaseCache {
         reports.iter().map(|report| self.summarize(report)).collect()
     }
 
-    /// Forgets the processes that have exited, and returns those whose release is unknown.
+    /// Forgets the processes that have exited, and returns those to ask.
     fn refresh(&self, reports: &[NodeReport]) -> Vec<Pid> {
         let running = || reports.iter().flat_map(processes);
         let incarnations: BTreeSet<Incarnation> = running().map(|pid| pid.incarnation).collect();
         let mut known = self.lock();
-        known.retain(|incarnation, _| incarnations.contains(incarnation));
+        known.retain(|incarnation, lookup| {
+            let is_due = matches!(lookup, Lookup::FailedAt(at) if at.elapsed() >= RETRY_AFTER);
+            incarnations.contains(incarnation) && !is_due
+        });
         running().filter(|pid| !known.contains_key(&pid.incarnation)).cloned().collect()
     }
 
@@ -57,14 +77,14 @@ impl ReleaseCache {
         let (mut releases, mut unknown) = (BTreeSet::new(), 0);
         for pid in processes(report) {
             match known.get(&pid.incarnation) {
-                Some(release) => releases.extend([release.clone()]),
-                None => unknown += 1,
+                Some(Lookup::Release(release)) => releases.extend([release.clone()]),
+                Some(Lookup::FailedAt(_)) | None => unknown += 1,
             }
         }
         NodeReleases { node: report.node.clone(), releases: Vec::from_iter(releases), unknown }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Incarnation, String>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Incarnation, Lookup>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -98,7 +118,7 @@ mod tests {
     fn a_node_shows_the_release_of_every_running_process() {
         let cache = ReleaseCache::default();
         let learn = |incarnation, release: &str| {
-            cache.lock().insert(Incarnation(incarnation), release.to_owned());
+            cache.lock().insert(Incarnation(incarnation), Lookup::Release(release.to_owned()));
         };
         let observe = |report: NodeReport| {
             let reports = [report];
@@ -117,5 +137,11 @@ mod tests {
         // The worker's successor is not assumed to run either release.
         assert_eq!(observe(report(&[(4, "up")])), (vec![4], "0.2.0".to_owned(), 1));
         assert_eq!(cache.lock().len(), 1, "the process that exited is still cached");
+
+        // A silent process is left alone for a while.
+        cache.lock().insert(Incarnation(4), Lookup::FailedAt(Instant::now()));
+        assert_eq!(observe(report(&[(4, "up")])), (vec![], "0.2.0".to_owned(), 1));
+        cache.lock().insert(Incarnation(4), Lookup::FailedAt(Instant::now() - RETRY_AFTER));
+        assert_eq!(observe(report(&[(4, "up")])), (vec![4], "0.2.0".to_owned(), 1));
     }
 }
