@@ -261,6 +261,24 @@ controls! {
     }
 }
 
+/// Scenarios choose their own workloads and faults. These bugs show that the random choices of ordinary seeds work too.
+#[test]
+fn random_seeds_notice_frequent_bugs() {
+    let bugs: [(&str, &[&str]); 3] = [
+        ("storage.skip_entry=100", &LOST),
+        ("resolver.ignore_reads=10", &UNSERIALIZABLE),
+        ("commit_proxy.answer_before_logged", &LOST),
+    ];
+    for (control, by) in bugs {
+        let campaign = campaign().with_control(control);
+        let notices = |it: &Violation| by.iter().any(|by| it.invariant.starts_with(by));
+        let is_noticed = (1..=50).map(|seed| campaign.run(seed).expect("a process")).any(
+            |outcome| matches!(outcome, Outcome::Ran(report) if report.violations.iter().any(notices)),
+        );
+        assert!(is_noticed, "no seed noticed {control}");
+    }
+}
+
 /// A log loses its last batch each time that it opens its store, as after a power cut, and reports that.
 const TORN: &str = "log.tear_end@log-1@node-1";
 
