@@ -67,8 +67,10 @@ test-power:
 	@tools/setup power
 	@tools/build plinth
 	@PYTHONPATH=tests PYTHONDONTWRITEBYTECODE=1 python3 -m unittest --quiet power.test_rules
-	@PYTHONPATH=tests PYTHONDONTWRITEBYTECODE=1 python3 -m power target/debug/plinth $(POWER) --rounds $(ROUNDS) \
-	  --filesystem $(FILESYSTEM) $(if $(SEED),--seed $(SEED)) $(if $(LIMIT),--limit $(LIMIT))
+	@for filesystem in $(FILESYSTEM); do \
+	  PYTHONPATH=tests PYTHONDONTWRITEBYTECODE=1 python3 -m power target/debug/plinth $(POWER) --rounds $(ROUNDS) \
+	    --filesystem $$filesystem $(if $(SEED),--seed $(SEED)) $(if $(LIMIT),--limit $(LIMIT)) || exit; \
+	done
 
 # What was run is noted in RECORD, by default below target/debug/simulation, a file for each build.
 SEEDS ?= 1000
