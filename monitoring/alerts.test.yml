@@ -176,7 +176,7 @@ tests:
     interval: 1m
     input_series:
       - series: 'plinth_cluster_format_level{instance="gateway"}'
-        values: 7x370 11x20
+        values: 7x200 0 7x168 11x20
       - series: 'plinth_cluster_format_level{instance="starting"}'
         values: 0x390
     alert_rule_test:

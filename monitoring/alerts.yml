@@ -124,7 +124,8 @@ groups:
           description: '`plinth backup status` shows the cause.'
 
       - alert: PlinthFormatLevelUnsafe
-        expr: max(plinth_cluster_format_level > 0) < 9
+        # The level is 0 while a gateway does not know it, which must not restart the wait.
+        expr: max(max_over_time(plinth_cluster_format_level[15m]) > 0) < 9
         # The level stays low for the duration of a rolling upgrade.
         for: 6h
         labels: {severity: ticket}
