@@ -44,6 +44,7 @@ pub(crate) async fn run(node: Arc<Node>, mut events: mpsc::Receiver<Event>) {
             group: &group,
             spent: &mut spent,
             cause: None,
+            outage: None,
             over: &mut over,
             suspects: Vec::new(),
             faulty_nodes: Vec::new(),
@@ -121,6 +122,8 @@ struct Leader<'a> {
     spent: &'a mut BTreeSet<Incarnation>,
     /// Why the next epoch begins, where something has ended the one before.
     cause: Option<String>,
+    /// Why the last ready epoch ended.
+    outage: Option<String>,
     /// The appointment that has ended last. Where it was voided, the state names it no more.
     over: &'a mut Option<Appointed>,
     suspects: Vec<ServiceRef>,
@@ -199,7 +202,11 @@ impl Leader<'_> {
     /// An epoch is over.
     fn end(&mut self, appointed: &Appointed, cause: String, suspects: Vec<ServiceRef>) {
         tracing::warn!(epoch = %appointed.epoch, director = %appointed.service, cause, "the epoch is over");
-        self.node.meters.count_end(self.group.state().ready_epoch == appointed.epoch);
+        let was_ready = self.group.state().ready_epoch == appointed.epoch;
+        self.node.meters.count_end(was_ready);
+        if was_ready {
+            self.outage = Some(cause.clone());
+        }
         self.spent.insert(appointed.pid.incarnation);
         self.cause = Some(cause);
         *self.over = Some(appointed.clone());
@@ -378,12 +385,10 @@ impl Leader<'_> {
             }
         };
         self.problem(None);
-        let cause = self.cause.clone().or_else(|| state.voided.clone());
-        let cause = cause.unwrap_or_else(|| first_cause(state));
         let command = Command::Appoint {
             service: candidate.service.clone(),
             pid: candidate.pid.clone(),
-            cause,
+            cause: self.next_cause(state),
             above: self.above.filter(|above| *above > state.epoch),
         };
         if let Applied::Appointed(appointed) = node.write(self.group, command).await? {
@@ -396,6 +401,20 @@ impl Leader<'_> {
         }
         node.meters.show_backoff(Duration::ZERO);
         Ok(())
+    }
+
+    /// Returns the cause to record for the next epoch. Only recoveries that succeed are listed, so after a failed attempt
+    /// the cause also names the failure that began the outage. An operator's request or change speaks for itself.
+    fn next_cause(&self, state: &ClusterState) -> String {
+        let cause = self.cause.clone().or_else(|| state.voided.clone());
+        let cause = cause.unwrap_or_else(|| first_cause(state));
+        let is_failure = !self.is_asked && state.voided.is_none();
+        match &self.outage {
+            Some(first) if is_failure && *first != cause => {
+                format!("{cause} (the outage began with: {first})")
+            }
+            _ => cause,
+        }
     }
 
     /// A director that is never appointed again may well live: frozen for a while, or told nothing, as it

@@ -209,6 +209,13 @@ async fn an_ended_epoch_names_the_cause_and_the_suspects() {
         let told = told.last().unwrap();
         assert!(told.cause.contains("log-1@node-2 is gone"), "{}", told.cause);
         assert_eq!(told.suspects, epoch_end.suspects);
+
+        // That recovery fails too. The next one still names the original failure.
+        let (third, _) = with_director(&world, 3).await;
+        second.kill().await;
+        let status = world.until(1, "followed again", |status| is_appointed(status, &third)).await;
+        let cause = status.director.unwrap().cause;
+        assert!(cause.contains("director-1@node-2") && cause.contains(&told.cause), "{cause}");
     })
     .await;
 }
