@@ -44,7 +44,7 @@ ifdef CRATE
 	cargo nextest run --package plinth-features --package plinth-$(CRATE) --no-fail-fast --test-threads $$((2 * $$(nproc)))
 else
 	cargo build --workspace --all-targets
-	cargo nextest run --workspace --no-fail-fast --test-threads $$(($$(nproc) + 3))
+	cargo nextest run --workspace --no-fail-fast --test-threads $$(($$(nproc) + 2))
 	cargo test --quiet --doc --package plinth-features --package plinth-client
 endif
 
