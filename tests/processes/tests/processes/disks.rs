@@ -363,10 +363,12 @@ fn a_node_whose_disk_is_full_holds_nobody_up_and_is_used_again() -> Outcome {
     eventually("the cluster's health names the disk", || {
         let health: plinth_api::coordinator::ClusterHealth =
             cluster.get_json("/v1/cluster/health")?;
-        // Not always 0 MiB: RocksDB may delete a file after the disk has filled up.
-        let is_named =
-            health.reasons.iter().any(|it| it.contains("@node-3 has ") && it.contains("MiB left"));
-        ensure!(!health.healthy && is_named, "{health:?}");
+        // The node may free some space after the ballast was written, so compare with what the file system has now.
+        let space = rustix::fs::statvfs(inside.join("node-3"))?;
+        let free_mib = (space.f_bavail * space.f_frsize) >> 20;
+        let expected = format!("node-3 has {free_mib} MiB left");
+        let is_named = health.reasons.iter().any(|it| it.contains(&expected));
+        ensure!(!health.healthy && is_named, "{free_mib} MiB are free: {health:?}");
         Ok(())
     })?;
     eventually("there is one director again", || {
