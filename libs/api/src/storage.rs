@@ -417,7 +417,7 @@ pub struct Status {
     pub config_version: Option<ConfigVersion>,
     /// Where its tags stand.
     pub tags: Vec<TagStatus>,
-    /// Those of `tags` that it no longer follows. Their data is discarded if it joins their team again.
+    /// The entries of `tags` that the storage no longer follows. It discards their data if it rejoins their team.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub released: BTreeSet<Tag>,
     /// Bytes of versions that it holds in memory.

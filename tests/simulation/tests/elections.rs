@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Who leads, as the status reports it.
+/// The coordinators' leader, its term and the epoch, as the status reports them.
 #[derive(Clone, Debug, PartialEq)]
 struct Leadership {
     node: NodeId,

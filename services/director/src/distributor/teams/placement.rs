@@ -79,7 +79,7 @@ impl View<'_> {
             Some((store, service)) => {
                 // A parent's rows must become its children's before a copy writes any of them.
                 let mut parents = self.recorded.config.sharding.unfinished_parents(tag);
-                // A storage that has just left this team must know it, or it would keep its earlier copy and go on popping.
+                // A storage must learn that it left this team before it rejoins, or it would keep its earlier copy and its pops.
                 let is_ready = self.report_on(store, tag).is_some()
                     && !joining.contains_key(&store)
                     && !self.is_lagging(store)
