@@ -5,7 +5,7 @@ use std::fs::File;
 use std::process::Command;
 
 use anyhow::{Context as _, bail, ensure};
-use plinth_api::coordinator::{ProcessRow, Processes};
+use plinth_api::coordinator::{ProcessRow, Processes, Recoveries};
 use plinth_api::gateway::ClusterStatus;
 use rustix::fs::{FlockOperation, flock};
 use serde::de::DeserializeOwned;
@@ -279,6 +279,18 @@ impl Stack {
         })
     }
 
+    /// Returns a line for each recovery after `epoch` with its cause, or the reason why they cannot be listed.
+    #[must_use]
+    pub fn recoveries_after(&self, epoch: u64) -> Vec<String> {
+        match self.get::<Recoveries>("/v1/recoveries") {
+            Ok(Recoveries { recoveries, .. }) => (recoveries.iter())
+                .filter(|recovery| recovery.epoch.0 > epoch)
+                .map(|it| format!("epoch {} at {} ms: {}", it.epoch, it.started_unix_ms, it.cause))
+                .collect(),
+            Err(error) => vec![format!("cannot list the recoveries: {error:#}")],
+        }
+    }
+
     /// What the containers do and say, for finding out why a test failed.
     #[must_use]
     pub fn report(&self) -> String {
@@ -290,6 +302,8 @@ impl Stack {
         }
         let said = self.compose(&["logs", "--no-color", "--tail=15"]);
         text.push_str(&said.unwrap_or_else(|error| format!("{error:#}")));
+        // Last, because CI shows only the end of a failed test's output.
+        text.push_str(&self.recoveries_after(0).join("\n"));
         text
     }
 

@@ -66,6 +66,7 @@ fn the_cluster_in_containers() -> Outcome {
     let base = image::build(Path::new(env!("CARGO_BIN_EXE_otlp-recorder")))?;
     let megabytes = image::size()? / 1_000_000;
     println!("{}; image of {megabytes} MB on {base}", stack.compose_name());
+    let mut epoch = 0;
     for (what, step) in STEPS {
         #[expect(clippy::disallowed_methods, reason = "a test outside of the cluster's world")]
         let began = Instant::now();
@@ -74,6 +75,10 @@ fn the_cluster_in_containers() -> Outcome {
             return Err(error.context(what));
         }
         println!("{what}: {:.1} s", began.elapsed().as_secs_f64());
+        for recovery in stack.recoveries_after(epoch) {
+            println!("  {recovery}");
+        }
+        epoch = stack.ready_above(0)?.epoch.0;
     }
     stack.finish()?;
     println!("not run: the Dockerfile's compilation, which `make test-image` tests");
