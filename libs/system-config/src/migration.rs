@@ -8,7 +8,7 @@ use plinth_types::UserName;
 use serde_json::{Map, Value};
 
 /// The newest level of the written form that this release reads and writes.
-pub const FORMAT_LEVEL: u32 = 11;
+pub const FORMAT_LEVEL: u32 = 12;
 
 /// The level that can say where coordinators answer, and that their membership changes.
 pub const MEMBERS_LEVEL: u32 = 4;
@@ -37,6 +37,21 @@ pub const BACKUP_LEVEL: u32 = 10;
 /// The level at which shards split, merge and move.
 pub const SHARDS_LEVEL: u32 = 11;
 
+/// The level at which the configuration records the data that a manual recovery gave up.
+pub const LOSSES_LEVEL: u32 = 12;
+
+/// The level at which `logs`, `commit_proxies` and `config_team` can follow the number of nodes.
+pub const AUTOMATIC_SIZES_LEVEL: u32 = 12;
+
+/// The level at which a restore stages its keys before it replaces any.
+pub const STAGED_RESTORE_LEVEL: u32 = 12;
+
+/// The level at which idempotency records and the lease clock get a shard without users' keys.
+pub const SERVICE_SHARD_LEVEL: u32 = 12;
+
+/// JSON pointers to the fields that level 12 added. Each is left out while it has its default.
+const LEVEL_12_FIELDS: &[&str] = &[];
+
 /// The first level of the releases that append a versionstamp without an offset.
 pub(crate) const APPENDED_STAMPS_LEVEL: u32 = 5;
 
@@ -59,6 +74,7 @@ const STEPS: [Step; FORMAT_LEVEL as usize] = [
     Step { up: written_the_same, down: from_9_to_8 },
     Step { up: written_the_same, down: from_10_to_9 },
     Step { up: written_the_same, down: from_11_to_10 },
+    Step { up: written_the_same, down: from_12_to_11 },
 ];
 
 /// Why a body can't be brought from one level to the next.
@@ -256,6 +272,20 @@ fn from_11_to_10(config: &mut Map<String, Value>) -> Result<(), String> {
         );
     }
     Ok(())
+}
+
+fn from_12_to_11(config: &mut Map<String, Value>) -> Result<(), String> {
+    let is_stored = |pointer: &&&str| {
+        let mut names = pointer.split('/').skip(1);
+        let top = names.next().and_then(|name| config.get(name));
+        names.fold(top, |value, name| value?.get(name)).is_some()
+    };
+    match LEVEL_12_FIELDS.iter().find(is_stored) {
+        Some(field) => {
+            Err(format!("level 11 cannot store {field}: run `plinth config raise` first"))
+        }
+        None => Ok(()),
+    }
 }
 
 /// Spelled out, as are the default policies of level 1.

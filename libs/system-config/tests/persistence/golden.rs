@@ -74,7 +74,7 @@ fn users() -> BTreeMap<UserName, User> {
     [(name("anonymous"), everybody), (name("worker"), worker)].into()
 }
 
-const CONFIGS: [&[u8]; 12] = [
+const CONFIGS: [&[u8]; 13] = [
     include_bytes!("../golden/config-level-0.json"),
     include_bytes!("../golden/config-level-1.json"),
     include_bytes!("../golden/config-level-2.json"),
@@ -87,8 +87,9 @@ const CONFIGS: [&[u8]; 12] = [
     include_bytes!("../golden/config-level-9.json"),
     include_bytes!("../golden/config-level-10.json"),
     include_bytes!("../golden/config-level-11.json"),
+    include_bytes!("../golden/config-level-12.json"),
 ];
-const RECORDED: [&[u8]; 12] = [
+const RECORDED: [&[u8]; 13] = [
     include_bytes!("../golden/recorded-level-0.json"),
     include_bytes!("../golden/recorded-level-1.json"),
     include_bytes!("../golden/recorded-level-2.json"),
@@ -101,6 +102,7 @@ const RECORDED: [&[u8]; 12] = [
     include_bytes!("../golden/recorded-level-9.json"),
     include_bytes!("../golden/recorded-level-10.json"),
     include_bytes!("../golden/recorded-level-11.json"),
+    include_bytes!("../golden/recorded-level-12.json"),
 ];
 
 #[test]

@@ -10,7 +10,8 @@ use plinth_api::diagnosis::Finding;
 use plinth_api::foreman::NodeReport;
 use plinth_system_config::{
     BACKUP_LEVEL, FORMAT_LEVEL, LEASES_LEVEL, LONG_LEASES_LEVEL, LevelError, MEMBERS_LEVEL,
-    Recorded, SHARDS_LEVEL, SUBJECTS_LEVEL, UNIQUE_VERSIONS_LEVEL, USERS_LEVEL, VERSIONS_LEVEL,
+    Recorded, SHARDS_LEVEL, STAGED_RESTORE_LEVEL, SUBJECTS_LEVEL, UNIQUE_VERSIONS_LEVEL,
+    USERS_LEVEL, VERSIONS_LEVEL,
 };
 use plinth_types::NodeId;
 
@@ -29,6 +30,7 @@ const FEATURES: &[(u32, &str)] = &[
     (UNIQUE_VERSIONS_LEVEL, "a separate version for each transaction"),
     (BACKUP_LEVEL, "backups"),
     (SHARDS_LEVEL, "shards"),
+    (STAGED_RESTORE_LEVEL, "staged restores"),
 ];
 
 const _: () = assert!(FEATURES[FEATURES.len() - 1].0 == FORMAT_LEVEL, "describe the new level");
