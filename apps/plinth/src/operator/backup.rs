@@ -1,26 +1,24 @@
 //! `plinth backup` and `plinth restore`.
 
 mod report;
+mod restore;
 
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use plinth_api::backup::{
-    BackupStarted, BackupStatus, BackupStopped, JobStarted, JobStatus, RestorePlan, RestoreRequest,
-    StartBackup, Timelines, WhichBackup,
+    BackupStarted, BackupStatus, BackupStopped, JobStarted, JobStatus, StartBackup, Timelines,
+    WhichBackup,
 };
-use plinth_backup::{At, Verification, format_point};
+use plinth_backup::{Verification, format_point};
 use plinth_system_config::backup::Location;
-use plinth_types::Key;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 pub(crate) use self::report::summary;
-use crate::cli::{AccessArgs, AskArgs, BackupAction, BackupArgs, JobArgs, RestoreArgs, WhichArgs};
-use crate::client::escapes::unescape;
-use crate::connection::bucket::{describe, location, with_store};
+pub(crate) use self::restore::restore;
+use crate::cli::{AccessArgs, AskArgs, BackupAction, BackupArgs, JobArgs, WhichArgs};
+use crate::connection::bucket::{location, with_store};
 use crate::connection::request::{Answer, Refused, Sent, exchange, failed, insist};
 use crate::output::{FAILURE, USAGE, progress_line, redraw, say, size};
 
@@ -40,10 +38,6 @@ pub(crate) fn backup(BackupArgs { ask, action }: &BackupArgs) -> ExitCode {
         BackupAction::List(which) => list(ask, which),
         BackupAction::Verify(args) => verify(ask, args),
     })
-}
-
-pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
-    exit(restore_prefix(args))
 }
 
 fn exit(result: Result<(), Refused>) -> ExitCode {
@@ -198,66 +192,6 @@ fn verify(ask: &AskArgs, args: &JobArgs) -> Result<(), Refused> {
     is_intact
         .then_some(())
         .ok_or_else(|| Refused::new(FAILURE, format!("{} did not pass the verification", job.url)))
-}
-
-fn restore_prefix(args: &RestoreArgs) -> Result<(), Refused> {
-    let (ask, path, select): (_, _, Select) =
-        (&args.ask, "/v1/backup/restore", |status| status.restore);
-    if args.job.cancel {
-        return cancel(ask, path, select);
-    }
-    let key = |text: &OsStr| match args.escaped {
-        true => unescape(text.as_bytes()).map(Key::from).map_err(|why| Refused::new(USAGE, why)),
-        false => Ok(Key::from(text.as_bytes())),
-    };
-    let request = RestoreRequest {
-        location: named(&args.job.which)?,
-        timeline: args.timeline.clone(),
-        version: if let Some(At::Version(version)) = args.at { Some(version) } else { None },
-        unix_ms: if let Some(At::Time(unix_ms)) = args.at { Some(unix_ms) } else { None },
-        prefix: key(args.prefix.as_deref().unwrap_or_default())?,
-        into: args.into.as_deref().map(key).transpose()?,
-        from: args.from.as_deref().map(key).transpose()?,
-        to: args.to.as_deref().map(key).transpose()?,
-        overwrite: args.overwrite,
-        dry_run: args.dry_run,
-    };
-    let plan: RestorePlan = send(ask, path, &Sent::Post(&json!(request)))?.read()?;
-    let into = request.into.as_ref().unwrap_or(&request.prefix);
-    let deleting = if args.overwrite { ", whose present keys are deleted first," } else { "" };
-    let (source, target) = match plan.restore.target.as_ref().and_then(|it| it.range.as_ref()) {
-        Some(range) => {
-            let to = range.to.clone().unwrap_or_default();
-            (String::new(), format!("the keys from '{}' to '{to}'", range.from))
-        }
-        None => (format!("'{}' into ", request.prefix), format!("'{into}'")),
-    };
-    let what = format!("{source}{target}{deleting} in {}", describe(&plan));
-    if args.dry_run || args.job.no_wait {
-        print(
-            ask,
-            &json!(plan),
-            &format!("{} {what}", if args.dry_run { "would restore" } else { "restoring" }),
-        );
-        return Ok(());
-    }
-    eprintln!("plinth: restoring {what}");
-    let job = follow(ask, &plan.restore.id, select).and_then(unless_cancelled)?;
-    if job.state == "failed" {
-        return Err(Refused::new(FAILURE, job.problems.join("\n")));
-    }
-    if job.rows == 0 {
-        let selected = match source.is_empty() {
-            true => "in that range".to_owned(),
-            false => format!("with the prefix '{}'", request.prefix),
-        };
-        eprintln!("plinth: warning: the backup has no key {selected}");
-    }
-    if job.leased_keys > 0 {
-        eprintln!("plinth: warning: keys with a lease were left out: {}", job.leased_keys);
-    }
-    print(ask, &json!(job), &format!("restored {target} from {} rows and changes", job.rows));
-    Ok(())
 }
 
 /// Selects one kind of job from the status.
