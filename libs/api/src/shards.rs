@@ -17,6 +17,9 @@ pub struct Shards {
     pub config_version: ConfigVersion,
     /// The shards of users' keys, in key order.
     pub shards: Vec<Shard>,
+    /// The shard of leases, idempotency records and the state of backups. Absent while the last of `shards` has these.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service_shard: Option<Shard>,
     /// The nodes that hold shards or may receive some.
     pub nodes: Vec<ShardNode>,
     /// True if automatic splits, merges and balancing are paused.

@@ -3,13 +3,15 @@
 //! A tag's keys never change. To split `[a, z)` at `m`, its tag 1 is retired and the new tags 2 and 3 get `[a, m)` and
 //! `[m, z)` with the same members. New tags are above all others and only they can retire the highest one, so no recorded
 //! tag is used twice.
+//!
+//! The first split also cuts the last shard at `\xff`, which makes the [service shard](ShardMap::service_shard).
 
 use std::collections::BTreeSet;
 
-use plinth_types::{Key, KeyRange, ServiceRef, StoreId, Tag};
+use plinth_types::{Key, KeyRange, SYSTEM_KEYSPACE, ServiceRef, StoreId, Tag};
 
 use crate::sharding::{RetiredTag, TagOrigin};
-use crate::{Recorded, ShardMap, StorageMember, StorageTeam};
+use crate::{Recorded, SERVICE_SHARD_LEVEL, ShardMap, StorageMember, StorageTeam};
 
 /// Adjacent shards that one step replaces.
 struct Group {
@@ -41,7 +43,7 @@ impl Recorded {
         let sharding = &self.config.sharding;
         let has_orders = !sharding.splits.is_empty() || !sharding.merges.is_empty();
         !sharding.abandoned.is_empty()
-            || (has_orders
+            || ((has_orders || self.needs_service_shard())
                 && self.groups().iter().any(|it| it.tags.len() > 1 || !self.cuts(it).is_empty()))
     }
 
@@ -98,7 +100,7 @@ impl Recorded {
     /// Returns all shards in order, with those that can be merged in one group.
     fn groups(&self) -> Vec<Group> {
         let mut groups: Vec<Group> = Vec::new();
-        for (range, tag) in self.shards.user_shards() {
+        for (range, tag) in self.shards.data_shards() {
             let can_merge = |before: Tag| {
                 self.config.sharding.merges.contains(&range.from)
                     && self.is_settled(before)
@@ -119,6 +121,16 @@ impl Recorded {
     /// Returns the keys at which a group can be split now.
     fn cuts(&self, group: &Group) -> Vec<Key> {
         let within = self.config.sharding.splits.range::<Key, _>(group.range.bounds());
-        within.filter(|_| self.is_settled(group.tags[0])).cloned().collect()
+        let service_keys = Key::from_static(SYSTEM_KEYSPACE);
+        let is_last = group.range.to.as_ref() == Some(&service_keys);
+        let service_cut = (is_last && self.needs_service_shard()).then_some(&service_keys);
+        within.chain(service_cut).filter(|_| self.is_settled(group.tags[0])).cloned().collect()
+    }
+
+    /// Returns true if the service keys share a shard with users' keys, which could be lost while other shards are not.
+    fn needs_service_shard(&self) -> bool {
+        self.config.format_level >= SERVICE_SHARD_LEVEL
+            && self.shards.service_shard().is_none()
+            && (self.shards.is_split() || !self.config.sharding.splits.is_empty())
     }
 }

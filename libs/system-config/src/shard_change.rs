@@ -100,7 +100,7 @@ impl Recorded {
     }
 
     fn check_shard(&self, tag: Tag) -> Result<(), ShardError> {
-        match self.shards.user_shards().any(|(_, own)| own == tag) {
+        match self.shards.data_shards().any(|(_, own)| own == tag) {
             true => Ok(()),
             false => Err(ShardError::Unknown(format!(
                 "there is no shard {tag}; a split or merge gives a shard a new number"
@@ -165,7 +165,9 @@ impl Recorded {
         let zone_of = |node: &NodeId| config.nodes.get(node).map(|entry| &entry.zone);
         let others_in = |zone| holders().filter(|it| *it != from && zone_of(it) == zone).count();
         let is_copying = self.current_teams().any(|it| it.tag == *tag && !it.joining.is_empty());
-        let why = if holders().any(|node| node == to) {
+        let why = if self.shards.service_shard() == Some(*tag) {
+            format!("shard {tag} is the service shard, which stays on the nodes of the config team")
+        } else if holders().any(|node| node == to) {
             format!("{to} already has a copy of shard {tag}")
         } else if holders().all(|node| node != from) {
             format!("{from} has no copy of shard {tag}")

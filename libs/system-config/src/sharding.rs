@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use plinth_types::{Epoch, Key, KeyRange, NodeId, ServiceRef, StoreId, Tag, Version};
 use serde::{Deserialize, Serialize};
 
-use crate::{Recorded, ShardMap, StorageTeam};
+use crate::{Parameters, Recorded, ShardMap, StorageTeam};
 
 /// The most shards of users' keys. Each adds about 500 bytes to every configuration.
 pub const MOST_SHARDS: usize = 512;
@@ -128,6 +128,23 @@ impl Sharding {
     #[must_use]
     pub fn move_of(&self, tag: Tag) -> Option<&Move> {
         self.moves.iter().find(|it| it.tag == tag)
+    }
+}
+
+impl ShardMap {
+    /// Returns the number of storages that should hold a tag.
+    ///
+    /// The service shard has copies on at least half of the config team's nodes, so that every majority of that team
+    /// includes one.
+    #[must_use]
+    pub fn copies(&self, tag: Tag, parameters: &Parameters) -> u32 {
+        if tag == Tag::SYSTEM {
+            parameters.config_team
+        } else if self.service_shard() == Some(tag) {
+            parameters.replication.max(parameters.config_team.div_ceil(2))
+        } else {
+            parameters.replication
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! The shard map: which tag each key belongs to.
 
-use plinth_types::{Key, KeyRange, SYSTEM_SHARD, SYSTEM_SHARD_END, Tag};
+use plinth_types::{Key, KeyRange, SYSTEM_KEYSPACE, SYSTEM_SHARD, SYSTEM_SHARD_END, Tag};
 
 use crate::{ShardMap, ShardSummary};
 
@@ -47,7 +47,7 @@ impl ShardMap {
     /// Creates the map in which users' shards begin at these keys, the first of which is empty.
     ///
     /// A key's lease row belongs to the key's shard, because storages drop it whenever they write the key. All other
-    /// system keys outside the configuration belong to the last shard.
+    /// system keys outside the configuration belong to the last shard. That is the service shard if it begins at `\xff`.
     #[must_use]
     pub fn of_users(mut starts: Vec<(Key, Tag)>) -> ShardMap {
         let last = starts.last().map_or(Tag(1), |(_, tag)| *tag);
@@ -66,10 +66,35 @@ impl ShardMap {
         self.shards().map_while(move |(range, tag)| Some((range.intersection(&users)?, tag)))
     }
 
-    /// Returns true if users' keys are divided among several shards.
+    /// Returns the tag of the service shard, which has the leases, the idempotency records and the state of backups, and
+    /// no user's key. Without one, the last shard of users' keys has these too.
+    #[must_use]
+    pub fn service_shard(&self) -> Option<Tag> {
+        let index = self.0.binary_search_by(|(start, _)| start.as_bytes().cmp(SYSTEM_KEYSPACE));
+        Some(self.0[index.ok()?].1)
+    }
+
+    /// Returns every shard except the configuration: those of users' keys, then the service shard, which has no end.
+    pub fn data_shards(&self) -> impl Iterator<Item = (KeyRange, Tag)> {
+        let keys = || KeyRange { from: Key::from_static(SYSTEM_KEYSPACE), to: None };
+        self.user_shards().chain(self.service_shard().map(|tag| (keys(), tag)))
+    }
+
+    /// Adds a service shard to the map of a new cluster, if that begins with several shards.
+    #[must_use]
+    pub fn with_service_shard(self) -> ShardMap {
+        if !self.is_split() || self.service_shard().is_some() {
+            return self;
+        }
+        let tag = Tag(self.tags().last().map_or(0, |highest| highest.0) + 1);
+        let users = self.user_shards().map(|(range, tag)| (range.from, tag));
+        ShardMap::of_users(users.chain([(Key::from_static(SYSTEM_KEYSPACE), tag)]).collect())
+    }
+
+    /// Returns true if there are several shards besides the configuration.
     #[must_use]
     pub fn is_split(&self) -> bool {
-        self.0.get(1).is_some_and(|(start, _)| !start.is_system())
+        self.0.get(1).is_some_and(|(start, _)| start.as_bytes() <= SYSTEM_KEYSPACE)
     }
 
     /// Returns true if two shards of users' keys meet at this key.

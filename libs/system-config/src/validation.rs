@@ -297,8 +297,7 @@ impl Recorded {
         let mut shortfalls = Vec::new();
         for team in &self.config.layout.storage_teams {
             let tag = team.tag;
-            let copies =
-                if tag == Tag::SYSTEM { parameters.config_team } else { parameters.replication };
+            let copies = self.shards.copies(tag, parameters);
             let logs = self.config.layout.logs_of(tag).count();
             for (kind, present, wanted) in [
                 (ServiceKind::Log, logs, parameters.replication),

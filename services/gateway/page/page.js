@@ -260,8 +260,8 @@ function drawShards() {
     ` Shard ${shard.shard}${move.from ? ` from ${move.from}` : ''} to ${move.to}: ${spaced(move.state)}, ${move.percent} % `,
     note(`(${move.reason})`)))));
   const rate = (count) => (count === null ? '–' : number(count));
-  show('shard-list', ...shards.map((shard) => el('tr', {}, ...[
-    `${shard.shard}`, el('code', {}, text(shard.from)), size(shard.bytes), rate(shard.reads_per_second),
+  show('shard-list', ...shards.concat(listing.service_shard ?? []).map((shard) => el('tr', {}, ...[
+    `${shard.shard}`, shard === listing.service_shard ? '(service)' : el('code', {}, text(shard.from)), size(shard.bytes), rate(shard.reads_per_second),
     rate(shard.writes_per_second), shard.nodes.join(', '), shard.state,
   ].map((cell) => el('td', {}, cell)))));
 }

@@ -169,8 +169,7 @@ async fn complete(scene: &Scene) -> anyhow::Result<()> {
     for team in &layout.storage_teams {
         let tag = team.tag;
         up(scene, &live, tag)?;
-        let copies =
-            if tag == Tag::SYSTEM { parameters.config_team } else { parameters.replication };
+        let copies = live.recorded.shards.copies(tag, parameters);
         let on = team.members.iter().map(|member| &member.service.node);
         let nodes: BTreeSet<&NodeId> = on.collect();
         let wanted = usize::try_from(copies)?;

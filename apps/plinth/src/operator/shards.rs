@@ -18,6 +18,9 @@ use crate::client::escapes::{escape, unescape};
 use crate::connection::request::{Refused, Sent, exchange, failed};
 use crate::output::{FAILURE, USAGE, listing, say, size};
 
+const SERVICE_KEYS_LOST: &str =
+    "all leases and idempotency keys are lost, and keys that had a lease no longer expire";
+
 pub(crate) fn shards(args: &ShardsArgs) -> ExitCode {
     match run(&args.ask, args.action.as_ref().unwrap_or(&ShardsAction::List)) {
         Ok(()) => ExitCode::SUCCESS,
@@ -86,7 +89,12 @@ fn order(ask: &AskArgs, path: &str, sent: &Sent<'_>, done: &str) -> Result<(), R
 }
 
 fn abandon(ask: &AskArgs, tag: Tag, is_confirmed: bool) -> Result<(), Refused> {
-    let shard = list(ask)?.shards.into_iter().find(|shard| shard.shard == tag);
+    let listing = list(ask)?;
+    if listing.service_shard.as_ref().is_some_and(|shard| shard.shard == tag) {
+        let effect = format!("no user's key is lost, but {SERVICE_KEYS_LOST}");
+        return confirm_abandon(ask, tag, is_confirmed, &effect, "");
+    }
+    let shard = listing.shards.into_iter().find(|shard| shard.shard == tag);
     let shard = shard.ok_or_else(|| Refused::new(FAILURE, format!("there is no shard {tag}")))?;
     let mut restore = format!("plinth restore -e --from {}", quoted(&shard.from));
     restore.extend(shard.to.as_ref().map(|to| format!(" --to {}", quoted(to))));
@@ -104,17 +112,28 @@ fn abandon(ask: &AskArgs, tag: Tag, is_confirmed: bool) -> Result<(), Refused> {
         quoted(&shard.from),
         end(&shard)
     );
-    if shard.to.is_none() {
-        effect +=
-            ", and so are all leases and idempotency keys; keys that had a lease no longer expire";
+    if shard.to.is_none() && listing.service_shard.is_none() {
+        effect += &format!("; {SERVICE_KEYS_LOST}");
     }
+    let remedy = format!(
+        " To restore them from a backup, keep writers out of that range and run\n  {restore}"
+    );
+    confirm_abandon(ask, tag, is_confirmed, &effect, &remedy)
+}
+
+/// Orders the abandonment if it is confirmed, and otherwise fails with its effect.
+fn confirm_abandon(
+    ask: &AskArgs,
+    tag: Tag,
+    is_confirmed: bool,
+    effect: &str,
+    remedy: &str,
+) -> Result<(), Refused> {
     if !is_confirmed {
         let advice = format!("if shard {tag} is abandoned, {effect}. Repeat with --yes to proceed");
         return Err(Refused::new(FAILURE, advice));
     }
-    let done = format!(
-        "shard {tag} is abandoned: {effect}. To restore them from a backup, keep writers out of that range and run\n  {restore}"
-    );
+    let done = format!("shard {tag} is abandoned: {effect}.{remedy}");
     order(ask, ABANDON.path, &Sent::Post(&json!(AbandonShard { shard: tag })), &done)
 }
 
@@ -130,11 +149,12 @@ fn end(shard: &Shard) -> String {
 fn describe(shards: &Shards) -> String {
     let number = |value: Option<u64>| value.map_or_else(|| "-".to_owned(), |it| it.to_string());
     let bytes = |value: Option<u64>| value.map_or_else(|| "-".to_owned(), size);
-    let rows = shards.shards.iter().map(|shard| {
+    let all = || shards.shards.iter().chain(&shards.service_shard);
+    let rows = all().map(|shard| {
         let nodes: Vec<&str> = shard.nodes.iter().map(|node| node.as_str()).collect();
         [
             shard.shard.to_string(),
-            quoted(&shard.from),
+            if shard.from.is_system() { "(service)".to_owned() } else { quoted(&shard.from) },
             bytes(shard.bytes),
             number(shard.keys),
             number(shard.reads_per_second),
@@ -155,7 +175,7 @@ fn describe(shards: &Shards) -> String {
     });
     let mut lines = vec![listing(header, rows), String::new()];
     lines.extend([listing(["NODE", "ZONE", "SHARDS", "SIZE", "FREE"], nodes), String::new()]);
-    for shard in &shards.shards {
+    for shard in all() {
         lines.extend(shard.moves.iter().map(|it| describe_move(shard.shard, it)));
     }
     lines.extend(shards.splits.iter().map(|key| format!("waiting to split at {}", quoted(key))));

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use plinth_system_config::{Move, NodeEntry, Recorded, ShardChange, ShardError};
+use plinth_system_config::{
+    Move, NodeEntry, Recorded, SERVICE_SHARD_LEVEL, ShardChange, ShardError,
+};
 use plinth_types::{Key, NodeId, Tag};
 use proptest::prelude::*;
 
@@ -85,18 +87,50 @@ fn a_child_is_not_split_before_its_parent_is_finished() {
     assert_eq!(starts(&waiting), starts(&once));
     assert_eq!(
         starts(&reshaped(settled(waiting))),
-        [("".into(), 2), ("m".into(), 4), ("t".into(), 5)]
+        [("".into(), 2), ("m".into(), 5), ("t".into(), 6)]
     );
 }
 
 #[test]
 fn only_shards_on_the_same_storages_merge() {
     let mut split = settled(carried_out(&recorded(7, 42), ShardChange::Split(keys(&["g", "p"]))));
-    split.config.layout.storage_teams.last_mut().unwrap().members.pop();
+    let teams = &mut split.config.layout.storage_teams;
+    teams.iter_mut().find(|team| team.tag == Tag(4)).unwrap().members.pop();
     let merged = carried_out(&split, ShardChange::Merge(keys(&["g", "p"])));
-    assert_eq!(starts(&merged), [("".into(), 5), ("p".into(), 4)]);
+    assert_eq!(starts(&merged), [("".into(), 6), ("p".into(), 4)]);
     assert_eq!(merged.config.sharding.merges, keys(&["p"]));
-    assert_eq!(merged.config.sharding.origin(Tag(5)).unwrap().parents, [Tag(2), Tag(3)]);
+    assert_eq!(merged.config.sharding.origin(Tag(6)).unwrap().parents, [Tag(2), Tag(3)]);
+}
+
+#[test]
+fn the_first_split_at_level_12_separates_the_service_keys() {
+    let mut old = recorded(7, 42);
+    old.config.format_level = SERVICE_SHARD_LEVEL - 1;
+    let mut old = settled(carried_out(&old, ShardChange::Split(keys(&["m"]))));
+    assert_eq!((old.shards.service_shard(), old.can_reshape()), (None, false));
+    old.config.format_level = SERVICE_SHARD_LEVEL;
+    let upgraded = settled(reshaped(old));
+    let new = settled(carried_out(&recorded(7, 42), ShardChange::Split(keys(&["m"]))));
+    assert!(!recorded(7, 42).can_reshape(), "a single shard needs no other");
+
+    for recorded in [upgraded, new] {
+        let (shards, tag) = (&recorded.shards, recorded.shards.service_shard().unwrap());
+        assert_eq!((recorded.validate(), recorded.can_reshape()), (Ok(()), false));
+        for key in
+            [&b"\xff/idempotency/x"[..], b"\xff/backup/x", b"\xff/leases/a", b"\xff/leases/z"]
+        {
+            assert_eq!(shards.tag_of(key), Some(tag), "{key:?}");
+        }
+        for key in ["a", "z"].map(Key::from) {
+            assert_ne!(shards.tag_of(key.as_bytes()), Some(tag));
+            assert_eq!(shards.tag_of(key.lease_row().as_bytes()), shards.tag_of(key.as_bytes()));
+        }
+        let moving = ShardChange::Move { tag, from: node(1), to: node(4) };
+        assert!(order(&recorded, moving).unwrap_err().to_string().contains("service shard"));
+        let replaced = carried_out(&recorded, ShardChange::Abandon(tag));
+        assert_eq!(starts(&replaced), starts(&recorded));
+        assert!(replaced.shards.service_shard() > Some(tag));
+    }
 }
 
 #[test]

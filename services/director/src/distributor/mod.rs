@@ -120,7 +120,7 @@ async fn serve(
     let plan = Arc::clone(&current.borrow());
     if let ConfigChange::Shards(ChangeShards { change: ShardChange::Abandon(tag) }) =
         waiting.request.change
-        && plan.recorded.shards.user_shards().any(|(_, shard)| shard == tag)
+        && plan.recorded.shards.data_shards().any(|(_, shard)| shard == tag)
         && look(ctx, current, history).await.view().has_whole_copy(tag)
     {
         let detail =

@@ -52,6 +52,7 @@ pub(crate) mod listing;
 mod logs;
 mod placement;
 mod repair;
+mod service_shard;
 mod sizes;
 mod view;
 
@@ -321,7 +322,8 @@ fn surplus(view: &View<'_>) -> Option<Change> {
         let rank = |member: &&StorageMember<ServiceRef>| {
             let crowd = zones.get(&view.zone(&member.service.node)).copied();
             let is_to_go = view.is_to_go(member.store);
-            (!is_whole(member.store), is_to_go, crowd, member.store)
+            let is_apart = view.is_apart_from_config(team.tag, &member.service.node);
+            (!is_whole(member.store), is_to_go, crowd, is_apart, member.store)
         };
         let StorageMember { store, service } =
             team.members.iter().filter(can_leave).max_by_key(rank)?.clone();

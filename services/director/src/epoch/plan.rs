@@ -462,7 +462,7 @@ impl Plan {
     /// available meanwhile, so the copy can yield to users as a move does.
     fn is_only_draining(&self, team: &StorageTeam<ServiceRef>, running: usize) -> bool {
         let config = &self.recorded.config;
-        self.recorded.shards.user_shards().count() > 1
+        self.recorded.shards.is_split()
             && running == team.members.len()
             && running >= config.parameters.replication as usize
             && team.members.iter().any(|it| !config.node_state(&it.service.node).is_in_use())
@@ -525,12 +525,13 @@ fn every_node(
 
 /// How many storages the teams of a new cluster take.
 pub(crate) fn first_storages(parameters: &Parameters, shards: &ShardMap) -> usize {
-    let users = shards.tags().into_iter().filter(|tag| *tag != Tag::SYSTEM).count();
+    let is_users = |tag: &Tag| *tag != Tag::SYSTEM && Some(*tag) != shards.service_shard();
+    let users = shards.tags().into_iter().filter(is_users).count();
     let size = |count: u32| usize::try_from(count).unwrap_or(usize::MAX);
     size(parameters.config_team).max(size(parameters.replication).saturating_mul(users))
 }
 
-/// The storage teams of a new cluster: the configuration on the first `config_team` of `storages`,
+/// The storage teams of a new cluster: the configuration and the service shard on the first of `storages`,
 /// each other tag on the next `replication` of them, from the first on again. They are spread over
 /// zones in their order.
 pub(crate) fn first_teams(
@@ -540,10 +541,11 @@ pub(crate) fn first_teams(
 ) -> Vec<StorageTeam<ServiceRef>> {
     let mut taken = 0;
     let team = |tag: Tag| {
-        let size = if tag == Tag::SYSTEM { parameters.config_team } else { parameters.replication };
+        let size = shards.copies(tag, parameters);
         let size = usize::try_from(size).unwrap_or(usize::MAX).min(storages.len());
-        let from = if tag == Tag::SYSTEM { 0 } else { taken };
-        taken += if tag == Tag::SYSTEM { 0 } else { size };
+        let is_on_config_team = tag == Tag::SYSTEM || shards.service_shard() == Some(tag);
+        let from = if is_on_config_team { 0 } else { taken };
+        taken += if is_on_config_team { 0 } else { size };
         let members = storages.iter().cycle().skip(from % storages.len().max(1)).take(size);
         StorageTeam { tag, members: members.cloned().collect(), joining: vec![] }
     };

@@ -18,7 +18,7 @@ const NODES: usize = 6;
 /// The size of the logs' memory. A quarter of it is the garbage that a log tolerates.
 const LOG_MEMORY: usize = 100_000;
 
-/// A cluster with three shards, of which the one from `m` to `n` is alone on its node.
+/// A cluster whose second shard begins at `m`, and is alone on its node.
 struct Sharded<'a> {
     bed: &'a Testbed,
     /// The index of that node.
@@ -26,10 +26,10 @@ struct Sharded<'a> {
 }
 
 impl Sharded<'_> {
-    async fn new(bed: &Testbed) -> Sharded<'_> {
+    async fn new<'a>(bed: &'a Testbed, boundaries: &[&str]) -> Sharded<'a> {
         let admin = &bed.service;
         admin.until(200, "PUT /v1/shards/pause").await;
-        admin.until(200, r#"POST /v1/shards/split {"keys": ["m", "n"]}"#).await;
+        admin.until(200, &format!("POST /v1/shards/split {}", json!({"keys": boundaries}))).await;
         let shard = middle_shard(admin, |_| true).await;
         let source = shard["nodes"][0].as_str().expect("a node");
         let log = log_service(bed).await.node.to_string();
@@ -91,11 +91,19 @@ async fn log_bytes(bed: &Testbed) -> usize {
 }
 
 fn with_shards(seed: u64, test: impl AsyncFnOnce(Sharded<'_>) + 'static) {
+    with_boundaries(seed, &["m", "n"], test);
+}
+
+fn with_boundaries(
+    seed: u64,
+    boundaries: &'static [&'static str],
+    test: impl AsyncFnOnce(Sharded<'_>) + 'static,
+) {
     let parameters = Parameters { replication: 1, logs: 1, ..Parameters::default() };
     let mut shape = Shape { nodes: NODES as u32, parameters, ..Shape::default() };
     shape.tuning.log.memory_bytes = LOG_MEMORY as u64;
     let result = simulate_on(&shape, seed, None, async move |bed| {
-        test(Sharded::new(bed).await).await;
+        test(Sharded::new(bed, boundaries).await).await;
         Ok(())
     });
     result.expect("the test's own checks");
@@ -252,5 +260,40 @@ fn the_log_keeps_only_the_writes_of_a_lost_shard() {
         cluster.bring_back().await;
         let listing = client.until(200, "GET /v1/keys?prefix=m/").await.json();
         assert_eq!(listing["items"].as_array().map(Vec::len), Some(WRITES / 2));
+    });
+}
+
+#[test]
+fn idempotency_keys_and_leases_outlive_the_last_shard() {
+    with_boundaries(4, &["m"], async |cluster| {
+        let (client, admin) = (&cluster.bed.anonymous, &cluster.bed.service);
+        let add =
+            r#"POST /v1/transactions {"mutations": [{"add": {"key": "count", "operand": 1}}]}"#;
+        client.with("Idempotency-Key", "before").until(200, add).await;
+        client.until(200, "PUT /v1/keys/a/early?ttl=20s v").await;
+        cluster.lose().await;
+
+        for id in ["before", "during", "during"] {
+            client.with("Idempotency-Key", id).send(add).await.json();
+        }
+        assert_eq!(client.send("GET /v1/keys/count").await.body.as_bytes(), 2u64.to_le_bytes());
+        let sent = Instant::now();
+        client.send("PUT /v1/keys/lock?ttl=2s v").await.json();
+        client.until(404, "GET /v1/keys/lock").await;
+        assert!(sent.elapsed() < 3 * SECOND, "{:?}", sent.elapsed());
+
+        // Abandoning the shard takes neither the records nor the leases of other keys with it.
+        let listing = admin.until(200, "GET /v1/shards").await.json();
+        assert_eq!(
+            listing["service_shard"]["nodes"].as_array().map(Vec::len),
+            Some(2),
+            "{listing}"
+        );
+        let order = json!({"shard": listing["shards"][1]["shard"]});
+        admin.until(200, &format!("POST /v1/shards/abandon {order}")).await;
+        client.until(404, "GET /v1/keys/m/absent").await;
+        client.with("Idempotency-Key", "during").until(200, add).await;
+        assert_eq!(client.send("GET /v1/keys/count").await.body.as_bytes(), 2u64.to_le_bytes());
+        client.until(404, "GET /v1/keys/a/early").await;
     });
 }

@@ -9,7 +9,7 @@ use plinth_system_config::{MOST_SHARDS, Move, SHARDS_LEVEL, Sharding};
 use plinth_types::{Key, NodeId, Tag};
 
 use super::placement::Team;
-use super::{Change, Step, View};
+use super::{Change, Step, View, service_shard};
 
 /// The number of shards that a node should hold. More would balance better, but enlarge every configuration.
 const SHARDS_PER_NODE: u64 = 8;
@@ -47,7 +47,13 @@ impl View<'_> {
         self.is_provable(&change).then_some(Step::Change(change))
     }
 
-    fn order_move(&self, tag: Tag, from: &NodeId, to: &NodeId, reason: String) -> Option<Step> {
+    pub(super) fn order_move(
+        &self,
+        tag: Tag,
+        from: &NodeId,
+        to: &NodeId,
+        reason: String,
+    ) -> Option<Step> {
         let what = format!("shard {tag} is to move from {from} to {to}: {reason}");
         let order = Move { tag, from: from.clone(), to: to.clone(), reason };
         self.order(what, |sharding| sharding.moves.push(order))
@@ -88,7 +94,7 @@ pub(crate) fn next(view: &View<'_>, epoch_age: Duration) -> Option<Step> {
     if view.recorded.config.format_level < SHARDS_LEVEL || !view.teams().all(is_complete) {
         return None;
     }
-    align(view).or_else(|| {
+    service_shard::follow_config_team(view).or_else(|| align(view)).or_else(|| {
         let is_measured = |(_, tag)| view.sizes.shards.contains_key(&tag);
         let is_automatic = !view.recorded.config.sharding.paused
             && !view.should_reshape()
@@ -202,7 +208,9 @@ fn balance(view: &View<'_>) -> Option<Step> {
     for team in
         view.teams().filter(|it| weight(it.tag) >= target / 16 && !merging.contains(&it.tag))
     {
-        if team.tag != Tag::SYSTEM && recorded.is_settled(team.tag) {
+        let is_pinned =
+            team.tag == Tag::SYSTEM || recorded.shards.service_shard() == Some(team.tag);
+        if !is_pinned && recorded.is_settled(team.tag) {
             team.members
                 .iter()
                 .for_each(|it| movable.entry(&it.service.node).or_default().push(team));

@@ -41,12 +41,14 @@ pub(crate) fn shards(view: &View<'_>, data: Option<DataEstimate>) -> Shards {
             moves: moves(view, team, bytes.unwrap_or(0)),
         })
     };
-    let shards: Vec<Shard> = recorded.shards.user_shards().filter_map(shard).collect();
+    let (service, shards): (Vec<Shard>, Vec<Shard>) =
+        recorded.shards.data_shards().filter_map(shard).partition(|it| it.from.is_system());
     let sharding = &recorded.config.sharding;
     Shards {
         config_version: recorded.config.config_version,
         nodes: nodes(view, &shards),
         shards,
+        service_shard: service.into_iter().next(),
         paused: sharding.paused,
         target_bytes: view.can_spread().then(|| view.target_bytes()),
         splits: sharding.splits.clone(),
@@ -119,16 +121,19 @@ fn copy(
 
 /// Returns a sentence for each of several shards that has no usable copy. The gateway's diagnosis recognises it.
 pub(super) fn unavailable(view: &View<'_>) -> Vec<String> {
-    let shards = view.recorded.shards.user_shards().filter(|_| view.recorded.shards.is_split());
+    let shards = view.recorded.shards.data_shards().filter(|_| view.recorded.shards.is_split());
     let describe = |(KeyRange { from, to }, tag)| {
         let members = view.recorded.config.layout.team(tag);
         view.responding(tag).next().is_none().then(|| {
             let is_silent = members.iter().all(|it| !view.statuses.contains_key(&it.store));
             let fault = if is_silent { "responds" } else { "responds with a complete copy" };
             let names: Vec<String> = members.iter().map(|it| it.service.to_string()).collect();
-            let to: plinth_types::Key = to.unwrap_or_default();
+            let keys = match to {
+                Some(to) => format!("the keys from '{from}' to '{to}'"),
+                None => "the leases and idempotency records".to_owned(),
+            };
             format!(
-                "shard {tag} is unavailable: it has the keys from '{from}' to '{to}', and none of its storages {fault} ({})",
+                "shard {tag} is unavailable: it has {keys}, and none of its storages {fault} ({})",
                 names.join(", ")
             )
         })

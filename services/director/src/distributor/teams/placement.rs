@@ -143,8 +143,9 @@ impl View<'_> {
         self.hosts().filter(is_free).collect()
     }
 
-    /// Returns the best node for a copy: by zone, then by free space, then by load. Even a repair leaves the reserve
-    /// alone, because full disks would stop the whole cluster, deletions included.
+    /// Returns the best node for a copy: by zone, then by free space, then by load; the service shard prefers the config
+    /// team. Even a repair leaves the reserve alone,
+    /// because full disks would stop the whole cluster, deletions included.
     fn destination(&self, need: &Need<'_>) -> Option<&NodeId> {
         if !self.has_source(need.team) {
             return None;
@@ -158,6 +159,7 @@ impl View<'_> {
             (
                 self.neighbours(need.team, node, leaver),
                 !self.sizes.has_room(node, bytes),
+                self.is_apart_from_config(need.team.tag, node),
                 loads.get(node).copied(),
             )
         })
@@ -189,7 +191,10 @@ impl View<'_> {
 pub(super) fn repair(view: &View<'_>) -> Option<Step> {
     let idle = || view.teams().filter(|team| team.joining.is_empty());
     let mut missing: Vec<Need<'_>> = idle().filter_map(|team| view.missing(team)).collect();
-    missing.sort_by_key(|need| view.here(need.team).count());
+    // Every shard's leases and idempotency keys depend on the service shard, so it comes first among equals.
+    let service_shard = view.recorded.shards.service_shard();
+    missing
+        .sort_by_key(|need| (view.here(need.team).count(), Some(need.team.tag) != service_shard));
     let draining = idle().filter_map(|team| view.draining(team));
     let crowded = idle().filter_map(|team| view.crowded(team));
     missing.into_iter().chain(draining).chain(crowded).find_map(|need| {

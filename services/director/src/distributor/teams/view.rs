@@ -124,9 +124,7 @@ impl View<'_> {
 
     /// How many copies there should be.
     pub(super) fn copies(&self, tag: Tag) -> usize {
-        let parameters = &self.recorded.config.parameters;
-        let copies =
-            if tag == Tag::SYSTEM { parameters.config_team } else { parameters.replication };
+        let copies = self.recorded.shards.copies(tag, &self.recorded.config.parameters);
         usize::try_from(copies).unwrap_or(usize::MAX)
     }
 

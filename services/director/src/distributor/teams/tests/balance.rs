@@ -61,8 +61,9 @@ impl Scene {
     }
 
     fn shards_on(&self, node: u128) -> usize {
-        let teams = self.recorded.current_teams().filter(|team| team.tag != Tag::SYSTEM);
-        teams.filter(|team| team.members.iter().any(|it| it.service.node == id(node))).count()
+        let shards = self.recorded.shards.user_shards();
+        let teams = shards.map(|(_, tag)| self.recorded.config.layout.team(tag));
+        teams.filter(|team| team.iter().any(|it| it.service.node == id(node))).count()
     }
 }
 
@@ -138,8 +139,12 @@ fn a_drain_waits_instead_of_using_up_a_reserve() {
     scene.sizes.disks.insert(id(4), free(2));
     assert_eq!(scene.next_orders(), None);
     scene.recorded.config.nodes.get_mut(&id(1)).unwrap().standing = NodeState::Draining;
-    scene.recorded.config.layout.storage_teams[0].members[0] =
-        StorageMember { store: StoreId(14), service: service("storage-1@node-4") };
+    // The configuration and the service shard are small, and have left already.
+    let teams = &mut scene.recorded.config.layout.storage_teams;
+    for index in [0, teams.len() - 1] {
+        teams[index].members[0] =
+            StorageMember { store: StoreId(14), service: service("storage-1@node-4") };
+    }
     assert_eq!(scene.next(), None);
     let waiting = "new copies of tag 2 wait for a node with 1074 MB of free space above its reserve (node-1 is being drained)";
     assert!(scene.look(degraded).iter().any(|it| it == waiting), "{:?}", scene.look(degraded));
@@ -155,7 +160,7 @@ fn a_parent_is_forgotten_if_it_blocks_the_repair_of_its_child() {
     scene.recorded.reshape();
     assert_eq!(scene.next_orders(), None);
     let teams = &mut scene.recorded.config.layout.storage_teams;
-    teams.last_mut().unwrap().members[1] =
+    teams.iter_mut().find(|team| team.tag == Tag(3)).unwrap().members[1] =
         StorageMember { store: StoreId(14), service: service("storage-1@node-4") };
     scene.statuses.remove(&StoreId(13));
     scene.reports.remove(2);
@@ -216,4 +221,22 @@ fn small_neighbours_merge_unless_an_operator_split_them() {
     scene.sizes.shards.values_mut().for_each(|size| size.bytes = 1_000);
     scene.recorded.config.sharding.pinned.insert("002".into());
     assert_eq!(scene.next_orders().unwrap().merges, ["001".into()].into());
+}
+
+#[test]
+fn the_service_shard_follows_the_config_team_and_nothing_else_moves_it() {
+    let mut scene = cluster(6, 16);
+    let tag = scene.recorded.shards.service_shard().unwrap();
+    let nodes = |scene: &Scene, tag| -> BTreeSet<NodeId> {
+        scene.recorded.config.layout.team(tag).iter().map(|it| it.service.node.clone()).collect()
+    };
+    scene.sizes.shards.insert(tag, ShardSize { bytes: GIB, ..ShardSize::default() });
+    scene.balance();
+    assert_eq!(nodes(&scene, tag), nodes(&scene, Tag::SYSTEM));
+
+    scene.recorded.config.sharding.paused = true;
+    scene.recorded.config.layout.storage_teams[0].members[0] =
+        StorageMember { store: StoreId(16), service: service("storage-1@node-6") };
+    assert_eq!(scene.balance(), 1);
+    assert_eq!(nodes(&scene, tag), nodes(&scene, Tag::SYSTEM));
 }
