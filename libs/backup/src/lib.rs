@@ -7,7 +7,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `bucket` | the four operations on a destination, and their implementations |
+//! | `bucket` | the operations on a destination, and their implementations |
 //! | [`format`](mod@format) | the names and contents of objects |
 //! | `envelope` | compression, encryption and checksums |
 //! | `store` | reads and writes typed objects |
@@ -37,7 +37,7 @@ mod store;
 mod time;
 mod verify;
 
-pub use bucket::{Bucket, Destinations, MemoryBucket, RealDestinations};
+pub use bucket::{Bucket, Destinations, MemoryBucket, RealDestinations, Upload};
 pub use catalog::list;
 pub use envelope::EncryptionKey;
 pub use error::Error;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use plinth_backup::{Bucket, Destinations, EncryptionKey, Error, MemoryBucket};
+use plinth_backup::{Bucket, Destinations, EncryptionKey, Error, MemoryBucket, Upload};
 use plinth_runtime::Runtime;
 use plinth_system_config::backup::Location;
 use tokio::time::sleep;
@@ -46,16 +46,25 @@ impl Faulty {
 }
 
 impl Bucket for Faulty {
-    fn create(&self, name: String, content: Bytes) -> BoxFuture<'_, Result<bool, Error>> {
-        self.request(|| self.bucket.create(name, content)).boxed()
+    fn put(&self, name: String, content: Bytes) -> BoxFuture<'_, Result<Upload, Error>> {
+        self.request(|| self.bucket.put(name, content)).boxed()
     }
 
     fn get(&self, name: String) -> BoxFuture<'_, Result<Option<Bytes>, Error>> {
         self.request(|| self.bucket.get(name)).boxed()
     }
 
-    fn list(&self) -> BoxFuture<'_, Result<Vec<(String, u64)>, Error>> {
-        self.request(|| self.bucket.list()).boxed()
+    fn list_after(
+        &self,
+        folder: String,
+        after: Option<String>,
+        limit: usize,
+    ) -> BoxFuture<'_, Result<Vec<(String, u64)>, Error>> {
+        self.request(move || self.bucket.list_after(folder, after, limit)).boxed()
+    }
+
+    fn folders(&self, folder: String) -> BoxFuture<'_, Result<Vec<String>, Error>> {
+        self.request(|| self.bucket.folders(folder)).boxed()
     }
 
     fn delete(&self, names: Vec<String>) -> BoxFuture<'_, Result<(), Error>> {

@@ -1,0 +1,57 @@
+//! Turns the errors of `object_store` into a cause and, where one is known, a remedy.
+
+use crate::Error;
+
+const VIRTUAL_HOST: &str = "the server wants the bucket in the host name: give an endpoint such as https://{bucket}.example.com";
+const REGION: &str = "give the bucket's region with --region";
+
+/// The failures that no retry cures, each by a part of its description, with the remedy.
+const REFUSALS: [(&str, &str); 15] = [
+    ("NoSuchBucket:", "create the bucket first"),
+    ("InvalidAccessKeyId:", "check the credentials and the endpoint"),
+    ("SignatureDoesNotMatch:", "check the secret key"),
+    ("AccessDenied:", "the credentials must allow put, get, list and delete"),
+    // Reading a missing object is no error, so this is a listing that was taken for the name of an object.
+    ("NoSuchKey:", "if the endpoint has the bucket's name in it, write {bucket} in its place"),
+    ("SecondLevelDomainForbidden:", VIRTUAL_HOST),
+    ("PathStyleDomainForbidden:", VIRTUAL_HOST),
+    ("VirtualHostDomainRequired:", VIRTUAL_HOST),
+    ("AuthorizationHeaderMalformed:", REGION),
+    ("redirect without LOCATION", REGION),
+    (
+        "x-amz-checksum-sha256",
+        "if the server has no checksums, set AWS_REQUEST_CHECKSUM_CALCULATION=when_required",
+    ),
+    ("UnknownIssuer", TRUST),
+    ("CaUsedAsEndEntity", TRUST),
+    (
+        "certificate not valid for name",
+        "the certificate's subjectAltName must have the endpoint's host name or address",
+    ),
+    ("certificate expired", "renew the server's certificate"),
+];
+const TRUST: &str = "set AWS_CA_BUNDLE to a file with the server's certificate or its authority's";
+
+/// Returns the error for an `action` such as "read s3://bucket/name".
+pub(super) fn explain(action: &str, error: &object_store::Error) -> Error {
+    let why = describe(error);
+    match REFUSALS.iter().find(|(sign, _)| why.contains(sign)) {
+        Some((_, remedy)) => {
+            // The TLS library's name for this cause means nothing to an operator.
+            let why = why.replace("Other(OtherError(CaUsedAsEndEntity))", "it is self-signed");
+            Error::Settings(format!("cannot {action}: {}; {remedy}", why.trim_end_matches('.')))
+        }
+        None => Error::Unavailable(format!("cannot {action}: {why}")),
+    }
+}
+
+/// Returns the code and message of an S3 error, or else the innermost cause.
+fn describe(error: &object_store::Error) -> String {
+    let text = error.to_string();
+    let element = |name: &str| Some(text.split_once(&format!("<{name}>"))?.1.split_once('<')?.0);
+    if let Some(code) = element("Code") {
+        return format!("{code}: {}", element("Message").unwrap_or("no message"));
+    }
+    let causes = std::iter::successors(Some(error as &dyn std::error::Error), |it| it.source());
+    causes.last().map(ToString::to_string).unwrap_or_default().chars().take(500).collect()
+}

@@ -1,0 +1,108 @@
+//! The HTTP client under `object_store`. It has Plinth's TLS provider, and hides foreign objects from listings.
+//!
+//! S3 allows names such as `a//b` or `a/../b`. `object_store` fails a whole listing on one of them, and takes the folder
+//! marker `a/` for the object `a`. Such entries are therefore removed before it parses the response.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use object_store::ClientOptions;
+use object_store::client::{
+    HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService,
+};
+use plinth_tls::Trust;
+use reqwest::Url;
+
+use crate::bucket::credentials::variable;
+use crate::bucket::is_plain;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time limit for one HTTP request. A full object then needs about 200 kB/s.
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+
+#[derive(Clone, Debug)]
+pub(super) struct Client {
+    http: reqwest::Client,
+    /// The number of folders in the backup's prefix, whose names need not be plain.
+    depth: usize,
+}
+
+impl Client {
+    pub(super) fn new(endpoint: Option<&Url>, prefix: &str) -> Result<Client, String> {
+        let bundle = variable("AWS_CA_BUNDLE").map(std::fs::read).transpose();
+        let bundle = bundle.map_err(|error| format!("cannot read AWS_CA_BUNDLE: {error}"))?;
+        let tls = bundle.as_deref().map_or(Trust::System, Trust::Authorities).config();
+        let tls = tls.map_err(|error| format!("AWS_CA_BUNDLE must be a PEM file: {error}"))?;
+        let mut http = reqwest::Client::builder()
+            .tls_backend_preconfigured(tls)
+            .redirect(reqwest::redirect::Policy::none())
+            .connect_timeout(CONNECT_TIMEOUT)
+            .timeout(REQUEST_TIMEOUT)
+            .user_agent(concat!("plinth/", env!("CARGO_PKG_VERSION")));
+        match endpoint.and_then(Url::host_str) {
+            Some("localhost" | "127.0.0.1" | "[::1]") => http = http.no_proxy(),
+            // RFC 6761 makes these names loopback, but not every resolver knows them.
+            Some(host) if host.ends_with(".localhost") => {
+                http = http.no_proxy().resolve(host, SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
+            }
+            _ => {}
+        }
+        let http = http.build().map_err(|error| error.to_string())?;
+        Ok(Client { http, depth: prefix.matches('/').count() })
+    }
+
+    async fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let query = request.uri().query().unwrap_or_default();
+        let is_listing = query.split('&').any(|pair| pair == "list-type=2");
+        let response = self.http.call(request).await?;
+        if !is_listing || !response.status().is_success() {
+            return Ok(response);
+        }
+        let (head, body) = response.into_parts();
+        let is_ours =
+            |name: &str| name.splitn(self.depth + 1, '/').nth(self.depth).is_some_and(is_plain);
+        let listing = String::from_utf8_lossy(&body.bytes().await?).into_owned();
+        let listing = retain_entries(&listing, "Contents", "Key", is_ours);
+        let listing = retain_entries(&listing, "CommonPrefixes", "Prefix", |folder| {
+            is_ours(folder.strip_suffix('/').unwrap_or(folder))
+        });
+        Ok(HttpResponse::from_parts(head, bytes::Bytes::from(listing).into()))
+    }
+}
+
+impl HttpConnector for Client {
+    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
+        Ok(HttpClient::new(self.clone()))
+    }
+}
+
+impl HttpService for Client {
+    // The signature is what `async_trait` makes of an `async fn`.
+    fn call<'a, 'b>(
+        &'a self,
+        request: HttpRequest,
+    ) -> BoxFuture<'b, Result<HttpResponse, HttpError>>
+    where
+        'a: 'b,
+        Self: 'b,
+    {
+        self.send(request).boxed()
+    }
+}
+
+/// Returns `xml` without each `entry` element whose `field` is rejected. XML escapes `<` in text, so no name looks like a
+/// tag. An entry that is malformed stays, for the parser to report.
+fn retain_entries(xml: &str, entry: &str, field: &str, keep: impl Fn(&str) -> bool) -> String {
+    let (open, close, field) = (format!("<{entry}>"), format!("</{entry}>"), format!("<{field}>"));
+    let mut kept = String::with_capacity(xml.len());
+    for piece in xml.split_inclusive(&close) {
+        let foreign = piece.split_once(&open).filter(|(_, inside)| {
+            let name = inside.split_once(&field).and_then(|(_, rest)| rest.split_once("</"));
+            inside.ends_with(&close) && name.is_some_and(|(name, _)| !keep(name))
+        });
+        kept.push_str(foreign.map_or(piece, |(before, _)| before));
+    }
+    kept
+}

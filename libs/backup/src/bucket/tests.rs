@@ -1,0 +1,175 @@
+//! One contract for all buckets, and S3's peculiarities against a scripted server.
+
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::TcpListener;
+use std::sync::mpsc::{Receiver, channel};
+
+use object_store::aws::AmazonS3Builder;
+
+use super::real::{Backend, RealBucket};
+use super::s3::S3;
+use super::*;
+
+/// In ascending order: `-` and `.` sort before `/`, and `0` after it.
+const NAMES: [&str; 7] = ["a-b/1", "a.b", "a/log/1", "a/log/2", "a/page/1/x", "a0/1", "probe"];
+const FOREIGN: [&str; 4] = ["a/log/1#1", "a/.hidden/1", "lost+found/1", "a/notes (1).txt"];
+
+async fn names(
+    bucket: &dyn Bucket,
+    folder: &str,
+    after: Option<&str>,
+    limit: usize,
+) -> Vec<String> {
+    let listed = bucket.list_after(folder.into(), after.map(Into::into), limit).await.unwrap();
+    listed.into_iter().map(|(name, _)| name).collect()
+}
+
+async fn check_contract(bucket: &dyn Bucket) {
+    for name in NAMES.into_iter().rev() {
+        assert!(bucket.create(name.into(), name.into()).await.unwrap());
+        assert!(!bucket.create(name.into(), "other".into()).await.unwrap());
+    }
+    assert_eq!(bucket.list().await.unwrap(), NAMES.map(|it| (it.to_owned(), it.len() as u64)));
+    for folder in ["", "a/", "a/log/", "absent/", "probe/"] {
+        for after in NAMES.into_iter().chain(["a", "a/", "a/m", "z"]).map(Some).chain([None]) {
+            for limit in [0, 1, 2, 100] {
+                let expected = (NAMES.into_iter())
+                    .filter(|name| name.starts_with(folder) && Some(*name) > after);
+                let expected: Vec<&str> = expected.take(limit).collect();
+                assert_eq!(
+                    names(bucket, folder, after, limit).await,
+                    expected,
+                    "{folder} {after:?}"
+                );
+            }
+        }
+    }
+    assert_eq!(bucket.folders(String::new()).await.unwrap(), ["a", "a-b", "a0"]);
+    assert_eq!(bucket.folders("a/".into()).await.unwrap(), ["log", "page"]);
+}
+
+#[tokio::test]
+async fn a_memory_bucket_lists_in_order_without_foreign_names() {
+    let bucket = MemoryBucket::default();
+    bucket.objects().extend(FOREIGN.map(|name| (name.to_owned(), Bytes::new())));
+    check_contract(&bucket).await;
+}
+
+#[tokio::test]
+async fn a_directory_lists_in_order_without_foreign_names() {
+    let root = tempfile::tempdir().unwrap();
+    for path in FOREIGN.map(|name| root.path().join(name)) {
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, "").unwrap();
+    }
+    std::os::unix::fs::symlink("nowhere", root.path().join("dangling")).unwrap();
+    let location =
+        Location { url: format!("file://{}", root.path().display()), ..Location::default() };
+    let (bucket, _) = RealDestinations.open(&location, false).unwrap();
+    check_contract(&*bucket).await;
+
+    root.close().unwrap();
+    assert!(bucket.list().await.is_err(), "a directory that has gone is not empty");
+}
+
+#[tokio::test]
+async fn a_conflict_is_never_taken_for_an_existing_object() {
+    let bucket = MemoryBucket::default();
+    bucket.conflict(2);
+    assert!(bucket.create("a".into(), "1".into()).await.unwrap());
+    bucket.conflict(u32::MAX);
+    assert!(matches!(bucket.create("b".into(), "2".into()).await, Err(Error::Unavailable(_))));
+    assert_eq!(names(&bucket, "", None, 9).await, ["a"]);
+}
+
+/// Returns `s3://bucket/pr&d` at a server that gives these responses in turn, and the heads of its requests.
+fn scripted(host: &str, responses: Vec<(u16, String)>) -> (RealBucket, Receiver<String>) {
+    let (listener, (heads, requests)) = (TcpListener::bind("127.0.0.1:0").unwrap(), channel());
+    let endpoint = Some(format!("http://{host}:{}", listener.local_addr().unwrap().port()));
+    std::thread::spawn(move || {
+        for (status, body) in responses {
+            let (mut stream, mut head) =
+                (BufReader::new(listener.accept().unwrap().0), String::new());
+            while !head.ends_with("\r\n\r\n") && stream.read_line(&mut head).unwrap() > 0 {}
+            let length =
+                head.lines().find_map(|it| it.strip_prefix("content-length: ")?.parse().ok());
+            stream.read_exact(&mut vec![0; length.unwrap_or(0)]).unwrap();
+            let _ = heads.send(head);
+            let headers =
+                format!("connection: close\r\netag: \"1\"\r\ncontent-length: {}", body.len());
+            write!(stream.get_mut(), "HTTP/1.1 {status} X\r\n{headers}\r\n\r\n{body}").unwrap();
+        }
+    });
+    let location = Location { url: "s3://bucket/pr&d".into(), endpoint, ..Location::default() };
+    let builder = AmazonS3Builder::new().with_access_key_id("id").with_secret_access_key("secret");
+    let backend = Arc::new(Backend::S3(S3::open(&location, builder).unwrap()));
+    (RealBucket { url: location.url, backend }, requests)
+}
+
+fn refusal(status: u16, code: &str) -> (u16, String) {
+    (status, format!("<Error><Code>{code}</Code><Message>No.</Message></Error>"))
+}
+
+fn page(names: &[&str], rest: &str) -> (u16, String) {
+    let entry = |name: &&str| {
+        let time = "<LastModified>2026-01-01T00:00:00Z</LastModified>";
+        format!("<Contents><Key>pr&amp;d/{name}</Key><Size>1</Size>{time}</Contents>")
+    };
+    let entries: String = names.iter().map(entry).collect();
+    (200, format!("<ListBucketResult><Prefix>pr&amp;d/</Prefix>{entries}{rest}</ListBucketResult>"))
+}
+
+#[tokio::test]
+async fn s3_uploads_have_a_checksum_and_are_repeated_after_409() {
+    let conflict = refusal(409, "ConditionalRequestConflict");
+    let responses =
+        vec![conflict.clone(), (200, String::new()), conflict, refusal(412, "PreconditionFailed")];
+    let (bucket, requests) = scripted("127.0.0.1", responses);
+    assert!(bucket.create("a".into(), "1".into()).await.unwrap());
+    assert!(!bucket.create("a".into(), "2".into()).await.unwrap());
+    let heads: Vec<String> = requests.try_iter().collect();
+    assert_eq!(heads.len(), 4);
+    assert!(heads.iter().all(|head| head.contains("\nx-amz-checksum-sha256: ")), "{heads:?}");
+}
+
+#[tokio::test]
+async fn s3_listings_pass_over_foreign_names() {
+    let more = "<NextContinuationToken>next</NextContinuationToken>";
+    let foreign = ["", "/notes.txt", "../a", "b/", "c&#x1;", " d", "e//f"];
+    let folders = ["a/", "/", "../"]
+        .map(|name| format!("<CommonPrefixes><Prefix>pr&amp;d/{name}</Prefix></CommonPrefixes>"));
+    let responses = vec![
+        page(&foreign, more),
+        page(&["a", "z", "x", "y"], more),
+        page(&["b/1", "c"], &folders.concat()),
+    ];
+    let (bucket, requests) = scripted("127.0.0.1", responses);
+    assert_eq!(names(&bucket, "", Some("a"), 2).await, ["x", "y"]);
+    let first = requests.recv().unwrap();
+    assert!(first.contains("start-after=pr%26d%2Fa") && first.contains("max-keys=2"), "{first}");
+    assert!(requests.recv().unwrap().contains("continuation-token=next"));
+    assert_eq!(bucket.folders(String::new()).await.unwrap(), ["a", "b"]);
+}
+
+#[tokio::test]
+async fn an_endpoint_can_have_the_bucket_in_its_host_name() {
+    let (bucket, requests) = scripted("{bucket}.localhost", vec![(200, String::new())]);
+    bucket.create("a".into(), "1".into()).await.unwrap();
+    let head = requests.recv().unwrap();
+    assert!(
+        head.starts_with("PUT /pr%26d/a ") && head.contains("host: bucket.localhost:"),
+        "{head}"
+    );
+}
+
+#[tokio::test]
+async fn s3_refusals_name_their_remedy() {
+    for (response, remedy) in [
+        (refusal(403, "SecondLevelDomainForbidden"), "https://{bucket}."),
+        (refusal(404, "NoSuchKey"), "write {bucket}"),
+        (refusal(301, "PermanentRedirect"), "--region"),
+    ] {
+        let error = scripted("127.0.0.1", vec![response]).0.list().await.unwrap_err();
+        assert!(error.needs_operator() && error.to_string().contains(remedy), "{error}");
+    }
+}
