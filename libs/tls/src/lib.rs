@@ -9,6 +9,7 @@
 //! addresses change and containers have several. People's programs check names as usual.
 
 mod authority;
+mod bundle;
 mod certificate;
 mod credentials;
 mod error;

@@ -12,6 +12,7 @@ use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
 };
 
+use crate::bundle::BundleVerifier;
 use crate::error::CredentialsError;
 
 #[expect(
@@ -40,7 +41,7 @@ pub(crate) fn roots(pem: &[u8]) -> Result<RootCertStore, CredentialsError> {
 pub enum Trust<'a> {
     /// Nobody: for programs that only use HTTP.
     Nobody,
-    /// These authorities, in PEM.
+    /// These authorities, in PEM. A server may also present one of these certificates as its own.
     Authorities(&'a [u8]),
     /// The system's authorities.
     System,
@@ -64,7 +65,14 @@ impl Trust<'_> {
         };
         let config = ClientConfig::builder_with_provider(provider());
         let config = config.with_safe_default_protocol_versions()?;
-        Ok(config.with_root_certificates(roots).with_no_client_auth())
+        let config = match self {
+            Trust::Authorities(pem) => {
+                let verifier = Arc::new(BundleVerifier::new(pem, roots)?);
+                config.dangerous().with_custom_certificate_verifier(verifier)
+            }
+            Trust::Nobody | Trust::System => config.with_root_certificates(roots),
+        };
+        Ok(config.with_no_client_auth())
     }
 }
 

@@ -6,7 +6,7 @@ const VIRTUAL_HOST: &str = "the server wants the bucket in the host name: give a
 const REGION: &str = "give the bucket's region with --region";
 
 /// The failures that no retry cures, each by a part of its description, with the remedy.
-const REFUSALS: [(&str, &str); 15] = [
+const REFUSALS: [(&str, &str); 16] = [
     ("NoSuchBucket:", "create the bucket first"),
     ("InvalidAccessKeyId:", "check the credentials and the endpoint"),
     ("SignatureDoesNotMatch:", "check the secret key"),
@@ -29,6 +29,7 @@ const REFUSALS: [(&str, &str); 15] = [
         "the certificate's subjectAltName must have the endpoint's host name or address",
     ),
     ("certificate expired", "renew the server's certificate"),
+    ("certificate: Expired", "renew the server's certificate"),
 ];
 const TRUST: &str = "set AWS_CA_BUNDLE to a file with the server's certificate or its authority's";
 
