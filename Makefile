@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .DELETE_ON_ERROR:
 .PHONY: help setup setup-test up down test test-compose test-image test-power test-package sim scale soak check deny fix bench profile \
-  package release test-rocksdb test-large
+  package release test-rocksdb test-large test-upgrade
 
 help:
 	@echo 'make up      set up, build, start a three-node cluster in data/, print what to curl; make down stops it'
@@ -14,6 +14,7 @@ help:
 	@echo 'make test-package   build the packages, unpack them, run a cluster from each; make test does not'
 	@echo 'make test-rocksdb   run the tests of the store against the RocksDB of releases; part of make test-package'
 	@echo 'make test-large     import KEYS=20000000 with MEMORY_MIB=1024 per node; PHASES=sorted,random,rates,restart,rebuild,backup; needs root'
+	@echo 'make test-upgrade   build the release PREVIOUS=$(PREVIOUS) and upgrade it to this one, node by node and under load'
 	@echo 'make sim     simulate the cluster under faults: SEEDS=1000 of them from FIRST=1 on; goes on where it was ended'
 	@echo 'make scale   what clusters of many sizes cost, by simulation: the tables of docs/scale.md'
 	@echo 'make soak    kill, freeze and wipe at random for SECONDS=600, with a ledger of what was acknowledged; SEED=n'
@@ -71,6 +72,13 @@ test-power:
 	  PYTHONPATH=tests PYTHONDONTWRITEBYTECODE=1 python3 -m power target/debug/plinth $(POWER) --rounds $(ROUNDS) \
 	    --filesystem $$filesystem $(if $(SEED),--seed $(SEED)) $(if $(LIMIT),--limit $(LIMIT)) || exit; \
 	done
+
+# Outside CI: the first run builds the previous release, which takes about ten minutes.
+PREVIOUS ?= 7da9564
+test-upgrade: setup
+	@tools/build plinth
+	@previous=$$(tools/previous-release $(PREVIOUS)) && PYTHONPATH=tests PYTHONDONTWRITEBYTECODE=1 \
+	  tools/isolate python3 -u -m upgrade "$$previous" target/debug/plinth
 
 # What was run is noted in RECORD, by default below target/debug/simulation, a file for each build.
 SEEDS ?= 1000
