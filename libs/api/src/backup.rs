@@ -43,6 +43,10 @@ pub struct StartBackup {
     /// How far back the backup stays restorable, in milliseconds. Defaults to the current setting, or else to a week.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retention_ms: Option<u64>,
+    /// The interval between uploads while there are changes, from 1,000 to 30,000 ms. Defaults to the current setting, or
+    /// else to 2 s. Needs format level 12.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interval_ms: Option<u64>,
 }
 
 /// The response to `PUT /v1/backup`.
@@ -61,6 +65,24 @@ pub struct BackupStopped {
     pub complete: bool,
     /// The newest restorable point of the timeline that has ended.
     pub latest: Option<Point>,
+}
+
+/// The response to `POST /v1/backup/finish`.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct BackupFinished {
+    /// How far the continuous backup reaches. Absent if it is off.
+    pub continuous: Option<BackupStopped>,
+}
+
+impl BackupStopped {
+    /// Describes what is not restorable, if anything.
+    #[must_use]
+    pub fn missing(&self, describe: impl FnOnce(Point) -> String) -> Option<String> {
+        (!self.complete).then(|| match self.latest {
+            Some(latest) => format!("commits after {} were not uploaded", describe(latest)),
+            None => "its timeline has no complete snapshot, and cannot be restored".to_owned(),
+        })
+    }
 }
 
 /// Names the backup that a request is about.
@@ -175,6 +197,9 @@ pub struct TimelineSummary {
     pub objects: u64,
     /// Their size, in bytes.
     pub bytes: u64,
+    /// True if the timeline is long, so that only samples of it were examined. The three numbers are then estimates.
+    #[serde(default)]
+    pub sampled: bool,
     /// Missing and unreadable objects, as far as they show without reading everything.
     pub problems: Vec<String>,
 }

@@ -1,30 +1,41 @@
-//! Finds the timelines in a bucket, from its listing, the manifests and the last segment of each.
+//! Finds the timelines in a bucket, and reads both ends of each. The cost depends on the number of timelines, and hardly on
+//! their length.
+
+mod names;
+mod search;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 
-use futures::{StreamExt as _, stream};
+use futures::future::{join_all, try_join, try_join_all};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use plinth_api::backup::TimelineSummary;
 use plinth_system_config::backup::Point;
 use plinth_types::ClusterId;
 
-use crate::format::{Manifest, Object, Segment};
+pub(crate) use self::names::{Kind, NUMBERS, Names, PAGE, Survey};
+use crate::format::{Manifest, Object, Segment, is_timeline};
 use crate::{Error, Store};
 
-/// Objects that are read at a time.
+/// Pages and segments that are read at a time.
 pub(crate) const READERS: usize = 4;
 /// The most problems that are reported for a timeline.
 pub(crate) const PROBLEMS: usize = 20;
-/// How often the bucket is listed before a problem is believed.
+/// Timelines that are read at a time.
+const TIMELINES: usize = 24;
+/// The manifests that are read at each end of a timeline.
+const END_MANIFESTS: usize = 8;
+/// How often a timeline is read before a problem is believed.
 const ATTEMPTS: usize = 4;
-
-/// The objects of one timeline, with their sizes.
-pub(crate) type Objects = BTreeMap<Object, u64>;
 
 pub(crate) struct Timeline {
     pub(crate) id: String,
-    pub(crate) objects: Objects,
-    /// The readable manifests that the log reaches.
+    pub(crate) names: Names,
+    /// The oldest and the newest manifests, as far as they are readable and the log reaches them.
     pub(crate) manifests: BTreeMap<u64, Manifest>,
+    /// The number of manifests between those. Estimated if the timeline has more than a page of them.
+    unread_manifests: u64,
     /// The last readable segment, without its changes.
     pub(crate) head: Option<(u64, Segment)>,
     /// Why the timeline's true end is not restorable, although it once was.
@@ -32,34 +43,10 @@ pub(crate) struct Timeline {
     pub(crate) problems: Vec<Error>,
 }
 
-/// Returns the objects of each timeline.
-pub(crate) async fn objects(store: &Store) -> Result<BTreeMap<String, Objects>, Error> {
-    let mut timelines = BTreeMap::<String, Objects>::new();
-    for (name, size) in store.bucket.list().await? {
-        if let Some((timeline, object)) = Object::parse(&name) {
-            timelines.entry(timeline.to_owned()).or_default().insert(object, size);
-        }
-    }
-    Ok(timelines)
-}
-
 /// Returns the timelines, oldest first.
 pub(crate) async fn timelines(store: &Store) -> Result<Vec<Timeline>, Error> {
-    let (mut timelines, mut previous) = (Vec::new(), Vec::new());
-    // A listing is not atomic, so a backup that is being written or expired can look broken for a moment.
-    for _ in 0..ATTEMPTS {
-        timelines.clear();
-        for (id, objects) in objects(store).await? {
-            timelines.push(Timeline::load(store, id, objects).await?);
-        }
-        let problems: Vec<String> =
-            timelines.iter().flat_map(|it| &it.problems).map(Error::to_string).collect();
-        if problems == std::mem::replace(&mut previous, problems.clone()) {
-            break;
-        }
-    }
-    timelines.sort_by_key(|timeline| timeline.end().map(|end| end.unix_ms));
-    Ok(timelines)
+    let surveyed = read_all(store, false).await?;
+    Ok(surveyed.into_iter().map(|(timeline, _)| timeline).collect())
 }
 
 /// Describes the timelines of a backup, oldest first.
@@ -67,45 +54,123 @@ pub(crate) async fn timelines(store: &Store) -> Result<Vec<Timeline>, Error> {
 /// # Errors
 /// The bucket fails.
 pub async fn list(store: &Store) -> Result<Vec<TimelineSummary>, Error> {
-    Ok(timelines(store).await?.iter().map(Timeline::summary).collect())
+    let surveyed = read_all(store, true).await?;
+    Ok(surveyed.iter().map(|(timeline, survey)| timeline.summary(survey)).collect())
+}
+
+async fn read_all(store: &Store, surveys: bool) -> Result<Vec<(Timeline, Survey)>, Error> {
+    let mut ids = store.bucket.folders(String::new()).await?;
+    ids.retain(|id| is_timeline(id));
+    ids.sort_unstable();
+    let reading = stream::iter(ids).map(|id| read(store, id, surveys)).buffered(TIMELINES);
+    let mut timelines: Vec<(Timeline, Survey)> = reading.try_collect().await?;
+    timelines.retain(|(it, _)| it.names.all().is_none_or(|all| !all.is_empty()));
+    timelines.sort_by_key(|(it, _)| it.end().map(|end| end.unix_ms));
+    Ok(timelines)
+}
+
+async fn read(store: &Store, id: String, surveys: bool) -> Result<(Timeline, Survey), Error> {
+    let (mut previous, mut attempts) = (Vec::new(), 0);
+    // Listings are not atomic, so a timeline that is being written or expired can look broken for a moment.
+    loop {
+        let mut timeline = Timeline::load(store, id.clone()).await?;
+        let survey = if surveys { timeline.survey(store).await? } else { Survey::default() };
+        let problems: Vec<String> = timeline.problems.iter().map(Error::to_string).collect();
+        attempts += 1;
+        if problems.is_empty() || problems == previous || attempts == ATTEMPTS {
+            return Ok((timeline, survey));
+        }
+        previous = problems;
+    }
 }
 
 impl Timeline {
-    pub(crate) async fn load(
-        store: &Store,
-        id: String,
-        objects: Objects,
-    ) -> Result<Timeline, Error> {
-        let (manifests, problems) = Default::default();
-        let mut timeline =
-            Timeline { id, objects, manifests, head: None, broken_end: None, problems };
-        timeline.load_head(store).await?;
-        timeline.load_manifests(store).await?;
-        timeline.problems.extend(timeline.broken_end.clone());
-        if let Some(first) = timeline.manifests.keys().next().copied() {
-            let missing = timeline.missing_from(first).take(PROBLEMS);
-            let missing: Vec<Error> = missing.map(|it| store.missing(&timeline.id, it)).collect();
-            timeline.problems.extend(missing);
+    async fn load(store: &Store, id: String) -> Result<Timeline, Error> {
+        let names = Names::open(store, &id).await?;
+        // Manifests are listed before the log, so the log reaches all of them unless it has lost its end.
+        let (manifests, unread_manifests) = end_manifests(&names).await?;
+        let from = manifests.last().map_or(0, |last| last.saturating_sub(PROBLEMS as u64));
+        let mut segments = names.tail(Kind::Segment, from..NUMBERS).await?;
+        if segments.is_empty() && from > 0 {
+            segments = names.tail(Kind::Segment, 0..from).await?;
         }
+        let mut timeline = Timeline {
+            id,
+            names,
+            manifests: BTreeMap::new(),
+            unread_manifests,
+            head: None,
+            broken_end: None,
+            problems: Vec::new(),
+        };
+        timeline.load_head(store, &segments).await?;
+        if timeline.head.is_some() || timeline.broken_end.is_none() {
+            timeline.load_manifests(store, &manifests).await?;
+            if timeline.manifests.is_empty() && timeline.broken_end.is_none() {
+                let completed = timeline.head.as_ref().and_then(|(_, head)| head.snapshot);
+                let missing = completed.map(|it| store.missing(&timeline.id, Object::Manifest(it)));
+                timeline.broken_end = timeline.problems.pop().or(missing);
+            }
+        }
+        timeline.problems.extend(timeline.broken_end.clone());
         Ok(timeline)
     }
 
-    /// Returns the absent pages and segments of the snapshots from `first` on.
-    pub(crate) fn missing_from(&self, first: u64) -> impl Iterator<Item = Object> {
-        let pages = self.manifests.range(first..).flat_map(|(number, it)| it.pages(*number));
-        let last = self.head.as_ref().map_or(first, |(number, _)| *number);
-        let required = pages.chain((first..=last).map(Object::Segment));
-        required.filter(|object| !self.objects.contains_key(object))
+    /// Reads the manifests between the oldest and the newest ones too.
+    pub(crate) async fn load_all_manifests(&mut self, store: &Store) -> Result<(), Error> {
+        let (Some(&(mut from)), Some(&end)) =
+            (self.manifests.keys().next(), self.manifests.keys().next_back())
+        else {
+            return Ok(());
+        };
+        while self.unread_manifests > 0 {
+            let (mut numbers, is_full) = self.names.head(Kind::Manifest, from..end).await?;
+            from = numbers.last().map_or(end, |last| last + 1);
+            numbers.retain(|it| !self.manifests.contains_key(it));
+            for numbers in numbers.chunks(2 * END_MANIFESTS) {
+                self.load_manifests(store, numbers).await?;
+            }
+            if !is_full {
+                self.unread_manifests = 0;
+            }
+        }
+        Ok(())
     }
 
-    /// Returns the numbers of the segments that exist.
-    pub(crate) fn segments(&self) -> impl DoubleEndedIterator<Item = u64> {
-        self.objects.range(Object::Segment(0)..).map(|(segment, _)| segment.number())
+    /// Looks for the pages of a snapshot, and for its segments up to `last_segment`.
+    pub(crate) async fn survey_snapshot(
+        &self,
+        (number, manifest): (u64, &Manifest),
+        last_segment: u64,
+    ) -> Result<Survey, Error> {
+        let pages = self.names.survey_pages(manifest.pages(number).collect());
+        let log = self.names.survey_log(number..last_segment.max(number) + 1);
+        let (mut survey, log) = try_join(pages, log).await?;
+        survey.add(log);
+        Ok(survey)
     }
 
-    async fn load_head(&mut self, store: &Store) -> Result<(), Error> {
-        let last: Vec<u64> = self.segments().rev().take(PROBLEMS).collect();
-        for number in last {
+    /// Looks for the log and for the pages of the manifests that were read, and adds what is missing to the problems.
+    async fn survey(&mut self, store: &Store) -> Result<Survey, Error> {
+        let first = self.manifests.keys().next().copied();
+        let log = first.zip(self.head.as_ref()).map_or(0..0, |(first, (last, _))| first..last + 1);
+        let pages = self.manifests.iter().map(|(number, it)| it.pages(*number).collect());
+        let pages = try_join_all(pages.map(|pages| self.names.survey_pages(pages)));
+        let (pages, log) = try_join(pages, self.names.survey_log(log)).await?;
+        let (read, mut survey) = (self.manifests.len() as u64, Survey::default());
+        pages.into_iter().for_each(|it| survey.add(it));
+        // The unread snapshots are taken to be of average size.
+        let whole = |part: u64| part + part / read.max(1) * self.unread_manifests;
+        (survey.objects, survey.bytes) = (whole(survey.objects + read), whole(survey.bytes));
+        survey.is_sampled |= self.unread_manifests > 0;
+        survey.add(log);
+        let missing = survey.missing.iter().take(PROBLEMS);
+        self.problems.extend(missing.map(|it| store.missing(&self.id, *it)));
+        Ok(survey)
+    }
+
+    async fn load_head(&mut self, store: &Store, segments: &[u64]) -> Result<(), Error> {
+        for &number in segments.iter().rev().take(PROBLEMS) {
             match store.load::<Segment>(&self.id, Object::Segment(number)).await {
                 Ok((segment, _)) => {
                     self.head = Some((number, Segment { changes: Vec::new(), ..segment }));
@@ -122,17 +187,11 @@ impl Timeline {
         Ok(())
     }
 
-    async fn load_manifests(&mut self, store: &Store) -> Result<(), Error> {
-        if self.head.is_none() && self.broken_end.is_some() {
-            return Ok(());
-        }
+    async fn load_manifests(&mut self, store: &Store, numbers: &[u64]) -> Result<(), Error> {
         let id = self.id.as_str();
-        let listed =
-            self.objects.keys().copied().filter(|object| matches!(object, Object::Manifest(_)));
-        let listed: Vec<Object> = listed.collect();
-        let load = |object| async move { (object, store.load::<Manifest>(id, object).await) };
-        let mut loaded = stream::iter(listed).map(load).buffered(READERS);
-        while let Some((object, result)) = loaded.next().await {
+        let objects = numbers.iter().copied().map(Object::Manifest);
+        let loaded = join_all(objects.clone().map(|it| store.load::<Manifest>(id, it))).await;
+        for (object, result) in objects.zip(loaded) {
             match (result, &self.head) {
                 (Ok((manifest, _)), Some((_, head))) if manifest.point.version <= head.to => {
                     self.manifests.insert(object.number(), manifest);
@@ -145,11 +204,6 @@ impl Timeline {
                 (Err(error), _) if error.needs_operator() => self.problems.push(error),
                 (Err(error), _) => return Err(error),
             }
-        }
-        if self.manifests.is_empty() && self.broken_end.is_none() {
-            let completed = self.head.as_ref().and_then(|(_, head)| head.snapshot);
-            self.broken_end =
-                self.problems.pop().or(completed.map(|it| store.missing(id, Object::Manifest(it))));
         }
         Ok(())
     }
@@ -175,7 +229,8 @@ impl Timeline {
         self.head.as_ref().is_some_and(|(_, head)| head.once)
     }
 
-    fn summary(&self) -> TimelineSummary {
+    fn summary(&self, survey: &Survey) -> TimelineSummary {
+        let all = self.names.all();
         let (earliest, latest) = self.span().unzip();
         TimelineSummary {
             id: self.id.clone(),
@@ -183,10 +238,29 @@ impl Timeline {
             once: self.is_once(),
             earliest,
             latest,
-            snapshots: self.manifests.len() as u64,
-            objects: self.objects.len() as u64,
-            bytes: self.objects.values().sum(),
+            snapshots: self.manifests.len() as u64 + self.unread_manifests,
+            objects: all.map_or(survey.objects, |all| all.len() as u64),
+            bytes: all.map_or(survey.bytes, |all| all.values().sum()),
+            sampled: survey.is_sampled,
             problems: self.problems.iter().take(PROBLEMS).map(Error::to_string).collect(),
         }
     }
+}
+
+/// Returns the numbers of the oldest and the newest manifests, and how many lie in between.
+async fn end_manifests(names: &Names) -> Result<(Vec<u64>, u64), Error> {
+    let (mut numbers, is_full) = names.head(Kind::Manifest, 0..NUMBERS).await?;
+    let mut count = numbers.len() as u64;
+    if is_full {
+        let (first, seen) = (numbers[0], numbers[PAGE - 1]);
+        let tail = names.tail_after(Kind::Manifest, &numbers, NUMBERS).await?;
+        numbers.extend(tail.into_iter().filter(|it| *it > seen));
+        let last = numbers[numbers.len() - 1];
+        count = (count * (last - first) / (seen - first)).max(numbers.len() as u64);
+    }
+    if numbers.len() > 2 * END_MANIFESTS {
+        numbers.drain(END_MANIFESTS..numbers.len() - END_MANIFESTS);
+    }
+    let unread = count - numbers.len() as u64;
+    Ok((numbers, unread))
 }

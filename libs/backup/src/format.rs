@@ -178,10 +178,13 @@ impl Object {
             }
             _ => return None,
         };
-        let is_timeline =
-            timeline.len() == 16 && timeline.bytes().all(|byte| byte.is_ascii_hexdigit());
-        (is_timeline && object.to_string() == rest).then_some((timeline, object))
+        (is_timeline(timeline) && object.to_string() == rest).then_some((timeline, object))
     }
+}
+
+/// Returns true if a folder has the name of a timeline.
+pub(crate) fn is_timeline(name: &str) -> bool {
+    name.len() == 16 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 impl fmt::Display for Object {

@@ -2,8 +2,10 @@
 //!
 //! | module | job |
 //! |---|---|
+//! | `clock` | gives times to versions, and doubts a wall clock that has jumped |
 //! | `env` | what jobs need of their gateway |
 //! | `claim` | a job's row, and exclusive updates of it |
+//! | `flush` | asks the writer to upload at once, and waits for it |
 //! | `writer` | writes a timeline: `segments`, `snapshots` and `expiry` |
 //! | `verification`, `restore` | the other jobs |
 //! | `supervisor` | reads the rows, and takes the jobs that nobody runs |
@@ -11,13 +13,15 @@
 
 mod agent;
 mod claim;
+mod clock;
 mod env;
+mod flush;
 mod restore;
 mod status;
 mod supervisor;
 mod verification;
 mod writer;
 
-pub use agent::Agent;
+pub use agent::{Agent, LAST_SEGMENT};
 pub use claim::JobKind;
 pub use env::{Limits, OrderChange};

@@ -11,7 +11,7 @@
 //! | [`format`](mod@format) | the names and contents of objects |
 //! | `envelope` | compression, encryption and checksums |
 //! | `store` | reads and writes typed objects |
-//! | `catalog` | finds the timelines in a bucket |
+//! | `catalog` | finds the timelines in a bucket, and searches them |
 //! | `plan` | chooses the timeline, snapshot and segments for a point |
 //! | `replay` | reads those objects in order, and checks their chain |
 //! | `verify` | reads everything |
@@ -41,7 +41,7 @@ pub use bucket::{Bucket, Destinations, MemoryBucket, RealDestinations, Upload};
 pub use catalog::list;
 pub use envelope::EncryptionKey;
 pub use error::Error;
-pub use jobs::{Agent, JobKind, Limits, OrderChange};
+pub use jobs::{Agent, JobKind, LAST_SEGMENT, Limits, OrderChange};
 pub use plan::{At, original_config, plan};
 pub use replay::{Replay, Step};
 pub use store::Store;

@@ -6,9 +6,14 @@ use plinth_system_config::bootstrap::VERSION_GAPS;
 use plinth_system_config::{SystemConfig, decode_stored};
 use plinth_types::{ClusterId, ServiceRef, VERSION_GAP, VERSIONS_PER_SECOND, Version};
 
-use crate::catalog::{self, Timeline};
-use crate::format::{Object, Segment};
+use crate::catalog::{self, Kind, PROBLEMS, Survey, Timeline};
+use crate::format::{Manifest, Object, Segment};
 use crate::{Error, Store, format_point, format_time};
+
+/// A time is refused if the last state before it was recorded longer ago than this. States are recorded every second.
+const LONGEST_GAP_MS: u64 = 3_000;
+/// The most that the clocks of two gateways are expected to differ.
+const SKEW_MS: u64 = 5_000;
 
 /// The state to restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +46,7 @@ impl At {
     }
 }
 
-/// Plans the restore of a whole cluster, and checks that every object that it needs exists.
+/// Plans the restore of a whole cluster, and checks that its objects exist. Of a very long log, only samples are checked.
 ///
 /// # Errors
 /// The point is outside the backup or in several timelines, an object is missing or unreadable, or the bucket fails.
@@ -78,8 +83,9 @@ pub(crate) async fn plan_among(
         return Err(Error::Refused(format!("{} contains no {what}", store.location.url)));
     }
     let chosen = choose(&named, at)?;
-    let (point, last_segment) = locate(store, chosen, at).await?;
-    let (snapshot, sizes) = choose_snapshot(store, chosen, point.version, last_segment)?;
+    let position = locate(store, chosen, at).await?;
+    let (snapshot, manifest, survey) = choose_snapshot(store, chosen, &position).await?;
+    let Position { point, last_segment, .. } = position;
     // Users come from the newest configuration, or a restore would revive revoked tokens.
     let newest = all.iter().rfind(|it| it.cluster() == chosen.cluster()).unwrap_or(chosen);
     let config_segment = newest.head.as_ref().map_or(0, |(_, head)| head.config_segment);
@@ -94,13 +100,8 @@ pub(crate) async fn plan_among(
         version_floor: version_floor(&all, store.runtime.unix_ms()),
         target: None,
     };
-    let snapshot_rows = chosen.manifests.get(&snapshot).map_or(0, |manifest| manifest.rows);
-    Ok(RestorePlan {
-        restore,
-        snapshot_rows,
-        objects: sizes.len() as u64,
-        bytes: sizes.iter().sum(),
-    })
+    let (snapshot_rows, objects, bytes) = (manifest.rows, survey.objects, survey.bytes);
+    Ok(RestorePlan { restore, snapshot_rows, objects, bytes })
 }
 
 /// Returns the newest configuration of the cluster that a restore is from.
@@ -173,7 +174,12 @@ fn choose<'a>(timelines: &[&'a Timeline], at: At) -> Result<&'a Timeline, Error>
             .is_some_and(|((_, end), (start, _))| end.unix_ms > start.unix_ms);
         // A one-off backup records the same history as its cluster's other timelines.
         let agrees = other.cluster() == chosen.cluster() && (other.is_once() || chosen.is_once());
-        other.id != chosen.id && (overlaps || at != At::Latest) && !agrees
+        // A higher version at an earlier time: either a clock was wrong, or the cluster was rolled back.
+        let contradicts = other.end().zip(chosen.end()).is_some_and(|(other, chosen)| {
+            other.version > chosen.version && other.unix_ms + SKEW_MS < chosen.unix_ms
+        });
+        let may_be_newer = at == At::Latest && other.cluster() == chosen.cluster() && contradicts;
+        other.id != chosen.id && (may_be_newer || (overlaps || at != At::Latest) && !agrees)
     };
     let rivals: Vec<&Timeline> = covering().filter(is_rival).collect();
     if !rivals.is_empty() {
@@ -194,26 +200,38 @@ fn spans<'a>(timelines: impl Iterator<Item = &'a Timeline>) -> String {
     timelines.filter_map(describe).collect::<Vec<_>>().join(", ")
 }
 
-/// Returns the point to restore, and the segment that reaches it.
-async fn locate(store: &Store, timeline: &Timeline, at: At) -> Result<(Point, u64), Error> {
-    let (Some((head, _)), Some((first, last))) = (&timeline.head, timeline.span()) else {
+/// The place of a point in a timeline's log.
+struct Position {
+    point: Point,
+    /// The segment that reaches the point.
+    last_segment: u64,
+    /// A snapshot that was complete shortly before, where the search for the best one begins.
+    snapshot: Option<u64>,
+}
+
+async fn locate(store: &Store, timeline: &Timeline, at: At) -> Result<Position, Error> {
+    let (Some((head, newest)), Some((first, last)), Some(&oldest)) =
+        (&timeline.head, timeline.span(), timeline.manifests.keys().next())
+    else {
         return Err(Error::Refused("the backup has no complete snapshot yet".to_owned()));
     };
-    let snapshots = timeline.manifests.values().map(|manifest| manifest.point);
-    let point = match at {
-        At::Latest => return Ok((last, *head)),
+    let log = oldest..head + 1;
+    let before = |range, version| {
+        timeline.last_before(store, Kind::Segment, range, move |it: &Segment| it.from < version)
+    };
+    let (point, found) = match at {
+        At::Latest => {
+            return Ok(Position { point: last, last_segment: *head, snapshot: newest.snapshot });
+        }
         At::Version(version) => {
-            let found = last_segment(store, timeline, |segment| segment.from <= version).await?;
-            let marks = found.into_iter().flat_map(|(_, segment)| segment.marks).chain(snapshots);
-            let before =
-                marks.filter(|mark| mark.version <= version).map(|mark| mark.unix_ms).max();
-            Point { version, unix_ms: before.unwrap_or(first.unix_ms) }
+            let found = before(log, version).await?;
+            let marks = found.iter().flat_map(|(_, it)| &it.marks);
+            let times = marks.filter(|mark| mark.version <= version).map(|mark| mark.unix_ms);
+            (Point { version, unix_ms: times.fold(first.unix_ms, u64::max) }, found)
         }
         At::Time(unix_ms) => {
-            let has_begun = |segment: &Segment| {
-                segment.marks.first().is_some_and(|mark| mark.unix_ms <= unix_ms)
-            };
-            let found = last_segment(store, timeline, has_begun).await?;
+            let has_begun = |it: &Segment| it.marks.first().is_some_and(|it| it.unix_ms <= unix_ms);
+            let found = timeline.last_before(store, Kind::Segment, log, has_begun).await?;
             if let Some((number, segment)) = &found
                 && number < head
                 && segment.end().unix_ms < unix_ms
@@ -221,67 +239,77 @@ async fn locate(store: &Store, timeline: &Timeline, at: At) -> Result<(Point, u6
                 // The search skips unreadable segments, and the next one may have had a later mark.
                 store.load::<Segment>(&timeline.id, Object::Segment(number + 1)).await?;
             }
-            let marks = found.into_iter().flat_map(|(_, segment)| segment.marks).chain(snapshots);
-            marks
-                .filter(|mark| mark.unix_ms <= unix_ms)
-                .max_by_key(|mark| mark.version)
-                .unwrap_or(first)
+            let marks = found.iter().flat_map(|(_, it)| it.marks.iter().copied());
+            let point =
+                mark_at(marks.chain(timeline.manifests.values().map(|it| it.point)), unix_ms)?;
+            match found {
+                // A segment repeats its predecessor's last mark, and has older ones if a clock was in doubt.
+                Some((number, segment)) if point.version <= segment.from => {
+                    let near = number.saturating_sub(1).max(oldest);
+                    match before(near..number, point.version).await? {
+                        None => (point, before(oldest..near, point.version).await?),
+                        found => (point, found),
+                    }
+                }
+                // Only a manifest has recorded the time.
+                Some((number, segment)) if point.version > segment.to => {
+                    (point, before(number..head + 1, point.version).await?)
+                }
+                found => (point, found),
+            }
         }
     };
-    let before = last_segment(store, timeline, |segment| segment.from < point.version).await?;
     // If the segment ends too early, its successor is unreadable, which the restore will report.
-    let number =
-        before.map_or(0, |(number, segment)| number + u64::from(segment.to < point.version));
-    Ok((point, number))
+    let last_segment =
+        found.as_ref().map_or(oldest, |(number, it)| number + u64::from(it.to < point.version));
+    Ok(Position { point, last_segment, snapshot: found.and_then(|(_, it)| it.snapshot) })
 }
 
-/// Finds by bisection the last readable segment for which `is_before` holds.
-async fn last_segment(
-    store: &Store,
-    timeline: &Timeline,
-    is_before: impl Fn(&Segment) -> bool,
-) -> Result<Option<(u64, Segment)>, Error> {
-    let (mut candidates, mut found): (Vec<u64>, _) = (timeline.segments().collect(), None);
-    while let Some(number) = candidates.get(candidates.len() / 2).copied() {
-        match store.load::<Segment>(&timeline.id, Object::Segment(number)).await {
-            Ok((segment, _)) if is_before(&segment) => {
-                candidates.retain(|it| *it > number);
-                found = Some((number, Segment { changes: Vec::new(), ..segment }));
-            }
-            Ok(_) => candidates.retain(|it| *it < number),
-            Err(error) if error.is_damage() => candidates.retain(|it| *it != number),
-            Err(error) => return Err(error),
-        }
+/// Returns the last mark at or before a time, unless it is so old that the state may have been quite another by then.
+fn mark_at(marks: impl Iterator<Item = Point>, unix_ms: u64) -> Result<Point, Error> {
+    let (earlier, later): (Vec<Point>, Vec<Point>) = marks.partition(|it| it.unix_ms <= unix_ms);
+    let before = earlier.into_iter().max_by_key(|it| (it.version, it.unix_ms));
+    if let Some(mark) = before.filter(|it| unix_ms - it.unix_ms <= LONGEST_GAP_MS) {
+        return Ok(mark);
     }
-    Ok(found)
+    let after = later.into_iter().min_by_key(|it| it.version);
+    let nearest: Vec<String> = before.into_iter().chain(after).map(format_point).collect();
+    Err(Error::Refused(format!(
+        "no state was recorded for {}, because the cluster was down, or the backup or a clock was failing; \
+         the nearest states are {}; choose one with --at VERSION",
+        format_time(unix_ms),
+        nearest.join(" and ")
+    )))
 }
 
-/// Returns the newest snapshot before `version` whose pages and segments all exist, and the sizes of those objects.
-fn choose_snapshot(
+/// Returns the newest snapshot before a point whose pages and segments exist.
+async fn choose_snapshot(
     store: &Store,
     timeline: &Timeline,
-    version: Version,
-    last_segment: u64,
-) -> Result<(u64, Vec<u64>), Error> {
-    let mut first_error = None;
-    for (number, manifest) in
-        timeline.manifests.iter().rev().filter(|(_, it)| it.point.version <= version)
-    {
-        let required = manifest
-            .pages(*number)
-            .chain((*number..=last_segment.max(*number)).map(Object::Segment));
-        let size = |object| {
-            timeline
-                .objects
-                .get(&object)
-                .copied()
-                .ok_or_else(|| store.missing(&timeline.id, object))
-        };
-        match required.map(size).collect() {
-            Ok(sizes) => return Ok((*number, sizes)),
-            Err(error) => drop(first_error.get_or_insert(error)),
+    &Position { point, last_segment, snapshot }: &Position,
+) -> Result<(u64, Manifest, Survey), Error> {
+    let (likely, mut first_error) = (snapshot.unwrap_or(0), None);
+    // A snapshot of an idle cluster can end at the version at which its first segment begins.
+    for range in [likely..last_segment + 2, 0..likely] {
+        let numbers = timeline.names.tail(Kind::Manifest, range).await?;
+        for number in numbers.into_iter().rev().take(PROBLEMS) {
+            let manifest =
+                match store.load::<Manifest>(&timeline.id, Object::Manifest(number)).await {
+                    Ok((manifest, _)) if manifest.point.version <= point.version => manifest,
+                    Ok(_) => continue,
+                    Err(error) if error.is_damage() => {
+                        first_error.get_or_insert(error);
+                        continue;
+                    }
+                    Err(error) => return Err(error),
+                };
+            let survey = timeline.survey_snapshot((number, &manifest), last_segment).await?;
+            match survey.missing.first() {
+                None => return Ok((number, manifest, survey)),
+                Some(object) => first_error.get_or_insert(store.missing(&timeline.id, *object)),
+            };
         }
     }
-    Err(first_error
-        .unwrap_or_else(|| Error::Refused(format!("no snapshot is as old as version {version}"))))
+    let none = || Error::Refused(format!("no snapshot is as old as version {}", point.version));
+    Err(first_error.unwrap_or_else(none))
 }

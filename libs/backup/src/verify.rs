@@ -4,7 +4,7 @@ use futures::{StreamExt as _, stream};
 use plinth_types::Key;
 use serde::{Deserialize, Serialize};
 
-use crate::catalog::{self, PROBLEMS, READERS, Timeline};
+use crate::catalog::{self, Kind, NUMBERS, Names, PROBLEMS, READERS, Timeline};
 use crate::format::{END, Object};
 use crate::replay::{Chain, Content};
 use crate::{Error, Store};
@@ -25,12 +25,11 @@ pub struct Verification {
 }
 
 /// Returns the pages of each snapshot, and then the segments from the first snapshot on.
-fn required(timeline: &Timeline) -> Vec<Object> {
+fn required(timeline: &Timeline) -> impl Iterator<Item = Object> {
     let pages = timeline.manifests.iter().flat_map(|(number, manifest)| manifest.pages(*number));
     let log = timeline.manifests.keys().next().zip(timeline.head.as_ref());
     pages
         .chain(log.into_iter().flat_map(|(first, (last, _))| (*first..=*last).map(Object::Segment)))
-        .collect()
 }
 
 /// Verifies a backup, and calls `report` after each object.
@@ -41,11 +40,14 @@ pub async fn verify(
     store: &Store,
     mut report: impl FnMut(&Verification),
 ) -> Result<Verification, Error> {
-    let timelines = catalog::timelines(store).await?;
+    let mut timelines = catalog::timelines(store).await?;
+    for timeline in &mut timelines {
+        timeline.load_all_manifests(store).await?;
+    }
     if timelines.iter().all(|it| it.span().is_none() && it.problems.is_empty()) {
         return Err(Error::Refused(format!("{} contains no complete backup", store.location.url)));
     }
-    let total: usize = timelines.iter().map(|timeline| required(timeline).len()).sum();
+    let total: usize = timelines.iter().map(|timeline| required(timeline).count()).sum();
     let (mut result, mut failed) = (Verification::default(), Vec::new());
     for timeline in &timelines {
         let (id, mut chain) = (timeline.id.as_str(), Chain::default());
@@ -75,15 +77,14 @@ pub async fn verify(
             report(&result);
         }
     }
-    if !failed.is_empty() {
-        // Objects before the oldest remaining manifest have expired meanwhile.
-        let now = catalog::objects(store).await?;
-        let oldest = |id: &str| {
-            now.get(id)?.keys().next().copied().filter(|it| matches!(it, Object::Manifest(_)))
-        };
-        failed.retain(|(id, object, _)| {
-            oldest(id).is_some_and(|oldest| oldest.number() <= object.number())
-        });
+    // Objects before the oldest remaining manifest have expired meanwhile. Only a verification that the backup's own
+    // cluster runs holds expiry back.
+    for timeline in &timelines {
+        if failed.iter().any(|(id, ..)| *id == timeline.id) {
+            let names = Names::open(store, &timeline.id).await?;
+            let oldest = names.next(Kind::Manifest, 0..NUMBERS).await?.unwrap_or(NUMBERS);
+            failed.retain(|(id, object, _)| *id != timeline.id || oldest <= object.number());
+        }
     }
     let problems =
         timelines.iter().flat_map(|it| &it.problems).chain(failed.iter().map(|(.., error)| error));

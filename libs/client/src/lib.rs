@@ -65,7 +65,7 @@ pub use database::{Database, FirstRead, Freshness, Read, VersionedRead};
 pub use error::{ClientError, TransactionError};
 pub use expiry::{ATTEMPT_AGE, Ages, Forgetting, ID_AGE, forget_outcomes};
 pub use idempotency::{ID_LIMIT, IdempotencyId, Outcome, OutcomeRecord};
-pub use leases::rows::Lease;
+pub use leases::rows::{LEASE_CLOCK_KEYS, Lease};
 pub use leases::{LeaseExpiry, expire_leases};
 pub use range_reads::{RangeOptions, RangeResult};
 pub use selector::KeySelector;

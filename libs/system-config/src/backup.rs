@@ -11,6 +11,10 @@ use crate::{Issuer, Recorded, User};
 
 /// The shortest retention period, in milliseconds.
 pub const LEAST_RETENTION_MS: u64 = 1_000;
+/// The intervals between uploads, in milliseconds. A backup is reported as behind after a minute.
+pub const INTERVAL_MS: std::ops::RangeInclusive<u64> = 1_000..=30_000;
+/// The first format level that stores the interval.
+pub const INTERVAL_LEVEL: u32 = 12;
 
 /// Where a backup is kept, and how gateways reach it. Contains no secret, only the paths of files on the gateways' machines.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -110,6 +114,9 @@ pub struct Continuous {
     pub location: Location,
     /// How far back the backup stays restorable, in milliseconds.
     pub retention_ms: u64,
+    /// The interval between uploads while there are changes, in milliseconds. Absent for the default of 2 s.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interval_ms: Option<u64>,
 }
 
 /// The part of a backup that a prefix restore reads, and where it writes.
@@ -213,6 +220,9 @@ pub enum BackupChange {
         location: Location,
         /// The retention period, in milliseconds.
         retention_ms: u64,
+        /// The interval between uploads, in milliseconds, unless it is the default.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        interval_ms: Option<u64>,
     },
     /// Stops the continuous backup.
     Stop,
@@ -260,6 +270,24 @@ pub enum BackupError {
     Level(u32),
 }
 
+/// Validates the interval between uploads for a cluster of a format level.
+///
+/// # Errors
+/// [`BackupError::Invalid`].
+pub fn check_interval(interval_ms: Option<u64>, level: u32) -> Result<(), BackupError> {
+    let (least, most) = INTERVAL_MS.into_inner();
+    let why = match interval_ms {
+        Some(it) if !INTERVAL_MS.contains(&it) => {
+            format!("interval_ms is {it}, but must be from {least} to {most}")
+        }
+        Some(_) if level < INTERVAL_LEVEL => {
+            format!("interval_ms needs format level {INTERVAL_LEVEL}: run `plinth config raise`")
+        }
+        _ => return Ok(()),
+    };
+    Err(BackupError::Invalid(why))
+}
+
 impl Recorded {
     /// Returns the next configuration, or `None` if the change is already in force.
     ///
@@ -270,8 +298,9 @@ impl Recorded {
         let config = &mut next.config;
         let restoring = |it: &Restore| Err(BackupError::Restoring(it.location.url.clone()));
         match change.clone() {
-            BackupChange::Start { location, retention_ms } => {
+            BackupChange::Start { location, retention_ms, interval_ms } => {
                 location.check()?;
+                check_interval(interval_ms, config.format_level)?;
                 if retention_ms < LEAST_RETENTION_MS {
                     let why = format!("retention_ms must be at least {LEAST_RETENTION_MS}");
                     return Err(BackupError::Invalid(why));
@@ -283,7 +312,8 @@ impl Recorded {
                 };
                 let old = config.backups.continuous.take().filter(is_same);
                 let since = old.map_or(config.config_version.next(), |old| old.since);
-                config.backups.continuous = Some(Continuous { since, location, retention_ms });
+                config.backups.continuous =
+                    Some(Continuous { since, location, retention_ms, interval_ms });
             }
             BackupChange::Stop => config.backups.continuous = None,
             BackupChange::BeginRestore(restore) => {

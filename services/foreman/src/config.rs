@@ -14,6 +14,9 @@ pub(crate) const REPORT_LIMIT: Duration = Duration::from_secs(1);
 pub(crate) const REFUSED_FOR: Duration = Duration::from_secs(2);
 /// How long workers have to end by themselves when the foreman stops.
 pub(crate) const STOP_GRACE: Duration = Duration::from_secs(3);
+/// How long the other workers outlive a gateway that is finishing the backup. With [`STOP_GRACE`] it stays below the time
+/// that the foreman itself has.
+pub(crate) const GATEWAY_GRACE: Duration = Duration::from_millis(1_600);
 /// How long a process may take to show that it lives, where another one claims its name.
 pub(crate) const ALIVE_LIMIT: Duration = Duration::from_millis(400);
 /// The longest wait of a request, in milliseconds.

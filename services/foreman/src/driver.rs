@@ -15,7 +15,7 @@ use plinth_types::{ClusterId, Epoch, NodeId, ServiceName, ServiceRef, StoreId};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
-use crate::config::{Config, STOP_GRACE};
+use crate::config::{Config, GATEWAY_GRACE, STOP_GRACE};
 use crate::coordinators::{Heard, Targets};
 use crate::directory::{DirectoryError, NodeDirectory};
 use crate::removal;
@@ -217,7 +217,7 @@ impl Driver {
         let context = self.context.clone();
         let stopping = context.stopping();
         tokio::pin!(stopping);
-        let mut stop_asked = false;
+        let (mut stop_asked, mut stop_rest_at) = (false, None);
         while !(stop_asked && self.machine.all_ended()) {
             let tick = self.machine.next_tick().filter(|_| !stop_asked);
             let tick = tick.map(|after| self.epoch + after);
@@ -225,13 +225,21 @@ impl Driver {
                 biased;
                 () = &mut stopping, if !stop_asked => {
                     stop_asked = true;
-                    self.machine.stop();
+                    stop_rest_at = Some(Instant::now() + GATEWAY_GRACE);
+                    self.machine.stop_gateways();
                 }
+                () = until(stop_rest_at) => {}
                 message = inbox.recv() => match message {
                     Some(message) => self.take(disk, message)?,
                     None => return Ok(self.last_refusal),
                 },
                 () = until(tick) => self.machine.tick(self.epoch.elapsed()),
+            }
+            if stop_rest_at
+                .take_if(|at| *at <= Instant::now() || !self.machine.has_gateway())
+                .is_some()
+            {
+                self.machine.stop();
             }
             self.after_step(disk)?;
         }

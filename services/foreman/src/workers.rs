@@ -387,11 +387,27 @@ impl Workers {
 
     /// Ends every process that is ours; nothing is started any more.
     pub fn stop(&mut self) {
+        self.stop_where(|_| true);
+    }
+
+    /// Begins to stop, but ends only the gateways. They need the other workers to finish the backup.
+    pub fn stop_gateways(&mut self) {
+        self.stop_where(|kind| kind == ServiceKind::Gateway);
+    }
+
+    /// Returns true if a gateway that this foreman has started still runs.
+    #[must_use]
+    pub fn has_gateway(&self) -> bool {
+        let mut ours = self.entries.iter().filter(|(_, entry)| matches!(entry.life, Life::Ours(_)));
+        ours.any(|(name, _)| name.kind == ServiceKind::Gateway)
+    }
+
+    fn stop_where(&mut self, is_ended: impl Fn(ServiceKind) -> bool) {
         self.stopping = true;
         for (name, entry) in &mut self.entries {
             match &mut entry.life {
                 Life::Ours(ours) => {
-                    if !std::mem::replace(&mut ours.ending, true) {
+                    if is_ended(name.kind) && !std::mem::replace(&mut ours.ending, true) {
                         self.commands.push(Command::End { name: *name, number: ours.number });
                     }
                 }

@@ -56,9 +56,13 @@ async fn run(host: Host, mut config: Config) -> Exit {
         Ok(gateway) => gateway,
         Err(error) => return Exit::failure(format!("cannot register metrics: {error}")),
     };
-    let routes = routes::ROUTES.clone().with_state(gateway);
+    let routes = routes::ROUTES.clone().with_state(gateway.clone());
     let main = async move {
         context.stopping().await;
+        let finished = gateway.finish_backup_on_exit().await;
+        if let Some(why) = finished.and_then(|it| it.missing(plinth_backup::format_point)) {
+            tracing::warn!("the backup is incomplete, unless another gateway continues it: {why}");
+        }
         Exit::clean()
     };
     host.run(routes, main).await

@@ -79,6 +79,9 @@ pub enum BackupAction {
         /// How far back the backup stays restorable, such as 12h or 30d; defaults to the current setting, or else to 7d
         #[arg(long, value_name = "DURATION", value_parser = time)]
         retention: Option<Duration>,
+        /// Time between uploads while there are changes, from 1s to 30s; defaults to the current setting, or else to 2s
+        #[arg(long, value_name = "DURATION", value_parser = time)]
+        interval: Option<Duration>,
         /// How to reach it.
         #[command(flatten)]
         access: AccessArgs,

@@ -87,6 +87,7 @@ async fn run(
         .map(|(node, _)| in_process.start_node(node, &cluster.data_dir))
         .collect();
     let voice = up::Voice::new(false);
+    let mut is_ready = false;
     let result = {
         let limit = Duration::from_secs(args.start.ready_timeout);
         let mut ends: FuturesUnordered<_> = nodes.iter_mut().map(Task::exit).collect();
@@ -94,6 +95,7 @@ async fn run(
             let ready = up::wait(&cluster, limit, &voice).await?;
             let jaeger_url = jaeger.as_ref().map(Jaeger::url);
             voice.ready(&ready.report(started.elapsed(), jaeger_url), &cluster, args.start.json);
+            is_ready = true;
             std::future::pending::<anyhow::Result<()>>().await
         };
         tokio::select! {
@@ -106,6 +108,9 @@ async fn run(
             result = work => result,
         }
     };
+    if is_ready {
+        up::finish_backup(&cluster).await;
+    }
     for node in &nodes {
         node.stop();
     }

@@ -4,6 +4,7 @@ mod cluster;
 mod detach;
 pub(crate) mod exclusive;
 mod foremen;
+mod last_upload;
 pub(crate) mod prepare;
 mod progress;
 mod ready;
@@ -25,6 +26,7 @@ use crate::files::data_dir;
 use crate::{output, signals};
 
 pub(crate) use detach::down;
+pub(crate) use last_upload::finish_backup;
 pub(crate) use progress::Voice;
 pub(crate) use ready::wait;
 
@@ -121,6 +123,7 @@ async fn run(
         failure = foremen.supervise() => Err(failure),
     };
     voice.progress("stopping");
+    finish_backup(&cluster).await;
     foremen.stop().await;
     outcome
 }

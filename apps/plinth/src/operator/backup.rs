@@ -23,7 +23,7 @@ use crate::connection::request::{Answer, Refused, Sent, exchange, failed, insist
 use crate::output::{FAILURE, USAGE, progress_line, redraw, say, size};
 
 const STATUS: &str = "/v1/backup";
-/// Longer than a gateway's own limit. It may have to list a large bucket.
+/// Longer than a gateway's own limit.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(65);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a job may fail, or the cluster be unavailable, before the command stops waiting.
@@ -31,7 +31,9 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(crate) fn backup(BackupArgs { ask, action }: &BackupArgs) -> ExitCode {
     exit(match action.as_ref().unwrap_or(&BackupAction::Status) {
-        BackupAction::Start { backup, retention, access } => start(ask, backup, *retention, access),
+        BackupAction::Start { backup, retention, interval, access } => {
+            start(ask, backup, *retention, *interval, access)
+        }
         BackupAction::Stop => stop(ask),
         BackupAction::Status => status(ask),
         BackupAction::Create(args) => create(ask, args),
@@ -78,10 +80,13 @@ fn start(
     ask: &AskArgs,
     url: &str,
     retention: Option<Duration>,
+    interval: Option<Duration>,
     access: &AccessArgs,
 ) -> Result<(), Refused> {
     let retention_ms = retention.map(|retention| retention.as_secs() * 1_000);
-    let request = StartBackup { location: location(url, access).map_err(usage)?, retention_ms };
+    let interval_ms = interval.map(|interval| interval.as_secs() * 1_000);
+    let request =
+        StartBackup { location: location(url, access).map_err(usage)?, retention_ms, interval_ms };
     let started: BackupStarted = send(ask, STATUS, &Sent::Put(&json!(request)))?.read()?;
     if let Some(cluster) = started.other_cluster {
         eprintln!(
@@ -99,11 +104,7 @@ fn start(
 fn stop(ask: &AskArgs) -> Result<(), Refused> {
     let stopped: BackupStopped = send(ask, STATUS, &Sent::Delete)?.read()?;
     print(ask, &json!(stopped), "the continuous backup is off; its objects are kept");
-    let why = match stopped.latest {
-        Some(latest) => format!("commits after {} were not uploaded", format_point(latest)),
-        None => "its timeline has no complete snapshot, and cannot be restored".to_owned(),
-    };
-    stopped.complete.then_some(()).ok_or_else(|| Refused::new(FAILURE, why))
+    stopped.missing(format_point).map_or(Ok(()), |why| Err(Refused::new(FAILURE, why)))
 }
 
 fn status(ask: &AskArgs) -> Result<(), Refused> {

@@ -11,14 +11,15 @@ use plinth_api::backup::{
 use plinth_client::{ClientError, Database};
 use plinth_service::Context;
 use plinth_system_config::BACKUP_LEVEL;
-use plinth_system_config::backup::{BackupChange, BackupError, Backups, Location};
+use plinth_system_config::backup::{BackupChange, BackupError, Backups, Location, check_interval};
 use plinth_telemetry::MetricError;
 use plinth_types::{ClusterId, KeyRange, Mutation};
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::claim::{Job, JobKind, Record};
 use super::env::{Env, Limits, OrderChange, WITHIN};
+use super::flush::flush;
 use super::restore::Restoring;
 use super::supervisor::{Rows, poll, supervise};
 use super::verification::Verify;
@@ -27,7 +28,7 @@ use crate::catalog::{self, Timeline};
 use crate::{At, Destinations, Error, Store, Verification};
 
 /// How long a stop waits for the last commits to be uploaded.
-const LAST_SEGMENT: Duration = Duration::from_secs(10);
+pub const LAST_SEGMENT: Duration = Duration::from_secs(10);
 /// A timeline that ended less than this long ago is probably still being written.
 const RECENT_MS: u64 = 600_000;
 
@@ -154,14 +155,19 @@ impl Agent {
     /// The destination is unusable, or the change is refused.
     pub async fn start_backup(
         &self,
-        StartBackup { location, retention_ms }: StartBackup,
+        StartBackup { location, retention_ms, interval_ms }: StartBackup,
     ) -> Result<BackupStarted, Error> {
         let location = self.location(Some(location))?;
+        // A director of an earlier release would ignore the interval.
+        let level = self.env.topology()?.live.recorded.config.format_level;
+        check_interval(interval_ms, level).map_err(|error| refused(&error))?;
+        let interval_ms = interval_ms.or(self.backups()?.continuous.and_then(|it| it.interval_ms));
         let timelines = self.prepare(&location).await?;
         let retention_ms = retention_ms
             .or(self.backups()?.continuous.map(|it| it.retention_ms))
             .unwrap_or(RETENTION_MS);
-        self.order(BackupChange::Start { location: location.clone(), retention_ms }).await?;
+        self.order(BackupChange::Start { location: location.clone(), retention_ms, interval_ms })
+            .await?;
         let (own, now_ms) = (self.cluster()?, self.env.runtime.unix_ms());
         let is_live = |it: &&Timeline| {
             !it.is_once() && it.end().is_some_and(|end| end.unix_ms + RECENT_MS > now_ms)
@@ -175,26 +181,24 @@ impl Agent {
     /// # Errors
     /// The cluster is unavailable.
     pub async fn stop_backup(&self) -> Result<BackupStopped, Error> {
-        let Some(settings) = self.backups()?.continuous else {
-            // This gateway's configuration may be out of date.
-            self.order(BackupChange::Stop).await?;
-            return Ok(BackupStopped { complete: true, latest: None });
-        };
-        let version = self.env.database.read_version(WITHIN).await?;
-        let deadline = Instant::now() + LAST_SEGMENT;
-        let stopped = loop {
-            let record = Rows::read(&self.env).await?.record::<Backup>(JobKind::Continuous);
-            let job = record.map(|it| it.job).filter(|job| job.id() == settings.since.to_string());
-            let timeline = job.and_then(|job| job.timeline);
-            let complete = timeline
-                .as_ref()
-                .is_some_and(|it| it.latest().is_some() && it.checked.version >= version);
-            if complete || Instant::now() >= deadline {
-                break BackupStopped { complete, latest: timeline.and_then(|it| it.latest()) };
-            }
-            sleep(LAST_SEGMENT / 100).await;
-        };
-        self.order(BackupChange::Stop).await.map(|()| stopped)
+        self.backups()?;
+        let stopped = self.flush(LAST_SEGMENT).await;
+        // Also without a backup, since this gateway's configuration may be out of date.
+        self.order(BackupChange::Stop).await?;
+        Ok(stopped.unwrap_or(BackupStopped { complete: true, latest: None }))
+    }
+
+    /// Returns true if the continuous backup is on, as far as this gateway knows.
+    #[must_use]
+    pub fn is_continuous(&self) -> bool {
+        self.env.topology().is_ok_and(|it| it.backups().continuous.is_some())
+    }
+
+    /// Waits for at most `limit` until all earlier commits are restorable. Returns `None` if the continuous backup is off.
+    pub async fn flush(&self, limit: Duration) -> Option<BackupStopped> {
+        let settings = self.env.topology().ok()?.backups().continuous.clone()?;
+        let known = self.rows.borrow().clone();
+        Some(flush(&self.env, &settings, known, limit).await)
     }
 
     fn cluster(&self) -> Result<ClusterId, Error> {
@@ -240,15 +244,7 @@ impl Agent {
         let backup = Rows::read(&self.env).await?.record::<Backup>(JobKind::Continuous);
         let timeline =
             backup.filter(|it| it.job.location.url == location.url).and_then(|it| it.job.timeline);
-        let Some(timeline) = timeline else { return Ok(at) };
-        let is_idle = match at {
-            At::Latest => false,
-            At::Version(version) => (timeline.to..=timeline.checked.version).contains(&version),
-            At::Time(unix_ms) => {
-                (timeline.mark.unix_ms + 1..=timeline.checked.unix_ms).contains(&unix_ms)
-            }
-        };
-        Ok(if is_idle { At::Version(timeline.to) } else { at })
+        Ok(timeline.map_or(at, |it| it.resolve_idle(at)))
     }
 
     /// Cancels the running job of a kind, if there is one. A restore removes the keys that it has written.

@@ -1,7 +1,6 @@
 //! What jobs need of their gateway.
 
-use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -10,14 +9,13 @@ use plinth_client::{Database, Topology};
 use plinth_runtime::Runtime;
 use plinth_system_config::backup::{BackupChange, Location, Point};
 use plinth_telemetry::Counter;
-use plinth_types::Version;
+use tokio::time::Instant;
 
+use super::clock::Clock;
 use crate::{Destinations, Error, Store};
 
 /// The time limit for one request to the cluster.
 pub(super) const WITHIN: Duration = Duration::from_secs(10);
-/// The marks that a gateway remembers: those of more than an hour.
-const MARKS: usize = 16_384;
 
 /// Changes the cluster's configuration.
 pub type OrderChange =
@@ -26,7 +24,7 @@ pub type OrderChange =
 /// Sizes and intervals of backups. A simulation uses small ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The interval between segments while there are changes.
+    /// The interval between segments while there are changes, unless the backup has its own setting.
     pub segment_interval: Duration,
     /// The size at which a page or segment is closed, before compression.
     pub object_bytes: usize,
@@ -62,8 +60,11 @@ pub(super) struct Env {
     pub(super) process: u64,
     pub(super) uploaded: Counter,
     /// Every gateway records marks, so that a takeover or an outage of the bucket leaves no gap in them.
-    pub(super) marks: Mutex<VecDeque<Point>>,
+    pub(super) marks: Marks,
 }
+
+/// The clock, and the moment at which its monotonic time is zero. It starts with its first reading.
+pub(super) type Marks = OnceLock<(Instant, Mutex<Clock>)>;
 
 impl Env {
     pub(super) fn topology(&self) -> Result<Arc<Topology>, Error> {
@@ -81,28 +82,15 @@ impl Env {
     /// Returns the latest version and the time after it was known. A restore to that time has no later commit.
     pub(super) async fn mark(&self) -> Result<Point, Error> {
         let version = self.database.read_version(WITHIN).await?;
-        let mark = Point { version, unix_ms: self.runtime.unix_ms() };
-        let mut marks = self.marks.lock().unwrap_or_else(PoisonError::into_inner);
-        if marks.back().is_none_or(|last| last.version < version) {
-            if marks.len() == MARKS {
-                marks.pop_front();
-            }
-            marks.push_back(mark);
-        }
-        Ok(mark)
+        Ok(self.clock().mark(version))
     }
 
-    /// Returns `first` and the marks after it, up to a version. Their times never go back, whatever the clocks do.
-    pub(super) fn marks_from(&self, first: Point, through: Version) -> Vec<Point> {
-        let marks = self.marks.lock().unwrap_or_else(PoisonError::into_inner);
-        let later = marks.range(marks.partition_point(|mark| mark.version <= first.version)..);
-        let later = later.take_while(|mark| mark.version <= through).scan(
-            first.unix_ms,
-            |unix_ms, mark| {
-                *unix_ms = mark.unix_ms.max(*unix_ms);
-                Some(Point { unix_ms: *unix_ms, ..*mark })
-            },
-        );
-        std::iter::once(first).chain(later).collect()
+    /// Returns the clock, after a new reading.
+    pub(super) fn clock(&self) -> MutexGuard<'_, Clock> {
+        let start = || (Instant::now(), Mutex::new(Clock::new(self.runtime.unix_ms())));
+        let (started, clock) = self.marks.get_or_init(start);
+        let mut clock = clock.lock().unwrap_or_else(PoisonError::into_inner);
+        clock.observe(started.elapsed().as_millis() as u64, self.runtime.unix_ms());
+        clock
     }
 }

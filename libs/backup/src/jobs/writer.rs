@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 pub(super) use self::state::TimelineState;
 use super::claim::{Claim, Config, Job, JobKind};
+use super::clock::SKEW_MS;
 use super::env::Env;
 use crate::{Error, Store};
 
@@ -113,6 +114,8 @@ async fn run(env: &Env, claim: &Claim<'_, Backup>) -> Result<(), Error> {
             None => {
                 // The job's row is committed by now, so from this version on every storage records the system keys too.
                 let timeline = TimelineState::new(env.random_id(), env.mark().await?);
+                // A new timeline has no earlier times with which to compare the clock.
+                env.clock().confirm();
                 let id = timeline.id.clone();
                 tracing::info!(timeline = id, url = job.location.url, "a backup timeline begins");
                 claim.save(|job| job.timeline = Some(timeline)).await.map(|_| id)?
@@ -165,6 +168,11 @@ impl Writer<'_> {
 
     async fn save(&self, change: impl FnOnce(&mut TimelineState)) -> Result<(), Error> {
         self.claim.save(|job| job.timeline.as_mut().map_or((), change)).await.map(drop)
+    }
+
+    /// Returns the time, unless the clock is in doubt or behind the timeline.
+    fn trusted_time(&self, state: &TimelineState) -> Option<u64> {
+        self.env.clock().trusted().filter(|now_ms| now_ms + SKEW_MS >= state.mark.unix_ms)
     }
 
     /// Returns the retention period, unless this is a one-off backup.

@@ -18,6 +18,9 @@
 use plinth_api::leases::{LeaseId, Ttl};
 use plinth_types::{AtomicOp, Key, KeyRange, LEASE_KEYS, Mutation, Value, Version, Versionstamp};
 
+/// The prefix of the rows that change whenever the lease clock ticks.
+pub const LEASE_CLOCK_KEYS: &[u8] = b"\xff/leases/clock";
+
 const IDS: &[u8] = b"id/";
 const DUES: &[u8] = b"due/";
 const KEYS: &[u8] = b"keys/";
@@ -222,6 +225,11 @@ mod tests {
         for key in [ClockRecord::key(), least_ttl_key(), mark.key()] {
             assert!(key.as_bytes() < LEASED_KEYS, "{key}");
         }
+        let ticks = |key: Key| key.as_bytes().starts_with(LEASE_CLOCK_KEYS);
+        assert_eq!(
+            [ClockRecord::key(), mark.key(), least_ttl_key()].map(ticks),
+            [true, true, false]
+        );
         assert_eq!(Mark::from_row(&mark.key(), &mark.to_value()), Some(mark));
         let record = ClockRecord { leader: 1, time_ms: 2, lag_ms: 3 };
         assert_eq!(ClockRecord::from_value(&record.to_value()), Some(record));

@@ -36,7 +36,12 @@ pub(crate) fn sample() -> Backups {
         }),
     };
     Backups {
-        continuous: Some(Continuous { since: ConfigVersion(3), location, retention_ms: 1_000 }),
+        continuous: Some(Continuous {
+            since: ConfigVersion(3),
+            location,
+            retention_ms: 1_000,
+            interval_ms: None,
+        }),
         restore: Some(restore),
         origin: Some(Origin {
             url: "file:///b".to_owned(),
@@ -53,7 +58,7 @@ fn start(
     retention_ms: u64,
 ) -> Result<Option<Recorded>, BackupError> {
     let location = Location { url: url.to_owned(), ..Location::default() };
-    recorded.with_backup(&BackupChange::Start { location, retention_ms })
+    recorded.with_backup(&BackupChange::Start { location, retention_ms, interval_ms: None })
 }
 
 #[test]
@@ -63,6 +68,20 @@ fn only_a_new_destination_begins_a_timeline() {
     assert_eq!(start(&first, "s3://a", 5_000), Ok(None));
     assert_eq!(since(&start(&first, "s3://a", 9_000).unwrap().unwrap()), since(&first));
     assert!(since(&start(&first, "s3://b", 5_000).unwrap().unwrap()) > since(&first));
+}
+
+#[test]
+fn the_interval_is_bounded_and_needs_level_12() {
+    let change = |interval_ms| BackupChange::Start {
+        location: Location { url: "s3://a".to_owned(), ..Location::default() },
+        retention_ms: 5_000,
+        interval_ms: Some(interval_ms),
+    };
+    let mut recorded = samples::recorded(2, 5);
+    let accepted = [999, 1_000, 30_000, 30_001].map(|it| recorded.with_backup(&change(it)).is_ok());
+    assert_eq!(accepted, [false, true, true, false]);
+    recorded.config.format_level = 11;
+    assert!(recorded.with_backup(&change(5_000)).unwrap_err().to_string().contains("level 12"));
 }
 
 #[test]

@@ -302,6 +302,25 @@ fn stopping_ends_what_is_ours_and_starts_nothing() {
 }
 
 #[test]
+fn gateways_can_be_stopped_before_the_other_workers() {
+    let mut workers = workers();
+    let [gateway, log] = ["gateway-1", "log-1"].map(|who| {
+        workers.want(at(0), name(who));
+        to_start(&mut workers)
+    });
+    workers.stop_gateways();
+    assert_eq!(
+        workers.take_commands(),
+        [Command::End { name: name("gateway-1"), number: gateway }]
+    );
+    assert!(workers.has_gateway());
+    workers.ended(at(1), name("gateway-1"), gateway, String::new());
+    assert!(!workers.has_gateway());
+    workers.stop();
+    assert_eq!(workers.take_commands(), [Command::End { name: name("log-1"), number: log }]);
+}
+
+#[test]
 fn a_worker_that_something_else_starts_is_never_started_here() {
     let kinds = [ServiceKind::Sequencer, ServiceKind::Log];
     let mut workers = Workers::new("node-1".parse().unwrap(), kinds.into(), Some(CLUSTER));

@@ -8,6 +8,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::forward::ON_BEHALF_OF;
 use super::state::Gateway;
+use super::write_gate::WritePermit;
 use crate::access::Credentials;
 use crate::execute::Scoped;
 use crate::parse::IDEMPOTENCY_KEY;
@@ -17,6 +18,7 @@ use crate::request::{Precheck, outcome_unknown};
 pub(super) struct Admitted {
     gateway: Gateway,
     _permit: OwnedSemaphorePermit,
+    _write: Option<WritePermit>,
     credentials: Credentials,
     has_idempotency_key: bool,
     is_rate_limited: bool,
@@ -33,6 +35,14 @@ impl FromRequestParts<Gateway> for Admitted {
             );
             return Err(if has_idempotency_key { outcome_unknown(failure) } else { failure });
         };
+        let write = (!parts.method.is_safe()).then(|| gateway.write_gate().enter());
+        if matches!(write, Some(None)) {
+            let failure = Failure::new(
+                ErrorCode::NotReady,
+                "this gateway is about to stop, and is finishing the backup: retry shortly, or use another one",
+            );
+            return Err(if has_idempotency_key { outcome_unknown(failure) } else { failure });
+        }
         let caller = Caller::of(&parts.extensions);
         let is_service = caller == Caller::Service;
         let on_behalf_of = is_service.then(|| parts.headers.get(ON_BEHALF_OF)).flatten();
@@ -41,6 +51,7 @@ impl FromRequestParts<Gateway> for Admitted {
         Ok(Admitted {
             gateway: gateway.clone(),
             _permit: permit,
+            _write: write.flatten(),
             credentials: Credentials {
                 caller,
                 user: KnownUser::of(&parts.extensions),

@@ -3,12 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use plinth_api::backup::BackupStopped;
 use plinth_backup::Agent;
 use plinth_client::{Database, Topology};
 use plinth_service::{Context, Failure};
 use plinth_telemetry::MetricError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
 
+use super::write_gate::WriteGate;
 use crate::access::Gatekeeper;
 use crate::cluster::{
     Coordinators, Observer, Readiness, ReleaseCache, TrafficHistory, export_diagnosis,
@@ -19,6 +22,8 @@ use crate::execute::{Engine, ResponseBudget};
 
 /// How long an administrative request waits for a starting gateway to learn the configuration.
 const START: Duration = Duration::from_secs(1);
+/// How long an exiting gateway waits for the backup. Its foreman keeps the node's other workers running a little longer.
+const ON_EXIT: Duration = Duration::from_millis(1_500);
 
 #[derive(Clone)]
 pub(crate) struct Gateway(Arc<Inner>);
@@ -31,6 +36,7 @@ struct Inner {
     observer: Arc<Observer>,
     traffic: TrafficHistory,
     requests: Arc<Semaphore>,
+    write_gate: WriteGate,
     /// Separate from the engine's budget, so that two gateways that forward to each other cannot deadlock.
     forwarded: ResponseBudget,
 }
@@ -60,6 +66,7 @@ impl Gateway {
             observer,
             traffic: TrafficHistory::start(context.clone()),
             requests: Arc::new(Semaphore::new(config.requests)),
+            write_gate: WriteGate::default(),
             forwarded: ResponseBudget::new(config.answer_bytes),
             gatekeeper,
             context,
@@ -110,6 +117,26 @@ impl Gateway {
     /// Returns a permit for one request for data, unless too many are in flight.
     pub(super) fn request_permit(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.0.requests).try_acquire_owned().ok()
+    }
+
+    pub(super) fn write_gate(&self) -> &WriteGate {
+        &self.0.write_gate
+    }
+
+    /// Stops acknowledging writes, and waits until the backup has the earlier ones. Takes at most `limit`. Does nothing
+    /// and returns `None` if the continuous backup is off.
+    pub(super) async fn finish_backup(&self, limit: Duration) -> Option<BackupStopped> {
+        if !self.backups().is_continuous() {
+            return None;
+        }
+        let began = Instant::now();
+        self.write_gate().close(limit / 4).await;
+        self.backups().flush(limit.saturating_sub(began.elapsed())).await
+    }
+
+    /// Finishes the backup before this gateway exits, unless whoever stops it has asked for that already.
+    pub(crate) async fn finish_backup_on_exit(&self) -> Option<BackupStopped> {
+        if self.write_gate().is_closed() { None } else { self.finish_backup(ON_EXIT).await }
     }
 
     /// Returns the topology, waiting briefly if the gateway has just started.

@@ -2,6 +2,7 @@
 
 #![expect(clippy::expect_used, reason = "a failed expectation fails the test")]
 
+mod backup_writer;
 mod harness;
 mod isolation;
 mod leases;

@@ -17,10 +17,11 @@ use crate::files::data_dir::{self, is_free, make_directory, pid_path};
 use crate::launch::process;
 use crate::output::{self, FAILURE};
 
+use super::last_upload::{self, take_report};
 use super::progress::{ERROR, READY, REDRAW, SAY};
 
-/// How long a cluster may take to stop.
-const STOP: Duration = Duration::from_secs(10);
+/// How long a cluster may take to stop, including the backup's last upload.
+const STOP: Duration = last_upload::LIMIT.saturating_add(Duration::from_secs(10));
 /// Between two looks whether it has.
 const LOOK: Duration = Duration::from_millis(20);
 
@@ -83,31 +84,36 @@ pub(crate) fn down(args: &DownArgs) -> ExitCode {
         Err(error) => return output::failure(&error.into()),
     };
     match runtime.block_on(stop(&data_dir::meant(args.data_dir.as_deref()))) {
-        Ok(message) => {
+        Ok((message, report)) => {
             println!("{message}");
-            ExitCode::SUCCESS
+            report.iter().for_each(|report| eprintln!("{report}"));
+            let is_error = report.is_some_and(|it| it.starts_with("error"));
+            if is_error { ExitCode::from(FAILURE) } else { ExitCode::SUCCESS }
         }
         Err(error) => output::failure(&error),
     }
 }
 
-async fn stop(data_dir: &Path) -> anyhow::Result<String> {
+/// Returns the result, and the report on the backup if that may be incomplete.
+async fn stop(data_dir: &Path) -> anyhow::Result<(String, Option<String>)> {
     let shown = data_dir.display();
     let nothing_runs = || format!("no cluster runs in {shown}; --data-dir names another directory");
     let mut file = match File::open(pid_path(data_dir)) {
         Ok(file) => file,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            return Ok(nothing_runs());
+            return Ok((nothing_runs(), None));
         }
         Err(error) => return Err(error).with_context(|| format!("{shown} can't be read")),
     };
     if is_free(&file) {
-        return Ok(nothing_runs());
+        return Ok((nothing_runs(), None));
     }
     let mut text = String::new();
     file.read_to_string(&mut text)?;
     let pid = text.trim().parse::<i32>().ok().and_then(Pid::from_raw);
     let Some(pid) = pid else { bail!("{} names no process", pid_path(data_dir).display()) };
+    // A stop by a signal may have left its report.
+    take_report(data_dir);
     kill_process(pid, Signal::TERM).with_context(|| format!("process {text} can't be stopped"))?;
     let deadline = Instant::now() + STOP;
     while !is_free(&file) {
@@ -118,5 +124,5 @@ async fn stop(data_dir: &Path) -> anyhow::Result<String> {
         }
         sleep(LOOK).await;
     }
-    Ok(format!("the cluster in {shown} has stopped"))
+    Ok((format!("the cluster in {shown} has stopped"), take_report(data_dir)))
 }

@@ -45,6 +45,8 @@ pub(super) fn status(status: &BackupStatus) -> String {
                 (&backup.settings.location, duration(backup.settings.retention_ms));
             let encryption = encryption(location);
             row("backup", Some(format!("{}, {encryption}, kept for {retention}", location.url)));
+            let interval = backup.settings.interval_ms;
+            row("uploads", interval.map(|it| format!("every {}", duration(it))));
             row("restorable", Some(restorable(backup)));
             row(
                 "versions",
@@ -115,7 +117,7 @@ pub(super) fn timelines(timelines: &[TimelineSummary]) -> String {
             cluster,
             point(it.earliest),
             point(it.latest),
-            size(it.bytes),
+            format!("{}{}", if it.sampled { "about " } else { "" }, size(it.bytes)),
         ]
     });
     let mut lines =
@@ -136,6 +138,12 @@ pub(super) fn timelines(timelines: &[TimelineSummary]) -> String {
             ));
         }
         covered_ms = covered_ms.max(last.unix_ms);
+    }
+    if timelines.iter().any(|it| it.sampled) {
+        lines.push(
+            "long timelines were only sampled; `plinth backup verify` checks every object"
+                .to_owned(),
+        );
     }
     lines.extend(
         timelines.iter().flat_map(|it| &it.problems).map(|problem| format!("problem: {problem}")),

@@ -1,4 +1,7 @@
 //! Deletes what the retention period no longer needs (invariant 4).
+//!
+//! A pass lists only what it deletes, a page at a time. Before each page it reads the jobs' rows, and spares what a
+//! running restore or verification needs.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -10,10 +13,14 @@ use tracing::Instrument as _;
 
 use super::Writer;
 use crate::Error;
-use crate::catalog::{self, Timeline};
+use crate::catalog::{self, Kind, NUMBERS, PAGE, Timeline};
 use crate::format::Object;
+use crate::jobs::claim::{Job as _, JobKind};
+use crate::jobs::restore::Restoring;
+use crate::jobs::supervisor::Rows;
+use crate::jobs::verification::Verify;
 
-/// Bounds on the interval between passes, which is otherwise a tenth of the retention period. Each pass lists the bucket.
+/// Bounds on the interval between passes, which is otherwise a tenth of the retention period.
 const INTERVAL_MS: (u64, u64) = (1_000, 3_600_000);
 /// The delay before a holder's first pass. Holders change with every recovery, so it must be short.
 const FIRST_MS: u64 = 60_000;
@@ -24,11 +31,11 @@ pub(super) async fn run(writer: &Writer<'_>, retention_ms: u64) -> Result<Infall
     let mut pause_ms = interval_ms.min(FIRST_MS);
     loop {
         sleep(Duration::from_millis(std::mem::replace(&mut pause_ms, interval_ms))).await;
-        if writer.state().await?.last_snapshot.is_none() {
+        let state = writer.state().await?;
+        let (Some(_), Some(unix_ms)) = (state.last_snapshot, writer.trusted_time(&state)) else {
             continue;
-        }
-        let (unix_ms, span) =
-            (writer.env.runtime.unix_ms(), backup_span("expire", &writer.env.gateway));
+        };
+        let span = backup_span("expire", &writer.env.gateway);
         let result =
             expire(writer, unix_ms.saturating_sub(retention_ms)).instrument(span.clone()).await;
         if let Err(error @ Error::Interrupted(_)) = result {
@@ -47,47 +54,86 @@ pub(super) async fn run(writer: &Writer<'_>, retention_ms: u64) -> Result<Infall
 async fn expire(writer: &Writer<'_>, cutoff_ms: u64) -> Result<(), Error> {
     let timelines = catalog::timelines(writer.store).await?;
     let own = timelines.iter().find(|timeline| timeline.id == writer.id);
-    let Some(own) = own.filter(|own| own.span().is_some()) else { return Ok(()) };
-    if let Some(object) = own.manifests.keys().last().and_then(|it| own.missing_from(*it).next()) {
+    let Some(own) = own else { return Ok(()) };
+    let (Some((head, _)), Some((newest, manifest))) = (&own.head, own.manifests.last_key_value())
+    else {
+        return Ok(());
+    };
+    if let Some(object) = own.survey_snapshot((*newest, manifest), *head).await?.missing.first() {
         // A listing can miss an object that is created while it runs.
         if writer.store.bucket.get(object.name(&own.id)).await?.is_none() {
-            return Err(Error::Interrupted(writer.store.missing(&own.id, object).to_string()));
+            return Err(Error::Interrupted(writer.store.missing(&own.id, *object).to_string()));
         }
     }
+    let Some((number, kept)) = own.snapshot_before(writer.store, cutoff_ms).await? else {
+        return Ok(());
+    };
     // An older snapshot or timeline may be all that a damaged backup can still restore.
-    let kept = own.manifests.iter().rfind(|(_, manifest)| manifest.point.unix_ms <= cutoff_ms);
-    if let Some((number, manifest)) = kept.or(own.manifests.first_key_value()) {
-        if let Some(page) = manifest.pages(*number).find(|page| !own.objects.contains_key(page)) {
-            return Err(writer.store.missing(&own.id, page));
-        }
-        writer.edit(|state| state.earliest = Some(manifest.point)).await;
-        delete(writer, own, *number).await?;
+    let pages = own.names.survey_pages(kept.pages(number).collect()).await?;
+    if let Some(page) = pages.missing.first() {
+        return Err(writer.store.missing(&own.id, *page));
+    }
+    writer.edit(|state| state.earliest = Some(kept.point)).await;
+    delete(writer, own, number).await?;
+
+    // Times of different timelines can be compared only by a settled clock. But once this timeline covers the whole
+    // period, the others are too old by any clock.
+    if kept.point.unix_ms > cutoff_ms && !writer.env.clock().is_settled() {
+        return Ok(());
     }
     // Other clusters' timelines stay, so that a restored cluster never expires the original's backup.
-    let has_expired = |it: &&Timeline| {
-        let is_old = it.end().is_some_and(|end| end.unix_ms < cutoff_ms);
-        it.id != own.id && it.cluster() == own.cluster() && !it.is_once() && is_old
-    };
-    for timeline in timelines.iter().filter(has_expired) {
-        delete(writer, timeline, u64::MAX).await?;
+    for timeline in &timelines {
+        let is_old = timeline.end().is_some_and(|end| end.unix_ms < cutoff_ms);
+        if timeline.id != own.id
+            && timeline.cluster() == own.cluster()
+            && !timeline.is_once()
+            && is_old
+        {
+            // The last segment goes last, because it identifies a timeline that is half deleted.
+            let head = timeline.head.as_ref().map_or(0, |(number, _)| *number);
+            delete(writer, timeline, head).await?;
+            delete(writer, timeline, NUMBERS).await?;
+        }
     }
     Ok(())
 }
 
 /// Deletes the objects with a number below `end`. Manifests go first, so that no snapshot looks complete without its
-/// pages. The last segment goes last, because it identifies a timeline that is half deleted.
-async fn delete(writer: &Writer<'_>, timeline: &Timeline, end: u64) -> Result<(), Error> {
-    let expired = timeline.objects.keys().copied().filter(|object| object.number() < end);
-    let (manifests, mut others): (Vec<Object>, _) =
-        expired.partition(|object| matches!(object, Object::Manifest(_)));
-    let last = others.pop().into_iter().collect();
-    for objects in [manifests, others, last].into_iter().filter(|objects| !objects.is_empty()) {
-        writer.env.runtime.mark("backup.expired");
-        writer
-            .store
-            .bucket
-            .delete(objects.iter().map(|object| object.name(&timeline.id)).collect())
-            .await?;
+/// pages, and no restore can begin from one whose objects are about to go.
+async fn delete(writer: &Writer<'_>, timeline: &Timeline, mut end: u64) -> Result<(), Error> {
+    for kind in [Kind::Manifest, Kind::Page, Kind::Segment] {
+        let mut first = kind.first(0);
+        loop {
+            let listed = timeline.names.from(first, PAGE).await?;
+            let mut expired: Vec<Object> = listed.into_keys().collect();
+            if expired.first().is_some_and(|it| it.number() < end) {
+                end = end.min(first_in_use(writer, &timeline.id).await?);
+            }
+            expired.retain(|it| it.number() < end);
+            let Some(last) = expired.last() else { break };
+            writer.env.runtime.mark("backup.expired");
+            let names = expired.iter().map(|it| it.name(&timeline.id));
+            writer.store.bucket.delete(names.collect()).await?;
+            if expired.len() < PAGE {
+                break;
+            }
+            first = *last;
+        }
     }
     Ok(())
+}
+
+/// Returns the lowest number in a timeline that a running job of this cluster reads.
+async fn first_in_use(writer: &Writer<'_>, timeline: &str) -> Result<u64, Error> {
+    let rows = Rows::read(writer.env).await?;
+    let url = writer.job.location.url.trim_end_matches('/');
+    let verification = rows.record::<Verify>(JobKind::Verify).map(|it| it.job);
+    if verification
+        .is_some_and(|it| it.is_running() && it.location.url.trim_end_matches('/') == url)
+    {
+        return Ok(0);
+    }
+    let job = rows.record::<Restoring>(JobKind::Restore).map(|it| it.job);
+    let restore = job.filter(Restoring::is_running).map(|it| it.restore);
+    Ok(restore.filter(|it| it.timeline == timeline).map_or(NUMBERS, |it| it.snapshot))
 }

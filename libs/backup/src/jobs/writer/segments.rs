@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use plinth_api::ErrorCode;
 use plinth_api::storage::KeyChange;
-use plinth_client::ClientError;
+use plinth_client::{ClientError, LEASE_CLOCK_KEYS};
 use plinth_system_config::backup::Point;
 use plinth_system_config::encode_stored;
 use plinth_types::{KeyRange, Version};
@@ -21,26 +21,36 @@ use tokio::time::{Instant, sleep};
 
 use super::Writer;
 use super::state::{Intent, TimelineState};
-use crate::Error;
 use crate::format::{Action, Entry, Object, Segment};
+use crate::jobs::claim::Config;
+use crate::jobs::clock::SKEW_MS;
 use crate::jobs::env::WITHIN;
+use crate::jobs::flush;
+use crate::{Error, format_time};
 
-/// The feed is read this many times per segment, and each read records a time mark.
+/// The feed is read this many times per default interval, and each read records a time mark.
 const POLLS: u32 = 4;
-/// While nothing changes, an empty segment at this interval records the time and shows that the bucket still works.
-const IDLE_INTERVAL_MS: u64 = 60_000;
+/// While nothing changes, a segment at this interval records the time and shows that the bucket still works.
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
+/// The clock of a new process is believed if it is at most this far ahead of the previous holder's last reading.
+const HANDOVER_MS: u64 = 10_000;
+/// If the clock stays further behind the timeline than this, a new timeline begins. Until then no times are recorded.
+const REWIND_MS: u64 = 600_000;
 
 /// Changes that are not uploaded yet.
 struct Buffer {
     changes: Vec<Entry>,
     bytes: usize,
+    /// False if all changes are readings of the lease clock, which ticks for as long as any lease exists. Without them
+    /// a restored lease only lasts a little longer, so they wait for the next segment.
+    has_data: bool,
     /// The buffer has every change up to this version.
     to: Version,
 }
 
 impl Buffer {
     const fn after(version: Version) -> Buffer {
-        Buffer { changes: Vec::new(), bytes: 0, to: version }
+        Buffer { changes: Vec::new(), bytes: 0, has_data: false, to: version }
     }
 }
 
@@ -53,9 +63,10 @@ impl Writer<'_> {
     /// Writes segments until the backup is stopped or its settings change.
     pub(super) async fn write_segments(&self) -> Result<(), Error> {
         let limits = self.env.limits;
+        self.confirm_clock().await?;
         self.resume().await?;
         let mut buffer = Buffer::after(self.state().await?.to);
-        let mut due = Instant::now();
+        let (started, mut uploaded) = (Instant::now(), None::<Instant>);
         loop {
             let topology = self.env.topology()?;
             if !self.job.is_configured(topology.backups()) {
@@ -64,34 +75,81 @@ impl Writer<'_> {
             let mark = self.env.mark().await?;
             self.read_feed(&mut buffer, mark.version, limits.object_bytes).await?;
             let mut state = self.state().await?;
-            if state.is_snapshot_due(
-                limits.least_log_bytes,
-                self.retention_ms().unwrap_or(u64::MAX),
-                mark.unix_ms,
-            ) {
+            self.check_rewind(&state)?;
+            let now_ms = self.trusted_time(&state);
+            let retention_ms = self.retention_ms().unwrap_or(u64::MAX);
+            if state.is_snapshot_due(limits.least_log_bytes, retention_ms, now_ms.unwrap_or(0)) {
                 self.edit(TimelineState::begin_snapshot).await;
                 state = self.state().await?;
             }
             let stamp = topology.live.recorded.stamp();
             let config = state.config.is_none_or(|(uploaded, _)| uploaded < stamp).then_some(stamp);
             let is_behind = buffer.to < mark.version;
+            let is_awaited =
+                flush::requested(self.env, mark.version).await? > state.checked.version;
             let awaits_log =
                 state.snapshot.is_some_and(|it| it.end.is_some_and(|end| end.version > state.to));
-            let is_needed = !buffer.changes.is_empty()
-                || mark.unix_ms.abs_diff(state.mark.unix_ms) >= IDLE_INTERVAL_MS;
-            let is_urgent = config.is_some() || awaits_log || buffer.bytes >= limits.object_bytes;
-            if is_urgent || (is_needed && due <= Instant::now()) {
-                due = Instant::now() + limits.segment_interval;
+            let lacks_time = now_ms.is_some_and(|now_ms| {
+                state.is_undated || now_ms >= state.mark.unix_ms + IDLE_INTERVAL.as_millis() as u64
+            });
+            let (interval, idle_interval) = self.intervals(&topology.live.recorded.config, &buffer);
+            let is_due = match buffer.has_data || lacks_time {
+                true => is_awaited || uploaded.is_none_or(|at| at.elapsed() >= interval),
+                false => uploaded.unwrap_or(started).elapsed() >= idle_interval,
+            };
+            if is_due || config.is_some() || awaits_log || buffer.bytes >= limits.object_bytes {
+                uploaded = Some(Instant::now());
                 let intent = Intent { token: self.env.runtime.random_u64(), to: buffer.to, config };
                 self.save(|state| state.intent = Some(intent)).await?;
-                self.upload(intent, std::mem::replace(&mut buffer, Buffer::after(intent.to)))
-                    .await?;
-            } else if buffer.changes.is_empty() {
-                self.edit(|state| state.checked = mark).await;
+                let buffer = std::mem::replace(&mut buffer, Buffer::after(intent.to));
+                let end_ms = if is_behind { state.checked.unix_ms } else { mark.unix_ms };
+                self.upload(intent, buffer, now_ms.is_none().then_some(end_ms)).await?;
+            } else if !buffer.has_data {
+                let check = |state: &mut TimelineState| {
+                    state.checked = mark;
+                    state.is_undated |= now_ms.is_none();
+                };
+                if is_awaited { self.save(check).await? } else { self.edit(check).await }
             }
             if !is_behind {
                 sleep(limits.segment_interval / POLLS).await;
             }
+        }
+    }
+
+    /// Returns the interval between segments while data changes, and while it does not.
+    fn intervals(&self, config: &Config, buffer: &Buffer) -> (Duration, Duration) {
+        let default = self.env.limits.segment_interval;
+        let setting = config.backups.continuous.as_ref().and_then(|it| it.interval_ms);
+        // A successor must still find the buffered changes in the history.
+        let longest = Duration::from_millis(config.parameters.history_ms / 2).max(default);
+        let idle =
+            if buffer.changes.is_empty() { IDLE_INTERVAL } else { IDLE_INTERVAL.min(longest) };
+        (setting.map_or(default, Duration::from_millis).min(longest), idle)
+    }
+
+    /// Ends the doubt about a new process's clock, if it continues the previous holder's.
+    async fn confirm_clock(&self) -> Result<(), Error> {
+        let state = self.state().await?;
+        let (last_ms, mut clock) = (state.checked.unix_ms, self.env.clock());
+        let plausible = last_ms.saturating_sub(SKEW_MS)..=last_ms + HANDOVER_MS;
+        if !state.is_undated && plausible.contains(&clock.estimate()) {
+            clock.confirm();
+        }
+        Ok(())
+    }
+
+    /// Ends a timeline whose times lie far in the future, because its times cannot go back.
+    fn check_rewind(&self, state: &TimelineState) -> Result<(), Error> {
+        let (clock, last_ms) = (self.env.clock(), state.mark.unix_ms);
+        match clock.trusted().filter(|now_ms| clock.is_settled() && now_ms + REWIND_MS < last_ms) {
+            None => Ok(()),
+            Some(now_ms) => Err(Error::Interrupted(format!(
+                "it has reached {}, but the clock of {} says {}",
+                format_time(last_ms),
+                self.env.gateway,
+                format_time(now_ms)
+            ))),
         }
     }
 
@@ -106,15 +164,16 @@ impl Writer<'_> {
         }
         let Some(intent) = state.intent else { return Ok(()) };
         self.env.runtime.mark("backup.open_intent");
+        // The predecessor's marks may be lost.
+        let undated_ms = Some(state.checked.unix_ms);
         if let Some((segment, bytes)) = self.load_own(state.next, intent.token).await? {
-            return self
-                .end_segment(segment.marks.last().copied().unwrap_or(state.mark), bytes)
-                .await;
+            let mark = segment.marks.last().copied().unwrap_or(state.mark);
+            return self.end_segment(mark, undated_ms, bytes).await;
         }
         let mut buffer = Buffer::after(state.to);
         self.read_feed(&mut buffer, intent.to, usize::MAX).await?;
         buffer.changes.retain(|change| change.version <= Some(intent.to));
-        self.upload(intent, buffer).await
+        self.upload(intent, buffer, undated_ms).await
     }
 
     /// Returns a segment and its size if it exists. It must be intact and have this token.
@@ -149,13 +208,14 @@ impl Writer<'_> {
                 .await
             {
                 Err(ClientError::Refused(problem)) if problem.code == ErrorCode::HistoryGone => {
-                    let why = "the cluster no longer had the changes that were not uploaded yet; see history_ms and history_bytes, unless a shard was abandoned";
+                    let why = "the cluster no longer had the changes that were not uploaded yet; see history_ms and history_bytes, unless a shard was abandoned or `plinth recover` gave up data";
                     return Err(Error::Interrupted(why.to_owned()));
                 }
                 result => result?,
             };
             for change in answer.changes.into_iter().map(entry) {
                 buffer.bytes += change.size();
+                buffer.has_data |= !change.key.as_bytes().starts_with(LEASE_CLOCK_KEYS);
                 buffer.changes.push(change);
             }
             buffer.to = buffer.to.max(answer.version);
@@ -163,7 +223,12 @@ impl Writer<'_> {
         Ok(())
     }
 
-    async fn upload(&self, intent: Intent, mut buffer: Buffer) -> Result<(), Error> {
+    async fn upload(
+        &self,
+        intent: Intent,
+        mut buffer: Buffer,
+        undated_ms: Option<u64>,
+    ) -> Result<(), Error> {
         let (state, topology) = (self.state().await?, self.env.topology()?);
         let config = &topology.live.recorded.config;
         if intent.config > Some(config.stamp()) {
@@ -173,7 +238,7 @@ impl Writer<'_> {
             buffer.changes.pop();
         }
         let encoded = intent.config.map(|_| encode_stored(config)).transpose();
-        let marks = self.env.marks_from(state.mark, intent.to);
+        let marks = self.env.clock().marks_from(state.mark, intent.to);
         let mut mark = marks.last().copied().unwrap_or(state.mark);
         let segment = Segment {
             cluster: config.cluster_id.0,
@@ -202,11 +267,16 @@ impl Writer<'_> {
             mark = segment.marks.last().copied().unwrap_or(mark);
         }
         self.env.uploaded.inc_by(bytes);
-        self.end_segment(mark, bytes).await
+        self.end_segment(mark, undated_ms, bytes).await
     }
 
-    async fn end_segment(&self, mark: Point, bytes: u64) -> Result<(), Error> {
+    async fn end_segment(
+        &self,
+        mark: Point,
+        undated_ms: Option<u64>,
+        bytes: u64,
+    ) -> Result<(), Error> {
         self.claim.clear_error().await;
-        self.save(|state| state.end_segment(mark, bytes)).await
+        self.save(|state| state.end_segment(mark, undated_ms, bytes)).await
     }
 }

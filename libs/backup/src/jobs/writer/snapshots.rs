@@ -5,6 +5,7 @@ use std::time::Duration;
 use plinth_api::ErrorCode;
 use plinth_api::storage::PastRow;
 use plinth_client::ClientError;
+use plinth_system_config::backup::Point;
 use plinth_telemetry::{backup_span, record_error, step_span};
 use plinth_types::{Key, KeyRange};
 use tokio::time::{Instant, sleep};
@@ -83,7 +84,7 @@ impl Writer<'_> {
         }
         let point = match snapshot.end {
             Some(end) => end,
-            None => self.env.mark().await?,
+            None => self.end_point().await?,
         };
         self.save(|state| {
             state.snapshot = Some(SnapshotState { end: Some(point), ..snapshot.clone() })
@@ -106,6 +107,19 @@ impl Writer<'_> {
             state.earliest.get_or_insert(point);
         })
         .await
+    }
+
+    /// Returns the point at which a snapshot ends. Expiry relies on its time, so it waits for a clock that is in doubt,
+    /// unless the timeline is not restorable yet.
+    async fn end_point(&self) -> Result<Point, Error> {
+        loop {
+            let state = self.state().await?;
+            if state.last_snapshot.is_none() || self.trusted_time(&state).is_some() {
+                let mark = self.env.mark().await?;
+                return Ok(Point { unix_ms: mark.unix_ms.max(state.mark.unix_ms), ..mark });
+            }
+            sleep(POLL).await;
+        }
     }
 
     /// Reads the rows from a key on. Each part is read at the latest version, so a snapshot needs no history.

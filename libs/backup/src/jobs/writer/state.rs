@@ -5,6 +5,7 @@ use plinth_system_config::backup::Point;
 use plinth_types::{Key, Version};
 use serde::{Deserialize, Serialize};
 
+use crate::At;
 use crate::format::Run;
 
 /// Reading an object takes about as long as reading this many more bytes.
@@ -21,8 +22,12 @@ pub(in crate::jobs) struct TimelineState {
     pub(in crate::jobs) to: Version,
     /// The last mark in them.
     pub(in crate::jobs) mark: Point,
-    /// Every change up to this point is uploaded. While nothing changes, its version is above `to`.
+    /// Every change up to this point is uploaded. While nothing changes, its version is above `to`. Lease
+    /// clock readings do not count as changes, and the time may be that of a clock in doubt.
     pub(in crate::jobs) checked: Point,
+    /// True if the log may have changes from well after `mark`, whose times are not recorded yet.
+    #[serde(default)]
+    pub(super) is_undated: bool,
     /// The next segment, from the moment at which it may exist in the bucket.
     pub(super) intent: Option<Intent>,
     /// The newest configuration that was uploaded, and its segment. `None` makes the next segment include it.
@@ -74,6 +79,7 @@ impl TimelineState {
             to: start.version,
             mark: start,
             checked: start,
+            is_undated: false,
             intent: None,
             config: None,
             snapshot: None,
@@ -87,6 +93,19 @@ impl TimelineState {
     /// Returns the newest restorable point.
     pub(in crate::jobs) fn latest(&self) -> Option<Point> {
         self.last_snapshot.map(|_| Point { version: self.to, unix_ms: self.checked.unix_ms })
+    }
+
+    /// Replaces a point after the last segment by that segment's end, if nothing has changed in between.
+    pub(in crate::jobs) fn resolve_idle(&self, at: At) -> At {
+        let is_idle = match at {
+            At::Latest => false,
+            At::Version(version) => (self.to..=self.checked.version).contains(&version),
+            At::Time(unix_ms) => {
+                !self.is_undated
+                    && (self.mark.unix_ms + 1..=self.checked.unix_ms).contains(&unix_ms)
+            }
+        };
+        if is_idle { At::Version(self.to) } else { at }
     }
 
     /// Returns true if a restore would spend more time on the log than on a new snapshot, or if expiry will need one.
@@ -120,12 +139,14 @@ impl TimelineState {
         (self.snapshot, self.config, self.log_bytes) = (Some(snapshot), None, 0);
     }
 
-    /// Records that the intended segment is in the bucket.
-    pub(super) fn end_segment(&mut self, mark: Point, bytes: u64) {
+    /// Records that the intended segment is in the bucket. `undated_ms` is the estimated time at its end, if its marks
+    /// may stop short of that.
+    pub(super) fn end_segment(&mut self, mark: Point, undated_ms: Option<u64>, bytes: u64) {
         let Some(Intent { token, to, config }) = self.intent.take() else { return };
         self.config = config.map(|stamp| (stamp, self.next)).or(self.config);
         (self.next, self.token, self.to, self.mark) = (self.next + 1, token, to, mark);
-        self.checked = Point { version: to, unix_ms: mark.unix_ms.max(self.checked.unix_ms) };
+        self.checked = Point { version: to, unix_ms: undated_ms.unwrap_or(mark.unix_ms) };
+        self.is_undated = undated_ms.is_some();
         self.log_bytes += bytes + OBJECT_COST;
         self.uploaded_bytes += bytes;
     }

@@ -2,11 +2,11 @@
 
 use axum::extract::State;
 use plinth_api::backup::{
-    BackupStarted, BackupStatus, BackupStopped, JobStarted, REFUSALS, RestorePlan, RestoreRequest,
-    StartBackup, Timelines, WhichBackup,
+    BackupFinished, BackupStarted, BackupStatus, BackupStopped, JobStarted, REFUSALS, RestorePlan,
+    RestoreRequest, StartBackup, Timelines, WhichBackup,
 };
 use plinth_api::{ErrorCode, Nothing, Problem};
-use plinth_backup::{Agent, Error, JobKind};
+use plinth_backup::{Agent, Error, JobKind, LAST_SEGMENT};
 use plinth_service::{Answer, Fails as _, Failure, Json, LED, Query, Routes};
 use tokio::time::{Duration, timeout};
 use utoipa_axum::routes;
@@ -30,6 +30,7 @@ pub(crate) fn routes() -> Routes<Gateway> {
         .administrator(
             routes!(start, stop).fails(LED).fails(REFUSALS).fails(&[ErrorCode::TransactionTooOld]),
         )
+        .administrator(routes!(finish).fails(LED))
         .administrator(routes!(list).fails(LED).fails(REFUSALS))
         .administrator(routes!(create, cancel_create).fails(LED).fails(REFUSALS).fails(SUBMITTED))
         .administrator(routes!(verify, cancel_verify).fails(LED).fails(REFUSALS).fails(SUBMITTED))
@@ -73,6 +74,14 @@ async fn start(
 #[utoipa::path(delete, path = "/v1/backup", operation_id = "stop_backup", tag = "backup", responses((status = 200, body = BackupStopped)))]
 async fn stop(State(gateway): State<Gateway>) -> Answer<BackupStopped> {
     answer(agent(&gateway).await?.stop_backup().await)
+}
+
+/// Prepares for a stop of the cluster: this gateway refuses writes for 15 s, and waits up to 10 s until the continuous
+/// backup has all earlier commits. Does nothing if that backup is off.
+#[utoipa::path(post, path = "/v1/backup/finish", operation_id = "finish_backup", tag = "backup", responses((status = 200, body = BackupFinished)))]
+async fn finish(State(gateway): State<Gateway>) -> Answer<BackupFinished> {
+    gateway.started().await?;
+    Ok(Json(BackupFinished { continuous: gateway.finish_backup(LAST_SEGMENT).await }))
 }
 
 /// Lists the timelines of a backup and their restorable points.

@@ -1,0 +1,67 @@
+//! Finishes the continuous backup before a cluster on this machine stops.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use plinth_api::backup::{BackupFinished, BackupStopped};
+use plinth_backup::{LAST_SEGMENT, format_point};
+
+use super::cluster::Cluster;
+
+/// How long the gateways may take to respond.
+pub(super) const LIMIT: Duration = LAST_SEGMENT.saturating_add(Duration::from_secs(1));
+
+/// Returns the file in which the stopping process leaves its report for `plinth down`.
+fn report_path(data_dir: &Path) -> PathBuf {
+    data_dir.join("last-upload")
+}
+
+/// Waits until the backup has every acknowledged commit, and reports if it does not.
+pub(crate) async fn finish_backup(cluster: &Cluster) {
+    let report = match ask_gateways(cluster).await {
+        Ok(reached) => match reached.and_then(|it| it.missing(format_point)) {
+            Some(why) => format!(
+                "error: the backup is incomplete: {why}; start the cluster again, and see `plinth backup status`"
+            ),
+            None => return,
+        },
+        Err(error) => {
+            format!("warning: if a backup is on, it may lack the last commits: {error:#}")
+        }
+    };
+    eprintln!("{report}");
+    // The log has the report in any case.
+    let _ = std::fs::write(report_path(&cluster.data_dir), report);
+}
+
+/// Returns and removes the report of the last stop, if there is one.
+pub(super) fn take_report(data_dir: &Path) -> Option<String> {
+    let report = std::fs::read_to_string(report_path(data_dir)).ok()?;
+    let _ = std::fs::remove_file(report_path(data_dir));
+    Some(report)
+}
+
+/// Asks every gateway, since each must stop acknowledging writes. Returns the worst result, or `None` without a backup.
+async fn ask_gateways(cluster: &Cluster) -> anyhow::Result<Option<BackupStopped>> {
+    let client = cluster.client(LIMIT)?;
+    let token = std::fs::read_to_string(cluster.token_path())
+        .context("cannot read the administrator's token")?;
+    let ask = async |base: String| {
+        let request = client.post(format!("{base}/v1/backup/finish")).bearer_auth(token.trim());
+        request.send().await?.error_for_status()?.json::<BackupFinished>().await
+    };
+    let mut responses: FuturesUnordered<_> = cluster.gateways().into_iter().map(ask).collect();
+    let (mut results, mut failure) = (Vec::new(), anyhow!("the cluster has no gateway"));
+    while let Some(response) = responses.next().await {
+        match response.map(|it| it.continuous) {
+            Ok(Some(result)) => results.push(result),
+            // A gateway that hangs must not delay the stop of a cluster without a backup.
+            Ok(None) => return Ok(None),
+            Err(error) => failure = error.into(),
+        }
+    }
+    results.into_iter().min_by_key(|it| it.complete).map(Some).ok_or(failure)
+}

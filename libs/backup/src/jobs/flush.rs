@@ -1,0 +1,70 @@
+//! Makes the continuous backup upload at once, before the backup or the cluster stops.
+//!
+//! The writer may run in another gateway, so the request is a row with the version that the backup should reach.
+
+use std::time::Duration;
+
+use plinth_api::backup::BackupStopped;
+use plinth_system_config::backup::Continuous;
+use plinth_types::{BACKUP_KEYS, Key, KeyRange, Mutation, Version};
+use tokio::time::{sleep, timeout};
+
+use super::claim::{Job as _, JobKind};
+use super::env::{Env, WITHIN};
+use super::supervisor::Rows;
+use super::writer::Backup;
+use crate::Error;
+
+const POLL: Duration = Duration::from_millis(50);
+
+fn key() -> Key {
+    Key::from([BACKUP_KEYS, b"flush"].concat())
+}
+
+/// Returns the version that the last request waits for.
+pub(super) async fn requested(env: &Env, version: Version) -> Result<Version, Error> {
+    let value = env.database.get_raw(&key(), version, WITHIN).await?;
+    let bytes = value.and_then(|it| it.as_bytes().try_into().ok());
+    Ok(Version(bytes.map_or(0, u64::from_be_bytes)))
+}
+
+/// Waits for at most `limit` until all earlier commits are restorable. `known` are the rows as they were read last, which
+/// give the newest restorable point if the cluster is unavailable.
+pub(super) async fn flush(
+    env: &Env,
+    settings: &Continuous,
+    known: Option<Rows>,
+    limit: Duration,
+) -> BackupStopped {
+    let timeline = |rows: &Rows| {
+        let job = rows.record::<Backup>(JobKind::Continuous)?.job;
+        (job.id() == settings.since.to_string()).then_some(job.timeline)?
+    };
+    let (mut latest, mut wanted) = (known.and_then(|rows| timeline(&rows)?.latest()), None);
+    let waiting = async {
+        loop {
+            // Errors pass with a recovery, so everything is retried until the limit.
+            if wanted.is_none() {
+                wanted = request(env).await.ok();
+            }
+            if let Ok(Some(state)) = Rows::read(env).await.map(|rows| timeline(&rows)) {
+                latest = state.latest();
+                if latest.is_some() && wanted.is_some_and(|it| it <= state.checked.version) {
+                    return;
+                }
+            }
+            sleep(POLL).await;
+        }
+    };
+    let complete = timeout(limit, waiting).await.is_ok();
+    BackupStopped { complete, latest }
+}
+
+/// Asks for the latest version, and returns it. Of concurrent requests the highest stays, because each reads the row.
+async fn request(env: &Env) -> Result<Version, Error> {
+    let version = env.database.read_version(WITHIN).await?;
+    let set = Mutation::Set { key: key(), value: version.0.to_be_bytes().to_vec().into() };
+    let reads = vec![KeyRange::single(&key())];
+    env.database.commit_raw(version, reads, vec![set], WITHIN).await?;
+    Ok(version)
+}
