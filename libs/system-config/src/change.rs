@@ -42,7 +42,7 @@ impl Supply {
 }
 
 impl NodeSupply {
-    fn room(&self, kind: ServiceKind) -> u64 {
+    pub(crate) fn room(&self, kind: ServiceKind) -> u64 {
         let running = self.runs.get(&kind).copied().unwrap_or(0);
         if self.makes.contains(&kind) { running.max(WORKERS_PER_NODE) } else { running }
     }
@@ -139,6 +139,19 @@ pub struct Proposal {
 }
 
 impl Proposal {
+    /// Describes the step from one set of parameters to another, without judging it.
+    #[must_use]
+    pub fn between(before: &Parameters, after: Parameters) -> Proposal {
+        let pairs = before.all().into_iter().zip(after.all());
+        let changed = pairs.filter(|(old, new)| old.value != new.value).map(|(old, new)| Changed {
+            name: new.name.to_owned(),
+            from: old.value,
+            to: new.value,
+            applied: new.applied,
+        });
+        Proposal { changed: changed.collect(), parameters: after }
+    }
+
     /// Whether the change takes effect by a new epoch.
     #[must_use]
     pub fn begins_epoch(&self) -> bool {
@@ -175,17 +188,17 @@ impl Recorded {
         for (name, value) in changes {
             errors.extend(after.set(name, *value).err().map(ChangeError::from));
         }
+        after.fix_named_sizes(before, changes);
+        after.cover_replication();
         // What is wrong with other parameters was so before.
         let known = before.problems();
         let problems = after.problems().into_iter().filter(|problem| !known.contains(problem));
         errors.extend(problems.map(|problem| as_asked(problem, changes).into()));
-        let pairs = before.all().into_iter().zip(after.all());
-        let changed: Vec<(Parameter, Parameter)> =
-            pairs.filter(|(before, after)| before.value != after.value).collect();
         if errors.is_empty() {
-            let (raised, supply) = (changed.iter(), self.config.usable(supply));
-            let raised = raised.filter(|(before, after)| after.value > before.value);
-            errors.extend(raised.filter_map(|(_, after)| unsatisfied(after, &supply)));
+            let supply = self.config.usable(supply);
+            let pairs = before.all().into_iter().zip(after.all());
+            let raised = pairs.filter(|(before, after)| after.value > before.value);
+            errors.extend(raised.filter_map(|(_, after)| unsatisfied(&after, &supply)));
         }
         if errors.is_empty() {
             let next = self.with_parameters(after.clone());
@@ -198,13 +211,7 @@ impl Recorded {
         if !errors.is_empty() {
             return Err(errors);
         }
-        let changed = changed.into_iter().map(|(before, after)| Changed {
-            name: after.name.to_owned(),
-            from: before.value,
-            to: after.value,
-            applied: after.applied,
-        });
-        Ok(Proposal { parameters: after, changed: changed.collect() })
+        Ok(Proposal::between(before, after))
     }
 
     /// The next configuration, which differs in its parameters alone.

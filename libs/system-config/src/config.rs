@@ -177,6 +177,15 @@ pub struct Parameters {
     /// The speed limit of each voluntary move of a shard. 1 KiB to 1 TiB. Left out if 32 MiB. Applied live.
     #[serde(skip_serializing_if = "is_default::<MOVE_BYTES_PER_SECOND>")]
     pub move_bytes_per_second: u64,
+    /// 1 if `logs` follows the number of nodes, as in a new cluster. Setting `logs` makes this 0. Left out if 0.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub automatic_logs: u32,
+    /// 1 if `commit_proxies` follows the number of nodes, as in a new cluster. Setting `commit_proxies` makes this 0. Left out if 0.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub automatic_commit_proxies: u32,
+    /// 1 if `config_team` follows the number of nodes, as in a new cluster. Setting `config_team` makes this 0. Left out if 0.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub automatic_config_team: u32,
 }
 
 const HISTORY_MS: u64 = 300_000;
@@ -227,6 +236,9 @@ impl Default for Parameters {
             history_bytes: HISTORY_BYTES,
             shard_bytes: SHARD_BYTES,
             move_bytes_per_second: MOVE_BYTES_PER_SECOND,
+            automatic_logs: 0,
+            automatic_commit_proxies: 0,
+            automatic_config_team: 0,
         }
     }
 }

@@ -2,6 +2,7 @@
 //! which keys, how Pids map to (service name, node) pairs, and how a coordinator decides what to
 //! start from. No I/O, no async.
 
+mod automatic_sizes;
 pub mod backup;
 pub mod bootstrap;
 mod change;

@@ -50,7 +50,12 @@ pub const STAGED_RESTORE_LEVEL: u32 = 12;
 pub const SERVICE_SHARD_LEVEL: u32 = 12;
 
 /// JSON pointers to the fields that level 12 added. Each is left out while it has its default.
-const LEVEL_12_FIELDS: &[&str] = &["/backups/continuous/interval_ms"];
+const LEVEL_12_FIELDS: &[&str] = &[
+    "/backups/continuous/interval_ms",
+    "/parameters/automatic_logs",
+    "/parameters/automatic_commit_proxies",
+    "/parameters/automatic_config_team",
+];
 
 /// The first level of the releases that append a versionstamp without an offset.
 pub(crate) const APPENDED_STAMPS_LEVEL: u32 = 5;

@@ -225,7 +225,8 @@ impl Recorded {
                 return Err(NodeStateError::NoOther { node: node.clone(), kind });
             }
         }
-        let parameters = self.config.parameters.all();
+        // Automatic sizes shrink as the nodes leave.
+        let parameters = self.config.parameters.sized_for(&others).all();
         let problems: Vec<ChangeError> =
             parameters.iter().filter_map(|parameter| unsatisfied(parameter, &others)).collect();
         if !problems.is_empty() {

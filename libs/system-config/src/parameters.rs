@@ -126,6 +126,9 @@ impl Parameters {
             "history_bytes" => self.history_bytes = value,
             "shard_bytes" => self.shard_bytes = value,
             "move_bytes_per_second" => self.move_bytes_per_second = value,
+            "automatic_logs" => self.automatic_logs = count,
+            "automatic_commit_proxies" => self.automatic_commit_proxies = count,
+            "automatic_config_team" => self.automatic_config_team = count,
             _ => return Err(ParameterError::Unknown { name: name.to_owned() }),
         }
         Ok(())
@@ -133,7 +136,7 @@ impl Parameters {
 
     /// Every parameter by name, in the order of the fields.
     #[must_use]
-    pub fn all(&self) -> [Parameter; 18] {
+    pub fn all(&self) -> [Parameter; 21] {
         // Taken apart by name, so that a new field can't be forgotten here.
         let Parameters {
             replication,
@@ -154,6 +157,9 @@ impl Parameters {
             history_bytes,
             shard_bytes,
             move_bytes_per_second,
+            automatic_logs,
+            automatic_commit_proxies,
+            automatic_config_team,
         } = *self;
         [
             new_epoch("replication", replication.into(), 1, 5),
@@ -179,6 +185,9 @@ impl Parameters {
             new_epoch("history_bytes", history_bytes, MIB, TIB),
             live("shard_bytes", shard_bytes, KIB, TIB),
             live("move_bytes_per_second", move_bytes_per_second, KIB, TIB),
+            live("automatic_logs", automatic_logs.into(), 0, 1),
+            live("automatic_commit_proxies", automatic_commit_proxies.into(), 0, 1),
+            live("automatic_config_team", automatic_config_team.into(), 0, 1),
         ]
     }
 
@@ -212,7 +221,7 @@ mod tests {
             history_bytes: MIB,
             shard_bytes: MIB,
             move_bytes_per_second: MIB,
-            ..Parameters::default()
+            ..Parameters::of_new_cluster()
         };
         let Value::Object(json) = serde_json::to_value(&parameters).unwrap() else {
             panic!("not an object")

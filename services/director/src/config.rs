@@ -76,6 +76,8 @@ pub(crate) const REPLICATION_PERIOD_BUSY: Duration = Duration::from_millis(200);
 pub(crate) const HEAVY_BACKLOG_BYTES: u64 = 64 << 20;
 /// How long a zone where a log is lacking must have been back before the epoch ends for it.
 pub(crate) const SPREAD_AFTER: Duration = Duration::from_secs(5);
+/// How long the number of nodes must call for the same automatic sizes before they are applied.
+pub(crate) const RESIZE_AFTER: Duration = Duration::from_secs(10);
 /// How long a storage's process must live, so that the end of the one before it is forgotten. One that ends again
 /// and again is lost, though it answers now and then.
 pub(crate) const STEADY_AFTER: Duration = Duration::from_secs(10);

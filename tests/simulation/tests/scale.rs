@@ -4,13 +4,23 @@
 #![expect(clippy::expect_used, reason = "a failed expectation fails the test")]
 
 use plinth_simulation::child;
-use plinth_test_simulation::scale::{Cost, Requests, Size, beside, measure, pipeline};
+use plinth_test_simulation::scale::{
+    Cost, Load, Requests, Size, beside, measure, pipeline, throughput,
+};
+use serde::de::DeserializeOwned;
 
-const SMALL: Size =
-    Size { nodes: 5, coordinators: 3, logs: 3, commit_proxies: 1, resolvers: 1, shards: 1 };
+const SMALL: Size = Size {
+    nodes: 5,
+    coordinators: 3,
+    logs: 3,
+    commit_proxies: 1,
+    resolvers: 1,
+    shards: 1,
+    automatic: false,
+};
 
 /// In a process of its own, as every simulation.
-fn cost(test: &str, number: u64) -> Cost {
+fn cost<T: DeserializeOwned>(test: &str, number: u64) -> T {
     let outcome = child::run(test, number).expect("it starts");
     assert!(outcome.status.success(), "{}", outcome.output);
     let line = outcome.output.lines().find_map(|line| line.strip_prefix("cost: "));
@@ -39,7 +49,7 @@ fn what_a_commit_waits_for_grows_with_no_storage_and_no_node() {
         println!("\ncost: {}", serde_json::to_string(&cost).expect("JSON"));
         return;
     }
-    let [small, storages, nodes] = [0, 1, 2].map(|number| cost(test, number));
+    let [small, storages, nodes]: [Cost; 3] = [0, 1, 2].map(|number| cost(test, number));
     assert_eq!((small.storages, storages.storages), (3, 5));
     // From the user, to the proxy; then, for the commit's batch and the empty one that follows, verdicts and three logs;
     // and a report at the end.
@@ -59,4 +69,20 @@ fn what_a_commit_waits_for_grows_with_no_storage_and_no_node() {
         assert!(recovery(larger) < recovery(&small) * times, "{:?}", larger.recovery);
         assert!(larger.recovery_ms < small.recovery_ms * 2 + 100, "{:?}", larger.phases);
     }
+}
+
+#[test]
+fn default_parameters_write_three_times_as_fast_on_twelve_nodes_as_on_three() {
+    let test = "default_parameters_write_three_times_as_fast_on_twelve_nodes_as_on_three";
+    if let Some(nodes) = child::seed() {
+        let nodes = u32::try_from(nodes).expect("a small number");
+        let shards = if nodes == 3 { 1 } else { 32 };
+        let size = Size { nodes, shards, automatic: true, ..SMALL };
+        let rates = throughput(&size, Load { write_seconds: 1, read_seconds: 0 }).expect("rates");
+        println!("\ncost: {}", rates.writes.per_second);
+        return;
+    }
+    let [three, twelve]: [u64; 2] = [3, 12].map(|nodes| cost(test, nodes));
+    println!("{three} and {twelve} writes per second");
+    assert!(twelve >= 3 * three, "{three} and {twelve} writes per second");
 }

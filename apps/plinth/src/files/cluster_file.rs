@@ -52,8 +52,8 @@ pub struct ClusterFile {
     /// The nodes that must all be heard before the cluster may be taken for a new one.
     pub initial_nodes: Vec<NodeId>,
     /// The parameters of a new cluster, where they are not the default ones. Once it is founded, they
-    /// are part of its configuration, and what stands here means nothing.
-    #[serde(default, skip_serializing_if = "is_default")]
+    /// are part of its configuration, and what stands here means nothing. A size that is not named is automatic.
+    #[serde(default = "Parameters::of_new_cluster", skip_serializing_if = "is_default")]
     pub parameters: Parameters,
     /// The backup that a new cluster restores. Like the parameters, it is ignored once the cluster is founded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -70,7 +70,7 @@ pub struct FromBackup {
 }
 
 fn is_default(parameters: &Parameters) -> bool {
-    *parameters == Parameters::default()
+    *parameters == Parameters::of_new_cluster()
 }
 
 impl ClusterFile {
@@ -103,8 +103,11 @@ impl ClusterFile {
     fn parse(text: &str) -> serde_json::Result<(ClusterFile, Vec<String>)> {
         let mut unknown = Vec::new();
         let mut json = serde_json::Deserializer::from_str(text);
-        let file = serde_ignored::deserialize(&mut json, |path| unknown.push(path.to_string()))?;
+        let mut file: ClusterFile =
+            serde_ignored::deserialize(&mut json, |path| unknown.push(path.to_string()))?;
         json.end()?;
+        let written: serde_json::Value = serde_json::from_str(text)?;
+        file.parameters.automate_unnamed_sizes(|name| written["parameters"].get(name).is_some());
         Ok((file, unknown))
     }
 
@@ -198,6 +201,27 @@ mod tests {
         let (file, unknown) = ClusterFile::parse(text).unwrap();
         assert_eq!(unknown, ["parameters.replicaton", "zones"]);
         assert_eq!(file.parameters.logs, 4);
+    }
+
+    #[test]
+    fn sizes_that_the_file_does_not_name_are_automatic() {
+        let parameters = |more: &str| {
+            let text = format!(
+                r#"{{"cluster": "{}", "coordinators": [], "initial_nodes": []{more}}}"#,
+                ClusterId(1)
+            );
+            let (file, _) = ClusterFile::parse(&text).unwrap();
+            assert_eq!(ClusterFile::parse(&serde_json::to_string(&file).unwrap()).unwrap().0, file);
+            file.parameters
+        };
+        let new = Parameters::of_new_cluster;
+        assert_eq!(parameters(""), new());
+        for named in [r#"{"logs": 3}"#, r#"{"automatic_logs": 0}"#] {
+            let fixed = Parameters { automatic_logs: 0, ..new() };
+            assert_eq!(parameters(&format!(r#", "parameters": {named}"#)), fixed);
+        }
+        let five = Parameters { replication: 5, logs: 5, ..new() };
+        assert_eq!(parameters(r#", "parameters": {"replication": 5}"#), five);
     }
 
     fn file(coordinators: &[(&str, &str)]) -> ClusterFile {

@@ -65,7 +65,7 @@ fn make(
             cluster: ClusterId(runtime.random_u128()),
             coordinators: args.coordinators.clone(),
             initial_nodes: args.nodes.clone(),
-            parameters: Parameters::default(),
+            parameters: Parameters::of_new_cluster(),
             from: None,
         };
         source.iter().for_each(|source| source.apply(&mut file));

@@ -15,14 +15,14 @@ const MADE: [ServiceKind; 4] =
     [ServiceKind::Log, ServiceKind::Storage, ServiceKind::CommitProxy, ServiceKind::Resolver];
 
 /// Nodes that can make everything.
-fn nodes(count: u32) -> Supply {
+pub(crate) fn nodes(count: u32) -> Supply {
     let makes = BTreeSet::from(MADE);
     let supply =
         |on| NodeSupply { node: node(on), makes: makes.clone(), runs: BTreeMap::default() };
     Supply((1..=count).map(supply).collect())
 }
 
-fn changes(of: &[(&str, u64)]) -> BTreeMap<String, u64> {
+pub(crate) fn changes(of: &[(&str, u64)]) -> BTreeMap<String, u64> {
     of.iter().map(|(name, value)| ((*name).to_owned(), *value)).collect()
 }
 
@@ -101,8 +101,10 @@ fn what_is_not_raised_needs_no_nodes() {
 
 fn names() -> impl Strategy<Value = String> {
     let known = Parameters::default().all().map(|parameter| parameter.name.to_owned());
+    // These also change other parameters; `automatic_sizes.rs` tests them.
+    let known: Vec<_> = known.into_iter().filter(|name| !name.starts_with("automatic_")).collect();
     prop_oneof![
-        20 => proptest::sample::select(known.to_vec()),
+        20 => proptest::sample::select(known),
         1 => Just("colour".to_owned()),
     ]
 }

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod arbitrary;
+mod automatic_sizes;
 mod backup;
 mod bootstrap_exhaustive;
 mod bootstrap_groups;

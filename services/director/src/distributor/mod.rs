@@ -7,6 +7,7 @@ pub(crate) mod assignments;
 pub(crate) mod http;
 mod meter;
 mod observation;
+mod resizing;
 pub(crate) mod teams;
 
 use std::sync::Arc;
@@ -25,6 +26,7 @@ use tokio::time::{Instant, sleep};
 
 use self::assignments::Acknowledged;
 use self::observation::{Observation, ReplicaHistory, copies, look};
+use self::resizing::Resizing;
 use self::teams::{Leaving, LogSite, Step, balance, listing};
 use crate::config::{
     HEAVY_BACKLOG_BYTES, MAKE_LIMIT, PROBE_LIMIT, REPLICATION_PAUSE, REPLICATION_PERIOD,
@@ -60,6 +62,7 @@ async fn replicate(
     mut history: ReplicaHistory,
 ) -> Fatal {
     let mut requests = ctx.changes.take().await;
+    let mut resizing = Resizing::default();
     loop {
         while let Ok(request) = requests.try_recv() {
             if let Err(fatal) = serve(ctx, current, &mut account, &mut history, request).await {
@@ -86,6 +89,11 @@ async fn replicate(
             }
             Some(Step::Make(service)) => make(ctx, &observed.nodes, service, &mut history).await,
             None => {}
+        }
+        match resize(ctx, current, &mut account, &mut resizing, &observed).await {
+            Ok(true) => continue,
+            Ok(false) => {}
+            Err(fatal) => return fatal,
         }
         sweep(ctx, &observed).await;
         retire(ctx, &observed, &mut history).await;
@@ -129,6 +137,29 @@ async fn serve(
         return Ok(());
     }
     carry_out(ctx, current, account, waiting).await
+}
+
+/// Lets the automatic sizes follow the number of nodes. Returns true if the configuration has changed.
+async fn resize(
+    ctx: &EpochContext,
+    current: &CurrentPlan,
+    account: &mut Account,
+    resizing: &mut Resizing,
+    observed: &Observation,
+) -> Result<bool, Fatal> {
+    // A new log copies its tags before the next epoch can begin, so the epoch ends only while the logs hold little.
+    let is_light = observed.held.is_some_and(|bytes| bytes < HEAVY_BACKLOG_BYTES);
+    let (recorded, nodes) = (&observed.plan.recorded, observed.nodes.nodes().collect());
+    let Some((next, change)) = resizing.next(recorded, &nodes, is_light, Instant::now()) else {
+        return Ok(false);
+    };
+    // Without a majority of the config team the commit would time out and end the epoch.
+    if !observed.view().can_confirm(&next) {
+        return Ok(false);
+    }
+    let what = format!("sizes follow the number of nodes: {}", change.describe());
+    commit_config(ctx, current, account, next, what.clone()).await?;
+    if change.begins_epoch() { Err(Fatal::new(what)) } else { Ok(true) }
 }
 
 /// Returns the reason to end the epoch, if the next one would have better shards, logs or nodes.

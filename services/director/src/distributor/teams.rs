@@ -387,8 +387,10 @@ pub(crate) fn degraded(view: &View<'_>) -> Vec<String> {
             words.push(format!("{here} of {wanted} copies of tag {tag} are available{absent}"));
         }
         words.extend(view.lacks_space(team));
+        // Five members of the config team in three zones keep their majority if any one zone fails.
+        let harmless = if tag == Tag::SYSTEM && team.members.len() >= 5 { 2 } else { 1 };
         for (zone, count) in view.zones_of(team) {
-            if count > 1 {
+            if count > harmless {
                 words.push(format!("{count} copies of tag {tag} are in zone {zone}"));
             }
         }

@@ -55,8 +55,7 @@ pub(crate) struct Frame {
     pub(crate) incarnation: Incarnation,
     /// The number of the configuration that this one follows.
     pub(crate) follows: ConfigVersion,
-    /// What a new cluster begins with.
-    pub(crate) first_parameters: Parameters,
+    /// The shards that a new cluster begins with.
     pub(crate) first_shards: ShardMap,
     pub(crate) first_restore: Option<Restore>,
     /// Where each tag begins, where an operator has given the earlier logs up.
@@ -82,6 +81,8 @@ pub(crate) struct LogRecruit {
 /// Everybody that the new epoch has recruited.
 #[derive(Clone, Debug)]
 pub(crate) struct Recruits {
+    /// The parameters that they were recruited by.
+    pub(crate) parameters: Parameters,
     pub(crate) sequencer: Peer,
     pub(crate) commit_proxies: Vec<Peer>,
     pub(crate) resolvers: Vec<Peer>,
@@ -122,8 +123,10 @@ pub(crate) enum PlanError {
 }
 
 /// Gives every tag its logs: those that have it stay, further ones are added up to `copies`, spread
-/// over zones and evenly over logs. The answer is in the order of `logs`.
-fn assign_tags(logs: &[LogRecruit], tags: &[Tag], copies: usize) -> Vec<Vec<Tag>> {
+/// over zones and evenly over logs. The answer is in the order of `logs`. With `evens_out`, a log hands on the tags
+/// beyond its share; otherwise logs that were added would get only the tags of later splits.
+fn assign_tags(logs: &[LogRecruit], tags: &[Tag], copies: usize, evens_out: bool) -> Vec<Vec<Tag>> {
+    let share = (tags.len() * copies).div_ceil(logs.len().max(1));
     let mut assigned: Vec<Vec<Tag>> = vec![Vec::new(); logs.len()];
     for tag in tags {
         let mut zones: BTreeMap<&Zone, usize> = BTreeMap::new();
@@ -132,7 +135,8 @@ fn assign_tags(logs: &[LogRecruit], tags: &[Tag], copies: usize) -> Vec<Vec<Tag>
             let best = left.iter().copied().min_by_key(|&index| {
                 let log = &logs[index];
                 let in_zone = zones.get(&log.zone).copied().unwrap_or(0);
-                (in_zone, !log.holds.contains(tag), assigned[index].len(), log.store)
+                let is_full = evens_out && assigned[index].len() >= share;
+                (in_zone, is_full, !log.holds.contains(tag), assigned[index].len(), log.store)
             });
             let Some(best) = best else { break };
             left.retain(|index| *index != best);
@@ -217,7 +221,7 @@ fn carry_over(
         config_version: frame.follows.next(),
         coordinators: named(&frame.coordinators),
         next_coordinators: named(&frame.next_coordinators),
-        parameters: previous.map_or(&frame.first_parameters, |p| &p.parameters).clone(),
+        parameters: previous.map_or(&recruits.parameters, |p| &p.parameters).clone(),
         policies: previous.map_or_else(Policies::default, |p| p.policies.clone()),
         nodes: every_node(frame, &layout, recruits),
         users: previous.map(|p| p.users.clone()).unwrap_or_default(),
@@ -257,7 +261,9 @@ impl Plan {
         let new_tags: Vec<Tag> = tags.difference(&old_tags).copied().collect();
         let copies_of_tag =
             usize::try_from(recorded.config.parameters.replication).unwrap_or(usize::MAX);
-        let assigned = assign_tags(&recruits.logs, &Vec::from_iter(tags), copies_of_tag);
+        let has_grown =
+            continued.is_some_and(|it| it.config.layout.logs.len() < recruits.logs.len());
+        let assigned = assign_tags(&recruits.logs, &Vec::from_iter(tags), copies_of_tag, has_grown);
 
         let (layout, mut copies) = (&mut recorded.config.layout, BTreeMap::new());
         for ((log, entry), tags) in recruits.logs.iter().zip(&mut layout.logs).zip(assigned) {

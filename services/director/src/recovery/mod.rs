@@ -79,7 +79,6 @@ fn frame(ctx: &EpochContext, read: &reading_layout::Read, locked: &locking::Lock
         director: ctx.service.service().clone(),
         incarnation: ctx.service.pid().incarnation,
         follows: kept.max(read.expected()).unwrap_or_default(),
-        first_parameters: (*ctx.first_parameters).clone(),
         first_shards: (*ctx.first_shards).clone(),
         first_restore: ctx.first_restore.as_deref().cloned(),
         given_up: locked.given_up.iter().flat_map(|remains| remains.tags.clone()).collect(),

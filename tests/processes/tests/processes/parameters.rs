@@ -108,7 +108,9 @@ fn what_was_changed_is_in_force_after_kill_9_of_everything() -> Outcome {
     let fewer = ["logs=2", "replication=2", "commit_proxies=2", "rejoin_grace_ms=150"];
     let (status, said) = set(&cluster, &[&fewer[..], &["--dry-run"]].concat())?;
     ensure!(status == 0 && said.contains("nothing was done"), "{said}");
-    ensure!(cluster.epoch()? == epoch && config(&cluster)?.parameters == Parameters::default());
+    ensure!(
+        cluster.epoch()? == epoch && config(&cluster)?.parameters == Parameters::of_new_cluster()
+    );
     let (status, said) = set(&cluster, &fewer)?;
     ensure!(
         status == 0 && said.contains("is durable") && said.contains("by a new epoch"),
@@ -119,6 +121,7 @@ fn what_was_changed_is_in_force_after_kill_9_of_everything() -> Outcome {
         replication: 2,
         commit_proxies: 2,
         rejoin_grace_ms: 150,
+        automatic_config_team: 1,
         ..Parameters::default()
     };
     ensure!(config(&cluster)?.parameters == wanted);
@@ -151,7 +154,8 @@ fn what_was_changed_is_in_force_after_kill_9_of_everything() -> Outcome {
     shaped(&cluster, 3, 1, 3)?;
     cluster.put(cluster.gateway()?, "third", "written")?;
     cluster = restart(cluster, directory.path())?;
-    let wanted = Parameters { rejoin_grace_ms: 150, ..Parameters::default() };
+    let wanted =
+        Parameters { rejoin_grace_ms: 150, automatic_config_team: 1, ..Parameters::default() };
     ensure!(config(&cluster)?.parameters == wanted);
     shaped(&cluster, 3, 1, 3)?;
     has(&cluster, &["first", "second", "third"])?;

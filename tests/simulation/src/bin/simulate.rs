@@ -69,6 +69,8 @@ enum Command {
     Throughput {
         #[command(flatten)]
         size: Size,
+        #[command(flatten)]
+        load: scale::Load,
     },
     /// What clusters of many sizes cost, as tables in Markdown.
     Scale,
@@ -124,7 +126,7 @@ fn main() -> ExitCode {
             one(seed, &control, setup)
         }
         Command::Cost { size, seed } => cost(seed, &size),
-        Command::Throughput { size } => throughput(&size),
+        Command::Throughput { size, load } => throughput(&size, load),
         Command::Scale => {
             scale::print_tables(Path::new(SELF), &mut std::io::stdout()).map(|()| true)
         }
@@ -187,9 +189,9 @@ fn cost(seed: u64, size: &Size) -> anyhow::Result<bool> {
     Ok(true)
 }
 
-fn throughput(size: &Size) -> anyhow::Result<bool> {
+fn throughput(size: &Size, load: scale::Load) -> anyhow::Result<bool> {
     log_if_asked();
-    println!("{}", serde_json::to_string(&scale::throughput(size)?)?);
+    println!("{}", serde_json::to_string(&scale::throughput(size, load)?)?);
     Ok(true)
 }
 

@@ -23,7 +23,7 @@ use crate::user::{Fate, Gateway, User};
 use crate::workloads::LAYOUT;
 
 pub use tables::{beside, pipeline, print_tables};
-pub use throughput::{Throughput, throughput};
+pub use throughput::{Load, Throughput, throughput};
 
 /// How long a cluster may take to start or to recover.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -61,6 +61,9 @@ pub struct Size {
     /// Shards of users' data, 1 to 512. They are spread over one storage per node.
     #[arg(long, default_value_t = 1)]
     pub shards: u32,
+    /// Let the logs, the commit proxies and the config team follow the number of nodes, as in a new cluster.
+    #[arg(long, conflicts_with_all = ["logs", "commit_proxies"])]
+    pub automatic: bool,
 }
 
 /// Requests by kind, as [`Traffic`] names them.
@@ -107,7 +110,7 @@ fn shape(size: &Size) -> Shape {
         logs: size.logs,
         commit_proxies: size.commit_proxies,
         resolvers: size.resolvers,
-        ..Parameters::default()
+        ..if size.automatic { Parameters::of_new_cluster() } else { Parameters::default() }
     };
     let mut shape = Shape {
         nodes: size.nodes,

@@ -11,8 +11,15 @@ use serde::de::DeserializeOwned;
 use super::{Cost, Requests, Size, Throughput};
 
 /// The cluster of which one measure is varied at a time.
-const BASE: Size =
-    Size { nodes: 10, coordinators: 5, logs: 3, commit_proxies: 1, resolvers: 1, shards: 1 };
+const BASE: Size = Size {
+    nodes: 10,
+    coordinators: 5,
+    logs: 3,
+    commit_proxies: 1,
+    resolvers: 1,
+    shards: 1,
+    automatic: false,
+};
 /// Fewer messages than this a commit or a recovery are chance.
 const FEW: f64 = 0.05;
 
@@ -73,35 +80,23 @@ pub fn print_tables(executable: &Path, out: &mut dyn Write) -> anyhow::Result<()
 fn print_throughput(executable: &Path, out: &mut dyn Write) -> anyhow::Result<()> {
     writeln!(
         out,
-        "\n## Throughput\n\n| nodes | shards | logs | proxies | resolvers | GET/s | busiest, median node | PUT/s | busiest, median node |\n|---|---|---|---|---|---|---|---|---|"
+        "\n## Throughput\n\n| nodes | shards | logs | proxies | GET/s | busiest, median node | PUT/s | busiest, median node |\n|---|---|---|---|---|---|---|---|"
     )?;
-    for (nodes, logs, commit_proxies) in
-        [(3, 3, 1), (6, 3, 1), (6, 3, 2), (12, 3, 1), (12, 6, 4), (48, 12, 12)]
-    {
+    for (nodes, automatic) in [(3, true), (6, true), (12, false), (12, true), (48, true)] {
         let shards = if nodes == 3 { 1 } else { nodes * 8 / 3 };
-        let size = Size {
-            nodes,
-            coordinators: 3,
-            logs,
-            commit_proxies,
-            resolvers: commit_proxies.div_ceil(6),
-            shards,
-        };
-        let Throughput { reads, writes } = measure(executable, "throughput", &size)?;
+        let size = Size { nodes, coordinators: 3, shards, automatic, ..BASE };
+        let Throughput { logs, commit_proxies, reads, writes } =
+            measure(executable, "throughput", &size)?;
         let [reads, writes] = [reads, writes]
             .map(|it| format!("{} | {} %, {} %", it.per_second, it.busiest, it.median));
-        writeln!(
-            out,
-            "| {nodes} | {shards} | {logs} | {commit_proxies} | {} | {reads} | {writes} |",
-            size.resolvers
-        )?;
+        writeln!(out, "| {nodes} | {shards} | {logs} | {commit_proxies} | {reads} | {writes} |")?;
     }
     Ok(())
 }
 
 /// Measures in a process of its own.
 fn measure<T: DeserializeOwned>(executable: &Path, what: &str, size: &Size) -> anyhow::Result<T> {
-    let Size { nodes, coordinators, logs, commit_proxies, resolvers, shards } = size;
+    let Size { nodes, coordinators, logs, commit_proxies, resolvers, shards, automatic } = size;
     let arguments = [
         ("--nodes", nodes),
         ("--coordinators", coordinators),
@@ -110,7 +105,10 @@ fn measure<T: DeserializeOwned>(executable: &Path, what: &str, size: &Size) -> a
         ("--resolvers", resolvers),
         ("--shards", shards),
     ];
-    let arguments = arguments.iter().flat_map(|(flag, n)| [(*flag).to_owned(), n.to_string()]);
+    let is_set = |flag: &str| !automatic || !["--logs", "--commit-proxies"].contains(&flag);
+    let arguments = arguments.iter().filter(|(flag, _)| is_set(flag));
+    let arguments = arguments.flat_map(|(flag, n)| [(*flag).to_owned(), n.to_string()]);
+    let arguments = arguments.chain(automatic.then(|| "--automatic".to_owned()));
     let mut command = Command::new(executable);
     let output = command.arg(what).args(arguments).stdin(Stdio::null()).output()?;
     let printed = String::from_utf8_lossy(&output.stdout);

@@ -5,15 +5,17 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
 use futures::future::try_join_all;
+use plinth_api::coordinator::RECOVERIES;
 use plinth_runtime::Scope;
 use plinth_simulation::{MessageCost, Options, Processor, Simulation};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::{PATIENCE, Size, prefix, shape};
+use super::{CALM, PATIENCE, Size, prefix, shape};
 use crate::cluster::{COORDINATOR_PORT, Cluster};
 use crate::user::{Fate, Gateway, User};
+use crate::workloads::LAYOUT;
 
 /// What a node pays to send or receive. It is about ten times the real cost, so that few users saturate a cluster.
 /// Heartbeats are as frequent as in a real cluster, and at this cost they alone would saturate the leading coordinator.
@@ -23,17 +25,22 @@ const COST: MessageCost = MessageCost {
     free_port: COORDINATOR_PORT,
 };
 const USERS_PER_NODE: usize = 96;
-/// With more users, the queue of the busiest node exceeds the timeout of the failure detector.
-const MOST_USERS: usize = 1_536;
-/// Short enough for the run to end before the gateways' long polls for the layout, which all return after ten seconds.
-/// At this cost, sending the layout to 48 gateways would stall the director's node for half a second.
-const CALM: Duration = Duration::from_secs(2);
 const WARM_UP: Duration = Duration::from_millis(700);
-const MEASURED: Duration = Duration::from_secs(2);
 const VALUE: &[u8] = &[b'v'; 100];
 
+/// How long a cluster is saturated.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub struct Load {
+    /// Simulated seconds of writes.
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=3_600))]
+    pub write_seconds: u64,
+    /// Simulated seconds of reads, which follow the writes.
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(0..=3_600))]
+    pub read_seconds: u64,
+}
+
 /// The result of one kind of request.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Rate {
     /// Successful requests per second.
     pub per_second: u64,
@@ -46,6 +53,10 @@ pub struct Rate {
 /// The rates of single-key requests with uniformly random keys.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Throughput {
+    /// The number of logs that the cluster had.
+    pub logs: usize,
+    /// The number of its commit proxies.
+    pub commit_proxies: usize,
     /// `GET /v1/keys/{key}`.
     pub reads: Rate,
     /// `PUT /v1/keys/{key}`.
@@ -55,10 +66,11 @@ pub struct Throughput {
 /// Saturates a cluster with writes and then with reads, through all its gateways.
 ///
 /// # Errors
-/// The cluster does not start, or a request fails.
-pub fn throughput(size: &Size) -> anyhow::Result<Throughput> {
+/// The cluster does not start, a request fails, or the load causes a recovery.
+pub fn throughput(size: &Size, load: Load) -> anyhow::Result<Throughput> {
     let latency = Duration::ZERO..=Duration::from_millis(2);
-    let world = Simulation::new(1, Options { latency, ..Options::default() });
+    let duration = PATIENCE + Duration::from_secs(load.write_seconds + load.read_seconds);
+    let world = Simulation::new(1, Options { duration, latency, ..Options::default() });
     let mut sim = world.sim();
     let mut cluster = Cluster::new(&world, &shape(size))?;
     let nodes = cluster.nodes().iter();
@@ -73,6 +85,7 @@ pub fn throughput(size: &Size) -> anyhow::Result<Throughput> {
         let gateways: Vec<Gateway> = addresses.iter().map(|it| user.gateway(it)).collect();
         try_join_all(gateways.iter().map(|gateway| gateway.ready(PATIENCE))).await?;
         sleep(CALM).await;
+        let layout = gateways[0].ask(&LAYOUT).await?.recorded.config.layout;
         processors.iter().for_each(Processor::start);
         let key = || {
             let number = runtime.random_u64();
@@ -84,9 +97,16 @@ pub fn throughput(size: &Size) -> anyhow::Result<Throughput> {
             Ok(())
         };
         let get = async |gateway: &Gateway| gateway.get(&key()).await.map(drop);
-        let writes = saturate(&gateways, &processors, put).await?;
-        let reads = saturate(&gateways, &processors, get).await?;
-        done.send_replace(Some(Throughput { reads, writes }));
+        let writes = saturate(&gateways, &processors, load.write_seconds, put).await?;
+        let reads = saturate(&gateways, &processors, load.read_seconds, get).await?;
+        let epoch = gateways[0].ready(PATIENCE).await?.epoch;
+        if epoch != layout.epoch {
+            let recoveries = gateways[0].ask(&RECOVERIES).await?.recoveries;
+            let causes: Vec<_> = recoveries.iter().map(|it| (it.epoch, &it.cause)).collect();
+            return Err(format!("the load ended epoch {}: {causes:?}", layout.epoch).into());
+        }
+        let (logs, commit_proxies) = (layout.logs.len(), layout.commit_proxies.len());
+        done.send_replace(Some(Throughput { logs, commit_proxies, reads, writes }));
         Ok(())
     });
     sim.run().map_err(|error| anyhow!("{error}"))?;
@@ -97,9 +117,14 @@ pub fn throughput(size: &Size) -> anyhow::Result<Throughput> {
 async fn saturate(
     gateways: &[Gateway],
     processors: &[Processor],
+    seconds: u64,
     request: impl AsyncFn(&Gateway) -> anyhow::Result<()>,
 ) -> anyhow::Result<Rate> {
-    let (end, count) = (Instant::now() + WARM_UP + MEASURED, Cell::new(0));
+    if seconds == 0 {
+        return Ok(Rate::default());
+    }
+    let measured = Duration::from_secs(seconds);
+    let (end, count) = (Instant::now() + WARM_UP + measured, Cell::new(0));
     let user = async |gateway| {
         while Instant::now() < end {
             request(gateway).await?;
@@ -107,19 +132,18 @@ async fn saturate(
         }
         anyhow::Ok(())
     };
-    let users =
-        gateways.iter().cycle().take(MOST_USERS.min(gateways.len() * USERS_PER_NODE)).map(&user);
+    let users = gateways.iter().cycle().take(gateways.len() * USERS_PER_NODE).map(&user);
     let meter = async {
         sleep(WARM_UP).await;
         let (first, before): (u64, Vec<_>) =
             (count.get(), processors.iter().map(Processor::used).collect());
-        sleep(MEASURED).await;
+        sleep(measured).await;
         let used =
             processors.iter().zip(before).map(|(it, before)| it.used().saturating_sub(before));
         let mut shares: Vec<u32> =
-            used.map(|it| (100.0 * it.div_duration_f64(MEASURED)) as u32).collect();
+            used.map(|it| (100.0 * it.div_duration_f64(measured)) as u32).collect();
         shares.sort_unstable();
-        let per_second = (count.get() - first) / MEASURED.as_secs();
+        let per_second = (count.get() - first) / seconds;
         Ok(Rate {
             per_second,
             busiest: shares[shares.len() - 1].min(100),

@@ -218,7 +218,7 @@ fn new_cluster(
         cluster,
         coordinators,
         initial_nodes,
-        parameters: Parameters::default(),
+        parameters: Parameters::of_new_cluster(),
         from: None,
     })
 }

@@ -425,9 +425,13 @@ impl View<'_> {
     /// of the one after. A leaving member is not counted on: it stops following the logs once the change
     /// is public, which is before it is proved, and it may be gone. So a team of two stays one of two.
     pub(super) fn is_provable(&self, change: &Change) -> bool {
-        let next = change.apply(self.recorded, &BTreeMap::new());
+        self.can_confirm(&change.apply(self.recorded, &BTreeMap::new()))
+    }
+
+    /// Returns true if [`View::is_provable`] holds for the change that leads to `next`.
+    pub(crate) fn can_confirm(&self, next: &Recorded) -> bool {
         let staying = next.config.layout.config_team();
-        [self.recorded, &next].into_iter().all(|recorded| {
+        [self.recorded, next].into_iter().all(|recorded| {
             let team = recorded.config.layout.config_team();
             let here = team.iter().filter(|member| {
                 let stays = staying.iter().any(|one| one.store == member.store);

@@ -14,7 +14,6 @@ fn frame() -> Frame {
         director: service("director-2@node-2"),
         incarnation: Incarnation(42),
         follows: ConfigVersion(4),
-        first_parameters: Parameters { resolvers: 2, ..Parameters::default() },
         first_shards: ShardMap::initial(),
         first_restore: None,
         given_up: vec![],
@@ -43,6 +42,7 @@ fn log(store: u128, name: &str, zone: &str, holds: &[u32]) -> LogRecruit {
 fn recruits(logs: Vec<LogRecruit>) -> Recruits {
     let recorded = recorded();
     Recruits {
+        parameters: Parameters { resolvers: 2, ..Parameters::default() },
         sequencer: peer("sequencer-1@node-1"),
         commit_proxies: vec![peer("commit-proxy-1@node-1")],
         resolvers: vec![peer("resolver-1@node-1"), peer("resolver-1@node-2")],
@@ -179,7 +179,7 @@ fn the_first_epoch_has_defaults_and_copies_nothing() {
         first: Version(VERSION_GAP),
     };
     let plan = Plan::draw_up(&frame(), None, first, &[], recruits).unwrap();
-    assert_eq!(plan.parameters(), &frame().first_parameters);
+    assert_eq!(plan.parameters(), &plan.recruits.parameters);
     assert_eq!(copies(&plan), [vec![]]);
     assert_eq!(plan.layout().logs[0].tags, [Tag(0), Tag(1)]);
 }
@@ -201,6 +201,7 @@ proptest! {
         zones in proptest::collection::vec(0u8..4, 1..7),
         holds in proptest::collection::vec(proptest::collection::btree_set(0u32..4, 0..4), 7),
         copies in 1usize..6,
+        evens_out: bool,
     ) {
         let logs: Vec<LogRecruit> = zones
             .iter()
@@ -212,7 +213,7 @@ proptest! {
             })
             .collect();
         let tags: Vec<Tag> = (0..4).map(Tag).collect();
-        let assigned = assign_tags(&logs, &tags, copies);
+        let assigned = assign_tags(&logs, &tags, copies, evens_out);
         let all_zones: BTreeSet<u8> = zones.iter().copied().collect();
         for tag in tags {
             let holders: Vec<usize> =

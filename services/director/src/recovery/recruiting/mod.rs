@@ -20,7 +20,8 @@ use plinth_api::coordinator::CoordinatedState;
 use plinth_api::foreman::{CREATE, CreateWorker, NodeReport, Worker, WorkerState};
 use plinth_api::{CallError, Nothing, Target, TransportError, log, storage};
 use plinth_system_config::{
-    NodeEntry, NodeState, Parameters, Recorded, ShardMap, StorageMember, StorageTeam, SystemConfig,
+    NodeEntry, NodeState, Parameters, Recorded, ShardMap, StorageMember, StorageTeam, Supply,
+    SystemConfig,
 };
 use plinth_types::{Epoch, Incarnation, NodeId, ServiceKind, ServiceRef, StoreId, Tag, Version};
 use tokio::time::{Instant, sleep};
@@ -60,12 +61,12 @@ pub(crate) async fn run(
     coordinated: &CoordinatedState,
     locked: &Locked,
 ) -> Result<Recruits, Fatal> {
-    let parameters = parameters(ctx, locked);
-    let wanted = wanted(ctx, &parameters, locked);
     let mut registry = ctx.registry();
     let mut probes = ProbeResults::default();
     loop {
         let nodes = registry.borrow_and_update().clone();
+        let parameters = parameters(ctx, &nodes, locked);
+        let wanted = wanted(ctx, &parameters, locked);
         let candidates = candidates(ctx, &nodes, locked, wanted, &mut probes).await;
         let sites = sites(ctx, &nodes, locked, &probes);
         match place(wanted, &sites, &candidates) {
@@ -126,9 +127,11 @@ pub(crate) async fn run(
     }
 }
 
-fn parameters(ctx: &EpochContext, locked: &Locked) -> Parameters {
-    let recorded = locked.recorded.as_ref().map(|recorded| &recorded.config.parameters);
-    recorded.unwrap_or(&ctx.first_parameters).clone()
+/// Only a new cluster is sized here. Later the distributor does it, when the reports of the nodes have settled.
+fn parameters(ctx: &EpochContext, nodes: &Registry, locked: &Locked) -> Parameters {
+    let supply = || Supply(nodes.nodes().map(NodeReport::supply).collect());
+    let recorded = locked.recorded.as_ref().map(|recorded| recorded.config.parameters.clone());
+    recorded.unwrap_or_else(|| ctx.first_parameters.sized_for(&supply()))
 }
 
 fn wanted(ctx: &EpochContext, parameters: &Parameters, locked: &Locked) -> Wanted {
@@ -533,6 +536,7 @@ fn recruits(
         tracing::warn!(degraded, "copies are not spread over zones");
     }
     Some(Recruits {
+        parameters: parameters.clone(),
         sequencer: peers(placement, ServiceKind::Sequencer).into_iter().next()?,
         commit_proxies: peers(placement, ServiceKind::CommitProxy),
         resolvers: peers(placement, ServiceKind::Resolver),

@@ -1,123 +1,12 @@
 //! The coordinators keep their leader over slow networks and short faults, and replace a lost one quickly.
 
-#![expect(clippy::expect_used, reason = "a failed expectation fails the test")]
-
-use std::cell::Cell;
-use std::rc::Rc;
 use std::time::Duration;
 
-use plinth_runtime::Scope;
-use plinth_simulation::{Options, Simulation};
 use plinth_store::DiskDelays;
-use plinth_test_simulation::{Cluster, Fate, Gateway, Shape, User, log_if_asked};
-use plinth_types::{Epoch, NodeId, ServiceKind, ServiceRef};
+use plinth_types::{ServiceKind, ServiceRef};
 use tokio::time::{Instant, sleep};
 
-const PATIENCE: Duration = Duration::from_secs(60);
-
-/// The coordinators' leader, its term and the epoch, as the status reports them.
-#[derive(Clone, Debug, PartialEq)]
-struct Leadership {
-    node: NodeId,
-    term: u64,
-    epoch: Epoch,
-}
-
-/// Three nodes with the same round-trip time between any two, and users that are next to their gateway.
-struct Testbed {
-    world: Simulation,
-    sim: turmoil::Sim<'static>,
-    cluster: Cluster,
-    users: u32,
-}
-
-impl Testbed {
-    fn start(seed: u64, round_trip: Duration) -> Testbed {
-        log_if_asked();
-        let options = Options {
-            latency: round_trip / 2..=round_trip / 2,
-            duration: Duration::from_secs(600),
-            ..Options::default()
-        };
-        let world = Simulation::new(seed, options);
-        let mut sim = world.sim();
-        let mut cluster = Cluster::new(&world, &Shape::default()).expect("a cluster");
-        cluster.power_on(&mut sim);
-        let mut testbed = Testbed { world, sim, cluster, users: 0 };
-        testbed.time_to_commit(&testbed.nodes()[0]);
-        // Nodes that reported late may still be given their roles.
-        testbed.pass(Duration::from_secs(10));
-        testbed
-    }
-
-    fn nodes(&self) -> Vec<NodeId> {
-        self.cluster.nodes().iter().map(|node| node.id.clone()).collect()
-    }
-
-    fn other_than(&self, node: &NodeId) -> Vec<NodeId> {
-        self.nodes().into_iter().filter(|other| other != node).collect()
-    }
-
-    fn pass(&mut self, time: Duration) {
-        let end = self.sim.elapsed() + time;
-        while self.sim.elapsed() < end {
-            self.sim.step().expect("no host fails");
-        }
-    }
-
-    /// Runs the simulation until a user of the node's gateway has finished.
-    fn as_user<T: 'static>(
-        &mut self,
-        node: &NodeId,
-        work: impl AsyncFnOnce(Gateway) -> T + 'static,
-    ) -> T {
-        self.users += 1;
-        let host = format!("user-{}", self.users);
-        let runtime = self.world.runtime(&host);
-        let address = self.cluster.node(node).expect("a node").gateway();
-        let result = Rc::new(Cell::new(None));
-        let slot = Rc::clone(&result);
-        self.sim.client(host.as_str(), async move {
-            let (scope, _guard) = Scope::new();
-            slot.set(Some(work(User::new(runtime, scope).gateway(&address)).await));
-            Ok(())
-        });
-        self.sim.set_link_latency(host.as_str(), node.as_str(), Duration::ZERO);
-        self.sim.run().expect("the user finishes");
-        result.take().expect("a result")
-    }
-
-    fn leadership(&mut self, through: &NodeId) -> Leadership {
-        self.as_user(through, async |gateway| {
-            let status = gateway.ready(PATIENCE).await.expect("a ready cluster");
-            let coordinator = status.coordinator.expect("the coordinators' status");
-            let node = coordinator.leader.expect("a leader").node;
-            Leadership { node, term: coordinator.term, epoch: status.epoch }
-        })
-    }
-
-    /// Returns how long it takes until a write succeeds.
-    fn time_to_commit(&mut self, through: &NodeId) -> Duration {
-        self.as_user(through, async |gateway| {
-            let began = Instant::now();
-            while !matches!(gateway.put("key", "value").await, Fate::Committed(_)) {
-                assert!(began.elapsed() < PATIENCE, "nothing commits");
-                sleep(Duration::from_millis(10)).await;
-            }
-            began.elapsed()
-        })
-    }
-
-    fn set_cut_off(&mut self, node: &NodeId, is_cut_off: bool) {
-        for other in self.other_than(node) {
-            if is_cut_off {
-                self.sim.partition(node.as_str(), other.as_str());
-            } else {
-                self.sim.repair(node.as_str(), other.as_str());
-            }
-        }
-    }
-}
+use crate::testbed::{PATIENCE, Testbed};
 
 fn cluster_commits_and_fails_over(round_trip: Duration) {
     let mut testbed = Testbed::start(1, round_trip);

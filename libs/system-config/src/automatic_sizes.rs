@@ -1,0 +1,148 @@
+//! Lets `logs`, `commit_proxies` and `config_team` follow the number of nodes. Pure.
+//!
+//! The configuration always stores the numbers in force, so nothing else needs to know that they are automatic.
+//!
+//! A size *grows* with the nodes that report, because they must be able to run it. It *shrinks* only with the nodes that
+//! the operator has taken away. A node that fails or returns therefore changes nothing:
+//!
+//! | event in a cluster of 12 | reporting | known | `logs` |
+//! |---|---|---|---|
+//! | all are up | 12 | 12 | 6 |
+//! | one fails, or is drained | 11 | 12 | 6 |
+//! | it is removed | 11 | 11 | 4 |
+//! | another one joins | 12 | 12 | 6 |
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use plinth_types::{NodeId, ServiceKind};
+
+use crate::{NodeState, Parameters, Recorded, Supply};
+
+/// From how many nodes on a cluster has how many logs and commit proxies. A change costs a recovery, so the steps are few.
+/// Every batch of every proxy goes to every log, so more than the last row would add more work than they take over.
+const STEPS: [(usize, u32, u32); 6] =
+    [(0, 3, 1), (6, 3, 2), (9, 4, 3), (12, 6, 4), (18, 8, 6), (24, 12, 8)];
+
+/// A config team that survives one failure.
+const SMALL_TEAM: u32 = 3;
+/// A config team that survives two failures, as three copies of a shard do.
+const LARGE_TEAM: u32 = 5;
+
+/// Returns the logs and commit proxies of a cluster with this many nodes.
+fn pipeline(nodes: usize) -> (u32, u32) {
+    let (_, logs, proxies) = STEPS.into_iter().rfind(|step| step.0 <= nodes).unwrap_or(STEPS[0]);
+    (logs, proxies)
+}
+
+/// Returns the size of a config team that has this many nodes to itself.
+const fn team(nodes: usize) -> u32 {
+    if nodes >= LARGE_TEAM as usize { LARGE_TEAM } else { SMALL_TEAM }
+}
+
+/// Returns the smallest sizes for the nodes that report.
+fn least(supply: &Supply) -> [u32; 3] {
+    // Workers that were started by hand do not count: after a failure, a foreman must be able to make up the number.
+    let makers = |kind| supply.0.iter().filter(|node| node.makes.contains(&kind)).count();
+    // One node stays spare, so that a lost member can be replaced.
+    let storages = supply.nodes(ServiceKind::Storage).saturating_sub(1) as usize;
+    let (logs, proxies) = (makers(ServiceKind::Log), makers(ServiceKind::CommitProxy));
+    [pipeline(logs).0, pipeline(proxies).1, team(storages)]
+}
+
+impl Parameters {
+    /// Returns the defaults of a new cluster, whose sizes are automatic. In [`Parameters::default`] they are fixed, because
+    /// that fills in what an older stored configuration leaves out.
+    #[must_use]
+    pub fn of_new_cluster() -> Parameters {
+        Parameters {
+            automatic_logs: 1,
+            automatic_commit_proxies: 1,
+            automatic_config_team: 1,
+            ..Parameters::default()
+        }
+    }
+
+    /// Returns these parameters with the automatic sizes that a new cluster on these nodes begins with.
+    #[must_use]
+    pub fn sized_for(&self, supply: &Supply) -> Parameters {
+        self.bounded(least(supply), least(supply))
+    }
+
+    /// Moves each automatic size into its bounds.
+    fn bounded(&self, least: [u32; 3], most: [u32; 3]) -> Parameters {
+        let mut next = self.clone();
+        for ((_, size, is_automatic), (least, most)) in
+            next.sizes().into_iter().zip(least.into_iter().zip(most))
+        {
+            if *is_automatic != 0 {
+                *size = (*size).min(most).max(least);
+            }
+        }
+        next.cover_replication();
+        next
+    }
+
+    /// Raises an automatic number of logs to the number of copies.
+    pub(crate) fn cover_replication(&mut self) {
+        if self.automatic_logs != 0 {
+            self.logs = self.logs.max(self.replication);
+        }
+    }
+
+    /// Makes each size automatic of which a new cluster's settings name neither the value nor the switch.
+    pub fn automate_unnamed_sizes(&mut self, is_named: impl Fn(&str) -> bool) {
+        for (name, _, is_automatic) in self.sizes() {
+            if !is_named(name) && !is_named(&format!("automatic_{name}")) {
+                *is_automatic = 1;
+            }
+        }
+        self.cover_replication();
+    }
+
+    /// Fixes each size that a change has set. `self` already has the change's values.
+    pub(crate) fn fix_named_sizes(&mut self, before: &Parameters, named: &BTreeMap<String, u64>) {
+        let mut before = before.clone();
+        for ((name, size, is_automatic), (_, old_size, was_automatic)) in
+            self.sizes().into_iter().zip(before.sizes())
+        {
+            // A program may send back all that it has read, with one size changed. That must not leave the size automatic.
+            let overrides = *was_automatic == *is_automatic && *size != *old_size;
+            let names_switch = named.contains_key(&format!("automatic_{name}"));
+            if named.contains_key(name) && (overrides || !names_switch) {
+                *is_automatic = 0;
+            }
+        }
+    }
+
+    /// Returns each size's name, value and switch.
+    fn sizes(&mut self) -> [(&'static str, &mut u32, &mut u32); 3] {
+        [
+            ("logs", &mut self.logs, &mut self.automatic_logs),
+            ("commit_proxies", &mut self.commit_proxies, &mut self.automatic_commit_proxies),
+            ("config_team", &mut self.config_team, &mut self.automatic_config_team),
+        ]
+    }
+}
+
+impl Recorded {
+    /// Returns the parameters with the automatic sizes that suit the cluster now. `supply` has the nodes that report.
+    #[must_use]
+    pub fn resized(&self, supply: &Supply) -> Parameters {
+        let config = &self.config;
+        let reporting = supply.0.iter().map(|it| &it.node);
+        let mut known: BTreeSet<&NodeId> = config.nodes.keys().chain(reporting).collect();
+        known.retain(|node| config.node_state(node) != NodeState::Removed);
+        let (logs, proxies) = pipeline(known.len());
+
+        // The config team needs a node for each member, so it must shrink for a drain to finish.
+        let kind = ServiceKind::Storage;
+        let storages = config.layout.services().filter(|(of, _)| *of == kind);
+        let makers = config.nodes.iter().filter(|(_, entry)| entry.kinds.contains(&kind));
+        let able = supply.0.iter().filter(|it| it.room(kind) > 0);
+        let mut hosts: BTreeSet<&NodeId> = storages.map(|(_, service)| &service.node).collect();
+        hosts.extend(makers.map(|(node, _)| node).chain(able.map(|it| &it.node)));
+        hosts.retain(|node| config.node_state(node).is_in_use());
+
+        config.parameters.bounded(least(&config.usable(supply)), [logs, proxies, team(hosts.len())])
+    }
+}

@@ -1,0 +1,92 @@
+//! `logs`, `commit_proxies` and `config_team` follow the number of nodes unless they were set.
+
+use plinth_system_config::{ChangeError, NodeEntry, NodeState, Parameters, Recorded};
+use plinth_types::{ServiceKind, Zone};
+
+use crate::change::{changes, nodes};
+use crate::samples::{self, node};
+
+const fn sizes(parameters: &Parameters) -> [u32; 3] {
+    [parameters.logs, parameters.commit_proxies, parameters.config_team]
+}
+
+/// Returns a cluster that was founded on this many nodes.
+fn cluster(count: u32) -> Recorded {
+    let mut recorded = samples::recorded(2, 5);
+    recorded.config.parameters = Parameters::of_new_cluster().sized_for(&nodes(count));
+    let entry = |on| NodeEntry::new(Zone::of_node(&node(on)), vec![ServiceKind::Storage]);
+    recorded.config.nodes = (1..=count).map(|on| (node(on), entry(on))).collect();
+    recorded
+}
+
+fn order(recorded: &mut Recorded, on: u32, standing: NodeState) {
+    recorded.config.nodes.get_mut(&node(on)).unwrap().standing = standing;
+}
+
+#[test]
+fn sizes_grow_with_the_nodes_that_report() {
+    for (count, expected) in
+        [(1, [3, 1, 3]), (5, [3, 1, 3]), (6, [3, 2, 5]), (12, [6, 4, 5]), (500, [12, 8, 5])]
+    {
+        assert_eq!(sizes(&cluster(count).config.parameters), expected, "{count} new nodes");
+        assert_eq!(sizes(&cluster(1).resized(&nodes(count))), expected, "grown to {count}");
+    }
+    let mut by_hand = nodes(12);
+    for node in &mut by_hand.0 {
+        node.runs = std::mem::take(&mut node.makes).into_iter().map(|kind| (kind, 1)).collect();
+    }
+    assert_eq!(sizes(&cluster(3).resized(&by_hand)), [3, 1, 5], "no foreman could replace a log");
+}
+
+#[test]
+fn sizes_shrink_only_by_orders() {
+    let mut recorded = cluster(12);
+    for reporting in 0..=12 {
+        assert_eq!(recorded.resized(&nodes(reporting)), recorded.config.parameters);
+    }
+    order(&mut recorded, 12, NodeState::Draining);
+    assert_eq!(sizes(&recorded.resized(&nodes(12))), [6, 4, 5]);
+    order(&mut recorded, 12, NodeState::Removed);
+    assert_eq!(sizes(&recorded.resized(&nodes(12))), [4, 3, 5]);
+}
+
+#[test]
+fn automatic_config_team_makes_way_for_a_drain() {
+    let mut recorded = cluster(6);
+    order(&mut recorded, 6, NodeState::Draining);
+    assert_eq!(recorded.resized(&nodes(6)).config_team, 5);
+    let mut supply = nodes(6);
+    supply.0[0].makes.extend([ServiceKind::Sequencer, ServiceKind::Director]);
+    let drain = |it: &Recorded| it.ordered(&node(5), NodeState::Draining, None, &supply);
+    assert_eq!(drain(&recorded).unwrap().unwrap().resized(&nodes(6)).config_team, 3);
+    recorded.config.parameters.automatic_config_team = 0;
+    assert!(drain(&recorded).is_err());
+}
+
+#[test]
+fn size_that_was_set_stays_until_it_is_made_automatic_again() {
+    let changed = |recorded: &Recorded, of: &[(&str, u64)]| {
+        recorded.with_parameters(recorded.propose(&changes(of), &nodes(5)).unwrap().parameters)
+    };
+    let grown = |recorded: &Recorded| sizes(&recorded.resized(&nodes(12)));
+    let fixed = changed(&cluster(5), &[("logs", 3)]);
+    assert_eq!(grown(&fixed), [3, 4, 5]);
+    assert_eq!(grown(&changed(&fixed, &[("automatic_logs", 1)])), [6, 4, 5]);
+    // What was read is sent back, unchanged or with another size.
+    assert_eq!(grown(&changed(&cluster(5), &[("logs", 3), ("automatic_logs", 1)])), [6, 4, 5]);
+    assert_eq!(grown(&changed(&cluster(5), &[("logs", 4), ("automatic_logs", 1)])), [4, 4, 5]);
+
+    let copies = changed(&cluster(5), &[("replication", 5)]);
+    assert_eq!(sizes(&copies.resized(&nodes(5))), [5, 1, 3]);
+}
+
+#[test]
+fn existing_cluster_keeps_its_sizes_and_needs_level_12_to_change_that() {
+    let mut recorded = samples::recorded(2, 5);
+    assert_eq!(recorded.resized(&nodes(12)), recorded.config.parameters);
+    recorded.config.format_level = 11;
+    for name in ["automatic_logs", "automatic_commit_proxies", "automatic_config_team"] {
+        let errors = recorded.propose(&changes(&[(name, 1)]), &nodes(3)).unwrap_err();
+        assert!(matches!(errors[..], [ChangeError::Unwritable { level: 11, .. }]), "{errors:?}");
+    }
+}

@@ -1,0 +1,7 @@
+//! The coordinators and the director on slow networks, in growing clusters and under load.
+
+#![expect(clippy::expect_used, reason = "a failed expectation fails the test")]
+
+mod elections;
+mod sizes;
+mod testbed;
