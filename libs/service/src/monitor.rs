@@ -20,6 +20,10 @@ use crate::{Context, Failure};
 
 /// The time between two lines.
 const PERIOD: Duration = Duration::from_millis(100);
+/// A timer that fires this late shows that the watcher itself was not running.
+const LATE: Duration = Duration::from_millis(10);
+/// How often in a row a watcher that was late listens for another [`PERIOD`].
+const EXTENSIONS: u32 = 3;
 /// The longest line that a watcher takes, in bytes.
 const LINE_LIMIT: usize = 64 << 10;
 
@@ -98,8 +102,15 @@ pub async fn watch(
     let mut deadline = Instant::now() + patience;
     let mut chunks = BodyDataStream::new(body);
     let mut buffer = BytesMut::new();
+    let mut extensions = 0;
     loop {
         match timeout_at(deadline, chunks.next()).await {
+            // After a stall of this process, lines may be waiting in the socket, and a peer that shares the process or the
+            // machine has had no chance to send any.
+            Err(_) if deadline.elapsed() >= LATE && extensions < EXTENSIONS => {
+                extensions += 1;
+                deadline = Instant::now() + PERIOD;
+            }
             Err(_) => return MonitorEnd::Silent { after: patience },
             Ok(None) => return gone("the stream ended"),
             Ok(Some(Err(error))) => return gone(format!("the stream broke: {error}")),
@@ -110,7 +121,7 @@ pub async fn watch(
             let Ok(line) = serde_json::from_slice::<MonitorLine>(&line) else {
                 return gone("what answers is not a monitor stream");
             };
-            patience = silence();
+            (patience, extensions) = (silence(), 0);
             deadline = Instant::now() + patience;
             let exit = line.exit.clone().map(|reason| (reason, line.suspects.clone()));
             on_line(line);

@@ -2,17 +2,23 @@
 //!
 //! A node's processes share its machine's fate anyway. In one process they need less memory, and what they say to
 //! each other no socket. A worker that ends or panics still ends alone.
+//!
+//! The coordinator and the director each have a thread of their own. Their heartbeats would otherwise wait in the same
+//! queue as users' requests, and a busy node would look dead.
 
 use std::io;
 use std::path::Path;
+use std::sync::OnceLock;
 
 use clap::Parser as _;
 use plinth_foreman::spawner::Arguments;
 use plinth_foreman::{Process, ProcessId, Spawner, WorkerOrder};
 use plinth_types::ServiceKind;
+use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 
 use super::in_process::Task;
+use super::process::STACK;
 use super::roster::{self, World};
 use super::settings::Launch;
 use crate::cli::{Cli, Command, ServiceArgs};
@@ -33,6 +39,7 @@ impl Spawner for NodeTasks {
         let (stop, stopped) = watch::channel(false);
         let launch = Launch::from_args(kind, &args, stopped)
             .map_err(|error| refused(format!("{error:#}")))?;
+        let _entered = own_thread(kind)?.map(Runtime::enter);
         Ok(Box::new(Task::start(stop, roster::run(self.world.clone(), launch))))
     }
 
@@ -40,6 +47,25 @@ impl Spawner for NodeTasks {
         // A task does not outlive the process.
         None
     }
+}
+
+/// Returns the thread that workers of this kind have to themselves, if any. It lasts as long as the process.
+fn own_thread(kind: ServiceKind) -> io::Result<Option<&'static Runtime>> {
+    static COORDINATOR: OnceLock<Runtime> = OnceLock::new();
+    static DIRECTOR: OnceLock<Runtime> = OnceLock::new();
+    let (thread, name) = match kind {
+        ServiceKind::Coordinator => (&COORDINATOR, "coordinator"),
+        ServiceKind::Director => (&DIRECTOR, "director"),
+        _ => return Ok(None),
+    };
+    if thread.get().is_none() {
+        let mut builder = Builder::new_multi_thread();
+        builder.worker_threads(1).thread_name(name).thread_stack_size(STACK).enable_all();
+        if let Err(surplus) = thread.set(builder.build()?) {
+            surplus.shutdown_background();
+        }
+    }
+    Ok(thread.get())
 }
 
 /// The service that a command runs.

@@ -42,7 +42,7 @@ pub(crate) fn real_world(disk: MakeDisk, resources: Resources) -> World {
 }
 
 /// Bytes of stack of a thread that runs services: their futures are large where they are not optimised.
-const STACK: usize = 8 << 20;
+pub(super) const STACK: usize = 8 << 20;
 
 /// On how many threads services run.
 #[derive(Clone, Copy, Debug)]

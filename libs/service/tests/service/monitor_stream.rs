@@ -103,3 +103,27 @@ async fn a_mute_process_is_silent_whether_it_answered_once_or_never() {
         assert_eq!(within(unresponsive).await.unwrap(), Some(()), "the watcher hung up");
     }
 }
+
+#[tokio::test]
+async fn stall_of_the_watcher_is_not_silence_of_the_watched() {
+    let (watcher, hosted) = (host().await, host().await);
+    let (target, silence) = (hosted.target(), Duration::from_millis(400));
+    let (heard, mut lines) = mpsc::unbounded_channel();
+    let watching = watch(&watcher.context, &target, || silence, |line| heard.send(line).unwrap());
+    let stalling = async {
+        lines.recv().await;
+        // Both ends share this thread.
+        let began = Instant::now();
+        while began.elapsed() < silence + silence / 2 {
+            std::hint::spin_loop();
+        }
+        for _ in 0..3 {
+            lines.recv().await;
+        }
+    };
+    tokio::select! {
+        biased;
+        end = watching => panic!("{end:?}"),
+        () = within(stalling) => {}
+    }
+}
