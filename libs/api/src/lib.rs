@@ -18,6 +18,7 @@ pub mod director;
 pub mod foreman;
 pub mod gateway;
 pub mod issuers;
+pub mod layout_updates;
 pub mod leases;
 pub mod log;
 pub mod members;

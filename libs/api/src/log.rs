@@ -1,10 +1,10 @@
 //! The log: the ordered, fsynced record of committed batches.
 
-use plinth_system_config::Recorded;
+use plinth_system_config::{ConfigDelta, Recorded};
 use plinth_types::{ConfigVersion, Epoch, Incarnation, Mutation, Pid, StoreId, Tag, Version};
 use serde::{Deserialize, Serialize};
 
-use crate::{Endpoint, Nothing};
+use crate::{Endpoint, ErrorCode, Nothing, Problem};
 
 /// The state, in its monitor lines, of a log that runs and takes part in nothing: its store is damaged.
 pub const DAMAGED: &str = "damaged";
@@ -274,6 +274,35 @@ pub struct KeepRequest {
     pub recorded: Recorded,
 }
 
+/// Has a log or storage keep the configuration that follows the one it keeps.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct KeepDeltaRequest {
+    /// The epoch that recorded both configurations.
+    pub epoch: Epoch,
+    /// The director of the epoch.
+    pub director: Incarnation,
+    /// The difference between the two.
+    #[schema(value_type = Object)]
+    pub delta: ConfigDelta,
+}
+
+impl KeepDeltaRequest {
+    /// Returns the equivalent request with the whole configuration.
+    ///
+    /// # Errors
+    /// `precondition_failed` if the delta does not apply to the configuration that is kept.
+    pub fn complete(self, kept: &Kept) -> Result<KeepRequest, Box<Problem>> {
+        let KeepDeltaRequest { epoch, director, delta } = self;
+        let base = delta.base();
+        let recorded = kept.recorded.as_ref().and_then(|kept| delta.apply(kept));
+        recorded.map(|recorded| KeepRequest { epoch, director, recorded }).ok_or_else(|| {
+            let detail =
+                format!("the configuration of {base} is not kept here; send the whole one");
+            Problem::new(ErrorCode::PreconditionFailed, detail).into()
+        })
+    }
+}
+
 /// What a worker keeps.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Kept {
@@ -387,6 +416,8 @@ pub const POP: Endpoint<PopRequest, Nothing> = Endpoint::linked_post("/v1/pops")
 pub const CONFIRM: Endpoint<ConfirmQuery, Nothing> = Endpoint::linked_get("/v1/confirmation");
 /// `PUT /v1/system_config`, on logs and storages.
 pub const KEEP: Endpoint<KeepRequest, Nothing> = Endpoint::put("/v1/system_config");
+/// `PATCH /v1/system_config`, on logs and storages.
+pub const KEEP_DELTA: Endpoint<KeepDeltaRequest, Nothing> = Endpoint::patch("/v1/system_config");
 /// `GET /v1/system_config`, on logs and storages: what was kept by [`KEEP`].
 pub const KEPT: Endpoint<Nothing, Kept> = Endpoint::get("/v1/system_config");
 /// `GET /v1/status`.

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::director::{LAYOUT, LayoutQuery, LiveLayout};
-use plinth_api::{CallError, Nothing, Target, coordinator};
+use plinth_api::layout_updates::{LAYOUT_UPDATE, LayoutUpdateQuery};
+use plinth_api::{CallError, ErrorCode, Nothing, Target, coordinator};
 use plinth_runtime::Scope;
 use plinth_service::{KnownCoordinators, Peers};
 use plinth_system_config::backup::Backups;
@@ -187,12 +188,14 @@ async fn follow_director(
     doubt: &Notify,
 ) -> bool {
     let mut told = false;
-    let mut query = LayoutQuery::default();
-    let wait = u64::try_from(POLL.as_millis()).unwrap_or(u64::MAX);
+    // The layout that this director has sent last, or at first the one that is known from before.
+    let mut known = sender.borrow().clone();
+    let mut sends_updates = true;
     loop {
         // The first question is answered at once, and what is doubted then is older.
-        let limit = if told { POLL + ASK } else { ASK };
-        let call = async { peers.call(director, &LAYOUT, &query, None, limit).await };
+        let wait = if told { POLL } else { Duration::ZERO };
+        let live = known.as_ref().map(|topology| &topology.live);
+        let call = poll(peers, director, live, wait, &mut sends_updates);
         let answer = tokio::select! {
             biased;
             answer = call => answer,
@@ -208,15 +211,47 @@ async fn follow_director(
             }
         };
         told = true;
-        query = LayoutQuery { index: Some(live.index), wait_ms: wait };
+        let Some(live) = live else { continue };
+        let topology = known.insert(Arc::new(Topology { live }));
         sender.send_if_modified(|current| {
-            let newer = current.as_ref().is_none_or(|current| {
-                (current.epoch(), current.live.index) < (live.config.layout.epoch, live.index)
-            });
+            let place = |it: &Topology| (it.epoch(), it.live.index);
+            let newer = current.as_ref().is_none_or(|current| place(current) < place(topology));
             if newer {
-                *current = Some(Arc::new(Topology { live }));
+                *current = Some(Arc::clone(topology));
             }
             newer
         });
     }
+}
+
+/// Waits for a layout other than `known`. Returns `None` if there is none within `wait`.
+///
+/// Callers doubt the layout whenever the cluster is slow, so confirming an unchanged one must cost the director next to
+/// nothing. `sends_updates` becomes false if the director's release can only send whole layouts.
+async fn poll(
+    peers: &Peers,
+    director: &Target,
+    known: Option<&LiveLayout>,
+    wait: Duration,
+    sends_updates: &mut bool,
+) -> Result<Option<LiveLayout>, CallError> {
+    let wait_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
+    let limit = wait + ASK;
+    if *sends_updates {
+        let query = LayoutUpdateQuery::after(known, wait_ms);
+        let misfit = || CallError::Answer {
+            peer: director.address.clone(),
+            detail: "the change does not apply to the known layout".to_owned(),
+        };
+        match peers.call(director, &LAYOUT_UPDATE, &query, None, limit).await {
+            Ok(update) => {
+                return update.change.map(|it| it.apply(known).ok_or_else(misfit)).transpose();
+            }
+            Err(error) if error.code() == Some(ErrorCode::NotFound) => *sends_updates = false,
+            Err(error) => return Err(error),
+        }
+    }
+    let query =
+        LayoutQuery { index: known.filter(|_| !wait.is_zero()).map(|it| it.index), wait_ms };
+    peers.call(director, &LAYOUT, &query, None, limit).await.map(Some)
 }

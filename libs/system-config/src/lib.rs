@@ -8,6 +8,7 @@ pub mod bootstrap;
 mod change;
 mod codec;
 mod config;
+mod delta;
 mod directory;
 mod envelope;
 mod issuers;
@@ -40,6 +41,7 @@ pub use config::{
     ResolverEntry, Service, ShardMap, ShardSummary, SpreadPolicy, StorageMember, StorageTeam,
     SystemConfig,
 };
+pub use delta::{ConfigDelta, DELTAS_LEVEL};
 pub use directory::{Directory, UnknownPid};
 pub use envelope::{Envelope, EnvelopeError};
 pub use issuers::{Issuer, IssuerError, JwksSource, has_private_key};
@@ -55,7 +57,9 @@ pub use node_state::{NodeState, NodeStateError};
 pub use parameters::{Applied, Parameter, ParameterError};
 pub use phases::{RecoveryPhase, UnknownPhase};
 pub use recorded::Stamp;
-pub use rows::{recorded_from_rows, shards_from_rows, system_mutations, system_rows};
+pub use rows::{
+    recorded_from_rows, shards_from_rows, system_changes, system_mutations, system_rows,
+};
 pub use shard_change::{ShardChange, ShardError};
 pub use sharding::{BOUNDARY_BYTES, MOST_SHARDS, Move, RetiredTag, Sharding, TagOrigin};
 pub use shards::ShardProblem;

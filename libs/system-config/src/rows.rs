@@ -1,8 +1,8 @@
 //! The rows of `\xff/system`: what the system transaction writes, and how it is read back.
 //!
 //! `\xff/system/config` and the shards' rows are the configuration; the other rows say the same
-//! facts one by one. All are written together by [`system_mutations`] and by nothing else, so at
-//! every version they agree.
+//! facts one by one. All are written together by [`system_mutations`] or [`system_changes`] and by
+//! nothing else, so at every version they agree.
 
 use std::collections::BTreeMap;
 
@@ -79,6 +79,26 @@ pub fn system_mutations(
     let clears = keys::rewritten_ranges().into_iter().map(Mutation::ClearRange);
     let sets = rows.into_iter().map(|(key, value)| Mutation::Set { key, value });
     Ok(clears.chain(sets).collect())
+}
+
+/// Returns the mutations that turn the rows of `stored` into those of `recorded`, and touch no other row.
+///
+/// # Errors
+/// A configuration can't be written.
+pub fn system_changes(
+    stored: &Recorded,
+    recorded: &Recorded,
+    last_recovery: &LastRecovery,
+) -> Result<Vec<Mutation>, EncodeError> {
+    let mut old_rows = system_rows(stored, last_recovery)?;
+    let mut mutations = Vec::new();
+    for (key, value) in system_rows(recorded, last_recovery)? {
+        if old_rows.remove(&key).as_ref() != Some(&value) {
+            mutations.push(Mutation::Set { key, value });
+        }
+    }
+    mutations.extend(old_rows.into_keys().map(|key| Mutation::Clear { key }));
+    Ok(mutations)
 }
 
 /// Reads a configuration back from the value of `\xff/system/config` and the rows of

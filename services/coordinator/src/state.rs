@@ -15,7 +15,9 @@ use std::collections::BTreeSet;
 
 use plinth_api::coordinator::{Appointed, Founding, ReadyRequest, RecordRequest, Recovery};
 use plinth_system_config::bootstrap::{EPOCH_GAP, Floor, apart};
-use plinth_system_config::{MEMBERS_LEVEL, NodeEntry, Parameters, Recorded, Stamp};
+use plinth_system_config::{
+    ConfigDelta, DELTAS_LEVEL, MEMBERS_LEVEL, NodeEntry, Parameters, Recorded, Stamp,
+};
 use plinth_types::{
     ClusterId, ConfigVersion, Epoch, GroupId, Incarnation, NodeId, Pid, ServiceRef, Version,
 };
@@ -96,6 +98,15 @@ pub(crate) enum Command {
     },
     /// Records a configuration.
     Record(RecordRequest),
+    /// Records a configuration by its difference from the recorded one. Only from [`DELTAS_LEVEL`] on.
+    RecordDelta {
+        /// The sender's epoch.
+        epoch: Epoch,
+        /// The sender.
+        director: Incarnation,
+        /// The difference.
+        delta: Box<ConfigDelta>,
+    },
     /// Changes parameters while no epoch is ready.
     Configure {
         /// The number of the configuration that is changed.
@@ -209,6 +220,21 @@ impl Command {
 }
 
 impl ClusterState {
+    /// Returns the command that carries out a request. A follower hears no heartbeat while an entry is on its way, so the
+    /// entry is a delta if possible. Should this state be stale, applying the delta fails as the request itself would.
+    pub(crate) fn command_for(&self, request: RecordRequest) -> Command {
+        let base = self.recorded.as_ref().filter(|it| {
+            it.config.format_level >= DELTAS_LEVEL
+                && Some(it.config.config_version) == request.expected
+                && it.stamp() < request.recorded.stamp()
+        });
+        let Some(base) = base.filter(|_| request.recorded.check_shards().is_ok()) else {
+            return Command::Record(request);
+        };
+        let delta = Box::new(ConfigDelta::between(base, &request.recorded));
+        Command::RecordDelta { epoch: request.epoch, director: request.director, delta }
+    }
+
     /// Applies a command, where Raft has these memberships.
     pub(crate) fn apply_in(&mut self, command: Command, members: &Memberships) -> Applied {
         let before = (self.epoch, self.stamp());
@@ -222,6 +248,9 @@ impl ClusterState {
                 Ok(self.appoint(service, pid, cause, above))
             }
             Command::Record(request) => self.record(request, members),
+            Command::RecordDelta { epoch, director, delta } => {
+                self.record_delta(epoch, director, *delta, members)
+            }
             Command::Configure { expected, parameters, what } => {
                 let cause = format!("parameters were changed: {what}");
                 self.configure(expected, cause, |recorded| recorded.with_parameters(parameters))
@@ -400,6 +429,22 @@ impl ClusterState {
         }
         self.recorded = Some(request.recorded);
         Ok(Applied::Done)
+    }
+
+    fn record_delta(
+        &mut self,
+        epoch: Epoch,
+        director: Incarnation,
+        delta: ConfigDelta,
+        members: &Memberships,
+    ) -> Result<Applied, Refusal> {
+        self.check_latest(epoch, director)?;
+        let expected = Some(delta.base().config_version);
+        let Some(recorded) = self.recorded.as_ref().and_then(|held| delta.apply(held)) else {
+            let recorded = self.stamp().map(|stamp| stamp.config_version);
+            return Err(Refusal::Changed { expected, recorded });
+        };
+        self.record(RecordRequest { epoch, director, expected, recorded }, members)
     }
 
     /// The appointment of an epoch that is ready; none while none is.

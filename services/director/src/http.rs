@@ -10,6 +10,7 @@ use plinth_api::config::{ConfigPatch, ConfigPatched, LevelRaised, PatchQuery, Ra
 use plinth_api::config_change::ConfigChange;
 use plinth_api::director::{Appointment, Dismissal, LayoutQuery, LiveLayout, Status};
 use plinth_api::issuers::{ChangeIssuer, IssuerChanged};
+use plinth_api::layout_updates::{LayoutUpdate, LayoutUpdateQuery};
 use plinth_api::members::{MembersRecorded, RecordMembers};
 use plinth_api::nodes::{NodeOrdered, OrderNode};
 use plinth_api::users::{self, ChangeUser, UserChanged};
@@ -18,6 +19,7 @@ use plinth_service::{
     Answer, ChangeRequest, FENCED, Fails as _, Failure, Json, Query, Routes, SharedRoutes, changed,
 };
 use plinth_types::{Epoch, Incarnation};
+use serde_json::value::RawValue;
 use tokio::time::{Instant, timeout};
 use utoipa_axum::routes;
 
@@ -72,6 +74,7 @@ fn routes() -> Routes<DirectorHandle> {
         .service(routes!(appoint).fails(FENCED))
         .service(routes!(dismiss).fails(FENCED))
         .service(routes!(layout).fails(&[ErrorCode::NotReady]))
+        .service(routes!(layout_update).fails(&[ErrorCode::NotReady]))
         .service(routes!(change).fails(CHANGE_REFUSALS))
         .service(routes!(raise_level).fails(LEVEL_REFUSALS))
         .service(routes!(order_node).fails(ORDER_REFUSALS))
@@ -178,10 +181,31 @@ async fn layout(
     // Nothing new in time is answered with what there is.
     let _ = timeout(wait, live.wait_for(has_changed)).await;
     let current = live.borrow().clone();
-    current.map(Json).ok_or_else(|| {
-        let phase = handle.progress.status().phase;
-        Failure::new(ErrorCode::NotReady, format!("no layout is recorded yet: {phase}"))
-    })
+    current.map(Json).ok_or_else(|| no_layout(&handle))
+}
+
+/// Waits until the layout differs from the caller's, and returns the difference.
+#[utoipa::path(
+    get,
+    path = "/v1/layout/updates",
+    params(LayoutUpdateQuery),
+    responses((status = 200, description = "The change, if there is one", body = LayoutUpdate))
+)]
+async fn layout_update(
+    State(handle): State<DirectorHandle>,
+    Query(query): Query<LayoutUpdateQuery>,
+) -> Answer<Box<RawValue>> {
+    let mut live = handle.live.subscribe();
+    let wait = Duration::from_millis(query.wait_ms).min(LAYOUT_WAIT_MAX);
+    let _ =
+        timeout(wait, live.wait_for(|live| live.as_ref().is_some_and(|it| !query.has(it)))).await;
+    let update = handle.live.update(&query).ok_or_else(|| no_layout(&handle))?;
+    update.map(Json).map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))
+}
+
+fn no_layout(handle: &DirectorHandle) -> Failure {
+    let phase = handle.progress.status().phase;
+    Failure::new(ErrorCode::NotReady, format!("no layout is recorded yet: {phase}"))
 }
 
 /// Makes a change of the configuration, which the epoch does once it accepts commits.

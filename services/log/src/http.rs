@@ -2,9 +2,9 @@
 
 use axum::extract::State;
 use plinth_api::log::{
-    self, Assignment, ConfirmQuery, Entry, KeepRequest, Kept, LockAnswer, LockRequest, PopRequest,
-    ProbeAnswer, ProbeRequest, PullAnswer, PullQuery, PushAnswer, SharedPop, SharedPopAnswer,
-    SharedPull, SharedPullAnswer, Status,
+    self, Assignment, ConfirmQuery, Entry, KeepDeltaRequest, KeepRequest, Kept, LockAnswer,
+    LockRequest, PopRequest, ProbeAnswer, ProbeRequest, PullAnswer, PullQuery, PushAnswer,
+    SharedPop, SharedPopAnswer, SharedPull, SharedPullAnswer, Status,
 };
 use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{Answer, FENCED, Fails as _, Json, Mailbox, Query, Routes, SharedRoutes};
@@ -40,6 +40,9 @@ fn routes() -> Routes<Handle> {
         .service(routes!(confirm).fails(FENCED).fails(&[ErrorCode::Damaged]))
         .service(routes!(probe).fails(WRITE).fails(&[ErrorCode::NotReady]))
         .service(routes!(keep).fails(FENCED).fails(WRITE))
+        .service(
+            routes!(keep_delta).fails(FENCED).fails(WRITE).fails(&[ErrorCode::PreconditionFailed]),
+        )
         .service(routes!(kept).fails(&[ErrorCode::NotReady, ErrorCode::Damaged]))
         .observer(routes!(status).fails(&[ErrorCode::NotReady, ErrorCode::Damaged]))
         .linked(&log::PUSH, |handle, entry| push(State(handle), Json(entry)))
@@ -138,6 +141,18 @@ async fn probe(
     responses((status = 200, body = Nothing)))]
 async fn keep(State(handle): State<Handle>, Json(request): Json<KeepRequest>) -> Answer<Nothing> {
     handle.answer(|reply| Command::Keep(Box::new(request), reply)).await
+}
+
+/// Keeps the configuration that results from a change of the kept one.
+#[utoipa::path(patch, path = "/v1/system_config", tag = "log", request_body = KeepDeltaRequest,
+    responses((status = 200, body = Nothing)))]
+async fn keep_delta(
+    State(handle): State<Handle>,
+    Json(request): Json<KeepDeltaRequest>,
+) -> Answer<Nothing> {
+    let request =
+        request.complete(&handle.ask(Command::Kept).await?).map_err(|problem| *problem)?;
+    keep(State(handle), Json(request)).await
 }
 
 /// The configuration that the log keeps.

@@ -1,7 +1,7 @@
 //! The storage's endpoints.
 
 use axum::extract::State;
-use plinth_api::log::{KeepRequest, Kept};
+use plinth_api::log::{KeepDeltaRequest, KeepRequest, Kept};
 use plinth_api::shards::{MeasureRequest, Measurement, SweepRequest};
 use plinth_api::storage::{
     self, Assignment, ChangesAnswer, ChangesRequest, Page, PageRequest, PastRead, PastRows,
@@ -60,6 +60,9 @@ fn routes() -> Routes<Handle> {
         .service(routes!(measure).fails(FENCED).fails(&[ErrorCode::NotReady]))
         .service(routes!(sweep).fails(FENCED).fails(STORED).fails(&[ErrorCode::NotReady]))
         .service(routes!(keep).fails(FENCED).fails(STORED))
+        .service(
+            routes!(keep_delta).fails(FENCED).fails(STORED).fails(&[ErrorCode::PreconditionFailed]),
+        )
         .service(routes!(kept).fails(STORED).fails(&[ErrorCode::NotReady]))
         .observer(routes!(status).fails(&[ErrorCode::NotReady, ErrorCode::Damaged]))
         .linked(&storage::READ, |handle, request| read(State(handle), Json(request)))
@@ -177,6 +180,18 @@ async fn sweep(State(handle): State<Handle>, Json(request): Json<SweepRequest>) 
     responses((status = 200, body = Nothing)))]
 async fn keep(State(handle): State<Handle>, Json(request): Json<KeepRequest>) -> Answer<Nothing> {
     handle.answer(|reply| Command::Keep(Box::new(request), reply)).await
+}
+
+/// Keeps the configuration that results from a change of the kept one.
+#[utoipa::path(patch, path = "/v1/system_config", tag = "storage", request_body = KeepDeltaRequest,
+    responses((status = 200, body = Nothing)))]
+async fn keep_delta(
+    State(handle): State<Handle>,
+    Json(request): Json<KeepDeltaRequest>,
+) -> Answer<Nothing> {
+    let request =
+        request.complete(&handle.ask(Command::Kept).await?).map_err(|problem| *problem)?;
+    keep(State(handle), Json(request)).await
 }
 
 /// The configuration that is kept.

@@ -12,6 +12,7 @@ mod bootstrap_rebuild;
 mod bootstrap_table;
 mod change;
 mod codec;
+mod delta;
 mod golden;
 mod level_change;
 mod members;

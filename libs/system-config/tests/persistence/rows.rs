@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use plinth_system_config::{
-    DecodeError, LastRecovery, Recorded, decode_stored, keys, recorded_from_rows, system_mutations,
-    system_rows,
+    DecodeError, LastRecovery, Recorded, decode_stored, keys, recorded_from_rows, system_changes,
+    system_mutations, system_rows,
 };
 use plinth_types::{Key, KeyRange, Mutation, Value};
 use proptest::prelude::*;
@@ -57,6 +57,16 @@ proptest! {
         apply(&mut rows, system_mutations(&after, &last).unwrap());
         prop_assert_eq!(&rows, &system_rows(&after, &last).unwrap());
         prop_assert_eq!(read(&rows).unwrap(), after);
+    }
+
+    #[test]
+    fn changes_give_the_same_rows_as_a_rewrite(before in recorded(), after in recorded()) {
+        let (before, after) = (with_distinct_shards(before), with_distinct_shards(after));
+        let last = samples::last_recovery();
+        let mut rows = system_rows(&before, &last).unwrap();
+        apply(&mut rows, system_changes(&before, &after, &last).unwrap());
+        prop_assert_eq!(rows, system_rows(&after, &last).unwrap());
+        prop_assert_eq!(system_changes(&after, &after, &last).unwrap(), []);
     }
 
     #[test]

@@ -24,7 +24,7 @@ fn order(recorded: &Recorded, change: ShardChange) -> Result<Option<Recorded>, S
 }
 
 /// Does what a recovery does.
-fn reshaped(mut recorded: Recorded) -> Recorded {
+pub(crate) fn reshaped(mut recorded: Recorded) -> Recorded {
     recorded.reshape();
     let layout = &mut recorded.config.layout;
     for log in &mut layout.logs {

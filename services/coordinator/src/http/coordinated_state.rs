@@ -74,7 +74,7 @@ pub(super) async fn record(
 ) -> Served<Nothing> {
     match node.place(passed_on)? {
         Place::Here(group) => {
-            node.write(&group, Command::Record(request)).await?;
+            node.write(&group, group.state().command_for(request)).await?;
             Ok(served(node.context.service(), Nothing {}))
         }
         Place::There(leader) => {

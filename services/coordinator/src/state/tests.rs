@@ -6,6 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 
+mod deltas;
 mod members;
 
 const CLUSTER: ClusterId = ClusterId(0xc1);

@@ -6,8 +6,8 @@
 //! 2. every log keeps it durably, and from then on keeps and drops data by its teams. So what the logs
 //!    have dropped by a configuration, they know the configuration of, and a re-founding finds it;
 //! 3. it is public: storages are told what it is to them ([`crate::distributor::assignments`]), clients route by it;
-//! 4. one transaction rewrites it in `\xff/system`, as the epoch's first one wrote it. It is proved in
-//!    the same way: durable in a majority of its own config team and of the one before. A storage that just left
+//! 4. one transaction writes the rows of `\xff/system` that differ. It is proved like the epoch's
+//!    first one: durable in a majority of its own config team and of the one before. A storage that just left
 //!    that one need only keep the configuration;
 //! 5. the coordinators hear of it: the next recovery must be confirmed by *its* config team.
 //!

@@ -1,4 +1,4 @@
-//! A configuration in the cluster's own storage: one transaction writes all of it, and it counts once a majority of
+//! A configuration in the cluster's own storage: one transaction writes it, and it counts once a majority of
 //! its config team, and of the last proved one's, has it on disk.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,9 +8,10 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use plinth_api::Nothing;
 use plinth_api::commit_proxy::{COMMIT, CommitRequest, Peer};
-use plinth_api::log::KEEP;
 use plinth_api::storage::{self, SHARD_CONFIG, ShardConfig, ShardConfigQuery};
-use plinth_system_config::{LastRecovery, Recorded, VERSIONS_LEVEL, system_mutations};
+use plinth_system_config::{
+    LastRecovery, Recorded, VERSIONS_LEVEL, system_changes, system_mutations,
+};
 use plinth_telemetry::record_version;
 use plinth_types::{Key, Mutation, ServiceRef, StoreId, VERSIONS_SINCE, Value, Version};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -19,6 +20,7 @@ use super::proof::Proof;
 use crate::config::{ASSIGN_LIMIT, RETRY, SHARD_CONFIG_WAIT};
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::{Fatal, RedactedError};
+use crate::epoch::keeping::keep;
 use crate::epoch::plan::Plan;
 use crate::epoch::registry::WorkerStatus;
 use crate::meters::Step;
@@ -36,7 +38,9 @@ pub(crate) async fn persist(
     deadline: Instant,
 ) -> Result<Version, Fatal> {
     let limit = deadline.saturating_duration_since(Instant::now());
-    let version = commit(ctx, plan, last_recovery, limit).await?;
+    // Only this epoch's own transactions are known to be what storage has. Each epoch therefore begins with a rewrite.
+    let stored = ready.filter(|ready| ready.config.epoch == ctx.epoch);
+    let version = commit(ctx, plan, stored, last_recovery, limit).await?;
     tracing::info!(%version, "system transaction committed");
     let mut proof = Proof::new(&plan.recorded, last_recovery, version, ready)
         .map_err(|error| Fatal::new(format!("the configuration can't be written: {error}")))?;
@@ -50,10 +54,15 @@ pub(crate) async fn persist(
 async fn commit(
     ctx: &EpochContext,
     plan: &Plan,
+    stored: Option<&Recorded>,
     last_recovery: &LastRecovery,
     limit: Duration,
 ) -> Result<Version, Fatal> {
-    let mut mutations = system_mutations(&plan.recorded, last_recovery)
+    let mutations = match stored {
+        Some(stored) => system_changes(stored, &plan.recorded, last_recovery),
+        None => system_mutations(&plan.recorded, last_recovery),
+    };
+    let mut mutations = mutations
         .map_err(|error| Fatal::new(format!("the configuration can't be written: {error}")))?;
     if plan.recorded.config.format_level >= VERSIONS_LEVEL {
         // Storages take the first of these, and keep the versions of keys from there on.
@@ -162,8 +171,7 @@ async fn keep_at_leaver(
     if status.map_err(words)?.store != store {
         return Err("it has another directory".to_owned());
     }
-    let kept = ctx.call(&peer, KEEP, &plan.keep_request(), ASSIGN_LIMIT).await;
-    kept.map(drop).map_err(words)
+    keep(ctx, plan, &peer).await.map_err(words)
 }
 
 fn running(ctx: &EpochContext, store: StoreId, service: &ServiceRef) -> Result<Peer, String> {

@@ -2,7 +2,6 @@
 
 use futures::future::try_join_all;
 use plinth_api::coordinator::{RECORD, RecordRequest};
-use plinth_api::log::KEEP;
 use plinth_system_config::Recorded;
 use plinth_types::ConfigVersion;
 use tokio::time::{Instant, sleep};
@@ -11,6 +10,7 @@ use crate::config::{ASSIGN_LIMIT, RECORD_DEADLINE, RECORD_LIMIT, RETRY};
 use crate::epoch::context::EpochContext;
 use crate::epoch::coordinators::is_refusal;
 use crate::epoch::fatal::{Fatal, RedactedError};
+use crate::epoch::keeping::keep;
 use crate::epoch::plan::Plan;
 
 /// The compare-and-set: `recorded` in the place of the configuration with the number `expected`.
@@ -55,8 +55,9 @@ pub(crate) async fn record(
 /// Has every log keep the plan's configuration on disk.
 pub(crate) async fn keep_at_logs(ctx: &EpochContext, plan: &Plan) -> Result<(), Fatal> {
     const DOING: &str = "keeping the configuration";
-    let request = plan.keep_request();
     let logs = plan.recruits.logs.iter();
-    let kept = logs.map(|log| ctx.tell(&log.peer, DOING, KEEP, &request, ASSIGN_LIMIT));
+    let kept = logs.map(|log| {
+        EpochContext::insist(&log.peer, DOING, ASSIGN_LIMIT, || keep(ctx, plan, &log.peer))
+    });
     try_join_all(kept).await.map(drop)
 }

@@ -280,10 +280,20 @@ impl EpochContext {
         request: &Req,
         limit: Duration,
     ) -> Result<Resp, Fatal> {
+        EpochContext::insist(peer, doing, limit, || self.ask(peer, &endpoint, request, limit)).await
+    }
+
+    /// Repeats any call as [`EpochContext::tell`] does.
+    pub(crate) async fn insist<T, F: Future<Output = Result<T, CallError>>>(
+        peer: &Peer,
+        doing: &str,
+        limit: Duration,
+        call: impl Fn() -> F,
+    ) -> Result<T, Fatal> {
         let deadline = Instant::now() + limit.min(ASSIGN_LIMIT);
         let mut pause = BUSY_PAUSE;
         loop {
-            match self.ask(peer, &endpoint, request, limit).await {
+            match call().await {
                 Err(error) if error.may_pass() && Instant::now() + pause < deadline => {
                     tracing::info!(service = %peer.service, %error, "{doing} has to wait");
                     sleep(pause).await;

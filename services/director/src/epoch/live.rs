@@ -1,26 +1,49 @@
 //! The layout as it lives: the recorded one with the processes that fill its places now.
 
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
 use plinth_api::director::{LiveLayout, Placed};
+use plinth_api::layout_updates::LayoutUpdateQuery;
 use plinth_system_config::{Directory, Recorded};
 use plinth_types::{Pid, ServiceRef};
+use serde_json::value::RawValue;
 use tokio::sync::watch;
+
+use super::layout_updates::LayoutUpdates;
 
 /// The live layout, for callers that poll for it; none before the layout is recorded.
 #[derive(Clone)]
-pub(crate) struct Live(watch::Sender<Option<LiveLayout>>);
+pub(crate) struct Live {
+    layout: watch::Sender<Option<LiveLayout>>,
+    updates: Arc<Mutex<LayoutUpdates>>,
+}
 
 impl Live {
     pub(crate) fn new() -> Live {
-        Live(watch::Sender::new(None))
+        Live { layout: watch::Sender::new(None), updates: Arc::default() }
+    }
+
+    fn updates(&self) -> MutexGuard<'_, LayoutUpdates> {
+        self.updates.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the encoded update for a follower, or `None` before the layout is recorded.
+    pub(crate) fn update(
+        &self,
+        query: &LayoutUpdateQuery,
+    ) -> Option<serde_json::Result<Box<RawValue>>> {
+        let layout = self.layout.borrow();
+        Some(self.updates().encode(layout.as_ref()?, query))
     }
 
     pub(crate) fn subscribe(&self) -> watch::Receiver<Option<LiveLayout>> {
-        self.0.subscribe()
+        self.layout.subscribe()
     }
 
     /// The layout has been recorded; commits are not accepted yet.
     pub(crate) fn publish(&self, recorded: &Recorded, directory: &Directory) {
-        self.0.send_replace(Some(LiveLayout {
+        self.updates().remember(recorded);
+        self.layout.send_replace(Some(LiveLayout {
             index: 1,
             accepting_commits: false,
             config: recorded.config.to_memory(directory),
@@ -36,7 +59,7 @@ impl Live {
 
     /// Whether commits are accepted.
     pub(crate) fn accepts_commits(&self) -> bool {
-        self.0.borrow().as_ref().is_some_and(|live| live.accepting_commits)
+        self.layout.borrow().as_ref().is_some_and(|live| live.accepting_commits)
     }
 
     /// A service has another process, or none.
@@ -54,6 +77,7 @@ impl Live {
 
     /// Another configuration is recorded within the epoch.
     pub(crate) fn amend(&self, recorded: &Recorded) {
+        self.updates().remember(recorded);
         self.change(|live| {
             let known = live.directory.drain(..).map(|placed| (placed.service, placed.pid));
             let directory: Directory = known.collect();
@@ -65,14 +89,14 @@ impl Live {
 
     /// The processes that are known.
     pub(crate) fn directory(&self) -> Directory {
-        let live = self.0.borrow();
+        let live = self.layout.borrow();
         let known = live.iter().flat_map(|live| &live.directory);
         known.map(|placed| (placed.service.clone(), placed.pid.clone())).collect()
     }
 
     /// The index bumps only where something changes.
     fn change(&self, apply: impl FnOnce(&mut LiveLayout)) {
-        self.0.send_if_modified(|current| {
+        self.layout.send_if_modified(|current| {
             let Some(live) = current else { return false };
             let before = live.clone();
             apply(live);

@@ -6,6 +6,8 @@ pub(crate) mod coordinators;
 pub(crate) mod fatal;
 pub(crate) mod faulty_nodes;
 pub(crate) mod handle;
+pub(crate) mod keeping;
+mod layout_updates;
 pub(crate) mod live;
 pub(crate) mod plan;
 pub(crate) mod progress;

@@ -2,6 +2,7 @@
 //! Pure: it is drawn up once everybody is recruited, and then carried out as it stands.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use plinth_api::commit_proxy::{LogPeer, Peer, ResolverPeer};
 use plinth_api::log::{Generation, LockAnswer, TagMembers};
@@ -9,14 +10,16 @@ use plinth_api::storage::{CopySource, Joining, TagAssignment};
 use plinth_api::{commit_proxy, log, resolver, sequencer, storage};
 use plinth_system_config::backup::{Backups, Restore};
 use plinth_system_config::{
-    Coordinator, FORMAT_LEVEL, Layout, LogEntry, NodeEntry, Parameters, Policies, Recorded,
-    ResolverEntry, ShardMap, Sharding, StorageMember, StorageTeam, SystemConfig,
+    ConfigDelta, Coordinator, FORMAT_LEVEL, Layout, LogEntry, NodeEntry, Parameters, Policies,
+    Recorded, ResolverEntry, ShardMap, Sharding, StorageMember, StorageTeam, SystemConfig,
 };
 use plinth_types::{
     ClusterId, ConfigVersion, Epoch, GroupId, Incarnation, Key, KeyRange, NodeId, Pid, ServiceRef,
     StoreId, Tag, Version, Zone,
 };
 
+use crate::config::HEAVY_BACKLOG_BYTES;
+use crate::epoch::keeping::KeepRequests;
 use crate::epoch::registry::{Registry, WorkerStatus};
 use crate::epoch::team_changes::TeamChanges;
 
@@ -105,6 +108,7 @@ pub(crate) struct Plan {
     pub(crate) versions: Versions,
     pub(crate) recruits: Recruits,
     pub(crate) team_changes: TeamChanges,
+    pub(super) keep_requests: Arc<KeepRequests>,
     incarnation: Incarnation,
     /// What each log copies and from which logs.
     copies: BTreeMap<StoreId, Vec<log::CopySource>>,
@@ -123,10 +127,9 @@ pub(crate) enum PlanError {
 }
 
 /// Gives every tag its logs: those that have it stay, further ones are added up to `copies`, spread
-/// over zones and evenly over logs. The answer is in the order of `logs`. With `evens_out`, a log hands on the tags
-/// beyond its share; otherwise logs that were added would get only the tags of later splits.
+/// over zones and evenly over logs. The answer is in the order of `logs`. With `evens_out`, an even spread comes
+/// before keeping tags where they are; otherwise added logs would get only the tags of later splits.
 fn assign_tags(logs: &[LogRecruit], tags: &[Tag], copies: usize, evens_out: bool) -> Vec<Vec<Tag>> {
-    let share = (tags.len() * copies).div_ceil(logs.len().max(1));
     let mut assigned: Vec<Vec<Tag>> = vec![Vec::new(); logs.len()];
     for tag in tags {
         let mut zones: BTreeMap<&Zone, usize> = BTreeMap::new();
@@ -135,8 +138,8 @@ fn assign_tags(logs: &[LogRecruit], tags: &[Tag], copies: usize, evens_out: bool
             let best = left.iter().copied().min_by_key(|&index| {
                 let log = &logs[index];
                 let in_zone = zones.get(&log.zone).copied().unwrap_or(0);
-                let is_full = evens_out && assigned[index].len() >= share;
-                (in_zone, is_full, !log.holds.contains(tag), assigned[index].len(), log.store)
+                let load = assigned[index].len();
+                (in_zone, evens_out.then_some(load), !log.holds.contains(tag), load, log.store)
             });
             let Some(best) = best else { break };
             left.retain(|index| *index != best);
@@ -261,9 +264,17 @@ impl Plan {
         let new_tags: Vec<Tag> = tags.difference(&old_tags).copied().collect();
         let copies_of_tag =
             usize::try_from(recorded.config.parameters.replication).unwrap_or(usize::MAX);
+        // A log copies each tag that it gains before the epoch can begin, so tags move only while they hold little.
+        let is_light =
+            survivors.iter().all(|it| log::bytes_of(&it.answer.tags) < 2 * HEAVY_BACKLOG_BYTES);
         let has_grown =
             continued.is_some_and(|it| it.config.layout.logs.len() < recruits.logs.len());
-        let assigned = assign_tags(&recruits.logs, &Vec::from_iter(tags), copies_of_tag, has_grown);
+        let assigned = assign_tags(
+            &recruits.logs,
+            &Vec::from_iter(tags),
+            copies_of_tag,
+            has_grown && is_light,
+        );
 
         let (layout, mut copies) = (&mut recorded.config.layout, BTreeMap::new());
         for ((log, entry), tags) in recruits.logs.iter().zip(&mut layout.logs).zip(assigned) {
@@ -292,6 +303,7 @@ impl Plan {
             versions,
             recruits,
             team_changes,
+            keep_requests: Arc::default(),
             incarnation,
             copies,
             given_up,
@@ -407,7 +419,11 @@ impl Plan {
 
     /// The same epoch with another configuration.
     pub(crate) fn amended(&self, recorded: Recorded) -> Plan {
-        let mut plan = Plan { recorded, ..self.clone() };
+        let delta = ConfigDelta::between(&self.recorded, &recorded);
+        let (epoch, director) = (self.layout().epoch, self.incarnation);
+        let keep_requests =
+            KeepRequests::with_delta(log::KeepDeltaRequest { epoch, director, delta });
+        let mut plan = Plan { recorded, keep_requests: Arc::new(keep_requests), ..self.clone() };
         plan.team_changes.record(&self.recorded, &plan.recorded);
         plan
     }

@@ -5,7 +5,6 @@ use std::future::Future;
 
 use futures::future::join_all;
 use plinth_api::commit_proxy::Peer;
-use plinth_api::log::KEEP;
 use plinth_api::storage::{self, TagAssignment};
 use plinth_types::{Pid, ServiceRef, StoreId};
 use tokio::time::{Instant, timeout_at};
@@ -13,6 +12,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::config::{ASSIGN_LIMIT, STORAGE_PATIENCE};
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::{Fatal, is_superseded};
+use crate::epoch::keeping::keep;
 use crate::epoch::plan::Plan;
 
 /// The storages that have taken up the epoch, with their processes.
@@ -59,8 +59,8 @@ pub(crate) async fn keep_at_storage(
     store: StoreId,
     peer: Peer,
 ) -> Result<Option<(StoreId, Pid)>, Fatal> {
-    match ctx.call(&peer, KEEP, &plan.keep_request(), ASSIGN_LIMIT).await {
-        Ok(_) => Ok(Some((store, peer.pid))),
+    match keep(ctx, plan, &peer).await {
+        Ok(()) => Ok(Some((store, peer.pid))),
         Err(error) if is_superseded(&error) => {
             let by = format_args!("{} serves a later epoch", peer.service);
             Err(Fatal::superseded_says(&error, by))
