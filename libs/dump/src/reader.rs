@@ -42,6 +42,7 @@ impl<'a> Reader<'a> {
     /// [`ReadError::Record`] stands for one record, after which reading can continue. Other errors are final.
     pub fn read(&mut self) -> Result<Option<Record>, ReadError> {
         let Reader { source, parser, buffer } = self;
+        source.skip_overlong(buffer)?;
         match parser {
             Parser::JsonLines => json_lines::read(source, buffer),
             Parser::Table(parser) => parser.read(source, buffer),

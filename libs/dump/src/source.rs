@@ -10,6 +10,8 @@ use crate::ReadError;
 
 /// The most bytes of a file that one record may take. The largest valid record, fully escaped, takes 660 kB.
 pub(crate) const RECORD_LIMIT: usize = 1 << 20;
+/// The most bytes that are passed over to get behind an overlong record.
+const SKIP_LIMIT: usize = 64 << 20;
 const BUFFER_BYTES: usize = 64 << 10;
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
@@ -22,6 +24,14 @@ pub(crate) struct Source<'a> {
     line: u64,
     /// The line on which the current record begins.
     pub(crate) record_line: u64,
+    /// The record that was refused as overlong before its end was read.
+    overlong: Option<Extent>,
+}
+
+/// Where a record ends.
+enum Extent {
+    Line,
+    JsonValue(Nesting),
 }
 
 impl<'a> Source<'a> {
@@ -54,7 +64,7 @@ impl<'a> Source<'a> {
             input.read_exact(&mut [0; BYTE_ORDER_MARK.len()])?;
         }
         let input = BufReader::with_capacity(BUFFER_BYTES, input);
-        Ok((Source { input, line: 1, record_line: 1 }, head))
+        Ok((Source { input, line: 1, record_line: 1, overlong: None }, head))
     }
 
     /// Notes that a record begins at the next byte.
@@ -70,10 +80,6 @@ impl<'a> Source<'a> {
         ReadError::File { line: self.line, reason: reason.to_owned() }
     }
 
-    pub(crate) fn too_long(&self) -> ReadError {
-        self.bad_record(format!("the record is longer than {RECORD_LIMIT} bytes"))
-    }
-
     fn buffer(&mut self) -> Result<&[u8], ReadError> {
         let line = self.line;
         self.input.fill_buf().map_err(|error| unreadable(line, &error))
@@ -85,27 +91,62 @@ impl<'a> Source<'a> {
 
     /// Replaces `line` with the next line, including its LF, CRLF or CR. Returns false at the end of the file.
     pub(crate) fn read_line(&mut self, line: &mut Vec<u8>) -> Result<bool, ReadError> {
-        line.clear();
+        self.read_record(Extent::Line, line).map(|()| !line.is_empty())
+    }
+
+    /// Replaces `text` with a record, or refuses the record as soon as it passes the limit.
+    fn read_record(&mut self, mut extent: Extent, text: &mut Vec<u8>) -> Result<(), ReadError> {
+        text.clear();
         loop {
-            let buffer = self.buffer()?;
-            let end = buffer.iter().position(|byte| matches!(byte, b'\n' | b'\r'));
-            let length = end.map_or(buffer.len(), |end| end + 1);
-            let terminator = end.map(|end| buffer[end]);
-            // The rest of an overlong line is consumed, so that the caller can skip the record.
-            if line.len() <= RECORD_LIMIT {
-                line.extend_from_slice(&buffer[..length]);
+            let has_ended = self.read_part(&mut extent, text)?;
+            if text.len() > RECORD_LIMIT {
+                self.overlong = (!has_ended).then_some(extent);
+                return Err(
+                    self.bad_record(format!("the record is longer than {RECORD_LIMIT} bytes"))
+                );
             }
-            self.input.consume(length);
-            if terminator == Some(b'\r') && self.peek_byte()? == Some(b'\n') {
-                self.input.consume(1);
-                line.push(b'\n');
-            }
-            self.line += u64::from(terminator.is_some());
-            if terminator.is_some() || length == 0 {
-                break;
+            if has_ended {
+                return Ok(());
             }
         }
-        if line.len() > RECORD_LIMIT { Err(self.too_long()) } else { Ok(!line.is_empty()) }
+    }
+
+    /// Consumes the rest of an overlong record, if the last one was such. `scratch` is overwritten.
+    pub(crate) fn skip_overlong(&mut self, scratch: &mut Vec<u8>) -> Result<(), ReadError> {
+        let Some(mut extent) = self.overlong.take() else { return Ok(()) };
+        let mut skipped = 0;
+        while skipped <= SKIP_LIMIT {
+            scratch.clear();
+            if self.read_part(&mut extent, scratch)? {
+                return Ok(());
+            }
+            skipped += scratch.len();
+        }
+        let reason = format!("the record is longer than {SKIP_LIMIT} bytes, and cannot be skipped");
+        Err(ReadError::File { line: self.record_line, reason })
+    }
+
+    /// Appends at most one buffer of a record to `text`. Returns true at the record's end.
+    fn read_part(&mut self, extent: &mut Extent, text: &mut Vec<u8>) -> Result<bool, ReadError> {
+        match extent {
+            Extent::Line => self.read_line_part(text),
+            Extent::JsonValue(nesting) => self.read_json_part(nesting, text),
+        }
+    }
+
+    fn read_line_part(&mut self, line: &mut Vec<u8>) -> Result<bool, ReadError> {
+        let buffer = self.buffer()?;
+        let end = buffer.iter().position(|byte| matches!(byte, b'\n' | b'\r'));
+        let length = end.map_or(buffer.len(), |end| end + 1);
+        let terminator = end.map(|end| buffer[end]);
+        line.extend_from_slice(&buffer[..length]);
+        self.input.consume(length);
+        if terminator == Some(b'\r') && self.peek_byte()? == Some(b'\n') {
+            self.input.consume(1);
+            line.push(b'\n');
+        }
+        self.line += u64::from(terminator.is_some());
+        Ok(terminator.is_some() || length == 0)
     }
 
     /// Skips whitespace, and returns the next byte without consuming it.
@@ -148,27 +189,27 @@ impl<'a> Source<'a> {
     /// Replaces `value` with the text of the next JSON value, which begins a record. Only finds the value's end: the
     /// caller validates it.
     pub(crate) fn read_json_value(&mut self, value: &mut Vec<u8>) -> Result<(), ReadError> {
-        value.clear();
         self.peek_token()?;
         self.begin_record();
-        let mut nesting = Nesting::default();
-        loop {
-            let buffer = self.buffer()?;
-            if buffer.is_empty() {
-                return Err(self.truncated());
-            }
-            let end = buffer.iter().position(|byte| nesting.ends_before(*byte));
-            let part = &buffer[..end.unwrap_or(buffer.len())];
-            if value.len() <= RECORD_LIMIT {
-                value.extend_from_slice(part);
-            }
-            let (length, lines) = (part.len(), part.iter().filter(|byte| **byte == b'\n').count());
-            self.input.consume(length);
-            self.line += lines as u64;
-            if end.is_some() || nesting.is_closed {
-                return if value.len() > RECORD_LIMIT { Err(self.too_long()) } else { Ok(()) };
-            }
+        self.read_record(Extent::JsonValue(Nesting::default()), value)
+    }
+
+    fn read_json_part(
+        &mut self,
+        nesting: &mut Nesting,
+        value: &mut Vec<u8>,
+    ) -> Result<bool, ReadError> {
+        let buffer = self.buffer()?;
+        if buffer.is_empty() {
+            return Err(self.truncated());
         }
+        let end = buffer.iter().position(|byte| nesting.ends_before(*byte));
+        let part = &buffer[..end.unwrap_or(buffer.len())];
+        value.extend_from_slice(part);
+        let (length, lines) = (part.len(), part.iter().filter(|byte| **byte == b'\n').count());
+        self.input.consume(length);
+        self.line += lines as u64;
+        Ok(end.is_some() || nesting.is_closed)
     }
 }
 

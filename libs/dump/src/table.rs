@@ -20,14 +20,13 @@ use crate::{ReadError, Record, decode_base64, utf8};
 
 pub(crate) const COLUMNS: [&str; 5] = ["key", "value", "ttl", "lease", "base64"];
 const DELIMITERS: [u8; 4] = *b",;\t|";
+/// With their full-width forms, which Excel accepts in East Asian locales.
+const FORMULA_STARTS: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
 /// The most lines, such as a title or Excel's `sep=;`, that may precede the header.
 const TITLE_LINES: usize = 10;
 
 pub(crate) fn write(output: &mut csv::Writer<impl Write>, record: &Record) -> io::Result<()> {
-    // A row with a blank key could be taken for a blank row, and a leading U+FEFF for a byte-order mark.
-    let key = plain_text(record.key.as_bytes())
-        .filter(|text| !text.trim().is_empty() && !text.starts_with('\u{feff}'));
-    let value = plain_text(record.value.as_bytes());
+    let (key, value) = (plain_key(record.key.as_bytes()), plain_text(record.value.as_bytes()));
     let encoded = match (key, value) {
         (Some(_), Some(_)) => "",
         (None, Some(_)) => "key",
@@ -41,9 +40,42 @@ pub(crate) fn write(output: &mut csv::Writer<impl Write>, record: &Record) -> io
     Ok(output.write_record([&*key, &*value, &*ttl, lease, encoded])?)
 }
 
-/// Returns the bytes as text if they would survive a conversion of the file's line endings or encoding.
+/// Returns the bytes as text if they would survive a conversion of the file's line endings or encoding, and if no
+/// spreadsheet would compute them.
 fn plain_text(bytes: &[u8]) -> Option<&str> {
-    std::str::from_utf8(bytes).ok().filter(|text| !text.contains(char::is_control))
+    let text = std::str::from_utf8(bytes).ok()?;
+    (!text.contains(char::is_control) && !has_formula(text)).then_some(text)
+}
+
+/// A row with a blank key could be taken for a blank row, and a leading U+FEFF for a byte-order mark.
+fn plain_key(bytes: &[u8]) -> Option<&str> {
+    plain_text(bytes).filter(|text| !text.trim().is_empty() && !text.starts_with('\u{feff}'))
+}
+
+/// Returns true if a spreadsheet may find a formula in a field. Many split fields at semicolons too, and trim them.
+fn has_formula(text: &str) -> bool {
+    let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
+    let is_negative_number =
+        text.strip_prefix('-').is_some_and(|number| number.splitn(2, '.').all(is_digits));
+    let is_formula = |cell: &str| {
+        cell.trim_start_matches(|it: char| it.is_whitespace() || it == '"')
+            .starts_with(FORMULA_STARTS)
+    };
+    !is_negative_number && text.split(';').any(is_formula)
+}
+
+/// Returns true if a row without a line ending may be the start of a longer one that [`write`] wrote.
+fn may_be_cut_off(row: &[Vec<u8>]) -> bool {
+    let [key, value, _, _, encoded] = row else { return row.len() < COLUMNS.len() };
+    // The last field is all that can be missing, so look for a field that it should have named.
+    let is_encoded = |cell: &[u8], plain: fn(&[u8]) -> Option<&str>| {
+        STANDARD.decode(cell).is_ok_and(|bytes| plain(&bytes).is_none())
+    };
+    match encoded.trim_ascii() {
+        b"" => is_encoded(key, plain_key) || is_encoded(value, plain_text),
+        b"key" => is_encoded(value, plain_text),
+        _ => false,
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -110,6 +142,14 @@ impl TableParser {
     ) -> Result<Option<Record>, ReadError> {
         while let Some(row) = self.read_row(source, buffer)? {
             let is_blank = row.iter().flatten().copied().all(is_padding);
+            // `buffer` has the row's last line. Files with another header are not exports, and may have short rows.
+            let is_terminated = matches!(buffer.last(), Some(b'\n' | b'\r'));
+            let is_padded = buffer.iter().copied().all(is_padding);
+            if !is_padded && !is_terminated && self.header == COLUMNS && may_be_cut_off(&row) {
+                return Err(source.bad_file(
+                    "the file ends inside a row, so it is probably truncated; if it is whole, add a line break at its end",
+                ));
+            }
             if !is_blank && !self.repeats_header(&row) {
                 return self.record(&row).map(Some).map_err(|reason| source.bad_record(reason));
             }

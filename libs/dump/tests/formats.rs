@@ -36,6 +36,10 @@ fn read(file: impl AsRef<[u8]>) -> Vec<Record> {
     results(file.as_ref()).into_iter().map(Result::unwrap).collect()
 }
 
+fn is_truncated(file: &[u8]) -> bool {
+    matches!(results(file).pop(), Some(Err(ReadError::File { reason, .. })) if reason.contains("truncated"))
+}
+
 fn write(records: &[Record], is_csv: bool) -> String {
     let mut writer =
         if is_csv { Writer::csv(Vec::new()).unwrap() } else { Writer::json_lines(Vec::new()) };
@@ -74,7 +78,7 @@ fn saved_forms(text: &str) -> Vec<Vec<u8>> {
 }
 
 fn random_record(random: &mut ChaCha8Rng) -> Record {
-    let words = "\"|,|;|\t|\n|\r| |\\|\\x00|\0|\x1a|\u{feff}|\u{85}|\u{2028}|ü|😀|key|value|YQ==|{\"b64\":\"YQ==\"}|[|#";
+    let words = "\"|,|;|\t|\n|\r| |\\|\\x00|\0|\x1a|\u{feff}|\u{85}|\u{2028}|ü|😀|key|value|YQ==|{\"b64\":\"YQ==\"}|[|#|=|-|1";
     let words: Vec<&str> = words.split('|').collect();
     let mut bytes = || -> Vec<u8> {
         let length = random.random_range(0..4);
@@ -96,6 +100,10 @@ fn random_records_survive_both_formats_however_the_file_is_saved() {
         let records: Vec<Record> = (0..seed % 20).map(|_| random_record(&mut random)).collect();
         for is_csv in [false, true] {
             for (form, file) in saved_forms(&write(&records, is_csv)).iter().enumerate() {
+                // Without its last line break, a CSV export may look like one that was cut off.
+                if (is_csv, form) == (true, 1) && is_truncated(file) {
+                    continue;
+                }
                 assert_eq!(read(file), records, "seed {seed}, csv {is_csv}, form {form}");
             }
         }
@@ -213,4 +221,48 @@ fn a_wrong_gzip_checksum_puts_earlier_records_in_doubt() {
     let checksum = file.len() - 8;
     file[checksum] ^= 1;
     assert!(matches!(results(&file[..]).pop(), Some(Err(ReadError::Damaged { .. }))));
+}
+
+#[test]
+fn csv_has_no_field_that_a_spreadsheet_computes() {
+    for text in ["=1+1", "+4930123456", "-1+2", "-", "@SUM(1,2)", " =1", "a;=1", "a;\"=1", "＝1"] {
+        let records = [record(text, text.as_bytes())];
+        let file = write(&records, true);
+        assert!(file.ends_with(",key value\n"), "{file}");
+        assert_eq!(read(file), records);
+    }
+    for text in ["-5", "-0.25", "a=b", "a;b-c", "ada@example.com"] {
+        assert!(write(&[record("k", text.as_bytes())], true).ends_with(&format!("k,{text},,,\n")));
+    }
+    // As earlier releases wrote it.
+    assert_eq!(read("key,value,ttl,lease,base64\n@a,=1+1,,,\n"), [record("@a", b"=1+1")]);
+}
+
+#[test]
+fn an_export_that_is_cut_inside_a_record_never_yields_another_record() {
+    for seed in 0..300 {
+        let record = random_record(&mut ChaCha8Rng::seed_from_u64(seed));
+        for is_csv in [false, true] {
+            let file = write(std::slice::from_ref(&record), is_csv);
+            // A key's leading spaces alone are a blank line, as if the cut were before the record.
+            let row = file[write(&[], is_csv).len()..].trim_start_matches(' ');
+            for end in file.len() - row.len() + 1..file.len() {
+                let results = results(&file.as_bytes()[..end]);
+                let is_right = |result: &Result<_, _>| result.iter().all(|it| *it == record);
+                assert!(!results.is_empty() && results.iter().all(is_right), "{end} of {file}");
+            }
+        }
+    }
+    assert_eq!(read("key,value,ttl,lease,base64\na,b\nc,red,,,").len(), 2);
+}
+
+#[test]
+fn an_overlong_record_is_refused_at_the_limit() {
+    for start in [r#"{"key":"a","value":""#, "key,value\na,", r#"[{"key":""#] {
+        let mut rest = std::io::repeat(b'x').take(2 << 20);
+        let error = Reader::new(start.as_bytes().chain(&mut rest), None).unwrap().read();
+        assert!(matches!(error, Err(ReadError::Record { .. })) && rest.limit() > 0, "{error:?}");
+    }
+    let endless = results(b"key,value\na,".chain(std::io::repeat(b'x')));
+    assert!(matches!(endless[..], [Err(ReadError::Record { .. }), Err(ReadError::File { .. })]));
 }
