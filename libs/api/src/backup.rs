@@ -38,15 +38,30 @@ crate::config::outcome!(BackupChanged);
 /// `PUT /v1/backup`: starts the continuous backup.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct StartBackup {
-    /// The destination. If its URL is the current one, omitted settings keep their values.
+    /// The destination. If its URL was used before, omitted settings keep their values. Without a `key_file`, the key of the
+    /// cluster's other backups is used.
     pub location: Location,
-    /// How far back the backup stays restorable, in milliseconds. Defaults to the current setting, or else to a week.
+    /// How far back the backup stays restorable, in milliseconds. Defaults to the last setting, or else to a week.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retention_ms: Option<u64>,
     /// The interval between uploads while there are changes, from 1,000 to 30,000 ms. Defaults to the current setting, or
     /// else to 2 s. Needs format level 12.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interval_ms: Option<u64>,
+    /// Do not encrypt, although the cluster's other backups are encrypted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_encryption: bool,
+}
+
+/// `POST /v1/backup/create`: starts a one-off backup.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct CreateBackup {
+    /// Defaults to the destination of the continuous backup. Omitted settings are filled in as for `PUT /v1/backup`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub location: Option<Location>,
+    /// Do not encrypt, although the cluster's other backups are encrypted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_encryption: bool,
 }
 
 /// The response to `PUT /v1/backup`.
@@ -54,6 +69,9 @@ pub struct StartBackup {
 pub struct BackupStarted {
     /// The destination, with the settings that were kept from before.
     pub location: Location,
+    /// The retention period that now applies, in milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retention_ms: Option<u64>,
     /// Another cluster that has written a continuous backup to the same place in the last ten minutes.
     pub other_cluster: Option<ClusterId>,
 }
@@ -122,6 +140,9 @@ pub struct JobStatus {
     pub state: String,
     /// The gateway that runs the job or ran it last.
     pub gateway: Option<String>,
+    /// Whether a one-off backup is encrypted. Absent for other jobs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encrypted: Option<bool>,
     /// The rows processed so far.
     pub rows: u64,
     /// The size of the objects written or read so far, in bytes.
@@ -176,6 +197,9 @@ pub struct BackupStatus {
     pub restore: Option<JobStatus>,
     /// Present if the cluster was created from a backup.
     pub origin: Option<Origin>,
+    /// The backups that a change of users has not reached, so that a restore from them could revive revoked tokens.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub outdated_users: Vec<JobError>,
 }
 
 /// One unbroken history in a backup.

@@ -83,11 +83,6 @@ pub trait Bucket: Send + Sync {
         };
         create.boxed()
     }
-
-    /// Returns the names and sizes of all objects, in ascending order.
-    fn list(&self) -> BoxFuture<'_, Result<Vec<(String, u64)>, Error>> {
-        self.list_after(String::new(), None, usize::MAX)
-    }
 }
 
 /// Returns true if Plinth could have written an object with this name.

@@ -3,6 +3,8 @@
 use plinth_api::{ErrorCode, Problem};
 use plinth_client::ClientError;
 
+use crate::envelope::OpenError;
+
 /// Why an operation on a backup failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
@@ -50,6 +52,12 @@ impl Error {
             | Error::Superseded
             | Error::Cluster(_) => false,
         }
+    }
+
+    /// Returns true if a message is that of an encrypted object that was read without a key.
+    #[must_use]
+    pub fn names_missing_key(message: &str) -> bool {
+        message.contains(&OpenError::NeedsKey.to_string())
     }
 
     /// Returns true if a message is that of a missing or damaged object of a timeline.

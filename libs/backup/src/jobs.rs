@@ -9,13 +9,16 @@
 //! | `writer` | writes a timeline: `segments`, `snapshots` and `expiry` |
 //! | `verification`, `restore` | the other jobs |
 //! | `supervisor` | reads the rows, and takes the jobs that nobody runs |
+//! | `destinations`, `notices` | remember where the cluster has backed up, and send changes of users there |
 //! | `status`, `agent` | the operations behind the REST routes |
 
 mod agent;
 mod claim;
 mod clock;
+mod destinations;
 mod env;
 mod flush;
+mod notices;
 mod restore;
 mod status;
 mod supervisor;

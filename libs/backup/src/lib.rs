@@ -14,6 +14,7 @@
 //! | `catalog` | finds the timelines in a bucket, and searches them |
 //! | `plan` | chooses the timeline, snapshot and segments for a point |
 //! | `replay` | reads those objects in order, and checks their chain |
+//! | `users` | decides which users a restored cluster gets |
 //! | `verify` | reads everything |
 //! | `jobs` | the work that gateways share: writing, expiring, verifying and restoring |
 //!
@@ -35,6 +36,7 @@ mod plan;
 mod replay;
 mod store;
 mod time;
+mod users;
 mod verify;
 
 pub use bucket::{Bucket, Destinations, MemoryBucket, RealDestinations, Upload};
@@ -46,4 +48,5 @@ pub use plan::{At, original_config, plan};
 pub use replay::{Replay, Step};
 pub use store::Store;
 pub use time::{format_point, format_time, parse_time};
+pub use users::restored_config;
 pub use verify::{Verification, verify};

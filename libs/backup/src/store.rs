@@ -25,7 +25,7 @@ pub struct Store {
     pub(crate) location: Location,
     pub(crate) bucket: Arc<dyn Bucket>,
     pub(crate) runtime: Runtime,
-    key: Option<EncryptionKey>,
+    pub(crate) key: Option<EncryptionKey>,
 }
 
 impl Store {

@@ -15,7 +15,7 @@ use super::users::time;
 #[derive(Args, Clone, Debug, Default, PartialEq, Eq)]
 #[command(next_help_heading = "Access to the backup")]
 pub struct AccessArgs {
-    /// URL of an S3-compatible server; defaults to AWS_ENDPOINT_URL, then to Amazon S3
+    /// URL of an S3-compatible server, with {bucket} in it for virtual-host addressing; defaults to AWS_ENDPOINT_URL, then to Amazon S3
     #[arg(long, value_name = "URL")]
     pub endpoint: Option<String>,
     /// Region of the bucket; defaults to AWS_REGION, then to us-east-1
@@ -76,12 +76,15 @@ pub enum BackupAction {
         /// s3://bucket/prefix or file:///directory
         #[arg(value_name = "BACKUP")]
         backup: String,
-        /// How far back the backup stays restorable, such as 12h or 30d; defaults to the current setting, or else to 7d
+        /// How far back the backup stays restorable, such as 12h or 30d; defaults to the last setting, or else to 7d
         #[arg(long, value_name = "DURATION", value_parser = time)]
         retention: Option<Duration>,
         /// Time between uploads while there are changes, from 1s to 30s; defaults to the current setting, or else to 2s
         #[arg(long, value_name = "DURATION", value_parser = time)]
         interval: Option<Duration>,
+        /// Do not encrypt, although the cluster's other backups are encrypted
+        #[arg(long, conflicts_with = "key_file")]
+        no_encryption: bool,
         /// How to reach it.
         #[command(flatten)]
         access: AccessArgs,
@@ -91,7 +94,14 @@ pub enum BackupAction {
     /// Shows the restorable points, and the progress of backups and restores
     Status,
     /// Makes a one-off backup, which never expires
-    Create(JobArgs),
+    Create {
+        /// Do not encrypt, although the cluster's other backups are encrypted
+        #[arg(long, conflicts_with = "key_file")]
+        no_encryption: bool,
+        /// The backup, and whether to wait.
+        #[command(flatten)]
+        job: JobArgs,
+    },
     /// Lists a backup's timelines. Given BACKUP, it needs no cluster
     List(WhichArgs),
     /// Reads a whole backup; exits with 1 if an object is missing or damaged. Given BACKUP, it needs no cluster

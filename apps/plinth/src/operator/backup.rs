@@ -3,14 +3,15 @@
 mod report;
 mod restore;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use plinth_api::backup::{
-    BackupStarted, BackupStatus, BackupStopped, JobStarted, JobStatus, StartBackup, Timelines,
-    WhichBackup,
+    BackupStarted, BackupStatus, BackupStopped, CreateBackup, JobStarted, JobStatus, StartBackup,
+    Timelines, WhichBackup,
 };
-use plinth_backup::{Verification, format_point};
+use plinth_backup::{Error, Verification, format_point};
 use plinth_system_config::backup::Location;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -31,12 +32,12 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(crate) fn backup(BackupArgs { ask, action }: &BackupArgs) -> ExitCode {
     exit(match action.as_ref().unwrap_or(&BackupAction::Status) {
-        BackupAction::Start { backup, retention, interval, access } => {
-            start(ask, backup, *retention, *interval, access)
+        BackupAction::Start { backup, retention, interval, no_encryption, access } => {
+            start(ask, backup, *retention, *interval, *no_encryption, access)
         }
         BackupAction::Stop => stop(ask),
         BackupAction::Status => status(ask),
-        BackupAction::Create(args) => create(ask, args),
+        BackupAction::Create { job, no_encryption } => create(ask, job, *no_encryption),
         BackupAction::List(which) => list(ask, which),
         BackupAction::Verify(args) => verify(ask, args),
     })
@@ -63,13 +64,12 @@ fn usage(error: anyhow::Error) -> Refused {
 }
 
 fn named(WhichArgs { backup, access }: &WhichArgs) -> Result<Option<Location>, Refused> {
+    let variable = std::env::var_os("PLINTH_BACKUP_KEY_FILE").map(PathBuf::from);
+    // The variable is meant for commands that name a backup, but another key must not be ignored.
+    let has_only_variable = variable.is_some() && access.key_file == variable;
     match backup {
         Some(url) => location(url, access).map(Some).map_err(usage),
-        None if *access == AccessArgs::default()
-            || std::env::var_os("PLINTH_BACKUP_KEY_FILE").is_some() =>
-        {
-            Ok(None)
-        }
+        None if *access == AccessArgs::default() || has_only_variable => Ok(None),
         None => {
             Err(Refused::new(USAGE, "the flags for access to a backup need its URL".to_owned()))
         }
@@ -81,21 +81,26 @@ fn start(
     url: &str,
     retention: Option<Duration>,
     interval: Option<Duration>,
+    no_encryption: bool,
     access: &AccessArgs,
 ) -> Result<(), Refused> {
     let retention_ms = retention.map(|retention| retention.as_secs() * 1_000);
     let interval_ms = interval.map(|interval| interval.as_secs() * 1_000);
-    let request =
-        StartBackup { location: location(url, access).map_err(usage)?, retention_ms, interval_ms };
+    let request = StartBackup {
+        location: location(url, access).map_err(usage)?,
+        retention_ms,
+        interval_ms,
+        no_encryption,
+    };
     let started: BackupStarted = send(ask, STATUS, &Sent::Put(&json!(request)))?.read()?;
     if let Some(cluster) = started.other_cluster {
         eprintln!(
             "plinth: warning: cluster {cluster} also backs up to {url}; give each cluster its own prefix"
         );
     }
-    let encryption = report::encryption(&started.location);
+    let settings = report::settings(&started.location, started.retention_ms);
     let text = format!(
-        "backing up to {url}, {encryption}; `plinth backup status` shows when it is restorable"
+        "backing up to {url}, {settings}; `plinth backup status` shows when it is restorable"
     );
     print(ask, &json!(started), &text);
     Ok(())
@@ -113,12 +118,24 @@ fn status(ask: &AskArgs) -> Result<(), Refused> {
     Ok(())
 }
 
+/// Returns true if a backup cannot be read without a key. The cluster may know that key, as it does for a REST request.
+fn lacks_key(problems: &[String]) -> bool {
+    problems.iter().any(|problem| Error::names_missing_key(problem))
+}
+
 fn list(ask: &AskArgs, which: &WhichArgs) -> Result<(), Refused> {
-    let listed: Timelines = match named(which)? {
+    let location = named(which)?;
+    let in_cluster = || {
+        let request = json!(WhichBackup { location: location.clone() });
+        send(ask, "/v1/backup/list", &Sent::Post(&request))?.read()
+    };
+    let listed: Timelines = match &location {
         Some(location) => {
-            Timelines { timelines: with_store(&location, plinth_backup::list).map_err(failure)? }
+            let timelines = with_store(location, plinth_backup::list).map_err(failure)?;
+            let needs_key = timelines.iter().any(|it| lacks_key(&it.problems));
+            needs_key.then(in_cluster).and_then(Result::ok).unwrap_or(Timelines { timelines })
         }
-        None => send(ask, "/v1/backup/list", &Sent::Post(&json!({})))?.read()?,
+        None => in_cluster()?,
     };
     print(ask, &json!(listed), &report::timelines(&listed.timelines));
     let is_intact = listed.timelines.iter().all(|it| it.problems.is_empty());
@@ -132,13 +149,13 @@ fn run_job(
     ask: &AskArgs,
     args: &JobArgs,
     path: &str,
+    request: &Value,
     select: Select,
 ) -> Result<Option<JobStatus>, Refused> {
     if args.cancel {
         return cancel(ask, path, select).map(|()| None);
     }
-    let request = WhichBackup { location: named(&args.which)? };
-    let started: JobStarted = send(ask, path, &Sent::Post(&json!(request)))?.read()?;
+    let started: JobStarted = send(ask, path, &Sent::Post(request))?.read()?;
     if args.no_wait {
         print(ask, &json!(started), "started; `plinth backup status` shows the progress");
         return Ok(None);
@@ -146,25 +163,25 @@ fn run_job(
     follow(ask, &started.id, select).and_then(unless_cancelled).map(Some)
 }
 
-fn create(ask: &AskArgs, args: &JobArgs) -> Result<(), Refused> {
-    if let Some(job) = run_job(ask, args, "/v1/backup/create", |status| status.create)? {
-        let point = format_point(job.point.unwrap_or_default());
+fn create(ask: &AskArgs, args: &JobArgs, no_encryption: bool) -> Result<(), Refused> {
+    let request = json!(CreateBackup { location: named(&args.which)?, no_encryption });
+    if let Some(job) = run_job(ask, args, "/v1/backup/create", &request, |status| status.create)? {
+        let (point, size) = (format_point(job.point.unwrap_or_default()), size(job.bytes));
+        let (url, rows, encryption) = (&job.url, job.rows, report::job_encryption(&job));
         print(
             ask,
             &json!(job),
-            &format!(
-                "{} has the state of {point}: {} rows, {}",
-                job.url,
-                job.rows,
-                size(job.bytes)
-            ),
+            &format!("{url} has the state of {point}: {rows} rows, {size}{encryption}"),
         );
     }
     Ok(())
 }
 
 fn verify(ask: &AskArgs, args: &JobArgs) -> Result<(), Refused> {
-    let job = match named(&args.which)?.filter(|_| !args.no_wait) {
+    let location = named(&args.which)?;
+    let request = json!(WhichBackup { location: location.clone() });
+    let in_cluster = || run_job(ask, args, "/v1/backup/verify", &request, |status| status.verify);
+    let job = match location.filter(|_| !args.no_wait) {
         Some(location) => {
             let show =
                 |now: &Verification| redraw(&progress_line(Some(now.percent), &size(now.bytes)));
@@ -173,7 +190,8 @@ fn verify(ask: &AskArgs, args: &JobArgs) -> Result<(), Refused> {
             redraw("");
             let Verification { rows, bytes, problems, percent, .. } = result.map_err(failure)?;
             let state = if problems.is_empty() { "done" } else { "failed" }.to_owned();
-            Some(JobStatus {
+            let retried = lacks_key(&problems).then(in_cluster).and_then(Result::ok).flatten();
+            retried.or(Some(JobStatus {
                 url: location.url,
                 state,
                 rows,
@@ -181,9 +199,9 @@ fn verify(ask: &AskArgs, args: &JobArgs) -> Result<(), Refused> {
                 problems,
                 percent: Some(percent),
                 ..JobStatus::default()
-            })
+            }))
         }
-        None => run_job(ask, args, "/v1/backup/verify", |status| status.verify)?,
+        None => in_cluster()?,
     };
     let Some(job) = job else { return Ok(()) };
     let is_intact = job.problems.is_empty();

@@ -29,7 +29,10 @@ async fn check_contract(bucket: &dyn Bucket) {
         assert!(bucket.create(name.into(), name.into()).await.unwrap());
         assert!(!bucket.create(name.into(), "other".into()).await.unwrap());
     }
-    assert_eq!(bucket.list().await.unwrap(), NAMES.map(|it| (it.to_owned(), it.len() as u64)));
+    assert_eq!(
+        bucket.list_after(String::new(), None, 100).await.unwrap(),
+        NAMES.map(|it| (it.to_owned(), it.len() as u64))
+    );
     for folder in ["", "a/", "a/log/", "absent/", "probe/"] {
         for after in NAMES.into_iter().chain(["a", "a/", "a/m", "z"]).map(Some).chain([None]) {
             for limit in [0, 1, 2, 100] {
@@ -69,7 +72,10 @@ async fn a_directory_lists_in_order_without_foreign_names() {
     check_contract(&*bucket).await;
 
     root.close().unwrap();
-    assert!(bucket.list().await.is_err(), "a directory that has gone is not empty");
+    assert!(
+        bucket.list_after(String::new(), None, 100).await.is_err(),
+        "a directory that has gone is not empty"
+    );
 }
 
 #[tokio::test]
@@ -169,7 +175,11 @@ async fn s3_refusals_name_their_remedy() {
         (refusal(404, "NoSuchKey"), "write {bucket}"),
         (refusal(301, "PermanentRedirect"), "--region"),
     ] {
-        let error = scripted("127.0.0.1", vec![response]).0.list().await.unwrap_err();
+        let error = scripted("127.0.0.1", vec![response])
+            .0
+            .list_after(String::new(), None, 100)
+            .await
+            .unwrap_err();
         assert!(error.needs_operator() && error.to_string().contains(remedy), "{error}");
     }
 }

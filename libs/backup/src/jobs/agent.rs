@@ -1,17 +1,16 @@
 //! A gateway's part in backups: it takes jobs, and carries out the administrator's requests.
 
 mod restore;
+mod settings;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_api::backup::{
-    self, BackupStarted, BackupStatus, BackupStopped, RETENTION_MS, StartBackup, Timelines,
-};
+use plinth_api::backup::{self, BackupStatus, BackupStopped, Timelines};
 use plinth_client::{ClientError, Database};
 use plinth_service::Context;
 use plinth_system_config::BACKUP_LEVEL;
-use plinth_system_config::backup::{BackupChange, BackupError, Backups, Location, check_interval};
+use plinth_system_config::backup::{BackupChange, BackupError, Backups, Location};
 use plinth_telemetry::MetricError;
 use plinth_types::{ClusterId, KeyRange, Mutation};
 use tokio::sync::{Notify, watch};
@@ -20,17 +19,15 @@ use tokio::time::Instant;
 use super::claim::{Job, JobKind, Record};
 use super::env::{Env, Limits, OrderChange, WITHIN};
 use super::flush::flush;
+use super::notices;
 use super::restore::Restoring;
 use super::supervisor::{Rows, poll, supervise};
 use super::verification::Verify;
-use super::writer::{Backup, Mode};
-use crate::catalog::{self, Timeline};
-use crate::{At, Destinations, Error, Store, Verification};
+use super::writer::Backup;
+use crate::{At, Destinations, Error, Verification};
 
 /// How long a stop waits for the last commits to be uploaded.
 pub const LAST_SEGMENT: Duration = Duration::from_secs(10);
-/// A timeline that ended less than this long ago is probably still being written.
-const RECENT_MS: u64 = 600_000;
 
 /// A gateway's part in backups.
 pub struct Agent {
@@ -86,6 +83,7 @@ impl Agent {
                 }
             }));
         }
+        drop(scope.spawn("sending users to backups", notices::run(Arc::clone(&env), rows.clone())));
         Ok(Agent { env, rows, wake })
     }
 
@@ -116,64 +114,10 @@ impl Agent {
         }
     }
 
-    fn location(&self, given: Option<Location>) -> Result<Location, Error> {
-        let location = match (given, self.backups()?.continuous) {
-            (Some(given), Some(current)) => given.inheriting(&current.location),
-            (Some(given), None) => given,
-            (None, Some(current)) => current.location,
-            (None, None) => {
-                return Err(Error::Refused(
-                    "no backup is configured; name its location".to_owned(),
-                ));
-            }
-        };
-        location.check().map(|()| location).map_err(|error| refused(&error))
-    }
-
     async fn order(&self, change: BackupChange) -> Result<(), Error> {
         let result = (self.env.order)(change).await;
         self.wake.notify_one();
         Ok(result.map_err(ClientError::Refused)?)
-    }
-
-    /// Checks that a destination can hold a backup, and returns the timelines that it has.
-    async fn prepare(&self, location: &Location) -> Result<Vec<Timeline>, Error> {
-        let store = Store::prepare(&self.env.runtime, &self.env.destinations, location).await?;
-        let timelines = catalog::timelines(&store).await?;
-        // A restore has one key, and refuses a backup whose newest timeline it may be unable to read.
-        match timelines.iter().find_map(|it| it.broken_end.as_ref().filter(|it| !it.is_damage())) {
-            Some(error) => Err(Error::Settings(format!(
-                "{error}. To change the encryption, back up to another prefix"
-            ))),
-            None => Ok(timelines),
-        }
-    }
-
-    /// Checks the destination, and starts the continuous backup or changes its settings.
-    ///
-    /// # Errors
-    /// The destination is unusable, or the change is refused.
-    pub async fn start_backup(
-        &self,
-        StartBackup { location, retention_ms, interval_ms }: StartBackup,
-    ) -> Result<BackupStarted, Error> {
-        let location = self.location(Some(location))?;
-        // A director of an earlier release would ignore the interval.
-        let level = self.env.topology()?.live.recorded.config.format_level;
-        check_interval(interval_ms, level).map_err(|error| refused(&error))?;
-        let interval_ms = interval_ms.or(self.backups()?.continuous.and_then(|it| it.interval_ms));
-        let timelines = self.prepare(&location).await?;
-        let retention_ms = retention_ms
-            .or(self.backups()?.continuous.map(|it| it.retention_ms))
-            .unwrap_or(RETENTION_MS);
-        self.order(BackupChange::Start { location: location.clone(), retention_ms, interval_ms })
-            .await?;
-        let (own, now_ms) = (self.cluster()?, self.env.runtime.unix_ms());
-        let is_live = |it: &&Timeline| {
-            !it.is_once() && it.end().is_some_and(|end| end.unix_ms + RECENT_MS > now_ms)
-        };
-        let mut writers = timelines.iter().filter(is_live).filter_map(Timeline::cluster);
-        Ok(BackupStarted { location, other_cluster: writers.find(|id| *id != own) })
     }
 
     /// Waits briefly until all earlier commits are restorable, and then stops the continuous backup in any case.
@@ -210,19 +154,8 @@ impl Agent {
     /// # Errors
     /// The backup is unreachable.
     pub async fn list(&self, location: Option<Location>) -> Result<Timelines, Error> {
-        let store = self.env.open(&self.location(location)?).await?;
+        let store = self.env.open(&self.location(location).await?).await?;
         Ok(Timelines { timelines: crate::list(&store).await? })
-    }
-
-    /// Starts a one-off backup, and returns the job's id.
-    ///
-    /// # Errors
-    /// The destination is unusable, or another one-off backup is running.
-    pub async fn create(&self, location: Option<Location>) -> Result<String, Error> {
-        let location = self.location(location)?;
-        self.prepare(&location).await?;
-        let mode = Mode::Once { id: self.env.random_id(), is_cancelled: false };
-        self.submit(JobKind::Create, Backup::new(mode, location)).await
     }
 
     /// Starts a verification, and returns the job's id.
@@ -230,7 +163,7 @@ impl Agent {
     /// # Errors
     /// The location is unusable, or another verification is running.
     pub async fn verify(&self, location: Option<Location>) -> Result<String, Error> {
-        let location = self.env.open(&self.location(location)?).await?.location;
+        let location = self.env.open(&self.location(location).await?).await?.location;
         let (id, result) = (self.env.random_id(), Verification::default());
         self.submit(
             JobKind::Verify,

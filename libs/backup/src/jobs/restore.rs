@@ -18,8 +18,9 @@ use tokio::time::sleep;
 use tracing::Instrument as _;
 
 use super::claim::{Claim, Config, Job, JobKind, Record};
+use super::destinations::History;
 use super::env::{Env, WITHIN};
-use crate::{Error, Replay, Step, original_config};
+use crate::{Error, Replay, Step, restored_config};
 
 /// The time in which all gateways learn that the target is unavailable.
 const SETTLE: Duration = Duration::from_secs(1);
@@ -270,7 +271,8 @@ async fn end(env: &Env, restore: &Restore) -> Result<(), Error> {
     let (mut users, mut issuers) = (BTreeMap::new(), BTreeMap::new());
     if restore.target.is_none() {
         let store = env.open(&restore.location).await?;
-        let original = original_config(&store, restore).await?;
+        let original = restored_config(&store, restore).await?;
+        History::update(env, |history| history.add_origin(&restore.location, &original)).await?;
         (users, issuers) = (original.users, original.issuers);
     }
     let completed = env.database.read_version(WITHIN).await?;

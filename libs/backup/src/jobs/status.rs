@@ -4,6 +4,7 @@ use plinth_api::backup::{BackupStatus, ContinuousStatus, JobStatus};
 use plinth_system_config::backup::{Backups, Continuous};
 
 use super::claim::{Job, JobKind, Record};
+use super::destinations::History;
 use super::restore::{Phase, Restoring};
 use super::supervisor::Rows;
 use super::verification::Verify;
@@ -20,6 +21,11 @@ pub(super) fn of(rows: &Rows, backups: &Backups, now_ms: u64) -> BackupStatus {
         verify: rows.record(JobKind::Verify).map(verify),
         restore: rows.record(JobKind::Restore).or_else(unstarted).map(|it| restore(it, backups)),
         origin: backups.origin.clone(),
+        outdated_users: History::stored(rows)
+            .destinations
+            .into_iter()
+            .filter_map(|it| it.error)
+            .collect(),
     }
 }
 
@@ -62,8 +68,10 @@ fn common<J: Job>(record: &Record<J>, url: &str, ending: &str) -> JobStatus {
 
 fn create(record: Record<Backup>) -> JobStatus {
     let is_cancelled = matches!(record.job.mode, Mode::Once { is_cancelled: true, .. });
-    let common =
-        common(&record, &record.job.location.url, if is_cancelled { "cancelled" } else { "done" });
+    let common = JobStatus {
+        encrypted: Some(record.job.location.key_file.is_some()),
+        ..common(&record, &record.job.location.url, if is_cancelled { "cancelled" } else { "done" })
+    };
     let Some(timeline) = record.job.timeline else { return common };
     let rows = timeline.last_snapshot.map(|it| it.rows).or(timeline.snapshot.map(|it| it.rows));
     let point = timeline.last_snapshot.map(|it| it.point);

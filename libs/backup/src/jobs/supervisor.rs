@@ -36,6 +36,10 @@ impl Rows {
         Ok(Rows(page.rows.into_iter().map(|row| (row.key, row.value)).collect()))
     }
 
+    pub(super) fn get(&self, key: &Key) -> Option<&Value> {
+        self.0.get(key)
+    }
+
     pub(super) fn record<J: Job>(&self, kind: JobKind) -> Option<Record<J>> {
         self.0.get(&kind.key()).and_then(Record::decode)
     }

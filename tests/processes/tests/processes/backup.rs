@@ -3,6 +3,7 @@
 mod damage;
 mod disaster;
 mod prefixes;
+mod settings;
 mod stops;
 
 use std::path::Path;

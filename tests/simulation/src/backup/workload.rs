@@ -33,8 +33,12 @@ pub(super) fn connect(scene: &Scene, scope: &Scope) -> Database {
 /// Starts the backup, or does nothing if it runs.
 pub(super) async fn start(scene: &Scene, backup: &Backup) -> anyhow::Result<()> {
     let retention_ms = Some(backup.retention.as_secs() * 1_000);
-    let request =
-        StartBackup { location: backup.location.clone(), retention_ms, interval_ms: None };
+    let request = StartBackup {
+        location: backup.location.clone(),
+        retention_ms,
+        interval_ms: None,
+        no_encryption: false,
+    };
     let target = Target::address(scene.any_gateway().address());
     Client::new(scene.peers.clone()).call(&target, &START, &request, None, PATIENCE).await?;
     Ok(())

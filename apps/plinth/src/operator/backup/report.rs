@@ -23,8 +23,19 @@ fn restorable(backup: &ContinuousStatus) -> String {
     }
 }
 
-pub(super) const fn encryption(location: &Location) -> &'static str {
-    if location.key_file.is_some() { "encrypted" } else { "not encrypted" }
+const fn encryption(is_encrypted: bool) -> &'static str {
+    if is_encrypted { "encrypted" } else { "not encrypted" }
+}
+
+/// Describes the settings of the continuous backup. Gateways of earlier releases do not report the retention period.
+pub(super) fn settings(location: &Location, retention_ms: Option<u64>) -> String {
+    let retention = retention_ms.map(|ms| format!(", kept for {}", duration(ms)));
+    format!("{}{}", encryption(location.key_file.is_some()), retention.unwrap_or_default())
+}
+
+/// Returns the end of a one-off backup's description.
+pub(super) fn job_encryption(job: &JobStatus) -> String {
+    job.encrypted.map(|it| format!(", {}", encryption(it))).unwrap_or_default()
 }
 
 fn duration(ms: u64) -> String {
@@ -41,10 +52,9 @@ pub(super) fn status(status: &BackupStatus) -> String {
     match &status.continuous {
         None => row("backup", Some("off; start it with `plinth backup start`".to_owned())),
         Some(backup) => {
-            let (location, retention) =
-                (&backup.settings.location, duration(backup.settings.retention_ms));
-            let encryption = encryption(location);
-            row("backup", Some(format!("{}, {encryption}, kept for {retention}", location.url)));
+            let location = &backup.settings.location;
+            let settings = settings(location, Some(backup.settings.retention_ms));
+            row("backup", Some(format!("{}, {settings}", location.url)));
             let interval = backup.settings.interval_ms;
             row("uploads", interval.map(|it| format!("every {}", duration(it))));
             row("restorable", Some(restorable(backup)));
@@ -82,6 +92,9 @@ pub(super) fn status(status: &BackupStatus) -> String {
         "created from",
         status.origin.as_ref().map(|it| format!("{} at {}", it.url, format_point(it.point))),
     );
+    for error in &status.outdated_users {
+        row("warning", Some(error.message.clone()));
+    }
     columns(rows)
 }
 
@@ -92,7 +105,8 @@ fn describe_job(job: &JobStatus) -> String {
         .map(|it| format!(" ({it}%)"))
         .unwrap_or_default();
     let first =
-        format!("{}{percent}: {}, {} rows, {}", job.state, job.url, job.rows, size(job.bytes));
+        format!("{}{percent}: {}, {} rows, {}", job.state, job.url, job.rows, size(job.bytes))
+            + &job_encryption(job);
     let problems = job.error.iter().map(|error| &error.message).chain(&job.problems);
     problems.fold(first, |text, problem| format!("{text}\n{problem}"))
 }

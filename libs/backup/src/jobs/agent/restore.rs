@@ -72,7 +72,7 @@ impl Agent {
             (None, Some(_)) => Among::All,
             (None, None) => Among::Cluster(self.cluster()?),
         };
-        let store = self.env.open(&self.location(location)?).await?;
+        let store = self.env.open(&self.location(location).await?).await?;
         let at = self.resolve_idle(&store.location, at).await?;
         let mut plan = plan_among(&store, among, at).await?;
         plan.restore.target = Some(target);

@@ -2,8 +2,8 @@
 
 use axum::extract::State;
 use plinth_api::backup::{
-    BackupFinished, BackupStarted, BackupStatus, BackupStopped, JobStarted, REFUSALS, RestorePlan,
-    RestoreRequest, StartBackup, Timelines, WhichBackup,
+    BackupFinished, BackupStarted, BackupStatus, BackupStopped, CreateBackup, JobStarted, REFUSALS,
+    RestorePlan, RestoreRequest, StartBackup, Timelines, WhichBackup,
 };
 use plinth_api::{ErrorCode, Nothing, Problem};
 use plinth_backup::{Agent, Error, JobKind, LAST_SEGMENT};
@@ -91,12 +91,12 @@ async fn list(State(gateway): State<Gateway>, Json(which): Json<WhichBackup>) ->
 }
 
 /// Starts a one-off backup.
-#[utoipa::path(post, path = "/v1/backup/create", operation_id = "create_backup", tag = "backup", request_body = WhichBackup, responses((status = 200, body = JobStarted)))]
+#[utoipa::path(post, path = "/v1/backup/create", operation_id = "create_backup", tag = "backup", request_body = CreateBackup, responses((status = 200, body = JobStarted)))]
 async fn create(
     State(gateway): State<Gateway>,
-    Json(which): Json<WhichBackup>,
+    Json(request): Json<CreateBackup>,
 ) -> Answer<JobStarted> {
-    answer(agent(&gateway).await?.create(which.location).await.map(|id| JobStarted { id }))
+    answer(agent(&gateway).await?.create(request).await.map(|id| JobStarted { id }))
 }
 
 /// Cancels the one-off backup in progress. Its objects are kept, but cannot be restored.

@@ -22,7 +22,9 @@ pub(crate) fn routes() -> Routes<Gateway> {
 
 impl Gateway {
     async fn change_issuer(&self, name: String, issuer: Option<Issuer>) -> Answer<Nothing> {
-        self.coordinators().order(&CHANGE_ISSUER, &ChangeIssuer { name, issuer }, CHANGE).await?;
+        let order = ChangeIssuer { name, issuer };
+        let changed = self.coordinators().order(&CHANGE_ISSUER, &order, CHANGE).await?.body;
+        self.backups().send_users(changed.config_version).await;
         Ok(Json(Nothing {}))
     }
 }

@@ -33,7 +33,9 @@ impl Gateway {
         change: UserChange,
     ) -> Result<Option<ListedUser>, Failure> {
         let order = ChangeUser { name, change };
-        Ok(self.coordinators().order(&CHANGE_USER, &order, CHANGE).await?.body.user)
+        let changed = self.coordinators().order(&CHANGE_USER, &order, CHANGE).await?.body;
+        self.backups().send_users(changed.config_version).await;
+        Ok(changed.user)
     }
 }
 

@@ -1,0 +1,97 @@
+//! What must not get lost between backups: retention, encryption, and the revocation of tokens.
+
+use std::path::Path;
+
+use anyhow::{Context as _, ensure};
+use plinth_test_processes::{Cluster, eventually};
+use serde_json::Value;
+
+use super::{fails_with, offline, plinth, start, text};
+use crate::Outcome;
+
+fn url(directory: &Path, name: &str) -> String {
+    format!("file://{}/{name}", directory.display())
+}
+
+fn says(cluster: &Cluster, args: &[&str], expected: &str) -> Outcome {
+    let said = plinth(cluster, args)?;
+    ensure!(said.contains(expected), "{expected:?} is not in {said:?}");
+    Ok(())
+}
+
+#[test]
+fn omitted_settings_keep_their_last_values() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    let [main, yearly, plain, moved] =
+        ["main", "yearly", "plain", "moved"].map(|name| url(directory.path(), name));
+    let key = directory.path().join("key");
+    std::fs::write(&key, "k".repeat(32))?;
+    let cluster = start(&directory.path().join("cluster"), 1, &["--one-process"])?;
+    plinth(&cluster, &["backup", "start", &main, "--retention=90d", "--key-file", text(&key)?])?;
+    plinth(&cluster, &["backup", "stop"])?;
+
+    says(&cluster, &["backup", "create", &yearly], ", encrypted")?;
+    offline(&["backup", "verify", &yearly, "--key-file", text(&key)?])?;
+    // Without the key, the commands ask the cluster, as a REST client does.
+    says(&cluster, &["backup", "verify", &yearly], "is intact")?;
+    says(&cluster, &["backup", "list", &yearly], "one-off")?;
+    says(&cluster, &["backup", "create", &plain, "--no-encryption"], "not encrypted")?;
+    offline(&["backup", "verify", &plain])?;
+    fails_with(plinth(&cluster, &["backup", "create", &plain]), "--no-encryption")?;
+
+    says(&cluster, &["backup", "start", &main], ", encrypted, kept for 90d")?;
+    says(&cluster, &["backup", "start", &moved, "--retention=1d"], ", encrypted, kept for 1d")?;
+    says(&cluster, &["backup", "start", &main], "kept for 90d")?;
+    cluster.stop()
+}
+
+fn add_user(cluster: &Cluster, name: &str) -> anyhow::Result<String> {
+    let added = plinth(cluster, &["users", "add", name, "--read", "--json"])?;
+    Ok(serde_json::from_str::<Value>(&added)?["token"].as_str().context("no token")?.to_owned())
+}
+
+/// Returns which of the tokens may read.
+fn valid(cluster: &Cluster, tokens: &[&String]) -> anyhow::Result<Vec<bool>> {
+    let keys = format!("{}/v1/keys?prefix=", cluster.gateway()?);
+    let is_valid = |token: &&String| {
+        eventually("a decision", || {
+            let status = cluster.http().get(&keys).bearer_auth(token).send()?.status();
+            ensure!(status == 200 || status == 401, "{status}");
+            Ok(status == 200)
+        })
+    };
+    tokens.iter().map(is_valid).collect()
+}
+
+#[test]
+fn a_revoked_token_stays_revoked_through_one_off_backups_and_restores() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    let (path, backup) =
+        (|name: &str| directory.path().join(name), url(directory.path(), "backup"));
+    let from = ["--one-process", "--from", &backup];
+    let first = start(&path("first"), 1, &["--one-process"])?;
+    let [ada, bob, eve] =
+        [add_user(&first, "ada")?, add_user(&first, "bob")?, add_user(&first, "eve")?];
+    plinth(&first, &["backup", "create", &backup])?;
+
+    // A backup that is out of reach is reported, and is told later.
+    std::fs::rename(path("backup"), path("away"))?;
+    plinth(&first, &["users", "remove", "eve"])?;
+    let is_reported =
+        || Ok::<_, anyhow::Error>(plinth(&first, &["backup", "status"])?.contains("earlier users"));
+    eventually("the warning", || is_reported()?.then_some(()).context("none"))?;
+    std::fs::rename(path("away"), path("backup"))?;
+    eventually("the retry", || (!is_reported()?).then_some(()).context("still reported"))?;
+    first.kill_all()?;
+
+    // The successor makes no backup at all.
+    let second = start(&path("second"), 1, &from)?;
+    ensure!(valid(&second, &[&ada, &bob, &eve])? == [true, true, false]);
+    let guest = add_user(&second, "guest")?;
+    plinth(&second, &["users", "remove", "bob"])?;
+    second.kill_all()?;
+
+    let third = start(&path("third"), 1, &from)?;
+    ensure!(valid(&third, &[&ada, &bob, &eve, &guest])? == [true, false, false, false]);
+    third.stop()
+}
