@@ -108,6 +108,7 @@ async fn direct(context: Context, config: Config, handle: DirectorHandle) -> Exi
     let mut ctx = EpochContext::begin(context.clone(), accepted, coordinators, parameters, &handle);
     ctx.first_shards = Arc::new(config.shards.with_service_shard());
     ctx.most_first_storages = config.most_storages;
+    ctx.first_level = config.format_level;
     ctx.first_restore = config.restore.map(Arc::new);
     let mut stopping = false;
     let fatal = tokio::select! {

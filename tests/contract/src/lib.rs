@@ -219,6 +219,7 @@ async fn serve(
                 shards: plinth_system_config::ShardMap::initial(),
                 restore: None,
                 most_storages: usize::MAX,
+                format_level: plinth_system_config::FORMAT_LEVEL,
             };
             plinth_director::serve(host, config).await
         }

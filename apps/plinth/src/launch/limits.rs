@@ -4,13 +4,15 @@
 use std::sync::Arc;
 
 use plinth_backup::{Destinations, RealDestinations};
-use plinth_system_config::ShardMap;
+use plinth_system_config::{FORMAT_LEVEL, ShardMap};
 
 /// The limits of every kind of service that has any, and the shards of a new cluster.
 #[derive(Clone, Debug)]
 pub struct Tuning {
     /// The shards that a new cluster begins with.
     pub first_shards: ShardMap,
+    /// The format level that a new cluster begins with.
+    pub first_level: u32,
     /// Commit proxies'.
     pub commit_proxy: plinth_commit_proxy::Limits,
     /// Sequencers'.
@@ -33,6 +35,7 @@ impl Default for Tuning {
     fn default() -> Self {
         Tuning {
             first_shards: ShardMap::initial(),
+            first_level: FORMAT_LEVEL,
             commit_proxy: Default::default(),
             sequencer: Default::default(),
             resolver: Default::default(),

@@ -196,6 +196,7 @@ async fn serve(world: World, launch: Launch, host: Host) -> Exit {
                 parameters,
                 shards,
                 most_storages,
+                format_level: tuning.first_level,
                 restore,
             };
             plinth_director::serve(host, config).await

@@ -10,8 +10,8 @@ use plinth_api::storage::{CopySource, Joining, TagAssignment};
 use plinth_api::{commit_proxy, log, resolver, sequencer, storage};
 use plinth_system_config::backup::{Backups, Restore};
 use plinth_system_config::{
-    ConfigDelta, Coordinator, FORMAT_LEVEL, Layout, LogEntry, NodeEntry, Parameters, Policies,
-    Recorded, ResolverEntry, ShardMap, Sharding, StorageMember, StorageTeam, SystemConfig,
+    ConfigDelta, Coordinator, Layout, LogEntry, NodeEntry, Parameters, Policies, Recorded,
+    ResolverEntry, ShardMap, Sharding, StorageMember, StorageTeam, SystemConfig,
 };
 use plinth_types::{
     ClusterId, ConfigVersion, Epoch, GroupId, Incarnation, Key, KeyRange, NodeId, Pid, ServiceRef,
@@ -60,6 +60,7 @@ pub(crate) struct Frame {
     pub(crate) follows: ConfigVersion,
     /// The shards that a new cluster begins with.
     pub(crate) first_shards: ShardMap,
+    pub(crate) first_level: u32,
     pub(crate) first_restore: Option<Restore>,
     /// Where each tag begins, where an operator has given the earlier logs up.
     pub(crate) given_up: Vec<log::TagExtent>,
@@ -212,7 +213,7 @@ fn carry_over(
     };
     let shards = previous.map_or(&frame.first_shards, |p| &p.shards).clone();
     let previous = previous.map(|previous| &previous.config);
-    let format_level = previous.map_or(FORMAT_LEVEL, |p| p.format_level);
+    let format_level = previous.map_or(frame.first_level, |p| p.format_level);
     let named = |members: &[Coordinator]| {
         members.iter().map(|member| member.clone().at_level(format_level)).collect()
     };

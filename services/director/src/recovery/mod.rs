@@ -80,6 +80,7 @@ fn frame(ctx: &EpochContext, read: &reading_layout::Read, locked: &locking::Lock
         incarnation: ctx.service.pid().incarnation,
         follows: kept.max(read.expected()).unwrap_or_default(),
         first_shards: (*ctx.first_shards).clone(),
+        first_level: ctx.first_level,
         first_restore: ctx.first_restore.as_deref().cloned(),
         given_up: locked.given_up.iter().flat_map(|remains| remains.tags.clone()).collect(),
     }

@@ -54,6 +54,7 @@ impl Director {
         let config = Config {
             restore: None,
             most_storages: usize::MAX,
+            format_level: plinth_system_config::FORMAT_LEVEL,
             coordinators: neighbours.coordinators(),
             foreman: None,
             // A killed service closes its connections; a busy machine must not cause timeouts.

@@ -15,6 +15,7 @@ fn frame() -> Frame {
         incarnation: Incarnation(42),
         follows: ConfigVersion(4),
         first_shards: ShardMap::initial(),
+        first_level: config.format_level,
         first_restore: None,
         given_up: vec![],
     }
