@@ -78,6 +78,9 @@ async fn replicate(
         match step {
             Some(Step::Change(change)) => {
                 history.advances.changes(&view, &change, Instant::now());
+                if view.gives_up_history(&change) {
+                    ctx.mark("director.gives_up_history");
+                }
                 let next = change.apply(view.recorded, &view.node_entries());
                 let changed =
                     commit_config(ctx, current, &mut account, next, change.describe()).await;

@@ -323,7 +323,9 @@ fn surplus(view: &View<'_>) -> Option<Change> {
             let crowd = zones.get(&view.zone(&member.service.node)).copied();
             let is_to_go = view.is_to_go(member.store);
             let is_apart = view.is_apart_from_config(team.tag, &member.service.node);
-            (!is_whole(member.store), is_to_go, crowd, is_apart, member.store)
+            // Among equals, the copy with the longest history stays.
+            let history = view.status(member.store, team.tag).map(|status| status.history);
+            (!is_whole(member.store), is_to_go, crowd, is_apart, history, member.store)
         };
         let StorageMember { store, service } =
             team.members.iter().filter(can_leave).max_by_key(rank)?.clone();

@@ -9,7 +9,7 @@ use plinth_system_config::{JoiningMember, StorageMember};
 use plinth_types::{ServiceRef, Tag, VERSION_GAP, VERSIONS_PER_SECOND, Version};
 
 use super::placement::Team;
-use super::{View, milliseconds};
+use super::{Change, View, milliseconds};
 
 /// The most history that planned work waits for, in milliseconds.
 const HISTORY_MS: u64 = 60_000;
@@ -40,6 +40,18 @@ impl View<'_> {
         };
         !statuses().any(|(store, status)| store != leaver.store && is_enough(status.history))
             && self.is_planned(team, newcomer, leaver)
+    }
+
+    /// Returns true if a change is a repair, which removes a member without waiting for its history.
+    pub(crate) fn gives_up_history(&self, change: &Change) -> bool {
+        match change {
+            Change::Drop { .. } => true,
+            Change::Complete { store, .. } => self.places_of(*store).any(|(team, newcomer)| {
+                let leaver = team.members.iter().find(|it| Some(it.store) == newcomer.replaces);
+                leaver.is_some_and(|leaver| !self.is_planned(team, newcomer, leaver))
+            }),
+            _ => false,
+        }
     }
 
     /// Returns true if a healthy member is being replaced, and waiting for it endangers no data.

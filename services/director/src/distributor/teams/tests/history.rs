@@ -73,3 +73,16 @@ fn a_copy_with_as_much_history_as_its_source_does_not_wait() {
     scene.statuses.get_mut(&StoreId(11)).unwrap().tags[1].history = COPIED;
     assert!(scene.completes());
 }
+
+#[test]
+fn fewer_copies_keep_the_one_with_the_longest_history() {
+    let mut scene = Scene::new();
+    fewer_copies(&mut scene, 1, 3);
+    for store in [11, 12] {
+        let tags = vec![tag_status(0, None), TagStatus { history: COPIED, ..tag_status(1, None) }];
+        scene.statuses.insert(StoreId(store), Status { tags, ..whole(store) });
+    }
+    scene.step();
+    scene.step();
+    assert_eq!(scene.team(1).0, [13]);
+}
