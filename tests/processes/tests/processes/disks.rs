@@ -6,9 +6,10 @@ use std::io::Write as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use plinth_api::coordinator::ProcessRow;
 use plinth_system_config::SystemConfig;
 use plinth_test_processes::cluster::{Cluster, free_port, up};
@@ -29,6 +30,10 @@ const SMALL: &str = "256m";
 const LARGE: (usize, usize) = (400, 80_000);
 /// How large the disk is that three nodes share.
 const SHARED: &str = "600m";
+/// The free space below which a storage stops writing: two write buffers and a flush. The reserve is 64 MiB.
+const STORES_STOP: u64 = 48 << 20;
+/// How long commits may still fail once there is space again.
+const RESUMING: Duration = Duration::from_secs(3);
 /// How long it may take until what was deleted gives its room back.
 const ROOM_COMES_BACK: Duration = Duration::from_secs(120);
 /// What fills a disk is written in pieces of this size, and then of single bytes.
@@ -218,22 +223,15 @@ fn a_disk_that_is_nearly_full_takes_deletions_and_has_room_again() -> Outcome {
     let cluster = Cluster::run(command, directory.path())?;
     let gateway = cluster.gateway()?;
     takes_writes(&cluster, gateway, "before")?;
-    let (size, mut written, mut interruptions) = (LARGE.1, 0, 0);
-    let refusal = loop {
-        ensure!(written < 10_000, "the disk never fills");
-        let url = format!("{gateway}/v1/keys/bulk/{written:05}");
+    // The mount exists only in the cluster's namespace.
+    let disk = format!("/proc/{}/root{}/disk", cluster.os_pid(), directory.path().display());
+    let free_bytes = || Ok(rustix::fs::statvfs(&disk).map(|it| it.f_bavail * it.f_frsize)?);
+    write_until_refused(free_bytes, |number| {
+        let url = format!("{gateway}/v1/keys/bulk/{number:05}");
         // Random, so that nothing compresses it.
-        let answer = cluster.http().put(url).body(random(written, size)).send()?;
-        match answer.status().as_u16() {
-            200 => written += 1,
-            // If the three stores compact at once, their temporary files can fill the shared disk for a moment.
-            409 | 503 if interruptions < 10 => interruptions += 1,
-            _ => break answer,
-        }
-    };
-    eprintln!("{written} values went in");
-    let (status, refusal) = (refusal.status().as_u16(), refusal.text()?);
-    ensure!(status == 507 && refusal.contains("disk_full"), "{status}: {refusal}");
+        let response = cluster.http().put(url).body(random(number, LARGE.1)).send()?;
+        Ok((response.status().as_u16(), response.text()?))
+    })?;
     has(&cluster, &["before".to_owned(), "bulk/00000".to_owned()])?;
     let problems = cluster.status()?.problems;
     ensure!(problems.iter().any(|problem| problem.contains("MiB left")), "{problems:?}");
@@ -249,6 +247,53 @@ fn a_disk_that_is_nearly_full_takes_deletions_and_has_room_again() -> Outcome {
     eprintln!("there is room again after {:?}", began.elapsed());
     has(&cluster, &["before".to_owned(), "after".to_owned()])?;
     cluster.kill_all()
+}
+
+/// Writes until a write is refused as `disk_full`.
+///
+/// Three stores that compact at once can use up the reserve of their shared disk faster than the director notices. They
+/// then stop writing, and commits fail. Any other failure is an error.
+fn write_until_refused(
+    free_bytes: impl Fn() -> anyhow::Result<u64> + Sync,
+    put: impl Fn(usize) -> anyhow::Result<(u16, String)> + Sync,
+) -> Outcome {
+    let is_exhausted = || anyhow::Ok(free_bytes()? < STORES_STOP);
+    let exhausted_at = Mutex::new(is_exhausted()?.then(Instant::now));
+    let exhausted_at = || exhausted_at.lock().unwrap_or_else(PoisonError::into_inner);
+    let write = || {
+        for number in 0..10_000 {
+            let began = Instant::now();
+            let is_explained = || exhausted_at().is_some_and(|at| at + RESUMING > began);
+            match put(number)? {
+                (200, _) => {}
+                (507, body) if body.contains("disk_full") => return Ok(()),
+                (409 | 503, body) if is_explained() => eprintln!("the reserve was used up: {body}"),
+                (status, body) => {
+                    bail!("write {number}, {} bytes free: {status}: {body}", free_bytes()?)
+                }
+            }
+        }
+        bail!("the disk never fills")
+    };
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(write);
+        while !writer.is_finished() {
+            if is_exhausted()? {
+                *exhausted_at() = Some(Instant::now());
+            }
+            std::thread::park_timeout(Duration::from_millis(5));
+        }
+        writer.join().map_err(|_| anyhow!("the writer panicked"))?
+    })
+}
+
+/// The negative control of the exemption in [`write_until_refused`].
+#[test]
+fn a_failed_write_is_tolerated_only_on_an_exhausted_disk() {
+    let put =
+        |number| Ok(if number == 0 { (503, String::new()) } else { (507, "disk_full".into()) });
+    assert!(write_until_refused(|| Ok(STORES_STOP - 1), put).is_ok());
+    assert!(write_until_refused(|| Ok(STORES_STOP), put).is_err());
 }
 
 fn random(seed: usize, size: usize) -> Vec<u8> {
