@@ -85,7 +85,7 @@ SEEDS ?= 1000
 FIRST ?= 1
 sim: setup
 	@tools/build xtask
-	target/debug/xtask sim --seeds $(SEEDS) --first $(FIRST) $(if $(RECORD),--record $(RECORD))
+	target/debug/xtask sim --seeds $(SEEDS) --first $(FIRST) $(if $(VARIANT),--variant $(VARIANT)) $(if $(RECORD),--record $(RECORD))
 
 scale: setup
 	@tools/build xtask

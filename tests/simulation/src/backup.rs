@@ -26,7 +26,7 @@ use plinth_system_config::backup::{Location, Restore};
 pub(crate) use self::checks::inspect;
 pub(crate) use self::rebirth::rebirth;
 use self::states::State;
-pub(crate) use self::workload::{run, stop, write_as_copy};
+pub(crate) use self::workload::{run, start, stop, write_as_copy};
 use crate::scenario::Scenario;
 
 /// The name under which violations are reported.

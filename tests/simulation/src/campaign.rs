@@ -10,6 +10,7 @@ use std::sync::{Mutex, PoisonError};
 use serde::{Deserialize, Serialize};
 
 use crate::report::Report;
+use crate::variant::Variant;
 use crate::{marks, nemesis};
 
 /// What a child's report stands behind.
@@ -89,6 +90,9 @@ pub struct Focus {
     /// Five nodes, whose shards are split, merged and moved.
     #[arg(long, group = "cluster")]
     pub change_shards: bool,
+    /// A cluster with few copies, a loss that needs an operator, or an old format level.
+    #[arg(long, group = "cluster", conflicts_with = "change_parameters")]
+    pub variant: Option<Variant>,
 }
 
 /// How seeds are run.
@@ -175,6 +179,12 @@ impl Campaign {
         Campaign { focus: Focus { change_shards: true, ..self.focus }, ..self }
     }
 
+    /// Makes every seed this variant.
+    #[must_use]
+    pub fn with_variant(self, variant: Variant) -> Campaign {
+        Campaign { focus: Focus { variant: Some(variant), ..self.focus }, ..self }
+    }
+
     /// The same with these kinds of what befalls the cluster alone.
     #[must_use]
     pub fn with_faults(mut self, faults: &[&str]) -> Campaign {
@@ -199,7 +209,8 @@ impl Campaign {
         let flags =
             flags.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag.to_owned());
         let scenario = self.scenario.iter().map(|name| format!("--scenario={name}"));
-        scenario.chain(both).chain(overtaking).chain(flags).collect()
+        let variant = self.focus.variant.map(|variant| format!("--variant={variant}"));
+        scenario.chain(both).chain(overtaking).chain(flags).chain(variant).collect()
     }
 
     /// Runs one seed.

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use plinth_system_config::{Parameters, Stamp};
 use plinth_types::{Epoch, Incarnation, NodeId, Version};
 
+use crate::invariants::history_is_kept::Threats;
 use crate::user::{Fate, Gateway};
 
 /// A point in the users' order of events.
@@ -96,6 +97,10 @@ pub(crate) struct Record {
     /// The nodes on which the disk of a log or a storage was put back: what they say to be durable or
     /// locked may go back.
     pub(crate) rolled_back: BTreeSet<NodeId>,
+    /// Whether every storage has lost its copy of the configuration, together with the coordinators' disks.
+    pub(crate) lost_config: bool,
+    /// The events that may have destroyed history.
+    pub(crate) threats: Threats,
     /// The directors of each epoch, as any coordinator ever named them.
     pub(crate) directors: BTreeMap<Epoch, BTreeMap<Incarnation, String>>,
 }

@@ -10,15 +10,15 @@ use plinth_api::storage::{KeyValue, READ, RangeRead, ReadRequest, SHARD_CONFIG, 
 use plinth_api::{CallError, Client, Nothing, Target};
 use plinth_service::Transport;
 use plinth_system_config::Service;
-use plinth_test_histories::model::Model;
+use plinth_test_histories::model::{Model, Refusal};
 use plinth_test_histories::{Anomaly, Marks, examine, look};
 use plinth_types::{Epoch, KeyRange, NodeId, Pid, ServiceRef, Tag, Version};
 use tokio::time::{Instant, sleep};
 
 use crate::backup::{self, Backup};
 use crate::invariants::{
-    acknowledged_is_kept, check_history, epochs_increase, no_pid_is_stored, replicas_are_identical,
-    stored_config_is_recorded,
+    acknowledged_is_kept, check_history, epochs_increase, history_is_kept, no_pid_is_stored,
+    replicas_are_identical, stored_config_is_recorded,
 };
 use crate::scene::Scene;
 use crate::user::{Fate, Gateway};
@@ -51,6 +51,7 @@ pub(crate) async fn inspect(
     for (name, count) in model.counts() {
         (0..count).for_each(|_| scene.runtime.mark(format_args!("model.{name}")));
     }
+    check_refusals(scene, model);
     check_history(&scene.history, &scene.parameters, &scene.findings);
     for Anomaly { name, seen } in
         examine(&scene.journal, marks.as_ref()).into_iter().chain(contradictions)
@@ -67,6 +68,19 @@ pub(crate) async fn inspect(
     if marks.is_some() {
         inspect_inside(scene, &Client::new(scene.peers.clone())).await;
     }
+}
+
+/// Every `history_gone` that the model's clients got must have a cause.
+fn check_refusals(scene: &Scene, model: &Model) {
+    let origin = scene.now().saturating_sub(model.elapsed());
+    let refusals = model.refusals().into_iter().map(|it| Refusal {
+        latest_until: origin + it.latest_until,
+        at: origin + it.at,
+        ..it
+    });
+    let retention = Duration::from_millis(scene.parameters.history_ms);
+    let found = history_is_kept::check(refusals, retention, &scene.history.record().threats);
+    scene.findings.report_all(history_is_kept::NAME, found);
 }
 
 /// The cluster converges and serves; then everything is read once more. Answers the marks that
@@ -109,9 +123,7 @@ async fn inspect_inside(scene: &Scene, peers: &Client<Transport>) {
     if let Err(error) = eventually(async || complete(scene).await).await {
         scene.findings.report("convergence", format!("{error:#}"));
     }
-    if !scene.is_throttled
-        && let Err(error) = eventually(async || unhindered(scene, peers).await).await
-    {
+    if let Err(error) = eventually(async || unhindered(scene, peers).await).await {
         scene.findings.report("convergence", format!("{error:#}"));
     }
     if let Err(error) = eventually(async || replicas(scene, peers).await).await {

@@ -5,6 +5,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use plinth::limits::Tuning;
 use plinth_runtime::Random;
 
 use crate::cluster::Shape;
@@ -42,6 +43,14 @@ pub fn turn(random: &dyn Random, shape: &mut Shape) -> Vec<String> {
     parameters(&mut draw, shape);
     limits(&mut draw, shape);
     draw.turned
+}
+
+/// Makes logs and storages handle as little at a time as any seed does.
+pub(crate) fn throttle(tuning: &mut Tuning) {
+    let Tuning { log, storage, .. } = tuning;
+    (log.memory_bytes, log.pull_bytes, log.pull_entries) = (0, 1, 1);
+    (storage.flush_bytes, storage.window_bytes, storage.pull_bytes) = (1, 2_000, 1);
+    storage.flush_delay = Duration::from_millis(700);
 }
 
 fn parameters(draw: &mut Draw<'_>, shape: &mut Shape) {

@@ -1,7 +1,7 @@
 //! The rare paths that a campaign has to take. What it never takes, it has not tested.
 
 /// Every mark that is expected to be passed in some seed of a long campaign.
-pub const ALL: [&str; 95] = [
+pub const ALL: [&str; 104] = [
     "backup.expired",
     "backup.interrupted",
     "backup.leases_checked",
@@ -30,6 +30,7 @@ pub const ALL: [&str; 95] = [
     "coordinator.members.move",
     "coordinator.members.record",
     "coordinator.members.vote",
+    "coordinator.recovered_by_operator",
     "director.failed.accepting_commits",
     "director.failed.choosing_version",
     "director.failed.fully_recovered",
@@ -41,6 +42,7 @@ pub const ALL: [&str; 95] = [
     "director.failed.replaying",
     "director.failed.starting_transaction_system",
     "director.failed.system_transaction",
+    "director.gives_up_history",
     "director.kept_a_late_log",
     "director.layout_refused",
     "director.layout_was_stale",
@@ -90,6 +92,13 @@ pub const ALL: [&str; 95] = [
     "model.old_watch",
     "model.range_event",
     "model.settled",
+    "operator.abandoned",
+    "operator.commits_lost",
+    "operator.founded",
+    "operator.raised",
+    "operator.recovered_config_team",
+    "operator.recovered_without_logs",
+    "operator.shard_emptied",
     "shards.ordered",
     "storage.answers.damaged",
     "storage.copy_again",

@@ -4,6 +4,7 @@
 
 mod directed;
 mod kinds;
+mod losses;
 mod rollbacks;
 
 use std::collections::BTreeMap;
@@ -86,6 +87,8 @@ pub struct Nemesis {
     spares_config: bool,
     /// Whether the coordinators' disks are put back, once in a history.
     rolls_back_coordinators: bool,
+    /// The directories that [`Directive::Lose`] has taken.
+    taken: Vec<(ServiceRef, Image)>,
     next: Duration,
     undo: Vec<(Duration, Undo)>,
     /// How often each kind took place.
@@ -134,6 +137,7 @@ impl Nemesis {
             lost_config: false,
             spares_config: false,
             rolls_back_coordinators: false,
+            taken: Vec::new(),
             next: now,
             undo: Vec::new(),
             counts: BTreeMap::new(),
@@ -306,7 +310,7 @@ impl Nemesis {
                 self.undo.push((until, Undo::Point(point, service.clone())));
                 Some(format!("{service} {what}, {for_a_while}"))
             }
-            Kind::ClockStep => self.step_clock(&node),
+            Kind::ClockStep => self.step_clock(&node, now),
             Kind::WipeLog => self.wipe_log(cluster, node),
             Kind::SlowDisk | Kind::FullDisk | Kind::FailedSync | Kind::CorruptBlock => {
                 self.begin_on_disk(kind, cluster, node, until, &for_a_while)
@@ -352,13 +356,7 @@ impl Nemesis {
                 Some(format!("{node} lost power and its coordinator's directory"))
             }
             Kind::LostConfig if self.account.is_empty() && !self.spares_config => {
-                self.lost_config = true;
-                // From here on each log is needed as it is, until the next epoch is recorded.
-                self.kinds.retain(|kind| *kind != Kind::CorruptBlock);
-                self.take_all_power(sim, cluster, until);
-                cluster.lose_coordinators();
-                cluster.damage_kept_configs();
-                self.history.record().is_wiped = true;
+                self.lose_config(sim, cluster, until);
                 let what = "all nodes lost power, every coordinator its directory";
                 Some(format!("{what} and every storage its configuration"))
             }
@@ -386,12 +384,13 @@ impl Nemesis {
     }
 
     /// Sets a node's wall clock, mostly by little, sometimes by hours.
-    fn step_clock(&self, node: &NodeId) -> Option<String> {
+    fn step_clock(&self, node: &NodeId, now: Duration) -> Option<String> {
         let most = [Duration::from_secs(2), Duration::from_secs(120), WRONG_CLOCK];
         let most = u64::try_from(most[pick(&*self.random, 3)].as_millis()).ok()?;
         let ahead = i64::try_from(self.random.next_u64() % (2 * most)).ok()?;
         let ahead = ahead - i64::try_from(most).ok()?;
         self.world.set_clock(node.as_str(), ahead);
+        self.history.record().threats.clock_steps.push((now, ahead));
         Some(format!("{node}'s wall clock is set {ahead} ms ahead of the right time"))
     }
 
@@ -499,6 +498,7 @@ impl Nemesis {
                 let noticed = !self.world.runtime("nemesis").fault(UNNOTICED);
                 let (table, first, rows) = disk.corrupt_block(&store, &*self.random, noticed)?;
                 self.weather.damage(&node);
+                self.history.record().threats.has_damaged_rows = true;
                 let (store, first) = (store.display(), first.escape_ascii());
                 Some(format!("{rows} rows of {table} in {store} from {first} on are damaged"))
             }

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::join_all;
-use plinth::limits::Tuning;
 use plinth_api::Target;
 use plinth_runtime::{Random, Scope};
 use plinth_service::{Secrets, Sender, Transport};
@@ -23,16 +22,18 @@ use crate::false_start::FalseStart;
 use crate::findings::Findings;
 use crate::history::History;
 use crate::inspector::inspect;
-use crate::invariants::replicas_are_identical;
+use crate::invariants::{history_is_kept, replicas_are_identical};
 use crate::knobs;
 use crate::log;
 use crate::nemesis::{Directive, Nemesis};
+use crate::operator::Operator;
 use crate::reordering::overtake;
 use crate::report::{self, Report};
 use crate::scenario::{self, Scenario, Script};
 use crate::scene::{Scene, Stage, Weather};
 use crate::setup::{RARE, Setup, switch_on};
 use crate::user::User;
+use crate::variant::Variant;
 use crate::workloads::{self, Workloads};
 
 /// How long a cluster may take to start, where nothing is broken.
@@ -54,6 +55,8 @@ const OVERTIME: Duration = Duration::from_secs(20);
 const LOSS: Duration = Duration::from_secs(2);
 /// How long a node is away that comes back.
 const AWAY: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(14);
+/// How long users and faults continue after an operator has finished.
+const AFTERMATH: Duration = Duration::from_secs(4);
 /// The simulated time after which a history has failed to end.
 const END: Duration = Duration::from_secs(400);
 
@@ -89,14 +92,13 @@ pub fn run(seed: u64, setup: &Setup) -> anyhow::Result<(Report, Simulation)> {
     let (stage, stages) = watch::channel(Stage::Starting);
     let stage = Arc::new(stage);
     let (history, weather) = (History::default(), Weather::default());
+    history.record().threats.drops_old_rows = history_is_kept::drops_old_rows(&shape.tuning);
     let journal = Journal::default();
     let workloads = match scenario {
         Some(scenario) => scenario.workloads.clone(),
         None => Workloads::choose(&*world.random("workloads")).within(setup),
     };
-    // One of the three that have data. No user asks it, since it never answers again.
-    let mut doomed = cluster.nodes().get(usize::try_from(seed % 3)?).map(|node| node.id.clone());
-    doomed.take_if(|_| !setup.loses_a_node);
+    let doomed = doomed(seed, &cluster).filter(|_| setup.loses_a_node);
     let gateways = cluster.nodes().iter().filter(|node| Some(&node.id) != doomed.as_ref());
     let gateways = gateways.map(|node| (node.id.clone(), node.gateway())).collect();
     let users = Users {
@@ -111,10 +113,10 @@ pub fn run(seed: u64, setup: &Setup) -> anyhow::Result<(Report, Simulation)> {
         workloads: workloads.clone(),
         findings: findings.clone(),
         weather: weather.clone(),
-        is_throttled: is_throttled(&shape.tuning),
         parameters: shape.parameters,
         pace: if scenario.is_some() { 1 } else { pace(&*world.random("pace"), latency) },
         backup: backup.clone(),
+        operator: Operator::new(setup, backup.clone(), to_nemesis.clone()),
         script: scenario.map(|it| Script::new(it, &world, &setup.controls, to_nemesis)),
     };
     sim.client("users", users.act());
@@ -135,6 +137,11 @@ pub fn run(seed: u64, setup: &Setup) -> anyhow::Result<(Report, Simulation)> {
         (report.fired, report.violations) = (report.fired + fired, seen.findings.all());
     }
     Ok((report, seen.world))
+}
+
+/// Returns the node that a seed may lose: one of the three that have data. No user asks it, since it never responds again.
+fn doomed(seed: u64, cluster: &Cluster) -> Option<NodeId> {
+    cluster.nodes().get((seed % 3) as usize).map(|node| node.id.clone())
 }
 
 /// Returns the seed's cluster, and the knobs that were turned.
@@ -205,9 +212,11 @@ fn drive(
     mut doomed: Option<NodeId>,
     mut false_start: Option<FalseStart>,
 ) -> Option<Nemesis> {
-    let Seen { world, history, journal, findings, weather, stage, .. } = seen;
+    let Seen { world, history, journal, findings, stage, .. } = seen;
     let mut nemesis: Option<Nemesis> = None;
     let (mut heal_at, mut lose_at) = (Duration::MAX, Duration::MAX);
+    let has_operator = setup.variant.is_some_and(Variant::has_operator);
+    let mut busy_until = if has_operator { Duration::MAX } else { Duration::ZERO };
     loop {
         match sim.step() {
             Ok(true) => break,
@@ -224,17 +233,12 @@ fn drive(
         if setup.overtaking.is_some_and(|from| (from..from + OVERTAKING).contains(&now)) {
             overtake(sim);
         }
+        seen.note_repairs(now);
         let at = *stage.borrow();
         match (at, &mut nemesis) {
             (Stage::Working, None) => {
-                heal_at = now + between(world, &setup.chaos);
-                lose_at = now + LOSS;
-                let weather = weather.clone();
-                let told = (history.clone(), journal.clone());
-                let only = &setup.faults;
-                let mut begun = Nemesis::new(world, weather, told, latency, only, now);
-                spare(&mut begun, setup, &seen.workloads);
-                nemesis = Some(begun);
+                (heal_at, lose_at) = (now + between(world, &setup.chaos), now + LOSS);
+                nemesis = Some(seen.nemesis(setup, latency, now));
             }
             (Stage::Working, Some(nemesis)) if setup.scenario.is_some() => {
                 seen.follow_scenario(nemesis, sim, cluster);
@@ -245,13 +249,17 @@ fn drive(
                 }
             }
             (Stage::Working, Some(nemesis))
-                if now >= heal_at && is_enough(history, journal, now - heal_at) =>
+                if now >= heal_at.max(busy_until) && is_enough(history, journal, now - heal_at) =>
             {
                 nemesis.heal(sim, cluster);
                 stage.send_replace(Stage::Healed);
             }
             (Stage::Working, Some(nemesis)) => {
-                if now >= heal_at && commits(history, journal) < report::COMMITS {
+                if seen.follow_operator(nemesis, sim, cluster) {
+                    busy_until = now + AFTERMATH;
+                }
+                let is_behind = || now < busy_until || commits(history, journal) < report::COMMITS;
+                if now >= heal_at && is_behind() {
                     nemesis.calm();
                 }
                 nemesis.step(sim, cluster);
@@ -287,20 +295,46 @@ fn lose(
     nemesis.lost(now, doomed, back);
 }
 
-/// Leaves out what would be too much beside what the run is about.
-fn spare(nemesis: &mut Nemesis, setup: &Setup, workloads: &Workloads) {
-    if setup.loses_a_node {
-        nemesis.spare_majorities();
-    }
-    if setup.drains_nodes {
-        nemesis.spare_disks();
-    }
-    if workloads.changes_parameters() || setup.changes_shards {
-        nemesis.spare_config();
-    }
-}
-
 impl Seen {
+    /// Returns the run's nemesis, without the faults that would be too much beside what the run is about.
+    fn nemesis(&self, setup: &Setup, latency: Duration, now: Duration) -> Nemesis {
+        let (weather, told) = (self.weather.clone(), (self.history.clone(), self.journal.clone()));
+        let mut nemesis = Nemesis::new(&self.world, weather, told, latency, &setup.faults, now);
+        if setup.loses_a_node {
+            nemesis.spare_majorities();
+        }
+        if setup.drains_nodes || setup.shape.parameters.replication == 1 {
+            nemesis.spare_disks();
+        }
+        if self.workloads.changes_parameters() {
+            nemesis.spare_config();
+        }
+        nemesis
+    }
+
+    /// Records when directors give up a copy's history. Marks have no times, so they are sampled.
+    fn note_repairs(&self, now: Duration) {
+        if now.as_millis().is_multiple_of(history_is_kept::SAMPLING.as_millis()) {
+            self.history.record().threats.sample(now, &self.world.faults().marks());
+        }
+    }
+
+    /// Has the nemesis carry out what the operator has ordered. Returns true if the operator has just finished.
+    fn follow_operator(
+        &self,
+        nemesis: &mut Nemesis,
+        sim: &mut turmoil::Sim<'_>,
+        cluster: &mut Cluster,
+    ) -> bool {
+        for directive in self.directives.try_iter() {
+            match directive {
+                Directive::Finish => return true,
+                directive => nemesis.obey(sim, cluster, &directive),
+            }
+        }
+        false
+    }
+
     /// Has the nemesis carry out what the scenario has ordered since the last step of the simulation.
     fn follow_scenario(
         &self,
@@ -372,14 +406,6 @@ pub(crate) fn commits(history: &History, journal: &Journal) -> u64 {
     (history.acknowledged() + journal.acknowledged()) as u64
 }
 
-/// Whether storages get so little at a time that they may lag behind whatever users do.
-fn is_throttled(tuning: &Tuning) -> bool {
-    let whole = Tuning::default();
-    let storage =
-        plinth_storage::Limits { clear_bytes: whole.storage.clear_bytes, ..tuning.storage };
-    (&storage, &tuning.log) != (&whole.storage, &whole.log)
-}
-
 fn pace(random: &dyn Random, latency: Duration) -> u32 {
     let paces = if latency < SLOW_NETWORK { PACES } else { PACES_ON_SLOW_NETWORKS };
     let any = usize::try_from(random.next_u64()).unwrap_or(usize::MAX);
@@ -414,10 +440,10 @@ struct Users {
     workloads: Workloads,
     findings: Findings,
     weather: Weather,
-    is_throttled: bool,
     parameters: Parameters,
     pace: u32,
     backup: Option<Backup>,
+    operator: Operator,
     script: Option<Script>,
 }
 
@@ -444,7 +470,6 @@ impl Users {
             findings: self.findings,
             pace: self.pace,
             weather: self.weather,
-            is_throttled: self.is_throttled,
             parameters: self.parameters,
         };
         for (_, gateway) in &scene.gateways {
@@ -455,7 +480,7 @@ impl Users {
         }
         self.world.faults().switch_on("director.small_chunks", When::OneIn(2));
         self.stage.send_replace(Stage::Working);
-        let spawn = |(name, task)| scope.spawn(name, task);
+        let spawn = |(name, task)| scope.spawn(name, self.operator.when_allowed(name, task));
         let model = self.workloads.model(&scene);
         let backing_up =
             self.backup.clone().map(|it| ("backup", backup::run(scene.clone(), it).boxed()));
@@ -465,6 +490,7 @@ impl Users {
             Some(script) => script.run(&scene, self.backup.as_ref()).await,
             None => Ok(()),
         };
+        self.operator.run(&scene).await;
         scene.until(Stage::Healed).await;
         // A panic among them has been reported.
         let _ = working.await;

@@ -84,8 +84,6 @@ pub struct Scene {
     pub pace: u32,
     /// What they may not complain about.
     pub weather: Weather,
-    /// Whether storages may lag behind whatever users do.
-    pub is_throttled: bool,
     /// What the cluster began with.
     pub parameters: Parameters,
 }

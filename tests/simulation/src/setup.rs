@@ -9,6 +9,7 @@ use plinth_system_config::Parameters;
 
 use crate::cluster::Shape;
 use crate::scenario::Scenario;
+use crate::variant::Variant;
 
 /// Which of sixteen seeds is about what is rare.
 pub(crate) const RARE: u64 = 9;
@@ -47,6 +48,8 @@ pub struct Setup {
     pub changes_shards: bool,
     /// The script that replaces the seed's choice of workloads and faults.
     pub scenario: Option<Scenario>,
+    /// The variant that this setup belongs to.
+    pub variant: Option<Variant>,
 }
 
 /// Parses `POINT`, which fires always, or `POINT=N`, which fires one time in N.
@@ -71,10 +74,14 @@ pub(crate) fn switch_on(faults: &Faults, control: &str, when: When) {
 }
 
 impl Setup {
-    /// Returns the default setup of a seed. One seed in eight each loses a node, drains nodes, changes parameters,
-    /// changes coordinators and changes shards. One in sixteen has fixed shards, and one has rare faults.
+    /// Returns the default setup of a seed. One seed in sixteen has rare faults, and one in seven of the others is a
+    /// [`Variant`]. Of the rest, about one in eight each loses a node, drains nodes, changes parameters, changes
+    /// coordinators and changes shards, and one in sixteen has fixed shards.
     #[must_use]
     pub fn of(seed: u64) -> Setup {
+        if let Some(variant) = Variant::of(seed).filter(|_| seed % 16 != RARE) {
+            return variant.setup(seed);
+        }
         match seed % 16 {
             0 | 8 => Setup::losing_a_node(),
             2 | 10 => Setup::draining_nodes(),
@@ -232,6 +239,7 @@ impl Default for Setup {
             has_fixed_shards: false,
             changes_shards: false,
             scenario: None,
+            variant: None,
         }
     }
 }

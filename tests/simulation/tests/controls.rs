@@ -135,6 +135,12 @@ controls! {
         a_lease_clock_that_runs_fast: "leases.fast_clock" by ["model: early lease"];
         a_lease_clock_that_runs_slow: "leases.slow_clock" by ["model: late lease"];
     }
+    throttled_leases {
+        a_lease_clock_that_runs_slow: "leases.slow_clock" by ["model: late lease"];
+    }
+    kept_history {
+        a_storage_that_keeps_no_history: "storage.keeps_no_history" by ["history_is_kept"];
+    }
     node_away {
         a_log_whose_locks_are_not_persisted: "log.lock_not_persisted" by ["locks_never_go_back"];
         a_locked_log_that_confirms_an_earlier_epoch:

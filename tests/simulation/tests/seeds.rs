@@ -6,7 +6,7 @@ use std::path::Path;
 
 use plinth_simulation::When;
 use plinth_test_simulation::campaign::{Campaign, Outcome, Summary};
-use plinth_test_simulation::{Report, Setup, run};
+use plinth_test_simulation::{Report, Setup, Variant, run};
 
 /// Seeds of every kind, from 1 on.
 const SEEDS: u64 = 8;
@@ -116,6 +116,39 @@ fn shards_split_merge_and_move_during_failures() {
     }
 }
 
+/// Runs one seed of a variant, which must pass these marks.
+fn variant_passes(variant: Variant, seed: u64, marks: &[&str]) {
+    let outcomes = all_well(&campaign().with_variant(variant), seed..=seed);
+    for mark in marks {
+        assert!(passed(&outcomes, mark) > 0, "never {mark}");
+    }
+}
+
+#[test]
+fn shards_with_one_copy_change_during_failures() {
+    variant_passes(Variant::OneCopy, 1, &["director.teams.complete"]);
+}
+
+#[test]
+fn abandoning_a_lost_shard_loses_only_its_keys() {
+    variant_passes(Variant::Abandon, 1, &["operator.abandoned"]);
+}
+
+#[test]
+fn a_recovery_without_logs_keeps_what_the_storages_had() {
+    variant_passes(Variant::LostLogs, 1, &["operator.recovered_without_logs"]);
+}
+
+#[test]
+fn a_lost_configuration_is_restored_while_shards_change() {
+    variant_passes(Variant::LostConfig, 1, &["coordinator.bootstrap.manifests"]);
+}
+
+#[test]
+fn the_format_level_is_raised_from_4_during_failures() {
+    variant_passes(Variant::Level4, 1, &["operator.raised", "model.commit"]);
+}
+
 /// Directors are stopped in the middle of recoveries; the disks of a log, of a storage and of all coordinators
 /// go back to what they had before. A worker that has lost something by it is found out and replaced.
 #[test]
@@ -129,7 +162,6 @@ fn disks_that_go_back_are_found_out() {
     }
 }
 
-/// Other seeds tolerate `history_gone`, because they lose disks or delete large ranges.
 #[test]
 fn history_survives_restarts_of_all_nodes() {
     let setup = Setup {

@@ -5,7 +5,7 @@
 //! - `cargo xtask openapi` writes each service's OpenAPI document into `openapi/`;
 //!   `cargo xtask openapi --check` only compares.
 //! - `cargo xtask tidy` checks the house rules that no compiler checks.
-//! - `cargo xtask sim [--seeds N] [--first N] [--record FILE]` simulates the whole cluster under faults.
+//! - `cargo xtask sim [--seeds N] [--first N] [--variant NAME] [--record FILE]` simulates the whole cluster under faults.
 //! - `cargo xtask scale` prints what clusters of many sizes cost, by simulation.
 
 mod failures;
@@ -31,7 +31,7 @@ fn main() -> ExitCode {
         _ => {
             eprintln!(
                 "usage: cargo xtask deps | openapi [--check] | tidy | scale | sim [--seeds N] \
-                 [--first N] [--record FILE]"
+                 [--first N] [--variant NAME] [--record FILE]"
             );
             return ExitCode::from(2);
         }

@@ -35,6 +35,9 @@ impl Driver {
     /// Returns the bytes of history that all tags may keep now. History never takes more space than is still free above the
     /// disk's reserve, so it is gone before commits are refused for lack of space.
     pub(super) fn history_bytes(&self) -> u64 {
+        if self.context.runtime().fault("storage.keeps_no_history") {
+            return 0;
+        }
         let spare = self.context.runtime().disk_space(&self.directory).map_or(u64::MAX, |disk| {
             let disk = DiskSpace { free_bytes: disk.free, total_bytes: disk.total };
             disk.free_bytes.saturating_sub(disk.reserve())

@@ -17,8 +17,10 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value as Json, json};
 
-use super::log::{Commit, Condition, Event, Mutation, Route, Rows, Snapshot, Start, Write};
-use super::{Model, anomaly};
+use super::log::{
+    Commit, Condition, Event, Mutation, Route, Rows, Snapshot, Start, Write, latest_until,
+};
+use super::{Model, Refusal, anomaly};
 use crate::users::Lost;
 
 /// The prefix of the keys that the model describes.
@@ -215,7 +217,7 @@ impl Model {
                     || self.complain("response", format!("{path}: 404 without a version"));
                 (version.ok_or_else(missing)?, None)
             }
-            Err(failure) => return Err(self.count_gone(failure)),
+            Err(failure) => return Err(self.note_gone(failure, old, false)),
         };
         self.answered_at(old, version, "old_get");
         let (value, mod_version) = found.clone().unzip();
@@ -249,7 +251,7 @@ impl Model {
         let path = format!("/v1/keys?{query}&limit={limit}");
         let start = self.log().start();
         let response = self.send::<Page>(get(&path), expected).await;
-        let (page, _) = response.map_err(|failure| self.count_gone(failure))?;
+        let (page, _) = response.map_err(|failure| self.note_gone(failure, *at, false))?;
         let Page { items, cursor: next, version } = page;
         // Only an old listing may give up its search for the next key, and return an empty page.
         let is_stalled = next.is_some() && items.is_empty();
@@ -294,7 +296,8 @@ impl Model {
         let path = format!("/v1/keys?{range}&watch&previous=true&after={after}&wait={wait}ms");
         let start = self.log().start();
         let response = self.send::<RangeChanges>(get(&path), &[ErrorCode::HistoryGone]).await;
-        let (response, _) = response.map_err(|failure| self.count_gone(failure))?;
+        let (response, _) =
+            response.map_err(|failure| self.note_gone(failure, Some(after), true))?;
         self.answered_at(Some(after), after, "old_watch");
         let (mut next, mut log) =
             (Snapshot { version: response.version, ..cache.clone() }, self.log());
@@ -375,9 +378,12 @@ impl Model {
         }
     }
 
-    fn count_gone(&self, failure: Failure) -> Failure {
-        if let Failure::Expected(_) = failure {
-            self.log().count("history_gone");
+    fn note_gone(&self, failure: Failure, requested: Option<Version>, is_watch: bool) -> Failure {
+        if let (Failure::Expected(_), Some(version)) = (&failure, requested) {
+            let mut log = self.log();
+            let (latest_until, at) = (latest_until(&log.calls, version), log.now());
+            log.refusals.push(Refusal { version, is_watch, latest_until, at });
+            log.count("history_gone");
         }
         failure
     }

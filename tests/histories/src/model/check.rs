@@ -9,7 +9,7 @@ use plinth_api::storage::KeyChange;
 use plinth_types::{Key, KeyRange, Version, Versionstamp};
 
 use super::anomaly;
-use super::log::{Call, Commit, Event, Mutation, Snapshot, Write};
+use super::log::{Call, Commit, Event, Mutation, Snapshot, Write, latest_until};
 use super::state::{Lifetime, NEVER, Row, State};
 use crate::Anomaly;
 
@@ -19,7 +19,7 @@ pub(super) struct End {
     pub(super) version: Version,
     /// The time from which the cluster was healthy.
     pub(super) healthy: Duration,
-    pub(super) lease_slack: Option<Duration>,
+    pub(super) lease_slack: Duration,
 }
 
 struct Checker<'a> {
@@ -221,12 +221,6 @@ impl Checker<'_> {
         seen.map(|call| call.ended).min().unwrap_or(Duration::MAX)
     }
 
-    /// Returns a time until which nothing above `version` was committed.
-    fn latest_until(&self, version: Version) -> Duration {
-        let is_at_most = |call: &&Call| call.strict_version().is_some_and(|at| at <= version);
-        self.calls.iter().filter(is_at_most).map(|call| call.start.time).max().unwrap_or_default()
-    }
-
     /// A lease lasts at least its TTL from when its last renewal was sent, unless it is revoked. In a healthy cluster
     /// it lasts at most the TTL and the slack from when that renewal was committed.
     fn expires_on_time(&self, lease: LeaseId, ttl: Ttl) -> Result<(), Anomaly> {
@@ -250,14 +244,14 @@ impl Checker<'_> {
             renewed = renewed.max(version.map_or(call.ended, |at| self.committed_by(at)));
         }
         let Lifetime { alive, ended } = self.state.lifetime(lease);
-        let (alive, ended) = (self.latest_until(alive), self.committed_by(ended));
+        let (alive, ended) = (latest_until(self.calls, alive), self.committed_by(ended));
         let ttl = Duration::from_secs(ttl.seconds());
         if ended < revoked.min(sent + ttl) {
             let seen = format!("{lease} of {ttl:?} was renewed at {sent:?} and gone at {ended:?}");
             return Err(anomaly("early lease", seen));
         }
         let due = renewed.max(self.end.healthy) + ttl;
-        if self.end.lease_slack.is_some_and(|slack| alive > due + slack) {
+        if alive > due + self.end.lease_slack {
             let seen = format!("{lease} of {ttl:?} was due at {due:?} and existed at {alive:?}");
             return Err(anomaly("late lease", seen));
         }

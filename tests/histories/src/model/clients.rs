@@ -259,7 +259,7 @@ impl Model {
     /// Reads the final state and some old ones, and then settles every write with an unknown outcome.
     pub(super) async fn conclude(&self) -> Result<End, Anomaly> {
         let (healthy, lease_slack) = (self.log().now(), self.options.lease_slack);
-        let overdue = healthy + lease_slack.map_or(Duration::ZERO, |it| LONGEST_TTL + it + RETRY);
+        let overdue = healthy + LONGEST_TTL + lease_slack + RETRY;
         let version = loop {
             let began = self.log().now();
             let last = persist("a listing", async || self.page(&whole(None)).await).await?;

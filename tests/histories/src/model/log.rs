@@ -10,6 +10,7 @@ use plinth_api::storage::KeyChange;
 use plinth_types::{Key, KeyRange, Value, Version, Versionstamp};
 use tokio::time::Instant;
 
+use super::Refusal;
 use crate::Anomaly;
 
 pub(super) type Rows = BTreeMap<Key, Value>;
@@ -148,6 +149,12 @@ impl Call {
     }
 }
 
+/// Returns a time until which nothing above `version` was committed.
+pub(super) fn latest_until(calls: &[Call], version: Version) -> Duration {
+    let is_at_most = |call: &&Call| call.strict_version().is_some_and(|at| at <= version);
+    calls.iter().filter(is_at_most).map(|call| call.start.time).max().unwrap_or_default()
+}
+
 pub(super) struct Log {
     origin: Instant,
     time: Duration,
@@ -160,6 +167,8 @@ pub(super) struct Log {
     /// Responses that are wrong in any state.
     pub(super) complaints: Vec<Anomaly>,
     pub(super) counts: BTreeMap<&'static str, u64>,
+    /// The requests that were refused for lack of history.
+    pub(super) refusals: Vec<Refusal>,
 }
 
 impl Log {
@@ -173,6 +182,7 @@ impl Log {
             unsettled: Vec::new(),
             complaints: Vec::new(),
             counts: BTreeMap::new(),
+            refusals: Vec::new(),
         }
     }
 

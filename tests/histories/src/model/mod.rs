@@ -28,6 +28,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use plinth_types::Version;
+
 use self::log::Log;
 use crate::Anomaly;
 use crate::users::World;
@@ -42,8 +44,22 @@ pub struct Options {
     pub pause: Duration,
     /// Whether clients use leases.
     pub leases: bool,
-    /// How late a lease may expire once [`Model::finish`] has begun. `None` allows any delay.
-    pub lease_slack: Option<Duration>,
+    /// How late a lease may expire once [`Model::finish`] has begun.
+    pub lease_slack: Duration,
+}
+
+/// A request that was refused for lack of history. Only the caller knows whether a fault explains it. Times count from
+/// [`Model::new`].
+#[derive(Clone, Copy, Debug)]
+pub struct Refusal {
+    /// The version that was read, or after which changes were requested.
+    pub version: Version,
+    /// True for a watch, false for a read.
+    pub is_watch: bool,
+    /// A time until which no later version existed, so that the request needed no history.
+    pub latest_until: Duration,
+    /// The time of the response.
+    pub at: Duration,
 }
 
 /// One run of the clients. Clones share it.
@@ -74,6 +90,18 @@ impl Model {
     #[must_use]
     pub fn counts(&self) -> BTreeMap<&'static str, u64> {
         self.log().counts.clone()
+    }
+
+    /// Returns the requests that were refused for lack of history.
+    #[must_use]
+    pub fn refusals(&self) -> Vec<Refusal> {
+        self.log().refusals.clone()
+    }
+
+    /// Returns the time since [`Model::new`].
+    #[must_use]
+    pub fn elapsed(&self) -> Duration {
+        self.log().now()
     }
 
     fn log(&self) -> MutexGuard<'_, Log> {

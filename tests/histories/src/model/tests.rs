@@ -22,8 +22,7 @@ fn broken(events: Vec<(u64, Event)>) -> Option<String> {
         floor = floor.max(call.version().unwrap_or_default());
         calls.push(call);
     }
-    let end =
-        End { version: floor, healthy: Duration::ZERO, lease_slack: Some(Duration::from_secs(1)) };
+    let end = End { version: floor, healthy: Duration::ZERO, lease_slack: Duration::from_secs(1) };
     check(&calls, &end).err().map(|anomaly| anomaly.name.replace("model: ", ""))
 }
 

@@ -14,7 +14,7 @@ use crate::Outcome;
 const OPTIONS: Options = Options {
     pause: Duration::from_millis(10),
     leases: true,
-    lease_slack: Some(Duration::from_secs(10)),
+    lease_slack: Duration::from_secs(10),
 };
 
 /// Waits until the clients have seen `more` further responses of each kind.

@@ -31,7 +31,7 @@ pub(super) fn connect(scene: &Scene, scope: &Scope) -> Database {
 }
 
 /// Starts the backup, or does nothing if it runs.
-pub(super) async fn start(scene: &Scene, backup: &Backup) -> anyhow::Result<()> {
+pub(crate) async fn start(scene: &Scene, backup: &Backup) -> anyhow::Result<()> {
     let retention_ms = Some(backup.retention.as_secs() * 1_000);
     let request = StartBackup {
         location: backup.location.clone(),

@@ -111,13 +111,14 @@ fn main() -> ExitCode {
             let overtaking = overtaking_ms.map(Duration::from_millis);
             // What is named at all is all that is to be.
             let is_free = control.is_empty() && fault.is_empty() && !focus.change_parameters;
-            let mut setup = match () {
-                () if focus.lose_node => Setup::losing_a_node(),
-                () if focus.drain_nodes => Setup::draining_nodes(),
-                () if focus.change_shards => Setup::changing_shards(seed / 4),
-                () if focus.change_members => Setup::changing_members(),
-                () if is_free => Setup::of(seed),
-                () => Setup::default(),
+            let mut setup = match focus.variant {
+                Some(variant) => variant.setup(seed),
+                None if focus.lose_node => Setup::losing_a_node(),
+                None if focus.drain_nodes => Setup::draining_nodes(),
+                None if focus.change_shards => Setup::changing_shards(seed / 4),
+                None if focus.change_members => Setup::changing_members(),
+                None if is_free => Setup::of(seed),
+                None => Setup::default(),
             };
             setup.changes_parameters =
                 focus.change_parameters.then_some(true).or(setup.changes_parameters);

@@ -10,6 +10,7 @@ use plinth_store::DiskDelays;
 use plinth_types::{NodeId, ServiceKind, ServiceRef};
 use turmoil::Sim;
 
+use super::losses::lose_logs;
 use super::{Nemesis, UNNOTICED, Undo};
 use crate::cluster::{Cluster, DATA, directory};
 
@@ -18,7 +19,7 @@ const DRAWS: usize = 100;
 /// A stored row begins with a flag and its version.
 const ROW_HEADER_BITS: u64 = 9 * 8;
 
-/// An instruction from a scenario.
+/// An instruction from a scenario or an operator.
 pub(crate) enum Directive {
     /// Adds a line to the account.
     Note(String),
@@ -33,6 +34,14 @@ pub(crate) enum Directive {
     SlowDisk(Vec<NodeId>, Duration),
     /// Drops all messages between one node and the others.
     Cut(NodeId, Vec<NodeId>),
+    /// Kills storages and takes their directories away.
+    Lose(Vec<ServiceRef>),
+    /// Restarts the nodes of those storages with the directories that were taken.
+    Return,
+    /// Kills every log, and deletes its directory.
+    LoseLogs,
+    /// All nodes lose their power, the coordinators their disks, and the storages their copies of the configuration.
+    LoseConfig,
     Heal,
     /// Heals the cluster and starts the final checks.
     Finish,
@@ -68,6 +77,10 @@ impl Nemesis {
                     self.history.record().is_wiped = true;
                 }
             }
+            Directive::Lose(storages) => self.take_directories(cluster, storages),
+            Directive::Return => self.return_directories(sim, cluster),
+            Directive::LoseLogs => lose_logs(cluster),
+            Directive::LoseConfig => self.lose_config(sim, cluster, self.later(now)),
             Directive::Corrupt(storages) => {
                 storages.iter().for_each(|storage| _ = self.corrupt_rows(cluster, storage));
             }
@@ -103,6 +116,7 @@ impl Nemesis {
         let noticed = !self.world.runtime("nemesis").fault(UNNOTICED);
         let store = directory(storage).join("store");
         self.weather.damage(&node.id);
+        self.history.record().threats.has_damaged_rows = true;
         // The disk chooses the block. Other tables have checksums of their own, by which the storage would give itself
         // up before anybody reads a row.
         for _ in 0..DRAWS {

@@ -28,6 +28,7 @@ use plinth_types::{Key, Tag};
 
 pub(crate) use self::steps::Script;
 use crate::cluster::Shape;
+use crate::knobs;
 use crate::workloads::Workloads;
 
 /// The name under which a step that fails is reported.
@@ -99,6 +100,7 @@ impl Scenario {
             ["waiting-coordinators", count] => self.shape.waiting = count.parse()?,
             ["latency", ms] => self.latency = millis(ms)?,
             ["workloads", names @ ..] => self.workloads = Workloads::named(names)?,
+            ["throttled"] => knobs::throttle(&mut self.shape.tuning),
             ["backup"] => self.has_backup = true,
             ["restore", sync] => self.restore_sync = Some(millis(sync)?),
             ["shards", starts @ ..] => {

@@ -53,7 +53,7 @@ const OTHERS: [&str; 2] = [WATCHES, SELECTORS];
 const WATCHES: &str = "watches";
 const SELECTORS: &str = "selectors";
 /// The clients of the model of the public API, which every seed has.
-const MODEL: &str = "model";
+pub(crate) const MODEL: &str = "model";
 
 /// What the users of a seed do.
 #[derive(Clone, Debug, Default)]

@@ -21,9 +21,7 @@ const LEASE_SLACK: Duration = Duration::from_secs(10);
 
 /// Prepares the model's clients for the scene's gateways.
 pub(super) fn model(scene: &Scene, leases: bool) -> Model {
-    // Throttled storages can hold commits for long, and the lease clock stops meanwhile.
-    let lease_slack = (!scene.is_throttled).then_some(LEASE_SLACK);
-    let options = Options { pause: MODEL_PAUSE, leases, lease_slack };
+    let options = Options { pause: MODEL_PAUSE, leases, lease_slack: LEASE_SLACK };
     Model::new(Arc::new(Gateways(scene.clone())), options)
 }
 

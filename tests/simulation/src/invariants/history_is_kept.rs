@@ -1,0 +1,137 @@
+//! An old read or a resumed watch is refused only for one of the causes in `docs/history.md`, and only if that cause
+//! concerns the requested version.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use plinth::limits::Tuning;
+use plinth_test_histories::model::Refusal;
+
+/// Its name.
+pub const NAME: &str = "history_is_kept";
+
+/// How often [`Threats::sample`] is called.
+pub(crate) const SAMPLING: Duration = Duration::from_millis(100);
+/// Moves and drains keep this fraction of `history_ms`.
+const PLANNED_SHARE: u32 = 5;
+
+/// The events of a run that may have destroyed history.
+#[derive(Clone, Debug, Default)]
+pub struct Threats {
+    /// When a director replaced or dropped a failed copy, or an operator gave up commits.
+    pub(crate) losses: Vec<Duration>,
+    /// When a wall clock was set, and how many milliseconds ahead. Storages expire history by their wall clocks.
+    pub(crate) clock_steps: Vec<(Duration, i64)>,
+    /// True once a disk has damaged rows. A storage that overwrites one refuses older reads of its key.
+    pub(crate) has_damaged_rows: bool,
+    /// True if storages lack the memory for the rows that a commit replaces. Watches do not need these rows.
+    pub(crate) drops_old_rows: bool,
+    /// True once a new copy has begun, which lacks earlier history.
+    has_new_copies: bool,
+    /// The number of repairs that are recorded in `losses`.
+    repairs: u64,
+}
+
+impl Threats {
+    /// Records what the directors' marks show.
+    pub(crate) fn sample(&mut self, now: Duration, marks: &BTreeMap<String, u64>) {
+        let count = |mark: &str| marks.get(mark).copied().unwrap_or(0);
+        self.has_new_copies = count("director.teams.join") + count("director.teams.complete") > 0;
+        let repairs = count("director.gives_up_history");
+        if std::mem::replace(&mut self.repairs, repairs) < repairs {
+            self.losses.push(now);
+        }
+    }
+
+    fn explain(&self, refusal: &Refusal, retention: Duration) -> bool {
+        let needed = refusal.latest_until..=refusal.at + SAMPLING;
+        let kept = if self.has_new_copies { retention / PLANNED_SHARE } else { retention };
+        // Only one node's disk is ever damaged, so its rows matter only if the other copies are new.
+        let lacks_rows = self.drops_old_rows || (self.has_damaged_rows && self.has_new_copies);
+        refusal.at.saturating_sub(refusal.latest_until) + self.clock_error(&needed) >= kept
+            || self.losses.iter().any(|at| needed.contains(at))
+            || (lacks_rows && !refusal.is_watch)
+    }
+
+    /// Returns the most by which a storage can have misjudged the length of a period.
+    fn clock_error(&self, period: &std::ops::RangeInclusive<Duration>) -> Duration {
+        if !self.clock_steps.iter().any(|(at, _)| period.contains(at)) {
+            return Duration::ZERO;
+        }
+        let earlier = self.clock_steps.iter().filter(|(at, _)| at <= period.end());
+        let (least, most) = earlier
+            .fold((0_i64, 0), |(least, most), (_, ahead)| (least.min(*ahead), most.max(*ahead)));
+        Duration::from_millis(most.abs_diff(least))
+    }
+}
+
+/// Returns true if limits are so low that an ordinary commit may not keep the rows that it replaces.
+pub(crate) fn drops_old_rows(tuning: &Tuning) -> bool {
+    let (limits, usual) = (tuning.storage, plinth_storage::Limits::default());
+    limits.clear_bytes < usual.clear_bytes || limits.window_bytes < usual.window_bytes
+}
+
+/// Returns the first refusal that nothing explains. `retention` is `history_ms`.
+#[must_use]
+pub fn check(
+    refusals: impl IntoIterator<Item = Refusal>,
+    retention: Duration,
+    threats: &Threats,
+) -> Option<String> {
+    let refusal = refusals.into_iter().find(|refusal| !threats.explain(refusal, retention))?;
+    Some(format!("history is gone without a cause: {refusal:?}, with {threats:?}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use plinth_types::Version;
+
+    use super::*;
+
+    const fn seconds(count: u64) -> Duration {
+        Duration::from_secs(count)
+    }
+
+    /// Returns true if a version that was the latest at 10 s may be refused at `at` seconds.
+    fn may_be_gone(threats: &Threats, at: u64, is_watch: bool) -> bool {
+        let refusal =
+            Refusal { version: Version(1), is_watch, latest_until: seconds(10), at: seconds(at) };
+        check([refusal], seconds(60), threats).is_none()
+    }
+
+    #[test]
+    fn history_expires_with_its_age_and_sooner_after_a_move() {
+        let mut threats = Threats::default();
+        assert!(!may_be_gone(&threats, 69, true) && may_be_gone(&threats, 70, true));
+        threats.sample(seconds(1), &[("director.teams.join".to_owned(), 1)].into());
+        assert!(!may_be_gone(&threats, 21, true) && may_be_gone(&threats, 22, true));
+    }
+
+    #[test]
+    fn a_repair_explains_only_versions_before_it_and_refusals_after_it() {
+        let repaired_at = |at| {
+            let mut threats = Threats::default();
+            for now in [at, at + 3] {
+                threats.sample(seconds(now), &[("director.gives_up_history".to_owned(), 1)].into());
+            }
+            may_be_gone(&threats, 15, true)
+        };
+        assert_eq!([9, 12, 16].map(repaired_at), [false, true, false]);
+    }
+
+    #[test]
+    fn a_clock_step_must_be_large_enough_and_follow_the_version() {
+        let stepped = |steps: &[(u64, i64)]| {
+            let clock_steps = steps.iter().map(|(at, ahead)| (seconds(*at), *ahead)).collect();
+            may_be_gone(&Threats { clock_steps, ..Threats::default() }, 15, true)
+        };
+        assert!(stepped(&[(12, -60_000)]) && stepped(&[(9, 60_000), (12, 0)]));
+        assert!(!stepped(&[(12, 2_000)]) && !stepped(&[(9, 60_000)]));
+    }
+
+    #[test]
+    fn dropped_rows_explain_no_watch() {
+        let threats = Threats { drops_old_rows: true, ..Threats::default() };
+        assert!(may_be_gone(&threats, 15, false) && !may_be_gone(&threats, 15, true));
+    }
+}

@@ -1,0 +1,183 @@
+//! An operator, who does what a [`Variant`] needs while users work and faults continue, and checks the result.
+//!
+//! | module | job |
+//! |---|---|
+//! | `ledger` | writes numbered keys, and checks which of them a loss may take |
+//! | `data_losses` | loses a shard or all logs, and repairs that with `abandon` or `recover` |
+//! | `config_losses` | loses copies of the configuration, and repairs that with `recover` |
+//! | `levels` | raises the format level |
+
+mod config_losses;
+mod data_losses;
+mod ledger;
+mod levels;
+
+use std::sync::mpsc::Sender;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use futures::future::{BoxFuture, FutureExt as _};
+use plinth_api::coordinator::{CARRY_OUT, RECOVERY_PLAN, RecoveryPlan};
+use plinth_api::director::LiveLayout;
+use plinth_api::{Client, Endpoint, Nothing, Target};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value as Json, json};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use crate::backup::Backup;
+use crate::nemesis::Directive;
+use crate::scene::Scene;
+use crate::setup::Setup;
+use crate::variant::Variant;
+use crate::workloads::{LAYOUT, MODEL};
+
+/// The name under which failures are reported.
+const NAME: &str = "operator";
+/// How long one step may take. Faults continue meanwhile, but become rare.
+const PATIENCE: Duration = Duration::from_secs(90);
+const RETRY: Duration = Duration::from_millis(300);
+/// How long one request may take.
+const CALL: Duration = Duration::from_secs(25);
+
+/// The operator of one run. Without a variant, it acts only if the configuration is lost while shards change.
+pub(crate) struct Operator {
+    variant: Option<Variant>,
+    changes_shards: bool,
+    backup: Option<Backup>,
+    nemesis: Sender<Directive>,
+    /// Becomes true when the workloads that were held back may start.
+    released: watch::Sender<bool>,
+}
+
+impl Operator {
+    pub(crate) fn new(
+        setup: &Setup,
+        backup: Option<Backup>,
+        nemesis: Sender<Directive>,
+    ) -> Operator {
+        let (variant, changes_shards) = (setup.variant, setup.changes_shards);
+        Operator { variant, changes_shards, backup, nemesis, released: watch::Sender::new(false) }
+    }
+
+    /// Delays a workload until its checks apply to the cluster.
+    pub(crate) fn when_allowed(
+        &self,
+        name: &str,
+        workload: BoxFuture<'static, ()>,
+    ) -> BoxFuture<'static, ()> {
+        let waits = match self.variant {
+            // All others assume that no acknowledged commit is lost.
+            Some(Variant::LostLogs) => !["status", "config"].contains(&name),
+            // The model assumes that each commit has its own version.
+            Some(Variant::Level4 | Variant::Level7) => name == MODEL,
+            _ => false,
+        };
+        if !waits {
+            return workload;
+        }
+        let mut released = self.released.subscribe();
+        async move {
+            if released.wait_for(|is_released| *is_released).await.is_ok() {
+                workload.await;
+            }
+        }
+        .boxed()
+    }
+
+    /// Does the operator's work, and reports the first failure.
+    pub(crate) async fn run(&self, scene: &Scene) {
+        let shift = Shift { operator: self, scene };
+        let variant = async {
+            match self.variant {
+                Some(Variant::Abandon) => data_losses::abandon_shard(&shift).await,
+                Some(Variant::LostLogs) => data_losses::lose_logs(&shift).await,
+                Some(Variant::LostConfigTeam) => config_losses::lose_config_team(&shift).await,
+                Some(Variant::LostConfig) => config_losses::lose_config(&shift).await,
+                variant => match variant.and_then(Variant::first_level) {
+                    Some(level) => levels::raise(&shift, level).await,
+                    None => Ok(()),
+                },
+            }
+        };
+        // Other seeds have nobody on call, and so check that a cluster recovers by itself if its epoch was ready.
+        let on_call = async {
+            if self.changes_shards { config_losses::stay_on_call(&shift).await } else { Ok(()) }
+        };
+        if let Err(error) = tokio::try_join!(variant, on_call) {
+            scene.findings.report(NAME, format!("{error:#}"));
+        }
+    }
+}
+
+/// An operator at work on a running cluster.
+struct Shift<'a> {
+    operator: &'a Operator,
+    scene: &'a Scene,
+}
+
+impl Shift<'_> {
+    /// Adds a line to the run's account.
+    fn note(&self, what: impl Into<String>) {
+        self.order(Directive::Note(format!("operator: {}", what.into())));
+    }
+
+    fn order(&self, directive: Directive) {
+        // The receiver is dropped only when the run is over.
+        let _ = self.operator.nemesis.send(directive);
+    }
+
+    /// Starts the workloads that were held back.
+    fn release(&self) {
+        self.operator.released.send_replace(true);
+    }
+
+    /// Lets the run end.
+    fn finish(&self) {
+        self.release();
+        self.order(Directive::Finish);
+    }
+
+    /// Waits for a random time between `least` and `least + spread` milliseconds.
+    async fn pause(&self, least: usize, spread: usize) {
+        sleep(Duration::from_millis((least + self.scene.below(spread)) as u64)).await;
+    }
+
+    async fn call<T: Serialize + Sync, R: DeserializeOwned>(
+        &self,
+        endpoint: &Endpoint<T, R>,
+        body: &T,
+    ) -> anyhow::Result<R> {
+        let target = Target::address(self.scene.any_gateway().address());
+        Ok(Client::new(self.scene.peers.clone()).call(&target, endpoint, body, None, CALL).await?)
+    }
+
+    /// Returns the layout of an epoch that accepts commits.
+    async fn layout(&self) -> anyhow::Result<LiveLayout> {
+        let layout = self.scene.any_gateway().ask(&LAYOUT).await?;
+        ensure!(layout.accepting_commits, "no epoch accepts commits");
+        Ok(layout)
+    }
+
+    /// Does what `plinth recover` does, if `review` accepts the plan. Passing faults make the cluster offer plans that
+    /// give up more than was lost.
+    async fn recover(&self, review: impl Fn(&RecoveryPlan) -> bool) -> anyhow::Result<()> {
+        let plan = self.call(&RECOVERY_PLAN, &Nothing {}).await?;
+        ensure!(review(&plan), "the plan is to {}, with the risks {:?}", plan.action, plan.risks);
+        self.note(format!("recover: {}", plan.action));
+        self.call(&Endpoint::<Json, Json>::post(CARRY_OUT.path), &json!({"id": plan.id})).await?;
+        Ok(())
+    }
+}
+
+/// Repeats an attempt until it succeeds.
+async fn persist<T>(what: &str, attempt: impl AsyncFn() -> anyhow::Result<T>) -> anyhow::Result<T> {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        match attempt().await {
+            Err(_) if Instant::now() < deadline => sleep(RETRY).await,
+            result => return result.with_context(|| format!("cannot {what} within {PATIENCE:?}")),
+        }
+    }
+}

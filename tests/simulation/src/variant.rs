@@ -1,0 +1,124 @@
+//! Variants of a seed: clusters with few copies, losses that need an operator, and old format levels.
+
+use std::fmt;
+
+use clap::ValueEnum;
+
+use crate::setup::Setup;
+
+/// One seed in this many is a variant. It shares no factor with the moduli that choose a seed's latency and setup.
+const SHARE: u64 = 7;
+/// The faults beside a loss that an operator repairs. None of them destroys data.
+const HARMLESS: [&str; 7] =
+    ["kill", "kill several", "power loss", "cut", "delay", "drop replies", "slow disk"];
+
+/// What a seed is about, beside its random workloads and faults.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Variant {
+    /// Shards with one copy are split, merged and moved.
+    OneCopy,
+    /// Shards with two copies are split, merged and moved.
+    TwoCopies,
+    /// A shard loses every copy, and is abandoned.
+    Abandon,
+    /// Every log is lost, and sometimes a shard too. A manual recovery continues from the storages.
+    LostLogs,
+    /// Two of the config team's three storages are lost. A manual recovery continues with the third.
+    LostConfigTeam,
+    /// Only the logs keep the configuration while shards change. A manual recovery may be needed.
+    LostConfig,
+    /// The cluster is founded at format level 4, which is raised during the faults.
+    #[value(name = "level-4")]
+    Level4,
+    /// The cluster is founded at format level 7.
+    #[value(name = "level-7")]
+    Level7,
+    /// The cluster is founded at format level 11, and its shards change.
+    #[value(name = "level-11")]
+    Level11,
+}
+
+impl Variant {
+    /// Returns the variant that a seed draws by itself.
+    pub(crate) fn of(seed: u64) -> Option<Variant> {
+        let all = Variant::value_variants();
+        seed.is_multiple_of(SHARE).then(|| all[(seed / SHARE % all.len() as u64) as usize])
+    }
+
+    /// Returns the setup of a seed of this variant.
+    #[must_use]
+    pub fn setup(self, seed: u64) -> Setup {
+        // It counts up both in consecutive seeds and in those that draw this variant.
+        let number = seed / (SHARE * Variant::value_variants().len() as u64) + seed % SHARE;
+        let mut setup = match self {
+            // A lost node would take the only copy with it.
+            Variant::OneCopy if number % 4 == 2 => copies(1, Setup::changing_shards(0)),
+            Variant::OneCopy => copies(1, Setup::changing_shards(number)),
+            Variant::TwoCopies => copies(2, Setup::changing_shards(number)),
+            Variant::Abandon => with_spare_nodes(1 + (number % 2) as u32),
+            Variant::LostLogs => with_spare_nodes(1 + (number % 3) as u32),
+            Variant::LostConfigTeam => {
+                let mut setup = harmless(Setup::default());
+                setup.shape.parameters.storage_lost_ms = 6_000;
+                setup
+            }
+            Variant::LostConfig => harmless(Setup::changing_shards(number % 2)),
+            Variant::Level4 | Variant::Level7 => Setup { changes_shards: true, ..Setup::default() },
+            Variant::Level11 => Setup::changing_shards(number % 2),
+        };
+        if let Some(level) = self.first_level() {
+            setup.shape.tuning.first_level = level;
+        }
+        Setup { variant: Some(self), changes_parameters: Some(false), ..setup }
+    }
+
+    pub(crate) const fn first_level(self) -> Option<u32> {
+        match self {
+            Variant::Level4 => Some(4),
+            Variant::Level7 => Some(7),
+            Variant::Level11 => Some(11),
+            _ => None,
+        }
+    }
+
+    /// Returns true if faults continue until an operator has finished.
+    pub(crate) const fn has_operator(self) -> bool {
+        !matches!(self, Variant::OneCopy | Variant::TwoCopies)
+    }
+}
+
+impl fmt::Display for Variant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.to_possible_value().ok_or(fmt::Error)?.get_name())
+    }
+}
+
+/// Sets the replication, and leaves out the knobs, which would change it.
+fn copies(replication: u32, mut setup: Setup) -> Setup {
+    setup.shape.parameters.replication = replication;
+    Setup { knobs: false, ..setup }
+}
+
+fn harmless(setup: Setup) -> Setup {
+    Setup { faults: HARMLESS.map(str::to_owned).to_vec(), knobs: false, ..setup }
+}
+
+/// With one or two copies, the cluster has that many nodes beside those of the config team.
+fn with_spare_nodes(replication: u32) -> Setup {
+    let mut setup = copies(replication, harmless(Setup::default()));
+    setup.shape.nodes = 3 + replication % 3;
+    setup
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_thousand_seeds_draw_every_variant_a_dozen_times() {
+        for variant in Variant::value_variants() {
+            let seeds = (1..=1_000).filter(|seed| Setup::of(*seed).variant == Some(*variant));
+            assert!(seeds.count() >= 12, "{variant}");
+        }
+    }
+}
