@@ -138,6 +138,9 @@ impl Observation {
         let is_explained = !findings.is_empty();
         let blamed: Vec<NodeId> = findings.iter().flat_map(|it| &it.nodes).cloned().collect();
         findings.extend(self.unavailable_shards());
+        let last_copies = self.last_copies();
+        let is_explained = is_explained || last_copies.is_some();
+        findings.extend(last_copies);
         findings.extend(self.recovery());
         findings.extend(self.cut_off().filter(|_| !self.has_lost_quorum()));
         findings.extend(self.damage());
@@ -283,6 +286,39 @@ self.finding("shard_unavailable", CRITICAL, shards.join("; "))
 })
     }
 
+    /// Reports the shards that are down to one copy. A cluster with `replication=1` lacks none, and has no such finding.
+    fn last_copies(&self) -> Option<Finding> {
+        // Every log and storage keeps the configuration, so its team never has the last copy.
+        let is_last = |it: &&str| {
+            it.starts_with("1 of ") && it.contains(" are available") && !it.contains(" tag 0 ")
+        };
+        let shards: Vec<&str> =
+            self.shortcomings(Shortcoming::Redundancy).into_iter().filter(is_last).collect();
+        let mut cause = format!("data is at risk: only {}", shards.first()?);
+        if shards.len() > 1 {
+            cause += &format!(", and {} shards in all have one copy left", shards.len());
+        }
+        let action = format!(
+            "start the missing storages, or {}; `plinth shards` lists the copies",
+            self.repair_advice()
+                .unwrap_or("wait for the repair, which begins after storage_lost_ms")
+        );
+        let finding = self.finding("data_at_risk", CRITICAL, cause);
+        Some(finding.effect("one more failure can lose these keys").action(action))
+    }
+
+    /// Returns the advice for missing copies if a repair is in progress or cannot begin.
+    fn repair_advice(&self) -> Option<&'static str> {
+        let lacking = self.shortcomings(Shortcoming::Redundancy);
+        if self.director.as_ref().is_some_and(|it| !it.copies.is_empty()) {
+            Some("wait for the copy that is in progress")
+        } else if lacking.iter().any(|sentence| sentence.contains(" of free space ")) {
+            Some("add a node or disk space, or delete keys")
+        } else {
+            None
+        }
+    }
+
     fn damage(&self) -> Option<Finding> {
         let damaged = self.shortcomings(Shortcoming::Damage);
         (!damaged.is_empty()).then(|| {
@@ -315,15 +351,12 @@ self.finding("shard_unavailable", CRITICAL, shards.join("; "))
 
     fn redundancy(&self) -> Option<Finding> {
         let lacking = self.shortcomings(Shortcoming::Redundancy);
-        let is_copying = self.director.as_ref().is_some_and(|it| !it.copies.is_empty());
-        let has = |phrase| lacking.iter().any(|sentence| sentence.contains(phrase));
-        let action = match is_copying {
-            true => "wait for the copy that is in progress",
-            false if has(" of free space ") => "add a node or disk space, or delete keys",
-            false if has(" is not)") => {
+        let action = match self.repair_advice() {
+            Some(advice) => advice,
+            None if lacking.iter().any(|sentence| sentence.contains(" is not)")) => {
                 "check the storage that is named; if it is lost, start a node in another zone"
             }
-            false => "if this persists, start a node in another zone",
+            None => "if this persists, start a node in another zone",
         };
         (!lacking.is_empty()).then(|| {
             self.finding("under_replicated", WARNING, lacking.join(", "))

@@ -203,6 +203,28 @@ const SITUATIONS: &[Situation] = &[
         "check the storage that is named",
     ),
     (
+        "last copies",
+        |seen| {
+            degrade(seen, "1 of 3 copies of tag 0 are available");
+            degrade(seen, "1 of 2 copies of tag 4 are available (storage-1@node-3 is not)");
+            degrade(seen, "1 of 2 copies of tag 5 are available (storage-1@node-3 is not)");
+        },
+        "degraded",
+        &["critical data_at_risk node-3"],
+        "data is at risk: only 1 of 2 copies of tag 4 are available (storage-1@node-3 is not), and 2 \
+         shards in all have one copy left; one more failure can lose these keys",
+    ),
+    (
+        "last copy beside a node that is down",
+        |seen| {
+            lose(seen, &[3]);
+            degrade(seen, "1 of 2 copies of tag 4 are available");
+        },
+        "degraded",
+        &["warning node_down node-3", "critical data_at_risk"],
+        "node-3 is down",
+    ),
+    (
         "routine recovery",
         |seen| recover(seen, 300),
         "recovering",
