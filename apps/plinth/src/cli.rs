@@ -206,6 +206,9 @@ pub struct RecoverArgs {
     /// Apply the plan with this id, unless it has changed
     #[arg(long, value_name = "ID", conflicts_with = "dry_run")]
     pub plan: Option<String>,
+    /// Nodes that are gone for good, separated by commas. Shards that only they hold are given up
+    #[arg(long, value_delimiter = ',', value_name = "NODES")]
+    pub without: Vec<NodeId>,
 }
 
 #[cfg(test)]

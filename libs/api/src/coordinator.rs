@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use plinth_system_config::{BootstrapSource, Recorded, Stamp, SystemConfig};
 use plinth_types::{
-    ClusterId, ConfigVersion, Epoch, GroupId, Incarnation, NodeId, Pid, ServiceRef, Version,
+    ClusterId, ConfigVersion, Epoch, GroupId, Incarnation, Key, NodeId, Pid, ServiceRef, Version,
 };
 use serde::{Deserialize, Serialize};
 
@@ -230,9 +230,35 @@ pub struct RecoveryPlan {
     pub coordinators: Vec<ServiceRef>,
     /// What may be lost, one sentence per risk. Empty if nothing is at risk.
     pub risks: Vec<String>,
+    /// The keys that are lost or may lose commits, in order.
+    #[serde(default)]
+    pub losses: Vec<Loss>,
     /// The configuration from which the cluster would continue; null if it would start as a new cluster.
     #[serde(default)]
     pub recorded: Option<Recorded>,
+}
+
+/// A range of keys that a manual recovery empties, or that may lose its last commits.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Loss {
+    /// The first key.
+    pub from: Key,
+    /// The key after the last; null for the end of users' keys.
+    pub to: Option<Key>,
+    /// True if all keys of the range are lost.
+    pub emptied: bool,
+    /// The version up to which the range keeps every commit; null if it is emptied or that is unknown.
+    pub kept_through: Option<Version>,
+    /// The value of `at` that restores the last backed-up state before the loss; null if no continuous backup is known.
+    pub restore_at: Option<Version>,
+}
+
+/// Asks for a recovery plan.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::IntoParams)]
+pub struct PlanQuery {
+    /// Nodes that are gone for good, separated by commas. Shards that only they hold are given up.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub without: Option<String>,
 }
 
 /// Applies a recovery plan.
@@ -241,6 +267,9 @@ pub struct CarryOut {
     /// The plan's id. The request is refused if the plan has changed.
     #[schema(min_length = 1, max_length = 64)]
     pub id: String,
+    /// The `without` with which the plan was requested.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub without: Option<String>,
 }
 
 /// The result of applying a plan. The cluster then recovers by itself; `/v1/status` shows its progress.
@@ -248,6 +277,9 @@ pub struct CarryOut {
 pub struct CarriedOut {
     /// A description of what was done.
     pub action: String,
+    /// The keys that were lost or may have lost commits, in order.
+    #[serde(default)]
+    pub losses: Vec<Loss>,
 }
 
 /// How many more node failures the cluster tolerates, in the worst case.
@@ -482,6 +514,9 @@ pub const RECOVERIES: Endpoint<Nothing, Recoveries> = Endpoint::get("/v1/recover
 pub const BEGIN_RECOVERY: Endpoint<BeginRecovery, Begun> = Endpoint::post("/v1/recoveries");
 /// `GET /v1/recovery_plan`.
 pub const RECOVERY_PLAN: Endpoint<Nothing, RecoveryPlan> = Endpoint::get("/v1/recovery_plan");
+/// `GET /v1/recovery_plan?without=…`.
+pub const RECOVERY_PLAN_WITHOUT: Endpoint<PlanQuery, RecoveryPlan> =
+    Endpoint::get("/v1/recovery_plan");
 /// `POST /v1/recovery_plan`.
 pub const CARRY_OUT: Endpoint<CarryOut, CarriedOut> = Endpoint::post("/v1/recovery_plan");
 /// `GET /v1/processes`.

@@ -430,6 +430,9 @@ pub struct Status {
     /// Its disk is full, and takes nothing more for now.
     #[serde(default)]
     pub is_full: bool,
+    /// The cluster's format level as this storage last kept it. Earlier releases omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub format_level: Option<u32>,
 }
 
 /// Asks for the configuration as the system shard holds it durably.

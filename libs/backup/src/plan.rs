@@ -73,7 +73,7 @@ pub(crate) async fn plan_among(
         Among::Timeline(id) => it.id == id,
         Among::Cluster(id) => it.cluster().is_none_or(|writer| writer == id),
     };
-    let named: Vec<&Timeline> = all.iter().filter(is_candidate).collect();
+    let mut named: Vec<&Timeline> = all.iter().filter(is_candidate).collect();
     if named.is_empty() {
         let what = match among {
             Among::All => "backup".to_owned(),
@@ -82,6 +82,17 @@ pub(crate) async fn plan_among(
         };
         return Err(Error::Refused(format!("{} contains no {what}", store.location.url)));
     }
+    // `plinth recover` prints the end of an era for the newest state before a loss. No timeline spans two eras.
+    let at = match at {
+        At::Version(last)
+            if last.ends_era()
+                && named.iter().any(|it| it.end().is_some_and(|end| end.version <= last)) =>
+        {
+            named.retain(|it| it.end().is_none_or(|end| end.version <= last));
+            At::Latest
+        }
+        at => at,
+    };
     let chosen = choose(&named, at)?;
     let position = locate(store, chosen, at).await?;
     let (snapshot, manifest, survey) = choose_snapshot(store, chosen, &position).await?;

@@ -12,6 +12,9 @@ pub const VERSIONS_PER_SECOND: u64 = 1_000_000;
 /// The gap G between a recovery version and the first version of the next epoch.
 pub const VERSION_GAP: u64 = 100_000_000;
 
+/// The versions of one [era](Version::era_start). Commits alone take 31 years to use them up.
+const ERA: u64 = 1_000_000_000_000_000;
+
 /// The largest step between two consecutive commit versions of one epoch. It is a small part of every window:
 /// else the first commit after a pause would make too old what was read just before it.
 pub const MAX_VERSION_STEP: u64 = 500_000;
@@ -115,6 +118,27 @@ impl Version {
     #[must_use]
     pub const fn minus(self, versions: u64) -> Version {
         Version(self.0.saturating_sub(versions))
+    }
+
+    /// Returns the first version of this version's era.
+    ///
+    /// A manual recovery that may lose commits moves the cluster to the next era. A reader at a version of an earlier
+    /// era may therefore have seen data that no longer exists, and must not continue from there.
+    #[must_use]
+    pub const fn era_start(self) -> Version {
+        Version(self.0 - self.0 % ERA)
+    }
+
+    /// Returns the first version of the era after this version's.
+    #[must_use]
+    pub const fn next_era(self) -> Version {
+        self.era_start().plus(ERA)
+    }
+
+    /// Returns true for the last version of an era, which stands for the state just before a loss.
+    #[must_use]
+    pub const fn ends_era(self) -> bool {
+        self.0 % ERA == ERA - 1
     }
 }
 

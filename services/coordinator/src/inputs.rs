@@ -248,6 +248,7 @@ async fn ask_worker(context: &Context, service: &ServiceRef, target: &Target) ->
             version: status.end,
             tags: status.tags.iter().map(|extent| extent.tag).collect(),
             shards: None,
+            format_level: None,
         });
         return Heard { kept, spoiled: None, held };
     }
@@ -287,6 +288,7 @@ async fn ask_worker(context: &Context, service: &ServiceRef, target: &Target) ->
                 .map(|tag| tag.tag)
                 .collect(),
             shards,
+            format_level: status.format_level,
         }
     });
     let (kept, spoiled) = newer(kept, shard);

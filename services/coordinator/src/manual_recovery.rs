@@ -6,19 +6,23 @@
 //! storages that are there. And no log may be left that holds some tag; then the storages go on from what
 //! they have ([`without_logs`]). Each is drawn up as a plan that says what may be lost, and is carried
 //! out only if it is still the same.
+//!
+//! A plan that may lose commits names the keys ([`losses`]) and moves the versions to a new era. Storages then refuse
+//! all earlier versions, so no watcher, old read or backup timeline continues across the loss.
 
+mod losses;
 mod without_logs;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::future::join_all;
-use plinth_api::coordinator::{CarriedOut, Founding, RecoveryPlan};
+use plinth_api::coordinator::{CarriedOut, CarryOut, Founding, Loss, PlanQuery, RecoveryPlan};
 use plinth_api::{ErrorCode, Nothing, Target, storage};
 use plinth_service::Failure;
 use plinth_system_config::bootstrap::{Decision, Inputs, RecoveryOption, decide, recovery_option};
 use plinth_system_config::{BootstrapSource, Recorded, StorageMember};
-use plinth_types::{ConfigVersion, ServiceRef, StoreId, Tag};
+use plinth_types::{ConfigVersion, NodeId, ServiceRef, StoreId, Tag};
 use tokio::time::Instant;
 
 use crate::ballots::{self, Ballot};
@@ -45,22 +49,23 @@ enum Act {
 ///
 /// # Errors
 /// `not_found` where there is nothing to decide, or nothing that could be done.
-pub(crate) async fn plan(node: &Arc<Node>) -> Result<RecoveryPlan, Failure> {
-    draw_up(node).await.map(|(plan, _)| plan)
+pub(crate) async fn plan(node: &Arc<Node>, query: &PlanQuery) -> Result<RecoveryPlan, Failure> {
+    draw_up(node, query.without.as_deref()).await.map(|(plan, _)| plan)
 }
 
 /// Carries the plan out, if it still is the one that was asked for.
 ///
 /// # Errors
 /// `superseded` if it is not; otherwise as [`plan`], and whatever keeps it from being done.
-pub(crate) async fn carry_out(node: &Arc<Node>, id: &str) -> Result<CarriedOut, Failure> {
-    let (plan, act) = draw_up(node).await?;
-    if plan.id != id {
+pub(crate) async fn carry_out(node: &Arc<Node>, request: &CarryOut) -> Result<CarriedOut, Failure> {
+    let (plan, act) = draw_up(node, request.without.as_deref()).await?;
+    let id = &request.id;
+    if plan.id != *id {
         let detail =
             format!("the plan has changed (it is now {}); review it and decide again", plan.id);
         return Err(Failure::new(ErrorCode::Superseded, detail));
     }
-    tracing::warn!(id, action = plan.action, risks = ?plan.risks, "an operator has decided");
+    tracing::warn!(id, action = plan.action, risks = ?plan.risks, losses = ?plan.losses, "an operator has decided");
     let this = Arc::clone(node);
     let reason = plan.action.clone();
     let work = async move {
@@ -78,10 +83,10 @@ pub(crate) async fn carry_out(node: &Arc<Node>, id: &str) -> Result<CarriedOut, 
     };
     node.finish("carry out", work).await?;
     node.context.runtime().mark("coordinator.recovered_by_operator");
-    Ok(CarriedOut { action: plan.action })
+    Ok(CarriedOut { action: plan.action, losses: plan.losses })
 }
 
-async fn draw_up(node: &Arc<Node>) -> Result<(RecoveryPlan, Act), Failure> {
+async fn draw_up(node: &Arc<Node>, without: Option<&str>) -> Result<(RecoveryPlan, Act), Failure> {
     // The request is not passed on from here: the leader was asked first.
     if let Ok(Place::Here(group)) = node.place(true) {
         let state = node.read(&group).await?;
@@ -95,7 +100,9 @@ async fn draw_up(node: &Arc<Node>) -> Result<(RecoveryPlan, Act), Failure> {
             (None, Err(NoChange::Nothing(why))) => return Err(nothing(why)),
             (lacking, change) => {
                 let why = lacking.or(change.err().map(|why| why.to_string()));
-                let told = without_logs::ask(node, &state).await.map_err(nothing)?;
+                let gone = without.into_iter().flat_map(|names| names.split(','));
+                let gone = gone.filter_map(|name| name.parse::<NodeId>().ok()).collect();
+                let told = without_logs::ask(node, &state, &gone).await.map_err(nothing)?;
                 without_logs::change(&state, &why.unwrap_or_default(), &told).map_err(nothing)?
             }
         };
@@ -154,6 +161,12 @@ fn to_found(inputs: &Inputs, option: RecoveryOption) -> (RecoveryPlan, Act) {
         ),
         (None, _) => format!("found the coordinators' group of {members} for a new cluster"),
     };
+    let mut risks: Vec<String> = option.doubts.iter().map(ToString::to_string).collect();
+    let mut losses = Vec::new();
+    if option.may_lose_commits {
+        risks.extend(losses::consequences(option.recorded.as_deref()));
+        losses.push(losses::of_founding(option.recorded.as_deref(), option.floor.version));
+    }
     let plan = RecoveryPlan {
         id: String::new(),
         problem,
@@ -161,7 +174,8 @@ fn to_found(inputs: &Inputs, option: RecoveryOption) -> (RecoveryPlan, Act) {
         source: option.source,
         storage: option.from.as_ref().map(|keeper| keeper.service.clone()),
         coordinators: option.members.iter().cloned().collect(),
-        risks: option.doubts.iter().map(ToString::to_string).collect(),
+        risks,
+        losses,
         recorded: option.recorded.as_deref().cloned(),
     };
     (named(plan), Act::Found(Box::new(option)))
@@ -218,6 +232,7 @@ struct Forced {
     problem: String,
     action: String,
     risks: Vec<String>,
+    losses: Vec<Loss>,
 }
 
 /// The recorded configuration without the storages of its config team that are not there, if the
@@ -282,11 +297,12 @@ fn without_members(change: Change) -> Forced {
         problem: "a majority of the storages that hold the configuration is unavailable".to_owned(),
         action: format!("keep the configuration on {stay} alone, and begin a new epoch"),
         risks,
+        losses: Vec::new(),
     }
 }
 
 fn to_force(group: Group, forced: Forced) -> (RecoveryPlan, Act) {
-    let Forced { expected, recorded, problem, action, risks } = forced;
+    let Forced { expected, recorded, problem, action, risks, losses } = forced;
     let plan = RecoveryPlan {
         id: String::new(),
         problem,
@@ -295,6 +311,7 @@ fn to_force(group: Group, forced: Forced) -> (RecoveryPlan, Act) {
         storage: None,
         coordinators: group.members().into_iter().map(|member| member.service).collect(),
         risks,
+        losses,
         recorded: Some(recorded.clone()),
     };
     (named(plan), Act::Force { group, expected, recorded: Box::new(recorded) })

@@ -212,6 +212,8 @@ pub(crate) struct Driver {
     keeping: Option<Recorded>,
     /// What is wrong with the configuration on disk, until another one has taken its place.
     damage: Option<String>,
+    /// The format level that was on disk at startup.
+    initial_level: Option<u32>,
     /// The state of the replica check, held for the next director.
     checkpoint: Checkpoint,
     streams: BTreeMap<Tag, Stream>,
@@ -304,6 +306,7 @@ impl Driver {
             keeping: kept.clone(),
             kept,
             damage,
+            initial_level: found.format_level,
             checkpoint: Checkpoint::default(),
             streams,
             durable: BTreeMap::new(),
@@ -444,6 +447,11 @@ impl Driver {
             queue_bytes: u64::try_from(queue_bytes).unwrap_or(u64::MAX),
             lacks: self.lacks.clone(),
             is_full: self.is_full(),
+            format_level: self
+                .kept
+                .as_ref()
+                .map(|it| it.config.format_level)
+                .or(self.initial_level),
         }
     }
 

@@ -21,6 +21,8 @@ pub use crate::tables::{META, SYSTEM, TABLES, USER};
 
 /// The row of the kept configuration.
 pub const CONFIG: &[u8] = b"config";
+/// The row that repeats the kept configuration's format level, for a recovery that finds no readable configuration.
+const LEVEL: &[u8] = b"level";
 
 const FORMAT: u8 = 1;
 /// The format of the record of a copy whose pages have each key's version beside its value.
@@ -62,6 +64,8 @@ pub struct Found {
     pub copies: BTreeMap<Tag, Copying>,
     /// The kept configuration, or what is wrong with it.
     pub kept: Result<Option<Recorded>, String>,
+    /// The format level of the last configuration that was kept, even if that is damaged.
+    pub format_level: Option<u32>,
     /// What the disk says that the store has lost of what was durable.
     pub lost: Option<String>,
 }
@@ -79,7 +83,26 @@ pub fn read(store: &dyn Store) -> Result<Found, ReadError> {
     let archives = archives.collect::<Result<_, StoreError>>()?;
     let ancestors = rows_of_tags(store, ANCESTORS, ANCESTORS_END)?.into_keys().collect();
     let released = rows_of_tags(store, RELEASED, RELEASED_END)?.into_keys().collect();
-    Ok(Found { tags, archives, ancestors, released, copies, kept, lost: None })
+    let format_level = read_level(store)?;
+    Ok(Found { tags, archives, ancestors, released, copies, kept, format_level, lost: None })
+}
+
+/// Adds the row with the cluster's format level.
+pub(crate) fn put_level(batch: &mut Batch, level: u32) {
+    // The complement serves as a checksum.
+    batch.put(META, LEVEL, [level.to_be_bytes(), (!level).to_be_bytes()].concat());
+}
+
+/// Returns `None` if the row is damaged or was never written. The next kept configuration replaces it.
+fn read_level(store: &dyn Store) -> Result<Option<u32>, StoreError> {
+    let row = match store.get(META, LEVEL) {
+        Err(StoreError::Corrupt { .. }) => None,
+        result => result?,
+    };
+    let Some(([level, complement], [])) = row.as_deref().map(<[u8]>::as_chunks::<4>) else {
+        return Ok(None);
+    };
+    Ok(Some(u32::from_be_bytes(*level)).filter(|level| !level == u32::from_be_bytes(*complement)))
 }
 
 /// Why a storage's directory can't be taken up.

@@ -68,6 +68,14 @@ pub enum Refusal {
         /// The oldest version after which all changes are kept.
         oldest: Version,
     },
+    /// The version is of an earlier era, so its history may include commits that were lost.
+    #[error("version {0} is from before a manual recovery that gave up data: read the keys again")]
+    ReadBeforeLoss(Version),
+    /// A watcher is at a version of an earlier era, so it may have seen commits that were lost.
+    #[error(
+        "version {0} is from before a manual recovery that gave up data: read the keys again, and watch from there"
+    )]
+    WatchBeforeLoss(Version),
     /// The key is not held here.
     #[error("the shard of key {0:?} is not held here: read the layout again")]
     WrongShard(Key),
@@ -137,10 +145,11 @@ impl Refusal {
             Refusal::Assignment(_) | Refusal::BadConfig(_) => ErrorCode::InvalidRequest,
             Refusal::Reassigned(_) | Refusal::OlderConfig { .. } => ErrorCode::Superseded,
             Refusal::Future { .. } => ErrorCode::FutureVersion,
-            Refusal::TooOld { .. } | Refusal::PastGone { .. } | Refusal::RangeGone(_) => {
-                ErrorCode::TransactionTooOld
-            }
-            Refusal::HistoryGone { .. } => ErrorCode::HistoryGone,
+            Refusal::TooOld { .. }
+            | Refusal::PastGone { .. }
+            | Refusal::RangeGone(_)
+            | Refusal::ReadBeforeLoss(_) => ErrorCode::TransactionTooOld,
+            Refusal::HistoryGone { .. } | Refusal::WatchBeforeLoss(_) => ErrorCode::HistoryGone,
             Refusal::WrongShard(_)
             | Refusal::Joining(_)
             | Refusal::OtherStore { .. }

@@ -3,9 +3,11 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use plinth_api::coordinator::{CARRY_OUT, CarryOut, RECOVERY_PLAN, RecoveryPlan};
+use plinth_api::coordinator::{CARRY_OUT, CarryOut, Loss, RECOVERY_PLAN, RecoveryPlan};
+use plinth_types::NodeId;
 use serde_json::{Value, json};
 
+use super::shards::{quoted, restore_command};
 use crate::cli::RecoverArgs;
 use crate::connection::request::{Failed, failed, request};
 use crate::output::{FAILURE, say};
@@ -24,7 +26,11 @@ pub(crate) fn recover(args: &RecoverArgs) -> ExitCode {
 }
 
 fn try_to_recover(args: &RecoverArgs) -> Result<(), Failed> {
-    let document = request(&args.ask, RECOVERY_PLAN.path, None, PLANNING)?;
+    let gone: Vec<&str> = args.without.iter().map(NodeId::as_str).collect();
+    let without = (!gone.is_empty()).then(|| gone.join(","));
+    let option = |name: &str| without.as_ref().map(|it| format!("{name}{it}")).unwrap_or_default();
+    let path = format!("{}{}", RECOVERY_PLAN.path, option("?without="));
+    let document = request(&args.ask, &path, None, PLANNING)?;
     let plan: RecoveryPlan = serde_json::from_value(document.clone())
         .map_err(|error| (FAILURE, format!("cannot parse the plan: {error}")))?;
     let Some(id) = args.plan.clone() else {
@@ -32,9 +38,10 @@ fn try_to_recover(args: &RecoverArgs) -> Result<(), Failed> {
             say(&document);
         } else {
             say(&format_args!(
-                "{}\nNothing was changed. To apply this plan, run: plinth recover --plan {} --url {} --admin-token-file FILE",
+                "{}\nNothing was changed. To apply this plan, run: plinth recover --plan {}{} --url {} --admin-token-file FILE",
                 in_words(&plan),
                 plan.id,
+                option(" --without "),
                 args.ask.url
             ));
         }
@@ -43,13 +50,18 @@ fn try_to_recover(args: &RecoverArgs) -> Result<(), Failed> {
     if !args.ask.json {
         say(&in_words(&plan).trim_end());
     }
-    let request_body = serde_json::to_value(CarryOut { id })
+    let request_body = serde_json::to_value(CarryOut { id, without })
         .map_err(|error| (FAILURE, format!("cannot encode the request: {error}")))?;
     let done = request(&args.ask, CARRY_OUT.path, Some(&request_body), CARRYING_OUT)?;
     if args.ask.json {
         say(&json!({ "plan": document, "done": done }));
     } else {
         say(&"\nThe plan was applied. Follow the recovery with `plinth status`.");
+        if !plan.losses.is_empty() {
+            say(
+                &"Once the cluster is ready, restore the keys that are listed under `losses` above.",
+            );
+        }
     }
     Ok(())
 }
@@ -72,13 +84,40 @@ fn in_words(plan: &RecoveryPlan) -> String {
             text += &format!("  - {risk}\n");
         }
     }
+    if !plan.losses.is_empty() {
+        text += "losses (keep writers out of a range until it is restored):\n";
+        text.extend(plan.losses.iter().map(describe_loss));
+    }
+    if plan.losses.iter().any(|loss| loss.restore_at.is_none()) {
+        text += "No continuous backup is known. BACKUP is the URL of any backup of this cluster.\n";
+    }
     text
+}
+
+/// Names a range of keys, what it loses, and the command that restores it.
+fn describe_loss(loss: &Loss) -> String {
+    let end = loss.to.as_ref().map_or_else(|| "the end".to_owned(), quoted);
+    let keys = format!("keys from {} to {end}", quoted(&loss.from));
+    let source = loss.restore_at.map_or_else(|| "BACKUP".to_owned(), |at| format!("--at {at}"));
+    let restore = format!("{} {source}", restore_command(&loss.from, loss.to.as_ref()));
+    if loss.emptied {
+        return format!("  - all {keys} are lost. To restore them, run\n      {restore}\n");
+    }
+    // The backup follows the storages, so it is usually older than their disks and a restore would lose more.
+    let (commits, condition) = match loss.kept_through {
+        Some(version) => (format!("commits after version {version}"), "a later version"),
+        None => ("last commits".to_owned(), "commits that the cluster lacks"),
+    };
+    format!(
+        "  - the {keys} may lose their {commits}. Only if the backup from before the loss has {condition}, run\n      {restore} --overwrite\n"
+    )
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use plinth_system_config::BootstrapSource;
+    use plinth_types::Version;
 
     #[test]
     fn a_plan_in_words_names_everything() {
@@ -90,11 +129,33 @@ mod tests {
             storage: None,
             coordinators: Vec::new(),
             risks: vec!["everything".to_owned(), "more".to_owned()],
+            losses: Vec::new(),
             recorded: None,
         };
         let words = in_words(&plan);
         for part in ["nobody knows", "plan 00c0ffee: begin anew", "source: default", "  - more"] {
             assert!(words.contains(part), "{part} is not in {words}");
         }
+    }
+
+    #[test]
+    fn each_loss_comes_with_its_restore_command() {
+        let emptied = Loss {
+            from: "m/".into(),
+            to: Some("n'".into()),
+            emptied: true,
+            kept_through: None,
+            restore_at: Some(Version(99)),
+        };
+        assert_eq!(
+            describe_loss(&emptied),
+            "  - all keys from 'm/' to 'n\\x27' are lost. To restore them, run\n      \
+             plinth restore -e --from 'm/' --to 'n\\x27' --at 99\n"
+        );
+        let kept_through = Some(Version(7));
+        let cut = Loss { to: None, emptied: false, kept_through, restore_at: None, ..emptied };
+        let words = describe_loss(&cut);
+        assert!(words.contains("to the end may lose their commits after version 7"), "{words}");
+        assert!(words.ends_with("plinth restore -e --from 'm/' BACKUP --overwrite\n"), "{words}");
     }
 }

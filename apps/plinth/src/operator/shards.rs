@@ -96,8 +96,7 @@ fn abandon(ask: &AskArgs, tag: Tag, is_confirmed: bool) -> Result<(), Refused> {
     }
     let shard = listing.shards.into_iter().find(|shard| shard.shard == tag);
     let shard = shard.ok_or_else(|| Refused::new(FAILURE, format!("there is no shard {tag}")))?;
-    let mut restore = format!("plinth restore -e --from {}", quoted(&shard.from));
-    restore.extend(shard.to.as_ref().map(|to| format!(" --to {}", quoted(to))));
+    let mut restore = restore_command(&shard.from, shard.to.as_ref());
     // Later points of the backup will have the empty shard, so the last one before is named.
     let backup = exchange(ask, "/v1/backup", &Sent::Nothing, CHANGE).and_then(|it| it.read());
     match backup.ok().and_then(|status: BackupStatus| status.continuous?.latest) {
@@ -137,8 +136,14 @@ fn confirm_abandon(
     order(ask, ABANDON.path, &Sent::Post(&json!(AbandonShard { shard: tag })), &done)
 }
 
+/// Returns the command that restores a range of keys from the continuous backup.
+pub(super) fn restore_command(from: &Key, to: Option<&Key>) -> String {
+    let to = to.map(|to| format!(" --to {}", quoted(to)));
+    format!("plinth restore -e --from {}{}", quoted(from), to.unwrap_or_default())
+}
+
 /// Formats a key for a shell, in the form that `-e` reads.
-fn quoted(key: &Key) -> String {
+pub(super) fn quoted(key: &Key) -> String {
     format!("'{}'", escape(key.as_bytes()).replace('\'', "\\x27"))
 }
 

@@ -84,6 +84,8 @@ pub struct Held {
     /// Which keys belong to which tag, as the rows of the system shard say; none where a worker does
     /// not hold that shard, or its rows can't be read.
     pub shards: Option<ShardMap>,
+    /// The cluster's format level, which storages from release 0.2.0 on record apart from the configuration.
+    pub format_level: Option<u32>,
 }
 
 impl Manifest {

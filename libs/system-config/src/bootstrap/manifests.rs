@@ -13,8 +13,9 @@ use plinth_types::{
 
 use super::{Doubt, EPOCH_GAP, Held, Inputs, Keeper, Manifest};
 use crate::{
-    ANONYMOUS, Coordinator, FORMAT_LEVEL, Layout, LogEntry, NodeEntry, Parameters, Policies,
-    Recorded, ResolverEntry, ShardMap, StorageMember, StorageTeam, SystemConfig, User,
+    ANONYMOUS, Coordinator, Layout, LogEntry, NodeEntry, Parameters, Policies, Recorded,
+    ResolverEntry, SHARDS_LEVEL, ShardMap, StorageMember, StorageTeam, SystemConfig,
+    UNIQUE_VERSIONS_LEVEL, USERS_LEVEL, User,
 };
 
 type Worker<'a> = (&'a Manifest, &'a Held);
@@ -39,7 +40,7 @@ pub(super) fn rebuild(
     inputs: &Inputs,
     coordinators: &BTreeSet<ServiceRef>,
 ) -> Result<(Recorded, Vec<Doubt>), String> {
-    let mut doubts = vec![Doubt::DefaultParameters, Doubt::UsersLost];
+    let mut doubts = vec![Doubt::DefaultParameters];
     let all_logs = workers(inputs, ServiceKind::Log);
     let newest = all_logs.iter().map(|(_, held)| held.generation).max().unwrap_or_default();
     if newest == Epoch::ZERO {
@@ -64,6 +65,44 @@ pub(super) fn rebuild(
             return Err(format!("no responding storage holds tag {tag}"));
         }
     }
+    let format_level = format_level(&storages, &tags, &mut doubts);
+    let users = closed_users(format_level, &mut doubts)?;
+    doubt_storages(&storages, newest, &mut doubts);
+    let epoch = logs.iter().chain(&storages).map(|(_, held)| held.epoch).fold(newest, Epoch::max);
+    // Every coordinator picks the same node.
+    let node = coordinators.first().map_or(&inputs.me.node, |first| &first.node);
+    let layout = layout(node, newest, &logs, &storages, &tags);
+    let config = SystemConfig {
+        cluster_id: inputs.cluster_id,
+        // Of no group: the founding gives its own to the next configuration.
+        group_id: GroupId(0),
+        format_level,
+        epoch,
+        // Above any that there can have been.
+        config_version: ConfigVersion(epoch.0.saturating_add(EPOCH_GAP)),
+        coordinators: (0..)
+            .zip(coordinators)
+            // Where they answer, the next configuration says.
+            .map(|(raft_id, it)| Coordinator { service: it.clone(), raft_id, address: None })
+            .collect(),
+        next_coordinators: Vec::new(),
+        parameters: Parameters::default(),
+        policies: Policies::default(),
+        nodes: nodes(inputs, coordinators),
+        users,
+        issuers: BTreeMap::new(),
+        backups: Default::default(),
+        sharding: Default::default(),
+        layout,
+        shards: shards.summary(),
+    };
+    let recorded = Recorded::new(config, shards);
+    recorded.validate().map_err(|invalid| invalid.to_string())?;
+    Ok((recorded, doubts))
+}
+
+/// Adds a doubt for each storage that is behind the others, or ahead of the logs' `newest` epoch.
+fn doubt_storages(storages: &[Worker<'_>], newest: Epoch, doubts: &mut Vec<Doubt>) {
     let furthest = storages.iter().map(|(_, held)| held.generation).max().unwrap_or_default();
     for (manifest, held) in storages.iter().filter(|(_, held)| !held.tags.is_empty()) {
         if held.generation < furthest {
@@ -78,41 +117,27 @@ pub(super) fn rebuild(
             epoch: held.generation,
         },
     ));
-    let epoch = logs.iter().chain(&storages).map(|(_, held)| held.epoch).fold(newest, Epoch::max);
-    // Every coordinator picks the same node.
-    let node = coordinators.first().map_or(&inputs.me.node, |first| &first.node);
-    let layout = layout(node, newest, &logs, &storages, &tags);
-    let config = SystemConfig {
-        cluster_id: inputs.cluster_id,
-        // Of no group: the founding gives its own to the next configuration.
-        group_id: GroupId(0),
-        format_level: FORMAT_LEVEL,
-        epoch,
-        // Above any that there can have been.
-        config_version: ConfigVersion(epoch.0.saturating_add(EPOCH_GAP)),
-        coordinators: (0..)
-            .zip(coordinators)
-            // Where they answer, the next configuration says.
-            .map(|(raft_id, it)| Coordinator { service: it.clone(), raft_id, address: None })
-            .collect(),
-        next_coordinators: Vec::new(),
-        parameters: Parameters::default(),
-        policies: Policies::default(),
-        nodes: nodes(inputs, coordinators),
-        users: closed_users()?,
-        issuers: BTreeMap::new(),
-        backups: Default::default(),
-        sharding: Default::default(),
-        layout,
-        shards: shards.summary(),
-    };
-    let recorded = Recorded::new(config, shards);
-    recorded.validate().map_err(|invalid| invalid.to_string())?;
-    Ok((recorded, doubts))
 }
 
-/// The lost configuration may have had users. One user without grants keeps the data closed.
-fn closed_users() -> Result<BTreeMap<UserName, User>, String> {
+/// Returns the cluster's format level. A higher one would shut out the nodes that still run an earlier release.
+fn format_level(storages: &[Worker<'_>], tags: &BTreeSet<Tag>, doubts: &mut Vec<Doubt>) -> u32 {
+    // The level never goes down, so a lower one comes from a storage that was away.
+    if let Some(level) = storages.iter().filter_map(|(_, held)| held.format_level).max() {
+        return level;
+    }
+    // Take the lowest level that can serve whatever rows and shards these storages have.
+    let has_reshaped = tags.iter().any(|tag| *tag > Tag(1));
+    let level = if has_reshaped { SHARDS_LEVEL } else { UNIQUE_VERSIONS_LEVEL };
+    doubts.push(Doubt::AssumedLevel(level));
+    level
+}
+
+/// The lost configuration may have had users, if its level allowed them. One user without grants keeps the data closed.
+fn closed_users(level: u32, doubts: &mut Vec<Doubt>) -> Result<BTreeMap<UserName, User>, String> {
+    if level < USERS_LEVEL {
+        return Ok(BTreeMap::new());
+    }
+    doubts.push(Doubt::UsersLost);
     let anonymous = ANONYMOUS.parse::<UserName>().map_err(|error| error.to_string())?;
     Ok(BTreeMap::from([(anonymous, User::default())]))
 }

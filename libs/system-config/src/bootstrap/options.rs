@@ -47,6 +47,8 @@ pub enum Doubt {
     DefaultParameters,
     /// The users are not known, so only the administrator will have access.
     UsersLost,
+    /// No storage has recorded the format level, so this one is used.
+    AssumedLevel(u32),
     /// A log that an earlier epoch has left is not used.
     OlderLog {
         /// The log.
@@ -112,6 +114,10 @@ impl fmt::Display for Doubt {
                 "any users and issuers are lost, so only the administrator will have access to keys: add \
                  the users again, or open the cluster to everyone with `plinth users remove anonymous`",
             ),
+            Doubt::AssumedLevel(level) => write!(
+                f,
+                "the format level is unknown and becomes {level}; `plinth status` shows whether it can be raised"
+            ),
             Doubt::OlderLog { log, epoch, newest } => write!(
                 f,
                 "{} (store {}) was last part of epoch {epoch}, others of {newest}: it is not used",
@@ -154,6 +160,8 @@ pub struct RecoveryOption {
     pub renounce: BTreeSet<GroupId>,
     /// Where the group's epochs and versions start.
     pub floor: Floor,
+    /// True if acknowledged commits may be lost. `floor` is then in a new era.
+    pub may_lose_commits: bool,
     /// What may be lost; an empty list says that nothing is.
     pub doubts: Vec<Doubt>,
 }
@@ -209,9 +217,12 @@ pub fn recovery_option(inputs: &Inputs) -> Result<RecoveryOption, NoOption> {
         return Err(NoOption::NoCoordinator);
     }
     doubts.extend(silent.into_iter().map(Doubt::LeftOut));
-    let floor = floor(inputs);
+    // Only a configuration that is proven to be the newest names logs that have every commit.
+    let mut may_lose_commits = true;
     let (recorded, from, source) = if let Some((recorded, from)) = newest {
-        doubts.extend(unproven(inputs, &survey.valid, &recorded));
+        let unproven = unproven(inputs, &survey.valid, &recorded);
+        may_lose_commits = !unproven.is_empty();
+        doubts.extend(unproven);
         (Some(recorded), from, BootstrapSource::Storage)
     } else if inputs.manifests().next().is_none() && inputs.workers.is_empty() {
         check_empty(inputs, &doubts)?;
@@ -224,7 +235,21 @@ pub fn recovery_option(inputs: &Inputs) -> Result<RecoveryOption, NoOption> {
         doubts.extend(uncounted(inputs));
         (Some(Arc::new(rebuilt.0)), None, BootstrapSource::Manifests)
     };
-    Ok(RecoveryOption { recorded, from, source, members, former, renounce, floor, doubts })
+    let mut floor = floor(inputs);
+    if may_lose_commits {
+        floor.version = floor.version.next_era();
+    }
+    Ok(RecoveryOption {
+        recorded,
+        from,
+        source,
+        members,
+        former,
+        renounce,
+        floor,
+        may_lose_commits,
+        doubts,
+    })
 }
 
 /// Without a configuration, only the cluster file names nodes to ask, and it is as old as the cluster.

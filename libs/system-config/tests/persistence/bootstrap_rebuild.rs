@@ -7,7 +7,7 @@ use plinth_system_config::bootstrap::{
     Decision, Doubt, EPOCH_GAP, Held, Inputs, Keeper, Kept, Known, Manifest, Missing, NoOption,
     Obstacle, decide, recovery_option,
 };
-use plinth_system_config::{BootstrapSource, Parameters, ShardMap};
+use plinth_system_config::{BootstrapSource, FORMAT_LEVEL, Parameters, ShardMap, encode_stored};
 use plinth_types::{ConfigVersion, Epoch, ServiceKind, Tag, Version};
 
 use crate::bootstrap_table::{
@@ -209,6 +209,41 @@ fn a_rebuilt_layout_takes_the_newest_logs_and_the_newest_rows() {
 }
 
 #[test]
+fn a_rebuilt_configuration_keeps_the_format_level() {
+    let rebuilt = |levels: [Option<u32>; 3]| {
+        let mut inputs = only_logs(&corrupt());
+        for (on, level) in (1..).zip(levels) {
+            held(&mut inputs, ServiceKind::Storage, on).format_level = level;
+        }
+        let option = recovery_option(&inputs).unwrap();
+        let recorded = option.recorded.unwrap();
+        encode_stored(&*recorded).unwrap();
+        (recorded.config.format_level, option.doubts.contains(&Doubt::AssumedLevel(9)))
+    };
+    for level in 1..=FORMAT_LEVEL {
+        assert_eq!(rebuilt([Some(level - 1), Some(level), None]), (level, false));
+    }
+    assert_eq!(rebuilt([None; 3]), (9, true));
+}
+
+#[test]
+fn only_a_founding_that_may_lose_commits_begins_an_era() {
+    let era = |inputs: &Inputs| {
+        let option = recovery_option(inputs).unwrap();
+        (option.may_lose_commits, option.floor.version.era_start())
+    };
+    let lossy = (true, Version::ZERO.next_era());
+    assert_eq!(era(&only_logs(&corrupt())), lossy);
+
+    // Two coordinators are gone. The configuration is proven once a majority of its team responds.
+    let mut inputs = nobody_has_raft().worker(1, valid(config(5, 9)));
+    inputs.own = running(GROUP, 5, Some(config(5, 9)));
+    inputs.peers.clear();
+    assert_eq!(era(&inputs), lossy);
+    assert_eq!(era(&inputs.worker(2, valid(config(5, 9)))), (false, Version::ZERO));
+}
+
+#[test]
 fn a_layout_that_lacks_a_tag_is_not_rebuilt() {
     let mut inputs = only_logs(&corrupt());
     for on in 1..=3 {
@@ -280,7 +315,7 @@ fn a_cluster_is_begun_anew_only_where_everybody_has_nothing() {
     assert_eq!((option.recorded, option.source), (None, BootstrapSource::Default));
     // Nodes that were added since the cluster file was written may be down, with all the data.
     assert_eq!(option.doubts, [Doubt::Uncounted(node(2)), Doubt::BeginsAnew]);
-    assert_eq!(option.floor.version, Version(1_000 * plinth_types::VERSION_GAP));
+    assert_eq!(option.floor.version, Version::ZERO.next_era());
 
     let mut silent = inputs.clone();
     silent.foremen.remove(&node(3));

@@ -57,7 +57,7 @@ pub(crate) fn manifest(on: u32) -> Manifest {
         store: storage_store(on),
         service: service(ServiceKind::Storage, on),
         cluster_id: CLUSTER,
-        held: Some(Held { tags: vec![Tag(0), Tag(1)], ..Held::default() }),
+        held: Some(Held { tags: vec![Tag(0), Tag(1)], format_level: Some(11), ..Held::default() }),
     }
 }
 
@@ -66,7 +66,7 @@ pub(crate) fn log_manifest(on: u32, epoch: u64) -> Manifest {
     let epoch = Epoch(epoch);
     let version = Version(1_000);
     let tags = vec![Tag(0), Tag(1)];
-    let held = Held { epoch, generation: epoch, version, tags, shards: None };
+    let held = Held { epoch, generation: epoch, version, tags, ..Held::default() };
     Manifest {
         store: samples::log_store(on),
         service: service(ServiceKind::Log, on),

@@ -5,16 +5,17 @@
 //! The plan is a layout without logs: the next director takes what its storages have for all that there is.
 //! Of users' data only those of a team go on that are furthest. The others may lack a commit, and get a copy.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
 use plinth_api::storage::{self, TagStatus};
 use plinth_api::{ErrorCode, Nothing, Target, director};
 use plinth_system_config::bootstrap::VERSION_GAPS;
 use plinth_system_config::{Recorded, RecoveryPhase, StorageMember, StorageTeam};
-use plinth_types::{Pid, ServiceRef, StoreId, Tag, VERSION_GAP, Version};
+use plinth_types::{NodeId, Pid, ServiceRef, StoreId, Tag, VERSION_GAP, Version};
 use tokio::time::{Duration, Instant};
 
+use super::losses::{self, Surviving};
 use super::{Forced, names};
 use crate::node::Node;
 use crate::state::ClusterState;
@@ -36,8 +37,13 @@ pub(super) async fn lacking(node: &Node, state: &ClusterState) -> Option<String>
 /// Asks every storage that the recorded layout names and that runs.
 ///
 /// # Errors
-/// One is about to start, or has not opened its store yet: what it has is not to be given up unseen.
-pub(super) async fn ask(node: &Node, state: &ClusterState) -> Result<Told, String> {
+/// A storage is about to start or has not opened its store yet, or a silent node that is not among `gone` may have a
+/// tag's last copy. Their data must not be given up unseen.
+pub(super) async fn ask(
+    node: &Node,
+    state: &ClusterState,
+    gone: &BTreeSet<NodeId>,
+) -> Result<Told, String> {
     let running: BTreeMap<StoreId, Pid> = node.registry().running_stores(Instant::now());
     let teams = state.recorded.iter().flat_map(|recorded| &recorded.config.layout.storage_teams);
     for StorageMember { service, .. } in teams.clone().flat_map(|team| &team.members) {
@@ -61,23 +67,39 @@ pub(super) async fn ask(node: &Node, state: &ClusterState) -> Result<Told, Strin
     });
     let told: Result<Vec<_>, String> = join_all(asked).await.into_iter().collect();
     let told: Told = told?.into_iter().flatten().collect();
-    // Silence is never taken for none: a tag is lost only where each node says that it has nothing of it.
-    let teams = state.recorded.iter().flat_map(|recorded| &recorded.config.layout.storage_teams);
-    let is_nowhere = |team: &&StorageTeam<ServiceRef>| {
-        !team.members.iter().any(|member| told.contains_key(&member.store))
-    };
-    for member in teams.filter(is_nowhere).flat_map(|team| &team.members) {
-        let (service, store) = (&member.service, &member.store);
-        if !node.registry().has_reported(Instant::now(), &service.node) {
-            return Err(format!("{} does not report; start it, or retry shortly", service.node));
-        }
-        if running.contains_key(store) {
+    let Some(recorded) = &state.recorded else { return Ok(told) };
+    // Silence is never taken for none: a tag is lost only if each of its nodes has reported, or is declared gone.
+    let mut silent = BTreeSet::new();
+    for StorageMember { service, store } in unheard_of_lost_tags(recorded, &told)? {
+        if running.contains_key(&store) {
             return Err(format!(
                 "{service} is running but has not reported its data; retry shortly"
             ));
         }
+        if !node.registry().has_reported(Instant::now(), &service.node) {
+            silent.insert(service.node);
+        }
     }
-    Ok(told)
+    if silent.is_subset(gone) {
+        return Ok(told);
+    }
+    let silent: Vec<&str> = silent.iter().map(NodeId::as_str).collect();
+    Err(format!(
+        "some data has no copy on a running node; start {}, or, if they are gone for good, run `plinth recover --without {}` for a plan that gives it up",
+        silent.join(", "),
+        silent.join(",")
+    ))
+}
+
+/// Returns the members that have not responded and whose tag would start empty without them.
+fn unheard_of_lost_tags(
+    recorded: &Recorded,
+    told: &Told,
+) -> Result<Vec<StorageMember<ServiceRef>>, String> {
+    let next = without_ended_parents(recorded, told);
+    let teams = next.config.layout.storage_teams.iter().zip(survivors(&next, told)?);
+    let members = teams.filter(|(_, going)| going.is_none()).flat_map(|(team, _)| &team.members);
+    Ok(members.filter(|member| !told.contains_key(&member.store)).cloned().collect())
 }
 
 /// The members of a team that go on, and how far they are.
@@ -163,7 +185,7 @@ pub(super) fn change(state: &ClusterState, problem: &str, told: &Told) -> Result
     let (layout, sharding) = (&mut next.config.layout, &mut next.config.sharding);
     let known = told.values().flatten().map(|status| status.version.max(status.known_committed));
     let newest = known.max().unwrap_or_default();
-    let (mut risks, mut kept) = (Vec::new(), Vec::new());
+    let (mut risks, mut kept, mut surviving) = (Vec::new(), Vec::new(), Surviving::new());
     for (team, going) in layout.storage_teams.iter_mut().zip(survivors) {
         let tag = team.tag;
         let is_config = tag == Tag::SYSTEM;
@@ -171,6 +193,7 @@ pub(super) fn change(state: &ClusterState, problem: &str, told: &Told) -> Result
             && !is_config
         {
             let who = names(members.iter().map(|member| &member.service));
+            surviving.insert(tag, *version);
             kept.push(format!("tag {tag} as of version {version}"));
             let lost = match newest > *version {
                 true => format!("; commits up to version {newest} are known to exist"),
@@ -199,12 +222,15 @@ pub(super) fn change(state: &ClusterState, problem: &str, told: &Told) -> Result
     layout.recovery_version = layout.recovery_version.max(newest);
     // Nobody knows how far the versions went that are lost.
     let gap = VERSION_GAPS.saturating_mul(VERSION_GAP);
-    layout.first_version = layout.first_version.max(newest).plus(gap);
+    layout.first_version = layout.first_version.max(newest).plus(gap).next_era();
     next.prune_sharding();
+    risks.extend(losses::of_services(&next, &surviving));
+    risks.extend(losses::consequences(Some(&next)));
     let expected = recorded.config.config_version;
     next.config.config_version = expected.next();
     Ok(Forced {
         expected,
+        losses: losses::of_shards(&next, &surviving),
         recorded: next,
         problem: problem.to_owned(),
         action: format!(
@@ -259,7 +285,9 @@ mod tests {
         assert_eq!(layout.team(USERS), [member(2), member(3)]);
         assert_eq!(layout.config_team().len(), 3);
         assert_eq!(layout.recovery_version, Version(980));
-        assert!(layout.first_version > Version(980 + 999 * VERSION_GAP));
+        assert_eq!(layout.first_version, Version(980).next_era());
+        let [loss] = forced.losses.as_slice() else { panic!("{:?}", forced.losses) };
+        assert_eq!((loss.emptied, loss.kept_through), (false, Some(Version(950))));
         assert!(forced.risks[0].contains("up to version 950"), "{:?}", forced.risks);
         assert!(
             forced.risks[0].contains("up to version 980 are known to exist"),
@@ -288,5 +316,16 @@ mod tests {
         let teams = &forced.recorded.config.layout.storage_teams;
         assert!(teams.iter().all(|team| team.members.is_empty()));
         assert!(forced.risks.iter().any(|risk| risk.contains("all keys of tag 1 are lost")));
+        assert!(forced.risks.iter().any(|risk| risk.contains("all leases")));
+        assert!(matches!(&forced.losses[..], [loss] if loss.emptied && loss.to.is_none()));
+    }
+
+    #[test]
+    fn a_member_without_the_tag_does_not_speak_for_silent_ones() {
+        let recorded = stalled().recorded.unwrap();
+        let mut told = told(&[(1, 900, 900)]);
+        assert_eq!(unheard_of_lost_tags(&recorded, &told), Ok(Vec::new()));
+        told.get_mut(&StoreId(1)).unwrap().pop();
+        assert_eq!(unheard_of_lost_tags(&recorded, &told), Ok(vec![member(2), member(3)]));
     }
 }

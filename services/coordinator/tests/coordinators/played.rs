@@ -184,6 +184,7 @@ async fn storage_status(State(keeps): State<Keeps>) -> Json<StorageStatus> {
         config_version: None,
         released: BTreeSet::new(),
         is_full: false,
+        format_level: None,
     })
 }
 

@@ -249,6 +249,7 @@ impl Driver {
         }
         let mut batch = Batch::new();
         batch.put(records::META, records::CONFIG, encode_stored(recorded)?);
+        records::put_level(&mut batch, recorded.config.format_level);
         // Those of the epoch, that is: of others it may only have heard once.
         let is_here = |stream: &Stream| {
             stream.generation().is_some() && stream.copy().is_none() && !stream.is_retired()

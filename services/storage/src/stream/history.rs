@@ -34,7 +34,7 @@ impl Stream {
     /// # Errors
     /// There is no whole copy here, or some changes are not in memory: try [`Stream::archived_changes`].
     pub fn changes(&self, ranges: &[KeyRange], after: Version) -> Result<ChangesAnswer, Refusal> {
-        self.check_whole()?;
+        self.check_position(after)?;
         self.recent.after(after, self.told, ranges, CHANGES_BYTES)
     }
 
@@ -44,7 +44,7 @@ impl Stream {
     /// # Errors
     /// There is no whole copy here, or some changes have expired.
     pub fn archived_changes(&self, after: Version) -> Result<ArchiveRead, Refusal> {
-        self.check_whole()?;
+        self.check_position(after)?;
         let oldest = self.archive.floor();
         if after < oldest {
             return Err(Refusal::HistoryGone { asked: after, oldest });
@@ -68,6 +68,7 @@ impl Stream {
         };
         let read = match self.archived_changes(version) {
             Err(Refusal::HistoryGone { oldest, .. }) => Err(Refusal::PastGone { asked, oldest }),
+            Err(Refusal::WatchBeforeLoss(_)) => Err(Refusal::ReadBeforeLoss(asked)),
             read => read,
         }?;
         if self.archive.refuses(range, version) {
@@ -77,6 +78,17 @@ impl Stream {
         } else {
             Ok(read)
         }
+    }
+
+    /// Returns true if a manual recovery has given up data since `version`. No change reports such a loss, and the
+    /// history of an emptied shard looks as if it had never had a key.
+    pub(super) fn is_before_loss(&self, version: Version) -> bool {
+        self.generation().is_some_and(|current| version < current.first_version.era_start())
+    }
+
+    fn check_position(&self, after: Version) -> Result<(), Refusal> {
+        self.check_whole()?;
+        if self.is_before_loss(after) { Err(Refusal::WatchBeforeLoss(after)) } else { Ok(()) }
     }
 
     pub(super) fn check_whole(&self) -> Result<(), Refusal> {

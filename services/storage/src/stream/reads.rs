@@ -54,7 +54,9 @@ impl Stream {
         };
         self.check_whole()?;
         let in_gap = version > recovery_version && version < first_version;
-        if version < self.oldest || in_gap {
+        if self.is_before_loss(version) {
+            Err(Refusal::ReadBeforeLoss(version))
+        } else if version < self.oldest || in_gap {
             Err(Refusal::TooOld { asked: version, oldest: self.oldest })
         } else if version > self.version {
             Err(Refusal::Future { asked: version, at: self.version })

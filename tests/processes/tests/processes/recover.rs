@@ -219,6 +219,9 @@ fn a_layout_is_rebuilt_from_manifests_alone_if_the_operator_says_so() -> Outcome
     let now: SystemConfig<ServiceRef> = cluster.get_json("/v1/config")?;
     ensure!(durable(&now) == durable(&config), "{now:#?}");
     ensure!(now.config_version > config.config_version && now.epoch > config.epoch);
+    ensure!(now.format_level == config.format_level, "{now:#?}");
+    let old = format!("{gateway}/v1/keys/kept?at={}", config.layout.first_version);
+    ensure!(cluster.http().get(old).send()?.status() == 410);
     cluster.stop()
 }
 
@@ -328,6 +331,11 @@ fn a_cluster_without_any_storage_keeps_its_configuration_if_the_operator_says_so
         Ok(plan)
     })?;
     has_risk(&plan, "all keys of tag 1 are lost")?;
+    eventually("the command that restores them", || {
+        let words = String::from_utf8(stuck.recover(&[])?.stdout)?;
+        ensure!(words.contains("plinth restore -e --from '' BACKUP"), "{words}");
+        Ok(())
+    })?;
     let cluster = stuck.carry_out(&plan)?;
     ensure!(cluster.get(cluster.gateway()?, "kept")?.is_none());
     cluster.put(cluster.gateway()?, "after", "value")?;

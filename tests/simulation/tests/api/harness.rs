@@ -14,7 +14,7 @@ use plinth_client::Database;
 use plinth_runtime::{Random, Scope};
 use plinth_service::{Peers, Sender, Transport};
 use plinth_simulation::{Options, Simulation, When};
-use plinth_store::{DiskDelays, SimulatedDisk};
+use plinth_store::{Disk as _, DiskDelays, SimulatedDisk};
 use plinth_test_simulation::{Cluster, Shape, log_if_asked};
 use plinth_types::NodeId;
 use serde_json::{Value, json};
@@ -151,7 +151,19 @@ impl Testbed {
         copy
     }
 
-    async fn switch(&self, powered: usize) {
+    /// Deletes the files and directories of a node without power whose names begin with `prefix`.
+    pub(crate) fn wipe(&self, node: &str, prefix: &str) {
+        let disk = &self.disks[&node.parse::<NodeId>().expect("a node")];
+        let directory = Path::new("/data").join(node);
+        for name in disk.list(&directory).expect("a directory") {
+            if name.starts_with(prefix) {
+                disk.remove(&directory.join(name)).expect("a removal");
+            }
+        }
+    }
+
+    /// Gives power to the nodes whose bits are set, and takes it from the others.
+    pub(crate) async fn switch(&self, powered: usize) {
         self.powered.set(powered);
         // Let the simulation take a step.
         sleep(Duration::from_millis(10)).await;

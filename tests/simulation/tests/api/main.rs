@@ -8,6 +8,7 @@ mod isolation;
 mod leases;
 mod lost_shard;
 mod ownership;
+mod recover;
 mod shapes;
 mod versionstamps;
 mod watches;

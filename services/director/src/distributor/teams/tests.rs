@@ -62,6 +62,7 @@ fn whole(store: u128) -> Status {
         config_version: Some(ConfigVersion(u64::MAX)),
         released: BTreeSet::new(),
         is_full: false,
+        format_level: None,
     }
 }
 

@@ -250,6 +250,7 @@ impl World {
                     config_version: None,
                     released: BTreeSet::new(),
                     is_full: false,
+                    format_level: None,
                 }))
             }
             _ => problem(ErrorCode::NotFound, path),

@@ -10,12 +10,13 @@ use plinth_api::config::{
     ConfigPatch, ConfigPatched, LevelRaised, PATCH_CONFIG, PatchQuery, RAISE_LEVEL, RaiseLevel,
 };
 use plinth_api::coordinator::{
-    BeginRecovery, Begun, CarriedOut, CarryOut, ClusterHealth, Processes, Recoveries, RecoveryPlan,
+    BeginRecovery, Begun, CarriedOut, CarryOut, ClusterHealth, PlanQuery, Processes, Recoveries,
+    RecoveryPlan,
 };
 use plinth_api::diagnosis::{Traffic, TrafficQuery};
 use plinth_api::director::LiveLayout;
 use plinth_api::gateway::ClusterStatus;
-use plinth_api::{ErrorCode, Nothing, Target, coordinator, director};
+use plinth_api::{ErrorCode, Target, coordinator, director};
 use plinth_service::{
     Answer, Condition, Fails as _, Failure, Json, LED, Query, Routes, changed, tagged,
 };
@@ -191,13 +192,16 @@ async fn begin_recovery(
 
 /// Returns a manual recovery plan and its risks, if the cluster cannot recover by itself.
 #[utoipa::path(
-    get, path = "/v1/recovery_plan", operation_id = "get_recovery_plan", tag = "cluster",
+    get, path = "/v1/recovery_plan", operation_id = "get_recovery_plan", tag = "cluster", params(PlanQuery),
     responses((status = 200, body = RecoveryPlan))
 )]
-async fn recovery_plan(State(gateway): State<Gateway>) -> Result<Response, Failure> {
+async fn recovery_plan(
+    State(gateway): State<Gateway>,
+    Query(query): Query<PlanQuery>,
+) -> Result<Response, Failure> {
     gateway
         .coordinators()
-        .order(&coordinator::RECOVERY_PLAN, &Nothing {}, PLANNING)
+        .order(&coordinator::RECOVERY_PLAN_WITHOUT, &query, PLANNING)
         .await
         .map(served)
 }

@@ -1,0 +1,215 @@
+//! A manual recovery names what it gives up, and no reader continues across the loss.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use plinth_backup::MemoryBucket;
+use plinth_system_config::{Parameters, ShardMap};
+use plinth_test_simulation::Shape;
+use plinth_types::Tag;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use crate::harness::{Client, Testbed, simulate_on};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Runs a test on a cluster whose shards begin at these keys. The first nodes get the logs and the first shards.
+fn with_shards(
+    seed: u64,
+    nodes: u32,
+    replication: u32,
+    starts: &[&'static str],
+    test: impl AsyncFnOnce(&Testbed) + 'static,
+) {
+    let parameters = Parameters { replication, ..Parameters::default() };
+    let mut shape = Shape { nodes, parameters, ..Shape::default() };
+    let starts = starts.iter().zip(1..).map(|(key, tag)| ((*key).into(), Tag(tag)));
+    shape.tuning.first_shards = ShardMap::of_users(starts.collect());
+    shape.tuning.destinations = Arc::new(MemoryBucket::default());
+    let result = simulate_on(&shape, seed, None, async move |bed| {
+        bed.service.until(200, "PUT /v1/shards/pause").await;
+        test(bed).await;
+        Ok(())
+    });
+    result.expect("the test's own checks");
+}
+
+/// Repeats a request until its response, of any status, meets the condition.
+async fn until_json(client: &Client, request: &str, condition: impl Fn(&Value) -> bool) -> Value {
+    let deadline = Instant::now() + 90 * SECOND;
+    loop {
+        let reply = client.send(request).await;
+        if let Some(body) = serde_json::from_str(&reply.body).ok().filter(&condition) {
+            return body;
+        }
+        assert!(Instant::now() < deadline, "{request}: {reply:?}");
+        sleep(SECOND / 2).await;
+    }
+}
+
+/// Applies the first plan that stays the same for long enough, and returns its losses.
+async fn recover(admin: &Client, without: Option<&str>) -> Value {
+    let query = without.map(|nodes| format!("?without={nodes}")).unwrap_or_default();
+    for _ in 0..20 {
+        let plan = admin.until(200, &format!("GET /v1/recovery_plan{query}")).await.json();
+        let order = json!({"id": plan["id"], "without": without});
+        let reply = admin.send(&format!("POST /v1/recovery_plan {order}")).await;
+        if reply.status == 200 {
+            assert_eq!(reply.json()["losses"], plan["losses"]);
+            return plan["losses"].clone();
+        }
+    }
+    panic!("no plan could be applied");
+}
+
+/// Returns each loss as `[from, to, emptied]`.
+fn ranges(losses: &Value) -> Value {
+    let losses = losses.as_array().expect("a list").iter();
+    losses.map(|loss| json!([loss["from"], loss["to"], loss["emptied"]])).collect()
+}
+
+fn number(version: &Value) -> u64 {
+    version.as_str().and_then(|it| it.parse().ok()).unwrap_or(0)
+}
+
+async fn put(client: &Client, key: &str) -> u64 {
+    number(&client.until(200, &format!("PUT /v1/keys/{key} v")).await.json()["version"])
+}
+
+/// Waits until the continuous backup reaches a version, and returns its timeline.
+async fn backed_up(admin: &Client, version: u64) -> Value {
+    let reaches = |it: &Value| number(&it["continuous"]["latest"]["version"]) >= version;
+    until_json(admin, "GET /v1/backup", reaches).await["continuous"]["timeline"].clone()
+}
+
+/// Returns the statuses of a read, a listing and a watch at a version.
+async fn statuses_at(client: &Client, prefix: &str, version: u64) -> [u16; 3] {
+    [
+        client.send(&format!("GET /v1/keys/{prefix}key?at={version}")).await.status,
+        client.send(&format!("GET /v1/keys?prefix={prefix}&at={version}")).await.status,
+        client
+            .send(&format!("GET /v1/keys?prefix={prefix}&watch&wait=1s&after={version}"))
+            .await
+            .status,
+    ]
+}
+
+#[test]
+fn an_emptied_shard_is_named_refuses_old_positions_and_is_restored_as_the_plan_says() {
+    with_shards(1, 3, 1, &["", "m", "n"], async |bed| {
+        let (admin, client) = (&bed.service, &bed.anonymous);
+        admin.until(200, r#"PUT /v1/backup {"location": {"url": "s3://backup"}}"#).await;
+        for key in ["a/key", "m/key", "m/other"] {
+            put(client, key).await;
+        }
+        let before = put(client, "z/key").await;
+        let timeline = backed_up(admin, before).await;
+        let cursor = client.send("GET /v1/keys?prefix=m/&limit=1").await.field("cursor");
+        let shards = admin.until(200, "GET /v1/shards").await.json();
+        sleep(2 * SECOND).await;
+        bed.power(0).await;
+        bed.wipe(shards["shards"][1]["nodes"][0].as_str().expect("a node"), "storage-");
+        ["node-1", "node-2", "node-3"].iter().for_each(|node| bed.wipe(node, "log-"));
+        bed.power(3).await;
+
+        let losses = recover(admin, None).await;
+        assert_eq!(
+            ranges(&losses),
+            json!([["", "m", false], ["m", "n", true], ["n", null, false]])
+        );
+        client.until(404, "GET /v1/keys/m/key").await;
+        assert_eq!(client.send("GET /v1/keys/a/key").await.status, 200);
+        for prefix in ["a/", "m/"] {
+            assert_eq!(statuses_at(client, prefix, before).await, [410; 3], "{prefix}");
+        }
+        let next_page = client.send(&format!("GET /v1/keys?prefix=m/&cursor={cursor}")).await;
+        assert!(next_page.body.contains("transaction_too_old"), "{next_page:?}");
+
+        // The refusal outlasts the epoch and the processes, and later versions have their history.
+        let after = put(client, "a/key").await;
+        assert_ne!(backed_up(admin, after).await, timeline);
+        bed.power(0).await;
+        bed.power(3).await;
+        client.until(404, "GET /v1/keys/m/key").await;
+        assert_eq!(statuses_at(client, "m/", before).await, [410; 3]);
+        assert_eq!(statuses_at(client, "a/", after).await, [200; 3]);
+
+        // The newest timeline lacks the keys, so this works only if `restore_at` selects the earlier one.
+        let Value::Object(loss) = &losses[1] else { panic!("{losses}") };
+        let restore = json!({"prefix": "", "from": loss["from"], "to": loss["to"], "version": loss["restore_at"]});
+        admin.until(200, &format!("POST /v1/backup/restore {restore}")).await;
+        client.until(200, "GET /v1/keys/m/key").await;
+    });
+}
+
+#[test]
+fn the_other_shards_survive_the_loss_of_all_founding_nodes() {
+    with_shards(2, 6, 3, &["", "m"], async |bed| {
+        let (admin, client) = (&bed.service.at(3), &bed.anonymous.at(3));
+        put(client, "a/key").await;
+        let before = put(client, "z/key").await;
+        sleep(2 * SECOND).await;
+        let listener = client.listening(300 * SECOND);
+        let disaster = async {
+            sleep(SECOND).await;
+            // These nodes have all coordinators, all logs, the config team and the first shard. One is replaced.
+            for node in 0..3 {
+                bed.power_off(node).await;
+            }
+            bed.wipe("node-1", "");
+            sleep(5 * SECOND).await;
+            bed.switch(0b11_1001).await;
+            sleep(15 * SECOND).await;
+            assert_eq!(ranges(&recover(admin, None).await), json!([["", null, false]]));
+
+            // Nodes that are merely silent may come back, so the operator must name each of them.
+            for query in ["", "?without=node-2"] {
+                let names_both = |it: &Value| it.to_string().contains("--without node-2,node-3`");
+                until_json(admin, &format!("GET /v1/recovery_plan{query}"), names_both).await;
+            }
+            let losses = recover(admin, Some("node-2,node-3")).await;
+            assert_eq!(ranges(&losses), json!([["", "m", true], ["m", null, false]]));
+            assert!(number(&losses[1]["kept_through"]) >= before, "{losses}");
+            client.until(200, "GET /v1/keys/z/key").await;
+            client.until(404, "GET /v1/keys/a/key").await;
+            put(client, "a/new").await;
+        };
+        let (stream, ()) = tokio::join!(listener.send("GET /v1/keys?prefix=a/&watch"), disaster);
+        assert!(stream.body.contains("history_gone"), "{}", stream.body);
+        assert!(!stream.body.contains("a/new"), "{}", stream.body);
+    });
+}
+
+#[test]
+fn a_plan_that_loses_nothing_keeps_the_history() {
+    with_shards(3, 3, 3, &[""], async |bed| {
+        let before = put(&bed.anonymous, "a/key").await;
+        bed.power(0).await;
+        ["node-2", "node-3"].iter().for_each(|node| bed.wipe(node, "storage-"));
+        bed.power(3).await;
+        sleep(15 * SECOND).await;
+        assert_eq!(recover(&bed.service, None).await, json!([]));
+        bed.anonymous.until(200, "GET /v1/keys/a/key").await;
+        assert_eq!(statuses_at(&bed.anonymous, "a/", before).await, [200; 3]);
+    });
+}
+
+#[test]
+fn data_is_at_risk_from_the_loss_of_a_second_copy_until_the_repair() {
+    with_shards(4, 6, 3, &["", "m"], async |bed| {
+        let has = |status: &Value, kind: &str| {
+            status["findings"].as_array().is_some_and(|all| all.iter().any(|it| it["kind"] == kind))
+        };
+        bed.power(5).await;
+        sleep(6 * SECOND).await;
+        let status = until_json(&bed.service, "GET /v1/status", |it| has(it, "node_down")).await;
+        assert!(!has(&status, "data_at_risk"), "{status}");
+        bed.power(4).await;
+        until_json(&bed.service, "GET /v1/status", |it| has(it, "data_at_risk")).await;
+        let is_repaired = |it: &Value| it["ready"] == true && !has(it, "data_at_risk");
+        sleep(40 * SECOND).await;
+        let status = bed.service.send("GET /v1/status").await.json();
+        assert!(is_repaired(&status), "{status}");
+    });
+}
