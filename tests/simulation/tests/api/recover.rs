@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_backup::MemoryBucket;
-use plinth_system_config::{Parameters, ShardMap};
+use plinth_system_config::{FORMAT_LEVEL, Parameters, SHARDS_LEVEL, ShardMap};
 use plinth_test_simulation::Shape;
 use plinth_types::Tag;
 use serde_json::{Value, json};
@@ -16,7 +16,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// Runs a test on a cluster whose shards begin at these keys. The first nodes get the logs and the first shards.
 fn with_shards(
-    seed: u64,
+    level: u32,
     nodes: u32,
     replication: u32,
     starts: &[&'static str],
@@ -26,8 +26,9 @@ fn with_shards(
     let mut shape = Shape { nodes, parameters, ..Shape::default() };
     let starts = starts.iter().zip(1..).map(|(key, tag)| ((*key).into(), Tag(tag)));
     shape.tuning.first_shards = ShardMap::of_users(starts.collect());
+    shape.tuning.first_level = level;
     shape.tuning.destinations = Arc::new(MemoryBucket::default());
-    let result = simulate_on(&shape, seed, None, async move |bed| {
+    let result = simulate_on(&shape, 1, None, async move |bed| {
         bed.service.until(200, "PUT /v1/shards/pause").await;
         test(bed).await;
         Ok(())
@@ -97,7 +98,16 @@ async fn statuses_at(client: &Client, prefix: &str, version: u64) -> [u16; 3] {
 
 #[test]
 fn an_emptied_shard_is_named_refuses_old_positions_and_is_restored_as_the_plan_says() {
-    with_shards(1, 3, 1, &["", "m", "n"], async |bed| {
+    lose_a_shard(FORMAT_LEVEL);
+}
+
+#[test]
+fn a_loss_is_as_visible_at_the_previous_releases_level() {
+    lose_a_shard(SHARDS_LEVEL);
+}
+
+fn lose_a_shard(level: u32) {
+    with_shards(level, 3, 1, &["", "m", "n"], async |bed| {
         let (admin, client) = (&bed.service, &bed.anonymous);
         admin.until(200, r#"PUT /v1/backup {"location": {"url": "s3://backup"}}"#).await;
         for key in ["a/key", "m/key", "m/other"] {
@@ -136,16 +146,17 @@ fn an_emptied_shard_is_named_refuses_old_positions_and_is_restored_as_the_plan_s
         assert_eq!(statuses_at(client, "a/", after).await, [200; 3]);
 
         // The newest timeline lacks the keys, so this works only if `restore_at` selects the earlier one.
-        let Value::Object(loss) = &losses[1] else { panic!("{losses}") };
+        let loss = &losses[1];
         let restore = json!({"prefix": "", "from": loss["from"], "to": loss["to"], "version": loss["restore_at"]});
         admin.until(200, &format!("POST /v1/backup/restore {restore}")).await;
         client.until(200, "GET /v1/keys/m/key").await;
+        assert_eq!(admin.until(200, "GET /v1/config").await.json()["format_level"], level);
     });
 }
 
 #[test]
 fn the_other_shards_survive_the_loss_of_all_founding_nodes() {
-    with_shards(2, 6, 3, &["", "m"], async |bed| {
+    with_shards(FORMAT_LEVEL, 6, 3, &["", "m"], async |bed| {
         let (admin, client) = (&bed.service.at(3), &bed.anonymous.at(3));
         put(client, "a/key").await;
         let before = put(client, "z/key").await;
@@ -183,7 +194,7 @@ fn the_other_shards_survive_the_loss_of_all_founding_nodes() {
 
 #[test]
 fn a_plan_that_loses_nothing_keeps_the_history() {
-    with_shards(3, 3, 3, &[""], async |bed| {
+    with_shards(FORMAT_LEVEL, 3, 3, &[""], async |bed| {
         let before = put(&bed.anonymous, "a/key").await;
         bed.power(0).await;
         ["node-2", "node-3"].iter().for_each(|node| bed.wipe(node, "storage-"));
@@ -197,7 +208,7 @@ fn a_plan_that_loses_nothing_keeps_the_history() {
 
 #[test]
 fn data_is_at_risk_from_the_loss_of_a_second_copy_until_the_repair() {
-    with_shards(4, 6, 3, &["", "m"], async |bed| {
+    with_shards(FORMAT_LEVEL, 6, 3, &["", "m"], async |bed| {
         let has = |status: &Value, kind: &str| {
             status["findings"].as_array().is_some_and(|all| all.iter().any(|it| it["kind"] == kind))
         };
