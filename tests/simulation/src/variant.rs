@@ -1,6 +1,7 @@
 //! Variants of a seed: clusters with few copies, losses that need an operator, and old format levels.
 
 use std::fmt;
+use std::time::Duration;
 
 use clap::ValueEnum;
 
@@ -56,7 +57,12 @@ impl Variant {
             Variant::OneCopy => copies(1, Setup::changing_shards(number)),
             Variant::TwoCopies => copies(2, Setup::changing_shards(number)),
             Variant::Abandon => with_spare_nodes(1 + (number % 2) as u32),
-            Variant::LostLogs => with_spare_nodes(1 + (number % 3) as u32),
+            Variant::LostLogs => {
+                let mut setup = with_spare_nodes(1 + (number % 3) as u32);
+                // Only commits that no storage has flushed are lost.
+                setup.shape.tuning.storage.flush_delay = Duration::from_secs(1);
+                setup
+            }
             Variant::LostConfigTeam => {
                 let mut setup = harmless(Setup::default());
                 setup.shape.parameters.storage_lost_ms = 6_000;

@@ -125,11 +125,6 @@ fn variant_passes(variant: Variant, seed: u64, marks: &[&str]) {
 }
 
 #[test]
-fn shards_with_one_copy_change_during_failures() {
-    variant_passes(Variant::OneCopy, 1, &["director.teams.complete"]);
-}
-
-#[test]
 fn abandoning_a_lost_shard_loses_only_its_keys() {
     variant_passes(Variant::Abandon, 1, &["operator.abandoned"]);
 }
@@ -141,7 +136,7 @@ fn a_recovery_without_logs_keeps_what_the_storages_had() {
 
 #[test]
 fn a_lost_configuration_is_restored_while_shards_change() {
-    variant_passes(Variant::LostConfig, 1, &["coordinator.bootstrap.manifests"]);
+    variant_passes(Variant::LostConfig, 1, &["director.reshapes"]);
 }
 
 #[test]

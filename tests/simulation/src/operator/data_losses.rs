@@ -81,6 +81,8 @@ pub(super) async fn lose_logs(shift: &Shift<'_>) -> anyhow::Result<()> {
     with_ledger(shift, async |ledger| {
         let timeline = timeline(shift).await?;
         let (before, durable) = persist("ask the storages", async || durable(shift).await).await?;
+        // The storages are unlikely to have flushed these writes.
+        await_writes(shift, ledger).await?;
         shift.note(format!("every log is lost, and {} storages", emptied.len()));
         shift.order(Directive::LoseLogs);
         shift.order(Directive::Lose(emptied));
