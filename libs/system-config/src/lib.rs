@@ -50,8 +50,8 @@ pub use level_change::{LevelError, NotReading, Readers, UNSAID_LEVEL};
 pub use members::{MembersError, MembersStep, check_majority, names_of};
 pub use migration::{
     AUTOMATIC_SIZES_LEVEL, BACKUP_LEVEL, FORMAT_LEVEL, LEASES_LEVEL, LONG_LEASES_LEVEL,
-    LOSSES_LEVEL, MEMBERS_LEVEL, MigrationError, SERVICE_SHARD_LEVEL, SHARDS_LEVEL,
-    STAGED_RESTORE_LEVEL, SUBJECTS_LEVEL, UNIQUE_VERSIONS_LEVEL, USERS_LEVEL, VERSIONS_LEVEL,
+    MEMBERS_LEVEL, MigrationError, SERVICE_SHARD_LEVEL, SHARDS_LEVEL, STAGED_RESTORE_LEVEL,
+    SUBJECTS_LEVEL, UNIQUE_VERSIONS_LEVEL, USERS_LEVEL, VERSIONS_LEVEL,
 };
 pub use node_state::{NodeState, NodeStateError};
 pub use parameters::{Applied, Parameter, ParameterError};

@@ -37,9 +37,6 @@ pub const BACKUP_LEVEL: u32 = 10;
 /// The level at which shards split, merge and move.
 pub const SHARDS_LEVEL: u32 = 11;
 
-/// The level at which the configuration records the data that a manual recovery gave up.
-pub const LOSSES_LEVEL: u32 = 12;
-
 /// The level at which `logs`, `commit_proxies` and `config_team` can follow the number of nodes.
 pub const AUTOMATIC_SIZES_LEVEL: u32 = 12;
 

@@ -9,9 +9,9 @@ use plinth_api::config_change::ReportedNodes;
 use plinth_api::diagnosis::Finding;
 use plinth_api::foreman::NodeReport;
 use plinth_system_config::{
-    BACKUP_LEVEL, FORMAT_LEVEL, LEASES_LEVEL, LONG_LEASES_LEVEL, LevelError, MEMBERS_LEVEL,
-    Recorded, SHARDS_LEVEL, STAGED_RESTORE_LEVEL, SUBJECTS_LEVEL, UNIQUE_VERSIONS_LEVEL,
-    USERS_LEVEL, VERSIONS_LEVEL,
+    AUTOMATIC_SIZES_LEVEL, BACKUP_LEVEL, FORMAT_LEVEL, LEASES_LEVEL, LONG_LEASES_LEVEL, LevelError,
+    MEMBERS_LEVEL, Recorded, SERVICE_SHARD_LEVEL, SHARDS_LEVEL, SUBJECTS_LEVEL,
+    UNIQUE_VERSIONS_LEVEL, USERS_LEVEL, VERSIONS_LEVEL,
 };
 use plinth_types::NodeId;
 
@@ -30,7 +30,8 @@ const FEATURES: &[(u32, &str)] = &[
     (UNIQUE_VERSIONS_LEVEL, "a separate version for each transaction"),
     (BACKUP_LEVEL, "backups"),
     (SHARDS_LEVEL, "shards"),
-    (STAGED_RESTORE_LEVEL, "staged restores"),
+    (SERVICE_SHARD_LEVEL, "a separate shard for leases and idempotency keys"),
+    (AUTOMATIC_SIZES_LEVEL, "automatic numbers of logs and commit proxies"),
 ];
 
 const _: () = assert!(FEATURES[FEATURES.len() - 1].0 == FORMAT_LEVEL, "describe the new level");
