@@ -12,7 +12,7 @@
 //! ```
 //!
 //! A process may also start with a wrong clock. Its first offset is therefore in doubt too, until it has lasted as long or
-//! the writer finds that it continues the timeline's times.
+//! is found to continue the timeline's times.
 
 use std::collections::VecDeque;
 

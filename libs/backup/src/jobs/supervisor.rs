@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::claim::{Claim, Job, JobKind, Record};
 use super::env::{Env, WITHIN};
+use super::writer::Backup;
 use crate::Error;
 
 const POLL: Duration = Duration::from_secs(1);
@@ -49,7 +50,14 @@ impl Rows {
 pub(super) async fn poll(env: Arc<Env>, rows: watch::Sender<Option<Rows>>, wake: Arc<Notify>) {
     loop {
         match Rows::read(&env).await {
-            Ok(read) => drop(rows.send_replace(Some(read))),
+            Ok(read) => {
+                // By the time this gateway takes over, an outage may have made the holder's reading too old to compare.
+                let backup = read.record::<Backup>(JobKind::Continuous);
+                if let Some(timeline) = backup.and_then(|it| it.job.timeline) {
+                    timeline.confirm(&mut env.clock());
+                }
+                rows.send_replace(Some(read));
+            }
             Err(error) => tracing::debug!(%error, "cannot read the state of backups"),
         }
         let _ = timeout(POLL, wake.notified()).await;

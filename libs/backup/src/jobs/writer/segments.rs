@@ -23,7 +23,6 @@ use super::Writer;
 use super::state::{Intent, TimelineState};
 use crate::format::{Action, Entry, Object, Segment};
 use crate::jobs::claim::Config;
-use crate::jobs::clock::SKEW_MS;
 use crate::jobs::env::WITHIN;
 use crate::jobs::flush;
 use crate::{Error, format_time};
@@ -32,8 +31,6 @@ use crate::{Error, format_time};
 const POLLS: u32 = 4;
 /// While nothing changes, a segment at this interval records the time and shows that the bucket still works.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
-/// The clock of a new process is believed if it is at most this far ahead of the previous holder's last reading.
-const HANDOVER_MS: u64 = 10_000;
 /// If the clock stays further behind the timeline than this, a new timeline begins. Until then no times are recorded.
 const REWIND_MS: u64 = 600_000;
 
@@ -63,7 +60,7 @@ impl Writer<'_> {
     /// Writes segments until the backup is stopped or its settings change.
     pub(super) async fn write_segments(&self) -> Result<(), Error> {
         let limits = self.env.limits;
-        self.confirm_clock().await?;
+        self.state().await?.confirm(&mut self.env.clock());
         self.resume().await?;
         let mut buffer = Buffer::after(self.state().await?.to);
         let (started, mut uploaded) = (Instant::now(), None::<Instant>);
@@ -126,17 +123,6 @@ impl Writer<'_> {
         let idle =
             if buffer.changes.is_empty() { IDLE_INTERVAL } else { IDLE_INTERVAL.min(longest) };
         (setting.map_or(default, Duration::from_millis).min(longest), idle)
-    }
-
-    /// Ends the doubt about a new process's clock, if it continues the previous holder's.
-    async fn confirm_clock(&self) -> Result<(), Error> {
-        let state = self.state().await?;
-        let (last_ms, mut clock) = (state.checked.unix_ms, self.env.clock());
-        let plausible = last_ms.saturating_sub(SKEW_MS)..=last_ms + HANDOVER_MS;
-        if !state.is_undated && plausible.contains(&clock.estimate()) {
-            clock.confirm();
-        }
-        Ok(())
     }
 
     /// Ends a timeline whose times lie far in the future, because its times cannot go back.

@@ -7,7 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::At;
 use crate::format::Run;
+use crate::jobs::clock::{Clock, SKEW_MS};
 
+/// The clock of a new process is believed if it is at most this far ahead of the holder's last reading.
+const HANDOVER_MS: u64 = 10_000;
 /// Reading an object takes about as long as reading this many more bytes.
 const OBJECT_COST: u64 = 16 << 10;
 
@@ -93,6 +96,15 @@ impl TimelineState {
     /// Returns the newest restorable point.
     pub(in crate::jobs) fn latest(&self) -> Option<Point> {
         self.last_snapshot.map(|_| Point { version: self.to, unix_ms: self.checked.unix_ms })
+    }
+
+    /// Ends the doubt about a new process's clock, if it continues that of the last holder.
+    pub(in crate::jobs) fn confirm(&self, clock: &mut Clock) {
+        let last_ms = self.checked.unix_ms;
+        let plausible = last_ms.saturating_sub(SKEW_MS)..=last_ms + HANDOVER_MS;
+        if !self.is_undated && plausible.contains(&clock.estimate()) {
+            clock.confirm();
+        }
     }
 
     /// Replaces a point after the last segment by that segment's end, if nothing has changed in between.
