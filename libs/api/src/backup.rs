@@ -8,7 +8,7 @@ use plinth_system_config::backup::{
 use plinth_types::{ClusterId, ConfigVersion, Epoch};
 use serde::{Deserialize, Serialize};
 
-pub use self::restore::{RestorePlan, RestoreRequest};
+pub use self::restore::{KeyCounts, PlannedRestore, RestorePlan, RestoreRequest, TtlKeys};
 use crate::config::PatchState;
 use crate::{Endpoint, ErrorCode, Problem};
 
@@ -153,6 +153,12 @@ pub struct JobStatus {
     pub point: Option<Point>,
     /// The keys that a prefix restore has left out because they had a lease.
     pub leased_keys: u64,
+    /// The keys of a prefix restore: as expected once it has checked the backup, and as restored once it is done.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keys: Option<KeyCounts>,
+    /// Anything about a restore's result that the operator may not expect.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
     /// Why the job has failed. For a verification, the missing and damaged objects.
     pub problems: Vec<String>,
     /// The last failure, unless the job has made progress since.
@@ -195,6 +201,9 @@ pub struct BackupStatus {
     pub verify: Option<JobStatus>,
     /// The latest restore.
     pub restore: Option<JobStatus>,
+    /// The latest dry run of a restore.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dry_run: Option<JobStatus>,
     /// Present if the cluster was created from a backup.
     pub origin: Option<Origin>,
     /// The backups that a change of users has not reached, so that a restore from them could revive revoked tokens.

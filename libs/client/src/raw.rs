@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use plinth_api::commit_proxy::StampPlace;
 use plinth_api::storage::{KeyValue, PastRow, PastRows};
 use plinth_api::{ErrorCode, Problem};
 use plinth_runtime::Scope;
@@ -10,6 +11,16 @@ use plinth_types::{Key, KeyRange, Mutation, Value, Version};
 use crate::attempts::Deadline;
 use crate::commit::Commit;
 use crate::{ClientError, Database, RangeOptions};
+
+/// A commit of rows as they are stored.
+#[derive(Clone, Debug, Default)]
+pub struct RawCommit {
+    /// The ranges that it conflicts with.
+    pub reads: Vec<KeyRange>,
+    /// Its mutations. Only append to them, because versionstamps refer to them by position.
+    pub mutations: Vec<Mutation>,
+    pub(crate) stamps: Vec<StampPlace>,
+}
 
 impl Database {
     /// Returns a client that is also served while the whole cluster is being restored. Its tasks live in `scope`.
@@ -54,6 +65,19 @@ impl Database {
         self.get_at(version, key, Deadline::after(within)).await
     }
 
+    /// Returns the values of any keys at a recent version.
+    ///
+    /// # Errors
+    /// As [`Transaction::get`](crate::Transaction::get).
+    pub async fn get_many_raw(
+        &self,
+        keys: &[Key],
+        version: Version,
+        within: Duration,
+    ) -> Result<Vec<Option<Value>>, ClientError> {
+        self.get_many_at(version, keys, Deadline::after(within)).await
+    }
+
     /// Commits `mutations` unless one of `reads` was written after `version`. The mutations must write one of these keys,
     /// so that a repeated attempt conflicts with the first.
     ///
@@ -66,9 +90,22 @@ impl Database {
         mutations: Vec<Mutation>,
         within: Duration,
     ) -> Result<Version, ClientError> {
+        self.commit_rows(version, RawCommit { reads, mutations, stamps: Vec::new() }, within).await
+    }
+
+    /// As [`Database::commit_raw`], for a commit that may also grant leases.
+    ///
+    /// # Errors
+    /// As [`Database::commit_raw`].
+    pub async fn commit_rows(
+        &self,
+        version: Version,
+        RawCommit { reads, mutations, stamps }: RawCommit,
+        within: Duration,
+    ) -> Result<Version, ClientError> {
         let read_version = Some(version);
         let commit =
-            Commit { read_version, reads, mutations, is_marked: true, ..Commit::default() };
+            Commit { read_version, reads, mutations, stamps, is_marked: true, ..Commit::default() };
         Ok(self.commit_once(commit, Deadline::after(within)).await?.version)
     }
 }

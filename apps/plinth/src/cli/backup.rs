@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use plinth_api::backup::TtlKeys;
 use plinth_backup::{At, parse_time};
 use plinth_types::Version;
 
@@ -129,16 +130,19 @@ pub struct RestoreArgs {
     /// Interpret \xNN in the prefixes and keys as a byte
     #[arg(long, short)]
     pub escaped: bool,
-    /// Delete the keys that exist below the target prefix
+    /// Replace the target's keys, and delete those that the backup lacks
     #[arg(long)]
     pub overwrite: bool,
+    /// Keys that had a TTL: `restore` them with the time they had left, or `skip` them; by default only those that the target has too are restored
+    #[arg(long, value_name = "CHOICE", value_parser = ttl_keys)]
+    pub ttl_keys: Option<TtlKeys>,
     /// Version, or time with a zone such as '2026-12-25 09:30Z'; defaults to the newest state
     #[arg(long, value_name = "POINT", value_parser = point)]
     pub at: Option<At>,
     /// Timeline to restore, if several cover the point
     #[arg(long, value_name = "ID")]
     pub timeline: Option<String>,
-    /// Only show what would be restored
+    /// Only count the keys that would be restored, replaced, deleted and left out
     #[arg(long, conflicts_with = "cancel")]
     pub dry_run: bool,
     /// The backup, and whether to wait.
@@ -168,6 +172,10 @@ pub struct FromArgs {
     /// How to reach the backup.
     #[command(flatten)]
     pub access: AccessArgs,
+}
+
+fn ttl_keys(text: &str) -> Result<TtlKeys, &'static str> {
+    serde_json::from_value(text.into()).map_err(|_| "expected restore or skip")
 }
 
 fn point(text: &str) -> Result<At, String> {

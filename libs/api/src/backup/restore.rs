@@ -30,10 +30,13 @@ pub struct RestoreRequest {
     /// Restore only the keys before this one. Cannot be combined with `into`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<Key>,
-    /// Delete the existing keys below `into`. Otherwise the restore is refused if there are any.
+    /// Replace the existing keys below `into`, and delete those that the backup lacks. Otherwise the restore is refused if there are any.
     #[serde(default)]
     pub overwrite: bool,
-    /// Only return the plan.
+    /// The treatment of keys that had a TTL. By default they are left out, except those that the target has too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ttl_keys: Option<TtlKeys>,
+    /// Change nothing: return the plan, and count the keys.
     #[serde(default)]
     pub dry_run: bool,
 }
@@ -49,4 +52,47 @@ pub struct RestorePlan {
     pub objects: u64,
     /// Their size, in bytes.
     pub bytes: u64,
+}
+
+/// The treatment of the keys that had a TTL at the restored point.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum TtlKeys {
+    /// Restore them, with the time that they had left.
+    Restore,
+    /// Leave them out. With `overwrite`, the target's keys of the same names are deleted.
+    Skip,
+}
+
+/// The effect of a restore on its target.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[schema(as = RestoreKeyCounts)]
+pub struct KeyCounts {
+    /// The keys that exist afterwards.
+    pub restored: u64,
+    /// The restored keys that have a TTL.
+    pub with_ttl: u64,
+    /// The restored keys that existed before, with the same value or another.
+    pub replaced: u64,
+    /// The keys that existed before, and do not afterwards.
+    pub deleted: u64,
+    /// The backup's keys that are not restored, because they had a TTL.
+    pub left_out: u64,
+}
+
+/// The response to `POST /v1/backup/restore`.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct PlannedRestore {
+    /// The objects that the restore reads.
+    #[serde(flatten)]
+    pub plan: RestorePlan,
+    /// The counts of a dry run, unless it is still counting.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keys: Option<KeyCounts>,
+    /// True if a dry run is still counting. `dry_run` in `GET /v1/backup` has its result.
+    #[serde(default)]
+    pub is_counting: bool,
+    /// Anything about the result that the operator may not expect.
+    #[serde(default)]
+    pub warnings: Vec<String>,
 }

@@ -70,7 +70,13 @@ impl Agent {
         });
         let ((sender, rows), wake) = (watch::channel(None), Arc::new(Notify::new()));
         drop(scope.spawn("reading backup jobs", poll(Arc::clone(&env), sender, Arc::clone(&wake))));
-        for kind in [JobKind::Continuous, JobKind::Create, JobKind::Verify, JobKind::Restore] {
+        for kind in [
+            JobKind::Continuous,
+            JobKind::Create,
+            JobKind::Verify,
+            JobKind::Restore,
+            JobKind::DryRun,
+        ] {
             let (env, rows, failures) =
                 (Arc::clone(&env), rows.clone(), failures.with_label_values(&[kind.name()]));
             drop(scope.spawn("running backup jobs", async move {
@@ -79,7 +85,9 @@ impl Agent {
                         supervise::<Backup>(env, kind, rows, failures).await
                     }
                     JobKind::Verify => supervise::<Verify>(env, kind, rows, failures).await,
-                    JobKind::Restore => supervise::<Restoring>(env, kind, rows, failures).await,
+                    JobKind::Restore | JobKind::DryRun => {
+                        supervise::<Restoring>(env, kind, rows, failures).await
+                    }
                 }
             }));
         }
@@ -180,7 +188,7 @@ impl Agent {
         Ok(timeline.map_or(at, |it| it.resolve_idle(at)))
     }
 
-    /// Cancels the running job of a kind, if there is one. A restore removes the keys that it has written.
+    /// Cancels the running job of a kind, if there is one. A restore puts its target back as it was.
     ///
     /// # Errors
     /// The whole cluster is being restored, or is unavailable.
@@ -195,7 +203,7 @@ impl Agent {
             JobKind::Continuous => self.stop_backup().await.map(drop),
             JobKind::Create => self.replace(kind, cancelled::<Backup>).await,
             JobKind::Verify => self.replace(kind, cancelled::<Verify>).await,
-            JobKind::Restore => self.replace(kind, cancelled::<Restoring>).await,
+            JobKind::Restore | JobKind::DryRun => self.replace(kind, cancelled::<Restoring>).await,
         }
     }
 

@@ -3,6 +3,8 @@
 //! Every update is a compare-and-set of the whole row. A holder that was replaced, or whose job was cancelled, therefore
 //! fails at its next update, and safety depends on no clock.
 
+mod update;
+
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -35,6 +37,8 @@ pub enum JobKind {
     Verify,
     /// A restore.
     Restore,
+    /// The count of keys for a restore's dry run.
+    DryRun,
 }
 
 impl JobKind {
@@ -44,6 +48,7 @@ impl JobKind {
             JobKind::Create => "create",
             JobKind::Verify => "verify",
             JobKind::Restore => "restore",
+            JobKind::DryRun => "dry_run",
         }
     }
 

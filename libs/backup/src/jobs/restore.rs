@@ -1,106 +1,50 @@
-//! Writes a backup into the cluster. Each commit also advances the job's position, so a successor applies nothing twice.
+//! Writes a backup into the cluster ([ADR 20](../../../../docs/adr/0020-staged-restores.md)).
 //!
 //! The configuration names the restore from before its first write until after its last. Meanwhile gateways refuse the
 //! keys that it writes, so a partial restore is never served.
+//!
+//! | module | job |
+//! |---|---|
+//! | `state` | the job's row and its phases |
+//! | `stage`, `packed` | copy the relevant part of the log into the cluster, sorted |
+//! | `snapshot`, `merge`, `source` | produce the backup's keys at the restored version, in order |
+//! | `difference`, `replace` | compare them with the target, count, and write |
+//! | `undo` | saves what is replaced, and puts it back after a failure or cancellation |
+//! | `ttl` | grants leases with the time that the originals had left |
+//! | `direct`, `mapping` | replay a backup without staging, as a new cluster does |
 
+mod difference;
+mod direct;
 mod mapping;
+mod merge;
+mod packed;
+mod replace;
+mod snapshot;
+mod source;
+mod stage;
+mod state;
+mod ttl;
+mod undo;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
-use futures::{FutureExt as _, TryStreamExt as _};
-use plinth_system_config::backup::{BackupChange, Restore};
-use plinth_telemetry::{backup_span, record_error, step_span};
+use plinth_system_config::backup::{BackupChange, Restore, Target};
+use plinth_telemetry::step_span;
 use plinth_types::Mutation;
-use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use tracing::Instrument as _;
 
-use super::claim::{Claim, Config, Job, JobKind, Record};
+use self::snapshot::Snapshot;
+use self::source::Source;
+pub(super) use self::state::{Phase, Restoring};
+use super::claim::{Claim, Job as _, Record};
 use super::destinations::History;
 use super::env::{Env, WITHIN};
-use crate::{Error, Replay, Step, restored_config};
+use crate::{Error, restored_config};
 
 /// The time in which all gateways learn that the target is unavailable.
 const SETTLE: Duration = Duration::from_secs(1);
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum Phase {
-    /// Nothing is written yet.
-    Preparing,
-    Loading,
-    /// The data is complete, and the configuration is still to be changed.
-    Loaded,
-    Done,
-    /// The keys that were written are still to be removed.
-    Cancelling,
-    Cancelled,
-    /// It was refused before anything was written.
-    Failed(String),
-}
-
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Restoring {
-    pub(super) restore: Restore,
-    pub(super) phase: Phase,
-    /// The next object, and the next entry in it.
-    position: (usize, usize),
-    pub(super) percent: u32,
-    pub(super) rows: u64,
-    pub(super) bytes: u64,
-    #[serde(default)]
-    pub(super) leased_keys: u64,
-}
-
-impl Restoring {
-    pub(super) const fn new(restore: Restore) -> Restoring {
-        Restoring {
-            restore,
-            phase: Phase::Preparing,
-            position: (0, 0),
-            percent: 0,
-            rows: 0,
-            bytes: 0,
-            leased_keys: 0,
-        }
-    }
-}
-
-impl Job for Restoring {
-    fn pending(_: JobKind, config: &Config, stored: Option<Restoring>) -> Option<Restoring> {
-        let backups = &config.backups;
-        match stored {
-            None => backups.whole_restore().cloned().map(Restoring::new),
-            Some(stored) => (stored.is_running() || backups.restore.is_some()).then_some(stored),
-        }
-    }
-
-    fn id(&self) -> String {
-        self.restore.id.clone()
-    }
-
-    fn is_running(&self) -> bool {
-        !matches!(self.phase, Phase::Done | Phase::Cancelled | Phase::Failed(_))
-    }
-
-    fn cancel(&mut self) {
-        self.phase = match self.phase {
-            Phase::Preparing => Phase::Cancelled,
-            Phase::Loading => Phase::Cancelling,
-            _ => return,
-        };
-    }
-
-    fn run<'a>(env: &'a Env, claim: &'a Claim<'a, Restoring>) -> BoxFuture<'a, Result<(), Error>> {
-        async move {
-            let span = backup_span("restore", &env.gateway);
-            run(env, claim, &span).await.inspect_err(|error| record_error(&span, error))
-        }
-        .boxed()
-    }
-}
 
 async fn run(env: &Env, claim: &Claim<'_, Restoring>, span: &tracing::Span) -> Result<(), Error> {
     let step = |name| span.in_scope(|| step_span(name, &env.gateway));
@@ -109,16 +53,23 @@ async fn run(env: &Env, claim: &Claim<'_, Restoring>, span: &tracing::Span) -> R
     let configured = env.topology()?.backups().restore.clone();
     claim.save(|_| {}).await?;
     let job = claim.job().await;
-    if let Some(over) =
-        configured.filter(|it| it.target.is_some() && (it.id != job.id() || !job.is_running()))
-    {
+    let is_over = |it: &Restore| it.target.is_some() && (it.id != job.id() || !job.is_running());
+    if let Some(over) = configured.filter(|it| !job.is_dry_run && is_over(it)) {
         end(env, &over).await?;
     }
     let restore = &job.restore;
     loop {
-        let next = match claim.job().await.phase {
-            Phase::Preparing => {
-                match prepare(env, claim, restore).instrument(step("prepare")).await {
+        let next = match (claim.job().await.phase, &restore.target) {
+            (Phase::Staged(_), Some(target)) => match run_staged(env, claim, target, span).await {
+                Ok(()) => continue,
+                Err(error) if job.gives_up_on(&error) => Phase::Undoing(Some(error.to_string())),
+                Err(error) => return Err(error),
+            },
+            (Phase::Undoing(failure), _) => {
+                return abort(env, claim, failure).instrument(step("undo")).await;
+            }
+            (Phase::Preparing | Phase::Staged(_), _) => {
+                match direct::prepare(env, claim, restore).instrument(step("prepare")).await {
                     // Retrying would delete the target's keys at some later time, when nobody expects it.
                     Err(error) if error.needs_operator() => {
                         end(env, restore).await?;
@@ -127,19 +78,89 @@ async fn run(env: &Env, claim: &Claim<'_, Restoring>, span: &tracing::Span) -> R
                     result => result.map(|()| Phase::Loading)?,
                 }
             }
-            Phase::Loading => load(env, claim, restore, span).await.map(|()| Phase::Loaded)?,
-            Phase::Loaded => {
+            (Phase::Loading, _) => {
+                direct::load(env, claim, restore).instrument(step("load")).await?;
+                Phase::Loaded
+            }
+            (Phase::Loaded, _) => {
                 end(env, restore).instrument(step("open")).await.map(|()| Phase::Done)?
             }
-            Phase::Cancelling => {
+            (Phase::Cancelling, _) => {
                 let clears = [restore.range(), mapping::leased_rows()].map(Mutation::ClearRange);
                 claim.commit(clears.to_vec(), |record| record.job.phase = Phase::Cancelled).await?;
                 return end(env, restore).await;
             }
-            Phase::Done | Phase::Cancelled | Phase::Failed(_) => return Ok(()),
+            (Phase::Done | Phase::Cancelled | Phase::Failed(_), _) => return Ok(()),
         };
         claim.save(|job| job.phase = next).await?;
     }
+}
+
+/// Takes a staged restore through its steps, until the target is replaced or a dry run has counted.
+async fn run_staged(
+    env: &Env,
+    claim: &Claim<'_, Restoring>,
+    target: &Target,
+    span: &tracing::Span,
+) -> Result<(), Error> {
+    use self::state::Step::{Checking, Fencing, Indexing, Replacing, Staging};
+    let step = |name| span.in_scope(|| step_span(name, &env.gateway));
+    let job = claim.job().await;
+    let restore = &job.restore;
+    // An empty target is fenced first, so that writers cannot make the restore fail. Otherwise the target stays available
+    // until the backup has proved readable.
+    if job.phase == Phase::Staged(Fencing) && !job.overwrites() {
+        fence(env, restore).await?;
+        claim.save(|job| job.begin(Staging)).await?;
+    }
+    let store = env.open(&restore.location).await?;
+    let mut source = Source { env, snapshot: Snapshot::open(&store, restore).await?, target };
+    let checked = if job.overwrites() { Fencing } else { Replacing };
+    while let Phase::Staged(current) = claim.job().await.phase {
+        let next = match current {
+            Staging => {
+                stage::run(env, claim, &store, target).instrument(step("stage")).await?;
+                Checking
+            }
+            Checking => {
+                let counts = replace::check(&mut source, claim).instrument(step("check")).await?;
+                if job.is_dry_run {
+                    let finish = |it: &mut Record<Restoring>| it.job.finish(Phase::Done, counts);
+                    return claim.commit(vec![stage::clear(&job)], finish).await.map(drop);
+                }
+                claim.edit(|job| (job.keys, job.rows) = (Some(counts), counts.restored)).await;
+                if replace::may_grant(&job, counts) { Indexing } else { checked }
+            }
+            Indexing => {
+                ttl::index(&mut source, claim).instrument(step("index")).await?;
+                checked
+            }
+            Fencing => fence(env, restore).await.map(|()| Replacing)?,
+            Replacing => {
+                return replace::replace(&mut source, claim).instrument(step("load")).await;
+            }
+        };
+        claim.save(|job| job.begin(next)).await?;
+    }
+    Ok(())
+}
+
+/// Ends a staged restore that has failed or was cancelled, and leaves its target as it was.
+async fn abort(
+    env: &Env,
+    claim: &Claim<'_, Restoring>,
+    failure: Option<String>,
+) -> Result<(), Error> {
+    let job = claim.job().await;
+    if job.batches > 0 {
+        undo::run(env, claim).await?;
+    }
+    let outcome = if job.is_dry_run { "" } else { "; the target is unchanged" };
+    let phase = failure.map_or(Phase::Cancelled, |why| Phase::Failed(why + outcome));
+    let finish =
+        |it: &mut Record<Restoring>| (it.job.phase, it.job.keys, it.error) = (phase, None, None);
+    claim.commit(vec![stage::clear(&job)], finish).await?;
+    if job.is_dry_run { Ok(()) } else { end(env, &job.restore).await }
 }
 
 async fn order(env: &Env, change: BackupChange) -> Result<(), Error> {
@@ -156,113 +177,22 @@ pub(super) async fn check_target(env: &Env, restore: &Restore) -> Result<(), Err
         let page =
             env.database.scan(&range, env.database.read_version(WITHIN).await?, 1, WITHIN).await?;
         if !page.rows.is_empty() {
-            let advice = "the target already has keys; restore --into an empty prefix, or replace them with --overwrite";
-            return Err(Error::Refused(advice.to_owned()));
+            return Err(occupied());
         }
         rest = page.rest;
     }
     Ok(())
 }
 
-/// Makes the target of a prefix restore unavailable and empty.
-async fn prepare(env: &Env, claim: &Claim<'_, Restoring>, restore: &Restore) -> Result<(), Error> {
-    let Some(target) = &restore.target else { return Ok(()) };
-    if target.overwrite {
-        rehearse(env, restore).await?;
-    }
+fn occupied() -> Error {
+    let advice = "the target already has keys; restore --into an empty prefix, or replace them with --overwrite";
+    Error::Refused(advice.to_owned())
+}
+
+/// Makes gateways refuse the target.
+async fn fence(env: &Env, restore: &Restore) -> Result<(), Error> {
     order(env, BackupChange::BeginRestore(Box::new(restore.clone()))).await?;
     sleep(SETTLE).await;
-    let clears = match target.overwrite {
-        true => vec![Mutation::ClearRange(restore.range())],
-        false => check_target(env, restore).await.map(|()| Vec::new())?,
-    };
-    claim.commit(clears, |record| record.job.phase = Phase::Loading).await.map(drop)
-}
-
-/// Reads the backup without writing, so that existing keys are deleted only if they can be replaced.
-async fn rehearse(env: &Env, restore: &Restore) -> Result<(), Error> {
-    let store = env.open(&restore.location).await?;
-    let replay = Replay::new(&store, restore, &mapping::ranges(restore)).await?;
-    let (mut steps, mut has_keys) = (replay.steps(0), false);
-    while let Some(step) = steps.try_next().await? {
-        for entry in step.entries {
-            has_keys |= matches!(mapping::mutation(restore, entry)?, Some(Mutation::Set { .. }));
-        }
-    }
-    let why = "the backup has no key with this prefix at that point, so the target is unchanged";
-    has_keys.then_some(()).ok_or_else(|| Error::Refused(why.to_owned()))
-}
-
-async fn load(
-    env: &Env,
-    claim: &Claim<'_, Restoring>,
-    restore: &Restore,
-    span: &tracing::Span,
-) -> Result<(), Error> {
-    let _step = span.in_scope(|| step_span("load", &env.gateway));
-    let store = env.open(&restore.location).await?;
-    let replay = Replay::new(&store, restore, &mapping::ranges(restore)).await?;
-    let (first, skipped) = claim.job().await.position;
-    if (first, skipped) != (0, 0) {
-        env.runtime.mark("backup.restore_resumed");
-    }
-    let mut steps = replay.steps(first);
-    // Small segments share a commit.
-    let (mut mutations, mut size, mut read) = (Vec::new(), 0, 0);
-    let commit = async |mutations: Vec<Mutation>, position: (usize, usize), bytes: u64| {
-        let (rows, percent) = (mutations.len() as u64, replay.percent(position.0));
-        let advance = |record: &mut Record<Restoring>| {
-            let job = &mut record.job;
-            (job.position, job.percent, job.rows, job.bytes) =
-                (position, percent, job.rows + rows, job.bytes + bytes);
-            record.error = None;
-        };
-        claim.commit(mutations, advance).await.map(drop)
-    };
-    while let Some(Step { position, bytes, entries }) = steps.try_next().await? {
-        for (index, entry) in
-            entries.into_iter().enumerate().skip(if position == first { skipped } else { 0 })
-        {
-            let entry_size = entry.size();
-            let Some(mutation) = mapping::mutation(restore, entry)? else { continue };
-            mutations.push(mutation);
-            size += entry_size;
-            if size >= env.limits.commit_bytes {
-                commit(
-                    std::mem::take(&mut mutations),
-                    (position, index + 1),
-                    std::mem::take(&mut read),
-                )
-                .await?;
-                size = 0;
-            }
-        }
-        read += bytes;
-        claim.edit(|job| job.percent = replay.percent(position + 1)).await;
-    }
-    commit(mutations, (usize::MAX, 0), read).await?;
-    drop_leased_keys(env, claim, restore).await
-}
-
-/// Removes the keys of a prefix restore that had a lease. Without it, they would never expire.
-async fn drop_leased_keys(
-    env: &Env,
-    claim: &Claim<'_, Restoring>,
-    restore: &Restore,
-) -> Result<(), Error> {
-    let Some(target) = &restore.target else { return Ok(()) };
-    let mut rest = Some(mapping::leased_rows());
-    while let Some(range) = rest {
-        let version = env.database.read_version(WITHIN).await?;
-        let page = env.database.scan(&range, version, env.limits.scan_rows, WITHIN).await?;
-        let keys = page
-            .rows
-            .iter()
-            .flat_map(|row| [mapping::leased_key(target, &row.key), row.key.clone()]);
-        let clears = keys.map(|key| Mutation::Clear { key }).collect();
-        claim.commit(clears, |record| record.job.leased_keys += page.rows.len() as u64).await?;
-        rest = page.rest.filter(|rest| !rest.is_empty());
-    }
     Ok(())
 }
 

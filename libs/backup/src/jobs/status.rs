@@ -20,6 +20,7 @@ pub(super) fn of(rows: &Rows, backups: &Backups, now_ms: u64) -> BackupStatus {
         create: rows.record(JobKind::Create).map(create),
         verify: rows.record(JobKind::Verify).map(verify),
         restore: rows.record(JobKind::Restore).or_else(unstarted).map(|it| restore(it, backups)),
+        dry_run: rows.record(JobKind::DryRun).map(|it| restore(it, backups)),
         origin: backups.origin.clone(),
         outdated_users: History::stored(rows)
             .destinations
@@ -96,7 +97,8 @@ fn verify(record: Record<Verify>) -> JobStatus {
 }
 
 fn restore(record: Record<Restoring>, backups: &Backups) -> JobStatus {
-    let Restoring { restore, phase, percent, rows, bytes, leased_keys, .. } = &record.job;
+    let Restoring { restore, phase, percent, rows, bytes, leased_keys, keys, warnings, .. } =
+        &record.job;
     let is_configured = backups.restore.as_ref().is_some_and(|it| it.id == restore.id);
     let (state, failure) = match phase {
         // This gateway does not serve the keys yet.
@@ -113,6 +115,8 @@ fn restore(record: Record<Restoring>, backups: &Backups) -> JobStatus {
         state: state.to_owned(),
         problems: failure.into_iter().collect(),
         leased_keys: *leased_keys,
+        keys: *keys,
+        warnings: warnings.clone(),
         rows: *rows,
         bytes: *bytes,
         percent: Some(*percent),

@@ -20,6 +20,7 @@
 //! | `reaper` | runs the leader's scans and removals concurrently |
 //! | `removal` | removes leases and their keys in one transaction |
 //! | `lost_shards` | finds the shards whose leases must wait, so that the others need not |
+//! | `transfer` | reads leases from a backup, and writes them in a restore |
 
 mod keeper;
 mod lost_shards;
@@ -28,6 +29,7 @@ mod removal;
 pub(crate) mod rows;
 mod schedule;
 mod timeline;
+pub(crate) mod transfer;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

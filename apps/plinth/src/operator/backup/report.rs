@@ -107,7 +107,9 @@ fn describe_job(job: &JobStatus) -> String {
     let first =
         format!("{}{percent}: {}, {} rows, {}", job.state, job.url, job.rows, size(job.bytes))
             + &job_encryption(job);
-    let problems = job.error.iter().map(|error| &error.message).chain(&job.problems);
+    let keys = job.keys.map(super::restore::describe_keys);
+    let error = job.error.iter().map(|error| &error.message);
+    let problems = keys.iter().chain(error).chain(&job.problems).chain(&job.warnings);
     problems.fold(first, |text, problem| format!("{text}\n{problem}"))
 }
 

@@ -1,17 +1,27 @@
 //! Turns a request to restore a prefix or a range into a job.
 
-use plinth_api::backup::{RestorePlan, RestoreRequest};
+use std::time::Duration;
+
+use plinth_api::backup::{KeyCounts, PlannedRestore, RestorePlan, RestoreRequest, TtlKeys};
 use plinth_client::ClientError;
 use plinth_system_config::SHARDS_LEVEL;
 use plinth_system_config::backup::Target;
 use plinth_types::{Key, KeyRange};
+use tokio::time::{Instant, sleep};
 
 use super::{Agent, busy};
 use crate::jobs::claim::{Job as _, JobKind};
-use crate::jobs::restore::{Restoring, check_target};
+use crate::jobs::env::WITHIN;
+use crate::jobs::restore::{Phase, Restoring, check_target};
 use crate::jobs::supervisor::Rows;
 use crate::plan::{Among, plan_among};
 use crate::{At, Error};
+
+/// How long a request waits for the counts of a dry run. A longer count continues as a job.
+const COUNTING: Duration = Duration::from_secs(3);
+
+const UNSTAGED: &str = "a process of an earlier release is running, so this restore is not staged: if it is cancelled or fails midway, \
+    keys that --overwrite has deleted stay deleted, and keys with a TTL are deleted and not restored; finish the upgrade first to avoid this";
 
 impl Agent {
     /// Returns the keys that a request's bounds select, if it has any.
@@ -38,11 +48,74 @@ impl Agent {
         range.map(Some).ok_or_else(|| refused("no key with the prefix lies between from and to"))
     }
 
-    /// Plans the restore of a prefix, and starts it unless this is a dry run.
+    /// Plans the restore of a prefix, and starts it or its dry run. `can_stage` is false while a process of a release
+    /// without staged restores runs.
     ///
     /// # Errors
-    /// The backup lacks the point, the target has keys, or another restore is running.
-    pub async fn restore(&self, request: RestoreRequest) -> Result<RestorePlan, Error> {
+    /// The backup lacks the point, the target has keys, another restore is running, or a dry run finds that the restore
+    /// would fail.
+    pub async fn restore(
+        &self,
+        request: RestoreRequest,
+        can_stage: bool,
+    ) -> Result<PlannedRestore, Error> {
+        let (is_dry_run, overwrites) = (request.dry_run, request.overwrite);
+        let ttl_keys = match request.ttl_keys {
+            Some(TtlKeys::Restore) if !can_stage => {
+                let why = "keys with a TTL cannot be restored while a process of an earlier release runs; finish the upgrade first";
+                return Err(Error::Refused(why.to_owned()));
+            }
+            choice if can_stage => choice,
+            _ => Some(TtlKeys::Skip),
+        };
+        let plan = self.plan_restore(request).await?;
+        let mut job = Restoring::new(plan.restore.clone());
+        job.warnings.extend(self.versionstamp_warning(&plan).await?);
+        job.warnings.extend((overwrites && !can_stage).then(|| UNSTAGED.to_owned()));
+        let (warnings, mut keys) = (job.warnings.clone(), None);
+        // A direct restore has no check of its own, so a dry run gives it as much of one as the time allows.
+        if is_dry_run || !can_stage {
+            keys = self.count(job.clone().staged(ttl_keys, true)).await?;
+        }
+        if !is_dry_run {
+            let job = if can_stage { job.staged(ttl_keys, false) } else { job };
+            self.submit(JobKind::Restore, job).await?;
+        }
+        Ok(PlannedRestore { plan, keys, is_counting: is_dry_run && keys.is_none(), warnings })
+    }
+
+    /// Warns if the backup can have versionstamps that this cluster has not reached.
+    async fn versionstamp_warning(&self, plan: &RestorePlan) -> Result<Option<String>, Error> {
+        let (restored, latest) =
+            (plan.restore.point.version, self.env.database.read_version(WITHIN).await?);
+        Ok((latest < restored).then(|| format!(
+            "the backup is at version {restored} and this cluster only at {latest}, so new versionstamps can sort before \
+             restored ones; if keys or values contain any, start a new cluster with `plinth up --from` instead"
+        )))
+    }
+
+    /// Starts a dry run in place of any other, and returns its counts if it ends soon.
+    async fn count(&self, job: Restoring) -> Result<Option<KeyCounts>, Error> {
+        let deadline = Instant::now() + COUNTING;
+        let is_other = |it: &Restoring| it.id() != job.id();
+        let start = |stored: Option<Restoring>| {
+            Ok(stored.as_ref().is_none_or(is_other).then(|| job.clone()))
+        };
+        self.replace(JobKind::DryRun, start).await?;
+        while Instant::now() < deadline {
+            sleep(COUNTING / 100).await;
+            let stored = Rows::read(&self.env).await?.record::<Restoring>(JobKind::DryRun);
+            match stored.map(|it| it.job).filter(|it| !is_other(it)).map(|it| (it.phase, it.keys)) {
+                None => break,
+                Some((Phase::Done, keys)) => return Ok(keys),
+                Some((Phase::Failed(why), _)) => return Err(Error::Refused(why)),
+                Some(_) => {}
+            }
+        }
+        Ok(None)
+    }
+
+    async fn plan_restore(&self, request: RestoreRequest) -> Result<RestorePlan, Error> {
         let RestoreRequest {
             location,
             timeline,
@@ -53,7 +126,7 @@ impl Agent {
             from,
             to,
             overwrite,
-            dry_run,
+            ..
         } = request;
         let into = into.unwrap_or_else(|| prefix.clone());
         let range = self.restored_range(&prefix, &into, from, to)?;
@@ -81,9 +154,6 @@ impl Agent {
             return Err(busy(JobKind::Restore));
         }
         check_target(&self.env, &plan.restore).await?;
-        if !dry_run {
-            self.submit(JobKind::Restore, Restoring::new(plan.restore.clone())).await?;
-        }
         Ok(plan)
     }
 }

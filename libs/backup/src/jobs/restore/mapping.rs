@@ -1,4 +1,4 @@
-//! Turns a backup's entries into the mutations of a restore. No I/O.
+//! Turns a backup's entries into the mutations of a `direct` restore. No I/O.
 //!
 //! A prefix restore must know which keys had a lease at the restored version, in bounded memory. So it also replays their
 //! lease rows, into `\xff/backup/leased/`, and finally removes the keys that are listed there.
@@ -72,9 +72,7 @@ pub(super) fn mutation(
     };
     let range = mutation.range();
     if range.from.0.len() > KEY_LIMIT || range.from.is_system() != into.is_system() {
-        return Err(Error::Refused(
-            "a key is too long or reserved with the new prefix; choose another --into".to_owned(),
-        ));
+        return Err(bad_name());
     }
     // Without a prefix before them, keys from \xff on would be the system's. Any that existed were refused above.
     Ok(Some(match mutation {
@@ -101,7 +99,13 @@ fn clipped(target: &Target, key: Key, action: Action) -> Option<(Key, Action)> {
     }
 }
 
-fn moved(key: &Key, prefix: &Key, into: &Key) -> Key {
+pub(super) fn bad_name() -> Error {
+    let why = "a key is too long or reserved with the new prefix (choose another --into)";
+    Error::Refused(why.to_owned())
+}
+
+/// Replaces a key's prefix.
+pub(super) fn moved(key: &Key, prefix: &Key, into: &Key) -> Key {
     Key::from([into.as_bytes(), key.as_bytes().get(prefix.0.len()..).unwrap_or_default()].concat())
 }
 

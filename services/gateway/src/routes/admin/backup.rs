@@ -2,12 +2,13 @@
 
 use axum::extract::State;
 use plinth_api::backup::{
-    BackupFinished, BackupStarted, BackupStatus, BackupStopped, CreateBackup, JobStarted, REFUSALS,
-    RestorePlan, RestoreRequest, StartBackup, Timelines, WhichBackup,
+    BackupFinished, BackupStarted, BackupStatus, BackupStopped, CreateBackup, JobStarted,
+    PlannedRestore, REFUSALS, RestoreRequest, StartBackup, Timelines, WhichBackup,
 };
-use plinth_api::{ErrorCode, Nothing, Problem};
+use plinth_api::{ErrorCode, Nothing, Problem, coordinator};
 use plinth_backup::{Agent, Error, JobKind, LAST_SEGMENT};
 use plinth_service::{Answer, Fails as _, Failure, Json, LED, Query, Routes};
+use plinth_system_config::STAGED_RESTORE_LEVEL;
 use tokio::time::{Duration, timeout};
 use utoipa_axum::routes;
 
@@ -120,18 +121,29 @@ async fn cancel_verify(State(gateway): State<Gateway>) -> Answer<Nothing> {
     cancel(&gateway, JobKind::Verify).await
 }
 
-/// Starts restoring a prefix. Requests for keys of the target fail with `not_ready` until the restore ends.
-#[utoipa::path(post, path = "/v1/backup/restore", operation_id = "restore_backup", tag = "backup", request_body = RestoreRequest, responses((status = 200, body = RestorePlan)))]
+/// Starts restoring a prefix, or counts its keys in a dry run. Requests for keys of the target fail with `not_ready`
+/// until the restore ends.
+#[utoipa::path(post, path = "/v1/backup/restore", operation_id = "restore_backup", tag = "backup", request_body = RestoreRequest, responses((status = 200, body = PlannedRestore)))]
 async fn restore(
     State(gateway): State<Gateway>,
     // Refuses `?dry_run`, which other routes take and this one would ignore.
     _: Query<Nothing>,
     Json(request): Json<RestoreRequest>,
-) -> Answer<RestorePlan> {
-    answer(agent(&gateway).await?.restore(request).await)
+) -> Answer<PlannedRestore> {
+    let can_stage = can_stage(&gateway).await?;
+    answer(agent(&gateway).await?.restore(request, can_stage).await)
 }
 
-/// Cancels the restore of a prefix, and removes the keys that it has written.
+/// Returns false if a running process could not follow a staged restore. One that starts later leaves such a job alone.
+async fn can_stage(gateway: &Gateway) -> Result<bool, Failure> {
+    if gateway.started().await?.live.recorded.config.format_level >= STAGED_RESTORE_LEVEL {
+        return Ok(true);
+    }
+    let nodes = gateway.coordinators().ask(&coordinator::NODES).await?.body.nodes;
+    Ok(nodes.iter().all(|node| node.reads() >= Some(STAGED_RESTORE_LEVEL)))
+}
+
+/// Cancels the restore of a prefix, and puts its target back as it was.
 #[utoipa::path(delete, path = "/v1/backup/restore", operation_id = "cancel_restore_backup", tag = "backup", responses((status = 200, body = Nothing)))]
 async fn cancel_restore(State(gateway): State<Gateway>) -> Answer<Nothing> {
     cancel(&gateway, JobKind::Restore).await

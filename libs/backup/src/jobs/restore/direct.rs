@@ -1,0 +1,136 @@
+//! Replays a backup straight into its keys. Each commit also advances the job's position, so a successor applies nothing
+//! twice.
+//!
+//! A new cluster is restored this way, because it has nothing to lose. A prefix is restored this way only while processes
+//! of a release without staged restores run, since their gateways can take the job over, or if such a release began it.
+
+use futures::TryStreamExt as _;
+use plinth_system_config::backup::{Restore, Target};
+use plinth_types::Mutation;
+
+use super::undo::{self, Marker};
+use super::{Phase, Restoring, check_target, fence, mapping};
+use crate::jobs::claim::{Claim, Record};
+use crate::jobs::env::{Env, WITHIN};
+use crate::{Error, Replay, Step, Store};
+
+/// Makes the target of a prefix restore unavailable and empty.
+pub(super) async fn prepare(
+    env: &Env,
+    claim: &Claim<'_, Restoring>,
+    restore: &Restore,
+) -> Result<(), Error> {
+    let Some(target) = &restore.target else { return Ok(()) };
+    if target.overwrite {
+        rehearse(env, restore).await?;
+    }
+    fence(env, restore).await?;
+    let clears = match target.overwrite {
+        true => vec![Mutation::ClearRange(restore.range())],
+        false => check_target(env, restore).await.map(|()| Vec::new())?,
+    };
+    claim.commit(clears, |record| record.job.phase = Phase::Loading).await.map(drop)
+}
+
+/// Reads the backup without writing, so that existing keys are deleted only if they can be replaced.
+async fn rehearse(env: &Env, restore: &Restore) -> Result<(), Error> {
+    let store = env.open(&restore.location).await?;
+    let replay = Replay::new(&store, restore, &mapping::ranges(restore)).await?;
+    let (mut steps, mut has_keys) = (replay.steps(0), false);
+    while let Some(step) = steps.try_next().await? {
+        for entry in step.entries {
+            has_keys |= matches!(mapping::mutation(restore, entry)?, Some(Mutation::Set { .. }));
+        }
+    }
+    let why = "the backup has no key with this prefix at that point, so the target is unchanged";
+    has_keys.then_some(()).ok_or_else(|| Error::Refused(why.to_owned()))
+}
+
+pub(super) async fn load(
+    env: &Env,
+    claim: &Claim<'_, Restoring>,
+    restore: &Restore,
+) -> Result<(), Error> {
+    let store = env.open(&restore.location).await?;
+    let replay = Replay::new(&store, restore, &mapping::ranges(restore)).await?;
+    let (first, skipped) = claim.job().await.position;
+    if (first, skipped) != (0, 0) {
+        env.runtime.mark("backup.restore_resumed");
+    }
+    let mut steps = replay.steps(first);
+    // Small segments share a commit.
+    let (mut mutations, mut size, mut read) = (Vec::new(), 0, 0);
+    let commit = async |mutations: Vec<Mutation>, position: (usize, usize), bytes: u64| {
+        let (rows, percent) = (mutations.len() as u64, replay.percent(position.0));
+        let advance = |record: &mut Record<Restoring>| {
+            let job = &mut record.job;
+            (job.position, job.percent, job.rows, job.bytes) =
+                (position, percent, job.rows + rows, job.bytes + bytes);
+            record.error = None;
+        };
+        claim.commit(mutations, advance).await.map(drop)
+    };
+    while let Some(Step { position, bytes, entries }) = steps.try_next().await? {
+        for (index, entry) in
+            entries.into_iter().enumerate().skip(if position == first { skipped } else { 0 })
+        {
+            let entry_size = entry.size();
+            let Some(mutation) = mapping::mutation(restore, entry)? else { continue };
+            mutations.push(mutation);
+            size += entry_size;
+            if size >= env.limits.commit_bytes {
+                commit(
+                    std::mem::take(&mut mutations),
+                    (position, index + 1),
+                    std::mem::take(&mut read),
+                )
+                .await?;
+                size = 0;
+            }
+        }
+        read += bytes;
+        claim.edit(|job| job.percent = replay.percent(position + 1)).await;
+    }
+    commit(mutations, (usize::MAX, 0), read).await?;
+    match &restore.target {
+        Some(target) => drop_leased_keys(env, claim, target).await,
+        None => undo_unfinished(env, claim, &store, restore).await,
+    }
+}
+
+/// Puts back the target of a restore that the original cluster had not finished at the restored version.
+async fn undo_unfinished(env: &Env, claim: &Claim<'_, Restoring>, store: &Store, restore: &Restore) -> Result<(), Error> {
+    let version = env.database.read_version(WITHIN).await?;
+    let row = env.database.get_raw(&undo::marker_key(), version, WITHIN).await?;
+    let row = row.filter(|_| !env.runtime.fault("backup.keeps_half_restore"));
+    let Some(Marker { target, before, .. }) = Marker::in_backup(row, store, restore).await? else { return Ok(()) };
+    let warning = format!(
+        "the original cluster was restoring the keys from '{}' to '{}'; they are as before that restore, at version {before}",
+        target.from,
+        target.to.unwrap_or_default()
+    );
+    env.runtime.mark("backup.half_restore_undone");
+    claim.edit(|job| job.warnings = vec![warning]).await;
+    undo::run(env, claim).await
+}
+
+/// Removes the keys of a prefix restore that had a lease. Without it, they would never expire.
+async fn drop_leased_keys(
+    env: &Env,
+    claim: &Claim<'_, Restoring>,
+    target: &Target,
+) -> Result<(), Error> {
+    let mut rest = Some(mapping::leased_rows());
+    while let Some(range) = rest {
+        let version = env.database.read_version(WITHIN).await?;
+        let page = env.database.scan(&range, version, env.limits.scan_rows, WITHIN).await?;
+        let keys = page
+            .rows
+            .iter()
+            .flat_map(|row| [mapping::leased_key(target, &row.key), row.key.clone()]);
+        let clears = keys.map(|key| Mutation::Clear { key }).collect();
+        claim.commit(clears, |record| record.job.leased_keys += page.rows.len() as u64).await?;
+        rest = page.rest.filter(|rest| !rest.is_empty());
+    }
+    Ok(())
+}

@@ -1,0 +1,184 @@
+//! Saves what a restore replaces, and puts it back.
+//!
+//! | key below `\xff/idempotency/undo/` | value |
+//! |---|---|
+//! | `batch/` number, row | the packed [`Step`]s that reverse one commit |
+//! | `target` | a [`Marker`] in JSON |
+//!
+//! A batch is written in the commit that it reverses, and removed in the commit that applies it. The rows lie among the
+//! system keys that every release backs up, so each version in a backup has the steps that reverse its part of a restore.
+//! Their format is therefore part of the backup format.
+
+use futures::TryStreamExt as _;
+use plinth_client::{LeaseId, RawCommit};
+use plinth_system_config::backup::Restore;
+use plinth_types::{ClusterId, IDEMPOTENCY_KEYS, Key, KeyRange, Mutation, Value, Version};
+use serde::{Deserialize, Serialize};
+
+use super::difference::Change;
+use super::{Restoring, packed, ttl};
+use crate::{Error, Store, original_config};
+use crate::jobs::claim::Claim;
+use crate::jobs::env::{Env, WITHIN};
+
+/// The packed rows that are read at a time.
+const READ_ROWS: usize = 32;
+
+/// Shows that a restore has changed some of its target, and not all of it yet.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Marker {
+    cluster: ClusterId,
+    pub(super) target: KeyRange,
+    /// A version at which the target was still unchanged.
+    pub(super) before: Version,
+}
+
+impl Marker {
+    /// Decodes the marker in a backup, unless it is stale. A release without staged restores copies these rows into a new
+    /// cluster and leaves them there, so a marker is valid only in the backups of the cluster that wrote it.
+    pub(super) async fn in_backup(
+        value: Option<Value>,
+        store: &Store,
+        restore: &Restore,
+    ) -> Result<Option<Marker>, Error> {
+        let Some(value) = value else { return Ok(None) };
+        let marker: Marker = serde_json::from_slice(value.as_bytes()).map_err(|error| {
+            Error::Refused(format!("cannot read the backup's row {}: {error}", marker_key()))
+        })?;
+        let cluster = original_config(store, restore).await?.cluster_id;
+        Ok((marker.cluster == cluster).then_some(marker))
+    }
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Step {
+    Set { key: Key, value: Value, lease: Option<u128> },
+    Clear(Key),
+    ClearRange(Key, Key),
+}
+
+fn key(parts: &[&[u8]]) -> Key {
+    [&[IDEMPOTENCY_KEYS, b"undo/"][..], parts].concat().concat().into()
+}
+
+fn batch_key(number: u64) -> Key {
+    key(&[b"batch/", &number.to_be_bytes()])
+}
+
+pub(super) fn marker_key() -> Key {
+    key(&[b"target"])
+}
+
+/// Returns the mutation that makes a restore final.
+pub(super) fn clear() -> Mutation {
+    Mutation::ClearRange(KeyRange::of_prefix(&key(&[])))
+}
+
+/// Returns the mutations that save the job's next batch, whose `changes` were computed at `version`. `was_empty` means
+/// that the target had no key between them.
+pub(super) fn save(
+    env: &Env,
+    job: &Restoring,
+    changes: &[Change<'_>],
+    was_empty: bool,
+    version: Version,
+) -> Result<Vec<Mutation>, Error> {
+    let mut mutations = packed::pack(&batch_key(job.batches), steps(changes, was_empty))?;
+    if job.batches == 0 {
+        let cluster = env.topology()?.live.recorded.config.cluster_id;
+        let marker = Marker { cluster, target: job.restore.range(), before: version };
+        let value = serde_json::to_vec(&marker).unwrap_or_default().into();
+        mutations.splice(..0, [clear(), Mutation::Set { key: marker_key(), value }]);
+    }
+    Ok(mutations)
+}
+
+fn steps(changes: &[Change<'_>], was_empty: bool) -> Vec<Step> {
+    let step = |change: &Change<'_>| match change.before {
+        None => Step::Clear(change.key.clone()),
+        Some(row) => {
+            let (key, value) = (row.key.clone(), row.value.clone());
+            Step::Set { key, value, lease: row.lease.map(|id| id.0) }
+        }
+    };
+    match changes.first().zip(changes.last()).filter(|_| was_empty) {
+        Some((first, last)) => vec![Step::ClearRange(first.key.clone(), last.key.successor())],
+        None => changes.iter().map(step).collect(),
+    }
+}
+
+/// Reverses all saved batches. They cover disjoint ranges, so their order does not matter. Needs no bucket.
+pub(super) async fn run(env: &Env, claim: &Claim<'_, Restoring>) -> Result<(), Error> {
+    let batches = key(&[b"batch/"]);
+    let mut rest = Some(KeyRange::of_prefix(&batches));
+    while let Some(range) = rest {
+        let version = env.database.read_version(WITHIN).await?;
+        let page = env.database.scan(&range, version, 1, WITHIN).await?;
+        let number = |key: &Key| key.0.get(batches.0.len()..)?.first_chunk().copied();
+        rest = match page.rows.first().and_then(|row| number(&row.key)).map(u64::from_be_bytes) {
+            Some(number) => {
+                reverse(env, claim, &batch_key(number)).await?;
+                Some(KeyRange { from: batch_key(number + 1), ..range })
+            }
+            None => page.rest.filter(|rest| !rest.is_empty()),
+        };
+    }
+    claim.commit(vec![clear()], |_| {}).await.map(drop)
+}
+
+async fn reverse(env: &Env, claim: &Claim<'_, Restoring>, batch: &Key) -> Result<(), Error> {
+    let mut steps: Vec<Step> = packed::unpack(env, batch, READ_ROWS).try_collect().await?;
+    if env.runtime.fault("backup.undo_skips_step") {
+        steps.pop();
+    }
+    let lease = |step: &Step| match step {
+        Step::Set { lease, .. } => lease.map(LeaseId),
+        Step::Clear(_) | Step::ClearRange(..) => None,
+    };
+    loop {
+        let (update, mut commit) = (claim.begin().await?, RawCommit::default());
+        let leases = steps.iter().filter_map(lease).collect();
+        let running = ttl::running(env, leases, update.version, &mut commit).await?;
+        for step in &steps {
+            match step {
+                Step::Set { key, value, .. }
+                    if lease(step).is_none_or(|id| running.contains(&id)) =>
+                {
+                    commit.set(key.clone(), value.clone(), lease(step));
+                }
+                // A key whose lease has ended meanwhile would have expired.
+                Step::Set { key, .. } | Step::Clear(key) => {
+                    commit.mutations.push(Mutation::Clear { key: key.clone() });
+                }
+                Step::ClearRange(from, to) => {
+                    commit
+                        .mutations
+                        .push(Mutation::ClearRange(KeyRange::new(from.clone(), to.clone())));
+                }
+            }
+        }
+        commit.mutations.push(Mutation::ClearRange(KeyRange::of_prefix(batch)));
+        if update.commit(commit, |job| job.rows += steps.len() as u64).await? {
+            env.runtime.mark("backup.restore_undone");
+            return Ok(());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stored_form_is_backed_up_and_never_changes() {
+        assert!(KeyRange::backed_up_system_keys().covers(&clear().range()));
+        let steps = [
+            Step::Set { key: "a".into(), value: "v".into(), lease: Some(7) },
+            Step::Clear("b".into()),
+            Step::ClearRange("c".into(), "d".into()),
+        ];
+        let key = b"\xff/idempotency/undo/batch/\0\0\0\0\0\0\0\x05\0\0\0\0"[..].into();
+        let value = b"\x00\x01a\x01v\x01\x07\x01\x01b\x02\x01c\x01d"[..].into();
+        assert_eq!(packed::pack(&batch_key(5), steps).unwrap(), [Mutation::Set { key, value }]);
+    }
+}
