@@ -4,13 +4,15 @@
 //! |---|---|
 //! | `bucket` | a bucket that fails, stalls and loses responses |
 //! | `states` | reads the whole database at one version, and replays a backup in memory |
-//! | `workload` | starts the backup, records states, restores a prefix, and imitates a copy of the cluster |
+//! | `workload` | starts the backup, records states, and imitates a copy of the cluster |
+//! | `restores` | restores keys into the running cluster, cancels some of the restores, and checks each result |
 //! | `checks` | compares the backup with each recorded state |
 //! | `rebirth` | starts a new cluster from the backup, while its processes are killed |
 
 mod bucket;
 mod checks;
 mod rebirth;
+mod restores;
 mod states;
 mod workload;
 
@@ -46,6 +48,10 @@ pub(crate) struct Backup {
 #[derive(Default)]
 struct Recorded {
     states: Vec<State>,
+    /// The state before each restore into the running cluster, oldest first.
+    before_restores: Vec<State>,
+    /// The last such restore, unless its result is checked.
+    attempt: Option<restores::Attempt>,
     /// The states that the final checks have restored, and a copy of the bucket at that time.
     restorable: Option<(Vec<(Restore, State)>, MemoryBucket)>,
 }

@@ -1,14 +1,17 @@
 //! The rare paths that a campaign has to take. What it never takes, it has not tested.
 
 /// Every mark that is expected to be passed in some seed of a long campaign.
-pub const ALL: [&str; 104] = [
+pub const ALL: [&str; 107] = [
     "backup.expired",
+    "backup.half_restore_undone",
     "backup.interrupted",
     "backup.leases_checked",
     "backup.open_intent",
     "backup.prefix_checked",
     "backup.restore_resumed",
+    "backup.restore_undone",
     "backup.state_checked",
+    "backup.unchanged_checked",
     "client.blind_write_again",
     "client.unknown_commit_found",
     "commit-proxy.answers.commit_unknown_result",

@@ -262,6 +262,10 @@ controls! {
     backup_of_a_copy {
         a_backup_that_shares_its_timeline_with_a_copy: "backup.any_token" by ["backup"];
     }
+    restores {
+        a_cancelled_restore_that_leaves_a_key_changed: "backup.undo_skips_step" by ["backup"];
+        a_new_cluster_that_serves_half_of_a_restore: "backup.keeps_half_restore" by ["backup"];
+    }
     slow_restore {
         leases_that_expire_during_a_restore: "client.served_while_restoring" by ["backup"];
     }

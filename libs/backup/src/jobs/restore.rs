@@ -1,4 +1,4 @@
-//! Writes a backup into the cluster ([ADR 20](../../../../docs/adr/0020-staged-restores.md)).
+//! Writes a backup into the cluster ([ADR 21](../../../../docs/adr/0021-staged-restores.md)).
 //!
 //! The configuration names the restore from before its first write until after its last. Meanwhile gateways refuse the
 //! keys that it writes, so a partial restore is never served.

@@ -9,11 +9,10 @@ use plinth_backup::{At, Error, MemoryBucket, Store, list, plan, verify};
 use plinth_client::Database;
 use plinth_runtime::Scope;
 use plinth_system_config::backup::{Point, Restore};
-use plinth_types::Key;
 use tokio::time::{Instant, sleep};
 
-use super::states::{self, Rows, State, difference};
-use super::workload::{self, INTO, STATUS};
+use super::states::{self, State, difference};
+use super::workload::{self, STATUS};
 use super::{Backup, NAME};
 use crate::scene::Scene;
 
@@ -35,14 +34,8 @@ async fn check(scene: &Scene, backup: &Backup) -> anyhow::Result<()> {
     bucket.objects().clone_from(&backup.bucket.objects());
     let store = backup.open(&scene.runtime, &bucket).await?;
     let states = std::mem::take(&mut backup.recorded().states);
-    if let Some(Point { version, .. }) = status.restore.and_then(|job| job.point) {
-        let original = states
-            .iter()
-            .find(|state| state.version == version)
-            .context("an unknown state was restored")?;
-        check_prefix(original, &last)?;
-        scene.runtime.mark("backup.prefix_checked");
-    }
+    let attempt = backup.recorded().attempt.take();
+    attempt.map_or(Ok(()), |attempt| attempt.check(scene, status.restore.as_ref(), &last))?;
     let mut restorable = Vec::new();
     for timeline in list(&store).await? {
         let Some((first, latest)) = timeline.earliest.zip(timeline.latest) else { continue };
@@ -92,7 +85,7 @@ async fn converge(
         let Ok(now) = scene.any_gateway().ask(&STATUS).await else { continue };
         // A restore may have begun and ended since the state was read.
         let restore =
-            |it: &BackupStatus| it.restore.as_ref().map(|job| (job.state.clone(), job.point));
+            |it: &BackupStatus| it.restore.as_ref().map(|job| (job.state.clone(), job.id.clone()));
         state.take_if(|_| restore(&now) != restore(&status));
         status = now;
         let Some(continuous) = &status.continuous else {
@@ -112,19 +105,6 @@ async fn converge(
         }
     }
     bail!("the backup does not catch up: {status:?}")
-}
-
-/// The target has the keys of the original state, except those with a lease.
-fn check_prefix(original: &State, last: &State) -> anyhow::Result<()> {
-    let is_restored = |key: &Key| !key.is_system() && !original.rows.contains_key(&key.lease_row());
-    let moved = |key: &Key| Key::from([INTO.as_bytes(), key.as_bytes()].concat());
-    let expected = original.rows.iter().filter(|(key, _)| is_restored(key));
-    let expected: Rows =
-        expected.map(|(key, (value, _))| (moved(key), (value.clone(), None))).collect();
-    let found = last.rows.iter().filter(|(key, _)| key.0.starts_with(INTO.as_bytes()));
-    let found: Rows = found.map(|(key, (value, _))| (key.clone(), (value.clone(), None))).collect();
-    difference(&expected, &found)
-        .map_or(Ok(()), |difference| bail!("in the prefix restore, {difference}"))
 }
 
 /// A version between a snapshot's start and end is refused, because some pages may be newer.

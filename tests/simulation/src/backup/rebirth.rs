@@ -11,9 +11,10 @@ use plinth_client::{ClientError, Database, RangeOptions};
 use plinth_runtime::{Runtime, Scope};
 use plinth_service::{Peers, Secrets, Sender, Transport};
 use plinth_simulation::{Options, Simulation, When};
-use plinth_types::{KeyRange, Version};
+use plinth_types::{Key, KeyRange, LEASE_KEYS, Version};
 use tokio::time::sleep;
 
+use super::restores::{INTO, MARKER, UNDO, check_unchanged};
 use super::states::{self, Rows, State, WITHIN, difference};
 use super::{Backup, NAME};
 use crate::cluster::{Cluster, Shape};
@@ -49,7 +50,13 @@ pub(crate) fn rebirth(
         Some(_) => (restorable.len().saturating_sub(2), 1, Duration::ZERO),
         None => (below(restorable.len()), if below(4) == 0 { 1 } else { 3 }, CHAOS),
     };
-    let (restore, state) = restorable.swap_remove(index);
+    // Few states lie in the middle of a restore, so those are preferred.
+    let midway = restorable.iter().position(|(_, state)| state.rows.contains_key(&MARKER));
+    let midway = midway.filter(|_| scripted_sync.is_some() || below(2) == 0);
+    let (restore, state) = restorable.swap_remove(midway.unwrap_or(index));
+    let befores = std::mem::take(&mut backup.recorded().before_restores);
+    let before = befores.into_iter().rfind(|before| before.version <= state.version);
+    let before = before.filter(|_| state.rows.contains_key(&MARKER));
     let mut shape = Shape {
         nodes,
         coordinators: nodes,
@@ -66,7 +73,7 @@ pub(crate) fn rebirth(
     let coordinators = cluster.coordinators().into_iter().map(|(_, target)| target).collect();
     let (runtime, secrets, gateway) =
         (world.runtime("user"), cluster.secrets().clone(), cluster.nodes()[0].gateway());
-    let checking = check(runtime, secrets, coordinators, gateway, state);
+    let checking = check(runtime, secrets, coordinators, gateway, state, before);
     sim.client("user", async move { checking.await.map_err(|error| format!("{error:#}").into()) });
 
     let (mut next_fault, mut off) = (Duration::from_millis(300), None);
@@ -95,12 +102,14 @@ pub(crate) fn rebirth(
     Ok((world.faults().marks(), fired))
 }
 
+/// `before` is the state before the restore that `state` lies in the middle of, if any.
 async fn check(
     runtime: Runtime,
     secrets: Secrets,
     coordinators: Vec<Target>,
     gateway: String,
     state: State,
+    before: Option<State>,
 ) -> anyhow::Result<()> {
     let (scope, _guard) = Scope::new();
     let gateway = User::new(runtime.clone(), scope.clone()).gateway(&gateway);
@@ -127,7 +136,7 @@ async fn check(
     ensure!(completed > state.version, "version {completed} was used by the original");
 
     // Leases and idempotency records have no history, so they can be compared only while the version is recent.
-    let (expected, restored) = match states::read(&database, Some(completed)).await {
+    let (mut expected, mut restored) = match states::read(&database, Some(completed)).await {
         Ok(restored) => {
             runtime.mark("backup.leases_checked");
             (state.rows, restored.rows)
@@ -137,6 +146,15 @@ async fn check(
             users_at(&database, completed).await?,
         ),
     };
+    if let Some(before) = before {
+        check_unchanged(&before.rows, &restored)
+            .context("in the target of an unfinished restore")?;
+        // Putting keys back also changes the rows of their leases.
+        let is_compared =
+            |key: &Key| !key.0.starts_with(INTO.as_bytes()) && !key.0.starts_with(LEASE_KEYS);
+        expected.retain(|key, _| is_compared(key) && !key.0.starts_with(UNDO));
+        restored.retain(|key, _| is_compared(key));
+    }
     if let Some(difference) = difference(&expected, &restored) {
         bail!("at version {}, {difference}", state.version);
     }

@@ -1,9 +1,10 @@
-//! Starts the backup and records states. Some seeds also restore a prefix, or imitate a copy of the cluster.
+//! Starts the backup and records states. Some seeds also restore keys, or imitate a copy of the cluster.
 
 use std::time::Duration;
 
 use anyhow::Context as _;
-use plinth_api::backup::{BackupStatus, BackupStopped, RestorePlan, RestoreRequest, StartBackup};
+use futures::future::OptionFuture;
+use plinth_api::backup::{BackupStatus, BackupStopped, StartBackup};
 use plinth_api::{Client, Endpoint, Nothing, Target};
 use plinth_backup::format::{Object, Segment};
 use plinth_client::Database;
@@ -11,7 +12,7 @@ use plinth_runtime::Scope;
 use plinth_service::Peers;
 use tokio::time::sleep;
 
-use super::{Backup, states};
+use super::{Backup, restores, states};
 use crate::scene::Scene;
 
 pub(super) const STATUS: Endpoint<Nothing, BackupStatus> = Endpoint::get("/v1/backup");
@@ -19,11 +20,8 @@ pub(super) const STATUS: Endpoint<Nothing, BackupStatus> = Endpoint::get("/v1/ba
 /// A stop waits up to 10 s for the last upload.
 const STOP_PATIENCE: Duration = Duration::from_secs(25);
 const START: Endpoint<StartBackup, Nothing> = Endpoint::put("/v1/backup");
-const RESTORE: Endpoint<RestoreRequest, RestorePlan> = Endpoint::post("/v1/backup/restore");
-/// The target of the prefix restore, which no other workload uses.
-pub(super) const INTO: &str = "~restored/";
-const PAUSE: Duration = Duration::from_millis(500);
-const PATIENCE: Duration = Duration::from_secs(5);
+pub(super) const PAUSE: Duration = Duration::from_millis(500);
+pub(super) const PATIENCE: Duration = Duration::from_secs(5);
 
 pub(super) fn connect(scene: &Scene, scope: &Scope) -> Database {
     let coordinators: Vec<_> = scene.coordinators.iter().map(|(_, at)| at.clone()).collect();
@@ -59,36 +57,22 @@ pub(crate) async fn run(scene: Scene, backup: Backup) {
         sleep(PAUSE).await;
     }
     let one_in = |times| backup.scenario.is_none() && scene.below(times) == 0;
-    let (mut restores, mut has_copy) = (one_in(2), one_in(4));
-    while scene.is_working() {
-        sleep(PAUSE).await;
-        if let Ok(state) = states::read(&database, None).await {
-            backup.recorded().states.push(state);
-        }
-        if restores {
-            restores = restore_prefix(&scene, &backup).await.is_err();
-        }
-        if has_copy && scene.below(8) == 0 {
-            has_copy = write_as_copy(&scene, &backup).await.is_err();
-        }
-    }
+    let has_restores = one_in(2) || backup.scenario.as_ref().is_some_and(|it| it.has_restores);
+    let restoring =
+        OptionFuture::from(has_restores.then(|| restores::run(&scene, &backup, &database)));
+    tokio::join!(biased; record(&scene, &backup, &database, one_in(4)), restoring);
 }
 
-/// Starts restoring all keys of a recorded state under another prefix.
-async fn restore_prefix(scene: &Scene, backup: &Backup) -> anyhow::Result<()> {
-    // With a short retention, the objects could expire during the restore.
-    anyhow::ensure!(backup.retention > PATIENCE);
-    let version = backup.recorded().states.iter().rev().nth(2).map(|state| state.version);
-    let request = RestoreRequest {
-        from: None,
-        to: None,
-        version: Some(version.context("no state")?),
-        into: Some(INTO.into()),
-        ..RestoreRequest::default()
-    };
-    let target = Target::address(scene.any_gateway().address());
-    Client::new(scene.peers.clone()).call(&target, &RESTORE, &request, None, PATIENCE).await?;
-    Ok(())
+async fn record(scene: &Scene, backup: &Backup, database: &Database, mut has_copy: bool) {
+    while scene.is_working() {
+        sleep(PAUSE).await;
+        if let Ok(state) = states::read(database, None).await {
+            backup.recorded().states.push(state);
+        }
+        if has_copy && scene.below(8) == 0 {
+            has_copy = write_as_copy(scene, backup).await.is_err();
+        }
+    }
 }
 
 /// Writes the next segment first, as a copy of the cluster would that has had no commits since.

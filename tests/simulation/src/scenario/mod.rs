@@ -43,6 +43,8 @@ pub struct Scenario {
     pub(crate) latency: Duration,
     /// Whether a backup runs.
     pub(crate) has_backup: bool,
+    /// Whether keys are restored into the running cluster.
+    pub(crate) has_restores: bool,
     /// If set, a new cluster whose disks take this long to sync restores the backup after the run.
     pub(crate) restore_sync: Option<Duration>,
     /// The steps, with repetitions written out.
@@ -67,6 +69,7 @@ impl Scenario {
             workloads: Workloads::named(&[])?,
             latency: Duration::from_millis(5),
             has_backup: false,
+            has_restores: false,
             restore_sync: None,
             steps: Vec::new(),
         };
@@ -102,6 +105,7 @@ impl Scenario {
             ["workloads", names @ ..] => self.workloads = Workloads::named(names)?,
             ["throttled"] => knobs::throttle(&mut self.shape.tuning),
             ["backup"] => self.has_backup = true,
+            ["restores"] => self.has_restores = true,
             ["restore", sync] => self.restore_sync = Some(millis(sync)?),
             ["shards", starts @ ..] => {
                 let starts = [Key::default()].into_iter().chain(starts.iter().map(|&it| it.into()));

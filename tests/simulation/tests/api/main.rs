@@ -9,6 +9,7 @@ mod leases;
 mod lost_shard;
 mod ownership;
 mod recover;
+mod restores;
 mod shapes;
 mod versionstamps;
 mod watches;

@@ -99,11 +99,18 @@ pub(super) async fn load(
 }
 
 /// Puts back the target of a restore that the original cluster had not finished at the restored version.
-async fn undo_unfinished(env: &Env, claim: &Claim<'_, Restoring>, store: &Store, restore: &Restore) -> Result<(), Error> {
+async fn undo_unfinished(
+    env: &Env,
+    claim: &Claim<'_, Restoring>,
+    store: &Store,
+    restore: &Restore,
+) -> Result<(), Error> {
     let version = env.database.read_version(WITHIN).await?;
     let row = env.database.get_raw(&undo::marker_key(), version, WITHIN).await?;
     let row = row.filter(|_| !env.runtime.fault("backup.keeps_half_restore"));
-    let Some(Marker { target, before, .. }) = Marker::in_backup(row, store, restore).await? else { return Ok(()) };
+    let Some(Marker { target, before, .. }) = Marker::in_backup(row, store, restore).await? else {
+        return Ok(());
+    };
     let warning = format!(
         "the original cluster was restoring the keys from '{}' to '{}'; they are as before that restore, at version {before}",
         target.from,

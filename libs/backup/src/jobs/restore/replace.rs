@@ -133,7 +133,8 @@ fn nothing(counts: KeyCounts) -> Error {
 /// Refuses a point at which the original cluster had replaced only some of the selected keys.
 async fn check_complete(source: &mut Source<'_>, job: &Restoring) -> Result<(), Error> {
     let row = source.section(job, Section::Marker, Key::default()).await?.next().await?;
-    let marker = Marker::in_backup(row.map(|(_, value)| value), source.snapshot.store, &job.restore).await?;
+    let marker =
+        Marker::in_backup(row.map(|(_, value)| value), source.snapshot.store, &job.restore).await?;
     match marker.filter(|it| it.target.intersection(&Section::Keys.range(source.target)).is_some())
     {
         Some(Marker { before, .. }) => Err(Error::Refused(format!(

@@ -17,9 +17,9 @@ use serde::{Deserialize, Serialize};
 
 use super::difference::Change;
 use super::{Restoring, packed, ttl};
-use crate::{Error, Store, original_config};
 use crate::jobs::claim::Claim;
 use crate::jobs::env::{Env, WITHIN};
+use crate::{Error, Store, original_config};
 
 /// The packed rows that are read at a time.
 const READ_ROWS: usize = 32;

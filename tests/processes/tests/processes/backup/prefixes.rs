@@ -34,10 +34,9 @@ fn a_prefix_is_restored_to_a_time_and_never_served_in_part() -> Outcome {
     let at = ["--at", time.trim()];
     fails_with(restore(&["--at", "2001-01-01 00:00Z", "--into", "r/"]), "is outside the backup")?;
     fails_with(restore(&at), "the target already has keys")?;
-    ensure!(
-        restore(&[&at[..], &["--into", "r/", "--dry-run"]].concat())?.contains("would restore")
-    );
-    ensure!(listed(&cluster, "r/")?.is_empty());
+    let plan = restore(&[&at[..], &["--overwrite", "--dry-run"]].concat())?;
+    ensure!(plan.contains("leave 2 keys; 0 replaced, 1 deleted, 1 left out"), "{plan}");
+    ensure!(listed(&cluster, "orders/")? == "orders/3 later");
     restore(&[&at[..], &["--into", "r/"]].concat())?;
     ensure!(listed(&cluster, "r/")? == "r/1 old r/2 new");
     restore(&[&at[..], &["--overwrite"]].concat())?;
