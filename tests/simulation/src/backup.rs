@@ -2,7 +2,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `bucket` | a bucket that fails, stalls and loses responses |
+//! | `bucket` | a bucket that fails, stalls, refuses uploads with 409 and loses responses |
 //! | `states` | reads the whole database at one version, and replays a backup in memory |
 //! | `workload` | starts the backup, records states, and imitates a copy of the cluster |
 //! | `restores` | restores keys into the running cluster, cancels some of the restores, and checks each result |
@@ -90,7 +90,12 @@ impl Backup {
     }
 
     fn configure(&self, world: &Simulation, tuning: &mut Tuning, bucket: &MemoryBucket) {
-        let faults = [("bucket.fails", 60), ("bucket.loses_response", 60), ("bucket.stalls", 100)];
+        let faults = [
+            ("bucket.fails", 60),
+            ("bucket.loses_response", 60),
+            ("bucket.stalls", 100),
+            ("bucket.conflicts", 20),
+        ];
         for (point, one_in) in faults.into_iter().filter(|_| self.scenario.is_none()) {
             world.faults().switch_on(point, When::OneIn(one_in));
         }

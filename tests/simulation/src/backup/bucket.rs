@@ -1,4 +1,4 @@
-//! A bucket that fails, stalls and loses responses.
+//! A bucket that fails, stalls, refuses uploads with 409 and loses responses.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,7 +47,12 @@ impl Faulty {
 
 impl Bucket for Faulty {
     fn put(&self, name: String, content: Bytes) -> BoxFuture<'_, Result<Upload, Error>> {
-        self.request(|| self.bucket.put(name, content)).boxed()
+        // S3 responds with 409 and stores nothing while another request for the name is in flight.
+        self.request(|| match self.runtime.fault("bucket.conflicts") {
+            true => std::future::ready(Ok(Upload::Conflict)).boxed(),
+            false => self.bucket.put(name, content),
+        })
+        .boxed()
     }
 
     fn get(&self, name: String) -> BoxFuture<'_, Result<Option<Bytes>, Error>> {
