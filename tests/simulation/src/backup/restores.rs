@@ -92,7 +92,7 @@ fn request(scene: &Scene, backup: &Backup, overwrite: bool) -> Option<RestoreReq
     let recorded = backup.recorded();
     let is_random = backup.scenario.is_none();
     // With a short retention, the older states are about to expire.
-    let age = if is_random { 2 + scene.below(8) } else { 2 };
+    let age = if is_random { 1 + scene.below(recorded.states.len().clamp(1, 8)) } else { 2 };
     let state = recorded.states.iter().rev().nth(age)?;
     let mut request =
         RestoreRequest { overwrite, into: Some(INTO.into()), ..RestoreRequest::default() };
@@ -301,9 +301,10 @@ impl Attempt {
     }
 }
 
-/// Accepts only the failures that a request can cause.
+/// Accepts only the failures that a request can cause. In particular, no page or segment expires under a restore. Its
+/// manifest can, if the expiry began before the job.
 fn check_failure(why: &str) -> anyhow::Result<()> {
-    let expected = ["has no key", "have a TTL", "replaced only some", "is missing"];
+    let expected = ["has no key", "have a TTL", "replaced only some", "/manifest/"];
     ensure!(expected.iter().any(|it| why.contains(it)), "a restore has failed: {why}");
     Ok(())
 }

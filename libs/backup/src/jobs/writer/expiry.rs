@@ -133,7 +133,8 @@ async fn first_in_use(writer: &Writer<'_>, timeline: &str) -> Result<u64, Error>
     {
         return Ok(0);
     }
-    let job = rows.record::<Restoring>(JobKind::Restore).map(|it| it.job);
-    let restore = job.filter(Restoring::is_running).map(|it| it.restore);
-    Ok(restore.filter(|it| it.timeline == timeline).map_or(NUMBERS, |it| it.snapshot))
+    let jobs = [JobKind::Restore, JobKind::DryRun].map(|kind| rows.record::<Restoring>(kind));
+    let running = jobs.into_iter().flatten().map(|it| it.job).filter(Restoring::is_running);
+    let reading = running.filter(|it| it.restore.timeline == timeline);
+    Ok(reading.map(|it| it.restore.snapshot).min().unwrap_or(NUMBERS))
 }
