@@ -1,6 +1,6 @@
 //! Orders splits, merges and moves so that every node holds about the same number of bytes. Pure.
 //!
-//! Nothing is ordered while a copy is missing. Sizes are estimates, so every rule leaves a margin in which nothing happens.
+//! Nothing is balanced while a copy is missing. Sizes are estimates, so every rule leaves a margin in which nothing happens.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -91,10 +91,18 @@ pub(crate) fn next(view: &View<'_>, epoch_age: Duration) -> Option<Step> {
             .filter(|it| view.status(it.store, team.tag).is_some() || is_full(&it.store));
         present.count() >= view.copies(team.tag)
     };
+    // This does not wait for users' shards: one that is lost for days must not leave the service shard exposed.
+    let service = view.recorded.shards.service_shard();
+    let mut vital = view.teams().filter(|it| it.tag == Tag::SYSTEM || Some(it.tag) == service);
+    if vital.all(is_complete)
+        && let Some(step) = service_shard::follow_config_team(view)
+    {
+        return Some(step);
+    }
     if view.recorded.config.format_level < SHARDS_LEVEL || !view.teams().all(is_complete) {
         return None;
     }
-    service_shard::follow_config_team(view).or_else(|| align(view)).or_else(|| {
+    align(view).or_else(|| {
         let is_measured = |(_, tag)| view.sizes.shards.contains_key(&tag);
         let is_automatic = !view.recorded.config.sharding.paused
             && !view.should_reshape()

@@ -234,7 +234,9 @@ fn the_service_shard_follows_the_config_team_and_nothing_else_moves_it() {
     scene.balance();
     assert_eq!(nodes(&scene, tag), nodes(&scene, Tag::SYSTEM));
 
+    // Neither a pause nor another shard's missing copy holds it back.
     scene.recorded.config.sharding.paused = true;
+    scene.recorded.config.layout.storage_teams[1].members.pop();
     scene.recorded.config.layout.storage_teams[0].members[0] =
         StorageMember { store: StoreId(16), service: service("storage-1@node-6") };
     assert_eq!(scene.balance(), 1);
