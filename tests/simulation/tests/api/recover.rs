@@ -107,7 +107,7 @@ fn a_loss_is_as_visible_at_the_previous_releases_level() {
 }
 
 fn lose_a_shard(level: u32) {
-    with_shards(level, 3, 1, &["", "m", "n"], async |bed| {
+    with_shards(level, 3, 1, &["", "m", "n"], async move |bed| {
         let (admin, client) = (&bed.service, &bed.anonymous);
         admin.until(200, r#"PUT /v1/backup {"location": {"url": "s3://backup"}}"#).await;
         for key in ["a/key", "m/key", "m/other"] {
