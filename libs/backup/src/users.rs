@@ -8,6 +8,7 @@
 //! access away: it may as well be a rehearsal, whose new users must not get into the real cluster.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 
 use bytes::Bytes;
 use plinth_system_config::backup::Restore;
@@ -34,8 +35,7 @@ struct Newest {
 
 /// Writes a notice, and deletes the cluster's earlier ones. Does nothing if the backup has been deleted.
 pub(crate) async fn write_notice(store: &Store, config: &Config) -> Result<(), Error> {
-    let folders = store.bucket.folders(String::new()).await?;
-    if !folders.iter().any(|id| is_timeline(id)) {
+    if !has_backup(store).await? {
         return Ok(());
     }
     let Stamp { epoch, config_version } = config.stamp();
@@ -52,6 +52,34 @@ pub(crate) async fn write_notice(store: &Store, config: &Config) -> Result<(), E
     // A bucket may forbid deletion. Only the newest notice is read.
     let _ = store.bucket.delete(earlier).await;
     Ok(())
+}
+
+/// Returns true if the destination has a segment. Fails if the key does not open it, as after the key file was replaced:
+/// whoever can restore the backup could not read a notice.
+async fn has_backup(store: &Store) -> Result<bool, Error> {
+    let mut has_segments = false;
+    for id in store.bucket.folders(String::new()).await?.iter().filter(|id| is_timeline(id)) {
+        for (name, _) in store.bucket.list_after(format!("{id}/log/"), None, 3).await? {
+            let Some((_, object)) = Object::parse(&name) else { continue };
+            has_segments = true;
+            match store.load::<Segment>(id, object).await {
+                Err(error) if error.is_damage() => {}
+                result => return result.map(|_| true),
+            }
+        }
+    }
+    let why = || Error::Unavailable("its oldest segments are damaged or expiring".to_owned());
+    if has_segments { Err(why()) } else { Ok(false) }
+}
+
+/// Returns why a restore could not read the newest notices.
+pub(crate) async fn notice_problems(store: &Store) -> Result<Vec<Error>, Error> {
+    let mut problems = Vec::new();
+    for name in last_notices(store).await?.into_values() {
+        // A notice that has just been replaced is no problem, and an outage shows in the other reads.
+        problems.extend(read_notice(store, &name).await.err().filter(Error::needs_operator));
+    }
+    Ok(problems)
 }
 
 /// Returns the newest configuration of the cluster that a restore is from, without the access that its successors revoked.
@@ -128,16 +156,20 @@ async fn read_notice(store: &Store, name: &str) -> Result<Newest, Error> {
     let opened = envelope::open(name, &sealed, store.key.as_ref()).and_then(|content| {
         postcard::from_bytes::<(u64, Bytes)>(&content).map_err(|_| OpenError::Malformed)
     });
+    let remedy = |why: &dyn Display| {
+        format!(
+            "{why}. Without this object, a restore gives earlier users, who may have been revoked; delete it to accept that"
+        )
+    };
     let (alive_ms, stored) = opened.map_err(|error| match error {
         OpenError::Checksum | OpenError::Malformed => {
-            let detail =
-                format!("{error}; delete it to restore older users, who may have been revoked");
-            Error::Damaged { object, detail }
+            Error::Damaged { object: object.clone(), detail: remedy(&error) }
         }
-        OpenError::Newer(_) => Error::Refused(format!("cannot read {object}: {error}")),
-        _ => Error::Settings(format!("cannot read {object}: {error}")),
+        OpenError::Newer(_) => Error::Refused(format!("cannot read {object}: {}", remedy(&error))),
+        _ => Error::Settings(format!("cannot read {object}: {}", remedy(&error))),
     })?;
-    Ok(Newest { config: decode(name, &stored)?, alive_ms })
+    let config = decode(&object, &stored).map_err(|error| Error::Refused(remedy(&error)))?;
+    Ok(Newest { config, alive_ms })
 }
 
 fn decode(name: &str, stored: &[u8]) -> Result<Config, Error> {

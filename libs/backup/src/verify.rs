@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::catalog::{self, Kind, NUMBERS, Names, PROBLEMS, READERS, Timeline};
 use crate::format::{END, Object};
 use crate::replay::{Chain, Content};
+use crate::users::notice_problems;
 use crate::{Error, Store};
 
 /// The progress and result of a verification.
@@ -88,7 +89,10 @@ pub async fn verify(
     }
     let problems =
         timelines.iter().flat_map(|it| &it.problems).chain(failed.iter().map(|(.., error)| error));
-    for problem in problems.map(Error::to_string) {
+    // Without the right key every notice is unreadable, and the advice to delete it would be wrong.
+    let is_readable = timelines.iter().any(|it| it.head.is_some());
+    let notices = if is_readable { notice_problems(store).await? } else { Vec::new() };
+    for problem in problems.chain(&notices).map(Error::to_string) {
         if result.problems.len() < PROBLEMS && !result.problems.contains(&problem) {
             result.problems.push(problem);
         }

@@ -7,6 +7,7 @@ use anyhow::{Context as _, ensure};
 use plinth_api::backup::RestorePlan;
 use plinth_backup::{
     At, Destinations, Error, RealDestinations, Store, format_point, original_config, plan,
+    restored_config,
 };
 use plinth_runtime::Runtime;
 use plinth_system_config::backup::Location;
@@ -110,6 +111,8 @@ impl Source {
         }
         let (mut plan, original) = with_store(&location, async |store| {
             let plan = plan(store, args.timeline.as_deref(), args.at.unwrap_or(At::Latest)).await?;
+            // The cluster reads the users last, so find out now whether it can.
+            restored_config(store, &plan.restore).await?;
             original_config(store, &plan.restore).await.map(|original| (plan, original))
         })?;
         plan.restore.version_floor =

@@ -29,7 +29,7 @@ pub(super) struct Destination {
     pub(super) stamp: Stamp,
     /// The [`fingerprint`] of those users, once they have arrived.
     pub(super) users: Option<u64>,
-    /// Why they have not arrived.
+    /// Why they have not arrived, with the time of the first failure.
     pub(super) error: Option<JobError>,
 }
 
@@ -49,8 +49,13 @@ fn key() -> Key {
     Key::from([BACKUP_KEYS, b"job/destinations"].concat())
 }
 
-fn is_same(a: &Location, b: &Location) -> bool {
+fn has_same_url(a: &Location, b: &Location) -> bool {
     a.url.trim_end_matches('/') == b.url.trim_end_matches('/')
+}
+
+/// Two servers can have a bucket of the same name.
+fn is_same(a: &Location, b: &Location) -> bool {
+    has_same_url(a, b) && a.endpoint == b.endpoint
 }
 
 impl History {
@@ -144,13 +149,20 @@ impl History {
     /// Returns the retention period to keep at a destination. It is neither shorter than the cluster's last one, nor than
     /// the one under which the destination's objects were written.
     pub(super) fn retention_ms(&self, location: &Location) -> Option<u64> {
-        let own = self.find(location).and_then(|it| it.continuous.as_ref()).map(|(_, it)| it);
-        own.into_iter().chain(self.last_settings()).map(|it| it.retention_ms).max()
+        let own = self.destinations.iter().filter(|it| has_same_url(&it.location, location));
+        let own = own.filter_map(|it| it.continuous.as_ref()).map(|(_, settings)| settings);
+        own.chain(self.last_settings()).map(|it| it.retention_ms).max()
     }
 
-    /// Fills in the omitted settings of a destination that was used before.
+    /// Fills in the omitted settings of a URL that was used before. If it was used at several endpoints, they come from the
+    /// given one, or else from the continuous backup's, or else from the last.
     pub(super) fn inherit(&self, given: Location) -> Location {
-        match self.find(&given) {
+        let candidates = self.destinations.iter().filter(|it| has_same_url(&it.location, &given));
+        let known = candidates.max_by_key(|it| {
+            let is_named = given.endpoint.is_some() && given.endpoint == it.location.endpoint;
+            (is_named, it.continuous.as_ref().map(|(stamp, _)| *stamp))
+        });
+        match known {
             Some(known) => given.inheriting(&known.location),
             None => given,
         }
@@ -191,5 +203,23 @@ impl History {
                 result => return Ok(result.map(drop)?),
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::users::tests::sample;
+
+    #[test]
+    fn a_bucket_of_the_same_name_at_another_endpoint_is_another_destination() {
+        let config = sample();
+        let on_site = config.backups.continuous.clone().unwrap().location;
+        let off_site = Location { endpoint: Some("https://far".to_owned()), ..on_site.clone() };
+        let mut history = History::default().completed(&Rows::default(), &config);
+        history.add(&off_site, &config);
+        assert_eq!(history.destinations.len(), 2);
+        let bare = Location { url: on_site.url.clone(), ..Location::default() };
+        assert_eq!(history.inherit(bare).endpoint, on_site.endpoint);
     }
 }

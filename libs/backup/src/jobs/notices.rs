@@ -23,6 +23,9 @@ use crate::users::write_notice;
 /// Bounds on the pause after a failure.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(600));
 
+/// A destination that has failed for this long has probably been deleted. It is still tried, but no longer reported.
+const REPORT_MS: u64 = 7 * 24 * 3_600_000;
+
 /// Why notices are sent.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Cause {
@@ -53,6 +56,12 @@ pub(super) async fn run(env: Arc<Env>, mut rows: watch::Receiver<Option<Rows>>) 
             retry = Instant::now() + pause;
         }
     }
+}
+
+/// Returns the failures that the status reports.
+pub(super) fn failures(rows: &Rows, now_ms: u64) -> Vec<JobError> {
+    let errors = History::stored(rows).destinations.into_iter().filter_map(|it| it.error);
+    errors.filter(|it| now_ms.saturating_sub(it.unix_ms) < REPORT_MS).collect()
 }
 
 /// Returns the destinations that lack the users of `config`.
@@ -113,7 +122,10 @@ async fn send_one(
         // Another gateway may have succeeded, or have begun to send newer users.
         let open = history.destinations.iter_mut().filter(|it| it.users != Some(users));
         for it in open.filter(|it| it.location == *location && it.stamp == config.stamp()) {
-            (it.users, it.error) = (error.is_none().then_some(users), error.clone());
+            let since = it.error.take().map(|earlier| earlier.unix_ms);
+            it.users = error.is_none().then_some(users);
+            it.error =
+                error.clone().map(|now| JobError { unix_ms: since.unwrap_or(now.unix_ms), ..now });
         }
     };
     History::update(env, end).await.and(result)

@@ -4,7 +4,7 @@ use plinth_api::backup::{BackupStatus, ContinuousStatus, JobStatus};
 use plinth_system_config::backup::{Backups, Continuous};
 
 use super::claim::{Job, JobKind, Record};
-use super::destinations::History;
+use super::notices;
 use super::restore::{Phase, Restoring};
 use super::supervisor::Rows;
 use super::verification::Verify;
@@ -22,11 +22,7 @@ pub(super) fn of(rows: &Rows, backups: &Backups, now_ms: u64) -> BackupStatus {
         restore: rows.record(JobKind::Restore).or_else(unstarted).map(|it| restore(it, backups)),
         dry_run: rows.record(JobKind::DryRun).map(|it| restore(it, backups)),
         origin: backups.origin.clone(),
-        outdated_users: History::stored(rows)
-            .destinations
-            .into_iter()
-            .filter_map(|it| it.error)
-            .collect(),
+        outdated_users: notices::failures(rows, now_ms),
     }
 }
 

@@ -163,7 +163,7 @@ fn a_backup_that_cannot_be_restored_says_so_and_repairs_itself() -> Outcome {
     plinth(&cluster, &["put", "a/3", "not uploaded"])?;
     fails_with(plinth(&cluster, &["backup", "stop"]), "were not uploaded")?;
     std::fs::rename(path("away"), path("backup"))?;
-    fails_with(plinth(&cluster, &["backup", "start", &url]), "it is encrypted")?;
+    fails_with(plinth(&cluster, &["backup", "start", &url, "--no-encryption"]), "it is encrypted")?;
     plinth(&cluster, &begin)?;
     cluster.stop()
 }

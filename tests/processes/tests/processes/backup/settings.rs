@@ -1,12 +1,13 @@
 //! What must not get lost between backups: retention, encryption, and the revocation of tokens.
 
 use std::path::Path;
+use std::process::Command;
 
 use anyhow::{Context as _, ensure};
 use plinth_test_processes::{Cluster, eventually};
 use serde_json::Value;
 
-use super::{fails_with, offline, plinth, start, text};
+use super::{fails_with, offline, plinth, run, start, text};
 use crate::Outcome;
 
 fn url(directory: &Path, name: &str) -> String {
@@ -42,7 +43,15 @@ fn omitted_settings_keep_their_last_values() -> Outcome {
     says(&cluster, &["backup", "start", &main], ", encrypted, kept for 90d")?;
     says(&cluster, &["backup", "start", &moved, "--retention=1d"], ", encrypted, kept for 1d")?;
     says(&cluster, &["backup", "start", &main], "kept for 90d")?;
-    cluster.stop()
+
+    // A key that was replaced in its file must not get into a backup with the earlier key.
+    plinth(&cluster, &["backup", "stop"])?;
+    std::fs::write(&key, "n".repeat(32))?;
+    add_user(&cluster, "ada")?;
+    eventually("the warning", || says(&cluster, &["backup", "status"], "yearly would bring back"))?;
+    cluster.stop()?;
+    std::fs::write(&key, "k".repeat(32))?;
+    offline(&["backup", "verify", &yearly, "--key-file", text(&key)?]).map(drop)
 }
 
 fn add_user(cluster: &Cluster, name: &str) -> anyhow::Result<String> {
@@ -94,4 +103,35 @@ fn a_revoked_token_stays_revoked_through_one_off_backups_and_restores() -> Outco
     let third = start(&path("third"), 1, &from)?;
     ensure!(valid(&third, &[&ada, &bob, &eve, &guest])? == [true, false, false, false]);
     third.stop()
+}
+
+#[test]
+fn the_golden_notice_revokes_a_token_and_damage_to_it_is_named() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    let path = |name: &str| directory.path().join(name);
+    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden/backup-1-notice.tar.gz");
+    run(Command::new("tar").arg("-xzf").arg(golden).arg("-C").arg(directory.path()))?;
+    let (backup, key) = (url(directory.path(), "backup"), path("key"));
+    let from = ["--one-process", "--from", &backup, "--key-file", text(&key)?];
+
+    let notice = run(Command::new("find").arg(path("backup/users")).args(["-type", "f"]))?;
+    let (notice, content) = (notice.trim(), std::fs::read(notice.trim())?);
+    std::fs::write(notice, &content[1..])?;
+    fails_with(offline(&["backup", "verify", &backup, "--key-file", text(&key)?]), notice)?;
+    fails_with(start(&path("new"), 1, &from), notice)?;
+    ensure!(!path("new").exists(), "a refused restore has created a cluster");
+    std::fs::write(notice, content)?;
+
+    let cluster = start(&path("new"), 1, &from)?;
+    let [kept, revoked] =
+        ["kept-token", "revoked-token"].map(|name| std::fs::read_to_string(path(name)));
+    ensure!(valid(&cluster, &[&kept?, &revoked?])? == [true, false]);
+    // The original's settings apply when the new cluster backs up.
+    says(
+        &cluster,
+        &["backup", "start", &url(directory.path(), "next")],
+        ", encrypted, kept for 90d",
+    )?;
+    says(&cluster, &["backup", "status"], "every 5s")?;
+    cluster.stop()
 }
