@@ -6,11 +6,13 @@
 //! | `states` | reads the whole database at one version, and replays a backup in memory |
 //! | `workload` | starts the backup, records states, and imitates a copy of the cluster |
 //! | `restores` | restores keys into the running cluster, cancels some of the restores, and checks each result |
+//! | `clocks` | makes clocks wrong for a while, and checks restores by time |
 //! | `checks` | compares the backup with each recorded state |
 //! | `rebirth` | starts a new cluster from the backup, while its processes are killed |
 
 mod bucket;
 mod checks;
+mod clocks;
 mod rebirth;
 mod restores;
 mod states;
@@ -24,8 +26,10 @@ use plinth_backup::{Destinations, Limits, MemoryBucket, Store};
 use plinth_runtime::Runtime;
 use plinth_simulation::{Simulation, When};
 use plinth_system_config::backup::{Location, Restore};
+use plinth_types::Version;
 
 pub(crate) use self::checks::inspect;
+pub(crate) use self::clocks::set_clocks;
 pub(crate) use self::rebirth::rebirth;
 use self::states::State;
 pub(crate) use self::workload::{run, start, stop, write_as_copy};
@@ -48,6 +52,9 @@ pub(crate) struct Backup {
 #[derive(Default)]
 struct Recorded {
     states: Vec<State>,
+    /// The true time at which the regular reads of states began, and their versions.
+    reads: Vec<(u64, Version)>,
+    has_wrong_clocks: bool,
     /// The state before each restore into the running cluster, oldest first.
     before_restores: Vec<State>,
     /// The last such restore, unless its result is checked.

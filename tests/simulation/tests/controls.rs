@@ -266,6 +266,9 @@ controls! {
         a_cancelled_restore_that_leaves_a_key_changed: "backup.undo_skips_step" by ["backup"];
         a_new_cluster_that_serves_half_of_a_restore: "backup.keeps_half_restore" by ["backup"];
     }
+    wrong_clocks {
+        a_backup_that_believes_a_wrong_clock: "backup.believes_clock" by ["backup"];
+    }
     slow_restore {
         leases_that_expire_during_a_restore: "client.served_while_restoring" by ["backup"];
     }

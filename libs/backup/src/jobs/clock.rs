@@ -107,6 +107,11 @@ impl Clock {
         self.is_confirmed = true;
     }
 
+    /// Accepts the last reading without a doubt. Only a negative control does this.
+    pub(super) const fn believe(&mut self) {
+        self.accepted = self.observed.0;
+    }
+
     /// Records that a version is committed by now, and returns it with the most likely time.
     pub(super) fn mark(&mut self, version: Version) -> Point {
         if self.marks.back().is_none_or(|last| last.version < version) {

@@ -91,6 +91,9 @@ impl Env {
         let (started, clock) = self.marks.get_or_init(start);
         let mut clock = clock.lock().unwrap_or_else(PoisonError::into_inner);
         clock.observe(started.elapsed().as_millis() as u64, self.runtime.unix_ms());
+        if self.runtime.fault("backup.believes_clock") {
+            clock.believe();
+        }
         clock
     }
 }

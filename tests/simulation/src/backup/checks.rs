@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::states::{self, State, difference};
 use super::workload::{self, STATUS};
-use super::{Backup, NAME};
+use super::{Backup, NAME, clocks};
 use crate::scene::Scene;
 
 /// How long the backup may take to catch up. The bucket never heals.
@@ -59,6 +59,10 @@ async fn check(scene: &Scene, backup: &Backup) -> anyhow::Result<()> {
         .iter()
         .find(|(_, state)| state.version == last.version)
         .context("the last state is not restorable")?;
+    if backup.recorded().has_wrong_clocks {
+        let reads = std::mem::take(&mut backup.recorded().reads);
+        clocks::check(&store, &reads, restorable[0].1.version).await?;
+    }
     check_inside_snapshot(&store, newest, &states).await?;
     let problems = verify(&store, |_| {}).await?.problems;
     // An interrupted timeline may be half expired.

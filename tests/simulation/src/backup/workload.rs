@@ -66,8 +66,11 @@ pub(crate) async fn run(scene: Scene, backup: Backup) {
 async fn record(scene: &Scene, backup: &Backup, database: &Database, mut has_copy: bool) {
     while scene.is_working() {
         sleep(PAUSE).await;
+        let unix_ms = scene.runtime.unix_ms();
         if let Ok(state) = states::read(database, None).await {
-            backup.recorded().states.push(state);
+            let mut recorded = backup.recorded();
+            recorded.reads.push((unix_ms, state.version));
+            recorded.states.push(state);
         }
         if has_copy && scene.below(8) == 0 {
             has_copy = write_as_copy(scene, backup).await.is_err();

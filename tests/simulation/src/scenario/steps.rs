@@ -144,6 +144,10 @@ impl Script {
                 let order = MoveShard { shard, from: self.node(from)?, to: self.node(to)? };
                 retry(async || workloads::order_shards(scene, &shards::MOVE, &order).await).await?;
             }
+            ["clocks", ahead_ms] => {
+                let backup = backup.context("the scenario has no backup")?;
+                backup::set_clocks(scene, backup, &self.world, ahead_ms.parse()?);
+            }
             ["write-as-copy"] => {
                 let backup = backup.context("the scenario has no backup")?;
                 retry(async || backup::write_as_copy(scene, backup).await).await?;
