@@ -20,7 +20,7 @@ use super::claim::{Job, JobKind, Record};
 use super::env::{Env, Limits, OrderChange, WITHIN};
 use super::flush::flush;
 use super::notices;
-use super::restore::Restoring;
+use super::restore::{Restoring, sweep};
 use super::supervisor::{Rows, poll, supervise};
 use super::verification::Verify;
 use super::writer::Backup;
@@ -70,6 +70,7 @@ impl Agent {
         });
         let ((sender, rows), wake) = (watch::channel(None), Arc::new(Notify::new()));
         drop(scope.spawn("reading backup jobs", poll(Arc::clone(&env), sender, Arc::clone(&wake))));
+        drop(scope.spawn("removing the rows of restores", sweep(Arc::clone(&env), rows.clone())));
         for kind in [
             JobKind::Continuous,
             JobKind::Create,

@@ -10,6 +10,7 @@
 //! | `snapshot`, `merge`, `source` | produce the backup's keys at the restored version, in order |
 //! | `difference`, `replace` | compare them with the target, count, and write |
 //! | `undo` | saves what is replaced, and puts it back after a failure or cancellation |
+//! | `sweep` | removes the rows that an earlier release has orphaned |
 //! | `ttl` | grants leases with the time that the originals had left |
 //! | `direct`, `mapping` | replay a backup without staging, as a new cluster does |
 
@@ -23,6 +24,7 @@ mod snapshot;
 mod source;
 mod stage;
 mod state;
+mod sweep;
 mod ttl;
 mod undo;
 
@@ -38,6 +40,7 @@ use tracing::Instrument as _;
 use self::snapshot::Snapshot;
 use self::source::Source;
 pub(super) use self::state::{Phase, Restoring};
+pub(super) use self::sweep::sweep;
 use super::claim::{Claim, Job as _, Record};
 use super::destinations::History;
 use super::env::{Env, WITHIN};
@@ -45,6 +48,8 @@ use crate::{Error, restored_config};
 
 /// The time in which all gateways learn that the target is unavailable.
 const SETTLE: Duration = Duration::from_secs(1);
+/// The end of the message of a restore that has failed.
+const UNCHANGED: &str = "; the target is unchanged";
 
 async fn run(env: &Env, claim: &Claim<'_, Restoring>, span: &tracing::Span) -> Result<(), Error> {
     let step = |name| span.in_scope(|| step_span(name, &env.gateway));
@@ -54,10 +59,14 @@ async fn run(env: &Env, claim: &Claim<'_, Restoring>, span: &tracing::Span) -> R
     claim.save(|_| {}).await?;
     let job = claim.job().await;
     let is_over = |it: &Restore| it.target.is_some() && (it.id != job.id() || !job.is_running());
-    if let Some(over) = configured.filter(|it| !job.is_dry_run && is_over(it)) {
-        end(env, &over).await?;
+    if let Some(over) = configured.as_ref().filter(|it| !job.is_dry_run && is_over(it)) {
+        end(env, over).await?;
     }
     let restore = &job.restore;
+    // A manual recovery can rebuild the configuration without the restore.
+    if job.needs_fence() && configured.is_none_or(|it| it.id != restore.id) {
+        fence(env, restore).await?;
+    }
     loop {
         let next = match (claim.job().await.phase, &restore.target) {
             (Phase::Staged(_), Some(target)) => match run_staged(env, claim, target, span).await {
@@ -73,7 +82,7 @@ async fn run(env: &Env, claim: &Claim<'_, Restoring>, span: &tracing::Span) -> R
                     // Retrying would delete the target's keys at some later time, when nobody expects it.
                     Err(error) if error.needs_operator() => {
                         end(env, restore).await?;
-                        Phase::Failed(error.to_string())
+                        Phase::Failed(format!("{error}{UNCHANGED}"))
                     }
                     result => result.map(|()| Phase::Loading)?,
                 }
@@ -155,10 +164,11 @@ async fn abort(
     if job.batches > 0 {
         undo::run(env, claim).await?;
     }
-    let outcome = if job.is_dry_run { "" } else { "; the target is unchanged" };
+    let outcome = if job.is_dry_run { "" } else { UNCHANGED };
     let phase = failure.map_or(Phase::Cancelled, |why| Phase::Failed(why + outcome));
-    let finish =
-        |it: &mut Record<Restoring>| (it.job.phase, it.job.keys, it.error) = (phase, None, None);
+    let finish = |it: &mut Record<Restoring>| {
+        (it.job.phase, it.job.keys, it.job.rows, it.error) = (phase, None, 0, None)
+    };
     claim.commit(vec![stage::clear(&job)], finish).await?;
     if job.is_dry_run { Ok(()) } else { end(env, &job.restore).await }
 }

@@ -253,7 +253,7 @@ impl Attempt {
         ensure!(left.is_none(), "a restore has left {left:?} behind");
         let job = job.filter(|job| self.is_own(job));
         let Some(done) = job.filter(|job| job.state == "done") else {
-            job.iter().flat_map(|job| &job.problems).try_for_each(|why| check_failure(why))?;
+            job.iter().flat_map(|job| &job.problems).try_for_each(|why| self.check_failure(why))?;
             scene.runtime.mark("backup.unchanged_checked");
             return check_unchanged(&self.before.rows, &after.rows)
                 .with_context(|| format!("after {job:?}"));
@@ -268,16 +268,43 @@ impl Attempt {
             .with_context(|| format!("after {:?}", self.request))
     }
 
-    fn check_done(&self, source: &Rows, counts: KeyCounts, after: &Rows) -> anyhow::Result<()> {
-        let all = KeyRange::of_prefix(&INTO.into());
-        let range =
-            self.request.from.clone().map(|from| KeyRange { from, to: self.request.to.clone() });
+    fn range(&self) -> Option<KeyRange> {
+        self.request.from.clone().map(|from| KeyRange { from, to: self.request.to.clone() })
+    }
+
+    /// Returns the keys that the request selects, under their new names.
+    fn selected(&self, source: &Rows) -> Keys {
         let moved =
             |(key, row): (Key, _)| (Key::from([INTO.as_bytes(), key.as_bytes()].concat()), row);
-        let saved: Keys = match &range {
-            Some(range) => keys(source, range),
+        match self.range() {
+            Some(range) => keys(source, &range),
             None => keys(source, &KeyRange::user_keys()).into_iter().map(moved).collect(),
-        };
+        }
+    }
+
+    /// Accepts a failure only if its reason is true. In particular, no page or segment expires under a restore. Its manifest
+    /// can, if the expiry began before the job.
+    fn check_failure(&self, why: &str) -> anyhow::Result<()> {
+        let source = self.source.as_ref();
+        let reasons = [
+            ("has no key", source.is_none_or(|it| self.selected(it).is_empty())),
+            (
+                "have a TTL",
+                source.is_none_or(|it| self.selected(it).values().all(|(_, has_lease)| *has_lease)),
+            ),
+            ("replaced only some", source.is_none_or(|it| it.contains_key(&MARKER))),
+            ("/manifest/", true),
+        ];
+        ensure!(
+            reasons.iter().any(|(text, is_true)| *is_true && why.contains(text)),
+            "a restore has failed: {why}"
+        );
+        Ok(())
+    }
+
+    fn check_done(&self, source: &Rows, counts: KeyCounts, after: &Rows) -> anyhow::Result<()> {
+        let all = KeyRange::of_prefix(&INTO.into());
+        let (range, saved) = (self.range(), self.selected(source));
         let target = range.unwrap_or(all.clone());
         let (before, mut expected): (Keys, Keys) = keys(&self.before.rows, &all)
             .into_iter()
@@ -299,12 +326,4 @@ impl Attempt {
         expected.extend(restored);
         compare(&expected, &keys(after, &all))
     }
-}
-
-/// Accepts only the failures that a request can cause. In particular, no page or segment expires under a restore. Its
-/// manifest can, if the expiry began before the job.
-fn check_failure(why: &str) -> anyhow::Result<()> {
-    let expected = ["has no key", "have a TTL", "replaced only some", "/manifest/"];
-    ensure!(expected.iter().any(|it| why.contains(it)), "a restore has failed: {why}");
-    Ok(())
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use plinth_backup::{Limits, MemoryBucket};
 use plinth_test_simulation::Shape;
-use plinth_types::{KEY_LIMIT, VALUE_LIMIT};
+use plinth_types::{KEY_LIMIT, Key, KeyRange, Mutation, VALUE_LIMIT};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
@@ -149,6 +149,46 @@ fn a_restore_that_loses_its_snapshot_midway_puts_every_key_back() -> Result<(), 
         let plan = admin.send(&format!("POST /v1/backup/restore {request}")).await.json();
         let counted = status_when(admin, |it| it["dry_run"]["state"] == "done").await;
         assert_eq!(counted["dry_run"]["keys"]["replaced"], 101, "{plan}");
+        Ok(())
+    })
+}
+
+#[test]
+fn an_unstaged_overwrite_refuses_an_empty_point_and_orphaned_rows_are_removed() -> Result<(), String>
+{
+    simulate_on(&shape(&MemoryBucket::default()), 1, None, async |bed| {
+        let (admin, database) = (&bed.service, bed.database());
+        admin.send("PUT /v1/keys/a/old v").await.json();
+        let full = backed_up(admin).await;
+        admin.send("DELETE /v1/keys/a/old").await.json();
+        let empty = backed_up(admin).await;
+        admin.send("PUT /v1/keys/a/new v").await.json();
+        let marker = Key::from_static(b"\xff/idempotency/undo/target");
+        for (point, state, key) in [(empty, "failed", "a/new"), (full, "done", "a/old")] {
+            // A gateway of an earlier release replaces a staged restore with its own.
+            let request =
+                json!({"prefix": "tick", "version": point, "overwrite": true, "dry_run": true});
+            let mut plan =
+                admin.send(&format!("POST /v1/backup/restore {request}")).await.json()["restore"]
+                    .take();
+            plan["target"] = json!({"prefix": "a/", "into": "a/", "overwrite": true});
+            let job = json!({"restore": plan, "phase": "preparing", "position": [0, 0], "percent": 0, "rows": 0, "bytes": 0});
+            let (row, value) = (
+                Key::from_static(b"\xff/backup/job/restore"),
+                json!({"update": 0, "job": job}).to_string(),
+            );
+            let rows = [(row.clone(), value.as_str()), (marker.clone(), "orphaned")];
+            let rows = rows.map(|(key, value)| Mutation::Set { key, value: value.into() });
+            let version = database.read_version(SECOND).await?;
+            database.commit_raw(version, vec![KeyRange::single(&row)], rows.into(), SECOND).await?;
+
+            assert_eq!(ended(admin).await["state"], state);
+            let items = admin.until(200, "GET /v1/keys?prefix=a/").await.json()["items"].take();
+            assert!(items[0]["key"] == key && items[1].is_null(), "{items}");
+            sleep(2 * SECOND).await;
+            let version = database.read_version(SECOND).await?;
+            assert_eq!(database.get_raw(&marker, version, SECOND).await?, None);
+        }
         Ok(())
     })
 }

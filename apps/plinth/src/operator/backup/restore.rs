@@ -7,14 +7,17 @@ use std::process::ExitCode;
 use plinth_api::backup::{JobStatus, KeyCounts, PlannedRestore, RestoreRequest};
 use plinth_backup::At;
 use plinth_types::Key;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::{Select, cancel, exit, follow, named, print, send, unless_cancelled};
+use super::{Select, cancel, exit, failure, follow, named, print, send, unless_cancelled};
 use crate::cli::{AskArgs, RestoreArgs};
 use crate::client::escapes::unescape;
 use crate::connection::bucket::describe;
 use crate::connection::request::{Refused, Sent};
 use crate::output::{FAILURE, USAGE};
+
+const OLDER_GATEWAY: &str = "this gateway runs an earlier release, whose --overwrite deletes the target first and \
+    does not restore keys with a TTL; finish the upgrade first to avoid this";
 
 pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
     exit(restore_prefix(args))
@@ -47,7 +50,14 @@ fn restore_prefix(args: &RestoreArgs) -> Result<(), Refused> {
         return cancel(ask, path, select);
     }
     let request = request(args)?;
-    let mut planned: PlannedRestore = send(ask, path, &Sent::Post(&json!(request)))?.read()?;
+    let response: Value = send(ask, path, &Sent::Post(&json!(request)))?.read()?;
+    let is_older = response.get("is_counting").is_none();
+    let mut planned: PlannedRestore =
+        serde_json::from_value(response).map_err(|error| failure(error.into()))?;
+    // An older gateway refuses `ttl_keys` as an unknown field, but cannot warn by itself.
+    if args.overwrite && is_older {
+        planned.warnings.push(OLDER_GATEWAY.to_owned());
+    }
     planned.warnings.iter().for_each(|warning| eprintln!("plinth: warning: {warning}"));
     let (restore, into) = (&planned.plan.restore, request.into.as_ref().unwrap_or(&request.prefix));
     let replacing = if args.overwrite { ", replacing its present keys," } else { "" };

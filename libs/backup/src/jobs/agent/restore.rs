@@ -21,7 +21,8 @@ use crate::{At, Error};
 const COUNTING: Duration = Duration::from_secs(3);
 
 const UNSTAGED: &str = "a process of an earlier release is running, so this restore is not staged: if it is cancelled or fails midway, \
-    keys that --overwrite has deleted stay deleted, and keys with a TTL are deleted and not restored; finish the upgrade first to avoid this";
+    keys that --overwrite has deleted stay deleted, and keys with a TTL are deleted and not restored; an older gateway \
+    that runs it also empties the target if all keys were deleted before the point. Finish the upgrade first to avoid this";
 
 impl Agent {
     /// Returns the keys that a request's bounds select, if it has any.
@@ -73,7 +74,7 @@ impl Agent {
         job.warnings.extend(self.versionstamp_warning(&plan).await?);
         job.warnings.extend((overwrites && !can_stage).then(|| UNSTAGED.to_owned()));
         let (warnings, mut keys) = (job.warnings.clone(), None);
-        // A direct restore has no check of its own, so a dry run gives it as much of one as the time allows.
+        // An older gateway may take a direct restore, so a dry run checks it as far as the time allows.
         if is_dry_run || !can_stage {
             keys = self.count(job.clone().staged(ttl_keys, true)).await?;
         }

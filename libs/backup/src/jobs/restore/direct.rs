@@ -5,11 +5,14 @@
 //! of a release without staged restores run, since their gateways can take the job over, or if such a release began it.
 
 use futures::TryStreamExt as _;
+use plinth_api::backup::TtlKeys;
 use plinth_system_config::backup::{Restore, Target};
 use plinth_types::Mutation;
 
+use super::snapshot::Snapshot;
+use super::source::Source;
 use super::undo::{self, Marker};
-use super::{Phase, Restoring, check_target, fence, mapping};
+use super::{Phase, Restoring, check_target, fence, mapping, replace, stage};
 use crate::jobs::claim::{Claim, Record};
 use crate::jobs::env::{Env, WITHIN};
 use crate::{Error, Replay, Step, Store};
@@ -22,28 +25,33 @@ pub(super) async fn prepare(
 ) -> Result<(), Error> {
     let Some(target) = &restore.target else { return Ok(()) };
     if target.overwrite {
-        rehearse(env, restore).await?;
+        rehearse(env, claim, restore, target).await?;
     }
     fence(env, restore).await?;
     let clears = match target.overwrite {
-        true => vec![Mutation::ClearRange(restore.range())],
+        true => vec![Mutation::ClearRange(restore.range()), stage::clear(&claim.job().await)],
         false => check_target(env, restore).await.map(|()| Vec::new())?,
     };
     claim.commit(clears, |record| record.job.phase = Phase::Loading).await.map(drop)
 }
 
 /// Reads the backup without writing, so that existing keys are deleted only if they can be replaced.
-async fn rehearse(env: &Env, restore: &Restore) -> Result<(), Error> {
+///
+/// This is the check of a staged restore, within a phase that an older gateway can take over. That gateway drops the
+/// check's progress from the row, and makes its own, which counts a key even if the log later deletes it.
+async fn rehearse(
+    env: &Env,
+    claim: &Claim<'_, Restoring>,
+    restore: &Restore,
+    target: &Target,
+) -> Result<(), Error> {
     let store = env.open(&restore.location).await?;
-    let replay = Replay::new(&store, restore, &mapping::ranges(restore)).await?;
-    let (mut steps, mut has_keys) = (replay.steps(0), false);
-    while let Some(step) = steps.try_next().await? {
-        for entry in step.entries {
-            has_keys |= matches!(mapping::mutation(restore, entry)?, Some(Mutation::Set { .. }));
-        }
-    }
-    let why = "the backup has no key with this prefix at that point, so the target is unchanged";
-    has_keys.then_some(()).ok_or_else(|| Error::Refused(why.to_owned()))
+    let mut source = Source { env, snapshot: Snapshot::open(&store, restore).await?, target };
+    claim.edit(|job| job.ttl_keys = Some(TtlKeys::Skip)).await;
+    stage::run(env, claim, &store, target).await?;
+    replace::check(&mut source, claim).await?;
+    claim.edit(|job| (job.rows, job.bytes, job.percent) = (0, 0, 0)).await;
+    Ok(())
 }
 
 pub(super) async fn load(

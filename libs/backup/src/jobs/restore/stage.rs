@@ -96,7 +96,7 @@ pub(super) async fn run(
     }
     let replay = Replay::new(store, &job.restore, &[]).await?;
     let mut layers = Section::ALL.map(|section| Layer::new(section.range(target)));
-    let (mut steps, mut size) = (replay.steps(job.position.0), 0);
+    let (mut steps, mut size) = (replay.steps(job.staged), 0);
     while let Some(step) = steps.try_next().await? {
         for mut entry in step.entries {
             if job.is_dry_run {
@@ -150,7 +150,7 @@ async fn store_layer(
     }
     claim
         .commit(mutations, |record| {
-            (record.job.layers, record.job.position) = (job.layers + 1, (next, 0));
+            (record.job.layers, record.job.staged) = (job.layers + 1, next);
             record.error = None;
         })
         .await

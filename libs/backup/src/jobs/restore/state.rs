@@ -6,6 +6,7 @@
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use plinth_api::backup::{KeyCounts, TtlKeys};
+use plinth_client::ClientError;
 use plinth_system_config::backup::Restore;
 use plinth_telemetry::{backup_span, record_error};
 use plinth_types::Key;
@@ -51,7 +52,7 @@ pub(in crate::jobs) enum Step {
 pub(in crate::jobs) struct Restoring {
     pub(in crate::jobs) restore: Restore,
     pub(in crate::jobs) phase: Phase,
-    /// The next object, and the next entry in it.
+    /// A direct restore's next object, and the next entry in it.
     pub(super) position: (usize, usize),
     pub(in crate::jobs) percent: u32,
     pub(in crate::jobs) rows: u64,
@@ -71,6 +72,9 @@ pub(in crate::jobs) struct Restoring {
     /// The number of staged layers.
     #[serde(default)]
     pub(super) layers: u32,
+    /// The position of the first object that no layer covers.
+    #[serde(default)]
+    pub(super) staged: usize,
     /// The key at which the current step continues.
     #[serde(default)]
     pub(super) cursor: Option<Key>,
@@ -98,6 +102,7 @@ impl Restoring {
             ttl_keys: None,
             is_dry_run: false,
             layers: 0,
+            staged: 0,
             cursor: None,
             progress: KeyCounts::default(),
             batches: 0,
@@ -114,11 +119,23 @@ impl Restoring {
         self.restore.target.as_ref().is_some_and(|target| target.overwrite)
     }
 
+    /// Returns true if a staged restore is about to write its target, or has written a part of it.
+    pub(super) fn needs_fence(&self) -> bool {
+        match self.phase {
+            Phase::Staged(step) => step == Step::Replacing,
+            Phase::Undoing(_) => self.batches > 0,
+            _ => false,
+        }
+    }
+
     /// Returns true if a staged restore fails with this error instead of retrying.
     pub(super) fn gives_up_on(&self, error: &Error) -> bool {
         match error {
             // Nobody cancels a dry run, and while it runs its objects cannot expire.
-            Error::Unavailable(_) => self.is_dry_run,
+            Error::Unavailable(_)
+            | Error::Cluster(ClientError::Unavailable { .. } | ClientError::NoStorage { .. }) => {
+                self.is_dry_run
+            }
             // A repair of the credentials could come much later, when nobody expects keys to be replaced.
             Error::Settings(_) => self.is_dry_run || self.overwrites(),
             error => error.needs_operator(),
