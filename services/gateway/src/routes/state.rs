@@ -130,8 +130,10 @@ impl Gateway {
             return None;
         }
         let began = Instant::now();
-        self.write_gate().close(limit / 4).await;
-        self.backups().flush(limit.saturating_sub(began.elapsed())).await
+        let is_drained = self.write_gate().close(limit / 2).await;
+        let flushed = self.backups().flush(limit.saturating_sub(began.elapsed())).await?;
+        // A write that was still in flight may be acknowledged after the upload.
+        Some(BackupStopped { complete: flushed.complete && is_drained, ..flushed })
     }
 
     /// Finishes the backup before this gateway exits, unless whoever stops it has asked for that already.

@@ -36,12 +36,16 @@ impl WriteGate {
         (!self.is_closed()).then_some(permit)
     }
 
-    /// Refuses new writes, and waits for at most `limit` for those in flight.
-    pub(super) async fn close(&self, limit: Duration) {
+    /// Refuses new writes, and waits for at most `limit` for those in flight. Returns false if some remain.
+    pub(super) async fn close(&self, limit: Duration) -> bool {
         let now = Instant::now();
         *self.closed_until() = Some(now + CLOSED_FOR);
-        while Arc::strong_count(&self.in_flight) > 1 && now.elapsed() < limit {
+        while Arc::strong_count(&self.in_flight) > 1 {
+            if now.elapsed() >= limit {
+                return false;
+            }
             sleep(POLL).await;
         }
+        true
     }
 }

@@ -87,8 +87,7 @@ pub(crate) fn down(args: &DownArgs) -> ExitCode {
         Ok((message, report)) => {
             println!("{message}");
             report.iter().for_each(|report| eprintln!("{report}"));
-            let is_error = report.is_some_and(|it| it.starts_with("error"));
-            if is_error { ExitCode::from(FAILURE) } else { ExitCode::SUCCESS }
+            ExitCode::SUCCESS
         }
         Err(error) => output::failure(&error),
     }

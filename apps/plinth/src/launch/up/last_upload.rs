@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::Context as _;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use plinth_api::backup::{BackupFinished, BackupStopped};
@@ -24,7 +24,7 @@ pub(crate) async fn finish_backup(cluster: &Cluster) {
     let report = match ask_gateways(cluster).await {
         Ok(reached) => match reached.and_then(|it| it.missing(format_point)) {
             Some(why) => format!(
-                "error: the backup is incomplete: {why}; start the cluster again, and see `plinth backup status`"
+                "warning: the backup is incomplete: {why}; start the cluster again, and see `plinth backup status`"
             ),
             None => return,
         },
@@ -54,14 +54,20 @@ async fn ask_gateways(cluster: &Cluster) -> anyhow::Result<Option<BackupStopped>
         request.send().await?.error_for_status()?.json::<BackupFinished>().await
     };
     let mut responses: FuturesUnordered<_> = cluster.gateways().into_iter().map(ask).collect();
-    let (mut results, mut failure) = (Vec::new(), anyhow!("the cluster has no gateway"));
+    let (mut results, mut failures) = (Vec::new(), Vec::new());
     while let Some(response) = responses.next().await {
         match response.map(|it| it.continuous) {
             Ok(Some(result)) => results.push(result),
             // A gateway that hangs must not delay the stop of a cluster without a backup.
             Ok(None) => return Ok(None),
-            Err(error) => failure = error.into(),
+            Err(error) => failures.push(error),
         }
     }
-    results.into_iter().min_by_key(|it| it.complete).map(Some).ok_or(failure)
+    let worst = results.into_iter().min_by_key(|it| it.complete);
+    // A gateway that does not run acknowledges nothing, but one that has failed otherwise may.
+    let is_doubtful = |error: &reqwest::Error| match &worst {
+        Some(worst) => worst.complete && !error.is_connect(),
+        None => true,
+    };
+    failures.into_iter().find(is_doubtful).map_or(Ok(worst), |error| Err(error.into()))
 }

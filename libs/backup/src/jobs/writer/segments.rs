@@ -90,10 +90,11 @@ impl Writer<'_> {
                 state.is_undated || now_ms >= state.mark.unix_ms + IDLE_INTERVAL.as_millis() as u64
             });
             let (interval, idle_interval) = self.intervals(&topology.live.recorded.config, &buffer);
-            let is_due = match buffer.has_data || lacks_time {
-                true => is_awaited || uploaded.is_none_or(|at| at.elapsed() >= interval),
-                false => uploaded.unwrap_or(started).elapsed() >= idle_interval,
-            };
+            let is_due =
+                match buffer.has_data || lacks_time || (is_awaited && !buffer.changes.is_empty()) {
+                    true => is_awaited || uploaded.is_none_or(|at| at.elapsed() >= interval),
+                    false => uploaded.unwrap_or(started).elapsed() >= idle_interval,
+                };
             if is_due || config.is_some() || awaits_log || buffer.bytes >= limits.object_bytes {
                 uploaded = Some(Instant::now());
                 let intent = Intent { token: self.env.runtime.random_u64(), to: buffer.to, config };

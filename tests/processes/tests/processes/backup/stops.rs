@@ -1,8 +1,11 @@
 //! An orderly stop finishes the backup, or reports what is missing.
 
-use anyhow::ensure;
+use std::process::Command;
 
-use super::{backed_up, fails_with, offline, plinth, start, text};
+use anyhow::ensure;
+use plinth_test_processes::executable;
+
+use super::{backed_up, plinth, start, text};
 use crate::Outcome;
 
 #[test]
@@ -10,7 +13,12 @@ fn down_uploads_the_last_commits_or_says_that_it_could_not() -> Outcome {
     let directory = tempfile::tempdir()?;
     let path = |name: &str| directory.path().join(name);
     let url = format!("file://{}", text(&path("backup"))?);
-    let down = |name: &str| offline(&["down", "--data-dir", text(&path(name))?]);
+    let warnings_of_down = |name: &str| -> anyhow::Result<String> {
+        let output =
+            Command::new(executable()?).args(["down", "--data-dir"]).arg(path(name)).output()?;
+        ensure!(output.status.success(), "{output:?}");
+        Ok(String::from_utf8(output.stderr)?)
+    };
 
     let original = start(&path("original"), 3, &["--one-process"])?;
     plinth(&original, &["backup", "start", &url])?;
@@ -18,7 +26,8 @@ fn down_uploads_the_last_commits_or_says_that_it_could_not() -> Outcome {
     // No upload is due by itself before the stop.
     plinth(&original, &["backup", "start", &url, "--interval", "30s"])?;
     plinth(&original, &["put", "last", "acknowledged"])?;
-    down("original")?;
+    let warnings = warnings_of_down("original")?;
+    ensure!(warnings.is_empty(), "{warnings}");
 
     let restored = start(&path("restored"), 1, &["--one-process", "--from", &url])?;
     ensure!(plinth(&restored, &["get", "last"])?.trim() == "acknowledged");
@@ -26,5 +35,7 @@ fn down_uploads_the_last_commits_or_says_that_it_could_not() -> Outcome {
     backed_up(&restored, "first", "w")?;
     std::fs::rename(path("backup"), path("unmounted"))?;
     plinth(&restored, &["put", "last", "lost"])?;
-    fails_with(down("restored"), "were not uploaded")
+    let warnings = warnings_of_down("restored")?;
+    ensure!(warnings.contains("were not uploaded"), "{warnings}");
+    Ok(())
 }
