@@ -250,9 +250,8 @@ async fn locate(store: &Store, timeline: &Timeline, at: At) -> Result<Position, 
                 // The search skips unreadable segments, and the next one may have had a later mark.
                 store.load::<Segment>(&timeline.id, Object::Segment(number + 1)).await?;
             }
-            let marks = found.iter().flat_map(|(_, it)| it.marks.iter().copied());
-            let point =
-                mark_at(marks.chain(timeline.manifests.values().map(|it| it.point)), unix_ms)?;
+            let marks = found.as_ref().map_or(&[][..], |(_, it)| &it.marks);
+            let point = mark_at(marks, timeline.manifests.values().map(|it| it.point), unix_ms)?;
             match found {
                 // A segment repeats its predecessor's last mark, and has older ones if a clock was in doubt.
                 Some((number, segment)) if point.version <= segment.from => {
@@ -277,8 +276,16 @@ async fn locate(store: &Store, timeline: &Timeline, at: At) -> Result<Position, 
 }
 
 /// Returns the last mark at or before a time, unless it is so old that the state may have been quite another by then.
-fn mark_at(marks: impl Iterator<Item = Point>, unix_ms: u64) -> Result<Point, Error> {
-    let (earlier, later): (Vec<Point>, Vec<Point>) = marks.partition(|it| it.unix_ms <= unix_ms);
+fn mark_at(
+    marks: &[Point],
+    snapshots: impl Iterator<Item = Point>,
+    unix_ms: u64,
+) -> Result<Point, Error> {
+    // A snapshot that has ended while the clock was in doubt repeats the time of an earlier version.
+    let is_dated =
+        |end: &Point| !marks.iter().any(|it| it.version < end.version && it.unix_ms >= end.unix_ms);
+    let points = marks.iter().copied().chain(snapshots.filter(is_dated));
+    let (earlier, later): (Vec<Point>, Vec<Point>) = points.partition(|it| it.unix_ms <= unix_ms);
     let before = earlier.into_iter().max_by_key(|it| (it.version, it.unix_ms));
     if let Some(mark) = before.filter(|it| unix_ms - it.unix_ms <= LONGEST_GAP_MS) {
         return Ok(mark);
@@ -323,4 +330,19 @@ async fn choose_snapshot(
     }
     let none = || Error::Refused(format!("no snapshot is as old as version {}", point.version));
     Err(first_error.unwrap_or_else(none))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_gives_a_recent_mark_and_never_an_undated_snapshot() {
+        let point = |version, unix_ms| Point { version: Version(version), unix_ms };
+        let marks = [point(10, 1_000), point(50, 60_000)];
+        let at = |snapshot, unix_ms| mark_at(&marks, [snapshot].into_iter(), unix_ms).ok();
+        assert_eq!(at(point(20, 1_200), 4_200), Some(point(20, 1_200)));
+        assert_eq!(at(point(20, 1_200), 4_201), None);
+        assert_eq!(at(point(20, 1_000), 2_000), Some(marks[0]));
+    }
 }

@@ -95,7 +95,12 @@ impl Clock {
 
     /// Returns the time, unless it is in doubt.
     pub(super) fn trusted(&self) -> Option<u64> {
-        (self.agrees() && (self.is_settled || self.is_confirmed)).then(|| self.estimate())
+        (self.agrees() && self.has_basis()).then(|| self.estimate())
+    }
+
+    /// Returns false while even the estimate may be wrong, because the process may have started with a wrong clock.
+    pub(super) const fn has_basis(&self) -> bool {
+        self.is_settled || self.is_confirmed
     }
 
     pub(super) const fn is_settled(&self) -> bool {
@@ -127,7 +132,7 @@ impl Clock {
     /// Returns `first` and the marks after it that have a time, up to a version. Their times never go back.
     pub(super) fn marks_from(&self, first: Point, through: Version) -> Vec<Point> {
         let (mut points, mut last_ms) = (vec![first], first.unix_ms);
-        if !self.is_settled && !self.is_confirmed {
+        if !self.has_basis() {
             return points;
         }
         let start = self.marks.partition_point(|mark| mark.version <= first.version);

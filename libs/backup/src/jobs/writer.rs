@@ -114,8 +114,11 @@ async fn run(env: &Env, claim: &Claim<'_, Backup>) -> Result<(), Error> {
             None => {
                 // The job's row is committed by now, so from this version on every storage records the system keys too.
                 let timeline = TimelineState::new(env.random_id(), env.mark().await?);
-                // A new timeline has no earlier times with which to compare the clock.
-                env.clock().confirm();
+                // A new timeline has no earlier times with which to compare the clock. A one-off backup must not vouch
+                // for it, since this gateway may write the continuous one too.
+                if matches!(job.mode, Mode::Continuous { .. }) {
+                    env.clock().confirm();
+                }
                 let id = timeline.id.clone();
                 tracing::info!(timeline = id, url = job.location.url, "a backup timeline begins");
                 claim.save(|job| job.timeline = Some(timeline)).await.map(|_| id)?

@@ -77,12 +77,13 @@ fn segments(bucket: &MemoryBucket) -> usize {
 }
 
 #[test]
-fn a_clock_that_is_wrong_for_a_minute_expires_nothing_and_spoils_no_time() {
+fn a_clock_that_jumps_and_returns_expires_nothing_and_spoils_no_time() {
     with_backup(json!({"retention_ms": 200_000}), async |bed, bucket| {
         let mut written = write_for(bed, 5).await;
         for error_ms in [DAY_MS, -DAY_MS] {
             bed.world.set_clock("node-1", error_ms);
-            written.extend(write_for(bed, 60).await);
+            // Long enough for a pass of expiry.
+            written.extend(write_for(bed, 20).await);
             bed.world.set_clock("node-1", 0);
             written.extend(write_for(bed, 5).await);
         }
@@ -99,6 +100,8 @@ fn a_start_with_a_wrong_clock_expires_nothing_and_the_outage_is_refused() {
         let outage = At::Time(bed.world.runtime("user").unix_ms());
         bed.world.set_clock("node-1", DAY_MS);
         bed.power(1).await;
+        // A one-off backup must not make the gateway believe its clock.
+        bed.service.until(200, "POST /v1/backup/create {}").await;
         written.extend(write_for(bed, 30).await);
         bed.world.set_clock("node-1", 0);
         written.extend(write_for(bed, 130).await);

@@ -116,7 +116,11 @@ impl Writer<'_> {
             let state = self.state().await?;
             if state.last_snapshot.is_none() || self.trusted_time(&state).is_some() {
                 let mark = self.env.mark().await?;
-                return Ok(Point { unix_ms: mark.unix_ms.max(state.mark.unix_ms), ..mark });
+                // A time in the future would hide the timeline from restores by time. The last recorded time does no
+                // harm, because a plan prefers the log's mark for it.
+                let is_usable = self.retention_ms().is_none() || self.env.clock().has_basis();
+                let unix_ms = if is_usable { mark.unix_ms } else { 0 };
+                return Ok(Point { unix_ms: unix_ms.max(state.mark.unix_ms), ..mark });
             }
             sleep(POLL).await;
         }
