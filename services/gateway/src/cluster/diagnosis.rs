@@ -138,9 +138,7 @@ impl Observation {
         let is_explained = !findings.is_empty();
         let blamed: Vec<NodeId> = findings.iter().flat_map(|it| &it.nodes).cloned().collect();
         findings.extend(self.unavailable_shards());
-        let last_copies = self.last_copies();
-        let is_explained = is_explained || last_copies.is_some();
-        findings.extend(last_copies);
+        findings.extend(self.last_copies());
         findings.extend(self.recovery());
         findings.extend(self.cut_off().filter(|_| !self.has_lost_quorum()));
         findings.extend(self.damage());
@@ -286,8 +284,12 @@ self.finding("shard_unavailable", CRITICAL, shards.join("; "))
 })
     }
 
-    /// Reports the shards that are down to one copy. A cluster with `replication=1` lacks none, and has no such finding.
+    /// Reports the shards that are down to one copy.
     fn last_copies(&self) -> Option<Finding> {
+        // With `replication=1` the operator has accepted that risk, even if the service shard has more copies.
+        if self.census().is_some_and(|census| census.replication == 1) {
+            return None;
+        }
         // Every log and storage keeps the configuration, so its team never has the last copy.
         let is_last = |it: &&str| {
             it.starts_with("1 of ") && it.contains(" are available") && !it.contains(" tag 0 ")

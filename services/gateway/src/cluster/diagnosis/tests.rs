@@ -210,7 +210,7 @@ const SITUATIONS: &[Situation] = &[
             degrade(seen, "1 of 2 copies of tag 5 are available (storage-1@node-3 is not)");
         },
         "degraded",
-        &["critical data_at_risk node-3"],
+        &["critical data_at_risk node-3", "warning under_replicated node-3"],
         "data is at risk: only 1 of 2 copies of tag 4 are available (storage-1@node-3 is not), and 2 \
          shards in all have one copy left; one more failure can lose these keys",
     ),
@@ -223,6 +223,16 @@ const SITUATIONS: &[Situation] = &[
         "degraded",
         &["warning node_down node-3", "critical data_at_risk"],
         "node-3 is down",
+    ),
+    (
+        "one copy of the service shard at replication 1",
+        |seen| {
+            census(seen).replication = 1;
+            degrade(seen, "1 of 2 copies of tag 4 are available");
+        },
+        "degraded",
+        &["warning under_replicated"],
+        "1 of 2 copies",
     ),
     (
         "routine recovery",
