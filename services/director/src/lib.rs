@@ -59,6 +59,7 @@ use std::sync::Arc;
 
 use plinth_api::coordinator::{EPOCH_ENDED, EpochEnded};
 use plinth_service::{Context, Exit, Host, KnownCoordinators, Serving, announce};
+use plinth_system_config::SERVICE_SHARD_LEVEL;
 use tokio::time::{Instant, timeout};
 
 pub use config::Config;
@@ -106,7 +107,10 @@ async fn direct(context: Context, config: Config, handle: DirectorHandle) -> Exi
     };
     let parameters = Arc::new(config.parameters);
     let mut ctx = EpochContext::begin(context.clone(), accepted, coordinators, parameters, &handle);
-    ctx.first_shards = Arc::new(config.shards.with_service_shard());
+    ctx.first_shards = Arc::new(match config.format_level >= SERVICE_SHARD_LEVEL {
+        true => config.shards.with_service_shard(),
+        false => config.shards,
+    });
     ctx.most_first_storages = config.most_storages;
     ctx.first_level = config.format_level;
     ctx.first_restore = config.restore.map(Arc::new);
