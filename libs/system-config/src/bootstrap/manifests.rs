@@ -13,9 +13,9 @@ use plinth_types::{
 
 use super::{Doubt, EPOCH_GAP, Held, Inputs, Keeper, Manifest};
 use crate::{
-    ANONYMOUS, Coordinator, Layout, LogEntry, NodeEntry, Parameters, Policies, Recorded,
-    ResolverEntry, SHARDS_LEVEL, ShardMap, StorageMember, StorageTeam, SystemConfig,
-    UNIQUE_VERSIONS_LEVEL, USERS_LEVEL, User,
+    ANONYMOUS, AUTOMATIC_SIZES_LEVEL, Coordinator, Layout, LogEntry, NodeEntry, Parameters,
+    Policies, Recorded, ResolverEntry, SHARDS_LEVEL, ShardMap, StorageMember, StorageTeam,
+    SystemConfig, UNIQUE_VERSIONS_LEVEL, USERS_LEVEL, User,
 };
 
 type Worker<'a> = (&'a Manifest, &'a Held);
@@ -86,7 +86,10 @@ pub(super) fn rebuild(
             .map(|(raft_id, it)| Coordinator { service: it.clone(), raft_id, address: None })
             .collect(),
         next_coordinators: Vec::new(),
-        parameters: Parameters::default(),
+        parameters: match format_level >= AUTOMATIC_SIZES_LEVEL {
+            true => Parameters::of_new_cluster(),
+            false => Parameters::default(),
+        },
         policies: Policies::default(),
         nodes: nodes(inputs, coordinators),
         users,

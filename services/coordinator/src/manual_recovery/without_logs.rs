@@ -46,19 +46,28 @@ pub(super) async fn ask(
 ) -> Result<Told, String> {
     let running: BTreeMap<StoreId, Pid> = node.registry().running_stores(Instant::now());
     let teams = state.recorded.iter().flat_map(|recorded| &recorded.config.layout.storage_teams);
-    for StorageMember { service, .. } in teams.clone().flat_map(|team| &team.members) {
+    for (_, service) in teams.clone().flat_map(StorageTeam::everybody) {
         if node.registry().is_coming(Instant::now(), &service.node) {
             return Err(format!("{} is still starting; retry shortly", service.node));
         }
     }
     let named: BTreeMap<StoreId, (&ServiceRef, &Pid)> = teams
-        .flat_map(|team| &team.members)
-        .filter_map(|member| Some((member.store, (&member.service, running.get(&member.store)?))))
+        .clone()
+        .flat_map(StorageTeam::everybody)
+        .filter_map(|(store, service)| Some((store, (service, running.get(&store)?))))
         .collect();
+    let joining: &BTreeSet<(StoreId, Tag)> =
+        &teams.flat_map(|team| team.joining.iter().map(|it| (it.store, team.tag))).collect();
     let asked = named.into_iter().map(|(store, (service, pid))| async move {
         let (peers, target) = (node.context.peers(), Target::from(pid));
         match peers.call(&target, &storage::STATUS, &Nothing {}, None, ASK).await {
-            Ok(told) if told.store == store => Ok(Some((store, told.tags))),
+            Ok(storage::Status { store: own, mut tags, released, .. }) if own == store => {
+                // A newcomer may still have a copy from an earlier time in the team, which it is about to discard.
+                tags.retain(|it| {
+                    !(released.contains(&it.tag) && joining.contains(&(store, it.tag)))
+                });
+                Ok(Some((store, tags)))
+            }
             Err(error) if error.code() == Some(ErrorCode::NotReady) => {
                 Err(format!("{service} has not opened its store yet; retry shortly"))
             }
@@ -91,15 +100,23 @@ pub(super) async fn ask(
     ))
 }
 
-/// Returns the members that have not responded and whose tag would start empty without them.
+/// Returns the members and newcomers that have not responded and whose tag would start empty without them.
 fn unheard_of_lost_tags(
     recorded: &Recorded,
     told: &Told,
 ) -> Result<Vec<StorageMember<ServiceRef>>, String> {
     let next = without_ended_parents(recorded, told);
     let teams = next.config.layout.storage_teams.iter().zip(survivors(&next, told)?);
-    let members = teams.filter(|(_, going)| going.is_none()).flat_map(|(team, _)| &team.members);
-    Ok(members.filter(|member| !told.contains_key(&member.store)).cloned().collect())
+    let lost = teams.filter(|(_, going)| going.is_none()).map(|(team, _)| team);
+    let storages = lost.flat_map(|team| team.members.iter().cloned().chain(newcomers(team)));
+    Ok(storages.filter(|storage| !told.contains_key(&storage.store)).collect())
+}
+
+fn newcomers(team: &StorageTeam<ServiceRef>) -> Vec<StorageMember<ServiceRef>> {
+    team.joining
+        .iter()
+        .map(|it| StorageMember { store: it.store, service: it.service.clone() })
+        .collect()
 }
 
 /// The members of a team that go on, and how far they are.
@@ -108,12 +125,25 @@ struct Going {
     version: Version,
 }
 
-/// The members of a team that have the most. None if no member says that it has anything.
+/// Returns the storages that go on with a team's tag, or `None` if none has a whole copy.
 fn going(team: &StorageTeam<ServiceRef>, told: &Told) -> Result<Option<Going>, String> {
+    match furthest(team.tag, &team.members, told)? {
+        // The destination of a move is whole for up to a minute before it becomes a member.
+        None => furthest(team.tag, &newcomers(team), told),
+        members => Ok(members),
+    }
+}
+
+/// Returns the storages among `candidates` whose whole copy of a tag is the newest.
+fn furthest(
+    tag: Tag,
+    candidates: &[StorageMember<ServiceRef>],
+    told: &Told,
+) -> Result<Option<Going>, String> {
     let mut found = Vec::new();
-    for member in &team.members {
+    for member in candidates {
         let tags = told.get(&member.store).into_iter().flatten();
-        let Some(status) = tags.into_iter().find(|status| status.tag == team.tag) else { continue };
+        let Some(status) = tags.into_iter().find(|status| status.tag == tag) else { continue };
         if status.copying.is_some() {
             continue;
         }
@@ -124,7 +154,7 @@ fn going(team: &StorageTeam<ServiceRef>, told: &Told) -> Result<Option<Going>, S
     }
     let Some(version) = found.iter().map(|(_, version)| *version).max() else { return Ok(None) };
     // Every row of the configuration is written anew, whatever is there.
-    found.retain(|(_, its)| *its == version || team.tag == Tag::SYSTEM);
+    found.retain(|(_, its)| *its == version || tag == Tag::SYSTEM);
     let members = found.into_iter().map(|(member, _)| member).collect();
     Ok(Some(Going { members, version }))
 }
@@ -161,14 +191,15 @@ fn survivors(recorded: &Recorded, told: &Told) -> Result<Vec<Option<Going>>, Str
     teams.iter().map(survivors).collect()
 }
 
-/// Removes all other members and the newcomers from a team. Returns the risks.
+/// Makes `staying` the only storages of a team. Returns the risks.
 fn keep_only(
     team: &mut StorageTeam<ServiceRef>,
     staying: &[StorageMember<ServiceRef>],
 ) -> Vec<String> {
-    // Newcomers followed logs that are given up.
+    // The other newcomers followed logs that are given up.
     team.joining.clear();
-    let (tag, gone) = (team.tag, team.members.extract_if(.., |member| !staying.contains(member)));
+    let (tag, before) = (team.tag, std::mem::replace(&mut team.members, staying.to_vec()));
+    let gone = before.into_iter().filter(|member| !staying.contains(member));
     let risk = |StorageMember { store, service }| {
         format!("{service} (store {store}) is left out: its copy of tag {tag} will be ignored")
     };
@@ -318,6 +349,20 @@ mod tests {
         assert!(forced.risks.iter().any(|risk| risk.contains("all keys of tag 1 are lost")));
         assert!(forced.risks.iter().any(|risk| risk.contains("all leases")));
         assert!(matches!(&forced.losses[..], [loss] if loss.emptied && loss.to.is_none()));
+    }
+
+    #[test]
+    fn a_whole_newcomer_takes_the_place_of_lost_members() {
+        let mut state = stalled();
+        let StorageMember { store, service } = member(4);
+        let recorded = state.recorded.as_mut().unwrap();
+        let joining = &mut recorded.config.layout.storage_teams[1].joining;
+        joining.push(plinth_system_config::JoiningMember { store, service, replaces: None });
+        assert!(unheard_of_lost_tags(recorded, &Told::new()).unwrap().contains(&member(4)));
+
+        let forced = change(&state, "no log", &told(&[(4, 900, 900)])).unwrap();
+        assert_eq!(forced.recorded.config.layout.team(USERS), [member(4)]);
+        assert_eq!(forced.losses[0].kept_through, Some(Version(900)));
     }
 
     #[test]

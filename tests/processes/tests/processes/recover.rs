@@ -196,7 +196,7 @@ fn a_layout_is_rebuilt_from_manifests_alone_if_the_operator_says_so() -> Outcome
     ensure!(plan.source == BootstrapSource::Manifests, "{plan:#?}");
     has_risk(&plan, "parameter")?;
     let rebuilt = plan.recorded.as_ref().context("no configuration")?;
-    ensure!(rebuilt.config.parameters == Parameters::default());
+    ensure!(rebuilt.config.parameters == Parameters::of_new_cluster());
     let cluster = stuck.carry_out(&plan)?;
     ensure!(cluster.source()? == "manifests");
     // The lost configuration may have had users, so the cluster stays closed until the administrator opens it.

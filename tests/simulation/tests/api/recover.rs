@@ -193,6 +193,30 @@ fn the_other_shards_survive_the_loss_of_all_founding_nodes() {
 }
 
 #[test]
+fn a_shard_survives_on_the_destination_of_an_unfinished_move() {
+    with_shards(FORMAT_LEVEL, 3, 1, &["", "m", "n"], async |bed| {
+        let (admin, client) = (&bed.service, &bed.anonymous);
+        put(client, "m/key").await;
+        let shard = admin.until(200, "GET /v1/shards").await.json()["shards"][1].clone();
+        let source = shard["nodes"][0].as_str().expect("a node");
+        let destination = if source == "node-1" { "node-2" } else { "node-1" };
+        let order = json!({"shard": shard["shard"], "from": source, "to": destination});
+        admin.until(200, &format!("POST /v1/shards/move {order}")).await;
+        let is_whole = |it: &Value| it["shards"][1]["moves"][0]["state"] == "collecting_history";
+        until_json(admin, "GET /v1/shards", is_whole).await;
+        bed.power(0).await;
+        bed.wipe(source, "storage-");
+        ["node-1", "node-2", "node-3"].iter().for_each(|node| bed.wipe(node, "log-"));
+        bed.power(3).await;
+
+        assert_eq!(ranges(&recover(admin, None).await)[1], json!(["m", "n", false]));
+        client.until(200, "GET /v1/keys/m/key").await;
+        put(client, "m/later").await;
+        client.until(200, "GET /v1/keys/m/later").await;
+    });
+}
+
+#[test]
 fn a_plan_that_loses_nothing_keeps_the_history() {
     with_shards(FORMAT_LEVEL, 3, 3, &[""], async |bed| {
         let before = put(&bed.anonymous, "a/key").await;
