@@ -33,7 +33,7 @@ pub(super) async fn lose_config_team(shift: &Shift<'_>) -> anyhow::Result<()> {
 
     let keeps_all_else = |plan: &RecoveryPlan| {
         let next = plan.recorded.as_ref().map(|recorded| &recorded.config.layout);
-        next.is_some_and(|next| !next.logs.is_empty() && next.config_team() == survivor)
+        plan.losses.is_empty() && next.is_some_and(|next| next.config_team() == survivor)
     };
     persist("recover the config team", async || {
         if shift.layout().await.is_ok_and(|now| now.recorded.config.epoch > layout.epoch) {

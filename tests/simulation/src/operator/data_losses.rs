@@ -3,6 +3,7 @@
 //! The ledger's middle lane is a shard of its own, which is the only one that ever loses its copies. The users' workloads
 //! have their keys in the other shards.
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -10,11 +11,11 @@ use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use http::{Method, StatusCode};
 use plinth_api::backup::BackupStatus;
-use plinth_api::coordinator::RecoveryPlan;
+use plinth_api::coordinator::{self, RecoveryPlan};
 use plinth_api::shards::{self, AbandonShard, Boundaries, MoveShard, ShardsChanged};
 use plinth_api::{Client, Endpoint, Nothing, Target, storage};
 use plinth_system_config::{Recorded, Service};
-use plinth_types::{NodeId, ServiceRef, Tag, Version};
+use plinth_types::{KeyRange, NodeId, ServiceRef, Tag, Version};
 use tokio::time::sleep;
 
 use super::ledger::{self, LANES, Ledger, Loss};
@@ -94,11 +95,17 @@ pub(super) async fn lose_logs(shift: &Shift<'_>) -> anyhow::Result<()> {
         sleep(TAKES_EFFECT).await;
         let at = scene.history.moment();
 
-        recover_without_logs(shift, &before, empties).await?;
-        let mut losses = durable.map(|durable| Loss::Tail { durable, at });
-        if empties {
-            scene.runtime.mark("operator.shard_emptied");
-            losses[1] = Loss::Everything { until: at, resumed: at };
+        let announced = recover_without_logs(shift, &before, empties).await?;
+        let mut losses = [Loss::Nothing; 3];
+        for ((lane, durable), loss) in LANES.into_iter().zip(durable).zip(&mut losses) {
+            *loss = match (kept_through(&announced, lane)?, empties && lane == DOOMED) {
+                (Some(kept), false) => Loss::Tail { durable: durable.max(kept), at },
+                (None, true) => {
+                    scene.runtime.mark("operator.shard_emptied");
+                    Loss::Everything { until: at, resumed: at }
+                }
+                _ => bail!("the plan is wrong about {lane}: {announced:?}"),
+            };
         }
         let mut has_lost = false;
         for lane in LANES {
@@ -216,12 +223,14 @@ async fn durable(shift: &Shift<'_>) -> anyhow::Result<(Recorded, [Version; 3])> 
     Ok((live.recorded, versions))
 }
 
-/// Applies a plan that empties no shard that still has a copy, and waits for the next epoch.
+/// Applies a plan that empties no shard that still has a copy, and waits for the next epoch. Returns the losses of every
+/// plan that may have been applied.
 async fn recover_without_logs(
     shift: &Shift<'_>,
     before: &Recorded,
     empties: bool,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Vec<coordinator::Loss>> {
+    let announced = RefCell::new(Vec::new());
     let (scene, doomed) = (shift.scene, tag_of(before, DOOMED)?);
     let is_least_loss = |plan: &RecoveryPlan| {
         let next = plan.recorded.as_ref().map(|recorded| &recorded.config.layout);
@@ -245,13 +254,26 @@ async fn recover_without_logs(
         {
             return Ok(());
         }
-        shift.recover(is_least_loss).await?;
+        let review = |plan: &RecoveryPlan| {
+            let is_accepted = is_least_loss(plan);
+            announced.borrow_mut().extend(plan.losses.iter().filter(|_| is_accepted).cloned());
+            is_accepted
+        };
+        shift.recover(review).await?;
         bail!("no epoch follows the recovery")
     })
     .await?;
-    scene.history.record().threats.losses.push(scene.now());
     scene.runtime.mark("operator.recovered_without_logs");
-    Ok(())
+    Ok(announced.into_inner())
+}
+
+/// Returns what the plans have announced for a lane: that it is emptied, or up to which version it keeps every commit.
+fn kept_through(announced: &[coordinator::Loss], lane: &str) -> anyhow::Result<Option<Version>> {
+    let covers = |loss: &&coordinator::Loss| {
+        KeyRange { from: loss.from.clone(), to: loss.to.clone() }.contains(lane.as_bytes())
+    };
+    let kept = announced.iter().filter(covers).map(|it| it.kept_through.filter(|_| !it.emptied));
+    kept.min().with_context(|| format!("{lane} is not among the losses {announced:?}"))
 }
 
 /// A client that has seen a lost commit can neither resume its watch nor read at that version.

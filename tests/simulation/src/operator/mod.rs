@@ -17,12 +17,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use futures::future::{BoxFuture, FutureExt as _};
-use plinth_api::coordinator::{CARRY_OUT, RECOVERY_PLAN, RecoveryPlan};
+use plinth_api::coordinator::{CARRY_OUT, CarryOut, RECOVERY_PLAN, RecoveryPlan};
 use plinth_api::director::LiveLayout;
 use plinth_api::{Client, Endpoint, Nothing, Target};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Value as Json, json};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -166,7 +165,10 @@ impl Shift<'_> {
         let plan = self.call(&RECOVERY_PLAN, &Nothing {}).await?;
         ensure!(review(&plan), "the plan is to {}, with the risks {:?}", plan.action, plan.risks);
         self.note(format!("recover: {}", plan.action));
-        self.call(&Endpoint::<Json, Json>::post(CARRY_OUT.path), &json!({"id": plan.id})).await?;
+        if !plan.losses.is_empty() {
+            self.scene.history.record().threats.losses.push(self.scene.now());
+        }
+        self.call(&CARRY_OUT, &CarryOut { id: plan.id, without: None }).await?;
         Ok(())
     }
 }
