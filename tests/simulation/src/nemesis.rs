@@ -173,6 +173,7 @@ impl Nemesis {
     /// A node was lost, for good or until `back`.
     pub fn lost(&mut self, at: Duration, node: &NodeId, back: Option<Duration>) {
         *self.counts.entry("loss of a node".to_owned()).or_default() += 1;
+        self.history.record().threats.has_faults = true;
         match back {
             None => self.note(at, &format!("{node} is lost for good, with its disk")),
             Some(back) => {
@@ -196,6 +197,7 @@ impl Nemesis {
             let kind = self.kinds[pick(&*self.random, self.kinds.len())];
             if let Some(what) = self.begin(kind, sim, cluster) {
                 *self.counts.entry(kind.name().to_owned()).or_default() += 1;
+                self.history.record().threats.has_faults |= kind != Kind::ClockStep;
                 self.note(now, &what);
             }
             self.schedule(now);

@@ -141,6 +141,9 @@ controls! {
     kept_history {
         a_storage_that_keeps_no_history: "storage.keeps_no_history" by ["history_is_kept"];
     }
+    planned_move {
+        a_move_that_does_not_wait_for_history: "director.hurries_moves" by ["history_is_kept"];
+    }
     node_away {
         a_log_whose_locks_are_not_persisted: "log.lock_not_persisted" by ["locks_never_go_back"];
         a_locked_log_that_confirms_an_earlier_epoch:

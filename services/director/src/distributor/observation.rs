@@ -270,6 +270,8 @@ async fn probe_storages(
             let leftovers = status.tags.iter_mut().filter(|it| released.contains(&it.tag));
             leftovers.for_each(|it| it.copying = None);
         }
+        // A deliberate fault: planned work takes its source for failing, and does not wait for history.
+        status.is_full |= ctx.service.runtime().fault("director.hurries_moves");
         Some((store, status))
     });
     join_all(asked).await.into_iter().flatten().collect()

@@ -26,6 +26,8 @@ pub struct Threats {
     pub(crate) has_damaged_rows: bool,
     /// True if storages lack the memory for the rows that a commit replaces. Watches do not need these rows.
     pub(crate) drops_old_rows: bool,
+    /// True once a fault may have made a copy fail or fall silent.
+    pub(crate) has_faults: bool,
     /// True once a new copy has begun, which lacks earlier history.
     has_new_copies: bool,
     /// The number of repairs that are recorded in `losses`.
@@ -33,12 +35,13 @@ pub struct Threats {
 }
 
 impl Threats {
-    /// Records what the directors' marks show.
+    /// Records what the directors' marks show. A director that takes planned work for a repair must not excuse itself, so
+    /// a repair explains nothing before the first fault.
     pub(crate) fn sample(&mut self, now: Duration, marks: &BTreeMap<String, u64>) {
         let count = |mark: &str| marks.get(mark).copied().unwrap_or(0);
         self.has_new_copies = count("director.teams.join") + count("director.teams.complete") > 0;
         let repairs = count("director.gives_up_history");
-        if std::mem::replace(&mut self.repairs, repairs) < repairs {
+        if std::mem::replace(&mut self.repairs, repairs) < repairs && self.has_faults {
             self.losses.push(now);
         }
     }
@@ -109,14 +112,15 @@ mod tests {
 
     #[test]
     fn a_repair_explains_only_versions_before_it_and_refusals_after_it() {
-        let repaired_at = |at| {
-            let mut threats = Threats::default();
+        let repaired_at = |at, has_faults| {
+            let mut threats = Threats { has_faults, ..Threats::default() };
             for now in [at, at + 3] {
                 threats.sample(seconds(now), &[("director.gives_up_history".to_owned(), 1)].into());
             }
             may_be_gone(&threats, 15, true)
         };
-        assert_eq!([9, 12, 16].map(repaired_at), [false, true, false]);
+        assert_eq!([9, 12, 16].map(|at| repaired_at(at, true)), [false, true, false]);
+        assert!(!repaired_at(12, false));
     }
 
     #[test]

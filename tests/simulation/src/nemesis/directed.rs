@@ -65,6 +65,9 @@ impl Nemesis {
     /// Carries out a scenario's instruction.
     pub(crate) fn obey(&mut self, sim: &mut Sim<'_>, cluster: &mut Cluster, directive: &Directive) {
         let now = sim.elapsed();
+        let is_fault =
+            !matches!(directive, Directive::Note(_) | Directive::Heal | Directive::Finish);
+        self.history.record().threats.has_faults |= is_fault;
         match directive {
             Directive::Note(step) => self.note(now, step),
             Directive::Heal | Directive::Finish => self.heal(sim, cluster),

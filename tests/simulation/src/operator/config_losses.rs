@@ -1,4 +1,5 @@
-//! Losses of the configuration's copies. They destroy no commit, so every check of the users' workloads applies.
+//! Losses of the configuration's copies. They destroy no commit, so the users' workloads are checked as
+//! usual. A founding that the operator confirms begins an era, and so ends the history.
 
 use anyhow::{Context as _, bail, ensure};
 use plinth_api::coordinator::RecoveryPlan;

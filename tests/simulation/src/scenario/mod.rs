@@ -112,6 +112,8 @@ impl Scenario {
                 self.shape.tuning.first_shards =
                     ShardMap::of_users(starts.zip((1..).map(Tag)).collect());
             }
+            // It is not serialized while it has its default.
+            ["parameter", "history_ms", ms] => self.shape.parameters.history_ms = ms.parse()?,
             ["parameter", name, value] => {
                 let mut parameters = serde_json::to_value(&self.shape.parameters)?;
                 let Some(field) = parameters.get_mut(name) else { bail!("unknown parameter") };
