@@ -94,7 +94,12 @@ impl NodeReport {
         for worker in self.workers.iter().filter(|worker| worker.state == WorkerState::Up) {
             *runs.entry(worker.name.kind).or_default() += 1;
         }
-        NodeSupply { node: self.node.clone(), makes: self.kinds.iter().copied().collect(), runs }
+        NodeSupply {
+            node: self.node.clone(),
+            zone: self.zone.clone(),
+            makes: self.kinds.iter().copied().collect(),
+            runs,
+        }
     }
 
     /// The node as the configuration names it.

@@ -14,7 +14,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use plinth_types::{NodeId, ServiceKind};
+use plinth_types::{NodeId, ServiceKind, Zone};
 
 use crate::{NodeState, Parameters, Recorded, Supply};
 
@@ -34,9 +34,15 @@ fn pipeline(nodes: usize) -> (u32, u32) {
     (logs, proxies)
 }
 
-/// Returns the size of a config team that has this many nodes to itself.
-const fn team(nodes: usize) -> u32 {
-    if nodes >= LARGE_TEAM as usize { LARGE_TEAM } else { SMALL_TEAM }
+/// Returns the size of a config team whose members can be on nodes in these zones, with `spare` nodes left over.
+fn team<'a>(zones: impl Iterator<Item = &'a Zone>, spare: u32) -> u32 {
+    let mut nodes: BTreeMap<&Zone, u32> = BTreeMap::new();
+    zones.for_each(|zone| *nodes.entry(zone).or_default() += 1);
+    // Three members in three zones survive the loss of any zone. Five do so only if no zone gets more than two.
+    let places: u32 = nodes.values().map(|count| (*count).min(LARGE_TEAM / 2)).sum();
+    let is_spread = places >= LARGE_TEAM || nodes.len() < SMALL_TEAM as usize;
+    let has_nodes = nodes.values().sum::<u32>() >= LARGE_TEAM + spare;
+    if has_nodes && is_spread { LARGE_TEAM } else { SMALL_TEAM }
 }
 
 /// Returns the smallest sizes for the nodes that report.
@@ -44,9 +50,9 @@ fn least(supply: &Supply) -> [u32; 3] {
     // Workers that were started by hand do not count: after a failure, a foreman must be able to make up the number.
     let makers = |kind| supply.0.iter().filter(|node| node.makes.contains(&kind)).count();
     // One node stays spare, so that a lost member can be replaced.
-    let storages = supply.nodes(ServiceKind::Storage).saturating_sub(1) as usize;
+    let storages = supply.0.iter().filter(|it| it.room(ServiceKind::Storage) > 0);
     let (logs, proxies) = (makers(ServiceKind::Log), makers(ServiceKind::CommitProxy));
-    [pipeline(logs).0, pipeline(proxies).1, team(storages)]
+    [pipeline(logs).0, pipeline(proxies).1, team(storages.map(|it| &it.zone), 1)]
 }
 
 impl Parameters {
@@ -68,14 +74,14 @@ impl Parameters {
         self.bounded(least(supply), least(supply))
     }
 
-    /// Moves each automatic size into its bounds.
+    /// Moves each automatic size into its bounds. If they cross, `most` holds, because it does not depend on failures.
     fn bounded(&self, least: [u32; 3], most: [u32; 3]) -> Parameters {
         let mut next = self.clone();
         for ((_, size, is_automatic), (least, most)) in
             next.sizes().into_iter().zip(least.into_iter().zip(most))
         {
             if *is_automatic != 0 {
-                *size = (*size).min(most).max(least);
+                *size = (*size).max(least).min(most);
             }
         }
         next.cover_replication();
@@ -137,12 +143,17 @@ impl Recorded {
         // The config team needs a node for each member, so it must shrink for a drain to finish.
         let kind = ServiceKind::Storage;
         let storages = config.layout.services().filter(|(of, _)| *of == kind);
-        let makers = config.nodes.iter().filter(|(_, entry)| entry.kinds.contains(&kind));
-        let able = supply.0.iter().filter(|it| it.room(kind) > 0);
-        let mut hosts: BTreeSet<&NodeId> = storages.map(|(_, service)| &service.node).collect();
-        hosts.extend(makers.map(|(node, _)| node).chain(able.map(|it| &it.node)));
-        hosts.retain(|node| config.node_state(node).is_in_use());
+        let storages: BTreeSet<&NodeId> = storages.map(|(_, service)| &service.node).collect();
+        let mut hosts: BTreeMap<&NodeId, &Zone> = BTreeMap::new();
+        for (node, entry) in &config.nodes {
+            if entry.kinds.contains(&kind) || storages.contains(node) {
+                hosts.insert(node, &entry.zone);
+            }
+        }
+        hosts.extend(supply.0.iter().filter(|it| it.room(kind) > 0).map(|it| (&it.node, &it.zone)));
+        hosts.retain(|node, _| config.node_state(node).is_in_use());
 
-        config.parameters.bounded(least(&config.usable(supply)), [logs, proxies, team(hosts.len())])
+        let most = [logs, proxies, team(hosts.into_values(), 0)];
+        config.parameters.bounded(least(&config.usable(supply)), most)
     }
 }

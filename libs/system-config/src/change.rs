@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use plinth_types::{NodeId, ServiceKind};
+use plinth_types::{NodeId, ServiceKind, Zone};
 use serde::{Deserialize, Serialize};
 
 use crate::{Applied, Parameter, ParameterError, Parameters, Recorded, encode_stored};
@@ -19,6 +19,8 @@ pub const WORKERS_PER_NODE: u64 = 8;
 pub struct NodeSupply {
     /// The node.
     pub node: NodeId,
+    /// Its zone.
+    pub zone: Zone,
     /// The kinds of worker that its foreman can make.
     pub makes: BTreeSet<ServiceKind>,
     /// How many workers of each kind run on it.

@@ -226,7 +226,15 @@ impl Recorded {
             }
         }
         // Automatic sizes shrink as the nodes leave.
-        let parameters = self.config.parameters.sized_for(&others).all();
+        let mut parameters = self.config.parameters.sized_for(&others);
+        // Nodes that are down keep an automatic config team large, and this node's member would have nowhere to go. Draining
+        // those nodes is the remedy, so that is never refused for the team's size.
+        if let Some(running) = supply.0.iter().find(|it| it.node == *node) {
+            let entry = NodeEntry::new(running.zone.clone(), Vec::new());
+            let after = self.with_node(node, NodeEntry { standing: NodeState::Draining, ..entry });
+            parameters.config_team = after.resized(supply).config_team;
+        }
+        let parameters = parameters.all();
         let problems: Vec<ChangeError> =
             parameters.iter().filter_map(|parameter| unsatisfied(parameter, &others)).collect();
         if !problems.is_empty() {

@@ -64,6 +64,36 @@ fn automatic_config_team_makes_way_for_a_drain() {
 }
 
 #[test]
+fn node_that_is_down_must_be_drained_before_the_config_team_can_spare_another() {
+    let (mut recorded, mut supply) = (cluster(6), nodes(4));
+    supply.0[0].makes.extend([ServiceKind::Sequencer, ServiceKind::Director]);
+    let drain = |it: &Recorded, on| it.ordered(&node(on), NodeState::Draining, None, &supply);
+    assert!(drain(&recorded, 4).unwrap_err().to_string().contains("config_team is 5"));
+    recorded = drain(&recorded, 6).unwrap().unwrap();
+    assert!(drain(&recorded, 4).is_ok());
+}
+
+#[test]
+fn config_team_grows_only_if_it_still_survives_the_loss_of_a_zone() {
+    for (zones, team) in
+        [("aabbcc", 5), ("aaabbc", 5), ("aaabbb", 5), ("aaaabc", 3), ("aaaaaabc", 3)]
+    {
+        let mut supply = nodes(zones.len().try_into().unwrap());
+        let mut recorded = cluster(3);
+        for (node, zone) in supply.0.iter_mut().zip(zones.chars()) {
+            node.zone = zone.to_string().parse().unwrap();
+            let entry = NodeEntry::new(node.zone.clone(), vec![ServiceKind::Storage]);
+            recorded.config.nodes.insert(node.node.clone(), entry);
+        }
+        assert_eq!(Parameters::of_new_cluster().sized_for(&supply).config_team, team, "{zones}");
+        recorded.config.parameters = recorded.resized(&supply);
+        assert_eq!(recorded.config.parameters.config_team, team, "{zones}");
+        supply.0.pop();
+        assert_eq!(recorded.resized(&supply).config_team, team, "{zones} without the last node");
+    }
+}
+
+#[test]
 fn size_that_was_set_stays_until_it_is_made_automatic_again() {
     let changed = |recorded: &Recorded, of: &[(&str, u64)]| {
         recorded.with_parameters(recorded.propose(&changes(of), &nodes(5)).unwrap().parameters)

@@ -6,7 +6,7 @@ use plinth_system_config::{
     Applied, ChangeError, NodeSupply, Parameter, Parameters, Recorded, Supply, WORKERS_PER_NODE,
     decode_stored, encode_stored,
 };
-use plinth_types::ServiceKind;
+use plinth_types::{ServiceKind, Zone};
 use proptest::prelude::*;
 
 use crate::samples::{self, node};
@@ -17,8 +17,12 @@ const MADE: [ServiceKind; 4] =
 /// Nodes that can make everything.
 pub(crate) fn nodes(count: u32) -> Supply {
     let makes = BTreeSet::from(MADE);
-    let supply =
-        |on| NodeSupply { node: node(on), makes: makes.clone(), runs: BTreeMap::default() };
+    let supply = |on| NodeSupply {
+        node: node(on),
+        zone: Zone::of_node(&node(on)),
+        makes: makes.clone(),
+        runs: BTreeMap::default(),
+    };
     Supply((1..=count).map(supply).collect())
 }
 
@@ -126,6 +130,7 @@ fn supplies() -> impl Strategy<Value = Supply> {
     proptest::collection::vec(one, 0..6).prop_map(|all| {
         let node = |((makes, runs), on): ((Vec<_>, Vec<_>), u32)| NodeSupply {
             node: node(on),
+            zone: Zone::of_node(&node(on)),
             makes: makes.into_iter().collect(),
             runs: runs.into_iter().collect(),
         };

@@ -22,6 +22,7 @@ const MADE: [ServiceKind; 5] = [
 fn nodes(count: u32) -> Supply {
     let supply = |on| NodeSupply {
         node: node(on),
+        zone: Zone::of_node(&node(on)),
         makes: BTreeSet::from(MADE),
         runs: BTreeMap::from([(ServiceKind::Director, 1)]),
     };
