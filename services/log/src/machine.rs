@@ -187,6 +187,8 @@ impl Machine {
             truncations: 0,
         };
         if machine.torn_end {
+            // A stored end above the last entry would hide the gap from the next process.
+            machine.queue(Row::State(machine.state()));
             machine.queue(Row::DropAbove(end));
             machine.queue(Row::Torn(true));
         }
