@@ -99,6 +99,9 @@ pub(crate) struct Record {
     pub(crate) rolled_back: BTreeSet<NodeId>,
     /// Whether every storage has lost its copy of the configuration, together with the coordinators' disks.
     pub(crate) lost_config: bool,
+    /// The configurations that an operator has put in place. The coordinators treat them as ready, although no epoch has
+    /// stored them.
+    pub(crate) forced: BTreeSet<Stamp>,
     /// The events that may have destroyed history.
     pub(crate) threats: Threats,
     /// The directors of each epoch, as any coordinator ever named them.

@@ -40,8 +40,8 @@ use crate::workloads::{self, Workloads};
 const START: Duration = Duration::from_secs(30);
 /// The longest that a message takes on a network that is well, in milliseconds.
 const LATENCIES: [u64; 4] = [2, 5, 10, 20];
-/// How long messages overtake others, where they do.
-const OVERTAKING: Duration = Duration::from_millis(50);
+/// How long messages overtake others. In a shorter time, a recovering cluster may have no two in flight on one link.
+const OVERTAKING: Duration = Duration::from_millis(500);
 /// How many times longer than their shortest the users' pauses are: in some seeds much is under way at
 /// a time, in others each commit has batches of its own.
 const PACES: [u32; 3] = [1, 3, 6];

@@ -165,6 +165,7 @@ impl Shift<'_> {
         let plan = self.call(&RECOVERY_PLAN, &Nothing {}).await?;
         ensure!(review(&plan), "the plan is to {}, with the risks {:?}", plan.action, plan.risks);
         self.note(format!("recover: {}", plan.action));
+        self.scene.history.record().forced.extend(plan.recorded.as_ref().map(|it| it.stamp()));
         if !plan.losses.is_empty() {
             self.scene.history.record().threats.losses.push(self.scene.now());
         }

@@ -56,6 +56,9 @@ pub(crate) async fn run(scene: Scene) {
 /// What was so before logs and storages were asked.
 fn judge_before(scene: &Scene, coordinated: &CoordinatedState, observation: &Observation) {
     let Some(ready) = &coordinated.ready else { return };
+    if scene.history.record().forced.contains(&ready.stamp()) {
+        return;
+    }
     let layout = &ready.config.layout;
     let team: Vec<StoreId> = layout.config_team().iter().map(|member| member.store).collect();
     let durable = observation.storages.iter().filter_map(|storage| {
