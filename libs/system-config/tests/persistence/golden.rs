@@ -46,6 +46,12 @@ fn golden(level: u32) -> Recorded {
         (parameters.shard_bytes, parameters.move_bytes_per_second) = (1 << 20, 1 << 22);
         recorded = crate::sharding::in_the_middle(recorded);
     }
+    if level >= 12 {
+        let parameters = &mut recorded.config.parameters;
+        (parameters.automatic_logs, parameters.automatic_commit_proxies) = (1, 1);
+        parameters.automatic_config_team = 1;
+        recorded.config.backups.continuous.as_mut().unwrap().interval_ms = Some(5_000);
+    }
     if level >= 6 {
         recorded.config.users = users();
         let mut issuer = Issuer::new(vec!["-----BEGIN PUBLIC KEY-----\n…".to_owned()], "plinth");
