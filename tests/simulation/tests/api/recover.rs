@@ -197,6 +197,8 @@ fn a_shard_survives_on_the_destination_of_an_unfinished_move() {
     with_shards(FORMAT_LEVEL, 3, 1, &["", "m", "n"], async |bed| {
         let (admin, client) = (&bed.service, &bed.anonymous);
         put(client, "m/key").await;
+        // A move waits only for history that its source had on disk before the copy.
+        sleep(3 * SECOND).await;
         let shard = admin.until(200, "GET /v1/shards").await.json()["shards"][1].clone();
         let source = shard["nodes"][0].as_str().expect("a node");
         let destination = if source == "node-1" { "node-2" } else { "node-1" };
