@@ -201,7 +201,10 @@ impl Round<'_> {
                     Ok(_) => return self.let_in(outcome).await,
                     // Asked often enough by itself: an order or a change of the membership takes longer.
                     Err(CallError::Problem(problem)) if problem.code == ErrorCode::NotReady => {
-                        self.wait(&format!("to be added as a member: {}", problem.detail), &[]);
+                        self.wait(
+                            &format!("an order to be added as a member: {}", problem.detail),
+                            &[],
+                        );
                         return sleep(JOIN_PAUSE).await;
                     }
                     Err(error) => self.wait(&format!("{service} to admit it: {error}"), &[]),

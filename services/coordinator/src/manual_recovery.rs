@@ -164,6 +164,7 @@ fn to_found(inputs: &Inputs, option: RecoveryOption) -> (RecoveryPlan, Act) {
     let mut risks: Vec<String> = option.doubts.iter().map(ToString::to_string).collect();
     let mut losses = Vec::new();
     if option.may_lose_commits {
+        risks.push("this plan starts only the coordinators; if logs or shards are lost too, run `plinth recover` again for a plan that names them".to_owned());
         risks.extend(losses::consequences(option.recorded.as_deref()));
         losses.push(losses::of_founding(option.recorded.as_deref(), option.floor.version));
     }

@@ -7,7 +7,7 @@ use plinth_api::coordinator::{CARRY_OUT, CarryOut, Loss, RECOVERY_PLAN, Recovery
 use plinth_types::NodeId;
 use serde_json::{Value, json};
 
-use super::shards::{quoted, restore_command};
+use super::shards::{TTL_KEYS_ADVICE, quoted, restore_command};
 use crate::cli::RecoverArgs;
 use crate::connection::request::{Failed, failed, request};
 use crate::output::{FAILURE, say};
@@ -87,6 +87,7 @@ fn in_words(plan: &RecoveryPlan) -> String {
     if !plan.losses.is_empty() {
         text += "losses (keep writers out of a range until it is restored):\n";
         text.extend(plan.losses.iter().map(describe_loss));
+        text += &format!("{TTL_KEYS_ADVICE}\n");
     }
     if plan.losses.iter().any(|loss| loss.restore_at.is_none()) {
         text += "No continuous backup is known. BACKUP is the URL of any backup of this cluster.\n";

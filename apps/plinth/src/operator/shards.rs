@@ -18,6 +18,8 @@ use crate::client::escapes::{escape, unescape};
 use crate::connection::request::{Refused, Sent, exchange, failed};
 use crate::output::{FAILURE, USAGE, listing, say, size};
 
+pub(super) const TTL_KEYS_ADVICE: &str =
+    "A restore leaves out keys that had a TTL, unless you add `--ttl-keys restore`.";
 const SERVICE_KEYS_LOST: &str =
     "all leases and idempotency keys are lost, and keys that had a lease no longer expire";
 
@@ -115,7 +117,7 @@ fn abandon(ask: &AskArgs, tag: Tag, is_confirmed: bool) -> Result<(), Refused> {
         effect += &format!("; {SERVICE_KEYS_LOST}");
     }
     let remedy = format!(
-        " To restore them from a backup, keep writers out of that range and run\n  {restore}"
+        " {TTL_KEYS_ADVICE} To restore the lost keys from a backup, keep writers out of that range and run\n  {restore}"
     );
     confirm_abandon(ask, tag, is_confirmed, &effect, &remedy)
 }

@@ -81,8 +81,8 @@ impl fmt::Display for Doubt {
             }
             Doubt::LeftOut(service) => write!(
                 f,
-                "{service} has not answered and will not be a member of the new group; it joins when it \
-                 comes back, and must not be started while the new members are down"
+                "{service} has not answered and will not be a member of the new group; if it comes back, \
+                 add it with `plinth members add`. It must not be started while the new members are down"
             ),
             Doubt::GivenUp(group) => {
                 write!(

@@ -217,6 +217,8 @@ impl Observation {
             let effect = format!(
                 "{commits}, because the coordinators have no majority ({coordinators_up} of {coordinators})"
             );
+            let action =
+                format!("{action}; if the majority is lost for good, run `plinth recover`");
             return Some(self.finding("no_quorum", CRITICAL, cause).effect(effect).action(action));
         }
         let kind = if census.down.is_empty() { "service_down" } else { "node_down" };

@@ -280,7 +280,9 @@ fn each_situation_is_reported_by_its_root_cause() {
         assert_eq!(status.ready, matches!(*health, "ready" | "degraded"), "{name}");
         let first = status.problems.first().map_or("", String::as_str);
         assert!(first.contains(phrase), "{name}: {first}");
-        assert_eq!(first.contains("plinth recover"), *name == "stalled recovery", "{name}");
+        let may_need_operator =
+            *name == "stalled recovery" || found.iter().any(|it| it.contains("no_quorum"));
+        assert_eq!(first.contains("plinth recover"), may_need_operator, "{name}");
         assert!(*name != "majority down" || status.phase == "unknown", "{}", status.phase);
     }
 }
