@@ -149,7 +149,13 @@ fn version_floor(timelines: &[Timeline], now_ms: u64) -> Version {
 fn choose<'a>(timelines: &[&'a Timeline], at: At) -> Result<&'a Timeline, Error> {
     let covering =
         || timelines.iter().copied().filter(|it| it.span().is_some_and(|span| at.is_within(span)));
-    let chosen = covering().next_back();
+    // The time at a timeline's end stands still while the clock is in doubt, so versions rank those of one cluster.
+    let highest = |newest: &'a Timeline| {
+        let same = covering().filter(|it| at == At::Latest && it.cluster() == newest.cluster());
+        let ranked = same.filter(|it| newest.is_once() || !contradicts(it, newest));
+        ranked.max_by_key(|it| it.end().map(|end| end.version)).unwrap_or(newest)
+    };
+    let chosen = covering().next_back().map(highest);
     // Never fall back to an older state silently: a timeline with a broken end may have had the one that is wanted.
     let may_be_wanted = |it: &&&Timeline| match (chosen, it.end()) {
         (None, _) => true,
@@ -185,11 +191,8 @@ fn choose<'a>(timelines: &[&'a Timeline], at: At) -> Result<&'a Timeline, Error>
             .is_some_and(|((_, end), (start, _))| end.unix_ms > start.unix_ms);
         // A one-off backup records the same history as its cluster's other timelines.
         let agrees = other.cluster() == chosen.cluster() && (other.is_once() || chosen.is_once());
-        // A higher version at an earlier time: either a clock was wrong, or the cluster was rolled back.
-        let contradicts = other.end().zip(chosen.end()).is_some_and(|(other, chosen)| {
-            other.version > chosen.version && other.unix_ms + SKEW_MS < chosen.unix_ms
-        });
-        let may_be_newer = at == At::Latest && other.cluster() == chosen.cluster() && contradicts;
+        let may_be_newer =
+            at == At::Latest && other.cluster() == chosen.cluster() && contradicts(other, chosen);
         other.id != chosen.id && (may_be_newer || (overlaps || at != At::Latest) && !agrees)
     };
     let rivals: Vec<&Timeline> = covering().filter(is_rival).collect();
@@ -200,6 +203,13 @@ fn choose<'a>(timelines: &[&'a Timeline], at: At) -> Result<&'a Timeline, Error>
         )));
     }
     Ok(chosen)
+}
+
+/// Returns true if `other` ends at a higher version but clearly earlier: a clock was wrong, or the cluster was rolled back.
+fn contradicts(other: &Timeline, chosen: &Timeline) -> bool {
+    other.end().zip(chosen.end()).is_some_and(|(other, chosen)| {
+        other.version > chosen.version && other.unix_ms + SKEW_MS < chosen.unix_ms
+    })
 }
 
 fn spans<'a>(timelines: impl Iterator<Item = &'a Timeline>) -> String {

@@ -12,8 +12,9 @@ use tokio::time::{sleep, timeout};
 use super::claim::{Job as _, JobKind};
 use super::env::{Env, WITHIN};
 use super::supervisor::Rows;
-use super::writer::Backup;
+use super::writer::{Backup, TimelineState};
 use crate::Error;
+use crate::format::{Manifest, Object};
 
 const POLL: Duration = Duration::from_millis(50);
 
@@ -50,7 +51,11 @@ pub(super) async fn flush(
             if let Ok(Some(state)) = Rows::read(env).await.map(|rows| timeline(&rows)) {
                 latest = state.latest();
                 if latest.is_some() && wanted.is_some_and(|it| it <= state.checked.version) {
-                    return;
+                    if !has_lost_snapshot(env, settings, &state).await {
+                        return;
+                    }
+                    // The writer notices this too, and begins a new timeline.
+                    latest = None;
                 }
             }
             sleep(POLL).await;
@@ -58,6 +63,17 @@ pub(super) async fn flush(
     };
     let complete = timeout(limit, waiting).await.is_ok();
     BackupStopped { complete, latest }
+}
+
+/// Returns true if the newest manifest is missing or damaged, as after the bucket was emptied.
+async fn has_lost_snapshot(env: &Env, settings: &Continuous, state: &TimelineState) -> bool {
+    // A gateway that cannot reach the bucket believes the writer.
+    let (Some(snapshot), Ok(store)) = (state.last_snapshot, env.open(&settings.location).await)
+    else {
+        return false;
+    };
+    let loaded = store.load::<Manifest>(&state.id, Object::Manifest(snapshot.number)).await;
+    loaded.is_err_and(|error| error.is_damage())
 }
 
 /// Asks for the latest version, and returns it. Of concurrent requests the highest stays, because each reads the row.

@@ -112,6 +112,32 @@ fn a_start_with_a_wrong_clock_expires_nothing_and_the_outage_is_refused() {
 }
 
 #[test]
+fn commits_after_a_long_shutdown_are_newer_than_an_earlier_one_off_backup() {
+    with_backup(json!({}), async |bed, bucket| {
+        sleep(6 * SECOND).await;
+        bed.service.until(200, "POST /v1/backup/create {}").await;
+        sleep(3 * SECOND).await;
+        bed.power(0).await;
+        sleep(15 * SECOND).await;
+        bed.power(1).await;
+        let last = write(bed).await;
+        sleep(10 * SECOND).await;
+        assert!(planned(bed, &bucket, At::Latest).await.expect("a plan") >= last);
+    });
+}
+
+#[test]
+fn an_emptied_bucket_is_not_reported_as_finished() {
+    with_backup(json!({}), async |bed, bucket| {
+        bucket.objects().clear();
+        let last = write(bed).await;
+        let finished = bed.service.send("POST /v1/backup/finish").await.json();
+        let is_restorable = planned(bed, &bucket, At::Latest).await.is_ok_and(|it| it >= last);
+        assert!(finished["continuous"]["complete"] == false || is_restorable, "{finished}");
+    });
+}
+
+#[test]
 fn a_long_ttl_causes_no_uploads() {
     with_backup(json!({}), async |bed, bucket| {
         bed.anonymous.until(200, "PUT /v1/keys/licence?ttl=30d v").await;

@@ -60,7 +60,10 @@ impl Writer<'_> {
     /// Writes segments until the backup is stopped or its settings change.
     pub(super) async fn write_segments(&self) -> Result<(), Error> {
         let limits = self.env.limits;
-        self.state().await?.confirm(&mut self.env.clock());
+        // A one-off timeline has only this gateway's own times, which prove nothing.
+        if self.retention_ms().is_some() {
+            self.state().await?.confirm(&mut self.env.clock());
+        }
         self.resume().await?;
         let mut buffer = Buffer::after(self.state().await?.to);
         let (started, mut uploaded) = (Instant::now(), None::<Instant>);

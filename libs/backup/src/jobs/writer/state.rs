@@ -67,7 +67,7 @@ pub(in crate::jobs) struct SnapshotState {
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(in crate::jobs) struct Completed {
-    pub(super) number: u64,
+    pub(in crate::jobs) number: u64,
     pub(in crate::jobs) point: Point,
     pub(in crate::jobs) rows: u64,
     pub(super) bytes: u64,
