@@ -139,6 +139,17 @@ async fn serve(
         let _ = waiting.reply.send(Err(Failure::new(ErrorCode::Unsatisfiable, detail)));
         return Ok(());
     }
+    // The order would be accepted and then withdrawn at the next look.
+    if let ConfigChange::Shards(ChangeShards { change: ShardChange::Move { to, .. } }) =
+        &waiting.request.change
+        && history.advances.unfit(Instant::now()).contains(to)
+    {
+        let detail = format!(
+            "{to} receives no shards for now, because a copy to it has stalled; choose another node, or retry after 20 times storage_lost_ms"
+        );
+        let _ = waiting.reply.send(Err(Failure::new(ErrorCode::Unsatisfiable, detail)));
+        return Ok(());
+    }
     carry_out(ctx, current, account, waiting).await
 }
 
