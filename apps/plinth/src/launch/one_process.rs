@@ -3,18 +3,19 @@
 //! A node's processes share its machine's fate anyway. In one process they need less memory, and what they say to
 //! each other no socket. A worker that ends or panics still ends alone.
 //!
-//! The coordinator and the director each have a thread of their own. Their heartbeats would otherwise wait in the same
+//! The coordinator and the director each have threads of their own. Their heartbeats would otherwise wait in the same
 //! queue as users' requests, and a busy node would look dead.
 
 use std::io;
 use std::path::Path;
 use std::sync::OnceLock;
+use std::time::Duration;
 
 use clap::Parser as _;
 use plinth_foreman::spawner::Arguments;
 use plinth_foreman::{Process, ProcessId, Spawner, WorkerOrder};
 use plinth_types::ServiceKind;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::watch;
 
 use super::in_process::Task;
@@ -49,7 +50,7 @@ impl Spawner for NodeTasks {
     }
 }
 
-/// Returns the thread that workers of this kind have to themselves, if any. It lasts as long as the process.
+/// Returns the runtime that workers of this kind have to themselves, if any. It lasts as long as the process.
 fn own_thread(kind: ServiceKind) -> io::Result<Option<&'static Runtime>> {
     static COORDINATOR: OnceLock<Runtime> = OnceLock::new();
     static DIRECTOR: OnceLock<Runtime> = OnceLock::new();
@@ -60,12 +61,32 @@ fn own_thread(kind: ServiceKind) -> io::Result<Option<&'static Runtime>> {
     };
     if thread.get().is_none() {
         let mut builder = Builder::new_multi_thread();
-        builder.worker_threads(1).thread_name(name).thread_stack_size(STACK).enable_all();
-        if let Err(surplus) = thread.set(builder.build()?) {
+        // The second thread sends heartbeats while the first encodes a large configuration.
+        builder.worker_threads(2).thread_name(name).thread_stack_size(STACK).enable_all();
+        let runtime = builder.build()?;
+        keep_timers_running(runtime.handle().clone())?;
+        if let Err(surplus) = thread.set(runtime) {
             surplus.shutdown_background();
         }
     }
     Ok(thread.get())
+}
+
+/// Wakes an idle thread of a runtime regularly. Tokio leaves timers and sockets to the thread that last waited for them,
+/// so they stand still while that thread computes, even if another one is idle.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "this thread must not depend on the runtime's timers"
+)]
+fn keep_timers_running(runtime: Handle) -> io::Result<()> {
+    const PERIOD: Duration = Duration::from_millis(50);
+    let wake = move || {
+        loop {
+            std::thread::sleep(PERIOD);
+            drop(runtime.spawn(std::future::ready(())));
+        }
+    };
+    std::thread::Builder::new().name("waker".to_owned()).spawn(wake).map(drop)
 }
 
 /// The service that a command runs.
