@@ -12,7 +12,10 @@ use tracing::Instrument as _;
 
 use super::claim::{Claim, Config, Job, JobKind};
 use super::env::Env;
-use crate::{Error, Verification, verify};
+use super::supervisor::Rows;
+use super::writer::Backup;
+use crate::format::{Object, Segment};
+use crate::{Error, Store, Verification, verify};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Verify {
@@ -54,13 +57,31 @@ async fn run(env: &Env, claim: &Claim<'_, Verify>) -> Result<(), Error> {
         result = verifying.instrument(backup_span("verify", &env.gateway)) => result,
         never = record_progress(claim, updates) => match never {},
     };
-    let result = match result {
+    let mut result = match result {
         Err(error) if error.needs_operator() => {
             Verification { problems: vec![error.to_string()], ..Verification::default() }
         }
         result => result?,
     };
+    let end = check_last_segment(env, &store).await?;
+    result.problems.extend(end.filter(|problem| !result.problems.contains(problem)));
     claim.save(|job| (job.result, job.is_done) = (result, true)).await.map(drop)
+}
+
+/// Returns a problem if the continuous backup's last upload is lost. The objects alone cannot show this, because a log
+/// without its newest segments looks like an older, complete one.
+async fn check_last_segment(env: &Env, store: &Store) -> Result<Option<String>, Error> {
+    let backup = Rows::read(env).await?.record::<Backup>(JobKind::Continuous).map(|it| it.job);
+    let is_on = env.topology()?.backups().continuous.is_some();
+    let state =
+        backup.filter(|it| is_on && it.location == store.location).and_then(|it| it.timeline);
+    let Some((number, state)) = state.and_then(|it| Some((it.next.checked_sub(1)?, it))) else {
+        return Ok(None);
+    };
+    match store.load::<Segment>(&state.id, Object::Segment(number)).await {
+        Err(error) if error.needs_operator() => Ok(Some(error.to_string())),
+        result => result.map(|_| None),
+    }
 }
 
 async fn record_progress(

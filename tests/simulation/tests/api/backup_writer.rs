@@ -138,6 +138,21 @@ fn an_emptied_bucket_is_not_reported_as_finished() {
 }
 
 #[test]
+fn a_verification_notices_that_the_newest_segment_is_gone() {
+    with_backup(json!({}), async |bed, bucket| {
+        write(bed).await;
+        sleep(4 * SECOND).await;
+        let newest = bucket.objects().keys().rfind(|name| name.contains("/log/")).cloned();
+        let newest = newest.expect("a segment");
+        bucket.objects().remove(&newest);
+        bed.service.until(200, "POST /v1/backup/verify {}").await;
+        sleep(3 * SECOND).await;
+        let status = bed.service.until(200, "GET /v1/backup").await.json();
+        assert!(status["verify"].to_string().contains(&newest), "{status}");
+    });
+}
+
+#[test]
 fn a_long_ttl_causes_no_uploads() {
     with_backup(json!({}), async |bed, bucket| {
         bed.anonymous.until(200, "PUT /v1/keys/licence?ttl=30d v").await;

@@ -18,7 +18,7 @@ const OBJECT_COST: u64 = 16 << 10;
 pub(in crate::jobs) struct TimelineState {
     pub(in crate::jobs) id: String,
     /// The number of the next segment.
-    pub(super) next: u64,
+    pub(in crate::jobs) next: u64,
     /// The token of the last segment.
     pub(super) token: u64,
     /// The version that the uploaded segments reach.
