@@ -32,9 +32,15 @@ impl Rows {
         if env.topology()?.live.recorded.config.format_level < BACKUP_LEVEL {
             return Ok(Rows::default());
         }
-        let range = KeyRange::of_prefix(&[BACKUP_KEYS, b"job/"].concat().into());
-        let page = env.database.scan(&range, env.mark().await?.version, 100, WITHIN).await?;
-        Ok(Rows(page.rows.into_iter().map(|row| (row.key, row.value)).collect()))
+        let mut rest = Some(KeyRange::of_prefix(&[BACKUP_KEYS, b"job/"].concat().into()));
+        let (version, mut rows) = (env.mark().await?.version, BTreeMap::new());
+        // A page can end early, and a job whose row is missed would be taken for absent.
+        while let Some(range) = rest.filter(|range| !range.is_empty()) {
+            let page = env.database.scan(&range, version, 100, WITHIN).await?;
+            rows.extend(page.rows.into_iter().map(|row| (row.key, row.value)));
+            rest = page.rest;
+        }
+        Ok(Rows(rows))
     }
 
     pub(super) fn get(&self, key: &Key) -> Option<&Value> {

@@ -18,11 +18,19 @@ const DAY_MS: i64 = 86_400_000;
 const URL: &str = "s3://backup";
 
 /// Runs a test on one node, once the backup with these settings is restorable.
-fn with_backup(mut settings: Value, test: impl AsyncFnOnce(&Testbed, MemoryBucket) + 'static) {
+fn with_backup(settings: Value, test: impl AsyncFnOnce(&Testbed, MemoryBucket) + 'static) {
+    with_backup_on(Shape::default(), settings, test);
+}
+
+fn with_backup_on(
+    shape: Shape,
+    mut settings: Value,
+    test: impl AsyncFnOnce(&Testbed, MemoryBucket) + 'static,
+) {
     let bucket = MemoryBucket::default();
     let parameters =
         Parameters { replication: 1, config_team: 1, logs: 1, ..Parameters::default() };
-    let mut shape = Shape { nodes: 1, coordinators: 1, parameters, ..Shape::default() };
+    let mut shape = Shape { nodes: 1, coordinators: 1, parameters, ..shape };
     shape.tuning.destinations = Arc::new(bucket.clone());
     settings["location"] = json!({"url": URL});
     let run = async move |bed: &Testbed| {
@@ -149,6 +157,18 @@ fn a_verification_notices_that_the_newest_segment_is_gone() {
         sleep(3 * SECOND).await;
         let status = bed.service.until(200, "GET /v1/backup").await.json();
         assert!(status["verify"].to_string().contains(&newest), "{status}");
+    });
+}
+
+#[test]
+fn every_job_is_run_and_reported_when_their_rows_fill_several_pages() {
+    let mut shape = Shape::default();
+    shape.tuning.storage.read_bytes = 100;
+    with_backup_on(shape, json!({}), async |bed, _| {
+        bed.service.until(200, "POST /v1/backup/verify {}").await;
+        sleep(3 * SECOND).await;
+        let status = bed.service.until(200, "GET /v1/backup").await.json();
+        assert_eq!(status["verify"]["state"], "done", "{status}");
     });
 }
 
