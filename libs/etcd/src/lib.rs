@@ -1,0 +1,1 @@
+//! The messages of etcd's v3 API.

@@ -1,0 +1,1 @@
+//! Conformance tests of etcd's API, with etcd's own clients.
