@@ -1,49 +1,272 @@
-//! Bounds the memory of responses with many values. Those with one value are bounded by the number of requests.
+//! Bounds the memory of responses by bytes.
+//!
+//! A request reserves memory before it reads, and may enlarge its [`Reservation`] as it learns how large the response
+//! is. Responses that grow while they hold memory could wait for each other forever. So one of them at a time may
+//! *overdraw* the budget: it never waits, and its memory comes back when it is sent. No response may exceed the budget,
+//! so all of them together take at most twice that.
 
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use plinth_api::ErrorCode;
-use plinth_service::{ByteBudget, Failure, HeldBytes};
-use plinth_types::VALUE_LIMIT;
+use plinth_service::Failure;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
 
-/// Bytes of keys and values that responses may hold at a time. A response reserves its largest possible size before
-/// anything is read.
+/// A response up to this size is not counted, so that small reads never wait for large ones. The number of requests
+/// bounds such responses.
+pub(crate) const UNCOUNTED_BYTES: usize = 16 << 10;
+
+/// Bytes of keys and values that responses may hold at a time. A clone is the same budget.
 #[derive(Clone, Debug)]
-pub(crate) struct ResponseBudget(ByteBudget);
+pub(crate) struct ResponseBudget(Arc<Mutex<Ledger>>);
 
-/// A part of the budget, to be kept until the response is sent.
 #[derive(Debug, Default)]
-pub(crate) struct Reservation {
-    bytes: Option<HeldBytes>,
+struct Ledger {
+    limit: usize,
+    used: usize,
+    /// Reservations are numbered in the order in which they first needed memory, from 1.
+    last_number: u64,
+    /// At most one request for each reservation. The oldest reservation is served first.
+    waiting: BTreeMap<u64, Waiter>,
+    /// The reservation that may exceed the limit.
+    overdrawn: Option<u64>,
 }
 
-impl Reservation {
-    pub(crate) fn is_empty(&self) -> bool {
-        self.bytes.is_none()
+#[derive(Debug)]
+struct Waiter {
+    bytes: usize,
+    /// True if the reservation holds memory, which others may be waiting for.
+    is_growing: bool,
+    granted: oneshot::Sender<()>,
+}
+
+impl Ledger {
+    /// Counts `bytes` for a reservation, unless it must wait. The caller ensures that it is the reservation's turn.
+    fn grant(&mut self, number: u64, bytes: usize, is_growing: bool) -> bool {
+        if self.used + bytes > self.limit {
+            if !is_growing || self.overdrawn.is_some_and(|other| other != number) {
+                return false;
+            }
+            self.overdrawn = Some(number);
+        }
+        self.used += bytes;
+        true
+    }
+
+    /// Takes `bytes` back, and serves the waiting requests that now fit.
+    fn release(&mut self, bytes: usize) {
+        self.used -= bytes;
+        if self.used <= self.limit {
+            self.overdrawn = None;
+        }
+        while let Some((number, waiter)) = self.waiting.pop_first() {
+            if !self.grant(number, waiter.bytes, waiter.is_growing) {
+                self.waiting.insert(number, waiter);
+                return;
+            }
+            // A request that was cancelled meanwhile gives the bytes back in `Pending::drop`.
+            let _ = waiter.granted.send(());
+        }
     }
 }
 
 impl ResponseBudget {
     pub(crate) fn new(bytes: usize) -> ResponseBudget {
-        ResponseBudget(ByteBudget::new(bytes))
+        ResponseBudget(Arc::new(Mutex::new(Ledger { limit: bytes, ..Ledger::default() })))
     }
 
-    /// Waits for free space in the order of arrival, or fails with `overloaded`.
+    fn ledger(&self) -> MutexGuard<'_, Ledger> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Reserves `bytes`, which may be 0. This and each later growth wait for at most `within`.
+    ///
+    /// # Errors
+    /// As [`Reservation::grow_to`].
     pub(crate) async fn take(
         &self,
         bytes: usize,
         within: Duration,
     ) -> Result<Reservation, Failure> {
-        if bytes <= VALUE_LIMIT {
-            return Ok(Reservation::default());
+        let mut reservation = Reservation { budget: self.clone(), within, number: 0, bytes: 0 };
+        reservation.grow_to(bytes).await?;
+        Ok(reservation)
+    }
+}
+
+/// A part of the budget, to be kept until the response is sent.
+#[derive(Debug)]
+pub(crate) struct Reservation {
+    budget: ResponseBudget,
+    within: Duration,
+    /// 0 until it first needs memory.
+    number: u64,
+    bytes: usize,
+}
+
+impl Reservation {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.bytes == 0
+    }
+
+    /// Waits until the reservation covers a response of `bytes` in all. Call it before each read, with the size so far
+    /// plus the most that the read can add. After an error or a cancellation the reservation is unchanged.
+    ///
+    /// # Errors
+    /// `limit_exceeded` if `bytes` is more than the whole budget, and `overloaded` if the wait times out.
+    pub(crate) async fn grow_to(&mut self, bytes: usize) -> Result<(), Failure> {
+        if bytes <= self.bytes.max(UNCOUNTED_BYTES) {
+            return Ok(());
         }
-        let Some(held) = self.0.hold(bytes, within).await else {
-            let detail = format!(
-                "the response buffer of this gateway ({} bytes) is full; read less at a time, or retry shortly",
-                self.0.bytes()
-            );
-            return Err(Failure::new(ErrorCode::Overloaded, detail));
+        let (more, is_growing) = (bytes - self.bytes, self.bytes > 0);
+        let (granted, limit) = {
+            let mut ledger = self.budget.ledger();
+            if bytes > ledger.limit {
+                return Err(too_large(bytes, ledger.limit));
+            }
+            if !is_growing {
+                ledger.last_number += 1;
+                self.number = ledger.last_number;
+            }
+            // The overdrawn reservation passes the queue, because the queue waits for it.
+            let is_first = ledger.waiting.keys().next().is_none_or(|first| self.number < *first);
+            let has_turn = is_first || ledger.overdrawn == Some(self.number);
+            if has_turn && ledger.grant(self.number, more, is_growing) {
+                self.bytes = bytes;
+                return Ok(());
+            }
+            let (sender, granted) = oneshot::channel();
+            ledger.waiting.insert(self.number, Waiter { bytes: more, is_growing, granted: sender });
+            (granted, ledger.limit)
         };
-        Ok(Reservation { bytes: Some(held) })
+        let pending = Pending { budget: &self.budget, number: self.number, bytes: more };
+        // Boxed, because few requests wait and all of them move this future.
+        if Box::pin(timeout(self.within, granted)).await.is_err() {
+            return Err(overloaded(limit));
+        }
+        std::mem::forget(pending);
+        self.bytes = bytes;
+        Ok(())
+    }
+
+    /// Grows an empty reservation to `bytes` if at least half of the budget stays free. Never waits.
+    #[expect(dead_code, reason = "reads of single values will use it")]
+    pub(crate) fn grow_if_idle(&mut self, bytes: usize) -> bool {
+        let mut ledger = self.budget.ledger();
+        if !self.is_empty() || !ledger.waiting.is_empty() || ledger.used + bytes > ledger.limit / 2
+        {
+            return false;
+        }
+        ledger.last_number += 1;
+        ledger.used += bytes;
+        (self.number, self.bytes) = (ledger.last_number, bytes);
+        true
+    }
+
+    /// Gives back what a response of `bytes` does not need.
+    pub(crate) fn shrink_to(&mut self, bytes: usize) {
+        let kept = if bytes <= UNCOUNTED_BYTES { 0 } else { bytes.min(self.bytes) };
+        if kept < self.bytes {
+            let mut ledger = self.budget.ledger();
+            if kept == 0 && ledger.overdrawn == Some(self.number) {
+                ledger.overdrawn = None;
+            }
+            ledger.release(std::mem::replace(&mut self.bytes, kept) - kept);
+        }
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.shrink_to(0);
+    }
+}
+
+/// Withdraws a request for memory when its caller stops waiting.
+struct Pending<'a> {
+    budget: &'a ResponseBudget,
+    number: u64,
+    bytes: usize,
+}
+
+impl Drop for Pending<'_> {
+    fn drop(&mut self) {
+        let mut ledger = self.budget.ledger();
+        let was_granted = ledger.waiting.remove(&self.number).is_none();
+        // Even if nothing comes back, the request behind this one may fit.
+        ledger.release(if was_granted { self.bytes } else { 0 });
+    }
+}
+
+fn overloaded(limit: usize) -> Failure {
+    let detail = format!(
+        "the response buffer of this gateway ({limit} bytes) is full; read less at a time, or retry shortly"
+    );
+    Failure::new(ErrorCode::Overloaded, detail)
+}
+
+fn too_large(bytes: usize, limit: usize) -> Failure {
+    let detail = format!(
+        "the response needs {bytes} bytes, but the response buffer of this gateway has {limit}; read less at a time"
+    );
+    let failure = Failure::new(ErrorCode::LimitExceeded, detail);
+    failure.with("limit_bytes", limit).with("actual_bytes", bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures::FutureExt as _;
+    use futures::future::join_all;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+    const WAIT: Duration = Duration::from_secs(5);
+
+    #[tokio::test(start_paused = true)]
+    async fn responses_wait_in_order_and_small_ones_never() {
+        let budget = ResponseBudget::new(16 * MIB);
+        let mut first = budget.take(12 * MIB, WAIT).await.unwrap();
+        let mut large = pin!(budget.take(8 * MIB, WAIT));
+        assert!(large.as_mut().now_or_never().is_none());
+        assert!(budget.take(MIB, WAIT).now_or_never().is_none(), "it must not pass the queue");
+        assert!(budget.take(UNCOUNTED_BYTES, WAIT).await.unwrap().is_empty());
+        first.shrink_to(8 * MIB);
+        let _large = large.now_or_never().unwrap().unwrap();
+        assert_eq!(budget.take(MIB, WAIT).await.unwrap_err().0.code, ErrorCode::Overloaded);
+        assert_eq!(first.grow_to(17 * MIB).await.unwrap_err().0.code, ErrorCode::LimitExceeded);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn growing_responses_all_finish_within_twice_the_budget() {
+        let budget = ResponseBudget::new(16 * MIB);
+        let respond = async |_| {
+            let mut reservation = budget.take(0, WAIT).await?;
+            for size in 1..=12 {
+                reservation.grow_to(size * MIB).await?;
+                assert!(budget.ledger().used <= 32 * MIB);
+                sleep(Duration::from_millis(1)).await;
+            }
+            Ok::<_, Failure>(())
+        };
+        assert!(join_all((0..100).map(respond)).await.iter().all(Result::is_ok));
+        assert_eq!(budget.ledger().used, 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_cancelled_request_returns_what_it_was_granted() {
+        let budget = ResponseBudget::new(MIB);
+        let first = budget.take(MIB, WAIT).await.unwrap();
+        let mut second = Box::pin(budget.take(MIB, WAIT));
+        assert!(second.as_mut().now_or_never().is_none());
+        drop(first);
+        assert_eq!(budget.ledger().used, MIB);
+        drop(second);
+        assert_eq!(budget.ledger().used, 0);
     }
 }

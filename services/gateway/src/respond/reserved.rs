@@ -6,15 +6,18 @@ use std::task::{Context, Poll, ready};
 use axum::body::Body;
 use axum::response::Response;
 use bytes::Bytes;
-use http_body::{Frame, SizeHint};
+use http_body::{Body as _, Frame, SizeHint};
 
 use crate::execute::Reservation;
 
 /// Bytes handed to the connection at a time. The connection drops a body as soon as it has the last piece.
 const PIECE: usize = 256 << 10;
 
-/// Keeps `reservation` until the response is sent or abandoned.
-pub(crate) fn until_sent(reservation: Reservation, response: Response) -> Response {
+/// Keeps as much of `reservation` as the response needs, until it is sent or abandoned.
+pub(crate) fn until_sent(mut reservation: Reservation, response: Response) -> Response {
+    if let Some(bytes) = response.body().size_hint().upper() {
+        reservation.shrink_to(usize::try_from(bytes).unwrap_or(usize::MAX));
+    }
     if reservation.is_empty() {
         return response;
     }
@@ -73,9 +76,6 @@ mod tests {
     use std::time::Duration;
 
     use axum::response::IntoResponse as _;
-    use http_body::Body as _;
-    use plinth_api::ErrorCode;
-    use plinth_types::VALUE_LIMIT;
 
     use super::*;
     use crate::execute::ResponseBudget;
@@ -105,20 +105,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn large_answers_wait_for_each_other_until_they_are_sent() {
-        let budget = ResponseBudget::new(16 << 20);
-        let first = budget.take(8 << 20, SHORT).await.expect("room");
-        let second = budget.take(8 << 20, SHORT).await.expect("room");
-        let refused = budget.take(VALUE_LIMIT + (1 << 10), SHORT).await.expect_err("no room");
-        assert_eq!(refused.0.code, ErrorCode::Overloaded);
-        budget.take(VALUE_LIMIT, SHORT).await.expect("one value needs none");
-
-        let answer = until_sent(first, "said".into_response());
-        assert_eq!(answer.body().size_hint().exact(), Some(4), "its length is known");
-        budget.take(8 << 20, SHORT).await.expect_err("it is not sent yet");
-        drop(answer);
-        budget.take(8 << 20, SHORT).await.expect("room again");
-        drop(second);
-        budget.take(1 << 30, SHORT).await.expect("the whole room is enough for any");
+    async fn a_response_keeps_only_the_memory_that_it_needs() {
+        let budget = ResponseBudget::new(8 << 20);
+        let taken = budget.take(8 << 20, SHORT).await.expect("room");
+        let _response = until_sent(taken, vec![0; 1 << 20].into_response());
+        let _rest = budget.take(7 << 20, SHORT).await.expect("the rest is free");
+        budget.take(1 << 20, SHORT).await.expect_err("it is not sent yet");
     }
 }
