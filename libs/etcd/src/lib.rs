@@ -1,1 +1,22 @@
-//! The messages of etcd's v3 API.
+//! The messages and errors of etcd's v3 API. No I/O.
+//!
+//! Each message has two encodings: protobuf, through [`prost::Message`], and etcd's JSON mapping, through `serde`.
+//!
+//! ```
+//! let put: plinth_etcd::PutRequest = serde_json::from_str(r#"{"key": "aGk=", "lease": "7"}"#).unwrap();
+//! assert_eq!((&put.key[..], put.lease), (&b"hi"[..], 7));
+//! ```
+
+mod json;
+#[macro_use]
+mod macros;
+mod messages;
+mod status;
+
+pub use messages::cluster::*;
+pub use messages::concurrency::*;
+pub use messages::kv::*;
+pub use messages::lease::*;
+pub use messages::watch::*;
+pub use status::Status;
+pub use tonic::Code;

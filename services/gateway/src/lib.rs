@@ -19,6 +19,8 @@
 mod access;
 mod cluster;
 mod config;
+#[allow(dead_code, reason = "no transport calls the handlers yet")]
+mod etcd;
 mod execute;
 mod parse;
 mod request;

@@ -58,9 +58,10 @@ fn allowed(krate: &str) -> Option<&'static [&'static str]> {
         "plinth-client",
         "plinth-jwt",
         "plinth-backup",
+        "plinth-etcd",
     ];
     Some(match krate {
-        "plinth-types" | "plinth-journal" | "plinth-jaeger-ui" => &[],
+        "plinth-types" | "plinth-journal" | "plinth-jaeger-ui" | "plinth-etcd" => &[],
         "plinth-system-config" | "plinth-runtime" => &["plinth-types"],
         "plinth-telemetry" => &["plinth-types", "plinth-tls"],
         "plinth-tls" => &["plinth-runtime"],

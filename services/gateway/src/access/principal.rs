@@ -132,6 +132,7 @@ impl Principal {
              administrator for a larger quota"
         );
         Err(Failure::new(ErrorCode::LimitExceeded, detail)
+            .with("quota", "storage_bytes")
             .with("limit", limit)
             .with("actual", stored.total()))
     }

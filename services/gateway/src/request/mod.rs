@@ -2,6 +2,8 @@
 
 mod condition;
 mod errors;
+#[allow(dead_code, reason = "no transport calls the handlers yet")]
+mod etcd_error;
 mod idempotency;
 mod listing;
 mod plan;
@@ -10,6 +12,7 @@ mod session;
 
 pub(crate) use condition::{Expected, tag};
 pub(crate) use errors::{ended, failed, invalid, outcome_unknown, system_key, undecided};
+pub(crate) use etcd_error::EtcdError;
 pub(crate) use idempotency::IdempotencyKey;
 pub(crate) use listing::{ANSWER_BYTES, Cursor, Listing, MAX_ROWS, max_bytes, range_of};
 pub(crate) use plan::{Plan, READ_BYTES, ReadSpec};

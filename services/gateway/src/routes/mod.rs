@@ -12,7 +12,7 @@ mod page;
 pub(crate) mod state;
 mod transactions;
 mod watches;
-mod write_gate;
+pub(crate) mod write_gate;
 
 use plinth_service::{Routes, SharedRoutes};
 

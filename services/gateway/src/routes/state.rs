@@ -74,19 +74,19 @@ impl Gateway {
         })))
     }
 
-    pub(super) fn context(&self) -> &Context {
+    pub(crate) fn context(&self) -> &Context {
         &self.0.context
     }
 
-    pub(super) fn config(&self) -> &Config {
+    pub(crate) fn config(&self) -> &Config {
         &self.0.config
     }
 
-    pub(super) fn gatekeeper(&self) -> &Gatekeeper {
+    pub(crate) fn gatekeeper(&self) -> &Gatekeeper {
         &self.0.gatekeeper
     }
 
-    pub(super) fn engine(&self) -> &Engine {
+    pub(crate) fn engine(&self) -> &Engine {
         &self.0.engine
     }
 
@@ -115,11 +115,11 @@ impl Gateway {
     }
 
     /// Returns a permit for one request for data, unless too many are in flight.
-    pub(super) fn request_permit(&self) -> Option<OwnedSemaphorePermit> {
+    pub(crate) fn request_permit(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.0.requests).try_acquire_owned().ok()
     }
 
-    pub(super) fn write_gate(&self) -> &WriteGate {
+    pub(crate) fn write_gate(&self) -> &WriteGate {
         &self.0.write_gate
     }
 

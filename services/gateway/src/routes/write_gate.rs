@@ -10,14 +10,14 @@ const CLOSED_FOR: Duration = Duration::from_secs(15);
 const POLL: Duration = Duration::from_millis(5);
 
 #[derive(Default)]
-pub(super) struct WriteGate {
+pub(crate) struct WriteGate {
     closed_until: Mutex<Option<Instant>>,
     /// Each write in flight has a clone.
     in_flight: Arc<()>,
 }
 
 /// Counts as a write in flight until it is dropped.
-pub(super) struct WritePermit {
+pub(crate) struct WritePermit {
     _counted: Arc<()>,
 }
 
@@ -30,7 +30,7 @@ impl WriteGate {
         self.closed_until().is_some_and(|until| Instant::now() < until)
     }
 
-    pub(super) fn enter(&self) -> Option<WritePermit> {
+    pub(crate) fn enter(&self) -> Option<WritePermit> {
         // Counted first, so that `close` either sees this write or has made it fail.
         let permit = WritePermit { _counted: Arc::clone(&self.in_flight) };
         (!self.is_closed()).then_some(permit)

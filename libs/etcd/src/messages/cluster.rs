@@ -1,0 +1,109 @@
+//! The supported calls of the Cluster, Maintenance and Auth services.
+
+use super::kv::ResponseHeader;
+
+enumerations! {
+    /// The operation of an [`AlarmRequest`].
+    AlarmAction {
+        /// Lists the alarms.
+        0 Get = "GET",
+        /// Raises an alarm.
+        1 Activate = "ACTIVATE",
+        /// Clears an alarm.
+        2 Deactivate = "DEACTIVATE",
+    }
+}
+
+messages! {
+    /// A server that clients may use.
+    Member {
+        /// The id in its response headers.
+        1 id: uint64 as "ID",
+        /// A name for people.
+        2 name: string,
+        /// Where other members reach it.
+        3 peer_urls: [string] as "peerURLs",
+        /// Where clients reach it.
+        4 client_urls: [string] as "clientURLs",
+    }
+
+    /// Lists the members.
+    MemberListRequest {
+        /// Asks for a list that is not stale.
+        1 linearizable: bool,
+    }
+
+    /// The result of a [`MemberListRequest`].
+    MemberListResponse {
+        /// Carries no revision.
+        1 header: ResponseHeader,
+        /// The members.
+        2 members: [Member],
+    }
+
+    /// Asks for a member's state.
+    StatusRequest {}
+
+    /// The result of a [`StatusRequest`].
+    StatusResponse {
+        /// Carries the latest revision.
+        1 header: ResponseHeader,
+        /// The release of etcd, by which clients choose features.
+        2 version: string,
+        /// The allocated size of the data in bytes.
+        3 db_size: int64 as "dbSize",
+        /// The id of the leading member, or 0 if there is none.
+        4 leader: uint64,
+        /// The position of the last commit.
+        5 raft_index: uint64 as "raftIndex",
+        /// As [`ResponseHeader::raft_term`].
+        6 raft_term: uint64 as "raftTerm",
+        /// The position of the last applied commit.
+        7 raft_applied_index: uint64 as "raftAppliedIndex",
+        /// The member's problems.
+        8 errors: [string],
+        /// The used size of the data in bytes.
+        9 db_size_in_use: int64 as "dbSizeInUse",
+    }
+
+    /// Lists or changes alarms.
+    AlarmRequest {
+        /// The operation.
+        1 action: (enum AlarmAction),
+    }
+
+    /// The result of an [`AlarmRequest`], without alarms.
+    AlarmResponse {
+        /// Carries no revision.
+        1 header: ResponseHeader,
+    }
+
+    /// Exchanges a password for a token.
+    AuthenticateRequest {
+        /// The user.
+        1 name: string,
+        /// The user's password.
+        2 password: string,
+    }
+
+    /// The result of an [`AuthenticateRequest`].
+    AuthenticateResponse {
+        /// Carries no revision.
+        1 header: ResponseHeader,
+        /// The token to send with later calls.
+        2 token: string,
+    }
+
+    /// Asks whether callers must authenticate.
+    AuthStatusRequest {}
+
+    /// The result of an [`AuthStatusRequest`].
+    AuthStatusResponse {
+        /// Carries no revision.
+        1 header: ResponseHeader,
+        /// True if the cluster has users.
+        2 enabled: bool,
+        /// Grows with each change to users.
+        3 auth_revision: uint64 as "authRevision",
+    }
+}
