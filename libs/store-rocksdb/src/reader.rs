@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use plinth_store::{Direction, Reader, Rows, StoreError, Table};
+use plinth_store::{Direction, Reader, ScanLimit, Scanned, StoreError, Table};
 use rocksdb::{ErrorKind, ReadOptions};
 use serde::Deserialize;
 use serde::de::value::{Error, StrDeserializer};
@@ -64,19 +64,18 @@ impl Reader for RocksReader {
         })
     }
 
-    fn scan(
+    fn scan_part(
         &self,
         table: Table,
         from: &[u8],
         to: Option<&[u8]>,
         direction: Direction,
-        limit: usize,
-    ) -> Result<Rows, StoreError> {
+        limit: ScanLimit,
+    ) -> Result<Scanned, StoreError> {
         self.engine.check()?;
         let family = self.engine.table(table)?;
-        let mut rows = Rows::new();
-        if limit == 0 || to.is_some_and(|to| from >= to) {
-            return Ok(rows);
+        if to.is_some_and(|to| from >= to) {
+            return Ok(limit.take([]));
         }
         let mut options = options(&self.engine, self.tier)?;
         options.set_iterate_lower_bound(from);
@@ -88,17 +87,18 @@ impl Reader for RocksReader {
             Direction::Forward => cursor.seek_to_first(),
             Direction::Reverse => cursor.seek_to_last(),
         }
-        while let Some((key, value)) = cursor.item() {
-            rows.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
-            if rows.len() == limit {
-                return Ok(rows);
-            }
+        let mut is_first = true;
+        // The cursor moves only when another row is wanted, because a step may have to read the disk.
+        let scanned = limit.take(std::iter::from_fn(|| {
             match direction {
+                _ if std::mem::take(&mut is_first) => {}
                 Direction::Forward => cursor.next(),
                 Direction::Reverse => cursor.prev(),
             }
-        }
+            let (key, value) = cursor.item()?;
+            Some((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)))
+        }));
         cursor.status().map_err(|error| self.error(error))?;
-        Ok(rows)
+        Ok(scanned)
     }
 }

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use plinth_store::{
-    Batch, Change, Direction, DirectoryLock, Durability, GroupCommit, Reader, Rows, Store,
-    StoreError, Table,
+    Batch, Change, Direction, DirectoryLock, Durability, GroupCommit, Reader, ScanLimit, Scanned,
+    Store, StoreError, Table,
 };
 use rocksdb::{DB, DEFAULT_COLUMN_FAMILY_NAME};
 
@@ -116,15 +116,15 @@ impl Reader for RocksStore {
         self.disk.get(table, key)
     }
 
-    fn scan(
+    fn scan_part(
         &self,
         table: Table,
         from: &[u8],
         to: Option<&[u8]>,
         direction: Direction,
-        limit: usize,
-    ) -> Result<Rows, StoreError> {
-        self.disk.scan(table, from, to, direction, limit)
+        limit: ScanLimit,
+    ) -> Result<Scanned, StoreError> {
+        self.disk.scan_part(table, from, to, direction, limit)
     }
 }
 

@@ -340,6 +340,11 @@ pub async fn scans_keep_to_their_limit(disk: &dyn Disk, scratch: &Path) {
     assert_eq!(scan(&*store, b"", None, Direction::Reverse, 2), ["d", "c"]);
     assert_eq!(scan(&*store, b"a", Some(b"d"), Direction::Reverse, 1), ["c"]);
     assert!(scan(&*store, b"", None, Direction::Forward, 0).is_empty());
+    for (bytes, rows, is_cut) in [(1, 1, true), (5, 3, true), (9, 4, false)] {
+        let limit = crate::ScanLimit { rows: 9, bytes };
+        let part = store.scan_part("left", b"", None, Direction::Forward, limit);
+        assert_eq!(part.map(|part| (part.rows.len(), part.is_cut)), Ok((rows, is_cut)));
+    }
 }
 
 /// The same rows, one way and the other, values included.

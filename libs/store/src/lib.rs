@@ -159,6 +159,51 @@ pub enum Direction {
 /// Keys and values, in the order of a scan.
 pub type Rows = Vec<(Bytes, Bytes)>;
 
+/// Where a scan stops.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ScanLimit {
+    /// The most rows.
+    pub rows: usize,
+    /// The scan stops after the row with which its keys and values reach this size.
+    pub bytes: usize,
+}
+
+impl ScanLimit {
+    /// Returns true if a scan that has read so much must stop.
+    #[must_use]
+    pub fn is_reached(self, rows: usize, bytes: usize) -> bool {
+        rows >= self.rows || bytes >= self.bytes
+    }
+
+    /// Takes rows until the limit is reached.
+    pub fn take(self, rows: impl IntoIterator<Item = (Bytes, Bytes)>) -> Scanned {
+        let (mut rows, mut taken, mut bytes) = (rows.into_iter(), Rows::new(), 0);
+        while !self.is_reached(taken.len(), bytes) {
+            let Some((key, value)) = rows.next() else {
+                return Scanned { rows: taken, is_cut: false };
+            };
+            bytes += key.len() + value.len();
+            taken.push((key, value));
+        }
+        Scanned { rows: taken, is_cut: true }
+    }
+}
+
+/// The first rows of a range.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Scanned<Row = (Bytes, Bytes)> {
+    /// In the order of the scan.
+    pub rows: Vec<Row>,
+    /// True if the scan stopped at its limit, so that more rows may follow.
+    pub is_cut: bool,
+}
+
+impl<Row> Default for Scanned<Row> {
+    fn default() -> Self {
+        Scanned { rows: Vec::new(), is_cut: false }
+    }
+}
+
 /// An engine's statistics of one part of a table, such as a file. Groups may overlap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RowGroup {
@@ -178,7 +223,20 @@ pub trait Reader {
     /// [`StoreError::Corrupt`] or [`StoreError::Io`].
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 
-    /// Up to `limit` rows from `from` (inclusive) to `to` (exclusive; `None`: the end).
+    /// Returns the first rows from `from` (inclusive) to `to` (exclusive; `None`: the end).
+    ///
+    /// # Errors
+    /// [`StoreError::Corrupt`] or [`StoreError::Io`].
+    fn scan_part(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: Option<&[u8]>,
+        direction: Direction,
+        limit: ScanLimit,
+    ) -> Result<Scanned, StoreError>;
+
+    /// Returns up to `limit` rows of a range, whatever their size.
     ///
     /// # Errors
     /// [`StoreError::Corrupt`] or [`StoreError::Io`].
@@ -189,7 +247,10 @@ pub trait Reader {
         to: Option<&[u8]>,
         direction: Direction,
         limit: usize,
-    ) -> Result<Rows, StoreError>;
+    ) -> Result<Rows, StoreError> {
+        let limit = ScanLimit { rows: limit, bytes: usize::MAX };
+        Ok(self.scan_part(table, from, to, direction, limit)?.rows)
+    }
 }
 
 /// An ordered key-value store with tables, in one directory, held by one process. Its reads may wait for the disk.

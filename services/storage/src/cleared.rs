@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use plinth_store::{Direction, StoreError};
+use plinth_store::{Direction, Scanned, StoreError};
 use plinth_types::{Key, KeyRange, Version};
 
 use crate::row::Row;
@@ -105,18 +105,22 @@ impl Base for Uncleared<'_> {
         range: &KeyRange,
         direction: Direction,
         limit: usize,
-    ) -> Result<Vec<(Key, Row)>, StoreError> {
+    ) -> Result<Scanned<(Key, Row)>, StoreError> {
+        if self.cleared.0.is_empty() {
+            return self.base.scan(range, direction, limit);
+        }
         let mut parts = self.cleared.uncleared(range, self.version);
         if direction == Direction::Reverse {
             parts.reverse();
         }
-        let mut rows = Vec::new();
-        for part in parts {
-            if rows.len() >= limit {
-                break;
+        // Only one part is read, so that the base's limit of bytes holds for the whole scan.
+        let mut parts = parts.into_iter();
+        while let Some(part) = parts.next() {
+            let Scanned { rows, is_cut } = self.base.scan(&part, direction, limit)?;
+            if !rows.is_empty() {
+                return Ok(Scanned { rows, is_cut: is_cut || parts.len() > 0 });
             }
-            rows.extend(self.base.scan(&part, direction, limit - rows.len())?);
         }
-        Ok(rows)
+        Ok(Scanned::default())
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use plinth_api::storage::{KeyValue, Page, PageRequest};
-use plinth_store::{Direction, StoreError};
+use plinth_store::{Direction, Scanned, StoreError};
 use plinth_types::{Key, KeyRange, StoreId, Tag, Value, Version};
 
 use crate::config::Limits;
@@ -66,9 +66,11 @@ impl PageRead {
             if !is_raw {
                 return OnDisk { store, table }.scan(range, Direction::Forward, SCAN);
             }
-            let rows = tables::scan(store.stored(), table, range, Direction::Forward, SCAN)?;
+            let Scanned { rows, is_cut } =
+                tables::scan(store.stored(), table, range, Direction::Forward, SCAN)?;
             let row = |value| Row { value: Value(value), changed: None };
-            Ok(rows.into_iter().map(|(key, value)| (Key(key), row(value))).collect())
+            let rows = rows.into_iter().map(|(key, value)| (Key(key), row(value))).collect();
+            Ok(Scanned { rows, is_cut })
         };
         let (rows, end) = rows(scan, &page.range, limit)?;
         if is_raw && table == tables::USER && !store.is_unconverted() {
@@ -132,7 +134,7 @@ pub fn page(
 
 /// The rows of a range up to about `limit` bytes, at least one, and where they end.
 fn rows(
-    scan: impl Fn(&KeyRange) -> Result<KeyRows, StoreError>,
+    scan: impl Fn(&KeyRange) -> Result<Scanned<(Key, Row)>, StoreError>,
     range: &KeyRange,
     limit: usize,
 ) -> Result<(KeyRows, Option<Key>), StoreError> {
@@ -140,8 +142,7 @@ fn rows(
     let mut bytes = 0;
     let mut rest = range.clone();
     loop {
-        let rows = scan(&rest)?;
-        let is_last = rows.len() < SCAN;
+        let Scanned { rows, is_cut } = scan(&rest)?;
         for (key, row) in rows {
             let size = key.0.len() + row.value.0.len();
             if bytes + size > limit && !items.is_empty() {
@@ -151,7 +152,7 @@ fn rows(
             rest.from = key.successor();
             items.push((key, row));
         }
-        if is_last {
+        if !is_cut {
             return Ok((items, range.to.clone()));
         }
     }

@@ -33,7 +33,7 @@ impl KeptRows {
     /// Reads the state from the disk. `is_partial` is true for one of several shards of users' keys.
     pub(crate) fn read(base: &dyn Base, is_partial: bool) -> Result<KeptRows, StoreError> {
         let leases = KeyRange::new(Key::from_static(LEASED_KEYS), Key::from_static(LEASE_KEYS_END));
-        let leases = !base.scan(&leases, Direction::Forward, 1)?.is_empty();
+        let leases = !base.scan(&leases, Direction::Forward, 1)?.rows.is_empty();
         if is_partial {
             // Only the last shard has the rows below. Keys had versions before the first split, and a backup may be running.
             return Ok(KeptRows { leases, backups: true, versions_since: Some(Version::ZERO) });
@@ -41,7 +41,7 @@ impl KeptRows {
         let since = base.get(VERSIONS_SINCE)?;
         Ok(KeptRows {
             leases,
-            backups: !base.scan(&KeyRange::backup_keys(), Direction::Forward, 1)?.is_empty(),
+            backups: !base.scan(&KeyRange::backup_keys(), Direction::Forward, 1)?.rows.is_empty(),
             versions_since: since.and_then(|since| Version::from_value(&since.value)),
         })
     }

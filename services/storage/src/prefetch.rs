@@ -17,14 +17,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 use plinth_runtime::Runtime;
-use plinth_store::{Direction, Reader, Rows, Store, StoreError, Table};
+use plinth_store::{Direction, Reader, Rows, ScanLimit, Scanned, Store, StoreError, Table};
 use plinth_types::{Key, KeyRange, Tag};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
 use crate::pins::WindowPin;
 use crate::stream::Stream;
-use crate::tables::{SCAN, split};
+use crate::tables::{self, SCAN, SCAN_BYTES};
 use crate::window::Lookup;
 
 /// Threads that wait for the disk at a time.
@@ -91,7 +91,8 @@ impl Prefetched {
         match lookup {
             Lookup::Row(key) => self.rows.contains_key(&(table, key.0.clone())),
             Lookup::Scan { range, direction, first, .. } => {
-                self.scan(table, range, *direction, *first).is_some()
+                let limit = ScanLimit { rows: *first, bytes: SCAN_BYTES };
+                self.scan(table, range, *direction, limit).is_some()
             }
         }
     }
@@ -101,8 +102,8 @@ impl Prefetched {
         table: Table,
         range: &KeyRange,
         direction: Direction,
-        limit: usize,
-    ) -> Option<Result<Rows, StoreError>> {
+        limit: ScanLimit,
+    ) -> Option<Result<Scanned, StoreError>> {
         let failed =
             self.failed_scans.iter().find(|(of, failed, _)| *of == table && failed == range);
         if let Some((.., error)) = failed {
@@ -150,16 +151,15 @@ impl Span {
         let (mut rows, mut bytes, mut rest, mut limit) =
             (Rows::new(), 0, Some(range.clone()), first);
         while let Some(next) = rest.as_ref().filter(|_| limit > 0 && bytes < READ_AHEAD_BYTES) {
-            let to = next.to.as_ref().map(Key::as_bytes);
-            let chunk = match store.scan(table, next.from.as_bytes(), to, direction, limit) {
+            let chunk = match tables::scan(store, table, next, direction, limit) {
                 Ok(chunk) => chunk,
                 Err(error) if rows.is_empty() => return Err(error),
                 // The request may never get as far as the damage.
                 Err(_) => break,
             };
-            rest = split(next, &chunk, direction, limit).1;
-            bytes += chunk.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
-            rows.extend(chunk);
+            rest = tables::split(next, &chunk, direction).1;
+            bytes += tables::stored_bytes(&chunk.rows);
+            rows.extend(chunk.rows);
             limit = most.saturating_sub(rows.len()).min(SCAN);
         }
         let mut range = range.clone();
@@ -175,19 +175,14 @@ impl Span {
     }
 
     /// Returns the result of a scan if this span determines it.
-    fn scan(&self, range: &KeyRange, direction: Direction, limit: usize) -> Option<Rows> {
+    fn scan(&self, range: &KeyRange, direction: Direction, limit: ScanLimit) -> Option<Scanned> {
         let part = self.range.intersection(range)?;
-        let position = |key: &Key| self.rows.partition_point(|(row, _)| *row < key.0);
-        let end = part.to.as_ref().map_or(self.rows.len(), position);
-        let rows = &self.rows[position(&part.from)..end];
         let (has_start, has_end) = match direction {
             Direction::Forward => (part.from == range.from, part.to == range.to),
             Direction::Reverse => (part.to == range.to, part.from == range.from),
         };
-        (has_start && (has_end || rows.len() >= limit)).then(|| match direction {
-            Direction::Forward => rows.iter().take(limit).cloned().collect(),
-            Direction::Reverse => rows.iter().rev().take(limit).cloned().collect(),
-        })
+        let scanned = has_start.then(|| tables::scan_sorted(&self.rows, &part, direction, limit));
+        scanned.filter(|scanned| has_end || scanned.is_cut)
     }
 }
 
@@ -230,24 +225,24 @@ impl Reader for View<'_> {
         self.cached(|cache| cache.get(table, key), miss)
     }
 
-    fn scan(
+    fn scan_part(
         &self,
         table: Table,
         from: &[u8],
         to: Option<&[u8]>,
         direction: Direction,
-        limit: usize,
-    ) -> Result<Rows, StoreError> {
+        limit: ScanLimit,
+    ) -> Result<Scanned, StoreError> {
         let key = |bytes: &[u8]| Key(Bytes::copy_from_slice(bytes));
         let range = KeyRange { from: key(from), to: to.map(key) };
-        if range.is_empty() || limit == 0 {
-            return Ok(Rows::new());
+        if range.is_empty() {
+            return Ok(Scanned::default());
         }
         if let Some(rows) = self.prefetched.scan(table, &range, direction, limit) {
             return rows;
         }
-        let miss = Lookup::Scan { range, direction, first: limit, rows: limit };
-        self.cached(|cache| cache.scan(table, from, to, direction, limit), || (table, miss))
+        let miss = Lookup::Scan { range, direction, first: limit.rows, rows: limit.rows };
+        self.cached(|cache| cache.scan_part(table, from, to, direction, limit), || (table, miss))
     }
 }
 

@@ -16,7 +16,7 @@ use crate::copy::{CopyRecord, Copying};
 use crate::history::archive::Archive;
 use crate::refusal::Refusal;
 use crate::row_store::CURSOR;
-use crate::tables::{Base as _, OnDisk};
+use crate::tables::{Base as _, OnDisk, split};
 pub use crate::tables::{META, SYSTEM, TABLES, USER};
 
 /// The row of the kept configuration.
@@ -308,14 +308,12 @@ pub fn read_system_rows(store: &dyn Store) -> Result<(Option<Value>, Vec<KeyValu
     let config = store.get(SYSTEM, keys::CONFIG)?.map(Value);
     let base = OnDisk { store, table: SYSTEM };
     let mut shards = Vec::new();
-    let mut range = keys::shards();
-    loop {
-        let rows = base.scan(&range, Direction::Forward, SCAN)?;
-        let Some((last, _)) = rows.last() else {
-            return Ok((config, shards));
-        };
-        range.from = last.successor();
-        let rows = rows.into_iter().map(|(key, row)| KeyValue { key, value: row.value });
-        shards.extend(rows);
+    let mut rest = Some(keys::shards());
+    while let Some(range) = rest {
+        let scanned = base.scan(&range, Direction::Forward, SCAN)?;
+        rest = split(&range, &scanned, Direction::Forward).1;
+        shards
+            .extend(scanned.rows.into_iter().map(|(key, row)| KeyValue { key, value: row.value }));
     }
+    Ok((config, shards))
 }

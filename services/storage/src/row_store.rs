@@ -21,7 +21,8 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use plinth_store::{
-    Batch, Direction, Durability, Reader, RowGroup, Rows, Store, StoreError, Table, record,
+    Batch, Direction, Durability, Reader, RowGroup, Rows, ScanLimit, Scanned, Store, StoreError,
+    Table, record,
 };
 use plinth_types::{Key, KeyRange};
 
@@ -111,8 +112,8 @@ impl Translator {
         progress: &Progress,
         range: &KeyRange,
         direction: Direction,
-        limit: usize,
-    ) -> Result<Rows, StoreError> {
+        limit: ScanLimit,
+    ) -> Result<Scanned, StoreError> {
         enum Source<'a> {
             Current,
             Page(&'a ConvertedPage),
@@ -140,29 +141,22 @@ impl Translator {
         if direction == Direction::Reverse {
             parts.reverse();
         }
-        let mut rows = Rows::new();
+        let (mut rows, mut bytes) = (Rows::new(), 0);
         for (part, source) in parts {
-            let limit = limit - rows.len();
-            rows.extend(match source {
-                _ if limit == 0 => break,
-                Source::Current => tables::scan(self.stored(), USER, &part, direction, limit)?,
-                Source::Page(page) => page.scan(&part, direction, limit),
-                Source::Old => old_format::scan(self.stored(), &part, direction, limit)?,
-            });
+            let rest = ScanLimit { rows: limit.rows - rows.len(), bytes: limit.bytes - bytes };
+            let (from, to) = (part.from.as_bytes(), part.to.as_ref().map(Key::as_bytes));
+            let scanned = match source {
+                Source::Current => self.stored().scan_part(USER, from, to, direction, rest)?,
+                Source::Page(page) => tables::scan_sorted(&page.rows, &part, direction, rest),
+                Source::Old => old_format::scan(self.stored(), &part, direction, rest)?,
+            };
+            bytes += tables::stored_bytes(&scanned.rows);
+            rows.extend(scanned.rows);
+            if scanned.is_cut {
+                return Ok(Scanned { rows, is_cut: true });
+            }
         }
-        Ok(rows)
-    }
-}
-
-impl ConvertedPage {
-    fn scan(&self, range: &KeyRange, direction: Direction, limit: usize) -> Rows {
-        let position = |key: &Key| self.rows.partition_point(|(row, _)| *row < key.0);
-        let end = range.to.as_ref().map_or(self.rows.len(), position);
-        let rows = self.rows[position(&range.from)..end].iter();
-        match direction {
-            Direction::Forward => rows.take(limit).cloned().collect(),
-            Direction::Reverse => rows.rev().take(limit).cloned().collect(),
-        }
+        Ok(Scanned { rows, is_cut: false })
     }
 }
 
@@ -178,22 +172,23 @@ impl Reader for Translator {
                 old_format::get(self.stored(), &key)
             }
             Some(page) if page.range.contains(key.as_bytes()) => {
-                Ok(page.scan(&range, Direction::Forward, 1).pop().map(|(_, row)| row))
+                let found = page.rows.binary_search_by(|(row, _)| row.cmp(&key.0));
+                Ok(found.ok().map(|index| page.rows[index].1.clone()))
             }
             _ => self.stored().get(USER, key.as_bytes()),
         })
     }
 
-    fn scan(
+    fn scan_part(
         &self,
         table: Table,
         from: &[u8],
         to: Option<&[u8]>,
         direction: Direction,
-        limit: usize,
-    ) -> Result<Rows, StoreError> {
+        limit: ScanLimit,
+    ) -> Result<Scanned, StoreError> {
         if self.shared.is_plain(table) {
-            return self.stored().scan(table, from, to, direction, limit);
+            return self.stored().scan_part(table, from, to, direction, limit);
         }
         let range = KeyRange { from: Key::from(from), to: to.map(Key::from) };
         self.stable(&range, |progress| self.scan_at(progress, &range, direction, limit))
@@ -253,9 +248,9 @@ impl RowStore {
         while let Some(range) = rest.take_if(|_| size <= bytes) {
             let limit = SCAN.min(bytes.max(1));
             let chunk = tables::scan(self, USER, &range, Direction::Forward, limit)?;
-            rest = tables::split(&range, &chunk, Direction::Forward, limit).1;
-            size += chunk.iter().map(|(key, row)| key.len() + row.len()).sum::<usize>();
-            rows.extend(chunk);
+            rest = tables::split(&range, &chunk, Direction::Forward).1;
+            size += tables::stored_bytes(&chunk.rows);
+            rows.extend(chunk.rows);
         }
         Ok(ConvertedPage { range: KeyRange { from, to: rest.map(|rest| rest.from) }, rows })
     }
@@ -298,15 +293,15 @@ impl Reader for RowStore {
         self.disk.get(table, key)
     }
 
-    fn scan(
+    fn scan_part(
         &self,
         table: Table,
         from: &[u8],
         to: Option<&[u8]>,
         direction: Direction,
-        limit: usize,
-    ) -> Result<Rows, StoreError> {
-        self.disk.scan(table, from, to, direction, limit)
+        limit: ScanLimit,
+    ) -> Result<Scanned, StoreError> {
+        self.disk.scan_part(table, from, to, direction, limit)
     }
 }
 

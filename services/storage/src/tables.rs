@@ -1,6 +1,6 @@
 //! The tables of a storage's store, and typed reads of the keys in them.
 
-use plinth_store::{Batch, Direction, Reader, StoreError, Table};
+use plinth_store::{Batch, Direction, Reader, Rows, ScanLimit, Scanned, StoreError, Table};
 use plinth_types::{KEY_LIMIT, Key, KeyRange, Tag, Value};
 
 use crate::row::Row;
@@ -14,8 +14,10 @@ pub const META: Table = "meta";
 /// Every table.
 pub const TABLES: [Table; 3] = [SYSTEM, USER, META];
 
-/// Rows that one scan of the disk asks for. Few, since each may be as large as a value.
-pub(crate) const SCAN: usize = 64;
+/// Rows that one scan of the disk asks for.
+pub(crate) const SCAN: usize = 128;
+/// A scan of the disk stops after the row with which it reaches this size.
+pub(crate) const SCAN_BYTES: usize = 256 << 10;
 
 /// Returns the table that holds a tag's keys.
 #[must_use]
@@ -47,7 +49,7 @@ pub trait Base {
     /// The disk fails.
     fn get(&self, key: &[u8]) -> Result<Option<Row>, StoreError>;
 
-    /// Returns up to `limit` rows of a range.
+    /// Returns the first rows of a range: up to `limit`, and fewer if they are large.
     ///
     /// # Errors
     /// The disk fails.
@@ -56,7 +58,7 @@ pub trait Base {
         range: &KeyRange,
         direction: Direction,
         limit: usize,
-    ) -> Result<Vec<(Key, Row)>, StoreError>;
+    ) -> Result<Scanned<(Key, Row)>, StoreError>;
 }
 
 /// A table's rows. The store must present [`USER`] in the current format, as a `RowStore` does.
@@ -87,31 +89,52 @@ impl Base for OnDisk<'_> {
         range: &KeyRange,
         direction: Direction,
         limit: usize,
-    ) -> Result<Vec<(Key, Row)>, StoreError> {
-        let rows = scan(self.store, self.table, range, direction, limit)?;
-        rows.into_iter().map(|(key, bytes)| Ok((Key(key), self.row(bytes)?))).collect()
+    ) -> Result<Scanned<(Key, Row)>, StoreError> {
+        let Scanned { rows, is_cut } = scan(self.store, self.table, range, direction, limit)?;
+        let rows = rows.into_iter().map(|(key, bytes)| Ok((Key(key), self.row(bytes)?)));
+        Ok(Scanned { rows: rows.collect::<Result<_, StoreError>>()?, is_cut })
     }
 }
 
-/// Returns up to `limit` undecoded rows of a range.
+/// Returns the first undecoded rows of a range: up to `limit`, and about [`SCAN_BYTES`].
 pub(crate) fn scan(
     store: &dyn Reader,
     table: Table,
     range: &KeyRange,
     direction: Direction,
     limit: usize,
-) -> Result<plinth_store::Rows, StoreError> {
-    store.scan(table, range.from.as_bytes(), range.to.as_ref().map(Key::as_bytes), direction, limit)
+) -> Result<Scanned, StoreError> {
+    let (from, to) = (range.from.as_bytes(), range.to.as_ref().map(Key::as_bytes));
+    store.scan_part(table, from, to, direction, ScanLimit { rows: limit, bytes: SCAN_BYTES })
 }
 
-/// Splits a range into the part that a scan for `asked` rows has covered, and the remainder.
+/// Returns the bytes of keys and values.
+pub(crate) fn stored_bytes(rows: &Rows) -> usize {
+    rows.iter().map(|(key, value)| key.len() + value.len()).sum()
+}
+
+/// Scans the part of some ascending rows that lies in a range.
+pub(crate) fn scan_sorted(
+    rows: &Rows,
+    range: &KeyRange,
+    direction: Direction,
+    limit: ScanLimit,
+) -> Scanned {
+    let position = |key: &Key| rows.partition_point(|(row, _)| *row < key.0);
+    let rows = rows[position(&range.from)..range.to.as_ref().map_or(rows.len(), position)].iter();
+    match direction {
+        Direction::Forward => limit.take(rows.cloned()),
+        Direction::Reverse => limit.take(rows.rev().cloned()),
+    }
+}
+
+/// Splits a range into the part that a scan has covered, and the remainder.
 pub(crate) fn split<K: Clone + Into<Key>, V>(
     range: &KeyRange,
-    rows: &[(K, V)],
+    scanned: &Scanned<(K, V)>,
     direction: Direction,
-    asked: usize,
 ) -> (KeyRange, Option<KeyRange>) {
-    match rows.last().filter(|_| rows.len() >= asked) {
+    match scanned.rows.last().filter(|_| scanned.is_cut) {
         None => (range.clone(), None),
         Some((last, _)) => {
             let (part, rest) = split_after(range, &last.clone().into(), direction);

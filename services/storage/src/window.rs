@@ -434,15 +434,16 @@ impl Window {
             }
             let rows = base.scan(&range, Direction::Forward, SCAN)?;
             // To look takes its time where there is nothing, too.
-            let found = rows.iter().map(|(key, row)| key.0.len() + row.value.0.len() + OVERHEAD);
+            let found =
+                rows.rows.iter().map(|(key, row)| key.0.len() + row.value.0.len() + OVERHEAD);
             let bytes = LOOK + found.sum::<usize>();
             if bytes > *room {
                 *room = 0;
                 return Ok(None);
             }
             *room -= bytes;
-            rest = split(&range, &rows, Direction::Forward, SCAN).1;
-            few.extend(rows);
+            rest = split(&range, &rows, Direction::Forward).1;
+            few.extend(rows.rows);
         }
         Ok(Some(few))
     }

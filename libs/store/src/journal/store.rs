@@ -9,8 +9,8 @@ use plinth_journal::{Files, Options};
 
 use super::JournalEngine;
 use crate::{
-    Batch, Direction, DirectoryLock, Durability, Engine, GroupCommit, Reader, Rows, Store,
-    StoreError, Table, undeclared_table,
+    Batch, Direction, DirectoryLock, Durability, Engine, GroupCommit, Reader, ScanLimit, Scanned,
+    Store, StoreError, Table, undeclared_table,
 };
 
 /// An open store. Dropping it writes what was queued and closes it.
@@ -60,15 +60,15 @@ impl Reader for JournalStore {
         self.engine.get(table, key)
     }
 
-    fn scan(
+    fn scan_part(
         &self,
         table: Table,
         from: &[u8],
         to: Option<&[u8]>,
         direction: Direction,
-        limit: usize,
-    ) -> Result<Rows, StoreError> {
-        self.engine.scan(table, (from, to), direction, limit)
+        limit: ScanLimit,
+    ) -> Result<Scanned, StoreError> {
+        Ok(limit.take(self.engine.scan(table, (from, to), direction, limit.rows)?))
     }
 }
 
@@ -80,14 +80,14 @@ impl Reader for NoCache {
         Err(StoreError::NotCached)
     }
 
-    fn scan(
+    fn scan_part(
         &self,
         _: Table,
         _: &[u8],
         _: Option<&[u8]>,
         _: Direction,
-        _: usize,
-    ) -> Result<Rows, StoreError> {
+        _: ScanLimit,
+    ) -> Result<Scanned, StoreError> {
         Err(StoreError::NotCached)
     }
 }

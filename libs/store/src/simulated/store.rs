@@ -9,7 +9,7 @@ use tokio::sync::oneshot::{self, error::TryRecvError};
 use tokio::time::Instant;
 
 use super::{SharedDiskState, handle_is_gone};
-use crate::{Batch, Direction, Durability, Reader, Rows, Store, StoreError, Table};
+use crate::{Batch, Direction, Durability, Reader, ScanLimit, Scanned, Store, StoreError, Table};
 
 pub(super) struct SimulatedStore {
     state: SharedDiskState,
@@ -33,17 +33,17 @@ impl Reader for SimulatedStore {
         )
     }
 
-    fn scan(
+    fn scan_part(
         &self,
         table: Table,
         from: &[u8],
         to: Option<&[u8]>,
         direction: Direction,
-        limit: usize,
-    ) -> Result<Rows, StoreError> {
+        limit: ScanLimit,
+    ) -> Result<Scanned, StoreError> {
         let mut state = self.state.lock();
         let content = state.readable(&self.directory, self.handle, Instant::now())?;
-        content.scan(&self.directory, table, (from, to), direction, limit)
+        Ok(limit.take(content.scan(&self.directory, table, (from, to), direction, limit.rows)?))
     }
 }
 

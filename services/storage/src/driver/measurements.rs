@@ -88,11 +88,14 @@ impl Driver {
             let mut rest = Some(KeyRange { from, ..KeyRange::user_keys() });
             while let Some(range) = rest.take_if(|_| bytes < PAGE_BYTES) {
                 let chunk = tables::scan(&*store, USER, &range, Direction::Forward, SCAN)?;
-                rest = tables::split(&range, &chunk, Direction::Forward, SCAN).1;
-                bytes += chunk.iter().map(|(key, row)| key.len() + row.len()).sum::<usize>();
+                rest = tables::split(&range, &chunk, Direction::Forward).1;
+                bytes += tables::stored_bytes(&chunk.rows);
                 // Filtering here spares the driver all but a few rows.
                 rows.extend(
-                    chunk.into_iter().filter(|(key, row)| filter.is_some_and(|it| it(key, row))),
+                    chunk
+                        .rows
+                        .into_iter()
+                        .filter(|(key, row)| filter.is_some_and(|it| it(key, row))),
                 );
             }
             Ok((rows, rest.map(|rest| rest.from)))

@@ -18,7 +18,7 @@
 use std::collections::BTreeMap;
 
 use plinth_api::storage::{ChangesAnswer, PastRow, PastRows, RangeRead};
-use plinth_store::{Direction, Reader, StoreError};
+use plinth_store::{Direction, Reader, Scanned, StoreError};
 use plinth_types::{Key, KeyRange, Tag, Version};
 
 use super::change::{Change, FeedPage};
@@ -93,8 +93,8 @@ impl ArchiveRead {
             let mut rest = Some(keys.chunks_after(self.version));
             while let Some(range) = rest {
                 let chunks = tables::scan(store, META, &range, Direction::Forward, CHUNKS)?;
-                rest = tables::split(&range, &chunks, Direction::Forward, CHUNKS).1;
-                for (_, chunk) in chunks {
+                rest = tables::split(&range, &chunks, Direction::Forward).1;
+                for (_, chunk) in chunks.rows {
                     for change in open_chunk(&chunk)?.iter().filter(|it| it.version > self.version)
                     {
                         if change.version > through || !page.add(change) {
@@ -169,16 +169,18 @@ impl PastScan<'_> {
         let base = OnDisk { store: self.store, table: tables::table(self.read.tag) };
         let current = match range.as_single() {
             Some(key) => {
-                base.get(key.as_bytes())?.map(|row| (key.clone(), row)).into_iter().collect()
+                let row = base.get(key.as_bytes())?.map(|row| (key.clone(), row));
+                Scanned { rows: Vec::from_iter(row), is_cut: false }
             }
             None => base.scan(range, self.direction, SCAN)?,
         };
         self.work += SCAN_COST
             + current
+                .rows
                 .iter()
                 .map(|(key, row)| key.0.len() + row.value.0.len() + ROW_COST)
                 .sum::<usize>();
-        let (mut part, mut rest) = tables::split(range, &current, self.direction, SCAN);
+        let (mut part, mut rest) = tables::split(range, &current, self.direction);
         let mut replaced = Replaced::new();
         for keys in self.read.segment_keys() {
             // A segment with many entries here shortens the part, so that it is read only once.
@@ -188,7 +190,7 @@ impl PastScan<'_> {
             }
         }
         let mut candidates: BTreeMap<Key, Candidate> =
-            current.into_iter().map(|(key, row)| (key, Candidate::Current(row))).collect();
+            current.rows.into_iter().map(|(key, row)| (key, Candidate::Current(row))).collect();
         candidates
             .extend(replaced.into_iter().map(|(key, chunk)| (key, Candidate::Replaced(chunk))));
         let mut candidates: Vec<_> =
@@ -207,11 +209,10 @@ impl PastScan<'_> {
         part: &KeyRange,
         replaced: &mut Replaced,
     ) -> Result<Option<Key>, StoreError> {
-        let limit = 2 * SCAN;
-        let mut entries =
-            tables::scan(self.store, META, &keys.entries(part), self.direction, limit)?;
+        let Scanned { rows: mut entries, is_cut } =
+            tables::scan(self.store, META, &keys.entries(part), self.direction, 2 * SCAN)?;
         self.work += SCAN_COST + entries.len() * ROW_COST;
-        let last = entries.last().filter(|_| entries.len() == limit);
+        let last = entries.last().filter(|_| is_cut);
         let last = last
             .map(|(entry, _)| keys.parse_entry(entry.as_ref()))
             .transpose()?
@@ -223,7 +224,8 @@ impl PastScan<'_> {
             // The scan may have ended among the entries of a hot key. Seek to the one that counts, and put it first.
             let from = keys.entry(last, self.read.version.plus(1));
             let range = KeyRange { from, ..keys.entries(&KeyRange::single(last)) };
-            entries.splice(..0, tables::scan(self.store, META, &range, Direction::Forward, 1)?);
+            entries
+                .splice(..0, tables::scan(self.store, META, &range, Direction::Forward, 1)?.rows);
         }
         for (entry, chunk) in entries {
             let (key, version) = keys.parse_entry(&entry)?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use plinth_store::{Batch, Change, Direction, Reader, Rows, StoreError};
+use plinth_store::{Batch, Change, Direction, Reader, ScanLimit, Scanned, StoreError};
 use plinth_types::{Key, KeyRange, Value, Version};
 
 use crate::row::Row;
@@ -29,24 +29,24 @@ pub(super) fn scan(
     store: &dyn Reader,
     range: &KeyRange,
     direction: Direction,
-    limit: usize,
-) -> Result<Rows, StoreError> {
-    let rows = tables::scan(store, USER, range, direction, limit)?;
-    let (part, _) = tables::split(range, &rows, direction, limit);
+    limit: ScanLimit,
+) -> Result<Scanned, StoreError> {
+    let to = range.to.as_ref().map(Key::as_bytes);
+    let values = store.scan_part(USER, range.from.as_bytes(), to, direction, limit)?;
+    let (part, _) = tables::split(range, &values, direction);
     // A concurrent write can add version rows, so their number is not bounded by `limit`.
     let (mut versions, mut rest) = (BTreeMap::new(), part.rows(Key::version_row));
     while let Some(range) = rest {
-        let limit = rows.len().max(SCAN) + 1;
+        let limit = values.rows.len().max(SCAN) + 1;
         let found = tables::scan(store, USER, &range, Direction::Forward, limit)?;
-        rest = tables::split(&range, &found, Direction::Forward, limit).1;
+        rest = tables::split(&range, &found, Direction::Forward).1;
         versions.extend(
-            found.into_iter().filter_map(|(row, it)| Some((Key(row).of_version_row()?.0, it))),
+            found.rows.into_iter().filter_map(|(row, it)| Some((Key(row).of_version_row()?.0, it))),
         );
     }
-    Ok(rows
-        .into_iter()
-        .map(|(key, value)| (key.clone(), encode(value, versions.remove(&key))))
-        .collect())
+    // Headers only add bytes, so a scan that was cut is still cut.
+    let rows = values.rows.into_iter();
+    Ok(limit.take(rows.map(|(key, value)| (key.clone(), encode(value, versions.remove(&key))))))
 }
 
 /// Rewrites the changes of keys from `cursor` on to the old format.

@@ -78,8 +78,8 @@ impl Window {
         while !rest.is_empty() {
             let chunk = limit.saturating_sub(page.rows.len()).saturating_add(1).min(SCAN);
             let rows = base.scan(&rest, direction, chunk)?;
-            let (part, next) = split(&rest, &rows, direction, chunk);
-            for (key, row) in self.overlay(rows, &part, version, direction) {
+            let (part, next) = split(&rest, &rows, direction);
+            for (key, row) in self.overlay(rows.rows, &part, version, direction) {
                 let size = key.0.len() + row.value.0.len();
                 if page.rows.len() >= limit || (bytes + size > limit_bytes && !page.rows.is_empty())
                 {

@@ -9,7 +9,7 @@ use plinth_storage::Limits;
 use plinth_storage::row::Row;
 use plinth_storage::tables::Base;
 use plinth_storage::window::{Commit, Cut, ValueBudget, Window};
-use plinth_store::{Direction, StoreError};
+use plinth_store::{Direction, Scanned, StoreError};
 use plinth_types::{AtomicOp, Epoch, Key, KeyRange, Mutation, Value, Version};
 
 use crate::fixture::{Log, generation};
@@ -35,7 +35,7 @@ impl Base for Vast {
         range: &KeyRange,
         _: Direction,
         limit: usize,
-    ) -> Result<Vec<(Key, Row)>, StoreError> {
+    ) -> Result<Scanned<(Key, Row)>, StoreError> {
         self.rows.set(self.rows.get() + limit);
         assert!(self.rows.get() <= MOST_ROWS, "a clear reads all that it clears");
         let mut from = [0; 4];
@@ -45,7 +45,10 @@ impl Base for Vast {
         let first = u32::from_be_bytes(from) + u32::from(given.len() > 4);
         let keys = (first..).map(|key| Bytes::from(key.to_be_bytes().to_vec()));
         let inside = keys.take_while(|key| range.contains(key)).take(limit);
-        Ok(inside.map(|key| (Key(key.clone()), Row { value: Value(key), changed: None })).collect())
+        let rows: Vec<_> = inside
+            .map(|key| (Key(key.clone()), Row { value: Value(key), changed: None }))
+            .collect();
+        Ok(Scanned { is_cut: rows.len() == limit, rows })
     }
 }
 

@@ -118,7 +118,7 @@ impl Newcomer {
 
     fn on_disk(&self) -> Vec<(Key, Row)> {
         let base = OnDisk { store: &*self.replica.store, table: USER };
-        base.scan(&KeyRange::all(), Direction::Forward, 1_000).unwrap()
+        base.scan(&KeyRange::all(), Direction::Forward, 1_000).unwrap().rows
     }
 
     /// A page of an earlier epoch than the one before is refused, and another source asked.
