@@ -63,6 +63,12 @@ pub struct Assignment {
     /// Whether each transaction gets its own version. The last one of a batch gets the batch's version.
     #[serde(default)]
     pub unique_versions: bool,
+    /// Whether the epoch's entries have `row_fields`, and the mutations that carry such fields are accepted.
+    #[serde(default)]
+    pub row_fields: bool,
+    /// Whether values of more than 100,000 bytes are accepted.
+    #[serde(default)]
+    pub large_values: bool,
 }
 
 /// Opens the proxy to clients.

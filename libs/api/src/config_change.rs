@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use plinth_system_config::{NodeEntry, Proposal, Readers, Recorded, Supply};
+use plinth_system_config::{Feature, NodeEntry, Proposal, Readers, Recorded, Supply};
 use plinth_types::{ConfigVersion, Epoch, NodeId};
 use serde::Serialize;
 
@@ -206,7 +206,8 @@ impl ConfigChange {
         };
         let begins_epoch = matches!(&effect, Effect::Parameters(proposal) if proposal.begins_epoch())
             || next.as_ref().is_some_and(|next| {
-                next.config.has_unique_versions() != recorded.config.has_unique_versions()
+                let mut enabled = Feature::missing_at(recorded.config.format_level);
+                enabled.any(|feature| feature.begins_epoch() && next.config.supports(feature))
             });
         Ok(JudgedChange { next, what, begins_epoch, before, effect })
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use http::StatusCode;
+use plinth_system_config::Unsupported;
 use plinth_types::Epoch;
 use serde::{Deserialize, Serialize};
 
@@ -230,6 +231,12 @@ pub(crate) mod anywhere {
         }
         let text = Option::<String>::deserialize(deserializer)?;
         text.map(|text| serde_json::from_str(&text)).transpose().map_err(D::Error::custom)
+    }
+}
+
+impl From<Unsupported> for Problem {
+    fn from(error: Unsupported) -> Problem {
+        Problem::new(ErrorCode::Unsatisfiable, error.to_string())
     }
 }
 

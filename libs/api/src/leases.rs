@@ -3,53 +3,13 @@
 use std::fmt;
 use std::str::FromStr;
 
-use plinth_system_config::LONG_LEASES_LEVEL;
+use plinth_system_config::Feature;
 use plinth_types::{Key, ParseError, Version};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::{ErrorCode, Problem};
+use crate::Problem;
 
-/// Which lease. In text 32 hexadecimal digits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct LeaseId(pub u128);
-
-impl fmt::Display for LeaseId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", self.0)
-    }
-}
-
-impl FromStr for LeaseId {
-    type Err = ParseError;
-    fn from_str(text: &str) -> Result<Self, ParseError> {
-        let is_id = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let number = u128::from_str_radix(text, 16).ok().filter(|_| is_id);
-        let expected = "a lease (32 hexadecimal digits)";
-        number.map(LeaseId).ok_or_else(|| ParseError { text: text.to_owned(), expected })
-    }
-}
-
-impl Serialize for LeaseId {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
-    }
-}
-
-impl<'de> Deserialize<'de> for LeaseId {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
-    }
-}
-
-impl utoipa::PartialSchema for LeaseId {
-    fn schema() -> utoipa::openapi::RefOr<utoipa::openapi::schema::Schema> {
-        utoipa::openapi::schema::ObjectBuilder::new()
-            .schema_type(utoipa::openapi::schema::Type::String)
-            .pattern(Some("^[0-9a-f]{32}$"))
-            .into()
-    }
-}
-impl utoipa::ToSchema for LeaseId {}
+pub use plinth_types::LeaseId;
 
 /// How long a lease lasts after it was granted or renewed: 1 second to 366 days. In text such as `30s`, `5m`, `1h`, `7d`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -78,16 +38,12 @@ impl Ttl {
     /// Checks that every gateway of a cluster at this format level understands the TTL.
     ///
     /// # Errors
-    /// `unsatisfiable` for more than a day below [`LONG_LEASES_LEVEL`].
+    /// `unsatisfiable` for more than a day without [`Feature::LongLeases`].
     pub fn check_level(self, level: u32) -> Result<(), Box<Problem>> {
-        if self.0 <= DAY || level >= LONG_LEASES_LEVEL {
+        if self.0 <= DAY {
             return Ok(());
         }
-        let detail = format!(
-            "a ttl of more than 24h needs format level {LONG_LEASES_LEVEL}, and the cluster is at {level}: once every \
-             node runs this release, run `plinth config raise {LONG_LEASES_LEVEL}`"
-        );
-        Err(Box::new(Problem::new(ErrorCode::Unsatisfiable, detail)))
+        Feature::LongLeases.require(level).map_err(|error| Box::new(error.into()))
     }
 }
 

@@ -17,6 +17,7 @@ pub mod diagnosis;
 pub mod director;
 pub mod foreman;
 pub mod gateway;
+pub mod import;
 pub mod issuers;
 pub mod layout_updates;
 pub mod leases;

@@ -166,6 +166,10 @@ pub struct Entry {
     /// The W3C trace context of the commit, where it is sampled: the storage that applies it joins its trace.
     #[serde(default)]
     pub traceparent: Option<String>,
+    /// True if storages derive the create version, change count and lease of the rows that the entry writes. It is the
+    /// same for all entries of an epoch, so all replicas of all shards begin at one version.
+    #[serde(default)]
+    pub row_fields: bool,
 }
 
 /// The log has the entry, fsynced.

@@ -1,16 +1,25 @@
 //! The storage: applies the logs and serves reads at a version.
 
+mod rows;
+
 use std::collections::BTreeSet;
 
 use plinth_system_config::TagOrigin;
 use plinth_types::{
-    ConfigVersion, Epoch, Incarnation, Key, KeyRange, StoreId, Tag, Value, ValueBytes, Version,
+    ConfigVersion, Epoch, Incarnation, Key, KeyRange, KeyRow, StoreId, Tag, Value, ValueBytes,
+    Version,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::commit_proxy::{LogPeer, Peer};
 use crate::log::Generation;
 use crate::{Endpoint, Nothing, Problem};
+
+pub use rows::{
+    KeyRows, KeyRowsAnswer, KeyRowsRead, KeyRowsRequest, READ_KEY_ROWS, READ_RANGE_ROWS,
+    ROW_CHANGES, ROW_RESPONSE_BYTES, RangeContent, RangeRows, RangeRowsRequest, RowChange,
+    RowChanges,
+};
 
 /// A shard group that the storage holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -189,7 +198,7 @@ pub struct PastRows {
     pub rest: Option<KeyRange>,
 }
 
-/// The most keys of a [`ReadBatch`]: values of 100,000 bytes each are still an answer that is taken.
+/// The most keys of a [`ReadBatch`] or a [`KeyRowsRequest`].
 pub const READ_BATCH_KEYS: usize = 256;
 
 /// Reads keys for several readers, each at its own version. At most [`READ_BATCH_KEYS`] in all.
@@ -489,6 +498,9 @@ pub struct PageRequest {
     /// below format level 9 has.
     #[serde(default)]
     pub with_versions: bool,
+    /// Asks for whole rows. Releases without format level 13 ignore it.
+    #[serde(default)]
+    pub with_rows: bool,
 }
 
 /// A part of what a member has on disk.
@@ -511,6 +523,9 @@ pub struct Page {
     /// The version of each item's last change, or 0 if unknown. Only if the request asked for them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub versions: Option<Vec<Version>>,
+    /// The keys with their rows, in place of `items` and `versions`. Only if the request asked for them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rows: Option<Vec<KeyRow>>,
     /// CRC-32C over everything above.
     pub checksum: u32,
     /// No key of the tag has changed between this version and `version`, so the newcomer's history can begin here. Only

@@ -115,6 +115,11 @@ impl<'a> Attempts<'a> {
         }
     }
 
+    /// Notes that an attempt has done a part of the work, so that the next one begins without a pause.
+    pub(crate) fn progressed(&mut self) {
+        self.pause = None;
+    }
+
     pub(crate) fn failed(&mut self, why: String) {
         self.followed.doubt();
         self.last = Some(why);

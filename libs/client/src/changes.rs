@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _, stream};
-use plinth_api::storage::{CHANGES, ChangesAnswer, ChangesRequest};
+use plinth_api::storage::{ChangesAnswer, ChangesRequest, ROW_CHANGES, RowChanges};
 use plinth_api::{CallError, ErrorCode, Problem, Target};
-use plinth_types::{KeyRange, Pid, Tag, VERSIONS_PER_SECOND, Version};
+use plinth_types::{KeyRange, Tag, VERSIONS_PER_SECOND, Version};
 
 use crate::attempts::{Attempt, Attempts, Deadline};
 use crate::raw::check_origin;
-use crate::reads::no_storage;
-use crate::{ClientError, Database, Topology};
+use crate::replicas::no_storage;
+use crate::{ClientError, Database, Topology, compat};
 
 /// Shards that are asked for their changes at a time.
 const CONCURRENT_SHARDS: usize = 32;
@@ -64,6 +64,20 @@ impl Database {
         wait: Duration,
         within: Duration,
     ) -> Result<ChangesAnswer, ClientError> {
+        self.row_changes(ranges, after, wait, within).await.map(ChangesAnswer::from)
+    }
+
+    /// As [`Database::changes`], with the whole new and replaced rows. Below format level 13 a replaced row has no version.
+    ///
+    /// # Errors
+    /// As [`Database::changes`].
+    pub async fn row_changes(
+        &self,
+        ranges: &[KeyRange],
+        after: Version,
+        wait: Duration,
+        within: Duration,
+    ) -> Result<RowChanges, ClientError> {
         let deadline = Deadline::after(wait + within);
         let mut attempts = Attempts::new(&self.shared.followed, deadline);
         let mut position = after;
@@ -137,7 +151,7 @@ struct Poll<'a> {
     turn: usize,
 }
 
-type Outcome = Result<Attempt<ChangesAnswer>, ClientError>;
+type Outcome = Result<Attempt<RowChanges>, ClientError>;
 /// The requested keys of each shard.
 type Parts = BTreeMap<Tag, Vec<KeyRange>>;
 
@@ -182,7 +196,7 @@ impl Poll<'_> {
     }
 
     /// Asks every shard for what it has, and merges the responses with `merged`.
-    async fn gather(self, parts: &Parts, mut merged: Option<ChangesAnswer>) -> Outcome {
+    async fn gather(self, parts: &Parts, mut merged: Option<RowChanges>) -> Outcome {
         let asked: Vec<_> = parts
             .iter()
             .map(|(tag, ranges)| self.ask(*tag, ranges, Duration::ZERO).boxed())
@@ -208,9 +222,6 @@ impl Poll<'_> {
 
     /// Asks the replicas of one shard in turn. They keep different amounts of history, so all must lack it before it is gone.
     async fn ask(self, tag: Tag, ranges: &[KeyRange], wait: Duration) -> Outcome {
-        let mut replicas: Vec<&Pid> = self.topology.storages(tag).collect();
-        let first = self.turn.checked_rem(replicas.len()).unwrap_or(0);
-        replicas.rotate_left(first);
         let (epoch, deadline) = (self.topology.epoch(), Deadline::after(wait));
         let mut request = ChangesRequest {
             epoch,
@@ -220,16 +231,15 @@ impl Poll<'_> {
             wait_ms: 0,
         };
         let (mut lacking, mut failure) = (None, None);
-        for replica in replicas {
+        for replica in self.topology.replicas(tag, self.turn) {
             let (target, wait) = (Target::from(replica), deadline.left());
             request.wait_ms = u64::try_from(wait.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX);
-            match self
-                .database
-                .shared
-                .peers
-                .call(&target, &CHANGES, &request, Some(epoch), wait + GRACE)
-                .await
-            {
+            let (peers, limit) = (&self.database.shared.peers, wait + GRACE);
+            let result = match self.topology.serves_rows() {
+                true => peers.call(&target, &ROW_CHANGES, &request, Some(epoch), limit).await,
+                false => compat::read_changes(peers, &target, &request, limit).await,
+            };
+            match result {
                 Ok(answer) => return Ok(Attempt::Done(answer)),
                 Err(CallError::Problem(problem)) if problem.code == ErrorCode::HistoryGone => {
                     lacking = Some(problem)

@@ -11,16 +11,19 @@ use plinth_api::commit_proxy::Committed;
 use plinth_api::{CallError, ErrorCode};
 use plinth_runtime::{Runtime, Scope, ScopeGuard};
 use plinth_service::{KnownCoordinators, Peers};
-use plinth_types::{Key, KeyRange, Mutation, Value, Version};
+use plinth_system_config::Feature;
+use plinth_types::{Key, KeyRange, LARGE_VALUE_LIMIT, Mutation, Value, Version};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::attempts::{Attempt, Attempts, Deadline};
 use crate::commit::Commit;
 use crate::key_reads::KeyReads;
+use crate::point_reads::At;
 use crate::read_versions::ReadVersions;
-use crate::reads::PEER;
-use crate::{ClientError, Followed, Topology, Transaction, TransactionError, follow};
+use crate::replicas::PEER;
+use crate::rows::Projection;
+use crate::{ClientError, Followed, RowRead, Topology, Transaction, TransactionError, follow};
 
 /// The longest that a transaction waits before it is run again for the second time; it doubles each
 /// time.
@@ -51,6 +54,12 @@ pub struct Read {
     pub version: Version,
     /// The value; none where the key has none.
     pub value: Option<Value>,
+}
+
+impl From<RowRead> for Read {
+    fn from(RowRead { version, row }: RowRead) -> Read {
+        Read { version, value: row.map(|row| row.value) }
+    }
 }
 
 /// A key's value, and when it was last changed.
@@ -147,6 +156,31 @@ impl Database {
         self.shared.followed.newest()
     }
 
+    /// Returns true if the cluster is known to have a feature. That is not known before the first layout has arrived.
+    #[must_use]
+    pub fn supports(&self, feature: Feature) -> bool {
+        self.shared.followed.look(|it| it.supports(feature)).unwrap_or(false)
+    }
+
+    /// Refuses a feature that the cluster is known to lack.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`] with `unsatisfiable`, which names the command that raises the format level.
+    pub fn require(&self, feature: Feature) -> Result<(), ClientError> {
+        let verdict = self.shared.followed.look(|it| it.live.recorded.config.require(feature));
+        verdict.unwrap_or(Ok(())).map_err(|error| ClientError::Refused(Box::new(error.into())))
+    }
+
+    /// Returns the longest value that may be written, in bytes. Before the first layout has arrived this is the limit of
+    /// the newest format level, and the commit is refused if the cluster has a lower one.
+    #[must_use]
+    pub fn value_limit(&self) -> usize {
+        self.shared
+            .followed
+            .look(|it| it.live.recorded.config.value_limit())
+            .unwrap_or(LARGE_VALUE_LIMIT)
+    }
+
     /// A view of the topology that changes with each newer layout.
     #[must_use]
     pub fn layouts(&self) -> watch::Receiver<Option<Arc<Topology>>> {
@@ -171,6 +205,16 @@ impl Database {
     #[must_use]
     pub fn begin(&self, within: Duration) -> Transaction {
         Transaction::new(self.clone(), Deadline::after(within))
+    }
+
+    /// Begins a transaction at a version that this client has just learnt, if there is one. As with
+    /// [`FirstRead::Cached`], its reads are valid only if it commits.
+    #[must_use]
+    pub fn begin_cached(&self, within: Duration) -> Option<Transaction> {
+        let version = self.shared.read_versions.recent(self.topology()?.epoch(), CACHED_AGE)?;
+        let transaction = self.begin(within);
+        transaction.use_cached(version);
+        Some(transaction)
     }
 
     /// Runs `body` in a transaction and commits it. Where that conflicts, or took longer than the
@@ -258,7 +302,7 @@ impl Database {
     /// [`ClientError::Unavailable`] at the deadline, [`ClientError::Refused`] where the cluster
     /// will never serve it.
     pub async fn get(&self, key: &Key, within: Duration) -> Result<Read, ClientError> {
-        Ok(self.read_strict(key, false, within).await?.read)
+        self.read_strict(key, Projection::VALUE, within).await.map(Read::from)
     }
 
     /// The key's value at a version that this client knows to be committed and that is at most a
@@ -267,7 +311,7 @@ impl Database {
     /// # Errors
     /// As [`Database::get`].
     pub async fn get_snapshot(&self, key: &Key, within: Duration) -> Result<Read, ClientError> {
-        Ok(self.read_snapshot(key, false, within).await?.read)
+        self.read_snapshot(key, Projection::VALUE, within).await.map(Read::from)
     }
 
     /// The key's value as some storage has it: the newest version that the storage knows to be
@@ -276,7 +320,7 @@ impl Database {
     /// # Errors
     /// As [`Database::get`].
     pub async fn get_stale(&self, key: &Key, within: Duration) -> Result<Read, ClientError> {
-        Ok(self.read_stale(key, false, within).await?.read)
+        self.read_stale(key, Projection::VALUE, within).await.map(Read::from)
     }
 
     /// The key's value with the version of its last change.
@@ -289,23 +333,40 @@ impl Database {
         freshness: Freshness,
         within: Duration,
     ) -> Result<VersionedRead, ClientError> {
+        let read = self.get_row(key, freshness, u32::MAX, within).await?;
+        let mod_version = read.row.as_ref().and_then(|row| row.changed);
+        Ok(VersionedRead { read: read.into(), mod_version })
+    }
+
+    /// Returns a key's row. A value of more than `value_limit` bytes is left out.
+    ///
+    /// # Errors
+    /// As [`Database::get`].
+    pub async fn get_row(
+        &self,
+        key: &Key,
+        freshness: Freshness,
+        value_limit: u32,
+        within: Duration,
+    ) -> Result<RowRead, ClientError> {
+        let projection = Projection::row(value_limit);
         match freshness {
-            Freshness::Strict => self.read_strict(key, true, within).await,
-            Freshness::Snapshot => self.read_snapshot(key, true, within).await,
-            Freshness::Stale => self.read_stale(key, true, within).await,
+            Freshness::Strict => self.read_strict(key, projection, within).await,
+            Freshness::Snapshot => self.read_snapshot(key, projection, within).await,
+            Freshness::Stale => self.read_stale(key, projection, within).await,
         }
     }
 
     async fn read_strict(
         &self,
         key: &Key,
-        versioned: bool,
+        projection: Projection,
         within: Duration,
-    ) -> Result<VersionedRead, ClientError> {
+    ) -> Result<RowRead, ClientError> {
         let mut attempts = Attempts::new(&self.shared.followed, Deadline::after(within));
         loop {
             let (topology, left) = attempts.next().await?;
-            match self.try_read_strict(&topology, key, versioned, left).await {
+            match self.try_read_strict(&topology, key, projection, left).await {
                 Ok(Attempt::Done(read)) => return Ok(read),
                 Ok(Attempt::Again(why)) => attempts.failed(why),
                 Err(ClientError::TooOld) => attempts.failed(ClientError::TooOld.to_string()),
@@ -320,10 +381,12 @@ impl Database {
         &self,
         topology: &Arc<Topology>,
         key: &Key,
-        versioned: bool,
+        projection: Projection,
         left: Duration,
-    ) -> Result<Attempt<VersionedRead>, ClientError> {
-        let read_at = |version| maybe_done(self.try_get(topology, key, versioned, version, left));
+    ) -> Result<Attempt<RowRead>, ClientError> {
+        let read_at = |version| {
+            maybe_done(self.try_key(topology, key, projection, At::Version(version), left))
+        };
         let expected = self.shared.read_versions.expected(topology.epoch());
         let mut read = pin!(read_at(expected.unwrap_or_default()));
         let mut asked = pin!(self.try_read_version(topology, left));
@@ -348,35 +411,38 @@ impl Database {
     async fn read_snapshot(
         &self,
         key: &Key,
-        versioned: bool,
+        projection: Projection,
         within: Duration,
-    ) -> Result<VersionedRead, ClientError> {
+    ) -> Result<RowRead, ClientError> {
         let known = self.topology().and_then(|topology| {
             let version =
                 self.shared.read_versions.no_staler_than(topology.epoch(), SNAPSHOT_AGE)?;
             Some((topology, version))
         });
         if let Some((topology, version)) = known
-            && let Ok(Attempt::Done(read)) =
-                self.try_get(&topology, key, versioned, version, PEER.min(within)).await
+            && let Ok(Attempt::Done(read)) = self
+                .try_key(&topology, key, projection, At::Version(version), PEER.min(within))
+                .await
         {
             return Ok(read);
         }
-        self.read_strict(key, versioned, within).await
+        self.read_strict(key, projection, within).await
     }
 
     async fn read_stale(
         &self,
         key: &Key,
-        versioned: bool,
+        projection: Projection,
         within: Duration,
-    ) -> Result<VersionedRead, ClientError> {
+    ) -> Result<RowRead, ClientError> {
         let mut attempts = Attempts::new(&self.shared.followed, Deadline::after(within));
         loop {
             let (topology, left) = attempts.next_in_any_state().await?;
-            match self.try_get_newest(&topology, key, versioned, left).await? {
-                Attempt::Done(read) => return Ok(read),
-                Attempt::Again(why) => attempts.failed(why),
+            match self.try_key(&topology, key, projection, At::Newest, left).await {
+                Ok(Attempt::Done(read)) => return Ok(read),
+                Ok(Attempt::Again(why)) => attempts.failed(why),
+                Err(ClientError::TooOld) => attempts.failed(ClientError::TooOld.to_string()),
+                Err(error) => return Err(error),
             }
         }
     }

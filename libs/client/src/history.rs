@@ -2,20 +2,20 @@
 
 use std::time::Duration;
 
-use plinth_api::storage::{PAST_READ, PastRead, PastRow, PastRows, RangeRead};
-use plinth_api::{ErrorCode, Problem, Target};
-use plinth_types::{Key, KeyRange, Pid, Version};
-use tokio::time::Instant;
+use plinth_api::storage::{PastRow, PastRows};
+use plinth_api::{ErrorCode, Problem};
+use plinth_types::{Key, KeyRange, KeyRow, Version};
 
-use crate::attempts::{Attempts, Deadline};
-use crate::raw::check_origin;
-use crate::reads::{PEER, no_storage};
-use crate::{ClientError, Database, RangeOptions, Read, VersionedRead};
+use crate::attempts::Deadline;
+use crate::range_reads::RangeReader;
+use crate::{ClientError, Database, RangeOptions, Read, RowOptions, RowPage, VersionedRead};
 
-/// The time after which a range read returns what it has. Any number of keys may be younger than the version.
-const SEARCH: Duration = Duration::from_secs(1);
-/// Rows that are asked for at a time.
-const CHUNK: usize = 1_000;
+impl From<RowPage> for PastRows {
+    fn from(RowPage { rows, rest }: RowPage) -> PastRows {
+        let row = |KeyRow { key, row }| PastRow { key, value: row.value, mod_version: row.changed };
+        PastRows { rows: rows.into_iter().map(row).collect(), rest }
+    }
+}
 
 impl Database {
     /// Returns a key as it was at `version`, which may be minutes old and of an earlier epoch.
@@ -60,7 +60,43 @@ impl Database {
         options: RangeOptions,
         within: Duration,
     ) -> Result<PastRows, ClientError> {
-        let (deadline, started) = (Deadline::after(within), Instant::now());
+        self.rows_as_of(range, version, options.into(), within).await.map(PastRows::from)
+    }
+
+    /// As [`Database::range_as_of`], with whole rows.
+    ///
+    /// # Errors
+    /// As [`Database::range_as_of`].
+    pub async fn rows_as_of(
+        &self,
+        range: &KeyRange,
+        version: Version,
+        options: RowOptions,
+        within: Duration,
+    ) -> Result<RowPage, ClientError> {
+        self.history_reader(range, version, within).await?.page(range, options).await
+    }
+
+    /// Returns the number of keys that a range had at `version`.
+    ///
+    /// # Errors
+    /// As [`Database::range_as_of`].
+    pub async fn count_as_of(
+        &self,
+        range: &KeyRange,
+        version: Version,
+        within: Duration,
+    ) -> Result<u64, ClientError> {
+        self.history_reader(range, version, within).await?.count(range).await
+    }
+
+    pub(crate) async fn history_reader(
+        &self,
+        range: &KeyRange,
+        version: Version,
+        within: Duration,
+    ) -> Result<RangeReader<'_>, ClientError> {
+        let deadline = Deadline::after(within);
         if !range.is_empty() && !KeyRange::user_keys().covers(range) {
             return Err(refused(
                 ErrorCode::InvalidRequest,
@@ -68,25 +104,7 @@ impl Database {
             ));
         }
         self.check_committed(version, deadline).await?;
-        let (mut rows, mut bytes) = (Vec::<PastRow>::new(), 0);
-        let mut rest = Some(range.clone()).filter(|range| !range.is_empty());
-        while let Some(range) = rest.take() {
-            let limit = options.limit.saturating_sub(rows.len()).clamp(1, CHUNK) as u32;
-            let chunk = self
-                .past_chunk(RangeRead { range, limit, reverse: options.reverse }, version, deadline)
-                .await?;
-            bytes +=
-                chunk.rows.iter().map(|row| row.key.0.len() + row.value.0.len()).sum::<usize>();
-            rows.extend(chunk.rows);
-            rest = chunk.rest;
-            if rows.len() >= options.limit
-                || bytes >= options.limit_bytes
-                || started.elapsed() >= SEARCH
-            {
-                break;
-            }
-        }
-        Ok(PastRows { rows, rest })
+        Ok(RangeReader { is_past: true, ..self.range_reader(version, deadline) })
     }
 
     /// Refuses a version that later commits could still change.
@@ -108,73 +126,6 @@ impl Database {
         }
         Ok(())
     }
-
-    /// Reads from the first shard of a range. Replicas keep different amounts of history, so each is asked before the
-    /// version counts as gone.
-    async fn past_chunk(
-        &self,
-        read: RangeRead,
-        version: Version,
-        deadline: Deadline,
-    ) -> Result<PastRows, ClientError> {
-        let mut attempts = Attempts::new(&self.shared.followed, deadline);
-        let mut turn = self.shared.key_reads.turn();
-        loop {
-            let (topology, _) = attempts.next().await?;
-            check_origin(&topology, version)?;
-            let mut shards = topology.live.recorded.shards.within(&read.range);
-            let Some((shard, tag)) = (if read.reverse { shards.last() } else { shards.next() })
-            else {
-                return Err(ClientError::NoStorage { key: read.range.from.clone(), version });
-            };
-            let epoch = topology.epoch();
-            let request =
-                PastRead { epoch, version, read: RangeRead { range: shard.clone(), ..read } };
-            let mut replicas: Vec<&Pid> = topology.storages(tag).collect();
-            let first = turn.checked_rem(replicas.len()).unwrap_or(0);
-            replicas.rotate_left(first);
-            let (mut gone, mut failure) = (None, None);
-            for replica in replicas {
-                let (target, limit) = (Target::from(replica), deadline.left().min(PEER));
-                match self
-                    .shared
-                    .peers
-                    .call(&target, &PAST_READ, &request, Some(epoch), limit)
-                    .await
-                {
-                    Ok(PastRows { rows, rest }) => {
-                        return Ok(PastRows { rows, rest: remainder(&read, &shard, rest) });
-                    }
-                    Err(plinth_api::CallError::Problem(it))
-                        if it.code == ErrorCode::TransactionTooOld =>
-                    {
-                        gone = Some(it.detail);
-                    }
-                    Err(error) if error.code() == Some(ErrorCode::NotFound) => {
-                        gone.get_or_insert_with(|| {
-                            "the storages run a release without history".to_owned()
-                        });
-                    }
-                    Err(error) => failure = Some(error.to_string()),
-                }
-            }
-            match (gone, failure) {
-                (Some(detail), None) => return Err(refused(ErrorCode::HistoryGone, detail)),
-                (_, failure) => attempts.failed(failure.unwrap_or_else(|| no_storage(tag))),
-            }
-            turn = turn.wrapping_add(1);
-        }
-    }
-}
-
-/// Returns what is left of a read after its first shard has been read except for `rest`.
-fn remainder(read: &RangeRead, shard: &KeyRange, rest: Option<KeyRange>) -> Option<KeyRange> {
-    let KeyRange { from, to } = read.range.clone();
-    let rest = match read.reverse {
-        true => KeyRange { from, to: rest.map_or(Some(shard.from.clone()), |rest| rest.to) },
-        false => KeyRange { from: rest.map(|rest| rest.from).or(shard.to.clone())?, to },
-    };
-    (!rest.is_empty()).then_some(rest)
 }
 
 fn refused(code: ErrorCode, detail: String) -> ClientError {

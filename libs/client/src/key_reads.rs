@@ -1,21 +1,26 @@
 //! Reads of keys, sent together: while one request to a storage is under way, the next reads for it
 //! collect, and go in one request. A lone read goes at once. Each storage has a queue of its own,
 //! so that one that is slow or gone holds up nobody who asks another one.
+//!
+//! A storage ends its response at 4 MiB. Readers that got nothing stay first in the queue, so a client holds one such
+//! response per storage at a time, however many read large values.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use plinth_api::storage::{KeysAnswer, KeysRead, READ_BATCH, READ_BATCH_KEYS, ReadBatch};
+use futures::FutureExt as _;
+use plinth_api::storage::{KeyRows, KeyRowsRead, KeyRowsRequest, READ_BATCH_KEYS, READ_KEY_ROWS};
 use plinth_api::{CallError, ErrorCode, Problem, Target, TransportError};
 use plinth_runtime::Scope;
 use plinth_service::Peers;
-use plinth_types::{Epoch, Key, Tag, Value, Version};
+use plinth_types::{Epoch, Key, Row, Tag, Version};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 use tracing::{Instrument as _, Span};
 
 use crate::batching::collect;
+use crate::compat;
 
 /// How long the same replica is asked first. What is read within that time goes together, and over a longer one each
 /// replica has its share.
@@ -27,17 +32,20 @@ const QUEUE: usize = 4_096;
 #[derive(Clone, Debug)]
 pub(crate) struct KeyRead {
     pub(crate) epoch: Epoch,
+    /// True if the storage may not know [`READ_KEY_ROWS`].
+    pub(crate) is_legacy: bool,
     /// The shard of all the keys.
     pub(crate) tag: Tag,
     pub(crate) version: Version,
     /// Rather at the newest version that the storage knows to be committed.
     pub(crate) newest: bool,
     pub(crate) keys: Vec<Key>,
+    pub(crate) value_limit: u32,
 }
 
-/// A value a key, and the version they were read at.
-pub(crate) type Found = (Version, Vec<Option<Value>>);
-type Answer = Result<Found, CallError>;
+/// The version that was read at, and the rows of one or more of the first keys.
+pub(crate) type RowsAt = (Version, Vec<Option<Row>>);
+type Answer = Result<RowsAt, CallError>;
 
 struct Request {
     read: KeyRead,
@@ -71,22 +79,41 @@ impl KeyReads {
     ///
     /// # Errors
     /// The storage's, for this read alone; `overloaded` where too many wait for it already.
-    pub(crate) async fn get(&self, storage: &Target, read: KeyRead, limit: Duration) -> Answer {
-        let (answer, answered) = oneshot::channel();
+    pub(crate) async fn get(&self, storage: Target, read: &KeyRead, limit: Duration) -> Answer {
         let until = Instant::now() + limit;
-        let request = Request { read, until, span: Span::current(), answer };
-        if self.queue(storage).try_send(request).is_err() {
+        let (answer, answered) = oneshot::channel();
+        let request = Request { read: read.clone(), until, span: Span::current(), answer };
+        if self.queue(&storage).try_send(request).is_err() {
             let detail = format!("{QUEUE} reads wait for {} already", storage.address);
             return Err(Problem::new(ErrorCode::Overloaded, detail).into());
         }
-        let late = || {
-            let after_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
-            TransportError::Timeout { peer: storage.address.clone(), after_ms }
-        };
         match timeout_at(until, answered).await {
+            // A batch does not wait long for a version or for memory. Boxed, so that the common case has a small future.
+            Ok(Ok(Err(error)))
+                if matches!(
+                    error.code(),
+                    Some(ErrorCode::FutureVersion | ErrorCode::Overloaded)
+                ) =>
+            {
+                self.get_alone(&storage, read, until).boxed().await
+            }
             Ok(Ok(answer)) => answer,
             // The task ends with the service.
-            Ok(Err(_)) | Err(_) => Err(late().into()),
+            Ok(Err(_)) | Err(_) => {
+                let after_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
+                Err(TransportError::Timeout { peer: storage.address, after_ms }.into())
+            }
+        }
+    }
+
+    async fn get_alone(&self, storage: &Target, read: &KeyRead, until: Instant) -> Answer {
+        let KeyRead { epoch, is_legacy, version, newest, keys, value_limit, .. } = read.clone();
+        let reads = vec![KeyRowsRead { version, newest, keys, value_limit }];
+        let request = KeyRowsRequest { epoch, reads, is_patient: true };
+        match send(&self.peers, storage, &request, is_legacy, until).await?.pop() {
+            Some(KeyRows { problem: Some(problem), .. }) => Err(problem.into()),
+            Some(KeyRows { version, rows, .. }) if !rows.is_empty() => Ok((version, rows)),
+            _ => Err(incomplete(storage)),
         }
     }
 
@@ -111,94 +138,140 @@ impl KeyReads {
 
 async fn serve(peers: Peers, storage: Target, mut queue: mpsc::Receiver<Request>) {
     let mut waiting = Vec::new();
+    let mut most_keys = READ_BATCH_KEYS;
     while collect(&mut queue, &mut waiting, QUEUE).await {
         // Drop reads that another replica has already served.
         waiting.retain(|request: &Request| !request.answer.is_closed());
-        if let Some(batch) = Batch::take(&mut waiting) {
-            batch.ask(&peers, &storage).await;
+        if let Some(batch) = Batch::take(&mut waiting, most_keys) {
+            let asked = batch.groups.values().flatten().count();
+            let postponed = batch.ask(&peers, &storage).await;
+            // A storage may fetch every requested row from its disk before it finds that they do not fit. So batches
+            // shrink to what a response has held, and grow again while everything fits.
+            most_keys = match postponed.len() {
+                0 => (most_keys * 2).min(READ_BATCH_KEYS),
+                postponed => asked - postponed,
+            };
+            waiting.splice(..0, postponed);
         }
     }
 }
 
-/// What goes in one request.
+async fn send(
+    peers: &Peers,
+    storage: &Target,
+    request: &KeyRowsRequest,
+    is_legacy: bool,
+    until: Instant,
+) -> Result<Vec<KeyRows>, CallError> {
+    let limit = until.saturating_duration_since(Instant::now());
+    if !is_legacy {
+        return Ok(peers
+            .call(storage, &READ_KEY_ROWS, request, Some(request.epoch), limit)
+            .await?
+            .reads);
+    }
+    let reads = compat::read_keys(peers, storage, request, limit).await?.reads;
+    // Such a storage never cuts a response short.
+    let is_whole = |(read, asked): (&KeyRows, &KeyRowsRead)| {
+        read.problem.is_some() || read.rows.len() == asked.keys.len()
+    };
+    if reads.iter().zip(&request.reads).all(is_whole) {
+        Ok(reads)
+    } else {
+        Err(incomplete(storage))
+    }
+}
+
+fn incomplete(storage: &Target) -> CallError {
+    let detail = "the response lacks rows that were requested".to_owned();
+    CallError::Answer { peer: storage.address.clone(), detail }
+}
+
+/// The reads of one request.
 struct Batch {
     epoch: Epoch,
-    /// Readers by version, by whether a newer one is welcome, and by shard. A shard that lags or has moved away then
-    /// affects only its own readers.
-    groups: BTreeMap<(Version, bool, Tag), Vec<Request>>,
+    is_legacy: bool,
+    /// Readers by version, by whether a newer one is welcome, by shard, and by value limit. A shard that lags or has
+    /// moved away then affects only its own readers.
+    groups: BTreeMap<(Version, bool, Tag, u32), Vec<Request>>,
 }
 
 impl Batch {
-    /// The first waiting read, and those from the same epoch that fit in its batch, in order.
-    fn take(waiting: &mut Vec<Request>) -> Option<Batch> {
-        let epoch = waiting.first()?.read.epoch;
+    /// Takes the first waiting read, and those from the same epoch that fit in its batch, in order.
+    fn take(waiting: &mut Vec<Request>, most_keys: usize) -> Option<Batch> {
+        let KeyRead { epoch, is_legacy, .. } = waiting.first()?.read;
         let mut groups: BTreeMap<_, Vec<Request>> = BTreeMap::new();
         let mut keys = 0;
-        let fitting = waiting.iter().take_while(|next| {
+        let fitting = waiting.iter().take_while(|Request { read, .. }| {
             let is_first = keys == 0;
-            keys += next.read.keys.len();
-            next.read.epoch == epoch && (is_first || keys <= READ_BATCH_KEYS)
+            keys += read.keys.len();
+            (read.epoch, read.is_legacy) == (epoch, is_legacy) && (is_first || keys <= most_keys)
         });
         let count = fitting.count();
         for request in waiting.drain(..count) {
-            let KeyRead { version, newest, tag, .. } = request.read;
-            groups.entry((version, newest, tag)).or_default().push(request);
+            let KeyRead { version, newest, tag, value_limit, .. } = request.read;
+            groups.entry((version, newest, tag, value_limit)).or_default().push(request);
         }
-        Some(Batch { epoch, groups })
+        Some(Batch { epoch, is_legacy, groups })
     }
 
-    fn reads(&self) -> Vec<KeysRead> {
-        let groups = self.groups.iter().map(|(&(version, newest, _), requests)| KeysRead {
-            version,
-            newest,
-            keys: requests.iter().flat_map(|request| request.read.keys.iter().cloned()).collect(),
-        });
+    fn reads(&self) -> Vec<KeyRowsRead> {
+        let groups =
+            self.groups.iter().map(|(&(version, newest, _, value_limit), requests)| KeyRowsRead {
+                version,
+                newest,
+                keys: requests
+                    .iter()
+                    .flat_map(|request| request.read.keys.iter().cloned())
+                    .collect(),
+                value_limit,
+            });
         groups.collect()
     }
 
-    async fn ask(self, peers: &Peers, storage: &Target) {
+    /// Sends the request. Returns the reads that did not fit into the response.
+    async fn ask(self, peers: &Peers, storage: &Target) -> Vec<Request> {
         let requests = || self.groups.values().flatten();
         let until = requests().map(|request| request.until).max().unwrap_or_else(Instant::now);
-        let limit = until.saturating_duration_since(Instant::now());
         let span = requests().next().map_or_else(Span::none, |request| request.span.clone());
-        let batch = ReadBatch { epoch: self.epoch, reads: self.reads() };
-        let call =
-            async { peers.call(storage, &READ_BATCH, &batch, Some(self.epoch), limit).await };
-        match call.instrument(span).await {
-            Ok(answer) => self.answer(&storage.address, answer.reads),
-            Err(error) => {
-                for request in self.groups.into_values().flatten() {
-                    let _ = request.answer.send(Err(error.clone()));
-                }
-            }
+        let request = KeyRowsRequest { epoch: self.epoch, reads: self.reads(), is_patient: false };
+        let error =
+            match send(peers, storage, &request, self.is_legacy, until).instrument(span).await {
+                Ok(reads) if self.is_served_by(&reads) => return self.distribute(reads),
+                Ok(_) => incomplete(storage),
+                Err(error) => error,
+            };
+        for request in self.groups.into_values().flatten() {
+            let _ = request.answer.send(Err(error.clone()));
         }
+        Vec::new()
     }
 
-    /// Gives each reader its part.
-    fn answer(self, peer: &str, answers: Vec<KeysAnswer>) {
-        let mut answers = answers.into_iter();
-        for requests in self.groups.into_values() {
-            let mut answer = answers.next();
-            let mut values =
-                answer.as_mut().map(|answer| std::mem::take(&mut answer.values).into_iter());
+    /// Returns true if a response settles at least one read. Otherwise the same request would be sent without end.
+    fn is_served_by(&self, reads: &[KeyRows]) -> bool {
+        reads.len() == self.groups.len()
+            && reads.iter().any(|read| read.problem.is_some() || !read.rows.is_empty())
+    }
+
+    /// Gives each reader its rows, and returns the readers for which the response has none.
+    fn distribute(self, reads: Vec<KeyRows>) -> Vec<Request> {
+        let mut postponed = Vec::new();
+        for (requests, KeyRows { version, rows, problem }) in self.groups.into_values().zip(reads) {
+            let mut rows = rows.into_iter();
             for request in requests {
-                let count = request.read.keys.len();
-                let part = match (&answer, &mut values) {
-                    (Some(KeysAnswer { problem: Some(problem), .. }), _) => {
-                        Err(CallError::Problem(Box::new(problem.clone())))
+                let answer = match &problem {
+                    Some(problem) => Err(problem.clone().into()),
+                    None if rows.len() == 0 => {
+                        postponed.push(request);
+                        continue;
                     }
-                    (Some(KeysAnswer { version, .. }), Some(values)) if values.len() >= count => {
-                        Ok((*version, values.take(count).collect()))
-                    }
-                    _ => Err(CallError::Answer {
-                        peer: peer.to_owned(),
-                        detail: "it has fewer values than were asked for".to_owned(),
-                    }),
+                    None => Ok((version, rows.by_ref().take(request.read.keys.len()).collect())),
                 };
                 // The caller may have stopped waiting.
-                let _ = request.answer.send(part);
+                let _ = request.answer.send(answer);
             }
         }
+        postponed
     }
 }
 
@@ -210,6 +283,8 @@ mod tests {
         let (answer, answered) = oneshot::channel();
         let read = KeyRead {
             tag: Tag(1),
+            is_legacy: false,
+            value_limit: u32::MAX,
             epoch: Epoch(epoch),
             version: Version(version),
             newest: false,
@@ -218,35 +293,31 @@ mod tests {
         (Request { read, until: Instant::now(), span: Span::none(), answer }, answered)
     }
 
-    fn values(texts: &[&str]) -> Vec<Option<Value>> {
-        texts.iter().map(|text| Some(Value::from(*text))).collect()
+    fn rows(texts: &[&str]) -> Vec<Option<Row>> {
+        texts.iter().map(|text| Some(Row::new((*text).into(), None))).collect()
     }
 
     #[tokio::test]
     async fn readers_of_one_version_are_asked_for_together_and_each_is_given_its_own() {
         let (first, first_answer) = request(3, 20, &["a", "b"]);
         let (second, second_answer) = request(3, 10, &["c"]);
-        let (third, third_answer) = request(3, 20, &["d"]);
+        let (third, _third_answer) = request(3, 20, &["d"]);
         let (later, _later_answer) = request(4, 20, &["e"]);
         let mut waiting = Vec::from([first, second, third, later]);
-        let batch = Batch::take(&mut waiting).expect("somebody waits");
+        let batch = Batch::take(&mut waiting, READ_BATCH_KEYS).expect("somebody waits");
         assert_eq!((batch.epoch, waiting.len()), (Epoch(3), 1), "another epoch waits");
         let reads = batch.reads();
         let asked: Vec<_> = reads.iter().map(|read| (read.version.0, read.keys.len())).collect();
         assert_eq!(asked, [(10, 1), (20, 3)]);
         let problem = Problem::new(ErrorCode::TransactionTooOld, "forgotten");
-        batch.answer(
-            "storage",
-            vec![
-                KeysAnswer { version: Version(10), values: vec![], problem: Some(problem) },
-                KeysAnswer { version: Version(20), values: values(&["1", "2"]), problem: None },
-            ],
-        );
-        assert_eq!(first_answer.await.unwrap(), Ok((Version(20), values(&["1", "2"]))));
+        let mut reads = vec![KeyRows { version: Version(20), rows: vec![], problem: None }; 2];
+        assert!(!batch.is_served_by(&reads), "an empty response is an error");
+        (reads[0].problem, reads[1].rows) = (Some(problem), rows(&["1"]));
+        let postponed = batch.distribute(reads);
+        assert_eq!(first_answer.await.unwrap(), Ok((Version(20), rows(&["1"]))));
         let code = second_answer.await.unwrap().unwrap_err().code();
         assert_eq!(code, Some(ErrorCode::TransactionTooOld));
-        let short = third_answer.await.unwrap();
-        assert!(matches!(short, Err(CallError::Answer { .. })), "{short:?}");
+        assert_eq!(Vec::from_iter(postponed.iter().map(|it| &it.read.keys[0])), [&Key::from("d")]);
     }
 
     #[tokio::test]
@@ -254,11 +325,11 @@ mod tests {
         let many: Vec<&str> = vec!["k"; READ_BATCH_KEYS - 1];
         let requests = [request(3, 1, &many), request(3, 1, &["a"]), request(3, 1, &["b"])];
         let mut waiting: Vec<_> = requests.into_iter().map(|(request, _)| request).collect();
-        let sizes: Vec<usize> = std::iter::from_fn(|| Batch::take(&mut waiting))
+        let sizes: Vec<usize> = std::iter::from_fn(|| Batch::take(&mut waiting, READ_BATCH_KEYS))
             .map(|batch| batch.reads().iter().map(|read| read.keys.len()).sum())
             .collect();
         assert_eq!(sizes, [READ_BATCH_KEYS, 1]);
         let mut waiting = Vec::from([request(3, 1, &vec!["k"; READ_BATCH_KEYS + 1]).0]);
-        assert!(Batch::take(&mut waiting).is_some() && waiting.is_empty());
+        assert!(Batch::take(&mut waiting, READ_BATCH_KEYS).is_some() && waiting.is_empty());
     }
 }

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use plinth_api::storage::KeyValue;
-use plinth_types::{AtomicOp, Key, KeyRange, RangeSet, Value};
+use plinth_types::{AtomicOp, Key, KeyRange, KeyRow, RangeSet, Row, Value};
 
 use crate::ClientError;
 
@@ -32,6 +31,19 @@ pub(crate) enum Known {
     Base(Arc<Vec<(AtomicOp, Value)>>),
     /// That can't be told before the commit.
     Unreadable,
+}
+
+impl Known {
+    /// Returns the key's row as the transaction sees it, given the stored one.
+    pub(crate) fn over(self, stored: Option<Row>) -> Result<Option<Row>, ClientError> {
+        let value = match self {
+            Known::Base(ops) if ops.is_empty() => return Ok(stored),
+            Known::Base(ops) => apply(stored.map(|row| row.value), &ops),
+            Known::Value(value) => value,
+            Known::Unreadable => return Err(ClientError::Unreadable),
+        };
+        Ok(value.map(|value| Row::new(value, None)))
+    }
 }
 
 /// A transaction's writes.
@@ -103,38 +115,51 @@ impl Overlay {
         }
     }
 
-    /// What a part of the key space holds, of which the storages hold exactly these rows.
+    /// Returns true if a key of the range has atomic operations that need its stored value.
+    pub(crate) fn has_atomics(&self, range: &KeyRange) -> bool {
+        !range.is_empty()
+            && self
+                .keys
+                .range::<Key, _>(bounds(range))
+                .any(|(_, it)| matches!(it, Written::Atomics(_)))
+    }
+
+    /// Returns the rows of a part of the key space in which the storages hold exactly `rows`. Both lists descend if
+    /// `reverse`. A row that the transaction has written has no version.
     ///
     /// # Errors
     /// [`ClientError::Unreadable`].
     pub(crate) fn merge(
         &self,
         part: &KeyRange,
-        rows: Vec<KeyValue>,
-    ) -> Result<BTreeMap<Key, Value>, ClientError> {
-        let mut merged: BTreeMap<Key, Value> =
-            rows.into_iter().map(|row| (row.key, row.value)).collect();
+        mut rows: Vec<KeyRow>,
+        reverse: bool,
+    ) -> Result<Vec<KeyRow>, ClientError> {
         if part.is_empty() {
-            return Ok(merged);
+            return Ok(rows);
         }
         if self.unreadable.within(part).next().is_some() {
             return Err(ClientError::Unreadable);
         }
         if !self.cleared.is_empty() {
-            merged.retain(|key, _| !self.cleared.contains(key));
+            rows.retain(|row| !self.cleared.contains(&row.key));
         }
-        for (key, written) in self.keys.range::<Key, _>(bounds(part)) {
+        let mut own = self.keys.range::<Key, _>(bounds(part)).peekable();
+        if own.peek().is_none() {
+            return Ok(rows);
+        }
+        let mut merged: BTreeMap<Key, Row> = rows.into_iter().map(|it| (it.key, it.row)).collect();
+        for (key, written) in own {
+            let stored = merged.remove(key).map(|row| row.value);
             let value = match written {
                 Written::Value(value) => value.clone(),
-                Written::Atomics(ops) => apply(merged.get(key).cloned(), ops),
+                Written::Atomics(ops) => apply(stored, ops),
                 Written::Unreadable => return Err(ClientError::Unreadable),
             };
-            match value {
-                Some(value) => merged.insert(key.clone(), value),
-                None => merged.remove(key),
-            };
+            merged.extend(value.map(|value| (key.clone(), Row::new(value, None))));
         }
-        Ok(merged)
+        let rows = merged.into_iter().map(|(key, row)| KeyRow { key, row });
+        Ok(if reverse { rows.rev().collect() } else { rows.collect() })
     }
 
     /// The parts of a range whose content depends on what the storages hold: reading the range

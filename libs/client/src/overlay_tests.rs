@@ -43,7 +43,9 @@ fn write(overlay: &mut Overlay, data: &mut Data, mutation: Mutation) {
             overlay.clear_range(&range);
             data.retain(|key, _| !range.contains(key.as_bytes()));
         }
-        Mutation::Restore { .. } => unreachable!("only a restore writes these"),
+        Mutation::Restore { .. } | Mutation::RestoreRow { .. } | Mutation::SetLeased { .. } => {
+            unreachable!("no transaction writes these")
+        }
         Mutation::Atomic { key, op, operand } => {
             overlay.atomic(&key, op, &operand);
             match op.apply(data.get(&key), &operand) {
@@ -54,9 +56,10 @@ fn write(overlay: &mut Overlay, data: &mut Data, mutation: Mutation) {
     }
 }
 
-fn rows(data: &Data, range: &KeyRange) -> Vec<KeyValue> {
+fn rows(data: &Data, range: &KeyRange) -> Vec<KeyRow> {
     let held = data.iter().filter(|(key, _)| range.contains(key.as_bytes()));
-    held.map(|(key, value)| KeyValue { key: key.clone(), value: value.clone() }).collect()
+    held.map(|(key, value)| KeyRow { key: key.clone(), row: Row::new(value.clone(), None) })
+        .collect()
 }
 
 proptest! {
@@ -79,9 +82,8 @@ proptest! {
                 Known::Unreadable => panic!("nothing is stamped"),
             };
             prop_assert_eq!(value.as_ref(), data.get(&key));
-            let merged = overlay.merge(&range, rows(&base, &range)).unwrap();
-            let expected: Data = rows(&data, &range).into_iter().map(|row| (row.key, row.value)).collect();
-            prop_assert_eq!(merged, expected);
+            let merged = overlay.merge(&range, rows(&base, &range), false).unwrap();
+            prop_assert_eq!(merged, rows(&data, &range));
         }
     }
 
@@ -102,7 +104,7 @@ proptest! {
         let inside = |key: &Key| parts.iter().any(|part| part.contains(key.as_bytes()));
         let mut changed: Data = other.into_iter().filter(|(key, _)| !inside(key)).collect();
         changed.extend(base.iter().filter(|(key, _)| inside(key)).map(|(key, value)| (key.clone(), value.clone())));
-        let merged = |data: &Data| overlay.merge(&range, rows(data, &range)).unwrap();
+        let merged = |data: &Data| overlay.merge(&range, rows(data, &range), false).unwrap();
         prop_assert_eq!(merged(&base), merged(&changed));
         prop_assert!(parts.iter().all(|part| !part.is_empty() && range.covers(part)));
         prop_assert!(parts.windows(2).all(|two| two[0].to.as_ref().is_some_and(|to| *to < two[1].from)));
@@ -117,8 +119,8 @@ fn what_bears_the_versionstamp_can_not_be_read() {
     assert_eq!(overlay.look(&"v".into()), Known::Unreadable);
     assert_eq!(overlay.look(&"k1x".into()), Known::Unreadable);
     assert_eq!(overlay.look(&"k2".into()), Known::Base(Arc::default()));
-    assert!(overlay.merge(&KeyRange::new("k".into(), "l".into()), vec![]).is_err());
-    assert!(overlay.merge(&KeyRange::new("k2".into(), "l".into()), vec![]).is_ok());
+    assert!(overlay.merge(&KeyRange::new("k".into(), "l".into()), vec![], false).is_err());
+    assert!(overlay.merge(&KeyRange::new("k2".into(), "l".into()), vec![], false).is_ok());
     overlay.atomic(&"v".into(), AtomicOp::Add, &"1".into());
     assert_eq!(overlay.look(&"v".into()), Known::Unreadable);
     overlay.set(&"v".into(), Some("2".into()));

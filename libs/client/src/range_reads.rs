@@ -1,157 +1,230 @@
-//! A range that is read chunk by chunk, while the transaction may go on writing. Pure.
+//! Reads and counts the rows of a range at a version, one shard at a time.
 
-use plinth_api::storage::KeyValue;
-use plinth_types::{Key, KeyRange, Value};
+use std::time::Duration;
 
-use crate::overlay::{Overlay, PIECES};
-use crate::reads::Chunk;
-use crate::{ClientError, Isolation};
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use plinth_api::storage::{READ_RANGE_ROWS, RangeContent, RangeRead, RangeRows, RangeRowsRequest};
+use plinth_api::{CallError, ErrorCode, Problem, Target};
+use plinth_types::{Key, KeyRange, Row, Tag, Version};
+use tokio::time::Instant;
 
-/// Rows that are asked for at a time.
+use crate::attempts::{Attempt, Attempts, Deadline};
+use crate::raw::check_origin;
+use crate::replicas::{PEER, no_storage};
+use crate::rows::Projection;
+use crate::{ClientError, Database, RowOptions, RowPage, Topology, compat};
+
+/// Rows that are requested at a time.
 const CHUNK: usize = 1_000;
+/// The time after which a read from the history returns what it has. Any number of keys may be younger than the version.
+const SEARCH: Duration = Duration::from_secs(1);
 
-/// How much of a range is read, and how.
-#[derive(Clone, Copy, Debug)]
-pub struct RangeOptions {
-    /// At most so many keys; at least 1.
-    pub limit: usize,
-    /// About so many bytes of keys and values, but at least one key.
-    pub limit_bytes: usize,
-    /// From the end of the range.
-    pub reverse: bool,
-    /// Whether it conflicts.
-    pub isolation: Isolation,
+/// A read of ranges at one version.
+#[derive(Clone, Copy)]
+pub(crate) struct RangeReader<'a> {
+    pub(crate) database: &'a Database,
+    pub(crate) version: Version,
+    /// Reads from the history instead of the window.
+    pub(crate) is_past: bool,
+    /// If false, the rows may lack their headers. That saves work below format level 13.
+    pub(crate) with_headers: bool,
+    pub(crate) deadline: Deadline,
 }
 
-impl Default for RangeOptions {
-    fn default() -> Self {
-        RangeOptions {
-            limit: usize::MAX,
-            limit_bytes: usize::MAX,
-            reverse: false,
-            isolation: Isolation::Serializable,
-        }
+impl Database {
+    /// Returns the first rows of a range at a recent version. `rest` is `None` unless a limit was reached.
+    ///
+    /// # Errors
+    /// As [`Transaction::get`](crate::Transaction::get).
+    pub async fn range_rows_at(
+        &self,
+        range: &KeyRange,
+        version: Version,
+        options: RowOptions,
+        within: Duration,
+    ) -> Result<RowPage, ClientError> {
+        self.range_reader(version, Deadline::after(within)).page(range, options).await
+    }
+
+    /// Returns the number of keys in a range at a recent version. From format level 13 on, the storages count them.
+    ///
+    /// # Errors
+    /// As [`Transaction::get`](crate::Transaction::get).
+    pub async fn count_at(
+        &self,
+        range: &KeyRange,
+        version: Version,
+        within: Duration,
+    ) -> Result<u64, ClientError> {
+        self.range_reader(version, Deadline::after(within)).count(range).await
+    }
+
+    pub(crate) const fn range_reader(
+        &self,
+        version: Version,
+        deadline: Deadline,
+    ) -> RangeReader<'_> {
+        RangeReader { database: self, version, is_past: false, with_headers: true, deadline }
     }
 }
 
-/// What was read of a range.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RangeResult {
-    /// In the order asked for.
-    pub items: Vec<KeyValue>,
-    /// Whether a limit was reached, so that there may be more.
-    pub more: bool,
-}
-
-/// What has been read of a range so far.
-pub(crate) struct RangeProgress {
-    options: RangeOptions,
-    /// What is still to be read.
-    pub(crate) rest: Option<KeyRange>,
-    result: RangeResult,
-    bytes: usize,
-    /// What the result depends on, beside the transaction's own writes.
-    dependent: Vec<KeyRange>,
-}
-
-impl RangeProgress {
-    pub(crate) fn new(range: &KeyRange, options: RangeOptions) -> RangeProgress {
-        RangeProgress {
-            options,
-            rest: Some(range.clone()).filter(|range| !range.is_empty()),
-            result: RangeResult::default(),
-            bytes: 0,
-            dependent: Vec::new(),
-        }
-    }
-
-    /// Rows to ask for next.
-    pub(crate) fn wanted(&self) -> usize {
-        self.options.limit.saturating_sub(self.result.items.len()).clamp(1, CHUNK)
-    }
-
-    /// Takes the next chunk, under the transaction's writes as they are now. What it depends on is
-    /// told by the same writes: one that comes later hides nothing of what was read before it.
-    pub(crate) fn add(&mut self, own: &Overlay, chunk: Chunk) -> Result<(), ClientError> {
-        let Chunk { part, items, rest } = chunk;
-        let merged = own.merge(&part, items)?;
-        if self.options.reverse {
-            self.take(merged.into_iter().rev());
-        } else {
-            self.take(merged.into_iter());
-        }
-        if self.options.isolation == Isolation::Serializable {
-            self.dependent.extend(own.dependent(&self.told_of(part)));
-        }
-        self.rest = rest.filter(|_| !self.result.more);
-        Ok(())
-    }
-
-    /// Takes rows up to a limit.
-    fn take(&mut self, rows: impl Iterator<Item = (Key, Value)>) {
-        for (key, value) in rows {
-            self.bytes += key.0.len() + value.0.len();
-            self.result.items.push(KeyValue { key, value });
-            if self.result.items.len() >= self.options.limit
-                || self.bytes >= self.options.limit_bytes
-            {
-                self.result.more = true;
-                return;
+impl<'a> RangeReader<'a> {
+    /// Reads up to the limits. A read from the history may end earlier.
+    pub(crate) async fn page(
+        self,
+        range: &KeyRange,
+        mut options: RowOptions,
+    ) -> Result<RowPage, ClientError> {
+        let started = Instant::now();
+        let mut page =
+            RowPage { rows: Vec::new(), rest: Some(range.clone()).filter(|it| !it.is_empty()) };
+        while let Some(range) = page.rest.take() {
+            let chunk = self.chunk(&range, options).await?;
+            let bytes: usize = chunk.rows.iter().map(|row| row.size()).sum();
+            options.limit = options.limit.saturating_sub(chunk.rows.len());
+            options.limit_bytes = options.limit_bytes.saturating_sub(bytes);
+            page.rows.extend(chunk.rows);
+            page.rest = chunk.rest;
+            let is_full = !page.rows.is_empty() && (options.limit == 0 || options.limit_bytes == 0);
+            if is_full || (self.is_past && started.elapsed() >= SEARCH) {
+                break;
             }
         }
+        Ok(page)
     }
 
-    /// The part of the newest chunk that the result tells about: up to its last key, where a limit
-    /// was reached.
-    fn told_of(&self, part: KeyRange) -> KeyRange {
-        match self.result.items.last().filter(|_| self.result.more) {
-            None => part,
-            Some(last) if self.options.reverse => KeyRange { from: last.key.clone(), ..part },
-            Some(last) => KeyRange { to: Some(last.key.successor()), ..part },
+    pub(crate) async fn count(self, range: &KeyRange) -> Result<u64, ClientError> {
+        let (mut count, mut rest) = (0, Some(range.clone()).filter(|it| !it.is_empty()));
+        while let Some(range) = rest {
+            let read = RangeRead { range, limit: u32::MAX, reverse: false };
+            let (part, _) = self.first_part(read, u32::MAX, RangeContent::Count).await?;
+            (count, rest) = (count + part.count, part.rest);
+        }
+        Ok(count)
+    }
+
+    /// Returns what one response has of a range that is not empty. That may be no row although some remain.
+    pub(crate) async fn chunk(
+        self,
+        range: &KeyRange,
+        options: RowOptions,
+    ) -> Result<RowPage, ClientError> {
+        let RowOptions { reverse, value_limit, .. } = options;
+        let read = RangeRead {
+            range: range.clone(),
+            limit: options.limit.clamp(1, CHUNK) as u32,
+            reverse,
+        };
+        let limit_bytes = u32::try_from(options.limit_bytes.max(1)).unwrap_or(u32::MAX);
+        let (RangeRows { mut rows, rest, .. }, is_legacy) =
+            self.first_part(read, limit_bytes, RangeContent::Rows { value_limit }).await?;
+        if is_legacy && self.with_headers && !self.is_past {
+            let keys: Vec<Key> = rows.iter().map(|row| row.key.clone()).collect();
+            let headers = self
+                .database
+                .read_keys(self.version, &keys, Projection::row(0), self.deadline)
+                .await?;
+            for (item, header) in rows.iter_mut().zip(headers) {
+                let Some(Row { changed, created, count, lease, .. }) = header else { continue };
+                item.row = Row { changed, created, count, lease, ..item.row.clone() };
+            }
+        }
+        Ok(RowPage { rows, rest })
+    }
+
+    /// Reads from the first shard of a range. The `rest` of the result includes the other shards. Also returns whether
+    /// the cluster is below format level 13.
+    fn first_part(
+        self,
+        read: RangeRead,
+        limit_bytes: u32,
+        content: RangeContent,
+    ) -> BoxFuture<'a, Result<(RangeRows, bool), ClientError>> {
+        let RangeReader { database, version, is_past, deadline, .. } = self;
+        let work = async move {
+            let mut attempts = Attempts::new(&database.shared.followed, deadline);
+            loop {
+                let (topology, left) = attempts.next().await?;
+                let mut shards = topology.live.recorded.shards.within(&read.range);
+                let Some((shard, tag)) = (if read.reverse { shards.last() } else { shards.next() })
+                else {
+                    return Err(ClientError::NoStorage { key: read.range.from.clone(), version });
+                };
+                let (epoch, part) = (topology.epoch(), RangeRead { range: shard, ..read });
+                let request =
+                    RangeRowsRequest { epoch, version, read: part, limit_bytes, content, is_past };
+                let attempt = if is_past {
+                    self.ask_history(&topology, tag, &request).await?
+                } else {
+                    let ask = |storage| self.ask(&topology, storage, &request, left);
+                    database.ask_team(&topology, tag, database.turn(tag), ask).await?
+                };
+                match attempt {
+                    Attempt::Done(part) => {
+                        let rest = remainder(&read, &request.read.range, part.rest);
+                        return Ok((RangeRows { rest, ..part }, !topology.serves_rows()));
+                    }
+                    Attempt::Again(why) => attempts.failed(why),
+                }
+            }
+        };
+        work.boxed()
+    }
+
+    /// Replicas keep different amounts of history, so each is asked before the version counts as gone.
+    async fn ask_history(
+        self,
+        topology: &Topology,
+        tag: Tag,
+        request: &RangeRowsRequest,
+    ) -> Result<Attempt<RangeRows>, ClientError> {
+        check_origin(topology, self.version)?;
+        let (mut gone, mut failure) = (None, None);
+        for replica in topology.replicas(tag, self.database.turn(tag)) {
+            match self.ask(topology, Target::from(replica), request, self.deadline.left()).await {
+                Ok(part) => return Ok(Attempt::Done(part)),
+                Err(CallError::Problem(it)) if it.code == ErrorCode::TransactionTooOld => {
+                    gone = Some(it.detail)
+                }
+                Err(error) if error.code() == Some(ErrorCode::NotFound) => {
+                    gone.get_or_insert_with(|| {
+                        "the storages run a release without history".to_owned()
+                    });
+                }
+                Err(error) => failure = Some(error.to_string()),
+            }
+        }
+        match (gone, failure) {
+            (Some(detail), None) => {
+                Err(ClientError::Refused(Box::new(Problem::new(ErrorCode::HistoryGone, detail))))
+            }
+            (_, failure) => Ok(Attempt::Again(failure.unwrap_or_else(|| no_storage(tag)))),
         }
     }
 
-    /// What was read, and what that conflicts with.
-    pub(crate) fn done(self) -> (RangeResult, Vec<KeyRange>) {
-        (self.result, joined(self.dependent))
+    async fn ask(
+        self,
+        topology: &Topology,
+        storage: Target,
+        request: &RangeRowsRequest,
+        left: Duration,
+    ) -> Result<RangeRows, CallError> {
+        let (peers, limit) = (&self.database.shared.peers, left.min(PEER));
+        if topology.serves_rows() {
+            peers.call(&storage, &READ_RANGE_ROWS, request, Some(request.epoch), limit).await
+        } else {
+            compat::read_range(peers, &storage, request, limit).await
+        }
     }
 }
 
-/// The same ranges in few pieces: those that touch are one, and too many are all that they span.
-fn joined(mut ranges: Vec<KeyRange>) -> Vec<KeyRange> {
-    ranges.sort();
-    ranges.dedup_by(|next, last| {
-        let touch = last.to.as_ref() == Some(&next.from);
-        if touch {
-            last.to = next.to.take();
-        }
-        touch
-    });
-    match (ranges.first(), ranges.last()) {
-        (Some(first), Some(last)) if ranges.len() > PIECES => {
-            vec![KeyRange { from: first.from.clone(), to: last.to.clone() }]
-        }
-        _ => ranges,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn ranges_that_touch_are_one_and_too_many_are_what_they_span() {
-        let range = |from: &str, to: &str| KeyRange::new(from.into(), to.into());
-        let open = KeyRange { from: "e".into(), to: None };
-        let parts = vec![open, range("d", "e"), range("b", "c"), range("a", "b")];
-        let expected = vec![range("a", "c"), KeyRange { from: "d".into(), to: None }];
-        assert_eq!(
-            joined(parts),
-            expected,
-            "from the last to the first, as they are read in reverse"
-        );
-        let many =
-            (0..=PIECES).map(|number| range(&format!("{number:03}a"), &format!("{number:03}b")));
-        assert_eq!(joined(many.collect()), [range("000a", &format!("{PIECES:03}b"))]);
-    }
+/// Returns what is left of a read after its first shard has been read except for `rest`.
+fn remainder(read: &RangeRead, shard: &KeyRange, rest: Option<KeyRange>) -> Option<KeyRange> {
+    let KeyRange { from, to } = read.range.clone();
+    let rest = match read.reverse {
+        true => KeyRange { from, to: rest.map_or(Some(shard.from.clone()), |rest| rest.to) },
+        false => KeyRange { from: rest.map(|rest| rest.from).or(shard.to.clone())?, to },
+    };
+    (!rest.is_empty()).then_some(rest)
 }

@@ -3,14 +3,15 @@
 use std::time::Duration;
 
 use plinth_api::commit_proxy::StampPlace;
-use plinth_api::storage::{KeyValue, PastRow, PastRows};
+use plinth_api::storage::PastRows;
 use plinth_api::{ErrorCode, Problem};
 use plinth_runtime::Scope;
 use plinth_types::{Key, KeyRange, Mutation, Value, Version};
 
 use crate::attempts::Deadline;
 use crate::commit::Commit;
-use crate::{ClientError, Database, RangeOptions};
+use crate::range_reads::RangeReader;
+use crate::{ClientError, Database, RowOptions, RowPage};
 
 /// A commit of rows as they are stored.
 #[derive(Clone, Debug, Default)]
@@ -43,13 +44,31 @@ impl Database {
         limit: usize,
         within: Duration,
     ) -> Result<PastRows, ClientError> {
-        if !range.from.is_system() {
-            let options = RangeOptions { limit, limit_bytes: 1, ..RangeOptions::default() };
-            return self.range_as_of(range, version, options, within).await;
+        self.scan_rows(range, version, limit, within).await.map(PastRows::from)
+    }
+
+    /// As [`Database::scan`], with whole rows. The result has at most about 4 MiB.
+    ///
+    /// # Errors
+    /// As [`Database::scan`].
+    pub async fn scan_rows(
+        &self,
+        range: &KeyRange,
+        version: Version,
+        limit: usize,
+        within: Duration,
+    ) -> Result<RowPage, ClientError> {
+        if range.is_empty() {
+            return Ok(RowPage::default());
         }
-        let chunk = self.chunk_at(version, range, limit, false, Deadline::after(within)).await?;
-        let row = |KeyValue { key, value }| PastRow { key, value, mod_version: None };
-        Ok(PastRows { rows: chunk.items.into_iter().map(row).collect(), rest: chunk.rest })
+        let reader = match range.from.is_system() {
+            true => RangeReader {
+                with_headers: false,
+                ..self.range_reader(version, Deadline::after(within))
+            },
+            false => self.history_reader(range, version, within).await?,
+        };
+        reader.chunk(range, RowOptions { limit, ..RowOptions::default() }).await
     }
 
     /// Returns the value of any key at a recent version.

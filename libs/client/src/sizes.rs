@@ -7,7 +7,7 @@ use plinth_api::storage::{SIZE, SizeRequest};
 use plinth_types::{KeyRange, Version};
 
 use crate::attempts::{Attempts, Deadline};
-use crate::reads::{PEER, no_storage};
+use crate::replicas::{PEER, no_storage};
 use crate::{ClientError, Database};
 
 /// How much the first part of a range has.

@@ -10,8 +10,8 @@ use plinth_api::{CallError, ErrorCode, Nothing, Target, coordinator};
 use plinth_runtime::Scope;
 use plinth_service::{KnownCoordinators, Peers};
 use plinth_system_config::backup::Backups;
-use plinth_system_config::{Service, SystemConfig};
-use plinth_types::{Epoch, Key, KeyRange, Pid, Tag};
+use plinth_system_config::{Feature, Service, SystemConfig};
+use plinth_types::{Epoch, KeyRange, Pid, Tag};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
@@ -78,9 +78,15 @@ impl Topology {
         self.live.recorded.shards.tag_of(key)
     }
 
-    /// Returns the tag that serves a key. A key's version is served with the key.
-    pub(crate) fn tag_to_read(&self, key: &Key) -> Option<Tag> {
-        self.tag_of(key.of_version_row().as_ref().unwrap_or(key).as_bytes())
+    /// Returns true if the cluster's format level has a feature.
+    #[must_use]
+    pub fn supports(&self, feature: Feature) -> bool {
+        self.live.recorded.config.supports(feature)
+    }
+
+    /// Returns true if every storage has the operations that return whole rows.
+    pub(crate) fn serves_rows(&self) -> bool {
+        self.supports(Feature::RowFields)
     }
 
     /// The shards that a range touches, each with its part of the range, in key order.
@@ -111,6 +117,11 @@ impl Followed {
     #[must_use]
     pub fn newest(&self) -> Option<Arc<Topology>> {
         self.newest.borrow().clone()
+    }
+
+    /// Applies a short function to the newest layout, without cloning it.
+    pub(crate) fn look<T>(&self, look: impl FnOnce(&Topology) -> T) -> Option<T> {
+        self.newest.borrow().as_deref().map(look)
     }
 
     /// A view that changes with each newer layout.

@@ -3,24 +3,22 @@
 mod counters;
 mod leases;
 mod outcomes;
-mod versions;
+mod reads;
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use plinth_api::commit_proxy::{Committed, StampPart, StampPlace};
 use plinth_api::leases::Ttl;
 use plinth_types::{
-    AtomicOp, KEY_LIMIT, Key, KeyRange, Mutation, RangeSet, SYSTEM_KEYSPACE, TRANSACTION_APPENDS,
-    TRANSACTION_LIMIT, TRANSACTION_PARTS, VALUE_LIMIT, Value, Version, Versionstamp,
+    AtomicOp, KEY_LIMIT, Key, KeyRange, Mutation, RangeSet, TRANSACTION_APPENDS, TRANSACTION_LIMIT,
+    TRANSACTION_PARTS, VALUE_LIMIT, Value, Version, Versionstamp,
 };
 
 use crate::attempts::Deadline;
 use crate::commit::Commit;
-use crate::overlay::{Known, Overlay, apply};
-use crate::range_reads::RangeProgress;
-use crate::{ClientError, Database, KeySelector, RangeOptions, RangeResult};
+use crate::overlay::Overlay;
+use crate::{ClientError, Database};
 
 pub use leases::LEASED_KEY_LIMIT;
 
@@ -113,156 +111,13 @@ impl Transaction {
         Ok(self.state(|state| *state.read_version.get_or_insert(version)))
     }
 
-    /// A key's value.
-    ///
-    /// # Errors
-    /// As [`Transaction::read_version`]; [`ClientError::TooOld`] once the version is older than the
-    /// window, [`ClientError::Unreadable`] where the value depends on the versionstamp.
-    pub async fn get(&self, key: &Key) -> Result<Option<Value>, ClientError> {
-        self.get_with(key, Isolation::Serializable).await
-    }
-
-    /// A key's value, with a choice of whether that conflicts.
-    ///
-    /// # Errors
-    /// As [`Transaction::get`].
-    pub async fn get_with(
-        &self,
-        key: &Key,
-        isolation: Isolation,
-    ) -> Result<Option<Value>, ClientError> {
-        let known = self.state(|state| {
-            state.may_go_on()?;
-            state.may_read(&KeyRange::single(key))?;
-            Ok::<_, ClientError>(state.own().look(key))
-        })?;
-        let ops = match known {
-            Known::Value(value) => return Ok(value),
-            Known::Unreadable => return Err(ClientError::Unreadable),
-            Known::Base(ops) => ops,
-        };
-        let version = self.read_version().await?;
-        let value = self.database.get_at(version, key, self.deadline).await?;
-        let reads = (isolation == Isolation::Serializable).then(|| KeyRange::single(key));
-        self.state(|state| state.has_read(reads))?;
-        Ok(apply(value, &ops))
-    }
-
-    /// Values of many keys, in order: the storages are asked for them together.
-    ///
-    /// # Errors
-    /// As [`Transaction::get`].
-    pub async fn get_many(
-        &self,
-        keys: &[Key],
-        isolation: Isolation,
-    ) -> Result<Vec<Option<Value>>, ClientError> {
-        // A key that is named many times is read once, and its value worked out once.
-        let known = self.state(|state| {
-            state.may_go_on()?;
-            keys.iter().try_for_each(|key| state.may_read(&KeyRange::single(key)))?;
-            let known = keys.iter().map(|key| (key, state.own().look(key)));
-            Ok::<_, ClientError>(known.collect::<BTreeMap<_, _>>())
-        })?;
-        if known.values().any(|known| *known == Known::Unreadable) {
-            return Err(ClientError::Unreadable);
-        }
-        let asked: Vec<Key> = known
-            .iter()
-            .filter(|(_, known)| matches!(known, Known::Base(_)))
-            .map(|(key, _)| Key::clone(key))
-            .collect();
-        let mut found = Vec::new();
-        if !asked.is_empty() {
-            let version = self.read_version().await?;
-            found = self.database.get_many_at(version, &asked, self.deadline).await?;
-            let reads = asked.iter().filter(|_| isolation == Isolation::Serializable);
-            self.state(|state| state.has_read(reads.map(KeyRange::single)))?;
-        }
-        let mut found = found.into_iter();
-        let mut value = |known| match known {
-            Known::Value(value) => value,
-            Known::Base(ops) => apply(found.next().flatten(), &ops),
-            Known::Unreadable => None,
-        };
-        let values: BTreeMap<&Key, Option<Value>> =
-            known.into_iter().map(|(key, known)| (key, value(known))).collect();
-        Ok(keys.iter().map(|key| values.get(key).cloned().flatten()).collect())
-    }
-
-    /// The keys of a range with their values.
-    ///
-    /// ```no_run
-    /// # use plinth_client::{ClientError, KeyRange, RangeOptions, Transaction};
-    /// # async fn example(transaction: Transaction) -> Result<(), ClientError> {
-    /// let last_ten = RangeOptions { limit: 10, reverse: true, ..RangeOptions::default() };
-    /// let page = transaction.get_range(&KeyRange::of_prefix(&"jobs/".into()), last_ten).await?;
-    /// for item in page.items {
-    ///     println!("{} = {}", item.key, item.value);
-    /// }
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    /// As [`Transaction::get`]; [`ClientError::InvertedRange`].
-    pub async fn get_range(
-        &self,
-        range: &KeyRange,
-        options: RangeOptions,
-    ) -> Result<RangeResult, ClientError> {
-        self.state(|state| {
-            state.may_go_on()?;
-            state.may_read(range)
-        })?;
-        if range.to.as_ref().is_some_and(|to| *to < range.from) {
-            return Err(ClientError::InvertedRange);
-        }
-        let version = self.read_version().await?;
-        let mut progress = RangeProgress::new(range, options);
-        while let Some(rest) = &progress.rest {
-            let (wanted, reverse) = (progress.wanted(), options.reverse);
-            let chunk =
-                self.database.chunk_at(version, rest, wanted, reverse, self.deadline).await?;
-            self.state(|state| progress.add(state.own(), chunk))?;
-        }
-        let (result, reads) = progress.done();
-        self.state(|state| state.has_read(reads))?;
-        Ok(result)
-    }
-
-    /// The key that a selector names.
-    ///
-    /// # Errors
-    /// As [`Transaction::get`].
-    pub async fn get_key(
-        &self,
-        selector: &KeySelector,
-        isolation: Isolation,
-    ) -> Result<Key, ClientError> {
-        let all = if self.state(|state| state.reads_system) {
-            KeyRange::all()
-        } else {
-            KeyRange::user_keys()
-        };
-        let (range, reverse, mut number) = selector.search(&all);
-        number += usize::from(self.database.shared.runtime.fault("client.selector_off_by_one"));
-        let options = RangeOptions { limit: number, reverse, isolation, ..RangeOptions::default() };
-        let found = self.get_range(&range, options).await?;
-        let key = found.items.into_iter().nth(number.saturating_sub(1)).map(|item| item.key);
-        Ok(key.unwrap_or_else(|| match (reverse, all.to) {
-            (true, _) => all.from,
-            (false, Some(to)) => to,
-            (false, None) => Key::from_static(SYSTEM_KEYSPACE),
-        }))
-    }
-
     /// Gives a key a value.
     ///
     /// # Errors
     /// [`ClientError::SystemKey`], [`ClientError::Limit`], as with every other write.
     pub fn set(&self, key: &Key, value: &Value) -> Result<(), ClientError> {
         self.state(|state| {
-            state.may_write(key, value)?;
+            state.may_write(key, value, self.database.value_limit())?;
             state.overlay.set(key, Some(value.clone()));
             state.mutate(Mutation::Set { key: key.clone(), value: value.clone() })
         })
@@ -274,7 +129,7 @@ impl Transaction {
     /// As [`Transaction::set`].
     pub fn clear(&self, key: &Key) -> Result<(), ClientError> {
         self.state(|state| {
-            state.may_write(key, &Value::default())?;
+            state.may_write(key, &Value::default(), VALUE_LIMIT)?;
             state.overlay.set(key, None);
             state.mutate(Mutation::Clear { key: key.clone() })
         })
@@ -302,7 +157,12 @@ impl Transaction {
     /// As [`Transaction::set`].
     pub fn atomic(&self, key: &Key, op: AtomicOp, operand: &Value) -> Result<(), ClientError> {
         self.state(|state| {
-            state.may_write(key, operand)?;
+            let most = if op == AtomicOp::AppendIfFits {
+                VALUE_LIMIT
+            } else {
+                self.database.value_limit()
+            };
+            state.may_write(key, operand, most)?;
             state.overlay.atomic(key, op, operand);
             let (key, operand) = (key.clone(), operand.clone());
             state.mutate(Mutation::Atomic { key, op, operand })
@@ -320,7 +180,7 @@ impl Transaction {
         value: &Value,
     ) -> Result<(), ClientError> {
         self.state(|state| {
-            state.may_write(key, value)?;
+            state.may_write(key, value, self.database.value_limit())?;
             let place = state.stamp_place(StampPart::Key, key.as_bytes(), offset)?;
             let with = |byte: u8| {
                 let mut key = key.as_bytes().to_vec();
@@ -344,7 +204,7 @@ impl Transaction {
         offset: usize,
     ) -> Result<(), ClientError> {
         self.state(|state| {
-            state.may_write(key, value)?;
+            state.may_write(key, value, self.database.value_limit())?;
             let place = state.stamp_place(StampPart::Value, value.as_bytes(), offset)?;
             state.overlay.stamped_value(key);
             state.stamps.push(place);
@@ -474,10 +334,10 @@ impl State {
         if KeyRange::user_keys().covers(range) { Ok(()) } else { Err(ClientError::SystemKey) }
     }
 
-    fn may_write(&self, key: &Key, value: &Value) -> Result<(), ClientError> {
+    fn may_write(&self, key: &Key, value: &Value, value_limit: usize) -> Result<(), ClientError> {
         self.may_go_on()?;
         self.may_change(&KeyRange::single(key))?;
-        limit("the value", value.0.len(), VALUE_LIMIT)
+        limit("the value", value.0.len(), value_limit)
     }
 
     fn mutate(&mut self, mutation: Mutation) -> Result<(), ClientError> {

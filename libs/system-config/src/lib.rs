@@ -11,6 +11,7 @@ mod config;
 mod delta;
 mod directory;
 mod envelope;
+mod features;
 mod issuers;
 pub mod keys;
 mod last_recovery;
@@ -44,6 +45,7 @@ pub use config::{
 pub use delta::{ConfigDelta, DELTAS_LEVEL};
 pub use directory::{Directory, UnknownPid};
 pub use envelope::{Envelope, EnvelopeError};
+pub use features::{Feature, Unsupported};
 pub use issuers::{Issuer, IssuerError, JwksSource, has_private_key};
 pub use last_recovery::{LastRecovery, PhaseDuration};
 pub use level_change::{LevelError, NotReading, Readers, UNSAID_LEVEL};

@@ -8,7 +8,7 @@ use plinth_types::UserName;
 use serde_json::{Map, Value};
 
 /// The newest level of the written form that this release reads and writes.
-pub const FORMAT_LEVEL: u32 = 12;
+pub const FORMAT_LEVEL: u32 = 13;
 
 /// The level that can say where coordinators answer, and that their membership changes.
 pub const MEMBERS_LEVEL: u32 = 4;
@@ -77,6 +77,7 @@ const STEPS: [Step; FORMAT_LEVEL as usize] = [
     Step { up: written_the_same, down: from_10_to_9 },
     Step { up: written_the_same, down: from_11_to_10 },
     Step { up: written_the_same, down: from_12_to_11 },
+    Step { up: written_the_same, down: written_the_same },
 ];
 
 /// Why a body can't be brought from one level to the next.

@@ -30,8 +30,8 @@ pub enum AtomicOp {
     Or,
     /// Bitwise exclusive or.
     Xor,
-    /// The value followed by the operand, or the value alone where that would be over the limit of
-    /// values, 100,000 bytes.
+    /// The value followed by the operand, or the value alone where that would be over
+    /// 100,000 bytes.
     AppendIfFits,
     /// No value if the value equals the operand, else the value.
     CompareAndClear,

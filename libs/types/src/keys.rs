@@ -10,8 +10,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// The longest key that a user may write, in bytes.
 pub const KEY_LIMIT: usize = 10_000;
-/// The longest value that a user may write, in bytes.
+/// The longest value below format level 13, and the longest that `append_if_fits` makes at any level, in bytes.
 pub const VALUE_LIMIT: usize = 100_000;
+/// The longest value that a user may write from format level 13 on, in bytes.
+pub const LARGE_VALUE_LIMIT: usize = 3 << 19;
 /// The most that one user transaction may carry, in bytes of keys, values and conflict ranges.
 pub const TRANSACTION_LIMIT: usize = 10_000_000;
 
@@ -32,6 +34,12 @@ pub const SYSTEM_SHARD_END: &[u8] = b"\xff/system0";
 pub const BACKUP_KEYS: &[u8] = b"\xff/backup/";
 /// The first key after them.
 const BACKUP_KEYS_END: &[u8] = b"\xff/backup0";
+/// The prefix of the rows that gateways keep for the etcd API. Backups omit them.
+pub const ETCD_KEYS: &[u8] = b"\xff/etcd/";
+/// The first key after them.
+const ETCD_KEYS_END: &[u8] = b"\xff/etcd0";
+/// The row with the oldest revision that the etcd API still serves.
+pub const COMPACTED_KEY: &[u8] = b"\xff/etcd/compacted";
 /// The first idempotency record that outlives a request. The markers of commit attempts precede it.
 const IDEMPOTENCY_RECORDS: &[u8] = b"\xff/idempotency/expiry/";
 /// First key of the outcomes that idempotency ids stand for. They are the system's, but no part of
@@ -213,6 +221,12 @@ impl Key {
         Key::from([LEASED_KEYS, self.as_bytes()].concat())
     }
 
+    /// Returns the user's key whose [`Key::lease_row`] this is.
+    #[must_use]
+    pub fn of_lease_row(&self) -> Option<Key> {
+        self.0.starts_with(LEASED_KEYS).then(|| Key(self.0.slice(LEASED_KEYS.len()..)))
+    }
+
     /// Whether the key belongs to the system and not to users.
     #[must_use]
     pub fn is_system(&self) -> bool {
@@ -295,13 +309,15 @@ impl KeyRange {
         KeyRange { from: Key::from_static(IDEMPOTENCY_RECORDS), to }
     }
 
-    /// Returns true if services keep all of these keys beside users' data: idempotency records, leases, or the progress
-    /// of backups.
+    /// Returns true if services keep all of these keys beside users' data: idempotency records, leases, the progress
+    /// of backups, or the state of the etcd API.
     #[must_use]
     pub fn is_kept_by_services(&self) -> bool {
         KeyRange::idempotency_keys().covers(self)
             || KeyRange::lease_keys().covers(self)
             || KeyRange::backup_keys().covers(self)
+            || KeyRange::new(Key::from_static(ETCD_KEYS), Key::from_static(ETCD_KEYS_END))
+                .covers(self)
     }
 
     /// The keys of users.
@@ -344,6 +360,17 @@ impl KeyRange {
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
         key >= self.from.as_bytes() && self.to.as_ref().is_none_or(|to| key < to.as_bytes())
+    }
+
+    /// Returns the keys that follow `last` in the direction of a read, if the range has any.
+    #[must_use]
+    pub fn after(&self, last: &Key, reverse: bool) -> Option<KeyRange> {
+        let rest = if reverse {
+            KeyRange::new(self.from.clone(), last.clone())
+        } else {
+            KeyRange { from: last.successor(), to: self.to.clone() }
+        };
+        (!rest.is_empty()).then_some(rest)
     }
 
     /// The keys in both.

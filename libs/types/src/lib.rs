@@ -8,9 +8,11 @@ mod attempt;
 mod identity;
 mod key_version;
 mod keys;
+mod lease_id;
 mod mutation;
 mod numbers;
 mod ranges;
+mod row;
 mod versionstamp;
 
 pub use atomic::AtomicOp;
@@ -21,14 +23,17 @@ pub use identity::{
 };
 pub use key_version::VERSIONS_SINCE;
 pub use keys::{
-    BACKUP_KEYS, IDEMPOTENCY_KEYS, IDEMPOTENCY_KEYS_END, KEY_LIMIT, Key, KeyRange, LEASE_KEYS,
-    LEASE_KEYS_END, LEASED_KEYS, SYSTEM_KEYSPACE, SYSTEM_SHARD, SYSTEM_SHARD_END,
-    TRANSACTION_APPENDS, TRANSACTION_LIMIT, TRANSACTION_PARTS, VALUE_LIMIT, Value, ValueBytes,
+    BACKUP_KEYS, COMPACTED_KEY, ETCD_KEYS, IDEMPOTENCY_KEYS, IDEMPOTENCY_KEYS_END, KEY_LIMIT, Key,
+    KeyRange, LARGE_VALUE_LIMIT, LEASE_KEYS, LEASE_KEYS_END, LEASED_KEYS, SYSTEM_KEYSPACE,
+    SYSTEM_SHARD, SYSTEM_SHARD_END, TRANSACTION_APPENDS, TRANSACTION_LIMIT, TRANSACTION_PARTS,
+    VALUE_LIMIT, Value, ValueBytes,
 };
+pub use lease_id::LeaseId;
 pub use mutation::Mutation;
 pub use numbers::{
     ConfigVersion, Epoch, MAX_VERSION_STEP, Tag, VERSION_GAP, VERSIONS_PER_SECOND, Version,
     version_step,
 };
 pub use ranges::RangeSet;
+pub use row::{KeyRow, Row};
 pub use versionstamp::Versionstamp;

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{AtomicOp, Key, KeyRange, Value, ValueBytes, Version};
+use crate::{AtomicOp, Key, KeyRange, LeaseId, Row, Value, ValueBytes, Version};
 
 /// One change. A transaction's mutations are applied in their order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -44,6 +44,25 @@ pub enum Mutation {
         /// The version that wrote the value in the original cluster, if known.
         changed: Option<Version>,
     },
+    /// Sets a key, and names a lease in its row. From format level 13 on, the commit proxy makes this of a `Set` that is
+    /// followed by one of the key's [`Key::lease_row`]. Clients cannot send it.
+    SetLeased {
+        /// The key.
+        key: Key,
+        /// Its new value.
+        #[schema(value_type = ValueBytes)]
+        value: Value,
+        /// The lease.
+        lease: LeaseId,
+    },
+    /// Writes a row with its whole header. The key's [`Key::lease_row`] is left alone, and no history is recorded. Needs
+    /// format level 13.
+    RestoreRow {
+        /// The key.
+        key: Key,
+        /// Its row. Boxed, so that the common mutations stay small.
+        row: Box<Row>,
+    },
 }
 
 impl Mutation {
@@ -54,8 +73,20 @@ impl Mutation {
             Mutation::Set { key, .. }
             | Mutation::Clear { key }
             | Mutation::Atomic { key, .. }
-            | Mutation::Restore { key, .. } => KeyRange::single(key),
+            | Mutation::Restore { key, .. }
+            | Mutation::SetLeased { key, .. }
+            | Mutation::RestoreRow { key, .. } => KeyRange::single(key),
             Mutation::ClearRange(range) => range.clone(),
+        }
+    }
+
+    /// Returns the mutation that restores a row. It needs format level 13 only if the row's header does.
+    #[must_use]
+    pub fn restore(key: Key, row: Row) -> Mutation {
+        if row.has_default_fields() {
+            Mutation::Restore { key, value: Some(row.value), changed: row.changed }
+        } else {
+            Mutation::RestoreRow { key, row: Box::new(row) }
         }
     }
 
@@ -69,9 +100,10 @@ impl Mutation {
     #[must_use]
     pub fn size(&self) -> usize {
         match self {
-            Mutation::Set { key, value } | Mutation::Atomic { key, operand: value, .. } => {
-                key.0.len() + value.0.len()
-            }
+            Mutation::Set { key, value }
+            | Mutation::SetLeased { key, value, .. }
+            | Mutation::Atomic { key, operand: value, .. } => key.0.len() + value.0.len(),
+            Mutation::RestoreRow { key, row } => key.0.len() + row.value.0.len(),
             Mutation::Clear { key } => key.0.len(),
             Mutation::Restore { key, value, .. } => {
                 key.0.len() + value.as_ref().map_or(0, |value| value.0.len())

@@ -8,6 +8,7 @@ use plinth_system_config::ShardMap;
 use plinth_types::{CommittedAttempts, Mutation, Tag, Version};
 
 use crate::command::Ticket;
+use crate::leases::name_leases;
 use crate::numbering::Numbering;
 use crate::transaction::Transaction;
 
@@ -22,6 +23,7 @@ impl ByTag {
         verdicts: &[Verdict],
         numbering: Numbering,
         shards: &ShardMap,
+        row_fields: bool,
     ) -> ByTag {
         let (mut by_tag, mut attempts) = (ByTag::default(), CommittedAttempts::default());
         let decided = transactions.iter_mut().zip(verdicts);
@@ -30,6 +32,9 @@ impl ByTag {
                 let stamp = numbering.stamp(index);
                 if let Some(attempt) = transaction.take_attempt() {
                     attempts.add(attempt, stamp, numbering.batch);
+                }
+                if row_fields {
+                    name_leases(&mut transaction.mutations);
                 }
                 let earlier = Some(stamp.version).filter(|own| *own < numbering.batch);
                 by_tag.add(std::mem::take(&mut transaction.mutations), earlier, shards);
@@ -46,7 +51,9 @@ impl ByTag {
                 Mutation::Set { key, .. }
                 | Mutation::Clear { key }
                 | Mutation::Atomic { key, .. }
-                | Mutation::Restore { key, .. } => {
+                | Mutation::Restore { key, .. }
+                | Mutation::SetLeased { key, .. }
+                | Mutation::RestoreRow { key, .. } => {
                     if let Some(tag) = shards.tag_of(key.as_bytes()) {
                         self.push(tag, mutation, earlier);
                     }
@@ -126,7 +133,7 @@ mod tests {
         let verdicts = [Verdict::Conflict, Verdict::Commit, Verdict::Commit];
         let shards = ShardMap(vec![(Key::default(), Tag(1))]);
         let numbering = Numbering::from_first(Some(Version(298)), Version(300));
-        let written = ByTag::committed(&mut batch, &verdicts, numbering, &shards);
+        let written = ByTag::committed(&mut batch, &verdicts, numbering, &shards, true);
         let mut attempts = CommittedAttempts::default();
         attempts.add(CommitAttempt(8), numbering.stamp(1), Version(300));
         let own = Mutation::Set { key: CommitAttempt(9).key(Version(1)), value: "s".into() };

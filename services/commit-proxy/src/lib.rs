@@ -28,6 +28,7 @@ mod config;
 mod driver;
 mod faults;
 mod http;
+mod leases;
 mod machine;
 mod meters;
 mod numbering;

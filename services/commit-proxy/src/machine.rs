@@ -202,6 +202,7 @@ impl CommitProxy {
         if !served.open && !transaction.system {
             return Err(Refusal::Closed(epoch));
         }
+        transaction.check_level(served.members.row_fields, served.members.large_values)?;
         if let Some(why) = &served.no_room
             && transaction.adds_data()
         {
@@ -329,7 +330,13 @@ impl CommitProxy {
         }
         served.throttle.resolved(self.now, place.version, admitted, committed);
         let numbering = Numbering::new(&members, place.version, expected);
-        let by_tag = ByTag::committed(&mut found.transactions, &least, numbering, &members.shards);
+        let by_tag = ByTag::committed(
+            &mut found.transactions,
+            &least,
+            numbering,
+            &members.shards,
+            members.row_fields,
+        );
         found.stage = Stage::Pushing(place, least);
         let known_committed = served.known_committed;
         served.pushed_known_committed = known_committed;
@@ -343,6 +350,7 @@ impl CommitProxy {
                 known_committed,
                 messages: by_tag.for_log(&log.tags),
                 traceparent: None,
+                row_fields: members.row_fields,
             })
             .collect();
         // Conflicts have made room.

@@ -4,6 +4,8 @@ use plinth_api::resolver::Verdict;
 use plinth_api::{ErrorCode, FenceError, Problem};
 use plinth_types::Epoch;
 
+use crate::transaction::TransactionError;
+
 /// Why a request is refused. But for [`Refusal::Unknown`] it had no effect and never will.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
@@ -19,6 +21,9 @@ pub enum Refusal {
     /// The epoch is not open to clients yet.
     #[error("epoch {0} does not accept commits yet: its recovery goes on; try again shortly")]
     Closed(Epoch),
+    /// The transaction needs a higher format level than the epoch began with.
+    #[error(transparent)]
+    Level(#[from] TransactionError),
     /// The queue is full.
     #[error("{waiting} requests wait already; slow down and try again")]
     Full {
@@ -76,6 +81,7 @@ impl Refusal {
         match self {
             Refusal::EpochFence(error) => Problem::from(*error).code,
             Refusal::Assignment { .. } => ErrorCode::InvalidRequest,
+            Refusal::Level(error) => Problem::from(error.clone()).code,
             Refusal::Closed(_) => ErrorCode::NotReady,
             Refusal::Full { .. } | Refusal::Throttled => ErrorCode::Overloaded,
             Refusal::NoRoom { .. } => ErrorCode::DiskFull,
@@ -89,6 +95,9 @@ impl Refusal {
 
 impl From<Refusal> for Problem {
     fn from(refusal: Refusal) -> Problem {
-        Problem::new(refusal.code(), refusal.to_string())
+        match refusal {
+            Refusal::Level(error) => error.into(),
+            other => Problem::new(other.code(), other.to_string()),
+        }
     }
 }

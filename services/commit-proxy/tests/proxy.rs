@@ -239,6 +239,8 @@ impl World {
             peer_timeout_ms,
             is_only_proxy: false,
             unique_versions: false,
+            row_fields: false,
+            large_values: false,
         };
         let world = World { scope, _end: end, all, second_log, proxy, peers, exit };
         assert_eq!(world.ask(&ASSIGN, &assignment).await, Ok(Nothing {}));

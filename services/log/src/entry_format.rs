@@ -1,7 +1,13 @@
 //! The stored form of a log entry.
 //!
-//! Format 2 adds the versions of a batch's transactions. An entry without any is written in format 1, so a log stays
-//! readable by earlier releases until the cluster is raised to format level 9.
+//! | format | adds | written from format level |
+//! |---|---|---|
+//! | 1 | | |
+//! | 2 | the versions of a batch's transactions | 9 |
+//! | 3 | `row_fields` | 13 |
+//!
+//! An entry is written in the lowest format that can express it, so a log stays readable by earlier releases until the
+//! cluster's level is raised. Format 3 has the fields of format 2: its number is the flag.
 
 use bytes::Bytes;
 use plinth_api::log::{Entry, TagMutations};
@@ -10,27 +16,39 @@ use plinth_types::{Epoch, Mutation, Tag, Version};
 
 const SHARED_VERSION: u8 = 1;
 const OWN_VERSIONS: u8 = 2;
+const ROW_FIELDS: u8 = 3;
 
-/// The fields of an entry in format 1. Postcard encodes a struct like the tuple of its fields.
-type SharedEntry = (Epoch, Version, Version, Version, Vec<(Tag, Vec<Mutation>)>, Option<String>);
+/// The fields of an entry whose messages have the type `M`. Postcard encodes a struct like the tuple of its fields.
+type Fields<M> = (Epoch, Version, Version, Version, Vec<M>, Option<String>);
 
 pub(crate) fn seal(entry: &Entry) -> Result<Bytes, RecordError> {
-    let Entry { epoch, prev, version, known_committed, messages, traceparent } = entry;
-    if messages.iter().any(|message| !message.earlier.is_empty()) {
-        return record::seal(OWN_VERSIONS, entry);
+    let Entry { epoch, prev, version, known_committed, messages, traceparent, row_fields } = entry;
+    if *row_fields || messages.iter().any(|message| !message.earlier.is_empty()) {
+        let format = if *row_fields { ROW_FIELDS } else { OWN_VERSIONS };
+        return record::seal(
+            format,
+            &(epoch, prev, version, known_committed, messages, traceparent),
+        );
     }
     let messages: Vec<_> = messages.iter().map(|it| (it.tag, &it.mutations)).collect();
     record::seal(SHARED_VERSION, &(epoch, prev, version, known_committed, messages, traceparent))
 }
 
 pub(crate) fn open(bytes: &[u8]) -> Result<Entry, RecordError> {
-    if bytes.first() != Some(&SHARED_VERSION) {
-        return record::open(OWN_VERSIONS, bytes);
-    }
-    let (epoch, prev, version, known_committed, messages, traceparent): SharedEntry =
+    let row_fields = bytes.first() == Some(&ROW_FIELDS);
+    let (epoch, prev, version, known_committed, messages, traceparent) = match bytes.first() {
+        Some(&SHARED_VERSION) => open_shared(bytes)?,
+        Some(&OWN_VERSIONS) => record::open(OWN_VERSIONS, bytes)?,
+        _ => record::open(ROW_FIELDS, bytes)?,
+    };
+    Ok(Entry { epoch, prev, version, known_committed, messages, traceparent, row_fields })
+}
+
+fn open_shared(bytes: &[u8]) -> Result<Fields<TagMutations>, RecordError> {
+    let (epoch, prev, version, known_committed, messages, trace): Fields<(Tag, Vec<Mutation>)> =
         record::open(SHARED_VERSION, bytes)?;
     let messages = messages.into_iter().map(|(tag, list)| TagMutations::new(tag, list)).collect();
-    Ok(Entry { epoch, prev, version, known_committed, messages, traceparent })
+    Ok((epoch, prev, version, known_committed, messages, trace))
 }
 
 #[cfg(test)]
@@ -40,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_entry_with_several_versions_needs_the_new_format() {
+    fn an_entry_is_stored_in_the_lowest_format_that_expresses_it() {
         let mut entry = Entry {
             epoch: Epoch(1),
             prev: Version(2),
@@ -48,12 +66,17 @@ mod tests {
             known_committed: Version(2),
             messages: vec![TagMutations::new(Tag(1), vec![Mutation::Clear { key: "a".into() }])],
             traceparent: None,
+            row_fields: false,
         };
         let sealed = seal(&entry).unwrap();
         assert_eq!((sealed[0], &sealed[5..]), (1, &b"\x01\x02\x09\x02\x01\x01\x01\x01\x01a\0"[..]));
         assert_eq!(open(&sealed).unwrap(), entry);
         entry.messages[0].earlier.push(EarlierCommit { version: Version(8), mutations: 1 });
         let sealed = seal(&entry).unwrap();
-        assert_eq!((sealed[0], open(&sealed).unwrap()), (2, entry));
+        assert_eq!((sealed[0], open(&sealed).unwrap()), (2, entry.clone()));
+        assert_eq!(&sealed[5..], b"\x01\x02\x09\x02\x01\x01\x01\x01\x01a\x01\x08\x01\0");
+        entry.row_fields = true;
+        let sealed = seal(&entry).unwrap();
+        assert_eq!((sealed[0], open(&sealed).unwrap()), (3, entry));
     }
 }

@@ -96,6 +96,7 @@ async fn fetch_on(context: Context, limits: Limits, fetch: Fetch, commands: mpsc
                 limit_bytes,
                 wait_ms,
                 with_versions: want.with_versions,
+                with_rows: false,
             };
             let page = match context
                 .peers()

@@ -125,6 +125,7 @@ pub fn page(
         range: range.clone(),
         items: Vec::new(),
         versions: request.with_versions.then(Vec::new),
+        rows: None,
         checksum: 0,
         unchanged_since: None,
     };

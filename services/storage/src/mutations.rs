@@ -94,6 +94,8 @@ fn released(mutation: &Mutation) -> Option<Mutation> {
         Mutation::Set { .. }
         | Mutation::Clear { .. }
         | Mutation::Atomic { .. }
+        | Mutation::SetLeased { .. }
+        | Mutation::RestoreRow { .. }
         | Mutation::Restore { .. } => None,
     }
 }
@@ -111,6 +113,8 @@ fn push_within(scope: &Scope<'_>, mutation: Mutation, applied: &mut Vec<Mutation
         Mutation::Set { ref key, .. }
         | Mutation::Clear { ref key }
         | Mutation::Atomic { ref key, .. }
+        | Mutation::SetLeased { ref key, .. }
+        | Mutation::RestoreRow { ref key, .. }
         | Mutation::Restore { ref key, .. }
             if is_settled(key) => {}
         mutation => applied.push(mutation),

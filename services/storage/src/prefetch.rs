@@ -399,6 +399,7 @@ mod tests {
                 known_committed: Version::ZERO,
                 messages: vec![TagMutations::new(TAG, mutations)],
                 traceparent: None,
+                row_fields: false,
             };
             stream.apply(&entry, &*store, ValueBudget { clears: 1_000, keys: 1_000 }).unwrap();
             stream.advance(version, version, 0);

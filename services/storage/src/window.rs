@@ -193,7 +193,7 @@ impl Window {
     ) -> Result<bool, StoreError> {
         let mut known = true;
         match mutation {
-            Mutation::Set { key, value } => {
+            Mutation::Set { key, value } | Mutation::SetLeased { key, value, .. } => {
                 known = self.note_before(base, key, room)?;
                 self.tell(key, Some(value));
                 self.change(key, version, Some(value.clone()));
@@ -224,6 +224,11 @@ impl Window {
                 let restored =
                     |value| Content::Restored(Box::new(Row { value, changed: *changed }));
                 self.push(key, version, value.clone().map_or(Content::Value(None), restored));
+            }
+            Mutation::RestoreRow { key, row } => {
+                known = self.note_before(base, key, room)?;
+                let row = Row { value: row.value.clone(), changed: row.changed };
+                self.push(key, version, Content::Restored(Box::new(row)));
             }
             Mutation::ClearRange(range) if range.is_empty() => {}
             Mutation::ClearRange(range) => self.clear(base, range, version, &mut room.clears)?,

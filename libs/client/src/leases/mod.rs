@@ -20,9 +20,11 @@
 //! | `reaper` | runs the leader's scans and removals concurrently |
 //! | `removal` | removes leases and their keys in one transaction |
 //! | `lost_shards` | finds the shards whose leases must wait, so that the others need not |
+//! | `lookup` | reads leases and their remaining time outside a transaction |
 //! | `transfer` | reads leases from a backup, and writes them in a restore |
 
 mod keeper;
+mod lookup;
 mod lost_shards;
 mod reaper;
 mod removal;

@@ -2,7 +2,7 @@
 
 use plinth_api::commit_proxy::{StampPart, StampPlace};
 use plinth_api::leases::{LeaseId, Ttl};
-use plinth_types::{Key, KeyRange, Mutation, Value, Version, Versionstamp};
+use plinth_types::{Key, KeyRange, Mutation, Row, Value, Version, Versionstamp};
 
 use super::rows::{self, ClockRecord, Due, Lease, Mark};
 use super::timeline::Timeline;
@@ -78,11 +78,25 @@ impl RawCommit {
     pub fn set(&mut self, key: Key, value: Value, lease: Option<LeaseId>) {
         self.mutations.push(Mutation::Set { key: key.clone(), value });
         // The lease must follow the value, because setting a key drops its lease.
+        self.attach(&key, lease);
+    }
+
+    /// Writes a row with its header, as [`Mutation::restore`] does, and makes the key's lease agree with it. If the row
+    /// has a lease, the commit must grant that lease or conflict with its end.
+    pub fn restore_row(&mut self, key: Key, row: Row) {
+        let lease = row.lease;
+        self.mutations.push(Mutation::restore(key.clone(), row));
+        if lease.is_none() {
+            self.mutations.push(Mutation::Clear { key: key.lease_row() });
+        }
+        self.attach(&key, lease);
+    }
+
+    fn attach(&mut self, key: &Key, lease: Option<LeaseId>) {
         if let Some(id) = lease {
-            let name = Value::from(&id.0.to_be_bytes()[..]);
             self.mutations.extend([
-                Mutation::Set { key: rows::listing_key(id, &key), value: Value::default() },
-                Mutation::Set { key: key.lease_row(), value: name },
+                Mutation::Set { key: rows::listing_key(id, key), value: Value::default() },
+                Mutation::Set { key: key.lease_row(), value: id.to_value() },
             ]);
         }
     }

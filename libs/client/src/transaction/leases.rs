@@ -93,7 +93,7 @@ impl Transaction {
         self.state(|state| {
             state.set_internal(rows::listing_key(id, key), Value::default(), None)?;
             // This must follow the value, because setting a key drops its lease.
-            state.set_internal(key.lease_row(), Value::from(&id.0.to_be_bytes()[..]), None)
+            state.set_internal(key.lease_row(), id.to_value(), None)
         })
     }
 

@@ -1,7 +1,7 @@
 //! Reads and writes the records of idempotency ids within a transaction.
 
 use plinth_api::commit_proxy::StampPart;
-use plinth_types::{KeyRange, Mutation, VALUE_LIMIT, Value, Versionstamp};
+use plinth_types::{KeyRange, Mutation, Value, Versionstamp};
 
 use super::{Transaction, limit};
 use crate::ClientError;
@@ -74,7 +74,7 @@ impl Transaction {
     ) -> Result<(), ClientError> {
         let now = self.database.shared.runtime.unix_ms();
         let value = outcome.to_value(now, is_copy).map_err(|_| ClientError::Ended)?;
-        limit("what the idempotency id stands for", value.0.len(), VALUE_LIMIT)?;
+        limit("what the idempotency id stands for", value.0.len(), self.database.value_limit())?;
         self.state(|state| {
             let place = state.stamp_place(StampPart::Value, value.as_bytes(), 0)?;
             state.stamps.push(place);

@@ -49,6 +49,8 @@ fn assignment(epoch: Epoch) -> Assignment {
         peer_timeout_ms: 1_000,
         is_only_proxy: false,
         unique_versions: false,
+        row_fields: false,
+        large_values: false,
     }
 }
 

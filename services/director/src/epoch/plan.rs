@@ -10,7 +10,7 @@ use plinth_api::storage::{CopySource, Joining, TagAssignment};
 use plinth_api::{commit_proxy, log, resolver, sequencer, storage};
 use plinth_system_config::backup::{Backups, Restore};
 use plinth_system_config::{
-    ConfigDelta, Coordinator, Layout, LogEntry, NodeEntry, Parameters, Policies, Recorded,
+    ConfigDelta, Coordinator, Feature, Layout, LogEntry, NodeEntry, Parameters, Policies, Recorded,
     ResolverEntry, ShardMap, Sharding, StorageMember, StorageTeam, SystemConfig,
 };
 use plinth_types::{
@@ -415,6 +415,8 @@ impl Plan {
             peer_timeout_ms: self.parameters().peer_timeout_ms,
             is_only_proxy: self.recruits.commit_proxies.len() == 1,
             unique_versions: self.recorded.config.has_unique_versions(),
+            row_fields: self.recorded.config.supports(Feature::RowFields),
+            large_values: self.recorded.config.supports(Feature::LargeValues),
         }
     }
 

@@ -8,33 +8,10 @@ use std::collections::BTreeSet;
 use plinth_api::config_change::ReportedNodes;
 use plinth_api::diagnosis::Finding;
 use plinth_api::foreman::NodeReport;
-use plinth_system_config::{
-    AUTOMATIC_SIZES_LEVEL, BACKUP_LEVEL, FORMAT_LEVEL, LEASES_LEVEL, LONG_LEASES_LEVEL, LevelError,
-    MEMBERS_LEVEL, Recorded, SERVICE_SHARD_LEVEL, SHARDS_LEVEL, SUBJECTS_LEVEL,
-    UNIQUE_VERSIONS_LEVEL, USERS_LEVEL, VERSIONS_LEVEL,
-};
+use plinth_system_config::{FORMAT_LEVEL, Feature, LevelError, Recorded};
 use plinth_types::NodeId;
 
 use super::diagnosis::{INFO, WARNING, list};
-
-/// The features that each level enables, in the order of levels.
-const FEATURES: &[(u32, &str)] = &[
-    (2, "replacement of lost storages"),
-    (3, "draining of nodes"),
-    (MEMBERS_LEVEL, "changes of coordinators"),
-    (LEASES_LEVEL, "leases"),
-    (USERS_LEVEL, "users"),
-    (VERSIONS_LEVEL, "versions of keys"),
-    (SUBJECTS_LEVEL, "JWKS URLs"),
-    (LONG_LEASES_LEVEL, "leases of more than a day"),
-    (UNIQUE_VERSIONS_LEVEL, "a separate version for each transaction"),
-    (BACKUP_LEVEL, "backups"),
-    (SHARDS_LEVEL, "shards"),
-    (SERVICE_SHARD_LEVEL, "a separate shard for leases and idempotency keys"),
-    (AUTOMATIC_SIZES_LEVEL, "automatic numbers of logs and commit proxies"),
-];
-
-const _: () = assert!(FEATURES[FEATURES.len() - 1].0 == FORMAT_LEVEL, "describe the new level");
 
 /// Returns a notice unless the cluster has the newest level. `reports` is none if the coordinators did not respond.
 pub(super) fn notice(recorded: &Recorded, reports: Option<&[NodeReport]>) -> Option<Finding> {
@@ -52,10 +29,11 @@ pub(super) fn notice(recorded: &Recorded, reports: Option<&[NodeReport]>) -> Opt
 
 /// `verdict` is the result that an order to raise the level would have, if that is known.
 fn describe(level: u32, verdict: Option<Result<(), LevelError>>) -> Finding {
-    let missing = FEATURES.iter().filter(|(needed, _)| *needed > level).map(|(_, name)| *name);
+    let missing = Feature::missing_at(level).map(Feature::subject);
     let enables = format!("level {FORMAT_LEVEL} enables {}", list(&Vec::from_iter(missing)));
-    let (severity, effect) = if level < UNIQUE_VERSIONS_LEVEL {
-        let risk = format!("below level {UNIQUE_VERSIONS_LEVEL}, If-Match can lose updates");
+    let (severity, effect) = if !Feature::UniqueVersions.is_in(level) {
+        let safe = Feature::UniqueVersions.level();
+        let risk = format!("below level {safe}, If-Match can lose updates");
         (WARNING, format!("{risk}; {enables}"))
     } else {
         (INFO, enables)

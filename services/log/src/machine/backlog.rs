@@ -129,6 +129,7 @@ mod tests {
             known_committed: Version(0),
             messages: vec![TagMutations::new(Tag(1), vec![set])],
             traceparent: None,
+            row_fields: false,
         }
     }
 

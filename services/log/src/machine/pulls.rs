@@ -225,5 +225,6 @@ fn of_tag(entry: &Entry, message: &TagMutations) -> Entry {
         known_committed: entry.known_committed,
         messages: vec![message.clone()],
         traceparent: entry.traceparent.clone(),
+        row_fields: entry.row_fields,
     }
 }

@@ -61,6 +61,7 @@ pub(crate) fn entry(
         known_committed,
         messages: tags.iter().map(|&tag| TagMutations::new(tag, vec![mutation(tag)])).collect(),
         traceparent: None,
+        row_fields: false,
     }
 }
 

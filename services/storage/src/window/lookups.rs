@@ -49,6 +49,8 @@ impl Window {
             Mutation::Set { key, .. }
             | Mutation::Clear { key }
             | Mutation::Atomic { key, .. }
+            | Mutation::SetLeased { key, .. }
+            | Mutation::RestoreRow { key, .. }
             | Mutation::Restore { key, .. } => {
                 self.chains.get(&key).is_none().then_some(Lookup::Row(key))
             }

@@ -193,6 +193,7 @@ fn request(
         limit_bytes,
         wait_ms: 0,
         with_versions,
+        with_rows: false,
     }
 }
 
@@ -314,6 +315,7 @@ fn page(from: u8, to: Option<u8>, version: u64) -> Page {
         range: KeyRange { from: Key::from(vec![from]), to: to.map(|to| Key::from(vec![to])) },
         items: vec![],
         versions: None,
+        rows: None,
         checksum: 0,
         unchanged_since: None,
     };

@@ -121,6 +121,7 @@ impl Log {
                 known_committed,
                 messages,
                 traceparent,
+                row_fields: false,
             });
             held.end = version;
         });

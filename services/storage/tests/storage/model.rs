@@ -164,6 +164,7 @@ impl Truth {
                 known_committed,
                 messages,
                 traceparent: None,
+                row_fields: false,
             });
         }
     }
@@ -188,7 +189,9 @@ impl Truth {
                 Mutation::ClearRange(range) => {
                     data.retain(|key, _| !range.contains(key.as_bytes()))
                 }
-                Mutation::Restore { .. } => unreachable!("only a restore writes these"),
+                Mutation::Restore { .. }
+                | Mutation::RestoreRow { .. }
+                | Mutation::SetLeased { .. } => unreachable!("no transaction writes these"),
                 Mutation::Atomic { key, op, operand } => match op.apply(data.get(&key), &operand) {
                     Some(value) => drop(data.insert(key, value)),
                     None => drop(data.remove(&key)),

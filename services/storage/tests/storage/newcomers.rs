@@ -223,6 +223,7 @@ async fn a_page_is_served_only_for_this_directory_and_this_epoch() {
         at_least: Version::ZERO,
         limit_bytes: 1,
         with_versions: true,
+        with_rows: false,
         wait_ms: 0,
     };
     let page = storage.ask(PAGE, &good).await.unwrap();

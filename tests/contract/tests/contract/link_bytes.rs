@@ -45,6 +45,10 @@ fn range(from: &str, to: &str) -> Value {
     json!({"from": from, "to": to})
 }
 
+fn row() -> Value {
+    json!({"value": "y", "changed": "2", "created": "1", "count": 3, "lease": format!("{:032x}", 4), "omitted_bytes": 5})
+}
+
 fn mutations() -> Vec<Value> {
     let ops = ["add", "min", "max", "and", "or", "xor", "append_if_fits", "compare_and_clear"];
     assert_eq!(ops.len(), plinth_types::AtomicOp::ALL.len());
@@ -53,6 +57,8 @@ fn mutations() -> Vec<Value> {
         json!({"clear": {"key": "c"}}),
         json!({"clear_range": range("e", "f")}),
         json!({"restore": {"key": "r", "value": "w", "changed": "9"}}),
+        json!({"set_leased": {"key": "l", "value": "x", "lease": format!("{:032x}", 7)}}),
+        json!({"restore_row": {"key": "s", "row": row()}}),
     ];
     all.extend(ops.map(|op| json!({"atomic": {"key": "n", "op": op, "operand": "o"}})));
     all
@@ -98,7 +104,7 @@ fn add_logs(table: &mut Table) {
     let entry = json!({
         "epoch": 1, "prev": "2", "version": "3", "known_committed": "4",
         "messages": [{"tag": 5, "mutations": mutations(), "earlier": [{"version": "6", "mutations": 7}]}],
-        "traceparent": "t",
+        "traceparent": "t", "row_fields": true,
     });
     table.add(&log::PUSH, std::slice::from_ref(&entry), json!({"durable": "1"}));
     let generation = json!({"epoch": 8, "recovery_version": "9", "first_version": "10"});
@@ -137,6 +143,27 @@ fn add_storages(table: &mut Table) {
     );
 }
 
+fn add_rows(table: &mut Table) {
+    let keys = json!({"version": "2", "newest": true, "keys": ["k"], "value_limit": 4});
+    table.add(
+        &storage::READ_KEY_ROWS,
+        &[json!({"epoch": 3, "reads": [keys], "is_patient": false})],
+        json!({"reads": [{"version": "3", "rows": [row(), null], "problem": null}]}),
+    );
+    let read = json!({"range": range("a", "b"), "limit": 3, "reverse": true});
+    let requests = [json!({"rows": {"value_limit": 6}}), json!("count")].map(|content| {
+        json!({"epoch": 4, "version": "2", "read": read, "limit_bytes": 5, "content": content, "is_past": false})
+    });
+    let page = json!({"rows": [{"key": "a", "row": row()}], "count": 7, "rest": range("c", "d")});
+    table.add(&storage::READ_RANGE_ROWS, &requests, page);
+    let change = json!({"version": "6", "key": "a", "row": row(), "previous": null, "is_previous_lost": true, "to": "z"});
+    table.add(
+        &storage::ROW_CHANGES,
+        &[json!({"epoch": 1, "ranges": [range("a", "b")], "after": "2", "read_version": "3", "wait_ms": 4})],
+        json!({"changes": [change], "version": "7", "more": true}),
+    );
+}
+
 /// Never edit the snapshot of a released level: raise `LINK_LEVEL`, and replace the file with the new level's.
 #[test]
 fn messages_have_the_bytes_of_their_link_level() {
@@ -144,6 +171,7 @@ fn messages_have_the_bytes_of_their_link_level() {
     add_commit_path(&mut table);
     add_logs(&mut table);
     add_storages(&mut table);
+    add_rows(&mut table);
     let Table(bytes) = table;
     insta::assert_snapshot!(format!("level-{LINK_LEVEL}"), bytes);
 }

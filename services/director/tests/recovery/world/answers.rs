@@ -270,7 +270,7 @@ impl World {
                 Mutation::ClearRange(range) => {
                     self.system.retain(|key, _| !range.contains(key.as_bytes()));
                 }
-                Mutation::Atomic { .. } | Mutation::Restore { .. } => {
+                _ => {
                     unreachable!("rows are set and cleared, nothing else")
                 }
             }

@@ -1,0 +1,103 @@
+//! The import of an etcd, whose keys keep their revisions and leases.
+//!
+//! An import begins on an empty cluster, sends all keys and then all leases in batches, and finishes. Every request may
+//! be repeated.
+
+use plinth_types::{Key, Value, ValueBytes, Version};
+use serde::{Deserialize, Serialize};
+
+use crate::Endpoint;
+use crate::coordinator::Begun;
+use crate::leases::Ttl;
+
+/// The highest revision that can be imported. It lies well within the first [era](Version::era_start).
+pub const REVISION_LIMIT: Version = Version(100_000_000_000_000);
+/// The most keys and leases in one batch.
+pub const BATCH_LIMIT: usize = 1_000;
+
+/// Begins an import, and ends any earlier one.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BeginImport {
+    /// A random name of 1 to 64 bytes, which the later requests repeat.
+    #[schema(min_length = 1, max_length = 64)]
+    pub id: String,
+    /// The revision at which etcd is read. The cluster's version is raised above it.
+    pub revision: Version,
+    /// Only check that the import could begin.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// A key as etcd stores it.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ImportedKey {
+    /// The key.
+    pub key: Key,
+    /// Its value.
+    #[schema(value_type = ValueBytes)]
+    pub value: Value,
+    /// The revision that created the key.
+    pub created: Version,
+    /// The revision that last changed the key.
+    pub changed: Version,
+    /// The number of writes since the key was created, which etcd calls its version.
+    pub count: u64,
+    /// etcd's id of the key's lease, or 0.
+    #[serde(default)]
+    pub lease: i64,
+}
+
+/// A lease of etcd.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ImportedLease {
+    /// etcd's id.
+    pub id: i64,
+    /// How long the lease lasts after each renewal.
+    pub ttl: Ttl,
+    /// How long the lease lasts unless it is renewed.
+    pub remaining: Ttl,
+}
+
+/// Keys and leases that are committed together.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ImportBatch {
+    /// The import's name.
+    pub id: String,
+    /// The keys.
+    #[serde(default)]
+    pub keys: Vec<ImportedKey>,
+    /// The leases. Send each after all its keys, or it could expire without removing them.
+    #[serde(default)]
+    pub leases: Vec<ImportedLease>,
+}
+
+/// Finishes an import.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct FinishImport {
+    /// The import's name.
+    pub id: String,
+    /// etcd's latest revision. From now on, etcd's API reports it and all earlier ones as compacted.
+    pub revision: Version,
+}
+
+/// The result of a step of an import.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ImportStep {
+    /// The cluster's version after the step.
+    pub version: Version,
+}
+
+/// Begins an epoch whose versions are above this one.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct SkipVersions {
+    /// At most [`REVISION_LIMIT`].
+    pub above: Version,
+}
+
+/// `POST /v1/version_skips` of a coordinator. The request is not durable: check the version, and repeat it if necessary.
+pub const SKIP_VERSIONS: Endpoint<SkipVersions, Begun> = Endpoint::post("/v1/version_skips");

@@ -1,0 +1,216 @@
+//! Reads of single keys at a version, divided by shard.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::{FutureExt as _, StreamExt as _, stream};
+use plinth_api::Target;
+use plinth_api::storage::READ_BATCH_KEYS;
+use plinth_types::{Key, Row, Tag, Value, Version};
+
+use crate::attempts::{Attempt, Attempts, Deadline};
+use crate::key_reads::{KeyRead, RowsAt};
+use crate::replicas::PEER;
+use crate::rows::Projection;
+use crate::{ClientError, Database, RowRead, Topology, compat};
+
+/// Requests that one read of many keys has in flight.
+const CONCURRENT_REQUESTS: usize = 64;
+
+/// The version that keys are read at.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum At {
+    Version(Version),
+    /// The newest version that the storage knows to be committed.
+    Newest,
+}
+
+impl Database {
+    /// Returns the rows of keys at a recent version, in order. Values of more than `value_limit` bytes are left out.
+    ///
+    /// # Errors
+    /// As [`Transaction::get`](crate::Transaction::get).
+    pub async fn rows_at(
+        &self,
+        keys: &[Key],
+        version: Version,
+        value_limit: u32,
+        within: Duration,
+    ) -> Result<Vec<Option<Row>>, ClientError> {
+        self.read_keys(version, keys, Projection::row(value_limit), Deadline::after(within)).await
+    }
+
+    /// Returns a key's value at a version.
+    pub(crate) async fn get_at(
+        &self,
+        version: Version,
+        key: &Key,
+        deadline: Deadline,
+    ) -> Result<Option<Value>, ClientError> {
+        Ok(self.read_key(version, key, Projection::VALUE, deadline).await?.map(|row| row.value))
+    }
+
+    /// Returns the values of keys at a version, in order.
+    pub(crate) async fn get_many_at(
+        &self,
+        version: Version,
+        keys: &[Key],
+        deadline: Deadline,
+    ) -> Result<Vec<Option<Value>>, ClientError> {
+        let rows = self.read_keys(version, keys, Projection::VALUE, deadline).await?;
+        Ok(rows.into_iter().map(|row| row.map(|row| row.value)).collect())
+    }
+
+    pub(crate) async fn read_key(
+        &self,
+        version: Version,
+        key: &Key,
+        projection: Projection,
+        deadline: Deadline,
+    ) -> Result<Option<Row>, ClientError> {
+        let mut attempts = Attempts::new(&self.shared.followed, deadline);
+        loop {
+            let (topology, left) = attempts.next().await?;
+            match self.try_key(&topology, key, projection, At::Version(version), left).await? {
+                Attempt::Done(read) => return Ok(read.row),
+                Attempt::Again(why) => attempts.failed(why),
+            }
+        }
+    }
+
+    /// Reads the rows of keys, in order. The storages of all shards are asked concurrently.
+    pub(crate) fn read_keys<'a>(
+        &'a self,
+        version: Version,
+        keys: &'a [Key],
+        projection: Projection,
+        deadline: Deadline,
+    ) -> BoxFuture<'a, Result<Vec<Option<Row>>, ClientError>> {
+        let read = async move {
+            if let [key] = keys {
+                return Ok(vec![self.read_key(version, key, projection, deadline).await?]);
+            }
+            let mut rows = vec![None; keys.len()];
+            let mut missing: Vec<(usize, Key)> = keys.iter().cloned().enumerate().collect();
+            let mut attempts = Attempts::new(&self.shared.followed, deadline);
+            while !missing.is_empty() {
+                let (topology, left) = attempts.next().await?;
+                let topology = &*topology;
+                let size =
+                    READ_BATCH_KEYS / if needs_version_rows(topology, projection) { 2 } else { 1 };
+                let groups = by_shard(topology, std::mem::take(&mut missing), size, version)?;
+                let ask = async |group: Vec<(usize, Key)>| {
+                    let keys = group.iter().map(|(_, key)| key.clone()).collect();
+                    (
+                        group,
+                        self.try_keys(topology, keys, projection, At::Version(version), left).await,
+                    )
+                };
+                let requests: Vec<_> = groups.into_iter().map(|group| ask(group).boxed()).collect();
+                let mut responses = stream::iter(requests).buffer_unordered(CONCURRENT_REQUESTS);
+                let mut failure = None;
+                while let Some((group, result)) = responses.next().await {
+                    let mut group = group.into_iter();
+                    match result? {
+                        Attempt::Done((_, found)) => {
+                            for (row, (index, _)) in found.into_iter().zip(&mut group) {
+                                rows[index] = row;
+                            }
+                        }
+                        Attempt::Again(why) => failure = Some(why),
+                    }
+                    // A response is bounded by bytes, so it may have had only the first keys.
+                    missing.extend(group);
+                }
+                match failure {
+                    Some(why) => attempts.failed(why),
+                    None => attempts.progressed(),
+                }
+            }
+            Ok(rows)
+        };
+        read.boxed()
+    }
+
+    /// Makes one attempt to read a key.
+    pub(crate) async fn try_key(
+        &self,
+        topology: &Topology,
+        key: &Key,
+        projection: Projection,
+        at: At,
+        left: Duration,
+    ) -> Result<Attempt<RowRead>, ClientError> {
+        Ok(match self.try_keys(topology, vec![key.clone()], projection, at, left).await? {
+            Attempt::Done((version, mut rows)) => {
+                Attempt::Done(RowRead { version, row: rows.pop().flatten() })
+            }
+            Attempt::Again(why) => Attempt::Again(why),
+        })
+    }
+
+    /// Makes one attempt to read keys of one shard that fit in a request. Returns the rows of one or more of the first.
+    async fn try_keys(
+        &self,
+        topology: &Topology,
+        mut keys: Vec<Key>,
+        projection: Projection,
+        at: At,
+        left: Duration,
+    ) -> Result<Attempt<RowsAt>, ClientError> {
+        let (version, newest) = match at {
+            At::Version(version) => (version, false),
+            At::Newest => (Version::ZERO, true),
+        };
+        let has_version_rows = needs_version_rows(topology, projection);
+        if has_version_rows {
+            keys = compat::with_version_rows(keys);
+        }
+        let Some(first) = keys.first() else { return Ok(Attempt::Done((version, Vec::new()))) };
+        let tag = tag_of(topology, first, version)?;
+        let turn = match first.as_bytes().last() {
+            // Nothing else fits into such a request, and one reader may have many: they go to all replicas at a time.
+            Some(byte) if keys.len() >= READ_BATCH_KEYS => usize::from(*byte),
+            _ => self.turn(tag),
+        };
+        let (epoch, is_legacy) = (topology.epoch(), !topology.serves_rows());
+        let value_limit = projection.value_limit;
+        let read = KeyRead { epoch, is_legacy, tag, version, newest, keys, value_limit };
+        let ask = |storage: Target| self.shared.key_reads.get(storage, &read, left.min(PEER));
+        Ok(match self.ask_team(topology, tag, turn, ask).await? {
+            Attempt::Done((version, mut rows)) if is_legacy => {
+                if has_version_rows {
+                    rows = compat::join_versions(&read.keys, rows);
+                }
+                let limited = rows.into_iter().map(|row| row.map(|row| row.limited(value_limit)));
+                Attempt::Done((version, limited.collect()))
+            }
+            attempt => attempt,
+        })
+    }
+}
+
+fn needs_version_rows(topology: &Topology, projection: Projection) -> bool {
+    projection.with_header && !topology.serves_rows()
+}
+
+fn tag_of(topology: &Topology, key: &Key, version: Version) -> Result<Tag, ClientError> {
+    topology
+        .tag_of(key.as_bytes())
+        .ok_or_else(|| ClientError::NoStorage { key: key.clone(), version })
+}
+
+/// Divides numbered keys into groups of at most `size` keys of one shard.
+fn by_shard(
+    topology: &Topology,
+    keys: Vec<(usize, Key)>,
+    size: usize,
+    version: Version,
+) -> Result<Vec<Vec<(usize, Key)>>, ClientError> {
+    let mut shards: BTreeMap<Tag, Vec<(usize, Key)>> = BTreeMap::new();
+    for (index, key) in keys {
+        shards.entry(tag_of(topology, &key, version)?).or_default().push((index, key));
+    }
+    Ok(shards.values().flat_map(|keys| keys.chunks(size)).map(<[_]>::to_vec).collect())
+}

@@ -1,0 +1,171 @@
+//! The table of format levels: which level enables which feature.
+//!
+//! Code names a [`Feature`], and only this table and the migrations know the numbers.
+
+use plinth_types::{LARGE_VALUE_LIMIT, VALUE_LIMIT};
+
+use crate::SystemConfig;
+
+macro_rules! features {
+    ($($(#[$doc:meta])* $name:ident = $level:literal, $subject:literal;)*) => {
+        /// Something that a cluster may do only once every node runs a release that supports it.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        #[non_exhaustive]
+        pub enum Feature {
+            $($(#[$doc])* $name,)*
+        }
+
+        impl Feature {
+            /// Every feature, in the order of levels.
+            pub const ALL: &[Feature] = &[$(Feature::$name),*];
+
+            /// Returns the lowest format level that has the feature.
+            #[must_use]
+            pub const fn level(self) -> u32 {
+                match self {
+                    $(Feature::$name => $level,)*
+                }
+            }
+
+            /// Returns the feature's name in messages.
+            #[must_use]
+            pub const fn subject(self) -> &'static str {
+                match self {
+                    $(Feature::$name => $subject,)*
+                }
+            }
+        }
+    };
+}
+
+features! {
+    /// The layout can name a storage that is joining a team.
+    StorageReplacement = 2, "replacement of lost storages";
+    /// The configuration holds orders about nodes.
+    Draining = 3, "draining of nodes";
+    /// The configuration holds the coordinators' addresses, and changes of their membership.
+    Members = 4, "changes of coordinators";
+    /// Every storage drops the lease of a key that is written again.
+    Leases = 5, "leases";
+    /// A versionstamp without an offset is appended.
+    AppendedVersionstamps = 5, "appended versionstamps";
+    /// The configuration holds users. A release that does not know them would admit everybody.
+    Users = 6, "users";
+    /// Every storage keeps the version of each key's last change.
+    KeyVersions = 7, "versions of keys";
+    /// Issuers have JWKS URLs and subject mappings, and user names may be e-mail addresses.
+    Subjects = 8, "JWKS URLs, subject mappings and extended user names";
+    /// Every gateway understands leases of more than a day.
+    LongLeases = 8, "leases of more than a day";
+    /// Every gateway looks for an idempotency record under its owner.
+    OwnedIdempotency = 8, "separate idempotency keys for each user";
+    /// Each transaction has its own version, and a key's version is in the key's row.
+    UniqueVersions = 9, "a separate version for each transaction";
+    /// Storages record leases and idempotency records in their history, and accept restored rows.
+    Backups = 10, "backups";
+    /// Shards split, merge and move.
+    Shards = 11, "shards";
+    /// Idempotency records and the lease clock get a shard without users' keys.
+    ServiceShard = 12, "a separate shard for leases and idempotency keys";
+    /// `logs`, `commit_proxies` and `config_team` can follow the number of nodes.
+    AutomaticSizes = 12, "automatic numbers of logs and commit proxies";
+    /// A restore stages its keys before it replaces any.
+    StagedRestores = 12, "staged restores";
+    /// A continuous backup has an `interval_ms`.
+    BackupInterval = 12, "a backup's interval_ms";
+    /// The endpoint of a bucket may contain `{bucket}`.
+    VirtualHostBuckets = 12, "{bucket} in endpoints";
+    /// The coordinators record a configuration as its difference from the previous one.
+    ConfigDeltas = 12, "configuration deltas";
+    /// A row has a create version, a change count and a lease, and storages serve whole rows.
+    RowFields = 13, "create versions, change counts and leases in rows";
+    /// Values may have 1.5 MiB.
+    LargeValues = 13, "values of more than 100,000 bytes";
+}
+
+/// The cluster's format level is too low for a feature.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "format level {needed} is needed for {subject}, and the cluster is at {level}: once every node runs this release, \
+     run `plinth config raise {needed}`",
+    needed = .feature.level(),
+    subject = .feature.subject()
+)]
+pub struct Unsupported {
+    /// The feature.
+    pub feature: Feature,
+    /// The cluster's level.
+    pub level: u32,
+}
+
+impl Feature {
+    /// Returns true if a cluster at this format level has the feature.
+    #[must_use]
+    pub const fn is_in(self, level: u32) -> bool {
+        level >= self.level()
+    }
+
+    /// Checks that a cluster at this format level has the feature.
+    ///
+    /// # Errors
+    /// The error names the command that raises the level.
+    pub const fn require(self, level: u32) -> Result<(), Unsupported> {
+        if self.is_in(level) { Ok(()) } else { Err(Unsupported { feature: self, level }) }
+    }
+
+    /// Returns the features that a cluster at this format level lacks.
+    pub fn missing_at(level: u32) -> impl Iterator<Item = Feature> {
+        Feature::ALL.iter().copied().filter(move |feature| !feature.is_in(level))
+    }
+
+    /// Returns true if the feature is fixed for an epoch, so that enabling it needs a recovery.
+    #[must_use]
+    pub const fn begins_epoch(self) -> bool {
+        matches!(self, Feature::UniqueVersions | Feature::RowFields | Feature::LargeValues)
+    }
+}
+
+impl<S> SystemConfig<S> {
+    /// Returns true if the cluster's format level has the feature.
+    #[must_use]
+    pub const fn supports(&self, feature: Feature) -> bool {
+        feature.is_in(self.format_level)
+    }
+
+    /// Checks that the cluster's format level has the feature.
+    ///
+    /// # Errors
+    /// As [`Feature::require`].
+    pub const fn require(&self, feature: Feature) -> Result<(), Unsupported> {
+        feature.require(self.format_level)
+    }
+
+    /// Returns the longest value that a user may write, in bytes.
+    #[must_use]
+    pub const fn value_limit(&self) -> usize {
+        if self.supports(Feature::LargeValues) { LARGE_VALUE_LIMIT } else { VALUE_LIMIT }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::FORMAT_LEVEL;
+
+    #[test]
+    fn the_table_is_sorted_and_describes_the_newest_level() {
+        assert!(Feature::ALL.is_sorted_by_key(|feature| feature.level()));
+        assert_eq!(Feature::ALL.last().map(|feature| feature.level()), Some(FORMAT_LEVEL));
+        assert_eq!(Feature::missing_at(FORMAT_LEVEL).count(), 0);
+    }
+
+    #[test]
+    fn a_refusal_names_both_levels_and_the_command() {
+        assert_eq!(Feature::Leases.require(5), Ok(()));
+        assert_eq!(
+            Feature::Leases.require(4).unwrap_err().to_string(),
+            "format level 5 is needed for leases, and the cluster is at 4: once every node runs this release, run \
+             `plinth config raise 5`"
+        );
+    }
+}

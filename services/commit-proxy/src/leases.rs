@@ -1,0 +1,60 @@
+//! Puts a key's lease into the mutation that sets the key.
+//!
+//! A client attaches a key to a lease by setting the key and then its lease row, `\xff/leases/of/KEY`. The lease in the
+//! key's own row must agree with that, whichever release the client runs and whichever format level it believes the
+//! cluster to have. So the proxy derives the one from the other.
+
+use std::collections::BTreeMap;
+
+use plinth_types::{Key, LeaseId, Mutation};
+
+/// Turns each `Set` of one transaction into a `SetLeased` if the key's lease row is set before the key is set again.
+pub(crate) fn name_leases(mutations: &mut [Mutation]) {
+    // Going backwards, a lease row is seen before the write that it belongs to.
+    let mut leases: BTreeMap<Key, LeaseId> = BTreeMap::new();
+    for mutation in mutations.iter_mut().rev() {
+        let Mutation::Set { key, value } = mutation else { continue };
+        if let Some((key, lease)) = key.of_lease_row().zip(LeaseId::from_value(value)) {
+            // Of two lease rows in a row, the later one stays.
+            leases.entry(key).or_insert(lease);
+        } else if let Some((key, lease)) = leases.remove_entry(key) {
+            *mutation = Mutation::SetLeased { key, value: std::mem::take(value), lease };
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn set(key: &str) -> Mutation {
+        Mutation::Set { key: key.into(), value: "v".into() }
+    }
+
+    fn attach(key: &str, id: u128) -> Mutation {
+        Mutation::Set { key: Key::from(key).lease_row(), value: LeaseId(id).to_value() }
+    }
+
+    fn leased(key: &str, id: u128) -> Mutation {
+        Mutation::SetLeased { key: key.into(), value: "v".into(), lease: LeaseId(id) }
+    }
+
+    #[test]
+    fn a_lease_row_belongs_to_the_last_write_of_its_key_before_it() {
+        let mut mutations = [set("a"), set("a"), set("b"), attach("a", 1), set("a"), set("c")];
+        name_leases(&mut mutations);
+        assert_eq!(
+            mutations,
+            [set("a"), leased("a", 1), set("b"), attach("a", 1), set("a"), set("c")]
+        );
+    }
+
+    #[test]
+    fn each_write_gets_the_lease_that_its_lease_row_ends_with() {
+        let mut mutations = [set("a"), attach("a", 1), set("a"), attach("a", 2), attach("a", 3)];
+        name_leases(&mut mutations);
+        let expected =
+            [leased("a", 1), attach("a", 1), leased("a", 3), attach("a", 2), attach("a", 3)];
+        assert_eq!(mutations, expected);
+    }
+}
