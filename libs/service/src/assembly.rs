@@ -34,7 +34,7 @@ impl Routes<()> {
         self,
         context: Context,
         options: ShellOptions,
-    ) -> Result<(Router, Arc<LinkServer>), String> {
+    ) -> Result<(Router, Arc<LinkServer>, Arc<Shell>), String> {
         let parts = self.parts();
         let metrics = RequestMetrics::new(context.metrics(), Statuses::of(&parts));
         let metrics = Arc::new(metrics.map_err(|error| error.to_string())?);
@@ -54,6 +54,7 @@ impl Routes<()> {
         if self.browsable {
             handlers.extend_from_slice(&docs::ROUTES.handlers);
         }
-        Ok((Shell::new(context, metrics, options).around(router::by_path(handlers)?), links))
+        let shell = Arc::new(Shell::new(context, metrics, options));
+        Ok((shell.around(router::by_path(handlers)?), links, shell))
     }
 }

@@ -39,6 +39,17 @@ impl Asked {
             is_act: access == Some(Access::Administrator) && !request.method().is_safe(),
         }
     }
+
+    /// Describes a user's POST to a fixed path.
+    pub(crate) fn post(path: &'static str, address: SocketAddr) -> Asked {
+        Asked {
+            method: Method::POST,
+            uri: Uri::from_static(path),
+            from: String::new(),
+            address,
+            is_act: false,
+        }
+    }
 }
 
 /// The log of one service.

@@ -22,9 +22,9 @@ impl Budget {
     }
 }
 
-/// What one request holds, until the last clone goes.
+/// One request's part of the budget for bodies, held until the last clone is dropped.
 #[derive(Clone, Debug)]
-pub(crate) struct Share {
+pub struct Share {
     budget: Budget,
     held: Arc<Mutex<Option<HeldBytes>>>,
 }
@@ -34,7 +34,7 @@ impl Share {
     ///
     /// # Errors
     /// `overloaded`: others hold too much.
-    pub(crate) fn hold(&self, bytes: usize) -> Result<(), Failure> {
+    pub fn hold(&self, bytes: usize) -> Result<(), Failure> {
         if bytes <= SMALL_BODY {
             return Ok(());
         }

@@ -152,32 +152,41 @@ pub(crate) fn identify(
         };
     }
     if let Some(offered) = headers.get(header::AUTHORIZATION) {
-        return match (bearer(offered.as_bytes()), secrets) {
-            (Some(token), Secrets { administrator: Some(secret), .. }) if secret.matches(token) => {
-                known(Caller::Administrator)
-            }
-            (Some(_), Secrets { administrator: None, cluster: None }) => {
-                known(Caller::Administrator)
-            }
-            (token, _) => {
-                let find = find.zip(token);
-                let user = find.map(|(find, token)| find(token)).transpose()?.flatten();
-                let user = user.ok_or_else(|| {
-                    Failure::new(
-                        ErrorCode::Unauthenticated,
-                        "the token is not valid; send a user's or the administrator's token as `Authorization: Bearer …`",
-                    )
-                })?;
-                let administers = user.user.administers();
-                let caller = if administers { Caller::Administrator } else { Caller::User };
-                Ok((caller, Some(user)))
-            }
-        };
+        return identify_token(bearer(offered.as_bytes()), secrets, find);
     }
     if secrets.cluster.is_none() && headers.contains_key(HEADER_FROM) {
         return known(Caller::Service);
     }
     known(Caller::Anonymous)
+}
+
+/// Identifies the sender of an `Authorization` header. `token` is absent if the header is malformed.
+pub(crate) fn identify_token(
+    token: Option<&[u8]>,
+    secrets: &Secrets,
+    find: Option<&FindUser>,
+) -> Result<Identity, Failure> {
+    match (token, secrets) {
+        (Some(token), Secrets { administrator: Some(secret), .. }) if secret.matches(token) => {
+            Ok((Caller::Administrator, None))
+        }
+        (Some(_), Secrets { administrator: None, cluster: None }) => {
+            Ok((Caller::Administrator, None))
+        }
+        (token, _) => {
+            let find = find.zip(token);
+            let user = find.map(|(find, token)| find(token)).transpose()?.flatten();
+            let user = user.ok_or_else(|| {
+                    Failure::new(
+                        ErrorCode::Unauthenticated,
+                        "the token is not valid; send a user's or the administrator's token as `Authorization: Bearer …`",
+                    )
+                })?;
+            let administers = user.user.administers();
+            let caller = if administers { Caller::Administrator } else { Caller::User };
+            Ok((caller, Some(user)))
+        }
+    }
 }
 
 pub(crate) fn bearer(value: &[u8]) -> Option<&[u8]> {

@@ -358,7 +358,11 @@ impl Context {
     }
 
     pub(crate) fn refresh_keys(&self, headers: &HeaderMap) -> Option<BoxFuture<'static, ()>> {
-        self.0.refresh_keys.get()?(bearer(headers.get(header::AUTHORIZATION)?.as_bytes())?)
+        self.refresh_keys_for(bearer(headers.get(header::AUTHORIZATION)?.as_bytes())?)
+    }
+
+    pub(crate) fn refresh_keys_for(&self, token: &[u8]) -> Option<BoxFuture<'static, ()>> {
+        self.0.refresh_keys.get()?(token)
     }
 
     pub(crate) fn find_user(&self) -> Option<&FindUser> {

@@ -21,7 +21,8 @@ use crate::context::Parts;
 use crate::serve::serve;
 use crate::shell::ShellOptions;
 use crate::{
-    BODY_BUDGET, BODY_LIMIT, Context, Exit, Peers, Routes, Secrets, Sender, Transport, announce,
+    BODY_BUDGET, BODY_LIMIT, Context, Exit, Peers, Routes, Secrets, Sender, SharedShell, Transport,
+    announce,
 };
 
 /// The time that a service has to end by itself after it was asked to, where its main part waits
@@ -181,17 +182,30 @@ impl Host {
     ///
     /// A request's handler is dropped where it stands when its caller goes away; what must be
     /// finished belongs to a task of the scope.
-    pub async fn run(self, routes: Routes, main: impl Future<Output = Exit>) -> Exit {
+    pub fn run(
+        self,
+        routes: Routes,
+        main: impl Future<Output = Exit>,
+    ) -> impl Future<Output = Exit> {
+        self.run_with_shell(routes, |_| main)
+    }
+
+    /// Runs as [`Host::run`], for a service whose `main` serves a second port.
+    pub async fn run_with_shell<F: Future<Output = Exit>>(
+        self,
+        routes: Routes,
+        main: impl FnOnce(SharedShell) -> F,
+    ) -> Exit {
         let Host { listener, context, guard, state_reads, body_bytes } = self;
         let open = listener.local_addr().is_ok_and(|address| state_reads.open(address.ip()));
         let is_loopback = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
         let options = ShellOptions { state: StateIsOpen(open), is_loopback, body_bytes };
         let exit = match routes.serve(context.clone(), options) {
-            Ok((router, links)) => {
+            Ok((router, links, shell)) => {
                 let incarnation = context.pid().incarnation.0;
                 let _listed = context.runtime().neighbours().list(incarnation, links);
                 let server = serve(&context, listener, router);
-                let exit = until_exit(&context, main).await;
+                let exit = until_exit(&context, main(SharedShell { shell, state_reads })).await;
                 context.set_exit(&exit);
                 server.drain(DRAIN).await;
                 exit

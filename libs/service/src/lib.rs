@@ -44,6 +44,7 @@ mod routes;
 mod schemas;
 mod secrets;
 mod serve;
+mod shared_shell;
 mod shell;
 mod tagged;
 mod text;
@@ -51,6 +52,7 @@ mod transport;
 mod write_timeout;
 
 pub use announce::{AnnouncedStore, announce};
+pub use budget::Share;
 pub use byte_budget::{ByteBudget, HeldBytes};
 pub use caller::{BearerToken, Caller, KnownUser, StateReads};
 pub use change_request::ChangeRequest;
@@ -69,11 +71,14 @@ pub use known::KnownCoordinators;
 pub use mailbox::{Mailbox, Reply};
 pub use monitor::{MonitorEnd, watch};
 pub use request_info::RequestId;
+pub use request_metrics::SuccessSeries;
 pub use routes::{Routes, SharedRoutes};
 pub use secrets::{SECRET_MAX, SECRET_MIN, Secret, SecretError, Secrets};
+pub use shared_shell::SharedShell;
 pub use tagged::tagged;
 pub use text::decode_text;
 pub use transport::{Sender, Transport};
+pub use write_timeout::WriteTimeout;
 
 /// Calls other services.
 pub type Peers = plinth_api::Client<Transport>;

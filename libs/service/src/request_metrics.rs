@@ -12,7 +12,7 @@ use crate::document::Statuses;
 
 /// Where one operation's answers with status 200 are counted. To find a series by its labels costs more than to count.
 #[derive(Default)]
-pub(crate) struct SuccessSeries(OnceLock<(Counter, Histogram)>);
+pub struct SuccessSeries(OnceLock<(Counter, Histogram)>);
 
 /// Requests, by route.
 pub(crate) struct RequestMetrics {

@@ -9,7 +9,7 @@ use axum::extract::{Extension, Request, State};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodRouter, Router, any};
-use http::{HeaderMap, HeaderName, HeaderValue, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use http_body::Body as _;
 use http_body_util::{BodyExt as _, Limited};
 use plinth_api::{
@@ -48,14 +48,14 @@ pub(crate) struct ShellOptions {
 
 /// What the shell knows while it serves.
 pub(crate) struct Shell {
-    context: Context,
+    pub(crate) context: Context,
     service: String,
     served_by: Option<HeaderValue>,
-    metrics: Arc<RequestMetrics>,
+    pub(crate) metrics: Arc<RequestMetrics>,
     options: ShellOptions,
     /// What users' bodies may hold.
-    budget: Budget,
-    audit: Audit,
+    pub(crate) budget: Budget,
+    pub(crate) audit: Audit,
 }
 
 /// The address of a request's sender, among its extensions.
@@ -93,10 +93,9 @@ impl Shell {
 
     /// Builds the router. The shell is its only layer, because each layer clones and boxes what it wraps for every
     /// request: see "Routing" in ARCHITECTURE.md.
-    pub(crate) fn around(self, routes: Vec<(Route, MethodRouter)>) -> Router {
-        let shell = Arc::new(self);
+    pub(crate) fn around(self: &Arc<Self>, routes: Vec<(Route, MethodRouter)>) -> Router {
         let wrap = |route, handlers: MethodRouter| -> MethodRouter {
-            let state = Arc::new(RouteShell { shell: Arc::clone(&shell), route });
+            let state = Arc::new(RouteShell { shell: Arc::clone(self), route });
             handlers.layer(from_fn_with_state(state, RouteShell::answer))
         };
         // The shell answers unknown paths itself. `any` keeps axum from adding an empty `Allow` header.
@@ -110,15 +109,22 @@ impl Shell {
     }
 
     /// The span of a request that belongs to a trace or begins one.
-    fn span(&self, request: &Request, route: &str, request_id: &str, is_system: bool) -> Span {
-        let (method, service) = (request.method(), self.service.as_str());
+    pub(crate) fn span(
+        &self,
+        method: &Method,
+        headers: &HeaderMap,
+        route: &str,
+        request_id: &str,
+        is_system: bool,
+    ) -> Span {
+        let service = self.service.as_str();
         let span = plinth_telemetry::server_span(ServerCall { method, route, service, request_id });
         if is_system {
             plinth_telemetry::begin_system_trace(&span);
         }
-        plinth_telemetry::set_parent(&span, request.headers());
+        plinth_telemetry::set_parent(&span, headers);
         // The request's epoch, if it has one: the service may be about to take it up.
-        let sender = request.headers().get(HEADER_EPOCH).and_then(|value| value.to_str().ok());
+        let sender = headers.get(HEADER_EPOCH).and_then(|value| value.to_str().ok());
         let epoch = sender.and_then(|text| text.parse().ok());
         let epoch = epoch.unwrap_or_else(|| self.context.epoch().0);
         if epoch > 0 {
@@ -160,7 +166,7 @@ impl Shell {
             // Anyone can send refused requests, so they must not evict the traces of recoveries.
             let is_admitted = |it| Access::Administrator.admit(it, self.options.state).is_ok();
             let is_system = sampling == Sampling::Always && caller.is_some_and(is_admitted);
-            self.span(&request, name, id.as_str(), is_system)
+            self.span(&method, request.headers(), name, id.as_str(), is_system)
         } else {
             Span::none()
         };

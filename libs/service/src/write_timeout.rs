@@ -13,9 +13,9 @@ use tokio::time::{Sleep, sleep};
 /// would hold what it is sent for hours.
 const PACE: usize = 256 << 10;
 
-/// Fails with [`io::ErrorKind::TimedOut`] where a reader takes neither all that is written nor [`PACE`] bytes
+/// Fails with [`io::ErrorKind::TimedOut`] where a reader takes neither all that is written nor 256 KiB
 /// of it within `limit`.
-pub(crate) struct WriteTimeout {
+pub struct WriteTimeout {
     stream: Stream,
     limit: Duration,
     /// Runs while the reader is behind.
@@ -25,7 +25,9 @@ pub(crate) struct WriteTimeout {
 }
 
 impl WriteTimeout {
-    pub(crate) fn new(stream: Stream, limit: Duration) -> Self {
+    /// Wraps a connection.
+    #[must_use]
+    pub fn new(stream: Stream, limit: Duration) -> Self {
         WriteTimeout { stream, limit, behind: None, taken: 0 }
     }
 

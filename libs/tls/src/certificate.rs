@@ -6,8 +6,9 @@ use std::time::Duration;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use x509_cert::Certificate;
+use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
 use x509_cert::der::oid::db::rfc5280::ID_KP_SERVER_AUTH;
-use x509_cert::der::{DateTime, Decode as _};
+use x509_cert::der::{DateTime, Decode as _, Tag, Tagged as _};
 use x509_cert::ext::pkix::name::GeneralName;
 use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage, SubjectAltName};
 use x509_cert::time::Time;
@@ -60,6 +61,18 @@ impl CertificateInfo {
             public_key: fields.subject_public_key_info.subject_public_key.raw_bytes().to_vec(),
         })
     }
+}
+
+/// Returns the common name of a certificate's subject, if it has exactly one.
+pub(crate) fn common_name(der: &[u8]) -> Option<String> {
+    let subject = Certificate::from_der(der).ok()?.tbs_certificate.subject;
+    let attributes = subject.0.iter().flat_map(|part| part.0.iter());
+    let mut names = attributes.filter(|attribute| attribute.oid == COMMON_NAME);
+    let (Some(name), None) = (names.next(), names.next()) else { return None };
+    // The bytes of the other string types are not UTF-8, and could be mistaken for another name.
+    let is_text =
+        matches!(name.value.tag(), Tag::Utf8String | Tag::PrintableString | Tag::Ia5String);
+    String::from_utf8(name.value.value().to_vec()).ok().filter(|_| is_text)
 }
 
 fn host(name: &GeneralName) -> Option<String> {

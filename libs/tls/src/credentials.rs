@@ -18,7 +18,7 @@ use crate::validation::{Identity, Role};
 use crate::verifier::server_name;
 
 /// The shortest time between two reads of the files.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Who may connect to a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,13 +1,16 @@
 //! A connection that somebody has made, from its first bytes on.
 
+use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use plinth_runtime::Stream;
+use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::{Accept, TlsAcceptor};
 
+use crate::certificate::common_name;
 use crate::network::Plaintext;
 
 /// The first byte of a TLS connection: a handshake record.
@@ -86,11 +89,22 @@ pub(crate) struct Incoming {
     state: State,
     acceptor: TlsAcceptor,
     plaintext: Plaintext,
+    /// The client's verified certificate, once the handshake is complete.
+    certificate: Option<CertificateDer<'static>>,
 }
 
 impl Incoming {
     pub(crate) fn new(stream: Stream, acceptor: TlsAcceptor, plaintext: Plaintext) -> Incoming {
-        Incoming { state: State::First(stream), acceptor, plaintext }
+        Incoming { state: State::First(stream), acceptor, plaintext, certificate: None }
+    }
+
+    /// Completes the handshake, and returns the stream and the common name of the client's certificate.
+    pub(crate) async fn open(mut self) -> io::Result<(Stream, Option<String>)> {
+        poll_fn(|task| self.poll_open(task).map_ok(drop)).await?;
+        let State::Open(stream) = self.state else {
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        };
+        Ok((stream, self.certificate.map(|der| common_name(&der).unwrap_or_default())))
     }
 
     /// The stream that carries the caller's words, once it is known. None where it was sent away.
@@ -119,7 +133,11 @@ impl Incoming {
                     };
                 }
                 State::Handshake(accept) => match ready!(Pin::new(accept).poll(task)) {
-                    Ok(stream) => self.state = State::Open(Box::new(stream)),
+                    Ok(stream) => {
+                        let chain = stream.get_ref().1.peer_certificates();
+                        self.certificate = chain.and_then(|chain| chain.first().cloned());
+                        self.state = State::Open(Box::new(stream));
+                    }
                     Err(error) => {
                         self.state = State::Ended;
                         return Poll::Ready(Err(error));

@@ -16,6 +16,7 @@ mod error;
 mod files;
 mod incoming;
 mod network;
+mod users;
 mod validation;
 mod verifier;
 
@@ -27,6 +28,7 @@ pub use files::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, PemFiles, has_certificate};
 pub use incoming::PLAINTEXT_REFUSAL;
 pub use network::{Plaintext, TlsNetwork};
 pub use rustls::ClientConfig;
+pub use users::UserAcceptor;
 pub use validation::{Role, validate};
 pub use verifier::Trust;
 
