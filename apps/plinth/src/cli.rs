@@ -40,8 +40,9 @@ pub use keys::{
 };
 pub(crate) use launch::ANYWHERE;
 pub use launch::{
-    ClusterArgs, DevArgs, DownArgs, ForemanArgs, JaegerArgs, LogFormat, NodeArgs, PlaintextArg,
-    ResourceArgs, ServiceArgs, StartArgs, StateReadsArg, TelemetryArgs, UpArgs,
+    ClusterArgs, DevArgs, DownArgs, EtcdArgs, ForemanArgs, GatewayArgs, JaegerArgs, LogFormat,
+    NodeArgs, PlaintextArg, ResourceArgs, ServiceArgs, StartArgs, StateReadsArg, TelemetryArgs,
+    UpArgs,
 };
 pub use shards::{BoundaryArgs, ShardsAction, ShardsArgs};
 pub use users::{AddIssuerArgs, GrantArgs, IssuerAction, UserAction, UsersArgs};
@@ -93,7 +94,7 @@ pub enum Command {
     /// Runs a storage
     Storage(ServiceArgs),
     /// Runs a gateway
-    Gateway(ServiceArgs),
+    Gateway(GatewayArgs),
     /// Runs a trace store with the Jaeger UI
     Jaeger(JaegerArgs),
     /// Creates the files for a cluster on several machines

@@ -1,8 +1,10 @@
 //! Starts clusters, nodes and services, as processes or as tasks of one process.
 
+mod addresses;
 mod certificate_handover;
 mod certificate_monitor;
 pub(crate) mod dev;
+mod etcd;
 pub mod in_process;
 mod jwks;
 pub mod limits;

@@ -50,7 +50,7 @@ pub fn main(disk: MakeDisk) -> ExitCode {
         Command::Resolver(args) => process::run(disk, ServiceKind::Resolver, args),
         Command::Log(args) => process::run(disk, ServiceKind::Log, args),
         Command::Storage(args) => process::run(disk, ServiceKind::Storage, args),
-        Command::Gateway(args) => process::run(disk, ServiceKind::Gateway, args),
+        Command::Gateway(args) => process::run_gateway(disk, args),
         Command::Jaeger(args) => trace_store::run(args),
         Command::Init(args) => init::init(args),
         Command::Certs(args) => certs::certs(args),

@@ -7,16 +7,22 @@
 //! assert_eq!((&put.key[..], put.lease), (&b"hi"[..], 7));
 //! ```
 
+mod encoding;
 mod json;
 #[macro_use]
 mod macros;
 mod messages;
+mod shape;
 mod status;
 
+pub use encoding::{
+    Decoded, Encoding, Message, REQUEST_LIMIT, STREAM_MESSAGE_LIMIT, StreamDecoder,
+};
 pub use messages::cluster::*;
 pub use messages::concurrency::*;
 pub use messages::kv::*;
 pub use messages::lease::*;
 pub use messages::watch::*;
+pub use shape::{DEPTH_LIMIT, ELEMENT_LIMIT};
 pub use status::Status;
 pub use tonic::Code;

@@ -59,6 +59,10 @@ macro_rules! messages {
             $($(#[$field_doc])* #[prost($($prost)*)] pub $field: $($ty)*,)*
         }
 
+        impl crate::Message for $name {
+            const IS_TRANSACTION: bool = matches!(stringify!($name).as_bytes(), b"TxnRequest");
+        }
+
         #[allow(unused_variables, reason = "some messages have no fields")]
         impl crate::json::Object for $name {
             fn write_fields<M: serde::ser::SerializeMap>(&self, map: &mut M) -> Result<(), M::Error> {

@@ -1,16 +1,34 @@
 //! What a gateway is told, and its limits.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use plinth_api::Target;
 use plinth_backup::{Destinations, MemoryBucket};
+use plinth_runtime::{Listener, Stream};
 use plinth_service::{BODY_BUDGET, KnownCoordinators};
 use plinth_system_config::JwksSource;
 
 /// Downloads the document at a JWKS URL, or returns why that failed.
 pub type DownloadJwks = fn(JwksSource) -> BoxFuture<'static, Result<Vec<u8>, String>>;
+
+/// Performs a TLS handshake. Returns the open connection, and the common name of the client's verified certificate.
+pub type Handshake =
+    Box<dyn Fn(Stream) -> BoxFuture<'static, io::Result<(Stream, Option<String>)>> + Send + Sync>;
+
+/// The port on which a gateway serves etcd's API.
+pub struct EtcdPort {
+    /// The socket, without TLS.
+    pub listener: Listener,
+    /// The URL at which clients reach it.
+    pub url: String,
+    /// Adds TLS to each connection.
+    pub handshake: Option<Handshake>,
+    /// True if clients need a certificate or a token even while the cluster has no users.
+    pub requires_credentials: bool,
+}
 
 /// A gateway's configuration.
 #[derive(Clone, Debug)]

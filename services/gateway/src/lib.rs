@@ -13,13 +13,15 @@
 //! | `execute` | authorizes the request for that principal and runs it; knows nothing of HTTP |
 //! | `respond` | turns the result into HTTP |
 //!
+//! `etcd` is a second front end, which takes the place of `parse` and `respond` for etcd's v3 API.
+//!
 //! Handlers have no database. They reach data only through `execute::Scoped`, which requires a `Principal`, and only
 //! `access` can create one. Requests, watches, transactions and buffers are bounded by [`Config`].
 
 mod access;
 mod cluster;
 mod config;
-#[allow(dead_code, reason = "no transport calls the handlers yet")]
+#[allow(dead_code, reason = "no handler admits a call yet")]
 mod etcd;
 mod execute;
 mod parse;
@@ -27,7 +29,7 @@ mod request;
 mod respond;
 mod routes;
 
-pub use config::{Config, DownloadJwks};
+pub use config::{Config, DownloadJwks, EtcdPort, Handshake};
 pub use routes::openapi;
 
 use plinth_client::Database;
@@ -36,10 +38,16 @@ use plinth_service::{Exit, Host, Serving, announce};
 /// Serves until it is asked to stop.
 #[must_use]
 pub fn serve(host: Host, config: Config) -> Serving {
-    Box::pin(run(host, config))
+    serve_with_etcd(host, config, None)
 }
 
-async fn run(host: Host, mut config: Config) -> Exit {
+/// Serves as [`serve`], and also etcd's API if a port is given.
+#[must_use]
+pub fn serve_with_etcd(host: Host, config: Config, etcd: Option<EtcdPort>) -> Serving {
+    Box::pin(run(host, config, etcd))
+}
+
+async fn run(host: Host, mut config: Config, etcd: Option<EtcdPort>) -> Exit {
     let host = host.with_body_budget(config.body_bytes);
     let context = host.context();
     if let Some(traces) = &config.traces {
@@ -54,18 +62,23 @@ async fn run(host: Host, mut config: Config) -> Exit {
         context.peers().clone(),
         config.coordinators.clone(),
     );
-    let gateway = match routes::state::Gateway::start(context.clone(), database, config) {
+    let etcd_url = etcd.as_ref().map(|port| port.url.clone());
+    let gateway = match routes::state::Gateway::start(context.clone(), database, config, etcd_url) {
         Ok(gateway) => gateway,
         Err(error) => return Exit::failure(format!("cannot register metrics: {error}")),
     };
     let routes = routes::ROUTES.clone().with_state(gateway.clone());
-    let main = async move {
+    let main = |shell| async move {
+        let etcd = etcd.map(|port| etcd::serve(&gateway, shell, port));
         context.stopping().await;
+        if let Some(etcd) = etcd {
+            etcd.stop().await;
+        }
         let finished = gateway.finish_backup_on_exit().await;
         if let Some(why) = finished.and_then(|it| it.missing(plinth_backup::format_point)) {
             tracing::warn!("the backup is incomplete, unless another gateway continues it: {why}");
         }
         Exit::clean()
     };
-    host.run(routes, main).await
+    host.run_with_shell(routes, main).await
 }

@@ -197,6 +197,7 @@ impl Cluster {
                     state_reads: StateReads::Anyone,
                     bind: format!("{id}:0"),
                     binds: binds.clone(),
+                    etcd_binds: BTreeMap::new(),
                     running: running.clone(),
                 };
                 run_node(cluster, id.clone())

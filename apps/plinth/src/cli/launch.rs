@@ -175,6 +175,40 @@ pub struct ServiceArgs {
     pub telemetry: TelemetryArgs,
 }
 
+/// The flags of a gateway's port for etcd's API.
+#[derive(Args, Clone, Debug, Default)]
+pub struct EtcdArgs {
+    /// Serve etcd's v3 API at this host:port, such as 0.0.0.0:2379; off by default
+    #[arg(long, value_name = "ADDRESS", env = "PLINTH_ETCD_BIND")]
+    pub etcd_bind: Option<String>,
+    /// Address that the member list gives to etcd clients, as host, host:port or URL; defaults to --etcd-bind, with
+    /// the host of --advertise in place of 0.0.0.0
+    #[arg(long, value_name = "ADDRESS", env = "PLINTH_ETCD_ADVERTISE")]
+    pub etcd_advertise: Option<String>,
+    /// File with the authorities of etcd clients' certificates, whose common names are users. Clients then need a
+    /// certificate or a token. The cluster's own authority is refused
+    #[arg(long, value_name = "FILE", env = "PLINTH_ETCD_CLIENT_CA")]
+    pub etcd_client_ca: Option<PathBuf>,
+}
+
+impl EtcdArgs {
+    /// Returns the address to listen on. An empty one leaves the port off, since Compose cannot omit a variable.
+    pub(crate) fn bind(&self) -> Option<&str> {
+        self.etcd_bind.as_deref().filter(|bind| !bind.is_empty())
+    }
+}
+
+/// The flags of `plinth gateway`.
+#[derive(Args, Clone, Debug)]
+pub struct GatewayArgs {
+    /// As for every service.
+    #[command(flatten)]
+    pub service: ServiceArgs,
+    /// etcd's API.
+    #[command(flatten)]
+    pub etcd: EtcdArgs,
+}
+
 /// The flags of `plinth foreman`.
 #[derive(Args, Clone, Debug)]
 pub struct ForemanArgs {
@@ -213,6 +247,9 @@ pub struct NodeArgs {
     /// Address for the node's gateway to listen on
     #[arg(long, value_name = "ADDRESS", env = "PLINTH_GATEWAY_BIND", default_value = ANYWHERE)]
     pub gateway_bind: String,
+    /// etcd's API at the node's gateway.
+    #[command(flatten)]
+    pub etcd: EtcdArgs,
     /// Run all of the node's services in one process. This uses less memory and lowers latency, but the services fail
     /// together
     #[arg(long, env = "PLINTH_ONE_PROCESS")]
@@ -234,6 +271,9 @@ pub struct StartArgs {
     /// Port of the first gateway; defaults to 4000 or the next free port
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub gateway_port: Option<u16>,
+    /// Serve etcd's v3 API at this port of the first gateway, such as 2379, and at the next free ports of the others
+    #[arg(long, value_name = "PORT", env = "PLINTH_ETCD_PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    pub etcd_port: Option<u16>,
     /// Print one line of JSON when the cluster is ready
     #[arg(long)]
     pub json: bool,
@@ -270,6 +310,10 @@ pub struct UpArgs {
     /// as long as that directory exists
     #[arg(long)]
     pub tls: bool,
+    /// File with the authorities of etcd clients' certificates, whose common names are users. Clients then need a
+    /// certificate or a token. Needs TLS
+    #[arg(long, value_name = "FILE", requires = "etcd_port")]
+    pub etcd_client_ca: Option<PathBuf>,
     /// Run one process per node instead of one per service, which uses less memory and lowers latency
     #[arg(long)]
     pub one_process: bool,

@@ -79,6 +79,7 @@ async fn run(
         state_reads: StateReads::default(),
         bind: ANYWHERE.to_owned(),
         binds: cluster.nodes.iter().map(gateway).collect(),
+        etcd_binds: cluster.etcd_binds.clone(),
         running: Running::default(),
     };
     let mut nodes: Vec<Task> = cluster

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::roster::{self, ForemanLaunch, World, default_statics};
-use super::settings::Launch;
+use super::settings::{EtcdLaunch, Launch};
 use crate::files::cluster_file::ClusterFile;
 use crate::files::data_dir::node_directory;
 
@@ -39,6 +39,8 @@ pub struct InProcess {
     pub bind: String,
     /// Where certain services listen.
     pub binds: BTreeMap<ServiceRef, String>,
+    /// Where the gateways of certain nodes serve etcd's API.
+    pub etcd_binds: BTreeMap<NodeId, String>,
     /// The services that run.
     pub running: Running,
 }
@@ -141,6 +143,7 @@ impl InProcess {
             state_reads: self.state_reads,
             insecure: true,
             tls: None,
+            etcd: self.etcd_binds.get(&service.node).cloned().map(EtcdLaunch::plain),
             no_links: false,
             traces: None,
             stop: stopped,

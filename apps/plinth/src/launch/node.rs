@@ -16,14 +16,15 @@ use plinth_types::{ServiceKind, ServiceName};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::unix::pipe;
 
+use super::addresses::{check_bind, host_of};
 use super::certificate_handover::share_with_workers;
 use super::one_process::NodeTasks;
 use super::process::{self, MakeDisk, Threads};
 use super::resources::Resources;
 use super::roster::{self, ForemanLaunch, World, default_statics};
-use super::settings::{Launch, check_bind};
+use super::settings::Launch;
 use super::temporary::refuse_start;
-use crate::cli::{ANYWHERE, ForemanArgs, LogFormat, NodeArgs};
+use crate::cli::{ANYWHERE, EtcdArgs, ForemanArgs, LogFormat, NodeArgs};
 use crate::files::cluster_file::ClusterFile;
 
 /// The file in the node's directory with the foreman's last address.
@@ -46,7 +47,8 @@ pub(crate) fn node(disk: MakeDisk, args: &NodeArgs) -> ExitCode {
     }
     let threads = if args.one_process { Threads::Many } else { Threads::One };
     let service = &args.foreman.service;
-    process::run_with(disk, ServiceKind::Foreman, service, threads, |world, launch| {
+    // The foreman only checks the flags for etcd's API, and leaves the port to its gateway.
+    process::run_with(disk, ServiceKind::Foreman, service, &args.etcd, threads, |world, launch| {
         let statics = args.statics.clone().unwrap_or_else(|| {
             let is_told = args.coordinator.is_some();
             default_statics(&launch.cluster, &launch.service, is_told)
@@ -62,13 +64,19 @@ pub(crate) fn foreman(disk: MakeDisk, args: &ForemanArgs) -> ExitCode {
         statics: None,
         coordinator: None,
         gateway_bind: ANYWHERE.to_owned(),
+        etcd: EtcdArgs::default(),
         one_process: false,
         parent_pipe: false,
         lock_patience: 0,
     };
-    process::run_with(disk, ServiceKind::Foreman, &args.service, Threads::One, |world, launch| {
-        run(world, launch, node, Vec::new())
-    })
+    process::run_with(
+        disk,
+        ServiceKind::Foreman,
+        &args.service,
+        &EtcdArgs::default(),
+        Threads::One,
+        |world, launch| run(world, launch, node, Vec::new()),
+    )
 }
 
 async fn run(world: World, launch: Launch, args: NodeArgs, statics: Vec<ServiceName>) -> Exit {
@@ -193,7 +201,10 @@ fn worker_arguments(args: &NodeArgs, cluster: &ClusterFile, order: &WorkerOrder)
     flag("--log-format", format.into());
     flag("--log", service.telemetry.log.clone().into());
     match kind {
-        ServiceKind::Gateway => flag("--bind", args.gateway_bind.clone().into()),
+        ServiceKind::Gateway => {
+            flag("--bind", args.gateway_bind.clone().into());
+            etcd_flags(&args.etcd).for_each(|(name, value)| flag(name, value));
+        }
         // It listens where the cluster file says, unless the node is told otherwise. Without these flags the
         // foreman's own PLINTH_BIND and PLINTH_ADVERTISE would count, which it inherits.
         ServiceKind::Coordinator => {
@@ -233,16 +244,18 @@ fn worker_arguments(args: &NodeArgs, cluster: &ClusterFile, order: &WorkerOrder)
     line
 }
 
+fn etcd_flags(args: &EtcdArgs) -> impl Iterator<Item = (&'static str, OsString)> {
+    let flags = [
+        ("--etcd-bind", args.etcd_bind.clone().map(OsString::from)),
+        ("--etcd-advertise", args.etcd_advertise.clone().map(OsString::from)),
+        ("--etcd-client-ca", args.etcd_client_ca.clone().map(OsString::from)),
+    ];
+    flags.into_iter().filter_map(|(name, value)| Some((name, value?)))
+}
+
 /// The same host, and any free port.
 fn any_port(bind: &str) -> String {
     format!("{}:0", host_of(bind))
-}
-
-fn host_of(address: &str) -> &str {
-    match address.rsplit_once(':') {
-        Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => host,
-        _ => address,
-    }
 }
 
 #[cfg(test)]

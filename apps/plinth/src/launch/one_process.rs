@@ -22,7 +22,7 @@ use super::in_process::Task;
 use super::process::STACK;
 use super::roster::{self, World};
 use super::settings::Launch;
-use crate::cli::{Cli, Command, ServiceArgs};
+use crate::cli::{Cli, Command, EtcdArgs, ServiceArgs};
 
 /// Starts workers by the command lines that they would have as processes of their own.
 pub(crate) struct NodeTasks {
@@ -35,10 +35,10 @@ impl Spawner for NodeTasks {
         let refused = |error: String| io::Error::new(io::ErrorKind::InvalidInput, error);
         let line = std::iter::once("plinth".into()).chain((self.arguments)(order));
         let cli = Cli::try_parse_from(line).map_err(|error| refused(error.to_string()))?;
-        let (kind, args) = service(cli.command)
+        let (kind, args, etcd) = service(cli.command)
             .ok_or_else(|| refused(format!("{} is not a worker", order.service)))?;
         let (stop, stopped) = watch::channel(false);
-        let launch = Launch::from_args(kind, &args, stopped)
+        let launch = Launch::from_args(kind, &args, &etcd, stopped)
             .map_err(|error| refused(format!("{error:#}")))?;
         let _entered = own_thread(kind)?.map(Runtime::enter);
         Ok(Box::new(Task::start(stop, roster::run(self.world.clone(), launch))))
@@ -90,8 +90,8 @@ fn keep_timers_running(runtime: Handle) -> io::Result<()> {
 }
 
 /// The service that a command runs.
-fn service(command: Command) -> Option<(ServiceKind, ServiceArgs)> {
-    Some(match command {
+fn service(command: Command) -> Option<(ServiceKind, ServiceArgs, EtcdArgs)> {
+    let (kind, args) = match command {
         Command::Coordinator(args) => (ServiceKind::Coordinator, args),
         Command::Director(args) => (ServiceKind::Director, args),
         Command::Sequencer(args) => (ServiceKind::Sequencer, args),
@@ -99,7 +99,8 @@ fn service(command: Command) -> Option<(ServiceKind, ServiceArgs)> {
         Command::Resolver(args) => (ServiceKind::Resolver, args),
         Command::Log(args) => (ServiceKind::Log, args),
         Command::Storage(args) => (ServiceKind::Storage, args),
-        Command::Gateway(args) => (ServiceKind::Gateway, args),
+        Command::Gateway(args) => return Some((ServiceKind::Gateway, args.service, args.etcd)),
         _ => return None,
-    })
+    };
+    Some((kind, args, EtcdArgs::default()))
 }

@@ -17,7 +17,7 @@ use super::resources::Resources;
 use super::roster::{self, World};
 use super::settings::Launch;
 use super::temporary::refuse_start;
-use crate::cli::{LogFormat, ServiceArgs, TelemetryArgs};
+use crate::cli::{EtcdArgs, GatewayArgs, LogFormat, ServiceArgs, TelemetryArgs};
 use crate::output::{failure, usage, with_sources};
 use crate::signals::stop_on_signals;
 
@@ -68,15 +68,19 @@ impl Threads {
     }
 }
 
-/// Runs a service, but a foreman, as this process.
+/// Runs a service, but a foreman or gateway, as this process.
 pub(crate) fn run(disk: MakeDisk, kind: ServiceKind, args: &ServiceArgs) -> ExitCode {
     let threads = match kind {
-        ServiceKind::Gateway | ServiceKind::Storage => {
-            Threads::Several(Resources::of(args.resources, 1).threads)
-        }
+        ServiceKind::Storage => Threads::Several(Resources::of(args.resources, 1).threads),
         _ => Threads::One,
     };
-    run_with(disk, kind, args, threads, roster::run)
+    run_with(disk, kind, args, &EtcdArgs::default(), threads, roster::run)
+}
+
+/// Runs a gateway as this process.
+pub(crate) fn run_gateway(disk: MakeDisk, args: &GatewayArgs) -> ExitCode {
+    let threads = Threads::Several(Resources::of(args.service.resources, 1).threads);
+    run_with(disk, ServiceKind::Gateway, &args.service, &args.etcd, threads, roster::run)
 }
 
 /// Runs whatever is made of a launch as this process.
@@ -84,6 +88,7 @@ pub(crate) fn run_with<F>(
     disk: MakeDisk,
     kind: ServiceKind,
     args: &ServiceArgs,
+    etcd: &EtcdArgs,
     threads: Threads,
     run: impl FnOnce(World, Launch) -> F,
 ) -> ExitCode
@@ -91,7 +96,7 @@ where
     F: Future<Output = Exit>,
 {
     let (stop, stopped) = watch::channel(false);
-    let launch = match Launch::from_args(kind, args, stopped) {
+    let launch = match Launch::from_args(kind, args, etcd, stopped) {
         Ok(launch) => launch,
         Err(error) => return refuse_start(kind, &error),
     };

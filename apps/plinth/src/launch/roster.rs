@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use plinth_foreman::Spawner;
 use plinth_runtime::Runtime;
 use plinth_service::{Exit, Host, HostError, HostOptions};
@@ -103,24 +103,13 @@ pub(crate) async fn bind(world: &World, launch: &Launch) -> Result<Host, Exit> {
         cluster,
         secrets: launch.secrets.clone(),
     };
-    let refused = |error: &dyn std::error::Error| {
-        let reason = crate::output::with_sources(error);
-        tracing::error!(service = %launch.service, reason, "can't be started");
-        Exit::usage(reason)
-    };
     let mut runtime = world.runtime.clone();
     match &launch.tls {
         Some(tls) => runtime = tls.encrypt(runtime),
         None => warn_of_plaintext(launch),
     }
-    let host = Host::bind(runtime, options).await.map_err(|error| {
-        let exit = refused(&error);
-        let may_pass = matches!(&error, HostError::Bind { source, .. } if is_temporary(source));
-        if may_pass && asks_for_restart(launch.service.kind()) {
-            return Exit::failure(exit.reason);
-        }
-        exit
-    })?;
+    let host =
+        Host::bind(runtime, options).await.map_err(|error| cannot_bind(&launch.service, &error))?;
     let host = host.with_state_reads(launch.state_reads);
     let context = host.context();
     if launch.no_links {
@@ -128,7 +117,7 @@ pub(crate) async fn bind(world: &World, launch: &Launch) -> Result<Host, Exit> {
     }
     if let Some(tls) = &launch.tls {
         super::certificate_monitor::monitor(&context, tls.credentials.clone())
-            .map_err(|error| refused(&error))?;
+            .map_err(|error| refused(&launch.service, &error))?;
     }
     let mut stop = launch.stop.clone();
     host.context().scope().spawn("stop", async move {
@@ -138,6 +127,18 @@ pub(crate) async fn bind(world: &World, launch: &Launch) -> Result<Host, Exit> {
         }
     });
     Ok(host)
+}
+
+fn refused(service: &ServiceRef, error: &dyn std::error::Error) -> Exit {
+    let reason = crate::output::with_sources(error);
+    tracing::error!(%service, reason, "can't be started");
+    Exit::usage(reason)
+}
+
+fn cannot_bind(service: &ServiceRef, error: &HostError) -> Exit {
+    let exit = refused(service, error);
+    let may_pass = matches!(error, HostError::Bind { source, .. } if is_temporary(source));
+    if may_pass && asks_for_restart(service.kind()) { Exit::failure(exit.reason) } else { exit }
 }
 
 /// Says that others can read along, where others can: release 77bb2a2 had no TLS, and what it ran goes on to run.
@@ -171,9 +172,9 @@ pub(crate) async fn serve_foreman(
 }
 
 async fn serve(world: World, launch: Launch, host: Host) -> Exit {
-    let World { disk, tuning, .. } = world;
+    let World { runtime, disk, tuning } = world;
     let coordinators = launch.cluster.targets();
-    let Launch { service, directory, foreman, cluster, advertise, traces, .. } = launch;
+    let Launch { service, directory, foreman, cluster, advertise, traces, etcd, .. } = launch;
     match service.kind() {
         ServiceKind::Coordinator => {
             let mut cluster = cluster.for_coordinator();
@@ -231,7 +232,12 @@ async fn serve(world: World, launch: Launch, host: Host) -> Exit {
                 backup: tuning.backup,
                 ..config
             };
-            plinth_gateway::serve(host, config).await
+            let address = host.context().pid().address.clone();
+            let port = OptionFuture::from(etcd.map(|etcd| etcd.bind(&runtime, &address)));
+            match port.await.transpose() {
+                Ok(port) => plinth_gateway::serve_with_etcd(host, config, port).await,
+                Err(error) => cannot_bind(&service, &error),
+            }
         }
         ServiceKind::Foreman => Exit::usage("a foreman is started with `plinth node`"),
     }

@@ -1,7 +1,6 @@
 //! What a service is started with, however it is started: as a process from flags, or as a task of
 //! a cluster in one process.
 
-use std::net::{IpAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -12,9 +11,10 @@ use plinth_tls::Callers;
 use plinth_types::{ServiceKind, ServiceName, ServiceRef, Zone};
 use tokio::sync::watch;
 
+use super::addresses::check_bind;
 use super::certificate_handover;
-use super::temporary::{Temporary, is_temporary};
-use crate::cli::{ANYWHERE, ClusterArgs, ServiceArgs};
+pub use super::etcd::EtcdLaunch;
+use crate::cli::{ANYWHERE, ClusterArgs, EtcdArgs, ServiceArgs};
 pub use crate::connection::tls::Tls;
 use crate::files::certificates;
 use crate::files::cluster_file::ClusterFile;
@@ -44,6 +44,8 @@ pub struct Launch {
     pub insecure: bool,
     /// What its connections are encrypted with; none where they are not.
     pub tls: Option<Tls>,
+    /// A gateway's port for etcd's API.
+    pub etcd: Option<EtcdLaunch>,
     /// True if it calls other services only by HTTP.
     pub no_links: bool,
     /// Where people look at traces, as far as that is known.
@@ -60,6 +62,7 @@ impl Launch {
     pub fn from_args(
         kind: ServiceKind,
         args: &ServiceArgs,
+        etcd: &EtcdArgs,
         stop: watch::Receiver<bool>,
     ) -> anyhow::Result<Launch> {
         let name = args.name.unwrap_or(ServiceName::new(kind, args.number));
@@ -117,6 +120,7 @@ impl Launch {
             secrets,
             state_reads: args.cluster.state_reads.into(),
             insecure: args.cluster.insecure,
+            etcd: EtcdLaunch::from_args(etcd, &args.cluster, tls.as_ref())?,
             tls,
             no_links: args.no_links,
             traces: (args.trace_ui.clone())
@@ -147,62 +151,4 @@ fn check_directory(directory: &Path) -> anyhow::Result<()> {
         || format!("--data-dir {} can't be used; name a writable directory", directory.display());
     ensure!(existing.is_dir(), "{}: {} is a file", refused(), existing.display());
     rustix::fs::access(existing, rustix::fs::Access::WRITE_OK).with_context(refused)
-}
-
-/// Refuses to listen where others can reach it without a secret.
-pub(crate) fn check_bind(
-    flag: &str,
-    bind: &str,
-    has_secret: bool,
-    insecure: bool,
-) -> anyhow::Result<()> {
-    let addresses: Vec<_> = match bind.to_socket_addrs() {
-        Ok(addresses) => addresses.collect(),
-        Err(error) if is_temporary(&error) && has_host_name(bind) => {
-            return Err(error).context(Temporary(format!("cannot resolve {flag} {bind}")));
-        }
-        Err(error) => {
-            return Err(error)
-                .context(format!("{flag} {bind} is not an address of the form host:port"));
-        }
-    };
-    let is_local = |ip: IpAddr| ip.is_loopback();
-    if has_secret || insecure || addresses.iter().all(|address| is_local(address.ip())) {
-        return Ok(());
-    }
-    bail!(
-        "{flag} {bind} is reachable from other machines, but no cluster secret is set; specify --secret-file or --insecure"
-    )
-}
-
-/// Returns true if the host of `host:port` could be a name. The resolver fails in the same way for a name that it does not
-/// know yet as for a URL or a mistyped IP address.
-fn has_host_name(bind: &str) -> bool {
-    let host = bind.rsplit_once(':').map_or(bind, |(host, _)| host);
-    host.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
-        && host.contains(|c: char| c.is_ascii_alphabetic())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_loopback_needs_no_secret() {
-        assert!(check_bind("--bind", "127.0.0.1:0", false, false).is_ok());
-        assert!(check_bind("--bind", "[::1]:0", false, false).is_ok());
-        assert!(check_bind("--bind", "0.0.0.0:0", true, false).is_ok());
-        assert!(check_bind("--bind", "0.0.0.0:0", false, true).is_ok());
-        let error = check_bind("--bind", "0.0.0.0:4000", false, false).unwrap_err();
-        assert!(error.to_string().contains("--secret-file"), "{error}");
-        assert!(check_bind("--bind", "nonsense", true, false).is_err());
-    }
-
-    #[test]
-    fn urls_and_mistyped_addresses_are_not_host_names() {
-        assert!(has_host_name("db-1.example.com:4500") && has_host_name("node_1:0"));
-        for bind in ["http://db-1:4500", "10.0.0.256:4500", ":4500", "[::g]:4500"] {
-            assert!(!has_host_name(bind), "{bind}");
-        }
-    }
 }

@@ -106,6 +106,12 @@ impl Users {
         self.table(topology).by_token.get(hash).filter(|known| is_current(known, now)).cloned()
     }
 
+    /// Returns the user with this name, unless it has expired.
+    pub(super) fn find_name(&self, topology: &Topology, name: &str, now: u64) -> Option<KnownUser> {
+        let name: UserName = name.parse().ok()?;
+        self.table(topology).by_name.get(&name).filter(|known| is_current(known, now)).cloned()
+    }
+
     pub(super) fn by_name(&self, topology: &Topology, name: &str) -> Option<KnownUser> {
         self.table(topology).by_name.values().find(|known| known.name.as_str() == name).cloned()
     }

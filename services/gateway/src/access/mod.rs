@@ -104,6 +104,36 @@ impl Gatekeeper {
                 None => self.anonymous(&*self.topology(within).await?)?,
             },
         };
+        self.principal(role, within).await
+    }
+
+    /// Returns the principal and the user for the common name of a verified client certificate. While the cluster has
+    /// no users, any name is admitted like a caller without a token.
+    ///
+    /// # Errors
+    /// `forbidden` if no current user has this name, `not_ready` while the users are unknown.
+    pub(crate) async fn authenticate_certificate(
+        &self,
+        name: &str,
+        within: Duration,
+    ) -> Result<(Principal, Option<KnownUser>), Failure> {
+        let role = self.certified(&*self.topology(within).await?, name)?;
+        let user = if let Role::User(user) = &role { Some(user.clone()) } else { None };
+        Ok((self.principal(role, within).await?.with_certificate(name), user))
+    }
+
+    fn certified(&self, topology: &Topology, name: &str) -> Result<Role, Failure> {
+        if topology.live.recorded.config.users.is_empty() {
+            return self.anonymous(topology);
+        }
+        let user = self.users.find_name(topology, name, self.database.unix_ms());
+        user.map(Role::User).ok_or_else(|| {
+            let detail = format!("the certificate's common name {name:?} is not a current user; add one with `plinth users add`");
+            Failure::new(ErrorCode::Forbidden, detail)
+        })
+    }
+
+    async fn principal(&self, role: Role, within: Duration) -> Result<Principal, Failure> {
         let fence = match self.database.topology() {
             Some(topology) => fence(&topology)?,
             None if matches!(role, Role::Open) => Fence::None,
@@ -132,6 +162,12 @@ impl Gatekeeper {
 
     /// Returns the principal with its current grants, for a watch that outlives changes to users.
     pub(crate) fn refresh(&self, principal: &Principal) -> Result<Principal, Failure> {
+        if let Some(name) = principal.certificate_name() {
+            let topology = self.database.topology().ok_or_else(unknown)?;
+            return Ok(
+                Principal::new(self.certified(&topology, name)?, None).with_certificate(name)
+            );
+        }
         let token = match principal.role() {
             Role::Administrator | Role::Service => return Ok(principal.clone()),
             Role::Open => None,

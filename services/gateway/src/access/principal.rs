@@ -17,6 +17,8 @@ pub(crate) struct Principal {
     /// The user's usage, if it has reached its storage quota.
     exhausted: Option<Stored>,
     fence: Fence,
+    /// The common name of the client certificate by which the caller was authenticated.
+    certificate_name: Option<Box<str>>,
 }
 
 /// The keys that nobody may use at present.
@@ -41,11 +43,19 @@ pub(super) enum Role {
 
 impl Principal {
     pub(super) const fn new(role: Role, exhausted: Option<Stored>) -> Principal {
-        Principal { role, exhausted, fence: Fence::None }
+        Principal { role, exhausted, fence: Fence::None, certificate_name: None }
     }
 
     pub(super) fn behind(self, fence: Fence) -> Principal {
         Principal { fence, ..self }
+    }
+
+    pub(super) fn with_certificate(self, name: &str) -> Principal {
+        Principal { certificate_name: Some(name.into()), ..self }
+    }
+
+    pub(super) fn certificate_name(&self) -> Option<&str> {
+        self.certificate_name.as_deref()
     }
 
     pub(super) const fn role(&self) -> &Role {

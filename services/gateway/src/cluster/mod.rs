@@ -3,6 +3,7 @@
 mod backups;
 mod coordinators;
 mod diagnosis;
+mod etcd_members;
 mod format_level;
 mod metrics;
 mod observer;
@@ -12,6 +13,7 @@ mod traffic;
 
 pub(crate) use backups::start_backups;
 pub(crate) use coordinators::{ASK, CHANGE, Coordinators};
+pub(crate) use etcd_members::{EtcdEndpoint, EtcdMembers, EtcdSurvey};
 pub(crate) use metrics::export_diagnosis;
 pub(crate) use observer::Observer;
 pub(crate) use readiness::Readiness;

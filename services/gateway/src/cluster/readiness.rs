@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{select_ok, try_join};
-use plinth_client::{Database, Topology};
+use plinth_client::{ClientError, Database, Topology};
 use plinth_service::Context;
-use plinth_types::{Key, KeyRange, Tag};
+use plinth_types::{Key, KeyRange, Tag, Version};
 
 /// The name of the check in `/readyz`.
 const CHECK: &str = "cluster";
@@ -55,6 +55,11 @@ impl Readiness {
     /// Returns the newest topology that the gateway has received.
     pub(crate) fn topology(&self) -> Option<Arc<Topology>> {
         self.database.topology()
+    }
+
+    /// Returns the latest version, which shows that the gateway reaches a current epoch.
+    pub(crate) async fn read_version(&self, within: Duration) -> Result<Version, ClientError> {
+        self.database.read_version(within).await
     }
 
     /// Runs the probe, and returns the obstacle if it fails.

@@ -100,9 +100,14 @@ impl Totals {
             series.labels.get(name).map_or("", String::as_str)
         }
         let is_data = |series: &&Series| {
-            ["/v1/keys", "/v1/transactions"].iter().any(|it| label(series, "route").starts_with(it))
+            ["/v1/keys", "/v1/transactions", "/v3/kv/"]
+                .iter()
+                .any(|it| label(series, "route").starts_with(it))
         };
-        let is_read = |series: &Series| matches!(label(series, "method"), "GET" | "HEAD");
+        let is_read = |series: &Series| {
+            matches!(label(series, "method"), "GET" | "HEAD")
+                || label(series, "route") == "/v3/kv/range"
+        };
         let mut totals = Totals::default();
         for series in metrics.series("http_requests_total").iter().filter(is_data) {
             *(if is_read(series) { &mut totals.reads } else { &mut totals.writes }) += series.count;

@@ -1,18 +1,23 @@
 //! One call as its handler sees it, whichever transport carried it.
 
 use std::ops::Deref;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use futures::stream::BoxStream;
-use plinth_etcd::{ResponseHeader, Status};
-use plinth_service::Context;
+use http::{HeaderMap, HeaderValue, StatusCode, header};
+use plinth_api::ErrorCode;
+use plinth_etcd::{Code, ResponseHeader, Status};
+use plinth_service::{Caller, Context, KnownUser};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::Error;
-use crate::access::Credentials;
+use super::server::{Peer, Server};
+use crate::access::{Credentials, Principal};
 use crate::execute::{Engine, Reservation, Scoped};
-use crate::routes::state::Gateway;
 use crate::routes::write_gate::WritePermit;
+
+/// The term in every header. Patroni rejects a member whose term is below one that it has seen, also after a restore.
+pub(super) const RAFT_TERM: u64 = 1;
 
 /// The client's messages on a stream. Reading is cancel-safe. A client may end them and still expect responses.
 pub(super) type Requests<T> = BoxStream<'static, Result<T, Error>>;
@@ -26,14 +31,18 @@ pub(super) enum Effect {
     Write,
 }
 
-/// The caller and options of one call. Cheap to clone.
+/// The caller and options of one call. Cheap to clone, and usable after the client has left.
 #[derive(Clone)]
 pub(super) struct Call(Arc<Inner>);
 
 struct Inner {
-    gateway: Gateway,
-    credentials: Credentials,
+    peer: Arc<Peer>,
+    /// The method's name in metrics and logs.
+    route: &'static str,
+    token: Option<HeaderValue>,
     requires_leader: bool,
+    /// The first result of authentication, for the audit log only.
+    identity: OnceLock<(Caller, Option<KnownUser>)>,
     reservations: Mutex<Vec<Reservation>>,
 }
 
@@ -54,31 +63,99 @@ impl<'a> Deref for Admission<'a> {
 }
 
 impl Call {
+    pub(super) fn new(peer: Arc<Peer>, route: &'static str, headers: &HeaderMap) -> Call {
+        // JSON clients prefix gRPC's metadata.
+        let token = headers.get("token").or_else(|| headers.get(header::AUTHORIZATION));
+        let token = token.or_else(|| headers.get("grpc-metadata-token"));
+        let has_leader =
+            headers.get("hasleader").or_else(|| headers.get("grpc-metadata-hasleader"));
+        Call(Arc::new(Inner {
+            peer,
+            route,
+            token: token.filter(|token| !token.is_empty()).cloned(),
+            requires_leader: has_leader.is_some_and(|value| value == "true"),
+            identity: OnceLock::new(),
+            reservations: Mutex::default(),
+        }))
+    }
+
     /// Authenticates the caller, and counts one request against the gateway's and the user's limits.
     pub(super) async fn admit(&self, effect: Effect) -> Result<Admission<'_>, Error> {
-        let gateway = &self.0.gateway;
+        let gateway = &self.server().gateway;
         let permit = gateway.request_permit().ok_or(Status::TOO_MANY_REQUESTS)?;
         let write = match effect {
             Effect::Read => None,
             Effect::Write => Some(gateway.write_gate().enter().ok_or(Status::STOPPED)?),
         };
-        let gatekeeper = gateway.gatekeeper();
-        let principal =
-            gatekeeper.authenticate(&self.0.credentials, gateway.config().deadline).await?;
-        gatekeeper.throttle(&principal).await?;
+        let principal = self.authenticate().await?;
+        gateway.gatekeeper().throttle(&principal).await?;
         Ok(Admission { scoped: gateway.engine().scoped(principal), _permit: permit, _write: write })
+    }
+
+    /// Checks the credentials afresh, so that a stream notices a revoked token. A token takes precedence over a
+    /// certificate, as in etcd.
+    pub(super) async fn authenticate(&self) -> Result<Principal, Error> {
+        let (server, Inner { peer, token, identity, .. }) = (self.server(), &*self.0);
+        let (gatekeeper, within) = (server.gateway.gatekeeper(), server.gateway.config().deadline);
+        let (caller, user) = match (token, &peer.certificate_name) {
+            (Some(token), _) => {
+                let token = token.as_bytes();
+                server.shell.identify(token.strip_prefix(b"Bearer ").unwrap_or(token)).await?
+            }
+            (None, Some(name)) => {
+                let (principal, user) = gatekeeper.authenticate_certificate(name, within).await?;
+                identity.get_or_init(|| (Caller::User, user));
+                return Ok(principal);
+            }
+            (None, None) if server.requires_credentials => return Err(Status::USER_EMPTY.into()),
+            (None, None) => (Caller::Anonymous, None),
+        };
+        identity.get_or_init(|| (caller, user.clone()));
+        match gatekeeper
+            .authenticate(&Credentials { caller, user, on_behalf_of: None }, within)
+            .await
+        {
+            // Clients that have a password authenticate after this error.
+            Err(failure) if failure.0.code == ErrorCode::Unauthenticated => {
+                Err(Error::caused(Status::USER_EMPTY, failure))
+            }
+            result => Ok(result?),
+        }
+    }
+
+    /// Writes `error` to the audit log if it refuses the caller. An error that ends the call is written without this.
+    pub(super) fn audit(&self, error: &Error) {
+        let status = match error.status() {
+            status if status.code == Code::PermissionDenied => StatusCode::FORBIDDEN,
+            status if status.code == Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+            status if [Status::USER_EMPTY, Status::AUTH_FAILED].contains(status) => {
+                StatusCode::UNAUTHORIZED
+            }
+            _ => return,
+        };
+        let Inner { peer, route, identity, .. } = &*self.0;
+        peer.server.shell.audit_refusal(route, peer.address, identity.get(), status);
     }
 
     /// Returns the `header` field of a response.
     pub(super) fn header(&self, revision: i64) -> Option<ResponseHeader> {
-        Some(ResponseHeader { cluster_id: 1, member_id: 1, revision, raft_term: 1 })
+        let Server { cluster_id, member_id, .. } = *self.server();
+        Some(ResponseHeader { cluster_id, member_id, revision, raft_term: RAFT_TERM })
     }
 
-    /// Keeps `reservation` until the next response message has been sent.
+    /// Keeps `reservation` until the next response message has been encoded. The encoded form has its own budget.
     pub(super) fn keep(&self, reservation: Reservation) {
         if !reservation.is_empty() {
-            self.0.reservations.lock().unwrap_or_else(PoisonError::into_inner).push(reservation);
+            self.reservations().push(reservation);
         }
+    }
+
+    pub(super) fn take_reservations(&self) -> Vec<Reservation> {
+        std::mem::take(&mut self.reservations())
+    }
+
+    fn reservations(&self) -> MutexGuard<'_, Vec<Reservation>> {
+        self.0.reservations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns true if the client prefers an error to waiting while the gateway cannot reach the cluster.
@@ -86,11 +163,23 @@ impl Call {
         self.0.requires_leader
     }
 
+    pub(super) fn has_token(&self) -> bool {
+        self.0.token.is_some()
+    }
+
+    pub(super) fn peer(&self) -> &Peer {
+        &self.0.peer
+    }
+
+    pub(super) fn server(&self) -> &Server {
+        &self.0.peer.server
+    }
+
     pub(super) fn engine(&self) -> &Engine {
-        self.0.gateway.engine()
+        self.server().gateway.engine()
     }
 
     pub(super) fn context(&self) -> &Context {
-        self.0.gateway.context()
+        self.server().gateway.context()
     }
 }

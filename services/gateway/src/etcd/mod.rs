@@ -1,13 +1,32 @@
-//! etcd's v3 API: a second front end of `execute`.
+//! etcd's v3 API: a second front end of `execute`, on a port of its own.
+//!
+//! | module | job |
+//! |---|---|
+//! | `connections` | accepts connections, and speaks HTTP/1 or HTTP/2 on each |
+//! | `dispatch` | finds a request's method, and runs it with its limits, metrics and trace |
+//! | `methods` | the table of methods |
+//! | `input`, `output` | turn bodies into messages and back; nothing else depends on gRPC or JSON |
+//! | `kv`, `lease`, `watch`, `lock`, `election`, `cluster`, `auth` | the handlers |
+//! | `call` | a handler's view of its call; the only way to data |
+//! | `server` | the state that all calls share |
 
+mod auth;
 mod call;
+mod cluster;
+mod connections;
+mod dispatch;
 mod election;
+mod input;
 mod kv;
 mod lease;
 mod lock;
+mod methods;
+mod output;
+mod server;
 mod watch;
 
 #[allow(unused_imports, reason = "no handler admits a call yet")]
 use call::{Call, Effect, Requests, Responses};
+pub(crate) use connections::serve;
 
 use crate::request::EtcdError as Error;

@@ -13,6 +13,11 @@ pub(crate) struct EtcdError {
 }
 
 impl EtcdError {
+    /// Reports a failure with another status than its code would give.
+    pub(crate) fn caused(status: Status, cause: Failure) -> EtcdError {
+        EtcdError { status, cause: Some(cause) }
+    }
+
     pub(crate) fn status(&self) -> &Status {
         &self.status
     }

@@ -2,7 +2,6 @@
 
 mod condition;
 mod errors;
-#[allow(dead_code, reason = "no transport calls the handlers yet")]
 mod etcd_error;
 mod idempotency;
 mod listing;

@@ -4,6 +4,7 @@ mod admin;
 mod admission;
 mod codes;
 mod document;
+mod etcd_endpoint;
 mod forward;
 mod interactive;
 mod keys;
@@ -31,6 +32,7 @@ fn routes() -> Routes<Gateway> {
         .merge(interactive::routes())
         .merge(leases::routes())
         .merge(admin::routes())
+        .merge(etcd_endpoint::routes())
         .merge(page::routes())
         .document(document::with_suffixes)
 }

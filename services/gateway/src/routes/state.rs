@@ -31,6 +31,7 @@ pub(crate) struct Gateway(Arc<Inner>);
 struct Inner {
     context: Context,
     config: Config,
+    etcd_url: Option<String>,
     gatekeeper: Arc<Gatekeeper>,
     engine: Engine,
     observer: Arc<Observer>,
@@ -46,6 +47,7 @@ impl Gateway {
         context: Context,
         database: Database,
         config: Config,
+        etcd_url: Option<String>,
     ) -> Result<Gateway, MetricError> {
         let gatekeeper =
             Arc::new(Gatekeeper::start(&context, database.clone(), config.download_jwks));
@@ -71,6 +73,7 @@ impl Gateway {
             gatekeeper,
             context,
             config,
+            etcd_url,
         })))
     }
 
@@ -80,6 +83,10 @@ impl Gateway {
 
     pub(crate) fn config(&self) -> &Config {
         &self.0.config
+    }
+
+    pub(super) fn etcd_url(&self) -> Option<&str> {
+        self.0.etcd_url.as_deref()
     }
 
     pub(crate) fn gatekeeper(&self) -> &Gatekeeper {
@@ -98,11 +105,11 @@ impl Gateway {
         &self.0.observer.backups
     }
 
-    pub(super) fn readiness(&self) -> &Readiness {
+    pub(crate) fn readiness(&self) -> &Readiness {
         &self.0.observer.readiness
     }
 
-    pub(super) fn observer(&self) -> &Observer {
+    pub(crate) fn observer(&self) -> &Observer {
         &self.0.observer
     }
 

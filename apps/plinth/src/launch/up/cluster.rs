@@ -1,5 +1,6 @@
 //! The paths and addresses of a cluster on this machine.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +25,10 @@ pub(crate) struct Cluster {
     pub(crate) secrets: Secrets,
     /// The nodes, and where their gateways listen.
     pub(crate) nodes: Vec<(NodeId, u16)>,
+    /// Where each node's gateway serves etcd's API; empty if that is off.
+    pub(crate) etcd_binds: BTreeMap<NodeId, String>,
+    /// The authorities of etcd clients' certificates.
+    pub(crate) etcd_client_ca: Option<PathBuf>,
     /// The directory with the certificates, where it uses TLS.
     pub(crate) tls: Option<PathBuf>,
 }
@@ -57,6 +62,13 @@ impl Cluster {
     #[must_use]
     pub(crate) fn gateways(&self) -> Vec<String> {
         self.nodes.iter().map(|(_, port)| self.url(&format!("127.0.0.1:{port}"))).collect()
+    }
+
+    /// The URLs of etcd's API, in the order of the gateways.
+    #[must_use]
+    pub(crate) fn etcd_urls(&self) -> Vec<String> {
+        let binds = self.nodes.iter().filter_map(|(node, _)| self.etcd_binds.get(node));
+        binds.map(|bind| self.url(bind)).collect()
     }
 
     /// The base URL of an address.

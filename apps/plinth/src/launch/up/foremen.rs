@@ -225,6 +225,12 @@ fn arguments(
     flag("--secret-file", path(cluster.secret_path()));
     flag("--admin-token-file", path(cluster.token_path()));
     flag("--gateway-bind", format!("127.0.0.1:{gateway_port}"));
+    if let Some(bind) = cluster.etcd_binds.get(node) {
+        flag("--etcd-bind", bind.clone());
+    }
+    if let Some(file) = &cluster.etcd_client_ca {
+        flag("--etcd-client-ca", path(file.clone()));
+    }
     flag("--lock-patience", LOCK_PATIENCE.to_owned());
     if let Some(tls) = &cluster.tls {
         flag("--tls-dir", path(tls.join(node.as_str())));

@@ -8,7 +8,7 @@
 //! | `up.pid` | held by the process that runs the cluster, and its id |
 //! | `node-N/` | a node's directory, with its workers' and their logs |
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
 use std::io::{Seek as _, Write as _};
 use std::path::Path;
@@ -21,7 +21,7 @@ use plinth_system_config::Parameters;
 use plinth_types::{ClusterId, NodeId, ServiceKind, ServiceName, ServiceRef};
 use rustix::fs::{FlockOperation, flock};
 
-use crate::cli::{DevArgs, UpArgs};
+use crate::cli::{DevArgs, StartArgs, UpArgs};
 use crate::connection::bucket::Source;
 use crate::connection::local;
 use crate::files::certificates;
@@ -60,17 +60,20 @@ pub(crate) fn for_up(
 ) -> anyhow::Result<Prepared> {
     let jaeger =
         (args.start.telemetry.otlp.is_none() && !args.no_jaeger).then_some(args.jaeger_port);
-    let mut prepared = prepare(
-        &args.data_dir,
-        args.start.nodes,
-        args.start.gateway_port,
-        jaeger,
-        source,
-        runtime,
-    )?;
+    let has_tls = args.tls || data_dir::tls_path(&args.data_dir).exists();
+    if args.etcd_client_ca.is_some() && !has_tls {
+        bail!("--etcd-client-ca needs TLS; add --tls");
+    }
+    let etcd_client_ca = args.etcd_client_ca.as_deref().map(|file| {
+        file.canonicalize()
+            .with_context(|| format!("--etcd-client-ca {} cannot be read", file.display()))
+    });
+    let etcd_client_ca = etcd_client_ca.transpose()?;
+    let mut prepared = prepare(&args.data_dir, &args.start, jaeger, source, runtime)?;
     let cluster = &mut prepared.cluster;
-    let tls = data_dir::tls_path(&cluster.data_dir);
-    if args.tls || tls.exists() {
+    cluster.etcd_client_ca = etcd_client_ca;
+    if has_tls {
+        let tls = data_dir::tls_path(&cluster.data_dir);
         let file = &cluster.file;
         certificates::make(&tls, file, &file.initial_nodes, &[], runtime)?;
         cluster.tls = Some(tls);
@@ -84,17 +87,17 @@ pub(crate) fn for_up(
 /// As for `up`.
 pub(crate) fn for_dev(args: &DevArgs, runtime: &Runtime) -> anyhow::Result<Prepared> {
     let jaeger = args.start.telemetry.otlp.is_none().then_some(None);
-    prepare(&args.data_dir, args.start.nodes, args.start.gateway_port, jaeger, None, runtime)
+    prepare(&args.data_dir, &args.start, jaeger, None, runtime)
 }
 
 fn prepare(
     data_dir: &Path,
-    nodes: Option<u32>,
-    gateway_port: Option<u16>,
+    start: &StartArgs,
     jaeger: Option<Option<u16>>,
     source: Option<&Source>,
     runtime: &Runtime,
 ) -> anyhow::Result<Prepared> {
+    let StartArgs { nodes, gateway_port, etcd_port, .. } = *start;
     let shown = data_dir.display();
     // Its own gateway may have the port that is named, which would be said instead.
     if let Some(running) = local::running(data_dir) {
@@ -102,13 +105,14 @@ fn prepare(
     }
     // Before anything is made: a command that is refused leaves no cluster behind.
     ports::check_named("--gateway-port", gateway_port)?;
+    ports::check_named("--etcd-port", etcd_port)?;
     ports::check_named("--jaeger-port", jaeger.flatten())?;
     make_directory(data_dir)?;
     let data_dir = data_dir
         .canonicalize()
         .with_context(|| format!("--data-dir {shown} can't be used; name a writable directory"))?;
     let lock = lock(&data_dir)?;
-    let named = gateway_port.into_iter().chain(jaeger.flatten()).collect();
+    let named = gateway_port.into_iter().chain(etcd_port).chain(jaeger.flatten()).collect();
     let file = Arc::new(cluster_file(&data_dir, nodes, &named, source, runtime)?);
     let lock = (lock, exclusive::lock(file.cluster, &data_dir)?);
     let secrets = Secrets {
@@ -117,21 +121,46 @@ fn prepare(
     };
     // The coordinators' ports are theirs even while nobody listens there.
     let mut taken = coordinator_ports(&file);
-    let mut gateways = Vec::new();
-    for node in &file.initial_nodes {
-        let (named, first) = match gateways.last() {
-            None => (gateway_port, GATEWAY_PORT),
-            Some((_, port)) => (None, port + 1),
-        };
-        let port = ports::named_or_next("--gateway-port", named, first, &taken)?;
-        taken.insert(port);
-        gateways.push((node.clone(), port));
+    // The named port is set aside first, so that a gateway's own port does not take it.
+    let is_set_aside = etcd_port.is_some_and(|port| taken.insert(port));
+    let gateways = node_ports(&file, "--gateway-port", gateway_port, GATEWAY_PORT, &mut taken)?;
+    let mut etcd_binds = BTreeMap::new();
+    if let Some(first) = etcd_port {
+        taken.retain(|port| !is_set_aside || *port != first);
+        let ports = node_ports(&file, "--etcd-port", etcd_port, first, &mut taken)?;
+        etcd_binds
+            .extend(ports.into_iter().map(|(node, port)| (node, format!("127.0.0.1:{port}"))));
     }
     let jaeger_port = jaeger
         .map(|named| ports::named_or_next("--jaeger-port", named, JAEGER_PORT, &taken))
         .transpose()?;
-    let cluster = Cluster { data_dir, file, secrets, nodes: gateways, tls: None };
+    let cluster = Cluster {
+        data_dir,
+        file,
+        secrets,
+        nodes: gateways,
+        etcd_binds,
+        etcd_client_ca: None,
+        tls: None,
+    };
     Ok(Prepared { cluster, jaeger_port, lock })
+}
+
+/// Takes a port for each node: the named or default one for the first, and the next free ones for the others.
+fn node_ports(
+    file: &ClusterFile,
+    flag: &str,
+    mut named: Option<u16>,
+    mut next: u16,
+    taken: &mut BTreeSet<u16>,
+) -> anyhow::Result<Vec<(NodeId, u16)>> {
+    let take = |node: &NodeId| {
+        let port = ports::named_or_next(flag, named.take(), next, taken)?;
+        taken.insert(port);
+        next = port.saturating_add(1);
+        Ok((node.clone(), port))
+    };
+    file.initial_nodes.iter().map(take).collect()
 }
 
 fn coordinator_ports(file: &ClusterFile) -> BTreeSet<u16> {

@@ -16,6 +16,9 @@ pub(crate) struct Report {
     pub(crate) ready_ms: u64,
     /// The gateways' URLs.
     pub(crate) gateways: Vec<String>,
+    /// The URLs of etcd's API, if it is on.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) etcd: Vec<String>,
     /// The trace store's URL.
     pub(crate) jaeger: Option<String>,
     /// The id of the trace of the latest recovery.
@@ -127,6 +130,10 @@ fn table(report: &Report, cluster: &Cluster) -> String {
         text.push_str(&format!("  {name:<9} {value}\n"));
     };
     line("gateways", &report.gateways.join("  "));
+    if !report.etcd.is_empty() {
+        // etcd's clients take their endpoints in this form.
+        line("etcd", &report.etcd.join(","));
+    }
     if let Some(jaeger) = &report.jaeger {
         line("traces", jaeger);
         if let Some(id) = &report.recovery_trace {

@@ -27,6 +27,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 pub(crate) struct Ready {
     processes: Vec<ProcessRow>,
     gateways: Vec<String>,
+    etcd: Vec<String>,
     recovery_trace: Option<String>,
 }
 
@@ -37,6 +38,7 @@ impl Ready {
         Report {
             ready_ms: u64::try_from(took.as_millis()).unwrap_or(u64::MAX),
             gateways: self.gateways,
+            etcd: self.etcd,
             jaeger,
             recovery_trace: self.recovery_trace,
             processes: self.processes,
@@ -79,7 +81,12 @@ pub(crate) async fn wait(
                     let listed = processes.iter().filter(|row| gateways.contains(&row.url)).count();
                     if listed >= gateways.len() || listed > 0 && serving.elapsed() > OTHERS {
                         let recovery_trace = recovery_trace(&client, &gateways).await;
-                        return Ok(Ready { processes, gateways, recovery_trace });
+                        return Ok(Ready {
+                            processes,
+                            gateways,
+                            etcd: cluster.etcd_urls(),
+                            recovery_trace,
+                        });
                     }
                     "waiting for the other gateways".to_owned()
                 }

@@ -1,0 +1,107 @@
+//! Opens a gateway's port for etcd's API.
+
+use std::sync::Arc;
+
+use anyhow::{Context as _, ensure};
+use plinth_gateway::{EtcdPort, Handshake};
+use plinth_runtime::Runtime;
+use plinth_service::HostError;
+use plinth_tls::UserAcceptor;
+
+use super::addresses::{check_bind, host_of};
+use crate::cli::{ClusterArgs, EtcdArgs};
+use crate::connection::tls::Tls;
+
+/// The checked settings of the port.
+#[derive(Clone)]
+pub struct EtcdLaunch {
+    bind: String,
+    advertise: Option<String>,
+    tls: Option<Arc<UserAcceptor>>,
+    requires_credentials: bool,
+}
+
+impl EtcdLaunch {
+    /// A port without TLS.
+    pub(crate) fn plain(bind: String) -> EtcdLaunch {
+        EtcdLaunch { bind, advertise: None, tls: None, requires_credentials: false }
+    }
+
+    /// Returns `None` if the flags leave the port off.
+    pub(crate) fn from_args(
+        args: &EtcdArgs,
+        cluster: &ClusterArgs,
+        tls: Option<&Tls>,
+    ) -> anyhow::Result<Option<EtcdLaunch>> {
+        let Some(bind) = args.bind() else { return Ok(None) };
+        check_bind("--etcd-bind", bind, cluster.secret_file.is_some(), cluster.insecure)?;
+        let authority = args.etcd_client_ca.as_deref();
+        ensure!(
+            authority.is_none() || tls.is_some(),
+            "--etcd-client-ca needs TLS; set --tls-dir too"
+        );
+        let acceptor = |tls: &Tls| {
+            UserAcceptor::new(tls.credentials.clone(), tls.plaintext, authority).map(Arc::new)
+        };
+        Ok(Some(EtcdLaunch {
+            bind: bind.to_owned(),
+            advertise: args.etcd_advertise.clone(),
+            tls: tls.map(acceptor).transpose().context("--etcd-client-ca cannot be used")?,
+            requires_credentials: authority.is_some(),
+        }))
+    }
+
+    /// Listens on the network of `runtime`, which must not add TLS. `gateway_address` is where others reach the gateway.
+    pub(crate) async fn bind(
+        self,
+        runtime: &Runtime,
+        gateway_address: &str,
+    ) -> Result<EtcdPort, HostError> {
+        let refused = |source| HostError::Bind { address: self.bind.clone(), source };
+        let listener = runtime.network().bind(&self.bind).await.map_err(refused)?;
+        let url = self.url(gateway_address, listener.local_addr().map_err(refused)?.port());
+        let handshake = self.tls.map(|tls| -> Handshake {
+            Box::new(move |stream| {
+                let tls = Arc::clone(&tls);
+                Box::pin(async move { tls.accept(stream).await })
+            })
+        });
+        Ok(EtcdPort { listener, url, handshake, requires_credentials: self.requires_credentials })
+    }
+
+    fn url(&self, gateway_address: &str, port: u16) -> String {
+        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        let host = match (self.advertise.as_deref(), host_of(&self.bind)) {
+            (Some(url), _) if url.contains("://") => return url.trim_end_matches('/').to_owned(),
+            (Some(address), _) if host_of(address) != address => {
+                return format!("{scheme}://{address}");
+            }
+            (Some(host), _) => host,
+            (None, "0.0.0.0" | "[::]") => host_of(gateway_address),
+            (None, host) => host,
+        };
+        format!("{scheme}://{host}:{port}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_are_sent_to_an_address_that_they_can_reach() {
+        for (bind, advertise, expected) in [
+            ("127.0.0.1:0", None, "http://127.0.0.1:2379"),
+            ("0.0.0.0:2379", None, "http://node-1:2379"),
+            ("[::]:2379", Some("[::1]"), "http://[::1]:2379"),
+            ("0.0.0.0:2379", Some("localhost:2381"), "http://localhost:2381"),
+            ("0.0.0.0:2379", Some("https://proxy.example/"), "https://proxy.example"),
+        ] {
+            let launch = EtcdLaunch {
+                advertise: advertise.map(str::to_owned),
+                ..EtcdLaunch::plain(bind.to_owned())
+            };
+            assert_eq!(launch.url("node-1:4000", 2379), expected);
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! Status, MemberList, Alarm, and the plain HTTP probes. Every gateway that serves etcd's API is a member.
+
+use http::StatusCode;
+use plinth_etcd::{
+    AlarmAction, AlarmRequest, AlarmResponse, Code, Member, MemberListRequest, MemberListResponse,
+    Status, StatusRequest, StatusResponse,
+};
+use plinth_service::Caller;
+use serde_json::{Value, json};
+
+use super::call::RAFT_TERM;
+use super::server::{Server, member_id};
+use super::{Call, Effect, Error};
+use crate::cluster::EtcdSurvey;
+use crate::request::failed;
+
+/// The release whose behaviour is served. Kubernetes requests progress only from 3.5.13 on.
+const VERSION: &str = "3.5.16";
+const CLUSTER_VERSION: &str = "3.5.0";
+
+/// Responds to a path that needs no credentials, or returns `None` for any other.
+pub(super) async fn probe(server: &Server, path: &str) -> Option<(StatusCode, Value)> {
+    let health = match path {
+        "/version" => {
+            return Some((
+                StatusCode::OK,
+                json!({"etcdserver": VERSION, "etcdcluster": CLUSTER_VERSION}),
+            ));
+        }
+        "/livez" => Ok(()),
+        // Boxed to keep the future of every call small.
+        "/health" | "/readyz" => Box::pin(server.gateway.readiness().serves()).await,
+        _ => return None,
+    };
+    Some(match health {
+        Ok(()) => (StatusCode::OK, json!({"health": "true", "reason": ""})),
+        Err(reason) => {
+            (StatusCode::SERVICE_UNAVAILABLE, json!({"health": "false", "reason": reason}))
+        }
+    })
+}
+
+/// A gateway that reaches the cluster calls itself the leader, since it accepts writes without forwarding them.
+pub(super) async fn status(call: &Call, _: StatusRequest) -> Result<StatusResponse, Error> {
+    let _admission = call.admit(Effect::Read).await?;
+    let server = call.server();
+    let mut status = StatusResponse {
+        header: call.header(0),
+        version: VERSION.to_owned(),
+        raft_term: RAFT_TERM,
+        ..Default::default()
+    };
+    if server.is_cut_off() {
+        status.errors.push(Status::NO_LEADER.message.into_owned());
+        return Ok(status);
+    }
+    let version = server
+        .gateway
+        .readiness()
+        .read_version(server.gateway.config().deadline)
+        .await
+        .map_err(failed)?;
+    let bytes = server.members.survey(server.gateway.observer()).await.data_bytes.cast_signed();
+    Ok(StatusResponse {
+        header: call.header(version.0.cast_signed()),
+        leader: server.member_id,
+        raft_index: version.0,
+        raft_applied_index: version.0,
+        // `etcdctl endpoint status` divides by the size.
+        db_size: bytes.max(1),
+        db_size_in_use: bytes.max(1),
+        ..status
+    })
+}
+
+/// Clients list the members before they authenticate. One that may not know the cluster sees only this gateway.
+pub(super) async fn member_list(
+    call: &Call,
+    _: MemberListRequest,
+) -> Result<MemberListResponse, Error> {
+    let server = call.server();
+    let may_list = server.shell.may_observe(Caller::Anonymous, server.listens_at)
+        || call.authenticate().await.is_ok();
+    let survey = if may_list {
+        server.members.survey(server.gateway.observer()).await
+    } else {
+        EtcdSurvey::default()
+    };
+    let mut urls = survey.urls;
+    urls.insert(call.context().service().clone(), server.url.clone());
+    let members = urls.into_iter().map(|(gateway, url)| Member {
+        id: member_id(&gateway),
+        name: gateway.to_string(),
+        // Plinth has no such URL, but some tools take a member without one for broken.
+        peer_urls: vec![url.clone()],
+        client_urls: vec![url],
+    });
+    Ok(MemberListResponse { header: call.header(0), members: members.collect() })
+}
+
+pub(super) async fn alarm(call: &Call, request: AlarmRequest) -> Result<AlarmResponse, Error> {
+    if request.action() == AlarmAction::Activate {
+        let advice =
+            "plinth: alarms cannot be raised; `plinth status` shows the cluster's problems";
+        return Err(Status::new(Code::Unimplemented, advice).into());
+    }
+    Ok(AlarmResponse { header: call.header(0) })
+}

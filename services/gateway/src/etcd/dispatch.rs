@@ -1,0 +1,192 @@
+//! Runs one request: finds its method, applies limits and deadlines, and records the outcome.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use http::request::Parts;
+use http::{HeaderMap, Request, Response, StatusCode, header};
+use hyper::body::Incoming;
+use plinth_etcd::{Code, Encoding, Status};
+use plinth_service::SuccessSeries;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Instant, sleep_until, timeout_at};
+use tracing::Instrument as _;
+
+use super::input::Input;
+use super::methods::{self, METHODS, Method};
+use super::output::{Body, Output, error_response, http_status, json_response};
+use super::server::Peer;
+use super::{Call, Error, Responses, cluster};
+
+/// The time limit of a short call whose client has set none, as in the HTTP API.
+const SHORT_CALL_LIMIT: Duration = Duration::from_secs(60);
+
+/// Dispatches requests, and caches the metrics of each method.
+pub(super) struct Dispatcher {
+    successes: [SuccessSeries; METHODS.len()],
+}
+
+impl Dispatcher {
+    pub(super) fn new() -> Dispatcher {
+        Dispatcher { successes: Default::default() }
+    }
+
+    pub(super) async fn respond(
+        &self,
+        peer: Arc<Peer>,
+        request: Request<Incoming>,
+    ) -> Response<Body> {
+        let started = Instant::now();
+        let (head, body) = request.into_parts();
+        let kind = head.headers.get(header::CONTENT_TYPE);
+        // `curl -d` sends JSON as a form, so every other type is taken for JSON.
+        let is_grpc = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
+        let encoding = if is_grpc { Encoding::Grpc } else { Encoding::Json };
+        if let Some((status, body)) = cluster::probe(&peer.server, head.uri.path()).await {
+            return json_response(status, &body);
+        }
+        let index = match methods::find(encoding, head.uri.path()) {
+            Ok(index) => index,
+            Err(status) => return error_response(encoding, &status.into()),
+        };
+        if head.method != http::Method::POST {
+            let error = Status::new(Code::Unimplemented, "plinth: this path takes only POST");
+            let mut response = error_response(Encoding::Json, &error.into());
+            *response.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
+            return response;
+        }
+
+        let method = &METHODS[index];
+        let call = Call::new(peer, method.route, &head.headers);
+        let shell = &call.server().shell;
+        let span = shell.span(&head, method.route);
+        let result =
+            run(method, &call, &head, Input { encoding, body }).instrument(span.clone()).await;
+        let status = result.as_ref().map_or_else(http_status, |_| StatusCode::OK);
+        shell.count(method.route, &self.successes[index], status, started.elapsed());
+        if !span.is_none() {
+            plinth_telemetry::record_status(&span, status, false);
+        }
+        match result {
+            Ok(output) => output.into_response(encoding),
+            Err(error) => {
+                call.audit(&error);
+                error_response(encoding, &error)
+            }
+        }
+    }
+}
+
+async fn run(method: &Method, call: &Call, head: &Parts, input: Input) -> Result<Output, Error> {
+    let server = call.server();
+    // A browser sends a page's POST to any address without asking the server first, and this port serves no page.
+    if head.headers.contains_key(header::ORIGIN) && !call.has_token() {
+        return Err(Status::new(
+            Code::PermissionDenied,
+            "plinth: a web page may not use etcd's API without a token",
+        )
+        .into());
+    }
+    if call.requires_leader() && server.is_cut_off() {
+        return Err(Status::NO_LEADER.into());
+    }
+    let permits = if method.is_long { &server.streams } else { &server.calls };
+    let permit = Arc::clone(permits).try_acquire_owned().map_err(|_| Status::TOO_MANY_REQUESTS)?;
+    let deadline =
+        client_timeout(&head.headers).and_then(|limit| Instant::now().checked_add(limit));
+    let running = (method.run)(call.clone(), input);
+    if !method.is_long {
+        let limit = Instant::now() + SHORT_CALL_LIMIT;
+        return match deadline.filter(|deadline| *deadline < limit) {
+            Some(deadline) => {
+                timeout_at(deadline, running).await.map_err(|_| Status::DEADLINE_EXCEEDED)?
+            }
+            None => timeout_at(limit, running).await.map_err(|_| Status::TIMEOUT)?,
+        };
+    }
+    let output = tokio::select! {
+        biased;
+        output = running => output?,
+        status = Box::pin(until_interrupted(call, deadline)) => return Err(status.into()),
+    };
+    Ok(match output {
+        Output::Stream(messages) => {
+            Output::Stream(supervise(call.clone(), messages, deadline, permit))
+        }
+        single @ Output::Single(_) => single,
+    })
+}
+
+/// Ends a stream when its call is interrupted, and keeps its permit until then.
+fn supervise(
+    call: Call,
+    mut messages: Responses<Bytes>,
+    deadline: Option<Instant>,
+    permit: OwnedSemaphorePermit,
+) -> Responses<Bytes> {
+    Box::pin(async_stream::stream! {
+        let _permit = permit;
+        let mut interrupted = std::pin::pin!(until_interrupted(&call, deadline));
+        loop {
+            let next = tokio::select! {
+                biased;
+                status = &mut interrupted => Some(Err(status.into())),
+                next = messages.next() => next,
+            };
+            match next {
+                Some(Ok(message)) => yield Ok(message),
+                Some(Err(error)) => {
+                    call.audit(&error);
+                    yield Err(error);
+                    break;
+                }
+                None => break,
+            }
+        }
+    })
+}
+
+async fn until_interrupted(call: &Call, deadline: Option<Instant>) -> Status {
+    tokio::select! {
+        biased;
+        status = call.server().until_unavailable(call.requires_leader()) => status,
+        () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => Status::DEADLINE_EXCEEDED,
+    }
+}
+
+/// Parses `grpc-timeout`: up to eight digits and a unit. A malformed value is ignored.
+fn client_timeout(headers: &HeaderMap) -> Option<Duration> {
+    let text = headers.get("grpc-timeout")?.to_str().ok().filter(|text| text.len() <= 9)?;
+    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    let unit = match unit {
+        "H" => Duration::from_secs(3_600),
+        "M" => Duration::from_secs(60),
+        "S" => Duration::from_secs(1),
+        "m" => Duration::from_millis(1),
+        "u" => Duration::from_micros(1),
+        "n" => Duration::from_nanos(1),
+        _ => return None,
+    };
+    unit.checked_mul(digits.parse().ok()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timeouts_have_a_unit_and_at_most_eight_digits() {
+        let parse = |text: &str| {
+            let mut headers = HeaderMap::new();
+            headers.insert("grpc-timeout", text.parse().unwrap());
+            client_timeout(&headers)
+        };
+        assert_eq!(parse("4999872u"), Some(Duration::from_micros(4_999_872)));
+        assert_eq!(parse("99999999H"), Some(Duration::from_secs(99_999_999 * 3_600)));
+        for malformed in ["", "S", "5", "-1S", "5s", "100000000n"] {
+            assert_eq!(parse(malformed), None, "{malformed}");
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Reads a request's body as messages, within limits of time and memory.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
+use plinth_etcd::{Code, Encoding, Message, Status, StreamDecoder};
+use plinth_service::Share;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::{Call, Error, Requests};
+
+/// The time in which a message must arrive once it has begun.
+const MESSAGE_TIME: Duration = Duration::from_secs(30);
+
+/// The unread body of a request.
+pub(super) struct Input {
+    pub(super) encoding: Encoding,
+    pub(super) body: Incoming,
+}
+
+impl Input {
+    /// Reads the only message. The share stands for its memory, and must be kept until the handler has returned.
+    pub(super) async fn single<T: Message>(mut self, call: &Call) -> Result<(T, Share), Error> {
+        let share = call.server().shell.body_share();
+        let mut body = Vec::new();
+        // Memory is charged as bytes arrive, so that announcing a large message costs others nothing.
+        let receive = async {
+            while let Some(chunk) = self.next_chunk().await? {
+                body.extend_from_slice(&chunk);
+                self.encoding.check_partial(&body)?;
+                share.hold(body.capacity())?;
+            }
+            Ok::<_, Error>(())
+        };
+        timeout(MESSAGE_TIME, receive).await.map_err(|_| too_slow())??;
+        let decoded = self.encoding.decode(body.into())?;
+        share.hold(decoded.memory)?;
+        Ok((decoded.message, share))
+    }
+
+    /// Reads messages as the handler asks for them. The client may pause between messages for any time.
+    pub(super) fn stream<T: Message>(mut self) -> Requests<T> {
+        Box::pin(async_stream::try_stream! {
+            let mut decoder = StreamDecoder::new(self.encoding);
+            let mut deadline = None;
+            loop {
+                while let Some(message) = decoder.next_message()? {
+                    deadline = None;
+                    yield message;
+                }
+                let chunk = if decoder.check_end().is_ok() {
+                    self.next_chunk().await?
+                } else {
+                    let deadline = *deadline.get_or_insert_with(|| Instant::now() + MESSAGE_TIME);
+                    timeout_at(deadline, self.next_chunk()).await.map_err(|_| too_slow())??
+                };
+                match chunk {
+                    Some(chunk) => decoder.push(&chunk),
+                    None => break,
+                }
+            }
+            decoder.check_end()?;
+        })
+    }
+
+    /// Reads one message within the limits of a stream.
+    pub(super) async fn first<T: Message>(self) -> Result<T, Error> {
+        let first = timeout(MESSAGE_TIME, self.stream().next()).await.map_err(|_| too_slow())?;
+        first.unwrap_or_else(|| Ok(T::default()))
+    }
+
+    async fn next_chunk(&mut self) -> Result<Option<Bytes>, Status> {
+        match self.body.frame().await {
+            None => Ok(None),
+            // Trailers end the body.
+            Some(Ok(frame)) => Ok(frame.into_data().ok()),
+            Some(Err(error)) => Err(Status::new(
+                Code::Cancelled,
+                format!("plinth: cannot read the request: {error}"),
+            )),
+        }
+    }
+}
+
+fn too_slow() -> Status {
+    Status::new(
+        Code::Cancelled,
+        format!("plinth: a message took more than {} s to arrive", MESSAGE_TIME.as_secs()),
+    )
+}

@@ -1,0 +1,140 @@
+//! The methods of the API: their paths in gRPC and JSON, and their handlers.
+
+use futures::future::BoxFuture;
+use plinth_etcd::{Code, Encoding, Status};
+
+use super::input::Input;
+use super::output::Output;
+use super::{Call, Error, auth, cluster, election, kv, lease, lock, watch};
+
+/// A method of the API.
+pub(super) struct Method {
+    grpc_path: &'static str,
+    /// The path in the JSON API, which also names the method in metrics, traces and logs.
+    pub(super) route: &'static str,
+    /// True for streams, and for calls that wait for other clients.
+    pub(super) is_long: bool,
+    pub(super) run: fn(Call, Input) -> BoxFuture<'static, Result<Output, Error>>,
+}
+
+macro_rules! method {
+    (unary $grpc:literal, $route:literal, $handler:path) => {
+        method!(@single $grpc, $route, false, $handler)
+    };
+    (waiting $grpc:literal, $route:literal, $handler:path) => {
+        method!(@single $grpc, $route, true, $handler)
+    };
+    (@single $grpc:literal, $route:literal, $is_long:literal, $handler:path) => {
+        Method {
+            grpc_path: $grpc,
+            route: $route,
+            is_long: $is_long,
+            run: |call, input| {
+                Box::pin(async move {
+                    let encoding = input.encoding;
+                    let (request, _memory) = input.single(&call).await?;
+                    Output::single(&call, encoding, $handler(&call, request).await?).await
+                })
+            },
+        }
+    };
+    (server_stream $grpc:literal, $route:literal, $handler:path) => {
+        Method {
+            grpc_path: $grpc,
+            route: $route,
+            is_long: true,
+            run: |call, input| {
+                Box::pin(async move {
+                    let encoding = input.encoding;
+                    // The stream may keep its request for good, so the request is as small as any on a stream.
+                    let request = input.first().await?;
+                    Ok(Output::stream(call.clone(), encoding, $handler(call, request).await?))
+                })
+            },
+        }
+    };
+    (bidirectional $grpc:literal, $route:literal, $handler:path) => {
+        Method {
+            grpc_path: $grpc,
+            route: $route,
+            is_long: true,
+            run: |call, input| {
+                Box::pin(async move {
+                    let encoding = input.encoding;
+                    Ok(Output::stream(call.clone(), encoding, $handler(call, input.stream()).await?))
+                })
+            },
+        }
+    };
+}
+
+/// The most frequent methods come first.
+#[rustfmt::skip]
+pub(super) static METHODS: [Method; 23] = [
+    method!(unary "/etcdserverpb.KV/Range", "/v3/kv/range", kv::range),
+    method!(unary "/etcdserverpb.KV/Put", "/v3/kv/put", kv::put),
+    method!(unary "/etcdserverpb.KV/Txn", "/v3/kv/txn", kv::txn),
+    method!(unary "/etcdserverpb.KV/DeleteRange", "/v3/kv/deleterange", kv::delete_range),
+    method!(unary "/etcdserverpb.KV/Compact", "/v3/kv/compaction", kv::compact),
+    method!(bidirectional "/etcdserverpb.Watch/Watch", "/v3/watch", watch::watch),
+    method!(bidirectional "/etcdserverpb.Lease/LeaseKeepAlive", "/v3/lease/keepalive", lease::keep_alive),
+    method!(unary "/etcdserverpb.Lease/LeaseGrant", "/v3/lease/grant", lease::grant),
+    method!(unary "/etcdserverpb.Lease/LeaseRevoke", "/v3/lease/revoke", lease::revoke),
+    method!(unary "/etcdserverpb.Lease/LeaseTimeToLive", "/v3/lease/timetolive", lease::time_to_live),
+    method!(unary "/etcdserverpb.Lease/LeaseLeases", "/v3/lease/leases", lease::leases),
+    method!(waiting "/v3lockpb.Lock/Lock", "/v3/lock/lock", lock::lock),
+    method!(unary "/v3lockpb.Lock/Unlock", "/v3/lock/unlock", lock::unlock),
+    method!(waiting "/v3electionpb.Election/Campaign", "/v3/election/campaign", election::campaign),
+    method!(unary "/v3electionpb.Election/Proclaim", "/v3/election/proclaim", election::proclaim),
+    method!(unary "/v3electionpb.Election/Leader", "/v3/election/leader", election::leader),
+    method!(server_stream "/v3electionpb.Election/Observe", "/v3/election/observe", election::observe),
+    method!(unary "/v3electionpb.Election/Resign", "/v3/election/resign", election::resign),
+    method!(unary "/etcdserverpb.Maintenance/Status", "/v3/maintenance/status", cluster::status),
+    method!(unary "/etcdserverpb.Maintenance/Alarm", "/v3/maintenance/alarm", cluster::alarm),
+    method!(unary "/etcdserverpb.Cluster/MemberList", "/v3/cluster/member/list", cluster::member_list),
+    method!(unary "/etcdserverpb.Auth/Authenticate", "/v3/auth/authenticate", auth::authenticate),
+    method!(unary "/etcdserverpb.Auth/AuthStatus", "/v3/auth/status", auth::status),
+];
+
+/// Unsupported methods: a prefix of the gRPC path, a prefix of the JSON path without its version, and the advice. The
+/// first match applies.
+#[rustfmt::skip]
+const ALTERNATIVES: [(&str, &str, &str); 9] = [
+    ("/etcdserverpb.Auth/", "auth/", "manage users and their grants with `plinth users`"),
+    ("/etcdserverpb.Cluster/", "cluster/", "change the cluster with `plinth nodes` and `plinth members`"),
+    ("/etcdserverpb.Maintenance/Snapshot", "maintenance/snapshot", "use `plinth backup` or `plinth export`"),
+    ("/etcdserverpb.Maintenance/Defragment", "maintenance/defragment", "storages free space by themselves; `plinth shards` shows their sizes"),
+    ("/etcdserverpb.Maintenance/Hash", "maintenance/hash", "compare replicas with `plinth check`"),
+    ("/etcdserverpb.Maintenance/MoveLeader", "maintenance/transfer-leadership", "every gateway accepts writes; empty a node with `plinth nodes drain`"),
+    ("/etcdserverpb.Maintenance/Downgrade", "maintenance/downgrade", "the format level never goes down; `plinth config` shows it"),
+    ("/etcdserverpb.KV/RangeStream", "kv/rangestream", "page with Range and a limit, or use `plinth list`"),
+    ("/grpc.health.", "health", "use `GET /health` or `plinth health`"),
+];
+
+/// Returns the index in [`METHODS`] of the method at `path`.
+pub(super) fn find(encoding: Encoding, path: &str) -> Result<usize, Status> {
+    let name =
+        ["/v3/", "/v3beta/", "/v3alpha/"].iter().find_map(|version| path.strip_prefix(version));
+    // Older clients call three of the lease methods below `kv/`.
+    let name = name
+        .map(|name| name.strip_prefix("kv/").filter(|it| it.starts_with("lease/")).unwrap_or(name));
+    let index = METHODS.iter().position(|method| match encoding {
+        Encoding::Grpc => method.grpc_path == path,
+        Encoding::Json => method.route.strip_prefix("/v3/") == name,
+    });
+    index.ok_or_else(|| {
+        let alternative = ALTERNATIVES.iter().find(|(grpc, json, _)| match encoding {
+            Encoding::Grpc => path.starts_with(grpc),
+            Encoding::Json => name.is_some_and(|name| name.starts_with(json)),
+        });
+        let shown: String = path.chars().take(100).collect();
+        let (code, advice) = match (alternative, encoding) {
+            (Some((.., advice)), _) => (Code::Unimplemented, *advice),
+            (None, Encoding::Grpc) => {
+                (Code::Unimplemented, "`plinth --help` lists Plinth's own commands")
+            }
+            (None, Encoding::Json) => (Code::NotFound, "this port serves etcd's v3 API below /v3/"),
+        };
+        Status::new(code, format!("plinth: {shown} is not supported; {advice}"))
+    })
+}

@@ -1,0 +1,241 @@
+//! Turns messages and errors into HTTP responses, and bounds the memory of those that clients have not read.
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::stream::BoxStream;
+use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
+use http_body::{Frame, SizeHint};
+use plinth_etcd::{Encoding, Message, Status};
+use plinth_service::HeldBytes;
+use serde_json::json;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use super::{Call, Error, Responses};
+
+/// A message up to this size is not counted. The number of calls bounds such messages.
+const UNCOUNTED_BYTES: usize = 8 << 10;
+/// The time in which a client must read a counted message, plus one second for each MiB of it.
+const READ_TIME: Duration = Duration::from_secs(30);
+/// How long a message waits for memory. Clients that do not read are disconnected before that.
+const MEMORY_WAIT: Duration = Duration::from_secs(45);
+
+const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
+/// Carries Plinth's explanation of an error whose text etcd has fixed.
+const DETAIL: HeaderName = HeaderName::from_static("plinth-detail");
+
+/// The encoded result of a handler.
+pub(super) enum Output {
+    Single(Bytes),
+    Stream(Responses<Bytes>),
+}
+
+impl Output {
+    pub(super) async fn single(
+        call: &Call,
+        encoding: Encoding,
+        message: impl Message,
+    ) -> Result<Output, Error> {
+        encode(call, encoding, message, false).await.map(Output::Single)
+    }
+
+    pub(super) fn stream<T: Message>(
+        call: Call,
+        encoding: Encoding,
+        mut messages: Responses<T>,
+    ) -> Output {
+        Output::Stream(Box::pin(async_stream::try_stream! {
+            while let Some(message) = messages.next().await {
+                yield encode(&call, encoding, message?, true).await?;
+            }
+        }))
+    }
+
+    pub(super) fn into_response(self, encoding: Encoding) -> Response<Body> {
+        let body = match self {
+            Output::Single(data) => {
+                Body::Whole { data: Some(data), has_trailers: encoding == Encoding::Grpc }
+            }
+            Output::Stream(messages) => Body::Stream { encoding, messages: Some(messages) },
+        };
+        typed(encoding, body)
+    }
+}
+
+/// An encoded message that holds its part of the budget until the connection has written its last byte.
+struct Unsent {
+    bytes: Vec<u8>,
+    _memory: HeldBytes,
+    _is_pending: oneshot::Sender<()>,
+}
+
+impl AsRef<[u8]> for Unsent {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+async fn encode(
+    call: &Call,
+    encoding: Encoding,
+    message: impl Message,
+    is_streamed: bool,
+) -> Result<Bytes, Error> {
+    let _reservations = call.take_reservations();
+    let size = message.encoded_len() * if encoding == Encoding::Json { 2 } else { 1 };
+    let mut memory = None;
+    if size > UNCOUNTED_BYTES {
+        // The call may have committed, so the error must not suggest otherwise.
+        memory = Some(
+            Box::pin(call.server().unsent.hold(size, MEMORY_WAIT)).await.ok_or(Status::TIMEOUT)?,
+        );
+    }
+    let bytes =
+        if is_streamed { encoding.encode_streamed(&message) } else { encoding.encode(&message) };
+    let Some(memory) = memory else { return Ok(bytes.into()) };
+
+    // An HTTP/2 client can stall one stream by flow control while its socket stays healthy. hyper then keeps the
+    // message and polls nothing of ours, so only closing the connection frees the memory.
+    let (is_pending, is_sent) = oneshot::channel();
+    let (abort, from) = (call.peer().abort.clone(), call.peer().address);
+    let limit = READ_TIME + Duration::from_secs(bytes.len() as u64 >> 20);
+    drop(call.context().scope().spawn("timing an etcd response", async move {
+        if timeout(limit, is_sent).await.is_err() && !abort.is_cancelled() {
+            tracing::warn!(%from, "closing the connection of an etcd client that does not read its responses");
+            abort.cancel();
+        }
+    }));
+    Ok(Bytes::from_owner(Unsent { bytes, _memory: memory, _is_pending: is_pending }))
+}
+
+/// The body of a response.
+pub(super) enum Body {
+    Whole { data: Option<Bytes>, has_trailers: bool },
+    Stream { encoding: Encoding, messages: Option<BoxStream<'static, Result<Bytes, Error>>> },
+}
+
+impl http_body::Body for Body {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        task: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let frame = match self.get_mut() {
+            Body::Whole { data, has_trailers } => match data.take() {
+                Some(data) => Some(Frame::data(data)),
+                None => std::mem::take(has_trailers).then(success),
+            },
+            Body::Stream { messages: None, .. } => None,
+            Body::Stream { encoding, messages: open @ Some(_) } => {
+                let next = open
+                    .as_mut()
+                    .map_or(Poll::Ready(None), |messages| messages.poll_next_unpin(task));
+                match std::task::ready!(next) {
+                    Some(Ok(data)) => Some(Frame::data(data)),
+                    end => {
+                        *open = None;
+                        last_frame(*encoding, end.and_then(Result::err))
+                    }
+                }
+            }
+        };
+        Poll::Ready(frame.map(Ok))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        matches!(
+            self,
+            Body::Whole { data: None, has_trailers: false } | Body::Stream { messages: None, .. }
+        )
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Body::Whole { data, has_trailers: false } => {
+                SizeHint::with_exact(data.as_ref().map_or(0, Bytes::len) as u64)
+            }
+            _ => SizeHint::default(),
+        }
+    }
+}
+
+fn success() -> Frame<Bytes> {
+    Frame::trailers(HeaderMap::from_iter([(GRPC_STATUS, HeaderValue::from_static("0"))]))
+}
+
+fn last_frame(encoding: Encoding, error: Option<Error>) -> Option<Frame<Bytes>> {
+    match (encoding, error) {
+        (Encoding::Grpc, None) => Some(success()),
+        (Encoding::Grpc, Some(error)) => Some(Frame::trailers(grpc_status(&error))),
+        (Encoding::Json, None) => None,
+        (Encoding::Json, Some(error)) => {
+            let (status, http) = (error.status(), http_status(&error));
+            let error = json!({"error": {
+                "grpc_code": status.code as i32,
+                "http_code": http.as_u16(),
+                "message": status.message,
+                "http_status": http.canonical_reason(),
+            }});
+            Some(Frame::data(format!("{error}\n").into()))
+        }
+    }
+}
+
+fn grpc_status(error: &Error) -> HeaderMap {
+    let Status { code, message } = error.status();
+    let mut headers = HeaderMap::new();
+    // The message is percent-encoded, so it is always a valid header.
+    let _ = tonic::Status::new(*code, message.as_ref()).add_header(&mut headers);
+    headers.extend(detail(error));
+    headers
+}
+
+/// gRPC allows only printable ASCII in metadata, and clients limit its size.
+fn detail(error: &Error) -> Option<(HeaderName, HeaderValue)> {
+    let printable = |byte: u8| if byte.is_ascii_graphic() { byte } else { b' ' };
+    let text: Vec<u8> = error.cause()?.0.detail.bytes().take(1 << 10).map(printable).collect();
+    Some((DETAIL, HeaderValue::from_bytes(text.trim_ascii()).ok()?))
+}
+
+pub(super) fn http_status(error: &Error) -> StatusCode {
+    StatusCode::from_u16(error.status().http_status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
+}
+
+/// Returns the response to a call that failed before its first message.
+pub(super) fn error_response(encoding: Encoding, error: &Error) -> Response<Body> {
+    let Status { code, message } = error.status();
+    let (mut response, headers) = match encoding {
+        Encoding::Grpc => {
+            (typed(encoding, Body::Whole { data: None, has_trailers: false }), grpc_status(error))
+        }
+        Encoding::Json => {
+            let body = json!({"error": message, "code": *code as i32, "message": message});
+            (json_response(http_status(error), &body), detail(error).into_iter().collect())
+        }
+    };
+    response.headers_mut().extend(headers);
+    response
+}
+
+pub(super) fn json_response(status: StatusCode, body: &serde_json::Value) -> Response<Body> {
+    let mut response = Output::Single(body.to_string().into()).into_response(Encoding::Json);
+    *response.status_mut() = status;
+    response
+}
+
+fn typed(encoding: Encoding, body: Body) -> Response<Body> {
+    let kind = match encoding {
+        Encoding::Grpc => const { HeaderValue::from_static("application/grpc") },
+        Encoding::Json => const { HeaderValue::from_static("application/json") },
+    };
+    let mut response = Response::new(body);
+    response.headers_mut().insert(header::CONTENT_TYPE, kind);
+    response
+}

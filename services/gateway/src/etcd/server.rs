@@ -1,0 +1,116 @@
+//! The state that all calls of etcd's API share.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use plinth_etcd::Status;
+use plinth_service::{ByteBudget, SharedShell};
+use plinth_types::ServiceRef;
+use sha2::{Digest as _, Sha256};
+use tokio::sync::{Semaphore, watch};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use crate::cluster::EtcdMembers;
+use crate::config::EtcdPort;
+use crate::routes::state::Gateway;
+
+/// The pause between two probes of the cluster.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// Open streams for each of the configured watches. Kubernetes opens a stream for every watch.
+const STREAMS_PER_WATCH: usize = 8;
+
+pub(super) struct Server {
+    pub(super) gateway: Gateway,
+    pub(super) shell: SharedShell,
+    pub(super) url: String,
+    pub(super) listens_at: IpAddr,
+    pub(super) requires_credentials: bool,
+    pub(super) cluster_id: u64,
+    pub(super) member_id: u64,
+    pub(super) members: EtcdMembers,
+    /// Permits for short calls, including those whose request is still arriving.
+    pub(super) calls: Arc<Semaphore>,
+    /// Permits for streams, and for calls that wait for a lock or an election.
+    pub(super) streams: Arc<Semaphore>,
+    /// Bounds the encoded responses that clients have not read yet.
+    pub(super) unsent: ByteBudget,
+    pub(super) stopping: CancellationToken,
+    is_cut_off: watch::Sender<bool>,
+}
+
+/// One client's connection.
+pub(super) struct Peer {
+    pub(super) server: Arc<Server>,
+    pub(super) address: SocketAddr,
+    /// The common name of its verified certificate.
+    pub(super) certificate_name: Option<String>,
+    /// Closes the connection at once.
+    pub(super) abort: CancellationToken,
+}
+
+impl Server {
+    pub(super) fn start(gateway: Gateway, shell: SharedShell, port: &EtcdPort) -> Arc<Server> {
+        let (context, config) = (gateway.context(), gateway.config());
+        let server = Arc::new(Server {
+            shell,
+            url: port.url.clone(),
+            listens_at: port
+                .listener
+                .local_addr()
+                .map_or(Ipv4Addr::UNSPECIFIED.into(), |it| it.ip()),
+            requires_credentials: port.requires_credentials,
+            cluster_id: context.cluster().map_or(1, |cluster| short_id(&cluster.to_string())),
+            member_id: member_id(context.service()),
+            members: EtcdMembers::default(),
+            calls: Arc::new(Semaphore::new(2 * config.requests)),
+            streams: Arc::new(Semaphore::new(STREAMS_PER_WATCH * config.watches)),
+            unsent: ByteBudget::new(config.answer_bytes),
+            stopping: CancellationToken::new(),
+            is_cut_off: watch::Sender::new(false),
+            gateway,
+        });
+        let scope = server.gateway.context().scope();
+        drop(scope.spawn("probing the cluster for etcd clients", Arc::clone(&server).probe()));
+        server
+    }
+
+    /// A probe waits as long as a request does, so an ordinary recovery does not count as a lost leader.
+    async fn probe(self: Arc<Self>) {
+        loop {
+            let version =
+                self.gateway.readiness().read_version(self.gateway.config().deadline).await;
+            let is_cut_off = version.is_err();
+            self.is_cut_off
+                .send_if_modified(|was| std::mem::replace(was, is_cut_off) != is_cut_off);
+            // While the gateway is cut off, a probe is almost always waiting, and notices the cluster's return at once.
+            sleep(if is_cut_off { PROBE_INTERVAL / 10 } else { PROBE_INTERVAL }).await;
+        }
+    }
+
+    /// Returns true if the gateway cannot get a read version, which etcd's clients know as having no leader.
+    pub(super) fn is_cut_off(&self) -> bool {
+        *self.is_cut_off.borrow()
+    }
+
+    /// Waits until a long call must end, and returns the error that sends its client to another gateway.
+    pub(super) async fn until_unavailable(&self, requires_leader: bool) -> Status {
+        let mut is_cut_off = self.is_cut_off.subscribe();
+        tokio::select! {
+            biased;
+            () = self.stopping.cancelled() => Status::STOPPED,
+            _ = is_cut_off.wait_for(|is_cut_off| *is_cut_off), if requires_leader => Status::NO_LEADER,
+        }
+    }
+}
+
+/// Returns a gateway's member id, which survives restarts.
+pub(super) fn member_id(gateway: &ServiceRef) -> u64 {
+    short_id(&gateway.to_string())
+}
+
+/// Never returns 0, which means "none".
+fn short_id(name: &str) -> u64 {
+    u64::from_be_bytes(Sha256::digest(name).first_chunk().copied().unwrap_or_default()).max(1)
+}
