@@ -13,9 +13,9 @@ use plinth_api::check::{Checkpoint, Checksum, ChecksumRequest, Estimate, Estimat
 use plinth_runtime::Runtime;
 use plinth_service::{Answer, Failure, Json, Reply};
 
+use crate::compat::row_store::RowStore;
 use crate::driver::Command;
 use crate::http::Handle;
-use crate::row_store::RowStore;
 
 /// A request for state that the driver owns.
 pub(crate) enum CheckCommand {

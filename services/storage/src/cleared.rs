@@ -13,9 +13,8 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use plinth_store::{Direction, Scanned, StoreError};
-use plinth_types::{Key, KeyRange, Version};
+use plinth_types::{Key, KeyRange, Row, Version};
 
-use crate::row::Row;
 use crate::tables::Base;
 
 #[derive(Clone, Debug)]

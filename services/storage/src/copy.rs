@@ -24,7 +24,8 @@
 //! page that is durable.
 //!
 //! From format level 9 on a page has each key's version beside its value. Below that level pages hold the rows as they
-//! are stored, version rows included, which earlier releases understand. One copy never mixes the two.
+//! are stored, version rows included, which earlier releases understand. One copy never mixes the two. A page has whole
+//! rows instead if some of them have fields of level 13.
 //!
 //! Memory is bounded: one page is under way at a time, and of a page only its first key and version
 //! are kept, of pages as of one version only the first one's.
@@ -32,11 +33,11 @@
 use plinth_api::storage::{CopyStatus, KeyValue, Page};
 use plinth_store::Batch;
 use plinth_store::record::RecordError;
-use plinth_types::{Key, KeyRange, StoreId, Tag, Version};
+use plinth_types::{Key, KeyRange, KeyRow, Row, StoreId, Tag, Value, Version};
 use serde::{Deserialize, Serialize};
 
 use crate::records::{self, Position};
-use crate::row::Row;
+use crate::row;
 use crate::tables;
 
 /// How far a copy is, as it stands on disk.
@@ -191,7 +192,8 @@ impl Copying {
         if page.range.is_empty() || !want.range.covers(&page.range) {
             return Err(PageFault::Other("it ends where it must not"));
         }
-        if page.versions.as_ref().map(Vec::len) != want.with_versions.then_some(page.items.len()) {
+        let versions = want.with_versions && page.rows.is_none();
+        if page.versions.as_ref().map(Vec::len) != versions.then_some(page.items.len()) {
             return Err(PageFault::Other("its versions do not match its keys"));
         }
         let position = Position { epoch: page.epoch, version: page.version };
@@ -199,8 +201,10 @@ impl Copying {
         if position.version < newest.version || position.epoch < newest.epoch {
             return Err(PageFault::Other("it is as of an earlier version than the page before"));
         }
-        let inside = |item: &KeyValue| page.range.contains(item.key.as_bytes());
-        if !page.items.iter().all(inside) || !page.items.is_sorted_by(|a, b| a.key < b.key) {
+        let keys = || entries(page).map(|(key, _)| key);
+        if !keys().all(|key| page.range.contains(key.as_bytes()))
+            || !keys().is_sorted_by(|a, b| a < b)
+        {
             return Err(PageFault::Other("its keys are not those of its range in their order"));
         }
         let mut next = self.clone();
@@ -211,8 +215,8 @@ impl Copying {
             next.parts.push((page.range.from.clone(), position.version));
         }
         next.record.newest = position;
-        next.record.keys += page.items.len() as u64;
-        next.record.bytes += page.items.iter().map(size).sum::<u64>();
+        next.record.keys += keys().count() as u64;
+        next.record.bytes += size(page) as u64;
         next.record.next = match &page.range.to {
             Some(to) if Some(to) != want.range.to.as_ref() => Some(to.clone()),
             _ => self.range_after(&want.range.from),
@@ -245,10 +249,13 @@ impl Copying {
             match versions.next() {
                 Some(version) => {
                     let changed = Some(version).filter(|version| *version > Version::ZERO);
-                    tables::put_row(&mut batch, tag, key, Row { value, changed });
+                    tables::put_row(&mut batch, tag, key, Row::new(value, changed));
                 }
                 None => drop(batch.put(tables::table(tag), key.0, value.0)),
             }
+        }
+        for KeyRow { key, row } in page.rows.into_iter().flatten() {
+            tables::put_row(&mut batch, tag, key, row);
         }
         if let Some((from, as_of)) = next.parts.get(self.parts.len()) {
             batch.put(records::META, records::part_key(tag, from), records::part_value(*as_of)?);
@@ -287,14 +294,20 @@ impl Copying {
     }
 }
 
-fn size(item: &KeyValue) -> u64 {
-    (item.key.0.len() + item.value.0.len()) as u64
+fn entries(page: &Page) -> impl Iterator<Item = (&Key, &Value)> {
+    let rows = page.rows.iter().flatten().map(|it| (&it.key, &it.row.value));
+    page.items.iter().map(|it| (&it.key, &it.value)).chain(rows)
+}
+
+/// Returns the bytes of a page's keys and values.
+pub(crate) fn size(page: &Page) -> usize {
+    entries(page).map(|(key, value)| key.0.len() + value.0.len()).sum()
 }
 
 /// The checksum that a page must bear.
 #[must_use]
 pub fn checksum(page: &Page) -> u32 {
-    let Page { source, newcomer, tag, version, epoch, range, items, versions, .. } = page;
+    let Page { source, newcomer, tag, version, epoch, range, items, versions, rows, .. } = page;
     let mut sum = Checksum(0);
     let StoreId(source) = source;
     let StoreId(newcomer) = newcomer;
@@ -310,6 +323,9 @@ pub fn checksum(page: &Page) -> u32 {
     }
     for version in versions.iter().flatten() {
         sum.add(&version.0.to_be_bytes());
+    }
+    for KeyRow { key, row } in rows.iter().flatten() {
+        sum.bytes(key.as_bytes()).bytes(&row::encode(row));
     }
     sum.0
 }

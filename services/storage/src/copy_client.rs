@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 
 use crate::config::Limits;
-use crate::copy::Want;
+use crate::copy::{self, Want};
 use crate::driver::Command;
 use crate::log_client::{Task, pause};
 
@@ -96,7 +96,7 @@ async fn fetch_on(context: Context, limits: Limits, fetch: Fetch, commands: mpsc
                 limit_bytes,
                 wait_ms,
                 with_versions: want.with_versions,
-                with_rows: false,
+                with_rows: want.with_versions,
             };
             let page = match context
                 .peers()
@@ -107,7 +107,7 @@ async fn fetch_on(context: Context, limits: Limits, fetch: Fetch, commands: mpsc
                 Ok(page) => break format!("{} answers instead of {source}", page.source),
                 Err(error) => break error.to_string(),
             };
-            let bytes: usize = page.items.iter().map(|it| it.key.0.len() + it.value.0.len()).sum();
+            let bytes = copy::size(&page);
             let (taken, next) = oneshot::channel();
             let fetched = Fetched { session, tag, page, taken };
             if commands.send(Command::Fetched(fetched)).await.is_err() {

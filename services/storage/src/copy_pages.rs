@@ -4,14 +4,13 @@ use std::collections::BTreeMap;
 
 use plinth_api::storage::{KeyValue, Page, PageRequest};
 use plinth_store::{Direction, Scanned, StoreError};
-use plinth_types::{Key, KeyRange, StoreId, Tag, Value, Version};
+use plinth_types::{Key, KeyRange, KeyRow, Row, StoreId, Tag, Value, Version};
 
+use crate::compat::row_store::RowStore;
 use crate::config::Limits;
 use crate::copy::checksum;
 use crate::history::reader::ArchiveRead;
 use crate::refusal::Refusal;
-use crate::row::Row;
-use crate::row_store::RowStore;
 use crate::stream::Stream;
 use crate::tables::{self, Base as _, OnDisk, SCAN};
 
@@ -22,6 +21,7 @@ pub struct PageRead {
     /// The page without its rows.
     page: Page,
     limit: usize,
+    with_rows: bool,
     /// Present if the page may be the copy's last.
     last_change: Option<LastChange>,
 }
@@ -60,7 +60,7 @@ impl PageRead {
     /// # Errors
     /// The disk fails, or rows in the old format were requested and have been converted.
     pub fn read(self, store: &RowStore) -> Result<Page, Refusal> {
-        let PageRead { mut page, limit, last_change } = self;
+        let PageRead { mut page, limit, with_rows, last_change } = self;
         let (table, is_raw) = (tables::table(page.tag), page.versions.is_none());
         let scan = |range: &KeyRange| {
             if !is_raw {
@@ -68,7 +68,7 @@ impl PageRead {
             }
             let Scanned { rows, is_cut } =
                 tables::scan(store.stored(), table, range, Direction::Forward, SCAN)?;
-            let row = |value| Row { value: Value(value), changed: None };
+            let row = |value| Row::new(Value(value), None);
             let rows = rows.into_iter().map(|(key, value)| (Key(key), row(value))).collect();
             Ok(Scanned { rows, is_cut })
         };
@@ -79,11 +79,16 @@ impl PageRead {
         let last_change = last_change.filter(|_| end == page.range.to);
         page.unchanged_since = last_change.map(|it| it.find(store, page.version));
         page.range.to = end;
-        if let Some(versions) = &mut page.versions {
-            versions.extend(rows.iter().map(|(_, row)| row.changed.unwrap_or_default()));
+        if with_rows && !rows.iter().all(|(_, row)| row.has_default_fields()) {
+            page.rows = Some(rows.into_iter().map(|(key, row)| KeyRow { key, row }).collect());
+            page.versions = None;
+        } else {
+            if let Some(versions) = &mut page.versions {
+                versions.extend(rows.iter().map(|(_, row)| row.changed.unwrap_or_default()));
+            }
+            let item = |(key, row): (Key, Row)| KeyValue { key, value: row.value };
+            page.items = rows.into_iter().map(item).collect();
         }
-        page.items =
-            rows.into_iter().map(|(key, row)| KeyValue { key, value: row.value }).collect();
         page.checksum = checksum(&page);
         Ok(page)
     }
@@ -130,7 +135,12 @@ pub fn page(
         unchanged_since: None,
     };
     let is_last_range = stream.ranges().iter().all(|held| held.from <= range.from);
-    Ok(PageRead { page, limit, last_change: is_last_range.then(|| LastChange::of(stream)) })
+    Ok(PageRead {
+        page,
+        limit,
+        with_rows: request.with_rows,
+        last_change: is_last_range.then(|| LastChange::of(stream)),
+    })
 }
 
 /// The rows of a range up to about `limit` bytes, at least one, and where they end.

@@ -29,9 +29,9 @@ use plinth_api::commit_proxy::LogPeer;
 use plinth_api::log::{Generation, KeepRequest, Kept};
 use plinth_api::shards::{MeasureRequest, Measurement, SweepRequest};
 use plinth_api::storage::{
-    Assignment, ChangesAnswer, ChangesRequest, CopyStatus, HistoryLimits, Joining, Page,
-    PageRequest, PastRead, PastRows, ReadAnswer, ReadRequest, ShardConfig, ShardConfigQuery, Size,
-    SizeRequest, Status, TagAssignment, TagStatus, WatchAnswer, WatchRequest,
+    Assignment, ChangesRequest, CopyStatus, HistoryLimits, Joining, Page, PageRequest,
+    RangeRowsRequest, RowChanges, ShardConfig, ShardConfigQuery, Status, TagAssignment, TagStatus,
+    WatchAnswer, WatchRequest,
 };
 use plinth_api::{EpochFence, Nothing};
 use plinth_service::{Context, Exit, Failure, Reply};
@@ -48,20 +48,20 @@ use self::followers::Follower;
 use self::pull_pauses::Pulls;
 use self::succession::Succession;
 use crate::check::CheckCommand;
+use crate::compat::row_store::RowStore;
 use crate::config::{Config, Limits};
 use crate::copy_client::Fetched;
 use crate::log_client::{Next, Pulled, Task};
 use crate::meters::Meters;
-use crate::prefetch::{Fetcher, Prefetched};
-use crate::records::{self, Found};
+use crate::prefetch::Fetcher;
+use crate::reads::{Found, Query};
+use crate::records;
 use crate::refusal::{Breach, Refusal};
-use crate::row_store::RowStore;
 use crate::sample::Sample;
 use crate::shared_calls::SharedCalls;
 use crate::stream::Stream;
 use crate::version_waiters::Waiting;
 use crate::watches::Watches;
-use crate::window::RowPage;
 
 /// The check of `/readyz` that says whether the logs' streams arrive.
 const CHECK: &str = "streams";
@@ -84,16 +84,13 @@ type Watch = (WatchRequest, Reply<WatchAnswer>);
 /// What the storage is asked.
 pub(crate) enum Command {
     Assign(Assignment, Reply<Nothing>),
-    Read(ReadRequest, Reply<ReadAnswer>),
+    Read(Query, Reply<Found>),
     /// A read that waits for its version only briefly, because others are answered together with it.
-    BatchedRead(ReadRequest, Reply<ReadAnswer>),
-    /// Reads the request's first range with the rows' versions. Does not wait for its version.
-    Rows(ReadRequest, Reply<RowPage>),
+    BatchedRead(Query, Reply<Found>),
     /// Reads from the archive.
-    Past(PastRead, Reply<PastRows>),
-    Size(SizeRequest, Reply<Size>),
+    Past(RangeRowsRequest, Reply<Found>),
     Watch(WatchRequest, Reply<WatchAnswer>),
-    Changes(ChangesRequest, Reply<ChangesAnswer>),
+    Changes(ChangesRequest, Reply<RowChanges>),
     ShardConfig(ShardConfigQuery, Reply<ShardConfig>),
     Keep(Box<KeepRequest>, Reply<Nothing>),
     Kept(Reply<Kept>),
@@ -139,9 +136,7 @@ impl Command {
             Command::Read(_, reply) | Command::BatchedRead(_, reply) => {
                 drop(reply.send(Err(failure())))
             }
-            Command::Rows(_, reply) => drop(reply.send(Err(failure()))),
             Command::Past(_, reply) => drop(reply.send(Err(failure()))),
-            Command::Size(_, reply) => drop(reply.send(Err(failure()))),
             Command::Watch(_, reply) => drop(reply.send(Err(failure()))),
             Command::Changes(_, reply) => drop(reply.send(Err(failure()))),
             Command::ShardConfig(_, reply) => drop(reply.send(Err(failure()))),
@@ -243,7 +238,7 @@ pub(crate) struct Driver {
     paging: Vec<Tag>,
     /// When each tag that has something to make durable is to do so.
     due: BTreeMap<Tag, Instant>,
-    reads: Waiting<(ReadRequest, Reply<ReadAnswer>)>,
+    reads: Waiting<(Query, Reply<Found>)>,
     watches: Watches<Watch>,
     /// Watches from a version on that has not arrived.
     early_watches: Waiting<Watch>,
@@ -265,10 +260,10 @@ impl Driver {
         id: StoreId,
         store: Arc<RowStore>,
         sender: mpsc::Sender<Command>,
-        found: Found,
+        found: records::Found,
     ) -> Driver {
         let streams = restore_streams(&found);
-        let Found { tags, ancestors, copies, kept, lost, .. } = found;
+        let records::Found { tags, ancestors, copies, kept, lost, .. } = found;
         let damage = kept.as_ref().err().cloned().or_else(|| lost.clone());
         let (kept, meters) = (kept.unwrap_or_default(), Meters::new(context.metrics()));
         meters.show_damage(damage.is_some());
@@ -277,7 +272,11 @@ impl Driver {
         let seen = positions.map(|position| position.epoch).fold(kept_epoch, Epoch::max);
         Driver {
             service: context.service().to_string(),
-            fetcher: Fetcher::new(context.runtime().clone(), store.clone()),
+            fetcher: Fetcher::new(
+                context.runtime().clone(),
+                store.clone(),
+                config.limits.response_bytes,
+            ),
             disk_reads: FuturesUnordered::new(),
             paging: Vec::new(),
             meters,
@@ -387,12 +386,7 @@ impl Driver {
                 self.note_read(&request, now);
                 self.read(request, reply, now + BATCH_WAIT.min(self.limits.read_wait));
             }
-            Command::Rows(request, reply) => {
-                self.note_read(&request, Instant::now());
-                self.rows(request, reply, Prefetched::default());
-            }
             Command::Past(request, reply) => self.read_past(request, reply),
-            Command::Size(request, reply) => self.size(request, reply, Prefetched::default()),
             Command::Watch(request, reply) => {
                 let wait = Duration::from_millis(request.wait_ms).min(LONGEST_WAIT);
                 self.watch((request, reply), Instant::now() + wait);
@@ -496,7 +490,7 @@ impl Driver {
     }
 }
 
-fn restore_streams(found: &Found) -> BTreeMap<Tag, Stream> {
+fn restore_streams(found: &records::Found) -> BTreeMap<Tag, Stream> {
     let whole = found.tags.iter().map(|(tag, durable)| {
         let archive = found.archives.get(tag).cloned();
         archive.into_iter().fold(Stream::restore(*tag, *durable), Stream::with_archive)

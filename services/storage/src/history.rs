@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `recent` | the newest changes in memory, which serve connected watchers and feed the archive |
 //! | [`archive`] | which changes are on disk; adds to them and expires them with each flush |
-//! | `segment` | the rows of the archive |
+//! | `segment`, `chunk` | the rows of the archive |
 //! | [`reader`] | the change feed and old reads from those rows |
 //! | `range_versions` | a bounded map from key ranges to versions |
 //!
@@ -16,11 +16,11 @@
 //! 3. A feed response holds whole transactions, in order, and only committed ones.
 
 pub mod archive;
-mod change;
+mod chunk;
+mod feed_page;
 mod range_versions;
 pub mod reader;
 mod recent;
 mod segment;
 
-pub use change::Change;
 pub(crate) use recent::Recent;

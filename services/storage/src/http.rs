@@ -4,9 +4,10 @@ use axum::extract::State;
 use plinth_api::log::{KeepDeltaRequest, KeepRequest, Kept};
 use plinth_api::shards::{MeasureRequest, Measurement, SweepRequest};
 use plinth_api::storage::{
-    self, Assignment, ChangesAnswer, ChangesRequest, Page, PageRequest, PastRead, PastRows,
-    ReadAnswer, ReadBatch, ReadBatchAnswer, ReadRequest, ShardConfig, ShardConfigQuery, Size,
-    SizeRequest, Status, WatchAnswer, WatchRequest,
+    self, Assignment, ChangesAnswer, ChangesRequest, KeyRowsAnswer, KeyRowsRequest, Page,
+    PageRequest, PastRead, PastRows, RangeRows, RangeRowsRequest, ReadAnswer, ReadBatch,
+    ReadBatchAnswer, ReadRequest, RowChanges, ShardConfig, ShardConfigQuery, Size, SizeRequest,
+    Status, WatchAnswer, WatchRequest,
 };
 use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{
@@ -14,8 +15,9 @@ use plinth_service::{
 };
 use utoipa_axum::routes;
 
+use crate::compat::plain_reads;
 use crate::driver::Command;
-use crate::{batched_reads, check, row_reads};
+use crate::{check, row_reads};
 
 /// Asks the driver.
 pub(crate) type Handle = Mailbox<Command>;
@@ -48,6 +50,15 @@ fn routes() -> Routes<Handle> {
                 .fails(READ)
                 .fails(&[ErrorCode::HistoryGone]),
         )
+        .service(routes!(key_rows).fails(&[ErrorCode::NotReady, ErrorCode::LimitExceeded]))
+        .service(routes!(range_rows).fails(FENCED).fails(STORED).fails(READ))
+        .service(
+            routes!(row_changes)
+                .fails(FENCED)
+                .fails(STORED)
+                .fails(READ)
+                .fails(&[ErrorCode::HistoryGone]),
+        )
         .service(routes!(page).fails(FENCED).fails(STORED).fails(READ))
         .service(routes!(shard_config).fails(STORED).fails(&[
             ErrorCode::NotReady,
@@ -65,6 +76,9 @@ fn routes() -> Routes<Handle> {
         )
         .service(routes!(kept).fails(STORED).fails(&[ErrorCode::NotReady]))
         .observer(routes!(status).fails(&[ErrorCode::NotReady, ErrorCode::Damaged]))
+        .linked(&storage::READ_KEY_ROWS, |handle, request| key_rows(State(handle), Json(request)))
+        .linked(&storage::READ_RANGE_ROWS, |handle, it| range_rows(State(handle), Json(it)))
+        .linked(&storage::ROW_CHANGES, |handle, request| row_changes(State(handle), Json(request)))
         .linked(&storage::READ, |handle, request| read(State(handle), Json(request)))
         .linked(&storage::PAST_READ, |handle, request| past_read(State(handle), Json(request)))
         .linked(&storage::READ_BATCH, |handle, batch| read_batch(State(handle), Json(batch)))
@@ -87,7 +101,7 @@ async fn read(
     State(handle): State<Handle>,
     Json(request): Json<ReadRequest>,
 ) -> Answer<ReadAnswer> {
-    handle.answer(|reply| Command::Read(request, reply)).await
+    plain_reads::read(&handle, request).await.map(Json)
 }
 
 /// Reads keys for several readers at once. What is wrong with one read is said in its answer. The
@@ -98,7 +112,7 @@ async fn read_batch(
     State(handle): State<Handle>,
     Json(batch): Json<ReadBatch>,
 ) -> Answer<ReadBatchAnswer> {
-    batched_reads::read(&handle, batch).await
+    plain_reads::read_batch(&handle, batch).await.map(Json)
 }
 
 /// Reads users' keys at any version that the history still covers.
@@ -108,14 +122,14 @@ async fn past_read(
     State(handle): State<Handle>,
     Json(request): Json<PastRead>,
 ) -> Answer<PastRows> {
-    row_reads::past(&handle, request).await.map(Json)
+    plain_reads::past_read(&handle, request).await.map(Json)
 }
 
-/// Counts keys and bytes of a range as it is now, from its beginning on, about a megabyte at a time.
+/// Counts keys and bytes of a range as it is now, from its beginning on, a few megabytes at a time.
 #[utoipa::path(post, path = "/v1/sizes", tag = "storage", request_body = SizeRequest,
     responses((status = 200, body = Size)))]
 async fn size(State(handle): State<Handle>, Json(request): Json<SizeRequest>) -> Answer<Size> {
-    handle.answer(|reply| Command::Size(request, reply)).await
+    row_reads::size(&handle, request).await.map(Json)
 }
 
 /// Waits until a key has another value than the caller has seen, and that value is known to be
@@ -137,7 +151,37 @@ async fn changes(
     State(handle): State<Handle>,
     Json(request): Json<ChangesRequest>,
 ) -> Answer<ChangesAnswer> {
+    handle.ask(|reply| Command::Changes(request, reply)).await.map(|changes| Json(changes.into()))
+}
+
+/// Returns changes as `/v1/changes` does, with whole rows.
+#[utoipa::path(post, path = "/v1/row_changes", tag = "storage", request_body = ChangesRequest,
+    responses((status = 200, body = RowChanges)))]
+async fn row_changes(
+    State(handle): State<Handle>,
+    Json(request): Json<ChangesRequest>,
+) -> Answer<RowChanges> {
     handle.answer(|reply| Command::Changes(request, reply)).await
+}
+
+/// Reads the rows of keys for several readers at once. Each read succeeds or fails on its own.
+#[utoipa::path(post, path = "/v1/key_rows", tag = "storage", request_body = KeyRowsRequest,
+    responses((status = 200, body = KeyRowsAnswer)))]
+async fn key_rows(
+    State(handle): State<Handle>,
+    Json(request): Json<KeyRowsRequest>,
+) -> Answer<KeyRowsAnswer> {
+    row_reads::key_rows(&handle, request).await.map(Json)
+}
+
+/// Reads or counts the first rows of a range, at a recent version or at one that the history still covers.
+#[utoipa::path(post, path = "/v1/range_rows", tag = "storage", request_body = RangeRowsRequest,
+    responses((status = 200, body = RangeRows)))]
+async fn range_rows(
+    State(handle): State<Handle>,
+    Json(request): Json<RangeRowsRequest>,
+) -> Answer<RangeRows> {
+    row_reads::range_rows(&handle, request).await.map(Json)
 }
 
 /// A part of what is on disk, for a storage that takes a copy of the tag.

@@ -33,9 +33,9 @@
 //! copies to others. It decides neither: the director chooses the members. A member that needs what
 //! every log has dropped says so in `/readyz` and goes on asking.
 
-mod batched_reads;
 mod check;
 mod cleared;
+pub mod compat;
 mod config;
 pub mod copy;
 mod copy_client;
@@ -46,14 +46,15 @@ mod http;
 mod log_client;
 mod meters;
 mod mutations;
+pub mod page;
 mod pins;
 mod prefetch;
 mod reads;
 pub mod records;
 mod refusal;
+mod response_memory;
 pub mod row;
 mod row_reads;
-pub mod row_store;
 mod sample;
 mod shared_calls;
 mod startup;

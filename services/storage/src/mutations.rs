@@ -16,6 +16,13 @@ pub(crate) struct Scope<'a> {
     pub(crate) settled: Option<&'a Key>,
 }
 
+impl Scope<'_> {
+    /// Returns the keys that the entry has yet to change.
+    pub(crate) fn unsettled(&self) -> KeyRange {
+        KeyRange { from: Key::default(), to: self.settled.cloned() }
+    }
+}
+
 /// The rows that a storage keeps beside users' keys, all by itself: every replica finds the same in the same commits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct KeptRows {
@@ -61,7 +68,10 @@ pub(crate) fn applied(
 ) -> Vec<Mutation> {
     let mut applied = Vec::with_capacity(mutations.len());
     for mut mutation in mutations.iter().cloned() {
-        if let Mutation::Set { key, .. } | Mutation::Restore { key, .. } = &mutation {
+        if let Mutation::Set { key, .. }
+        | Mutation::Restore { key, .. }
+        | Mutation::RestoreRow { key, .. } = &mutation
+        {
             rows.leases |= key.as_bytes().starts_with(LEASED_KEYS);
             rows.backups |= key.as_bytes().starts_with(BACKUP_KEYS);
         }
@@ -87,16 +97,11 @@ pub(crate) fn applied(
 /// lasts as long as it was given.
 fn released(mutation: &Mutation) -> Option<Mutation> {
     match mutation {
-        Mutation::Set { key, .. } | Mutation::Clear { key } if !key.is_system() => {
-            Some(Mutation::Clear { key: key.lease_row() })
+        Mutation::Set { key, .. } | Mutation::SetLeased { key, .. } | Mutation::Clear { key } => {
+            (!key.is_system()).then(|| Mutation::Clear { key: key.lease_row() })
         }
         Mutation::ClearRange(range) => range.rows(Key::lease_row).map(Mutation::ClearRange),
-        Mutation::Set { .. }
-        | Mutation::Clear { .. }
-        | Mutation::Atomic { .. }
-        | Mutation::SetLeased { .. }
-        | Mutation::RestoreRow { .. }
-        | Mutation::Restore { .. } => None,
+        Mutation::Atomic { .. } | Mutation::Restore { .. } | Mutation::RestoreRow { .. } => None,
     }
 }
 
@@ -105,17 +110,19 @@ fn push_within(scope: &Scope<'_>, mutation: Mutation, applied: &mut Vec<Mutation
     let is_settled = |key: &Key| scope.settled.is_some_and(|settled| key >= settled);
     match mutation {
         Mutation::ClearRange(cleared) => {
-            let open = KeyRange { from: Key::default(), to: scope.settled.cloned() };
+            let open = scope.unsettled();
             let ranges = scope.ranges.iter().filter_map(|range| range.intersection(&cleared));
             let ranges = ranges.filter_map(|range| range.intersection(&open));
             applied.extend(ranges.map(Mutation::ClearRange));
         }
         Mutation::Set { ref key, .. }
+        | Mutation::SetLeased { ref key, .. }
         | Mutation::Clear { ref key }
         | Mutation::Atomic { ref key, .. }
         | Mutation::SetLeased { ref key, .. }
         | Mutation::RestoreRow { ref key, .. }
         | Mutation::Restore { ref key, .. }
+        | Mutation::RestoreRow { ref key, .. }
             if is_settled(key) => {}
         mutation => applied.push(mutation),
     }

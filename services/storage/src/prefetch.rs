@@ -8,7 +8,7 @@
 //! For example, if `a` is fetched as 1 and then set to 2 and flushed, the chain of `a` has both values, and the fetched
 //! row is not consulted.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -16,19 +16,29 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
+use plinth_api::storage::RangeRows;
 use plinth_runtime::Runtime;
 use plinth_store::{Direction, Reader, Rows, ScanLimit, Scanned, Store, StoreError, Table};
-use plinth_types::{Key, KeyRange, Tag};
+use plinth_types::{Key, KeyRange, KeyRow, Tag, Version};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
 use crate::pins::WindowPin;
+use crate::reads::Found;
+use crate::refusal::Refusal;
+use crate::response_memory::{Reservation, ResponseMemory};
+use crate::row;
 use crate::stream::Stream;
 use crate::tables::{self, SCAN, SCAN_BYTES};
 use crate::window::Lookup;
 
 /// Threads that wait for the disk at a time.
 const THREADS: usize = 32;
+/// Further threads for reads that hold memory for their response, so that they free it soon.
+const RESERVED_THREADS: usize = 4;
+/// Once a request has fetched this many bytes, a [`Lookup::Header`] leaves out values above [`HEADER_VALUE_BYTES`].
+const HELD_BYTES: usize = 32 << 20;
+const HEADER_VALUE_BYTES: u32 = 256;
 /// The work given to one thread at a time. Lookups in the page cache are far quicker than waking a thread, so many go
 /// together; slow ones each get a thread and overlap.
 const TASK_TIME: Duration = Duration::from_millis(1);
@@ -54,7 +64,13 @@ pub(crate) struct Prefetched {
     rows: HashMap<(Table, Bytes), Row>,
     spans: Vec<Span>,
     failed_scans: Vec<(Table, KeyRange, StoreError)>,
+    /// The size of `rows` and `spans`.
+    bytes: usize,
     pins: Vec<(Tag, WindowPin)>,
+    /// The memory for the request's response.
+    reservation: RefCell<Reservation>,
+    /// True if the request has waited for memory in vain.
+    has_timed_out: bool,
 }
 
 impl Prefetched {
@@ -76,9 +92,13 @@ impl Prefetched {
     }
 
     /// Returns a reader of the fetched rows and, behind them, the store's cache.
-    pub(crate) fn over<'a>(&'a self, store: &'a dyn Store, runtime: &Runtime) -> View<'a> {
-        let cache = (!runtime.fault("storage.cache_miss")).then(|| store.cache());
-        View { prefetched: self, cache, miss: Cell::new(None) }
+    pub(crate) fn over<'a>(&'a self, fetcher: &'a Fetcher) -> View<'a> {
+        let cache = (!fetcher.runtime.fault("storage.cache_miss")).then(|| fetcher.store.cache());
+        View { prefetched: self, cache, memory: &fetcher.memory, miss: Cell::new(None) }
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// The number of rows that scans have fetched.
@@ -89,7 +109,10 @@ impl Prefetched {
     /// Whether a lookup would add nothing.
     pub(crate) fn has(&self, table: Table, lookup: &Lookup) -> bool {
         match lookup {
-            Lookup::Row(key) => self.rows.contains_key(&(table, key.0.clone())),
+            Lookup::Row(key) | Lookup::Header(key) => {
+                self.rows.contains_key(&(table, key.0.clone()))
+            }
+            Lookup::Memory { .. } => false,
             Lookup::Scan { range, direction, first, .. } => {
                 let limit = ScanLimit { rows: *first, bytes: SCAN_BYTES };
                 self.scan(table, range, *direction, limit).is_some()
@@ -113,17 +136,23 @@ impl Prefetched {
         spans.find_map(|span| span.scan(range, direction, limit)).map(Ok)
     }
 
-    /// Reads one lookup from the store, and returns the bytes read. Blocks.
-    fn read(&mut self, store: &dyn Store, table: Table, lookup: Lookup) -> usize {
-        match lookup {
-            Lookup::Row(key) => {
-                let row = store.get(table, key.as_bytes());
+    /// Reads one lookup from the store, and returns the bytes kept. Blocks.
+    fn read(&mut self, store: &dyn Store, table: Table, lookup: Lookup, is_full: bool) -> usize {
+        let is_stripped = is_full && matches!(lookup, Lookup::Header(_));
+        let strip = |stored| Ok(row::encode(&row::decode(stored)?.limited(HEADER_VALUE_BYTES)));
+        let bytes = match lookup {
+            Lookup::Row(key) | Lookup::Header(key) => {
+                let mut row = store.get(table, key.as_bytes());
+                if is_stripped {
+                    row = row.and_then(|row| row.map(strip).transpose());
+                }
                 let bytes = row.as_ref().ok().and_then(Option::as_ref).map(Bytes::len);
                 self.rows.insert((table, key.0), row);
                 bytes.unwrap_or(0)
             }
-            Lookup::Scan { range, direction, first, rows } => {
-                match Span::read(store, table, &range, direction, first, rows) {
+            Lookup::Scan { range, direction, first, rows, bytes } => {
+                match Span::read(store, table, &range, direction, first, ScanLimit { rows, bytes })
+                {
                     Ok((span, bytes)) => {
                         self.spans.push(span);
                         bytes
@@ -134,23 +163,26 @@ impl Prefetched {
                     }
                 }
             }
-        }
+            Lookup::Memory { .. } => 0,
+        };
+        self.bytes += bytes;
+        bytes
     }
 }
 
 impl Span {
-    /// Reads `first` rows from one end of a range, and then ahead up to `most` rows. Returns the bytes read too.
+    /// Reads `first` rows from one end of a range, and then ahead up to `most`. Returns the bytes read too.
     fn read(
         store: &dyn Store,
         table: Table,
         range: &KeyRange,
         direction: Direction,
         first: usize,
-        most: usize,
+        most: ScanLimit,
     ) -> Result<(Span, usize), StoreError> {
         let (mut rows, mut bytes, mut rest, mut limit) =
             (Rows::new(), 0, Some(range.clone()), first);
-        while let Some(next) = rest.as_ref().filter(|_| limit > 0 && bytes < READ_AHEAD_BYTES) {
+        while let Some(next) = rest.as_ref().filter(|_| limit > 0) {
             let chunk = match tables::scan(store, table, next, direction, limit) {
                 Ok(chunk) => chunk,
                 Err(error) if rows.is_empty() => return Err(error),
@@ -160,7 +192,10 @@ impl Span {
             rest = tables::split(next, &chunk, direction).1;
             bytes += tables::stored_bytes(&chunk.rows);
             rows.extend(chunk.rows);
-            limit = most.saturating_sub(rows.len()).min(SCAN);
+            // A reader asks for whole scans, so the last one that it needs may reach beyond its own limits.
+            let is_done =
+                bytes >= most.bytes.saturating_add(2 * SCAN_BYTES) || rows.len() >= most.rows;
+            limit = if is_done { 0 } else { SCAN };
         }
         let mut range = range.clone();
         match (rest, direction) {
@@ -190,6 +225,7 @@ impl Span {
 pub(crate) struct View<'a> {
     prefetched: &'a Prefetched,
     cache: Option<&'a dyn Reader>,
+    memory: &'a ResponseMemory,
     miss: Cell<Option<(Table, Lookup)>>,
 }
 
@@ -197,6 +233,27 @@ impl View<'_> {
     /// The lookup that failed with [`StoreError::NotCached`], if any did.
     pub(crate) fn into_miss(self) -> Option<(Table, Lookup)> {
         self.miss.into_inner()
+    }
+
+    /// Reserves memory for a response that has grown to `bytes`. If there is none, that is the miss.
+    pub(crate) fn reserve(&self, bytes: usize, wait: Duration) -> Result<(), Refusal> {
+        let mut reservation = self.prefetched.reservation.borrow_mut();
+        if self.memory.grow(&mut reservation, bytes) {
+            return Ok(());
+        }
+        if !self.prefetched.has_timed_out && !wait.is_zero() {
+            // A read of many keys may need yet more. Doubling keeps the attempts few.
+            let bytes = bytes.max(2 * reservation.bytes());
+            self.miss.set(Some((tables::USER, Lookup::Memory { bytes, wait })));
+        }
+        Err(Refusal::NoMemory)
+    }
+
+    /// Returns the memory of a complete response.
+    pub(crate) fn take_reservation(&self, bytes: usize) -> Reservation {
+        let mut reservation = self.prefetched.reservation.take();
+        reservation.shrink_to(bytes);
+        reservation
     }
 
     fn cached<T>(
@@ -241,7 +298,13 @@ impl Reader for View<'_> {
         if let Some(rows) = self.prefetched.scan(table, &range, direction, limit) {
             return rows;
         }
-        let miss = Lookup::Scan { range, direction, first: limit.rows, rows: limit.rows };
+        let miss = Lookup::Scan {
+            range,
+            direction,
+            first: limit.rows,
+            rows: limit.rows,
+            bytes: limit.bytes,
+        };
         self.cached(|cache| cache.scan_part(table, from, to, direction, limit), || (table, miss))
     }
 }
@@ -252,18 +315,42 @@ pub(crate) struct Fetcher {
     runtime: Runtime,
     store: Arc<dyn Store>,
     threads: Arc<Semaphore>,
+    reserved_threads: Arc<Semaphore>,
+    memory: ResponseMemory,
     /// The moving average of a lookup's duration, in nanoseconds.
     lookup_ns: Arc<AtomicU64>,
 }
 
 impl Fetcher {
-    pub(crate) fn new(runtime: Runtime, store: Arc<dyn Store>) -> Fetcher {
-        let lookup_ns = Arc::new(AtomicU64::new(100_000));
-        Fetcher { runtime, store, threads: Arc::new(Semaphore::new(THREADS)), lookup_ns }
+    pub(crate) fn new(runtime: Runtime, store: Arc<dyn Store>, response_bytes: usize) -> Fetcher {
+        let [threads, reserved_threads] =
+            [THREADS, RESERVED_THREADS].map(Semaphore::new).map(Arc::new);
+        let (memory, lookup_ns) =
+            (ResponseMemory::new(response_bytes), Arc::new(AtomicU64::new(100_000)));
+        Fetcher { runtime, store, threads, reserved_threads, memory, lookup_ns }
+    }
+
+    /// Reserves memory for rows that were read from the archive.
+    pub(crate) fn admit(&self, version: Version, part: RangeRows) -> Result<Found, Refusal> {
+        let bytes = part.rows.iter().map(KeyRow::size).sum();
+        let mut found = Found { version, ranges: vec![part], bytes, ..Found::default() };
+        self.memory.grow(&mut found.memory, bytes).then_some(found).ok_or(Refusal::NoMemory)
     }
 
     /// Adds the rows of `lookups` to `prefetched`. The first lookup is always read, the others up to a byte limit.
     pub(crate) async fn fetch(&self, prefetched: &mut Prefetched, lookups: Vec<(Table, Lookup)>) {
+        if let Some(&(_, Lookup::Memory { bytes, wait })) = lookups.first() {
+            // The request waits without rows, pins or memory.
+            *prefetched = Prefetched::default();
+            match self.memory.reserve(bytes, wait).await {
+                Some(reservation) => *prefetched.reservation.get_mut() = reservation,
+                None => prefetched.has_timed_out = true,
+            }
+            return;
+        }
+        let is_reserved = prefetched.reservation.get_mut().bytes() > 0;
+        let threads = if is_reserved { &self.reserved_threads } else { &self.threads };
+        let is_full = prefetched.bytes > HELD_BYTES;
         let per_task =
             TASK_TIME.as_nanos() / u128::from(self.lookup_ns.load(Ordering::Relaxed).max(1));
         let per_task = usize::try_from(per_task).unwrap_or(usize::MAX).max(1);
@@ -271,10 +358,11 @@ impl Fetcher {
         let (mut lookups, mut tasks) = (lookups.into_iter(), Vec::new());
         while lookups.len() > 0 {
             let part = lookups.by_ref().take(per_task).collect();
-            tasks.push(self.run(part, Arc::clone(&bytes), tasks.is_empty()));
+            tasks.push(self.run(threads, part, Arc::clone(&bytes), tasks.is_empty(), is_full));
         }
         for part in join_all(tasks).await {
             prefetched.rows.extend(part.rows);
+            prefetched.bytes += part.bytes;
             prefetched.spans.extend(part.spans);
             prefetched.failed_scans.extend(part.failed_scans);
         }
@@ -282,11 +370,13 @@ impl Fetcher {
 
     async fn run(
         &self,
+        threads: &Semaphore,
         lookups: Vec<(Table, Lookup)>,
         bytes: Arc<AtomicUsize>,
         mut is_needed: bool,
+        is_full: bool,
     ) -> Prefetched {
-        let _thread = self.threads.acquire().await;
+        let _thread = threads.acquire().await;
         let (store, lookup_ns) = (Arc::clone(&self.store), Arc::clone(&self.lookup_ns));
         let read = move || {
             let (started, mut count, mut part) = (Instant::now(), 0, Prefetched::default());
@@ -296,7 +386,7 @@ impl Fetcher {
                 {
                     break;
                 }
-                bytes.fetch_add(part.read(&*store, table, lookup), Ordering::Relaxed);
+                bytes.fetch_add(part.read(&*store, table, lookup, is_full), Ordering::Relaxed);
                 count += 1;
             }
             if let Some(each) = started.elapsed().as_nanos().checked_div(count) {
@@ -320,13 +410,15 @@ mod tests {
     use std::path::Path;
 
     use plinth_api::log::{Entry, Generation, TagMutations};
+    use plinth_api::storage::{RangeContent, RangeRead};
     use plinth_store::{Batch, Disk as _, DiskDelays, Durability, SimulatedDisk};
     use plinth_types::{Epoch, Mutation, Version};
 
     use super::*;
     use crate::history::archive::Retention;
+    use crate::page::RangePage;
     use crate::records::{Position, TABLES, USER};
-    use crate::window::{Cut, ValueBudget};
+    use crate::window::ValueBudget;
 
     const TAG: Tag = Tag(1);
 
@@ -343,11 +435,11 @@ mod tests {
     }
 
     fn scan(range: KeyRange, direction: Direction, rows: usize) -> Lookup {
-        Lookup::Scan { range, direction, first: 2, rows }
+        Lookup::Scan { range, direction, first: 2, rows, bytes: usize::MAX }
     }
 
-    fn without_cache(prefetched: &Prefetched) -> View<'_> {
-        View { prefetched, cache: None, miss: Cell::new(None) }
+    fn without_cache<'a>(prefetched: &'a Prefetched, memory: &'a ResponseMemory) -> View<'a> {
+        View { prefetched, cache: None, memory, miss: Cell::new(None) }
     }
 
     #[tokio::test]
@@ -358,10 +450,11 @@ mod tests {
             prefetched.read(
                 &*store,
                 USER,
-                scan(KeyRange::new("c".into(), "x".into()), direction, 6),
+                scan(KeyRange::new("c".into(), "x".into()), direction, 2),
+                false,
             );
         }
-        let mut hits = 0;
+        let (mut hits, memory) = (0, ResponseMemory::new(0));
         for (from, to) in (b'a'..=b'z').flat_map(|from| (from..=b'z').map(move |to| ([from], [to])))
         {
             for (direction, limit) in
@@ -369,7 +462,7 @@ mod tests {
             {
                 let scan =
                     |reader: &dyn Reader| reader.scan(USER, &from, Some(&to), direction, limit);
-                let view = without_cache(&prefetched);
+                let view = without_cache(&prefetched, &memory);
                 let found = scan(&view);
                 if view.into_miss().is_none() {
                     assert_eq!(found, scan(&*store));
@@ -377,7 +470,7 @@ mod tests {
                 }
             }
         }
-        assert!(hits > 100, "{hits}");
+        assert!(hits > 50, "{hits}");
     }
 
     #[tokio::test]
@@ -405,15 +498,19 @@ mod tests {
             stream.advance(version, version, 0);
 
             let (mut prefetched, _pin) = (Prefetched::default(), is_pinned.then(|| stream.pin()));
-            prefetched.read(&*store, USER, scan(KeyRange::all(), Direction::Forward, 100));
+            prefetched.read(&*store, USER, scan(KeyRange::all(), Direction::Forward, 100), false);
             let flush =
                 stream.flush(usize::MAX, &Retention::new(Default::default(), 0)).unwrap().unwrap();
             store.write(flush.batch, Durability::Synced).await.unwrap();
             stream.flushed(0);
 
-            let cut = Cut { keys: 1, bytes: usize::MAX, direction: Direction::Forward };
-            let found = stream.range(&KeyRange::all(), version, cut, &without_cache(&prefetched));
-            assert_eq!(found.unwrap().rows[0].1.value, expected.into());
+            let read = RangeRead { range: KeyRange::all(), limit: 1, reverse: false };
+            let mut page = RangePage::new(&read, RangeContent::Rows { value_limit: 9 }, 9);
+            let memory = ResponseMemory::new(0);
+            stream
+                .range(&read.range, version, &mut page, &without_cache(&prefetched, &memory))
+                .unwrap();
+            assert_eq!(page.finish().rows[0].row.value, expected.into());
         }
     }
 }

@@ -1,89 +1,154 @@
 //! Reads over all of a storage's tags.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use plinth_api::storage::{KeyValue, RangeAnswer, RangeRead, ReadAnswer, ReadRequest};
-use plinth_store::{Direction, Reader};
-use plinth_types::{Key, KeyRange, Tag, Version};
+use plinth_api::storage::{
+    ROW_RESPONSE_BYTES, RangeContent, RangeRead, RangeRows, RangeRowsRequest,
+};
+use plinth_store::Reader;
+use plinth_types::{Epoch, Key, KeyRange, Row, Tag, Version};
 
 use crate::config::Limits;
+use crate::page::{COUNTED_ROWS, RangePage};
+use crate::prefetch::{Prefetched, View};
 use crate::refusal::Refusal;
-use crate::row::Row;
+use crate::response_memory::Reservation;
 use crate::stream::Stream;
-use crate::window::{Cut, RowPage};
+use crate::window::Lookup;
 
-/// Answers a read at its version, wholly or not at all.
+/// How long a read waits for memory. Each attempt reads its rows once in vain, so a short wait would add to an overload.
+const MEMORY_WAIT: Duration = Duration::from_secs(5);
+
+/// A read of keys and ranges at one version.
+#[derive(Clone, Debug)]
+pub(crate) struct Query {
+    pub(crate) epoch: Epoch,
+    pub(crate) version: Version,
+    /// Reads at the newest version that is known to be committed, if that is later.
+    pub(crate) newest: bool,
+    pub(crate) keys: Vec<Key>,
+    pub(crate) ranges: Vec<RangeRead>,
+    pub(crate) content: RangeContent,
+    /// No further key is read once the values have this size, including values that are left out.
+    pub(crate) key_bytes: usize,
+    /// A range ends with the row at which the response reaches this size.
+    pub(crate) range_bytes: usize,
+    /// False for a read of a batch, which would hold up the others if it waited.
+    pub(crate) is_patient: bool,
+}
+
+/// The result of a [`Query`].
+#[derive(Debug, Default)]
+pub(crate) struct Found {
+    pub(crate) version: Version,
+    /// The rows of the first keys; at least one if any was requested.
+    pub(crate) rows: Vec<Option<Row>>,
+    pub(crate) ranges: Vec<RangeRows>,
+    /// The size of the keys and values above.
+    pub(crate) bytes: usize,
+    pub(crate) memory: Reservation,
+}
+
+impl Found {
+    pub(crate) fn into_range(mut self) -> RangeRows {
+        self.ranges.pop().unwrap_or_default()
+    }
+}
+
+impl Query {
+    /// Creates a query without keys or ranges, which returns whole values.
+    pub(crate) fn new(epoch: Epoch, version: Version) -> Query {
+        Query {
+            epoch,
+            version,
+            newest: false,
+            keys: Vec::new(),
+            ranges: Vec::new(),
+            content: RangeContent::Rows { value_limit: u32::MAX },
+            key_bytes: ROW_RESPONSE_BYTES,
+            range_bytes: ROW_RESPONSE_BYTES,
+            is_patient: true,
+        }
+    }
+
+    /// Extends a scan that missed the cache to all that the query is likely to read.
+    pub(crate) fn widen(&self, miss: &mut Lookup, prefetched: &Prefetched) {
+        let Lookup::Scan { rows, bytes, .. } = miss else { return };
+        let (limit, limit_bytes) = match self.content {
+            RangeContent::Count => (COUNTED_ROWS, ROW_RESPONSE_BYTES),
+            RangeContent::Rows { value_limit } => {
+                let limit = self.ranges.iter().map(|range| range.limit).max().unwrap_or(0);
+                (limit, if value_limit == u32::MAX { self.range_bytes } else { ROW_RESPONSE_BYTES })
+            }
+        };
+        // Recent deletions can hide any number of rows on disk. Doubling keeps the attempts few.
+        *rows = (limit as usize + 1).max(prefetched.scanned_rows());
+        *bytes = limit_bytes.max(prefetched.bytes());
+    }
+}
+
+impl From<RangeRowsRequest> for Query {
+    fn from(request: RangeRowsRequest) -> Query {
+        let RangeRowsRequest { epoch, version, read, limit_bytes, content, .. } = request;
+        let range_bytes = ROW_RESPONSE_BYTES.min(limit_bytes as usize);
+        Query { ranges: vec![read], content, range_bytes, ..Query::new(epoch, version) }
+    }
+}
+
+/// Runs a query at its version.
 ///
 /// # Errors
 /// Any reason for which it can't be answered now; [`Refusal::Future`] may pass.
 pub(crate) fn read(
     streams: &BTreeMap<Tag, Stream>,
-    store: &dyn Reader,
-    request: &ReadRequest,
+    view: &View<'_>,
+    query: &Query,
     limits: Limits,
-) -> Result<ReadAnswer, Refusal> {
-    let asked = request.keys.len() + request.ranges.len();
+) -> Result<Found, Refusal> {
+    let asked = query.keys.len() + query.ranges.len();
     if asked > limits.read_parts {
         return Err(Refusal::TooMuch { asked, limit: limits.read_parts });
     }
-    let version = read_version(streams, request)?;
-    let mut bytes = 0;
-    let mut values = Vec::with_capacity(request.keys.len());
-    let mut last: Option<(Key, Option<Row>)> = None;
-    for key in &request.keys {
-        // Clients ask for a key's version by the name of its version row, usually right after the key.
-        let owner = key.of_version_row();
-        let (is_version, key) = (owner.is_some(), owner.unwrap_or_else(|| key.clone()));
-        let row = match last.take() {
-            Some((read, row)) if read == key => row,
-            _ => {
-                let stream =
-                    holder(streams, &key).ok_or_else(|| Refusal::WrongShard(key.clone()))?;
-                stream.readable(version)?;
-                stream.get(&key, version, store)?
-            }
-        };
-        let value = row.as_ref().and_then(|row| match is_version {
-            true => row.changed.map(Version::to_value),
-            false => Some(row.value.clone()),
-        });
-        last = Some((key, row));
-        bytes += value.as_ref().map_or(0, |value| value.0.len());
-        if bytes > limits.value_bytes {
-            return Err(Refusal::TooLarge(limits.value_bytes));
+    let version =
+        query.version.max(if query.newest { newest(streams, query)? } else { Version::ZERO });
+    let wait = if query.is_patient { MEMORY_WAIT } else { Duration::ZERO };
+    let value_limit = match query.content {
+        RangeContent::Rows { value_limit } => value_limit,
+        RangeContent::Count => 0,
+    };
+    let (mut found, mut examined) = (Found { version, ..Found::default() }, 0);
+    found.rows.reserve_exact(query.keys.len());
+    for key in &query.keys {
+        if examined >= query.key_bytes {
+            break;
         }
-        values.push(value);
+        let stream = holder(streams, key).ok_or_else(|| Refusal::WrongShard(key.clone()))?;
+        stream.readable(version)?;
+        let row = stream.get(key, version, view)?.map(|row| row.limited(value_limit));
+        examined += row.as_ref().map_or(0, Row::value_bytes);
+        found.bytes += row.as_ref().map_or(0, |row| row.value.0.len());
+        found.rows.push(row);
+        view.reserve(found.bytes, wait)?;
     }
-    let mut ranges = Vec::with_capacity(request.ranges.len());
-    for range in &request.ranges {
-        let rest = limits.read_bytes.saturating_sub(bytes);
-        let RowPage { rows, more } = read_range(streams, store, range, version, rest)?;
-        bytes += size(&rows);
-        let items = rows.into_iter().map(|(key, row)| KeyValue { key, value: row.value }).collect();
-        ranges.push(RangeAnswer { items, more });
+    for read in &query.ranges {
+        let free = query.range_bytes.min(limits.read_bytes).saturating_sub(found.bytes);
+        let mut page = RangePage::new(read, query.content, free);
+        // Each range of a full response would still get a row, and 10,000 large rows are too many.
+        if found.bytes > limits.response_bytes {
+            return Err(Refusal::TooLarge(limits.response_bytes));
+        }
+        read_range(streams, view, read, version, &mut page)?;
+        found.bytes += page.bytes();
+        found.ranges.push(page.finish());
+        view.reserve(found.bytes, wait)?;
     }
-    Ok(ReadAnswer { version, values, ranges })
-}
-
-/// Returns the version at which a request is answered.
-pub(crate) fn read_version(
-    streams: &BTreeMap<Tag, Stream>,
-    request: &ReadRequest,
-) -> Result<Version, Refusal> {
-    Ok(if request.newest {
-        newest(streams, request)?.max(request.version)
-    } else {
-        request.version
-    })
-}
-
-/// Returns the bytes of keys and values.
-pub(crate) fn size(rows: &[(Key, Row)]) -> usize {
-    rows.iter().map(|(key, row)| key.0.len() + row.value.0.len()).sum()
+    found.memory = view.take_reservation(found.bytes);
+    Ok(found)
 }
 
 /// The newest version that is known to be committed in every tag that a read is about.
-fn newest(streams: &BTreeMap<Tag, Stream>, request: &ReadRequest) -> Result<Version, Refusal> {
+fn newest(streams: &BTreeMap<Tag, Stream>, request: &Query) -> Result<Version, Refusal> {
     let mut newest: Option<Version> = None;
     let mut lower = |stream: &Stream| {
         newest = Some(newest.map_or(stream.committed(), |least| least.min(stream.committed())));
@@ -97,52 +162,39 @@ fn newest(streams: &BTreeMap<Tag, Stream>, request: &ReadRequest) -> Result<Vers
     Ok(newest.unwrap_or(Version::ZERO))
 }
 
-/// Returns the number of keys and ranges that a request reads, not counting the keys' versions.
-pub(crate) fn count(request: &ReadRequest) -> u64 {
-    let keys = request.keys.iter().filter(|key| key.of_version_row().is_none());
-    (keys.count() + request.ranges.len()) as u64
+/// Returns the number of keys and ranges that a query reads.
+pub(crate) fn count(query: &Query) -> u64 {
+    (query.keys.len() + query.ranges.len()) as u64
 }
 
-/// Returns the stream that serves a key. A key's version is in the key's own row.
+/// Returns the stream that serves a key.
 pub(crate) fn holder<'a>(streams: &'a BTreeMap<Tag, Stream>, key: &Key) -> Option<&'a Stream> {
-    let owner = key.of_version_row();
-    let key = owner.as_ref().unwrap_or(key);
     let holds = |stream: &&Stream| {
         stream.served_ranges().iter().any(|range| range.contains(key.as_bytes()))
     };
     streams.values().find(holds)
 }
 
-pub(crate) fn read_range(
+fn read_range(
     streams: &BTreeMap<Tag, Stream>,
     store: &dyn Reader,
     read: &RangeRead,
     version: Version,
-    bytes: usize,
-) -> Result<RowPage, Refusal> {
+    page: &mut RangePage,
+) -> Result<(), Refusal> {
     let mut parts = parts(streams, &read.range)?;
     for (stream, _) in &parts {
         stream.readable(version)?;
     }
-    let direction = if read.reverse {
+    if read.reverse {
         parts.reverse();
-        Direction::Reverse
-    } else {
-        Direction::Forward
-    };
-    let limit = usize::try_from(read.limit).unwrap_or(usize::MAX);
-    let mut answer = RowPage::default();
+    }
     for (stream, range) in parts {
-        let keys = limit.saturating_sub(answer.rows.len());
-        let cut = Cut { keys, bytes: bytes.saturating_sub(size(&answer.rows)), direction };
-        let part = stream.range(&range, version, cut, store)?;
-        answer.rows.extend(part.rows);
-        answer.more = part.more;
-        if answer.more {
-            break;
+        if !page.has_ended() {
+            stream.range(&range, version, page, store)?;
         }
     }
-    Ok(answer)
+    Ok(())
 }
 
 /// The parts of a range by who holds them, in order. All of it must be held.

@@ -12,10 +12,10 @@ use plinth_system_config::{DecodeError, Recorded, keys};
 use plinth_types::{Epoch, Key, Tag, Value, Version};
 use serde::{Deserialize, Serialize};
 
+use crate::compat::row_store::CURSOR;
 use crate::copy::{CopyRecord, Copying};
 use crate::history::archive::Archive;
 use crate::refusal::Refusal;
-use crate::row_store::CURSOR;
 use crate::tables::{Base as _, OnDisk, split};
 pub use crate::tables::{META, SYSTEM, TABLES, USER};
 

@@ -110,6 +110,9 @@ pub enum Refusal {
     /// Too many requests wait.
     #[error("{0} requests are already waiting for a version or for the disk")]
     Waiting(usize),
+    /// The memory for responses is taken.
+    #[error("too many large values are being read at once; retry shortly")]
+    NoMemory,
     /// Too many watches wait.
     #[error("{0} watches wait already: watch fewer keys, or try again later")]
     Watches(usize),
@@ -155,9 +158,10 @@ impl Refusal {
             | Refusal::OtherStore { .. }
             | Refusal::NoCopy(_) => ErrorCode::WrongShard,
             Refusal::TooMuch { .. } | Refusal::TooLarge(_) => ErrorCode::LimitExceeded,
-            Refusal::Waiting(_) | Refusal::Watches(_) | Refusal::Store(StoreError::NotCached) => {
-                ErrorCode::Overloaded
-            }
+            Refusal::Waiting(_)
+            | Refusal::NoMemory
+            | Refusal::Watches(_)
+            | Refusal::Store(StoreError::NotCached) => ErrorCode::Overloaded,
             Refusal::Store(StoreError::Full { .. }) => ErrorCode::DiskFull,
             Refusal::DamagedConfig(_)
             | Refusal::Store(

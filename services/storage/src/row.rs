@@ -1,60 +1,84 @@
-//! A key's row: its value, and the version of its last change.
+//! The stored form of a [`Row`] in the table `user`: a byte of flags, the fields that the flags name, and the value.
 //!
-//! In the table `user` a row is a byte of flags, the fields that the flags name, and the value. The only field so far
-//! is the version, in eight bytes, big endian. Later fields can be added without rewriting any row.
+//! | flag | field | bytes, big endian | without the flag | format level |
+//! |---|---|---|---|---|
+//! | 1 | `changed` | 8 | unknown | 9 |
+//! | 2 | `created` | 8 | equal to `changed` | 13 |
+//! | 4 | `count` | 8 | 1 | 13 |
+//! | 8 | `lease` | 16 | none | 13 |
+//! | 16 | `created` is unknown, although `changed` is known | 0 | | 13 |
+//!
+//! Defaults are omitted, so a row that is written below level 13 has the form that earlier releases read.
 
-use bytes::{BufMut as _, Bytes};
+use bytes::{Buf as _, BufMut as _, Bytes};
 use plinth_store::StoreError;
-use plinth_types::{Value, Version};
-use serde::{Deserialize, Serialize};
+use plinth_types::{LeaseId, Row, Value, Version};
 
-const HAS_VERSION: u8 = 1;
+const CHANGED: u8 = 1;
+const CREATED: u8 = 2;
+const COUNT: u8 = 4;
+const LEASE: u8 = 8;
+const CREATED_UNKNOWN: u8 = 16;
+/// Four bytes with the length of a value that was left out. Only prefetched rows have this; it is never written.
+const OMITTED: u8 = 128;
 
-/// A key's value with its header.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Row {
-    /// The value.
-    pub value: Value,
-    /// The version that wrote the value. System keys have none, nor have keys last written below format level 7.
-    pub changed: Option<Version>,
+fn header_bytes(flags: u8) -> usize {
+    let fields = [(CHANGED, 8), (CREATED, 8), (COUNT, 8), (LEASE, 16), (OMITTED, 4)];
+    1 + fields.iter().filter(|(flag, _)| flags & flag != 0).map(|(_, bytes)| bytes).sum::<usize>()
 }
 
-impl Row {
-    /// Returns the stored form.
-    #[must_use]
-    pub fn encode(&self) -> Bytes {
-        let header = if self.changed.is_some() { 9 } else { 1 };
-        let mut bytes = Vec::with_capacity(header + self.value.0.len());
-        bytes.put_u8(if self.changed.is_some() { HAS_VERSION } else { 0 });
-        if let Some(changed) = self.changed {
-            bytes.put_u64(changed.0);
-        }
-        bytes.put_slice(self.value.as_bytes());
-        bytes.into()
+/// Returns the stored form of a row.
+#[must_use]
+pub fn encode(row: &Row) -> Bytes {
+    let Row { value, changed, created, count, lease, omitted_bytes } = row;
+    let flag = |flag: u8, is_set: bool| if is_set { flag } else { 0 };
+    let flags = flag(CHANGED, changed.is_some())
+        | flag(if created.is_some() { CREATED } else { CREATED_UNKNOWN }, created != changed)
+        | flag(COUNT, *count != 1)
+        | flag(LEASE, lease.is_some())
+        | flag(OMITTED, *omitted_bytes > 0);
+    let mut bytes = Vec::with_capacity(header_bytes(flags) + value.0.len());
+    bytes.put_u8(flags);
+    let created = created.filter(|_| flags & CREATED != 0);
+    changed.iter().chain(&created).for_each(|version| bytes.put_u64(version.0));
+    if flags & COUNT != 0 {
+        bytes.put_u64(*count);
     }
+    lease.iter().for_each(|lease| bytes.put_u128(lease.0));
+    if flags & OMITTED != 0 {
+        bytes.put_u32(*omitted_bytes);
+    }
+    bytes.put_slice(value.as_bytes());
+    bytes.into()
+}
 
-    /// Returns the length of the value in a stored row.
-    pub(crate) fn value_bytes(stored: &[u8]) -> usize {
-        stored.len().saturating_sub(if stored.first() == Some(&HAS_VERSION) { 9 } else { 1 })
+/// Parses a stored row without copying the value.
+///
+/// # Errors
+/// [`StoreError::Corrupt`] if the header is invalid.
+pub fn decode(mut bytes: Bytes) -> Result<Row, StoreError> {
+    let known = CHANGED | CREATED | COUNT | LEASE | CREATED_UNKNOWN | OMITTED;
+    if !bytes
+        .first()
+        .is_some_and(|flags| flags & !known == 0 && header_bytes(*flags) <= bytes.len())
+    {
+        let detail = "a row has an invalid header".to_owned();
+        return Err(StoreError::Corrupt { path: "table user".to_owned(), detail });
     }
+    let flags = bytes.get_u8();
+    let has = |flag: u8| flags & flag != 0;
+    let changed = has(CHANGED).then(|| Version(bytes.get_u64()));
+    let created = has(CREATED).then(|| Version(bytes.get_u64()));
+    let created = created.or(changed).filter(|_| !has(CREATED_UNKNOWN));
+    let count = if has(COUNT) { bytes.get_u64() } else { 1 };
+    let lease = has(LEASE).then(|| LeaseId(bytes.get_u128()));
+    let omitted_bytes = if has(OMITTED) { bytes.get_u32() } else { 0 };
+    Ok(Row { value: Value(bytes), changed, created, count, lease, omitted_bytes })
+}
 
-    /// Parses the stored form without copying the value.
-    ///
-    /// # Errors
-    /// [`StoreError::Corrupt`] if the header is invalid.
-    pub fn decode(bytes: &Bytes) -> Result<Row, StoreError> {
-        let (changed, header) = match **bytes {
-            [0, ..] => (None, 1),
-            [HAS_VERSION, a, b, c, d, e, f, g, h, ..] => {
-                (Some(Version(u64::from_be_bytes([a, b, c, d, e, f, g, h]))), 9)
-            }
-            _ => {
-                let detail = "a row has an invalid header".to_owned();
-                return Err(StoreError::Corrupt { path: "table user".to_owned(), detail });
-            }
-        };
-        Ok(Row { value: Value(bytes.slice(header..)), changed })
-    }
+/// Returns the length of the value in a stored row.
+pub(crate) fn value_bytes(stored: &[u8]) -> usize {
+    stored.len().saturating_sub(stored.first().map_or(0, |flags| header_bytes(*flags)))
 }
 
 #[cfg(test)]
@@ -63,15 +87,23 @@ mod tests {
 
     #[test]
     fn the_stored_form_is_pinned() {
-        for (changed, stored) in
-            [(None, &b"\0v"[..]), (Some(Version(258)), b"\x01\0\0\0\0\0\0\x01\x02v")]
-        {
-            let row = Row { value: "v".into(), changed };
-            assert_eq!(row.encode(), stored);
-            assert_eq!(Row::decode(&row.encode()), Ok(row));
+        let number = |number: u64| number.to_be_bytes().to_vec();
+        let plain = Row::new("v".into(), Some(Version(258)));
+        let full =
+            Row { created: Some(Version(7)), count: 3, lease: Some(LeaseId(9)), ..plain.clone() };
+        for (row, header) in [
+            (Row::new("v".into(), None), vec![vec![0]]),
+            (plain.clone(), vec![vec![1], number(258)]),
+            (Row { created: None, count: 2, ..plain }, vec![vec![21], number(258), number(2)]),
+            (full, vec![vec![15], number(258), number(7), number(3), number(0), number(9)]),
+        ] {
+            assert_eq!(encode(&row), [header.concat(), b"v".to_vec()].concat());
+            assert_eq!(value_bytes(&encode(&row)), 1);
+            assert_eq!(decode(encode(&row.clone().limited(0))), Ok(row.clone().limited(0)));
+            assert_eq!(decode(encode(&row)), Ok(row));
         }
-        for invalid in [&b""[..], b"\x01short", b"\x02"] {
-            assert!(Row::decode(&Bytes::from_static(invalid)).is_err());
+        for invalid in [&b""[..], b"\x01short", b"\x02", b"\x20"] {
+            assert!(decode(Bytes::from_static(invalid)).is_err());
         }
     }
 }

@@ -10,7 +10,7 @@ use plinth_store::{Batch, Change};
 use plinth_system_config::BOUNDARY_BYTES;
 use plinth_types::{Key, KeyRange, SYSTEM_KEYSPACE};
 
-use crate::row::Row;
+use crate::row;
 use crate::tables::USER;
 
 /// Room for about 40,000 short keys, which measures an eighth of the data to within 2 %.
@@ -38,7 +38,7 @@ fn hash(key: &[u8]) -> u32 {
 }
 
 fn size(key: &[u8], row: &bytes::Bytes) -> u64 {
-    (key.len() + Row::value_bytes(row)) as u64
+    (key.len() + row::value_bytes(row)) as u64
 }
 
 fn is_sampled(hash: u32, size: u64, unit: u64) -> bool {
@@ -149,7 +149,7 @@ impl Sample {
 
 #[cfg(test)]
 mod tests {
-    use plinth_types::{Tag, Value, Version};
+    use plinth_types::{Row, Tag, Value, Version};
 
     use super::*;
     use crate::tables::{delete_keys, put_row};
@@ -159,7 +159,7 @@ mod tests {
     }
 
     fn write(sample: &mut Sample, numbers: std::ops::Range<u32>, value_bytes: usize) {
-        let row = Row { value: Value::from(vec![0; value_bytes]), changed: Some(Version(1)) };
+        let row = Row::new(Value::from(vec![0; value_bytes]), Some(Version(1)));
         let mut batch = Batch::new();
         numbers.for_each(|number| put_row(&mut batch, Tag(1), key(number), row.clone()));
         sample.apply(&batch);

@@ -19,10 +19,10 @@ use plinth_store::{Disk, StoreError};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
+use crate::compat::row_store::RowStore;
 use crate::config::Config;
 use crate::driver::{Command, Driver};
 use crate::records::{self, Found, ReadError, TABLES};
-use crate::row_store::RowStore;
 
 /// The check of `/readyz` that says whether the store is open.
 const CHECK: &str = "store";

@@ -27,7 +27,7 @@ use crate::pins::Pins;
 use crate::records::Position;
 use crate::refusal::Breach;
 use crate::tables::{self, OnDisk};
-use crate::window::{Changes, Commit, ValueBudget, Window};
+use crate::window::{Changes, Commit, Header, ValueBudget, Window};
 
 /// Bytes of committed changes that are kept in memory for watchers.
 const RECENT_BYTES: usize = 32 << 20;
@@ -41,6 +41,8 @@ pub struct Faults {
     pub no_range_floors: bool,
     /// A retired tag answers reads as if it still had every change.
     pub serves_retired: bool,
+    /// A write ignores the header of the row that it replaces.
+    pub skips_old_header: bool,
     /// No fault: few changes stay in memory, and the archive has small segments and chunks.
     pub short_history: bool,
 }
@@ -96,19 +98,24 @@ pub struct Stream {
     /// The epoch of the last term, which the versions in memory belong to.
     last_epoch: Epoch,
     is_released: bool,
+    /// The state that the store holds.
     durable: Position,
+    /// The state after the write in flight.
     writing: Option<Position>,
+    /// Everything up to here is applied.
     version: Version,
+    /// No recovery drops a version up to here. It may be above `version`.
     known_committed: Version,
+    /// The oldest version that the window serves.
     oldest: Version,
     window: Window,
     pins: Pins,
     /// The copy that it is taken from, until that is whole.
     copy: Option<Copying>,
-    /// What was committed lately, up to `told`.
+    /// What was committed lately, up to `recorded`.
     recent: Recent,
     recent_bytes: usize,
-    told: Version,
+    recorded: Version,
     archive: Archive,
     /// Some history has expired, so a flush is due even without new versions.
     must_expire: bool,
@@ -142,7 +149,7 @@ impl Stream {
             archive: Archive::empty(durable.version),
             must_expire: false,
             faults: Faults::default(),
-            told: durable.version,
+            recorded: durable.version,
             rows: None,
         }
     }
@@ -182,7 +189,7 @@ impl Stream {
         self.version = self.durable.version;
         self.known_committed = self.durable.version;
         self.oldest = newest;
-        (self.recent, self.told, self.rows) = (Recent::since(newest), newest, None);
+        (self.recent, self.recorded, self.rows) = (Recent::since(newest), newest, None);
         (self.archive, self.must_expire) = (Archive::empty(newest), false);
         self.copy = (!copy.is_whole_at(applied.version)).then_some(copy);
     }
@@ -406,19 +413,25 @@ impl Stream {
         let mut rows = self.rows.map_or_else(|| KeptRows::read(&base, self.is_partial()), Ok)?;
         self.rows = Some(rows);
         for (version, mutations) in transactions(entry, self.tag) {
-            let mutations = applied(version, mutations, &self.scope(version), &mut rows);
+            let scope = self.scope(version);
+            let mutations = applied(version, mutations, &scope, &mut rows);
+            let lease_rows = (entry.row_fields && rows.leases).then(|| scope.unsettled());
+            let header = match () {
+                () if entry.row_fields && !self.faults.skips_old_header => Header::Full,
+                () if rows.versions_since.is_some_and(|since| since < version) => Header::Version,
+                () => Header::Empty,
+            };
             let commit = Commit {
                 epoch: entry.epoch,
                 version,
                 mutations: &mutations,
-                versions_since: rows.versions_since,
+                header,
+                lease_rows: lease_rows.as_ref(),
                 records_system_keys: rows.backups,
                 ends_batch: version == entry.version || self.faults.flush_inside_batch,
             };
             let applied = self.window.apply(&base, commit, &mut room);
-            for damaged in applied.inspect_err(|_| self.window.drop_above(self.version))? {
-                self.archive.raise_range_floor(&KeyRange::single(&damaged), version);
-            }
+            applied.inspect_err(|_| self.window.drop_above(self.version))?;
         }
         self.rows = Some(rows);
         self.version = entry.version;
@@ -436,11 +449,22 @@ impl Stream {
         self.version = self.version.max(end);
         self.known_committed = self.known_committed.max(known_committed);
         let committed = self.committed();
-        if committed > self.told {
-            self.recent.add(self.window.take_changes(self.told, committed));
-            self.told = committed;
+        if committed > self.recorded {
+            self.recent.add(self.window.take_changes(self.recorded, committed));
+            self.recorded = committed;
         }
         self.evict(window_bytes);
+    }
+
+    fn assert_invariants(&self) {
+        // A copy in progress mixes versions, so no order holds yet.
+        if self.copy.is_none() {
+            debug_assert!(self.durable.version <= self.version, "flushed an unapplied version");
+            debug_assert!(
+                self.durable.version <= self.known_committed,
+                "flushed an uncommitted version"
+            );
+        }
     }
 
     /// Everything up to here is applied and known to be committed.
@@ -495,6 +519,7 @@ impl Stream {
         }
         self.oldest = self.oldest.max(oldest);
         self.window.evict(self.oldest.min(ceiling));
+        self.assert_invariants();
     }
 }
 

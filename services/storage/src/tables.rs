@@ -1,9 +1,9 @@
 //! The tables of a storage's store, and typed reads of the keys in them.
 
 use plinth_store::{Batch, Direction, Reader, Rows, ScanLimit, Scanned, StoreError, Table};
-use plinth_types::{KEY_LIMIT, Key, KeyRange, Tag, Value};
+use plinth_types::{KEY_LIMIT, Key, KeyRange, Row, Tag, Value};
 
-use crate::row::Row;
+use crate::row;
 
 /// Keys of the system shard, with bare values.
 pub const SYSTEM: Table = "system";
@@ -37,8 +37,9 @@ pub(crate) fn delete_keys(batch: &mut Batch, tag: Tag, range: &KeyRange) {
 
 /// Adds the write of one of a tag's keys.
 pub(crate) fn put_row(batch: &mut Batch, tag: Tag, key: Key, row: Row) {
+    assert!(!row.is_value_omitted(), "a row would be stored without its value");
     let table = table(tag);
-    batch.put(table, key.0, if table == USER { row.encode() } else { row.value.0 });
+    batch.put(table, key.0, if table == USER { row::encode(&row) } else { row.value.0 });
 }
 
 /// The keys on disk.
@@ -73,8 +74,8 @@ pub struct OnDisk<'a> {
 impl OnDisk<'_> {
     fn row(&self, bytes: bytes::Bytes) -> Result<Row, StoreError> {
         match self.table {
-            USER => Row::decode(&bytes),
-            _ => Ok(Row { value: Value(bytes), changed: None }),
+            USER => row::decode(bytes),
+            _ => Ok(Row::new(Value(bytes), None)),
         }
     }
 }

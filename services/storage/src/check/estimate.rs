@@ -14,7 +14,6 @@ use plinth_types::{Key, KeyRange};
 use super::CheckCommand;
 use super::scan::Reader;
 use crate::driver::Command;
-use crate::reads;
 use crate::records::USER;
 use crate::refusal::Refusal;
 
@@ -101,12 +100,12 @@ async fn read_sample(
     has_version_rows: bool,
 ) -> Result<DataSize, Failure> {
     let rows = reader.page(range, SAMPLE_KEYS).await?.rows;
-    let leases = match reader.read(rows.iter().map(|(key, _)| key.lease_row()).collect()).await {
-        Ok(answer) => answer.values.iter().flatten().count(),
+    let leases = match reader.read(rows.iter().map(|it| it.key.lease_row()).collect()).await {
+        Ok(answer) => answer.rows.iter().flatten().count(),
         Err(Failure(problem)) if problem.code == ErrorCode::WrongShard => 0,
         Err(failure) => return Err(failure),
     };
-    let versions = rows.iter().filter(|(_, row)| has_version_rows && row.changed.is_some()).count();
-    let (keys, bytes) = (rows.len() as u64, reads::size(&rows) as u64);
+    let versions = rows.iter().filter(|it| has_version_rows && it.row.changed.is_some()).count();
+    let (keys, bytes) = (rows.len() as u64, rows.iter().map(|it| it.size() as u64).sum());
     Ok(DataSize { keys, bytes, rows: keys + (leases + versions) as u64 })
 }

@@ -1,15 +1,14 @@
 //! Reads a range in small pages and hashes it.
 
 use plinth_api::check::{CHECKSUM_ROWS, Checksum, DataSize};
-use plinth_api::storage::{RangeRead, ReadAnswer, ReadRequest};
+use plinth_api::storage::{RangeRead, RangeRows};
 use plinth_service::Failure;
-use plinth_types::{Epoch, Key, KeyRange, Version};
+use plinth_types::{Epoch, Key, KeyRange, KeyRow, Row, Value, Version};
 
 use crate::driver::Command;
 use crate::http::Handle;
-use crate::row::Row;
-use crate::row_reads;
-use crate::window::RowPage;
+use crate::reads::{Found, Query};
+use crate::row;
 
 /// A checksum's byte limit is its row limit times this.
 const BYTES_PER_ROW: u64 = 256;
@@ -27,18 +26,19 @@ pub(super) struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    fn request(&self, keys: Vec<Key>, ranges: Vec<RangeRead>) -> ReadRequest {
+    fn request(&self, keys: Vec<Key>, ranges: Vec<RangeRead>) -> Query {
         let (version, newest) = (self.version.unwrap_or_default(), self.version.is_none());
-        ReadRequest { epoch: self.epoch, version, newest, keys, ranges }
+        Query { newest, keys, ranges, ..Query::new(self.epoch, version) }
     }
 
-    pub(super) async fn read(&self, keys: Vec<Key>) -> Result<ReadAnswer, Failure> {
+    pub(super) async fn read(&self, keys: Vec<Key>) -> Result<Found, Failure> {
         self.handle.ask(|reply| Command::Read(self.request(keys, Vec::new()), reply)).await
     }
 
-    pub(super) async fn page(&self, range: KeyRange, limit: u32) -> Result<RowPage, Failure> {
+    pub(super) async fn page(&self, range: KeyRange, limit: u32) -> Result<RangeRows, Failure> {
         let ranges = vec![RangeRead { range, limit, reverse: false }];
-        row_reads::rows(self.handle, self.request(Vec::new(), ranges)).await
+        let query = self.request(Vec::new(), ranges);
+        self.handle.ask(|reply| Command::Read(query, reply)).await.map(Found::into_range)
     }
 
     /// Hashes the first rows of a range. The limits are tested after each row, so the result does not depend on where
@@ -53,8 +53,14 @@ impl Reader<'_> {
         let mut page_rows = FIRST_PAGE_ROWS;
         loop {
             let page = self.page(range.clone(), page_rows.min(limit - size.rows) as u32).await?;
-            for (key, Row { value, changed }) in &page.rows {
+            for KeyRow { key, row } in &page.rows {
+                let Row { value, changed, .. } = row;
                 crc = crc32c::crc32c_append(crc, &changed.unwrap_or_default().0.to_be_bytes());
+                // Default fields are left out, so that the checksum agrees with those of releases without them.
+                if !row.has_default_fields() {
+                    let header = row::encode(&Row { value: Value::default(), ..row.clone() });
+                    crc = crc32c::crc32c_append(crc, &header);
+                }
                 for part in [key.as_bytes(), value.as_bytes()] {
                     crc = crc32c::crc32c_append(crc, &(part.len() as u64).to_be_bytes());
                     crc = crc32c::crc32c_append(crc, part);
@@ -70,8 +76,8 @@ impl Reader<'_> {
                     return Ok(Checksum { crc, size, next: Some(key.successor()) });
                 }
             }
-            match page.rows.last().filter(|_| page.more) {
-                Some((last, _)) => range.from = last.successor(),
+            match page.rest {
+                Some(rest) => range = rest,
                 None => return Ok(Checksum { crc, size, next: None }),
             }
             page_rows = (PAGE_BYTES * size.rows / hashed.max(1)).clamp(1, PAGE_ROWS);

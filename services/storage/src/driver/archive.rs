@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use plinth_api::common::DiskSpace;
-use plinth_api::storage::{ChangesAnswer, ChangesRequest, HistoryLimits, PastRead, PastRows};
+use plinth_api::storage::{ChangesRequest, HistoryLimits, RangeRows, RangeRowsRequest, RowChanges};
 use plinth_service::{Failure, Reply};
 use plinth_store::StoreError;
 use plinth_types::{KeyRange, Tag};
@@ -13,11 +13,12 @@ use tokio::time::Instant;
 
 use super::Driver;
 use super::disk_reads::DiskRead;
+use crate::compat::row_store::RowStore;
 use crate::history::archive::Retention;
 use crate::history::reader::ArchiveRead;
-use crate::reads;
+use crate::page::RangePage;
+use crate::reads::{self, Found};
 use crate::refusal::Refusal;
-use crate::row_store::RowStore;
 use crate::stream::Stream;
 
 /// Threads that read the archive at a time. Few, so that old reads leave the disk to current ones.
@@ -27,8 +28,8 @@ const RETENTION_CHECK: Duration = Duration::from_secs(1);
 
 /// A read of the archive that has finished, with the segments that it was given.
 pub(super) enum Archived {
-    Rows(PastRead, Reply<PastRows>, ArchiveRead, Result<PastRows, StoreError>),
-    Changes(ChangesRequest, Reply<ChangesAnswer>, Result<ChangesAnswer, StoreError>),
+    Rows(RangeRowsRequest, Reply<Found>, ArchiveRead, Result<RangeRows, StoreError>),
+    Changes(ChangesRequest, Reply<RowChanges>, Result<RowChanges, StoreError>),
 }
 
 impl Driver {
@@ -84,7 +85,7 @@ impl Driver {
         reads::holder(&self.streams, &first).filter(holds_all).ok_or(Refusal::WrongShard(first))
     }
 
-    fn plan_past(&self, request: &PastRead) -> Result<ArchiveRead, Refusal> {
+    fn plan_past(&self, request: &RangeRowsRequest) -> Result<ArchiveRead, Refusal> {
         self.fence.serves(request.epoch)?;
         let range = &request.read.range;
         let stream = self.stream_of(std::slice::from_ref(range))?;
@@ -105,7 +106,7 @@ impl Driver {
         Ok(if waiting < self.limits.waiting / 2 { plan } else { Err(Refusal::Waiting(waiting)) }?)
     }
 
-    pub(super) fn read_past(&mut self, request: PastRead, reply: Reply<PastRows>) {
+    pub(super) fn read_past(&mut self, request: RangeRowsRequest, reply: Reply<Found>) {
         let plan = match self.admit(self.plan_past(&request)) {
             Ok(plan) => plan,
             Err(failure) => return drop(reply.send(Err(failure))),
@@ -113,7 +114,8 @@ impl Driver {
         let is_unchecked = self.context.runtime().fault("storage.old_row_unchecked");
         self.context.runtime().mark("storage.past_read");
         self.read_archive(move |store| {
-            let result = ArchiveRead { is_unchecked, ..plan.clone() }.range(store, &request.read);
+            let page = RangePage::new(&request.read, request.content, request.limit_bytes as usize);
+            let result = ArchiveRead { is_unchecked, ..plan.clone() }.range(store, page);
             Archived::Rows(request, reply, plan, result)
         });
     }
@@ -121,7 +123,7 @@ impl Driver {
     pub(super) fn read_archived_changes(
         &mut self,
         request: ChangesRequest,
-        reply: Reply<ChangesAnswer>,
+        reply: Reply<RowChanges>,
     ) {
         let plan = match self.admit(self.plan_changes(&request)) {
             Ok(plan) => plan,
@@ -151,7 +153,10 @@ impl Driver {
             Archived::Rows(request, reply, plan, result) => match self.plan_past(&request) {
                 // A row that was just replaced may be in a segment that the read did not know.
                 Ok(now) if now != plan && !reply.is_closed() => self.read_past(request, reply),
-                now => drop(reply.send(now.and_then(|_| Ok(result?)).map_err(Failure::from))),
+                now => {
+                    let found = now.and_then(|_| self.fetcher.admit(request.version, result?));
+                    drop(reply.send(found.map_err(Failure::from)));
+                }
             },
             // The feed stops at the version that was durable when it began, so only expiry matters.
             Archived::Changes(request, reply, result) => {
@@ -167,8 +172,9 @@ impl Driver {
                             reply,
                         );
                     }
-                    result => self
-                        .send_changes(reply, result.map(|it| ChangesAnswer { more: true, ..it })),
+                    result => {
+                        self.send_changes(reply, result.map(|it| RowChanges { more: true, ..it }))
+                    }
                 }
             }
         }

@@ -104,6 +104,7 @@ impl Driver {
             no_range_floors: runtime.fault("storage.clear_without_floor"),
             short_history: runtime.fault("storage.short_history"),
             serves_retired: end.is_some() && runtime.fault("storage.parent_serves"),
+            skips_old_header: self.context.runtime().fault("storage.skips_old_header"),
             ..stream.faults
         };
         if runtime.fault("storage.keep_void") {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use plinth_api::storage::{Page, ReadAnswer, ReadRequest, Size, SizeRequest};
+use plinth_api::storage::Page;
 use plinth_service::{Exit, Reply};
 use plinth_store::Table;
 use tokio::time::Instant;
@@ -14,14 +14,13 @@ use super::log_stream::Apply;
 use super::measurements::SamplePage;
 use super::{Driver, Watch};
 use crate::prefetch::Prefetched;
+use crate::reads::{Found, Query};
 use crate::refusal::Refusal;
-use crate::window::{Lookup, RowPage};
+use crate::window::Lookup;
 
 /// A request that missed the cache.
 pub(super) enum Suspended {
-    Read(ReadRequest, Reply<ReadAnswer>, Instant),
-    Rows(ReadRequest, Reply<RowPage>),
-    Size(SizeRequest, Reply<Size>),
+    Read(Query, Reply<Found>, Instant),
     Watch(Watch, Instant),
     Apply(Apply),
 }
@@ -49,8 +48,6 @@ impl Driver {
         let request = match request {
             request if waiting < self.limits.waiting => request,
             Suspended::Read(_, reply, _) => return drop(reply.send(Err(overloaded()))),
-            Suspended::Rows(_, reply) => return drop(reply.send(Err(overloaded()))),
-            Suspended::Size(_, reply) => return drop(reply.send(Err(overloaded()))),
             Suspended::Watch((_, reply), _) => return drop(reply.send(Err(overloaded()))),
             request @ Suspended::Apply(_) => request,
         };
@@ -91,8 +88,6 @@ impl Driver {
             Suspended::Read(request, reply, deadline) => {
                 self.try_read(request, reply, deadline, prefetched)
             }
-            Suspended::Rows(request, reply) => self.rows(request, reply, prefetched),
-            Suspended::Size(request, reply) => self.size(request, reply, prefetched),
             Suspended::Watch(watch, deadline) => self.try_watch(watch, deadline, prefetched),
             Suspended::Apply(apply) => return self.apply(apply, prefetched),
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use plinth_api::storage::{ChangesAnswer, ChangesRequest};
+use plinth_api::storage::{ChangesRequest, RowChanges};
 use plinth_service::{Failure, Reply};
 use plinth_types::{Key, KeyRange};
 use tokio::time::Instant;
@@ -17,14 +17,14 @@ const CATCH_UP: Duration = Duration::from_millis(500);
 /// A request that waits for a change.
 pub(super) struct Follower {
     request: ChangesRequest,
-    reply: Reply<ChangesAnswer>,
+    reply: Reply<RowChanges>,
     deadline: Instant,
     /// True once the request's own wait is over.
     is_catching_up: bool,
 }
 
 impl Driver {
-    pub(super) fn follow_changes(&mut self, request: ChangesRequest, reply: Reply<ChangesAnswer>) {
+    pub(super) fn follow_changes(&mut self, request: ChangesRequest, reply: Reply<RowChanges>) {
         if self.followers.len() >= self.limits.watches {
             let refusal = Refusal::Watches(self.limits.watches);
             return drop(reply.send(Err(refusal.into())));
@@ -40,7 +40,7 @@ impl Driver {
             (follower.is_catching_up, follower.deadline) = (true, now + CATCH_UP);
         }
         let Follower { request, deadline, is_catching_up, .. } = &follower;
-        let waits_on = |answer: &ChangesAnswer| {
+        let waits_on = |answer: &RowChanges| {
             let is_current = *is_catching_up && answer.version >= request.read_version;
             answer.changes.is_empty() && now < *deadline && !is_current
         };
@@ -62,8 +62,8 @@ impl Driver {
 
     pub(super) fn send_changes(
         &self,
-        reply: Reply<ChangesAnswer>,
-        mut result: Result<ChangesAnswer, Refusal>,
+        reply: Reply<RowChanges>,
+        mut result: Result<RowChanges, Refusal>,
     ) {
         if let Ok(answer) = &mut result
             && self.context.runtime().fault("storage.feed_skips_change")
@@ -76,7 +76,7 @@ impl Driver {
     /// Returns the changes known to be committed. With `catch_up`, an empty response extends to the request's read
     /// version if the stream has applied it. On a quiet cluster that is the closing empty batch, and no later batch
     /// reports it as committed.
-    fn changes(&self, request: &ChangesRequest, catch_up: bool) -> Result<ChangesAnswer, Refusal> {
+    fn changes(&self, request: &ChangesRequest, catch_up: bool) -> Result<RowChanges, Refusal> {
         let ChangesRequest { epoch, ranges, after, read_version, .. } = request;
         self.fence.serves(*epoch)?;
         let stream = self.stream_of(ranges)?;

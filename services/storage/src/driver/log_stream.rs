@@ -143,7 +143,7 @@ impl Driver {
             return Ok(());
         };
         let (before, started_at) = (stream.committed(), stream.version());
-        let view = prefetched.over(&*self.store, self.context.runtime());
+        let view = prefetched.over(&self.fetcher);
         while let Some(entry) = apply.entries.front() {
             // What is left is pulled again once there is room: a small entry can make for large values.
             if stream.is_full(window_bytes, known_committed) {

@@ -10,7 +10,6 @@
 
 use std::collections::BTreeMap;
 
-use plinth_api::storage::ReadRequest;
 use plinth_types::{Tag, Version};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -68,7 +67,7 @@ impl Pulls {
 
 impl Driver {
     /// Records a read. Clients put the keys of only one shard in a request.
-    pub(super) fn note_read(&mut self, request: &ReadRequest, now: Instant) {
+    pub(super) fn note_read(&mut self, request: &reads::Query, now: Instant) {
         let first = request.keys.first().or(request.ranges.first().map(|read| &read.range.from));
         let Some(tag) = first.and_then(|key| reads::holder(&self.streams, key)).map(|it| it.tag())
         else {

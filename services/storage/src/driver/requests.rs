@@ -2,38 +2,24 @@
 
 use std::time::Duration;
 
-use plinth_api::storage::{
-    RangeRead, ReadAnswer, ReadRequest, ShardConfig, ShardConfigQuery, Size, SizeRequest,
-    WatchAnswer, WatchRequest,
-};
+use plinth_api::storage::{ShardConfig, ShardConfigQuery, WatchAnswer, WatchRequest};
 use plinth_service::{Failure, Reply};
-use plinth_store::{Reader, Table};
+use plinth_store::Reader;
 use plinth_types::{Key, Tag, Version};
 use tokio::time::Instant;
 
 use super::disk_reads::Suspended;
 use super::{Driver, LONGEST_WAIT, Watch};
-use crate::config::Limits;
 use crate::prefetch::Prefetched;
-use crate::reads;
+use crate::reads::{self, Found, Query};
 use crate::records::{self, Position};
 use crate::refusal::Refusal;
 use crate::stream::Stream;
 use crate::tables;
-use crate::window::{Lookup, RowPage};
-
-/// Keys and bytes that are counted at a time: others wait for as long as that takes.
-const COUNTED_KEYS: u32 = 10_000;
-const COUNTED_BYTES: usize = 1 << 20;
 
 impl Driver {
     /// Answers a read, or lets it wait until its deadline.
-    pub(super) fn read(
-        &mut self,
-        mut request: ReadRequest,
-        reply: Reply<ReadAnswer>,
-        deadline: Instant,
-    ) {
+    pub(super) fn read(&mut self, mut request: Query, reply: Reply<Found>, deadline: Instant) {
         if self.context.runtime().fault("storage.read_too_early") {
             let applied = self.streams.values().map(Stream::version).max().unwrap_or_default();
             request.version = request.version.min(applied);
@@ -44,22 +30,24 @@ impl Driver {
 
     pub(super) fn try_read(
         &mut self,
-        request: ReadRequest,
-        reply: Reply<ReadAnswer>,
+        request: Query,
+        reply: Reply<Found>,
         deadline: Instant,
         prefetched: Prefetched,
     ) {
-        let read = |view: &dyn Reader| reads::read(&self.streams, view, &request, self.limits);
-        let result = match self.read_rows(&request, &prefetched, read) {
-            Ok(result) => result,
-            Err(miss) => {
+        let view = prefetched.over(&self.fetcher);
+        let result = self.fence.serves(request.epoch).map_err(Refusal::from);
+        let result = result.and_then(|()| reads::read(&self.streams, &view, &request, self.limits));
+        let result = match view.into_miss() {
+            None => result,
+            Some(_) if reply.is_closed() => return,
+            Some(mut miss) => {
+                request.widen(&mut miss.1, &prefetched);
                 let likely = request.keys.iter().filter_map(|key| {
-                    let key = &key.of_version_row().unwrap_or_else(|| key.clone());
                     let stream = reads::holder(&self.streams, key)?;
                     Some((tables::table(stream.tag()), stream.lookup_to_read(key)?))
                 });
-                let mut likely: Vec<_> = likely.collect();
-                likely.dedup_by(|(_, a), (_, b)| a.starts_like(b));
+                let likely = likely.collect();
                 return self.suspend(
                     Suspended::Read(request, reply, deadline),
                     prefetched,
@@ -78,8 +66,8 @@ impl Driver {
                 if request.ranges.is_empty()
                     && self.context.runtime().fault("storage.leaver_serves") =>
             {
-                let values = vec![None; request.keys.len()];
-                Ok(ReadAnswer { version: request.version, values, ranges: Vec::new() })
+                let rows = vec![None; request.keys.len()];
+                Ok(Found { version: request.version, rows, ..Found::default() })
             }
             result => result,
         };
@@ -101,68 +89,6 @@ impl Driver {
         self.waiting_children.iter().flat_map(|it| &it.ranges).any(|it| it.contains(key.as_bytes()))
     }
 
-    /// Reads without waiting for the disk. The outer error is the lookup that needs it.
-    fn read_rows<T>(
-        &self,
-        request: &ReadRequest,
-        prefetched: &Prefetched,
-        read: impl FnOnce(&dyn Reader) -> Result<T, Refusal>,
-    ) -> Result<Result<T, Refusal>, (Table, Lookup)> {
-        let view = prefetched.over(&*self.store, self.context.runtime());
-        let result = self.fence.serves(request.epoch).map_err(Refusal::from);
-        let result = result.and_then(|()| read(&view));
-        let Some(mut miss) = view.into_miss() else { return Ok(result) };
-        if let Lookup::Scan { rows, .. } = &mut miss.1 {
-            // Recent deletions can hide any number of rows on disk. Doubling keeps the attempts few.
-            let limit = request.ranges.iter().map(|range| range.limit as usize).max().unwrap_or(0);
-            *rows = limit.saturating_add(1).max(prefetched.scanned_rows());
-        }
-        Err(miss)
-    }
-
-    pub(super) fn rows(
-        &mut self,
-        request: ReadRequest,
-        reply: Reply<RowPage>,
-        prefetched: Prefetched,
-    ) {
-        let read = |view: &dyn Reader| {
-            let Some(range) = request.ranges.first() else { return Ok(RowPage::default()) };
-            let version = reads::read_version(&self.streams, &request)?;
-            reads::read_range(&self.streams, view, range, version, self.limits.read_bytes)
-        };
-        match self.read_rows(&request, &prefetched, read) {
-            Ok(result) => drop(reply.send(result.map_err(Failure::from))),
-            Err(miss) => {
-                self.suspend(Suspended::Rows(request, reply), prefetched, miss, Vec::new())
-            }
-        }
-    }
-
-    /// Counts what a range has, from its beginning on.
-    pub(super) fn size(
-        &mut self,
-        request: SizeRequest,
-        reply: Reply<Size>,
-        prefetched: Prefetched,
-    ) {
-        let (epoch, range) = (request.epoch, request.range.clone());
-        let ranges = vec![RangeRead { range, limit: COUNTED_KEYS, reverse: false }];
-        let read =
-            ReadRequest { epoch, version: Version::ZERO, newest: true, keys: Vec::new(), ranges };
-        let limits = Limits { read_bytes: COUNTED_BYTES, ..self.limits };
-        match self
-            .read_rows(&read, &prefetched, |view| reads::read(&self.streams, view, &read, limits))
-        {
-            Ok(result) => {
-                drop(reply.send(result.map(|answer| size_of(&answer)).map_err(Failure::from)))
-            }
-            Err(miss) => {
-                self.suspend(Suspended::Size(request, reply), prefetched, miss, Vec::new())
-            }
-        }
-    }
-
     /// Answers a watch whose key has changed or whose deadline has passed, or lets it wait.
     pub(super) fn watch(&mut self, watch: Watch, deadline: Instant) {
         self.try_watch(watch, deadline, Prefetched::default());
@@ -174,7 +100,7 @@ impl Driver {
         deadline: Instant,
         prefetched: Prefetched,
     ) {
-        let view = prefetched.over(&*self.store, self.context.runtime());
+        let view = prefetched.over(&self.fetcher);
         let now = self.watched(&request, &view);
         if let Some(miss) = view.into_miss() {
             let watch = Suspended::Watch((request, reply), deadline);
@@ -255,12 +181,4 @@ impl Driver {
         let Position { epoch, version } = durable;
         Ok(ShardConfig { store: self.id, version, epoch, config, shards })
     }
-}
-
-fn size_of(answer: &ReadAnswer) -> Size {
-    let more = answer.ranges.iter().any(|range| range.more);
-    let items = || answer.ranges.iter().flat_map(|range| &range.items);
-    let bytes: usize = items().map(|item| item.key.0.len() + item.value.0.len()).sum();
-    let next = items().last().filter(|_| more).map(|item| item.key.successor());
-    Size { keys: items().count() as u64, bytes: bytes as u64, next }
 }

@@ -7,14 +7,13 @@
 
 mod inheritance;
 
-use plinth_api::storage::HistoryLimits;
+use plinth_api::storage::{HistoryLimits, RowChange};
 use plinth_store::record::{self, RecordError};
 use plinth_store::{Batch, Reader, StoreError};
 use plinth_types::{Key, KeyRange, Tag, Version};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::change::Change;
 use super::range_versions::RangeVersions;
 use super::segment::SegmentKeys;
 use crate::tables::{self, META};
@@ -230,7 +229,7 @@ impl Archive {
         flush: &Flushed<'_>,
         retention: &Retention,
     ) -> Result<(), RecordError> {
-        let Flushed { tag, through, changes, versions_since, window_floor } = *flush;
+        let Flushed { tag, through, changes, window_floor } = *flush;
         let mut extent = Extent { through, ..self.durable.clone() };
         let mut rows = Batch::new();
         let is_kept = retention.limits.ms > 0 && retention.limits.bytes > 0;
@@ -238,8 +237,7 @@ impl Archive {
             if is_kept {
                 let segment = extent.open_segment(first.version, retention);
                 let keys = SegmentKeys::new(tag, segment.first);
-                segment.bytes +=
-                    keys.write(&mut rows, changes, versions_since, retention.chunk_bytes)?;
+                segment.bytes += keys.write(&mut rows, changes, retention.chunk_bytes)?;
                 (segment.last, segment.last_ms) = (last.version, retention.now_ms);
             } else {
                 extent.floor = extent.floor.max(last.version);
@@ -288,9 +286,7 @@ pub(crate) struct Flushed<'a> {
     /// The durable version after the flush.
     pub(crate) through: Version,
     /// Every change since the previous flush.
-    pub(crate) changes: &'a [&'a Change],
-    /// Rows written after this version have their version in their header.
-    pub(crate) versions_since: Option<Version>,
+    pub(crate) changes: &'a [&'a RowChange],
     /// The oldest version that the window serves. Its reads obey the range floors too.
     pub(crate) window_floor: Version,
 }

@@ -17,16 +17,16 @@
 
 use std::collections::BTreeMap;
 
-use plinth_api::storage::{ChangesAnswer, PastRow, PastRows, RangeRead};
+use plinth_api::storage::{RangeRows, RowChange, RowChanges};
 use plinth_store::{Direction, Reader, Scanned, StoreError};
-use plinth_types::{Key, KeyRange, Tag, Version};
+use plinth_types::{Key, KeyRange, Row, Tag, Version};
 
-use super::change::{Change, FeedPage};
+use super::feed_page::FeedPage;
 use super::segment::{SegmentKeys, damaged, open_chunk};
-use crate::row::Row;
+use crate::page::RangePage;
 use crate::tables::{self, Base as _, META, OnDisk, SCAN};
 
-/// Bytes of changes or rows in one response, about.
+/// Bytes of changes in one response, about.
 const RESPONSE_BYTES: usize = 1 << 20;
 /// Bytes that one request reads from the disk, about.
 const WORK_BYTES: usize = 8 << 20;
@@ -65,12 +65,11 @@ impl ArchiveRead {
         store: &dyn Reader,
         ranges: &[KeyRange],
         through: Version,
-    ) -> Result<ChangesAnswer, StoreError> {
+    ) -> Result<RowChanges, StoreError> {
         // The parents of a merge wrote at the same time, so each writer's segments are read separately.
         let mut segments = self.segments.clone();
         segments.sort_by_key(|(_, first)| *first);
-        let mut answer =
-            ChangesAnswer { version: through.max(self.version), ..ChangesAnswer::default() };
+        let mut answer = RowChanges { version: through.max(self.version), ..RowChanges::default() };
         while let Some(&(writer, _)) =
             segments.first().filter(|(_, first)| *first <= answer.version)
         {
@@ -87,7 +86,7 @@ impl ArchiveRead {
         store: &dyn Reader,
         ranges: &[KeyRange],
         through: Version,
-    ) -> Result<ChangesAnswer, StoreError> {
+    ) -> Result<RowChanges, StoreError> {
         let (mut page, mut work) = (FeedPage::new(ranges, self.version, RESPONSE_BYTES), 0);
         for keys in self.segment_keys() {
             let mut rest = Some(keys.chunks_after(self.version));
@@ -115,11 +114,10 @@ impl ArchiveRead {
     ///
     /// # Errors
     /// The disk fails, or the archive is damaged.
-    pub fn range(&self, store: &dyn Reader, read: &RangeRead) -> Result<PastRows, StoreError> {
-        let direction = if read.reverse { Direction::Reverse } else { Direction::Forward };
+    pub fn range(&self, store: &dyn Reader, mut page: RangePage) -> Result<RangeRows, StoreError> {
+        let direction = page.direction();
         let mut scan = PastScan { read: self, store, direction, work: 0, chunk: None };
-        let (mut rows, mut bytes, limit) = (Vec::new(), 0, read.limit.max(1) as usize);
-        let mut rest = Some(read.range.clone()).filter(|range| !range.is_empty());
+        let mut rest = Some(page.range().clone()).filter(|range| !range.is_empty());
         while let Some(range) = rest.take_if(|_| scan.work < WORK_BYTES) {
             let (candidates, next) = scan.candidates(&range)?;
             rest = next.filter(|rest| !rest.is_empty());
@@ -131,17 +129,17 @@ impl ArchiveRead {
                 let existed = |row: &Row| {
                     self.is_unchecked || row.changed.is_none_or(|it| it <= self.version)
                 };
-                if let Some(Row { value, changed }) = row.filter(existed) {
-                    bytes += key.0.len() + value.0.len();
-                    rows.push(PastRow { key: key.clone(), value, mod_version: changed });
+                if row.filter(existed).is_some_and(|row| !page.add(key.clone(), row)) {
+                    return Ok(page.finish());
                 }
-                if rows.len() >= limit || bytes >= RESPONSE_BYTES || scan.work >= WORK_BYTES {
-                    let rest = tables::split_after(&range, &key, direction).1;
-                    return Ok(PastRows { rows, rest: Some(rest).filter(|rest| !rest.is_empty()) });
+                if page.free_rows() == 0 || scan.work >= WORK_BYTES {
+                    page.stop_before(tables::split_after(&range, &key, direction).1);
+                    return Ok(page.finish());
                 }
             }
         }
-        Ok(PastRows { rows, rest })
+        rest.into_iter().for_each(|rest| page.stop_before(rest));
+        Ok(page.finish())
     }
 }
 
@@ -160,7 +158,7 @@ struct PastScan<'a> {
     direction: Direction,
     work: usize,
     /// The chunk that was read last. Neighbouring keys are often changed together.
-    chunk: Option<(Key, Vec<Change>)>,
+    chunk: Option<(Key, Vec<RowChange>)>,
 }
 
 impl PastScan<'_> {

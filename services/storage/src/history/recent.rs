@@ -5,17 +5,17 @@
 
 use std::collections::VecDeque;
 
-use plinth_api::storage::ChangesAnswer;
+use plinth_api::storage::{RowChange, RowChanges};
 use plinth_types::{KeyRange, Version};
 
-use super::change::{Change, FeedPage};
+use super::feed_page::{FeedPage, memory};
 use super::range_versions::RangeVersions;
 use crate::refusal::Refusal;
 
 /// The committed changes after some version.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Recent {
-    changes: VecDeque<Change>,
+    changes: VecDeque<RowChange>,
     bytes: usize,
     /// Nothing is known of the changes up to this version.
     since: Version,
@@ -29,9 +29,9 @@ impl Recent {
     }
 
     /// Appends later changes, in order.
-    pub(crate) fn add(&mut self, changes: impl IntoIterator<Item = Change>) {
+    pub(crate) fn add(&mut self, changes: impl IntoIterator<Item = RowChange>) {
         for change in changes {
-            self.bytes += change.memory();
+            self.bytes += memory(&change);
             self.changes.push_back(change);
         }
     }
@@ -41,7 +41,7 @@ impl Recent {
         while self.bytes > limit
             && let Some(oldest) = self.changes.pop_front_if(|change| change.version <= durable)
         {
-            self.bytes -= oldest.memory();
+            self.bytes -= memory(&oldest);
             self.evicted.add(&oldest.key, oldest.to.as_ref(), oldest.version);
         }
     }
@@ -51,7 +51,7 @@ impl Recent {
         &self,
         after: Version,
         through: Version,
-    ) -> impl Iterator<Item = &Change> {
+    ) -> impl Iterator<Item = &RowChange> {
         let first = self.changes.partition_point(|change| change.version <= after);
         self.changes.range(first..).take_while(move |change| change.version <= through)
     }
@@ -66,7 +66,7 @@ impl Recent {
         through: Version,
         ranges: &[KeyRange],
         limit: usize,
-    ) -> Result<ChangesAnswer, Refusal> {
+    ) -> Result<RowChanges, Refusal> {
         if after < self.since || ranges.iter().any(|range| self.evicted.is_after(range, after)) {
             let oldest = self.since.max(self.evicted.newest());
             return Err(Refusal::HistoryGone { asked: after, oldest });
@@ -81,12 +81,13 @@ impl Recent {
 mod tests {
     use super::*;
 
-    fn change(version: u64, key: &str) -> Change {
-        let (key, value) = (key.into(), Some("v".into()));
-        Change { version: Version(version), key, value, previous: None, to: None }
+    fn change(version: u64, key: &str) -> RowChange {
+        let (version, key) = (Version(version), key.into());
+        let row = Some(plinth_types::Row::new("v".into(), Some(version)));
+        RowChange { version, key, row, previous: None, is_previous_lost: false, to: None }
     }
 
-    fn told(answer: ChangesAnswer) -> (Vec<(u64, String)>, u64, bool) {
+    fn told(answer: RowChanges) -> (Vec<(u64, String)>, u64, bool) {
         let changes = answer.changes.iter();
         let changes = changes.map(|change| (change.version.0, change.key.to_string()));
         (changes.collect(), answer.version.0, answer.more)
@@ -118,7 +119,7 @@ mod tests {
         let rest = told(history.after(Version(10), Version(25), &all, 1).unwrap());
         assert_eq!((rest.0.len(), rest.1, rest.2), (1, 25, false));
         // One change of version 10 is forgotten, and with it the version.
-        history.shrink(2 * change(10, "a").memory(), Version(20));
+        history.shrink(2 * memory(&change(10, "a")), Version(20));
         for (after, is_kept) in [(5, false), (9, false), (10, true)] {
             let answer = history.after(Version(after), Version(25), &all, usize::MAX);
             assert_eq!(answer.is_ok(), is_kept, "after {after}");
@@ -145,7 +146,7 @@ mod tests {
     #[test]
     fn a_removed_range_is_told_as_far_as_it_concerns() {
         let mut history = Recent::default();
-        let removed = Change { to: Some("m".into()), value: None, ..change(10, "c") };
+        let removed = RowChange { to: Some("m".into()), row: None, ..change(10, "c") };
         history.add(vec![removed]);
         let ranges = [KeyRange::new("a".into(), "f".into()), KeyRange::new("x".into(), "z".into())];
         let answer = history.after(Version(0), Version(10), &ranges, usize::MAX).unwrap();

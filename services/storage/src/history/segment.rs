@@ -12,17 +12,17 @@
 //! the rows that every flush rewrites (`retained/`, `tag/`) sort after `history/`.
 
 use bytes::Bytes;
-use plinth_store::record::{self, RecordError};
+use plinth_api::storage::RowChange;
+use plinth_store::record::RecordError;
 use plinth_store::{Batch, StoreError};
 use plinth_types::{Key, KeyRange, Tag, Version};
 
-use super::change::Change;
+use super::chunk;
 use crate::tables::META;
 
 const PREFIX: &[u8] = b"history/";
 const CHUNK: u8 = 0;
 const INDEX: u8 = 1;
-const FORMAT: u8 = 1;
 /// The stored size of a change beside its keys and values, about.
 const CHANGE_OVERHEAD: usize = 24;
 
@@ -92,19 +92,18 @@ impl SegmentKeys {
     /// Adds the rows for the changes of one flush, and returns their size.
     ///
     /// A key's creation needs no index entry if the new row has a version, because that shows the key to be younger than
-    /// a read. Rows have versions after `versions_since`.
+    /// a read.
     pub(super) fn write(
         &self,
         batch: &mut Batch,
-        changes: &[&Change],
-        versions_since: Option<Version>,
+        changes: &[&RowChange],
         chunk_bytes: usize,
     ) -> Result<u64, RecordError> {
         let (first_row, mut index, mut rest) = (batch.0.len(), Vec::new(), changes);
         for number in 0_u32.. {
             let mut bytes = 0;
-            let is_full = |change: &&Change| {
-                bytes += change.payload() + CHANGE_OVERHEAD;
+            let is_full = |change: &&RowChange| {
+                bytes += change.size() + CHANGE_OVERHEAD;
                 bytes >= chunk_bytes
             };
             let length = rest.iter().position(is_full).map_or(rest.len(), |last| last + 1);
@@ -112,12 +111,10 @@ impl SegmentKeys {
             let Some(last) = chunk.last() else { break };
             let name =
                 Bytes::from([&last.version.0.to_be_bytes()[..], &number.to_be_bytes()].concat());
-            batch.put(META, self.chunk(&name).0, record::seal(FORMAT, &chunk)?);
-            let is_indexed = |change: &&&Change| {
-                let has_version = versions_since.is_some_and(|since| since < change.version);
-                change.to.is_none()
-                    && !change.key.is_system()
-                    && (change.previous.is_some() || !has_version)
+            batch.put(META, self.chunk(&name).0, chunk::seal(chunk)?);
+            let is_indexed = |change: &&&RowChange| {
+                let lacks_version = change.row.as_ref().is_some_and(|row| row.changed.is_none());
+                !change.key.is_system() && (change.previous.is_some() || lacks_version)
             };
             index.extend(
                 chunk.iter().filter(is_indexed).map(|it| (&it.key, it.version, name.clone())),
@@ -142,8 +139,8 @@ impl SegmentKeys {
     }
 }
 
-pub(super) fn open_chunk(bytes: &[u8]) -> Result<Vec<Change>, StoreError> {
-    record::open(FORMAT, bytes).map_err(|error| damaged(&format!("a chunk is unreadable: {error}")))
+pub(super) fn open_chunk(bytes: &[u8]) -> Result<Vec<RowChange>, StoreError> {
+    chunk::open(bytes).map_err(|error| damaged(&format!("a chunk is unreadable: {error}")))
 }
 
 pub(super) fn damaged(detail: &str) -> StoreError {

@@ -140,14 +140,8 @@ impl Stream {
             false => retention,
         };
         let changes: Vec<_> = self.recent.between(self.durable.version, through).collect();
-        let versions_since = self.rows.and_then(|rows| rows.versions_since);
-        let flushed = Flushed {
-            tag: self.tag,
-            through,
-            changes: &changes,
-            versions_since,
-            window_floor: self.oldest,
-        };
+        let flushed =
+            Flushed { tag: self.tag, through, changes: &changes, window_floor: self.oldest };
         self.archive.begin_flush(batch, &flushed, retention)
     }
 

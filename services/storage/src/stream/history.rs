@@ -1,6 +1,6 @@
 //! Which of a tag's older changes and versions can be served, and from where.
 
-use plinth_api::storage::ChangesAnswer;
+use plinth_api::storage::{RowChange, RowChanges};
 use plinth_types::{KeyRange, Version};
 
 use super::Stream;
@@ -33,9 +33,14 @@ impl Stream {
     ///
     /// # Errors
     /// There is no whole copy here, or some changes are not in memory: try [`Stream::archived_changes`].
-    pub fn changes(&self, ranges: &[KeyRange], after: Version) -> Result<ChangesAnswer, Refusal> {
+    pub fn changes(&self, ranges: &[KeyRange], after: Version) -> Result<RowChanges, Refusal> {
         self.check_position(after)?;
-        self.recent.after(after, self.told, ranges, CHANGES_BYTES)
+        self.recent.after(after, self.recorded, ranges, CHANGES_BYTES)
+    }
+
+    /// Returns the committed changes after a version, as far as memory still has them.
+    pub fn changes_since(&self, after: Version) -> impl Iterator<Item = &RowChange> {
+        self.recent.between(after, self.recorded)
     }
 
     /// Prepares a read of the changes after a version from the disk. Its result is valid if this returns the same

@@ -1,17 +1,19 @@
 //! Reads of one tag at a version, and the rows that reads and entries need from the disk.
 
+use std::collections::BTreeSet;
+
 use plinth_api::FenceError;
 use plinth_api::log::{Entry, Generation};
 use plinth_store::Reader;
-use plinth_types::{Epoch, Key, KeyRange, Version};
+use plinth_types::{Epoch, Key, KeyRange, Mutation, Row, Version};
 
 use super::{Stream, transactions};
 use crate::mutations::applied;
+use crate::page::RangePage;
 use crate::pins::WindowPin;
 use crate::refusal::Refusal;
-use crate::row::Row;
 use crate::tables::{self, OnDisk};
-use crate::window::{Cut, Lookup, RowPage};
+use crate::window::Lookup;
 
 impl Stream {
     /// Keeps every change that is not durable yet in the window for as long as the pin lives.
@@ -35,12 +37,27 @@ impl Stream {
         entries: impl Iterator<Item = &'a Entry>,
     ) -> Vec<Lookup> {
         let Some(mut rows) = self.rows else { return Vec::new() };
-        let mut lookups = Vec::new();
-        for (version, mutations) in entries.flat_map(|entry| transactions(entry, self.tag)) {
-            let mutations = applied(version, mutations, &self.scope(version), &mut rows);
-            lookups.extend(mutations.into_iter().filter_map(|it| self.window.lookup_to_apply(it)));
+        let (mut mutations, mut row_fields) = (Vec::new(), true);
+        for entry in entries {
+            row_fields &= entry.row_fields;
+            for (version, own) in transactions(entry, self.tag) {
+                mutations.extend(applied(version, own, &self.scope(version), &mut rows));
+            }
         }
-        lookups
+        let operands = mutations.iter().filter_map(|mutation| match mutation {
+            Mutation::Atomic { key, .. } => Some(key.clone()),
+            _ => None,
+        });
+        let operands: BTreeSet<Key> = operands.collect();
+        if row_fields && rows.leases {
+            mutations.extend(operands.iter().map(|key| Mutation::Clear { key: key.lease_row() }));
+        }
+        // All mutations of a key share the fetched row, and an atomic operation needs its value.
+        let needs_header = |key: &Key| row_fields && !key.is_system() && !operands.contains(key);
+        mutations
+            .into_iter()
+            .filter_map(|it| self.window.lookup_to_apply(it, needs_header))
+            .collect()
     }
 
     /// Whether a version can be read now.
@@ -82,7 +99,7 @@ impl Stream {
         Ok(self.window.get(&base, key, version)?)
     }
 
-    /// Returns the first rows of a range at a readable version.
+    /// Adds the first rows of a range at a readable version to a page.
     ///
     /// # Errors
     /// The store can't be read, or some of the range's rows of that version were not kept.
@@ -90,13 +107,13 @@ impl Stream {
         &self,
         range: &KeyRange,
         version: Version,
-        cut: Cut,
+        page: &mut RangePage,
         store: &dyn Reader,
-    ) -> Result<RowPage, Refusal> {
+    ) -> Result<(), Refusal> {
         if self.archive.refuses(range, version) {
             return Err(Refusal::RangeGone(version));
         }
         let base = OnDisk { store, table: tables::table(self.tag) };
-        Ok(self.window.range(&base, range, version, cut)?)
+        Ok(self.window.range(&base, range, version, page)?)
     }
 }

@@ -9,14 +9,13 @@ use futures::future::BoxFuture;
 use plinth_api::storage::{Page, PageRequest};
 use plinth_storage::copy::{Copying, PageFault, checksum};
 use plinth_storage::records;
-use plinth_storage::row::Row;
 use plinth_storage::tables::{Base as _, OnDisk, USER};
 use plinth_storage::{Limits, Refusal, copy_pages};
 use plinth_store::{Batch, Direction, DiskDelays, Durability, SimulatedDisk, Store, StoreError};
-use plinth_types::{Epoch, Key, KeyRange, Mutation, StoreId, Version};
+use plinth_types::{Epoch, Key, KeyRange, KeyRow, Mutation, StoreId, Version};
 use proptest::prelude::*;
 
-use crate::model::{Replica, Seeded, TAG, Truth, keys, mutation, row, rows};
+use crate::model::{Replica, Seeded, TAG, Truth, keys, mutation, rows};
 
 const SOURCES: [StoreId; 2] = [StoreId(1), StoreId(2)];
 const NEWCOMER: StoreId = StoreId(9);
@@ -116,9 +115,10 @@ impl Newcomer {
         }
     }
 
-    fn on_disk(&self) -> Vec<(Key, Row)> {
+    fn on_disk(&self) -> Vec<KeyRow> {
         let base = OnDisk { store: &*self.replica.store, table: USER };
-        base.scan(&KeyRange::all(), Direction::Forward, 1_000).unwrap().rows
+        let rows = base.scan(&KeyRange::all(), Direction::Forward, 1_000).unwrap().rows;
+        rows.into_iter().map(|(key, row)| KeyRow { key, row }).collect()
     }
 
     /// A page of an earlier epoch than the one before is refused, and another source asked.
@@ -161,7 +161,7 @@ impl Newcomer {
             let data = truth.at(stream.version());
             for key in keys() {
                 let value = stream.get(&key, stream.version(), &*self.replica.store).unwrap();
-                assert_eq!(value, row(data, &key), "{key:?} at {}", stream.version());
+                assert_eq!(value.as_ref(), data.get(&key), "{key:?} at {}", stream.version());
             }
         }
     }
@@ -193,7 +193,7 @@ fn request(
         limit_bytes,
         wait_ms: 0,
         with_versions,
-        with_rows: false,
+        with_rows: with_versions,
     }
 }
 
@@ -205,7 +205,9 @@ fn give(index: usize, source: &Replica, request: &PageRequest) -> Result<Page, R
 async fn run(ops: Vec<Op>, seed: u64, with_versions: bool) {
     let random = Arc::new(Seeded(AtomicU64::new(seed)));
     let disk = |name: &str| SimulatedDisk::new(name, random.clone(), DiskDelays::default(), None);
-    let mut truth = Truth::new();
+    // Only pages with versions are used at level 13, which begins with the first or second epoch.
+    let row_fields_from = if with_versions { 1 + seed % 2 } else { u64::MAX };
+    let mut truth = Truth { row_fields_from, ..Truth::new() };
     let mut sources = [Replica::open(disk("one")).await, Replica::open(disk("two")).await];
     for source in &mut sources {
         source.assign(truth.generation);

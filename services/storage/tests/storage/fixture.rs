@@ -44,6 +44,8 @@ pub(crate) struct Held {
     /// The tags that were asked for.
     pub(crate) pulled: BTreeSet<Tag>,
     pub(crate) broken: bool,
+    /// Entries are of format level 13.
+    pub(crate) row_fields: bool,
     /// What is up to here has been dropped.
     pub(crate) popped: Version,
     /// Pages end here at the latest, as where there is more than fits into one.
@@ -92,6 +94,7 @@ impl Log {
             pulls: 0,
             pulled: BTreeSet::new(),
             broken: false,
+            row_fields: false,
             popped: Version::ZERO,
             page_end: Version(u64::MAX),
         };
@@ -121,7 +124,7 @@ impl Log {
                 known_committed,
                 messages,
                 traceparent,
-                row_fields: false,
+                row_fields: held.row_fields,
             });
             held.end = version;
         });

@@ -6,13 +6,12 @@ use plinth_api::storage::{
 };
 use plinth_runtime::Runtime;
 use plinth_storage::Refusal;
-use plinth_storage::row::Row;
 use plinth_storage::stream::Stream;
 use plinth_store::Reader;
-use plinth_types::{Epoch, Key, KeyRange, Mutation, Version};
+use plinth_types::{Epoch, Key, KeyRange, Mutation, Row, VERSIONS_SINCE, Version};
 
 use crate::fixture::{Log, generation};
-use crate::model::{Truth, keys, rows};
+use crate::model::{Truth, check_pages, keys};
 use crate::service::{Running, USER, assignment, new_disk, set, start};
 
 /// Checks every read and feed that the archive accepts against the truth.
@@ -25,19 +24,7 @@ pub(crate) fn check(stream: &Stream, store: &dyn Reader, truth: &Truth) {
                 Err(Refusal::RangeGone(_)) => continue,
                 plan => plan.unwrap(),
             };
-            let mut expected = rows(truth.at(version), &range);
-            for reverse in [false, true] {
-                let (mut found, mut rest) = (Vec::new(), Some(range.clone()));
-                while let Some(range) = rest {
-                    let page = plan.range(store, &RangeRead { range, limit: 3, reverse }).unwrap();
-                    let row =
-                        |it: PastRow| (it.key, Row { value: it.value, changed: it.mod_version });
-                    found.extend(page.rows.into_iter().map(row));
-                    rest = page.rest;
-                }
-                assert_eq!(found, expected, "{range:?} at {version}, reverse: {reverse}");
-                expected.reverse();
-            }
+            check_pages(truth.at(version), &range, |_, page| plan.range(store, page).unwrap());
         }
     }
     if floor <= durable {
@@ -60,8 +47,21 @@ fn check_feed(stream: &Stream, store: &dyn Reader, truth: &Truth) {
     for transaction in feed.changes.chunk_by(|a, b| a.version == b.version) {
         assert_eq!(data, users(transaction[0].version.minus(1)));
         for change in transaction.iter().cloned() {
-            match (change.value, change.to) {
-                (Some(value), _) => drop(data.insert(change.key, value)),
+            if change.previous.is_some() || (change.row.is_none() && !change.is_previous_lost) {
+                assert_eq!(change.previous.as_ref(), data.get(&change.key));
+            }
+            match (change.row, change.to) {
+                (Some(row), _) => {
+                    assert!(row.count == 1 || change.previous.is_some() != change.is_previous_lost);
+                    // The feed cannot tell that a row written below level 7 has no version.
+                    let is_bare = truth.at(change.version.minus(1)).get(VERSIONS_SINCE).is_none()
+                        && truth.log.iter().any(|it| {
+                            it.prev < change.version
+                                && change.version <= it.version
+                                && !it.row_fields
+                        });
+                    data.insert(change.key, if is_bare { Row::new(row.value, None) } else { row });
+                }
                 (None, None) => drop(data.remove(&change.key)),
                 (None, Some(to)) => data.retain(|key, _| *key < change.key || *key >= to),
             }

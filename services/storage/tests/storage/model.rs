@@ -9,18 +9,22 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use plinth_api::log::{EarlierCommit, Entry, Generation, PullAnswer, TagMutations};
-use plinth_api::storage::HistoryLimits;
+use plinth_api::storage::{HistoryLimits, RangeContent, RangeRead, RangeRows};
 use plinth_runtime::Random;
 use plinth_storage::Refusal;
+use plinth_storage::compat::row_store::RowStore;
 use plinth_storage::history::archive::Retention;
+use plinth_storage::page::RangePage;
 use plinth_storage::records::{self, Position, TABLES};
-use plinth_storage::row::Row;
-use plinth_storage::row_store::RowStore;
 use plinth_storage::stream::{Stream, Unusable, Urgency};
-use plinth_storage::window::{Cut, ValueBudget};
-use plinth_store::{Direction, Disk, DiskDelays, Durability, SimulatedDisk, Store, StoreError};
+use plinth_storage::window::ValueBudget;
+use plinth_store::{
+    Direction, Disk, DiskDelays, Durability, Reader, ScanLimit, Scanned, SimulatedDisk, Store,
+    StoreError, Table,
+};
 use plinth_types::{
-    AtomicOp, Epoch, Key, KeyRange, Mutation, Tag, VERSION_GAP, VERSIONS_SINCE, Value, Version,
+    AtomicOp, Epoch, Key, KeyRange, KeyRow, LeaseId, Mutation, Row, Tag, VERSION_GAP,
+    VERSIONS_SINCE, Value, Version,
 };
 use proptest::prelude::*;
 
@@ -28,24 +32,74 @@ pub(crate) const TAG: Tag = Tag(1);
 const WINDOW: u64 = 40;
 const KEYS: u8 = 8;
 /// What is kept of what a version replaces, from one to the next: nothing, two keys, everything.
-const ROOMS: [usize; 3] = [0, 150, usize::MAX];
+const ROOMS: [usize; 3] = [0, 300, usize::MAX];
 
-pub(crate) type Data = BTreeMap<Key, Value>;
+pub(crate) type Data = BTreeMap<Key, Row>;
 
 pub(crate) fn keys() -> impl Iterator<Item = Key> {
     (0..KEYS).map(|key| Key::from(vec![key]))
 }
 
-/// Returns a key's row. The model keeps versions in version rows, as the old format does.
-pub(crate) fn row(data: &Data, key: &Key) -> Option<Row> {
-    let changed = data.get(&key.version_row()).and_then(Version::from_value);
-    Some(Row { value: data.get(key)?.clone(), changed })
+pub(crate) fn rows(data: &Data, range: &KeyRange) -> Vec<KeyRow> {
+    let rows = data.iter().filter(|(key, _)| range.contains(key.as_bytes()));
+    rows.map(|(key, row)| KeyRow { key: key.clone(), row: row.clone() }).collect()
 }
 
-pub(crate) fn rows(data: &Data, range: &KeyRange) -> Vec<(Key, Row)> {
-    let keys =
-        data.keys().filter(|key| range.contains(key.as_bytes()) && key.of_version_row().is_none());
-    keys.map(|key| (key.clone(), row(data, key).unwrap())).collect()
+/// Reads a range in pages of every kind, in both directions, and compares it with the data.
+pub(crate) fn check_pages(
+    data: &Data,
+    range: &KeyRange,
+    read: impl Fn(&KeyRange, RangePage) -> RangeRows,
+) {
+    let values = |value_limit| RangeContent::Rows { value_limit };
+    for (content, limit, limit_bytes, reverse) in [
+        (values(9), 3, usize::MAX, false),
+        (values(9), 100, 3, true),
+        (values(0), 100, usize::MAX, true),
+        (RangeContent::Count, 0, 0, false),
+    ] {
+        let (mut found, mut count, mut rest) = (Vec::new(), 0, Some(range.clone()));
+        while let Some(range) = rest {
+            let request = RangeRead { range, limit, reverse };
+            let part = read(&request.range, RangePage::new(&request, content, limit_bytes));
+            assert!(part.rows.len() <= limit as usize);
+            assert!(
+                part.rows.iter().rev().skip(1).map(KeyRow::size).sum::<usize>()
+                    < limit_bytes.max(1)
+            );
+            (count, rest) = (count + part.count, part.rest);
+            found.extend(part.rows);
+        }
+        let mut expected = rows(data, range);
+        assert_eq!(count, expected.len() as u64, "{content:?} of {range:?}");
+        if let RangeContent::Rows { value_limit } = content {
+            expected.iter_mut().for_each(|it| it.row = it.row.clone().limited(value_limit));
+            if reverse {
+                expected.reverse();
+            }
+            assert_eq!(found, expected, "{content:?} of {range:?}");
+        }
+    }
+}
+
+/// Ends scans after a few rows, as large values would.
+struct ShortScans<'a>(&'a dyn Reader);
+
+impl Reader for ShortScans<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<bytes::Bytes>, StoreError> {
+        self.0.get(table, key)
+    }
+
+    fn scan_part(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: Option<&[u8]>,
+        direction: Direction,
+        limit: ScanLimit,
+    ) -> Result<Scanned, StoreError> {
+        self.0.scan_part(table, from, to, direction, ScanLimit { bytes: 50, ..limit })
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -78,6 +132,8 @@ fn key() -> impl Strategy<Value = Key> {
 pub(crate) fn mutation() -> impl Strategy<Value = Mutation> {
     prop_oneof![
         4 => (key(), any::<u8>()).prop_map(|(key, value)| Mutation::Set { key, value: vec![value].into() }),
+        1 => (key(), 1..3_u128).prop_map(|(key, id)| Mutation::SetLeased { key, value: "l".into(), lease: LeaseId(id) }),
+        1 => key().prop_map(|key| Mutation::Set { key: key.lease_row(), value: "l".into() }),
         1 => key().prop_map(|key| Mutation::Clear { key }),
         2 => (key(), key()).prop_map(|(from, to)| Mutation::ClearRange(KeyRange::new(from, to))),
         1 => key().prop_map(|from| Mutation::ClearRange(KeyRange { from, to: KeyRange::user_keys().to })),
@@ -121,6 +177,8 @@ pub(crate) struct Truth {
     pub(crate) end: Version,
     pub(crate) known_committed: Version,
     pub(crate) data: BTreeMap<Version, Data>,
+    /// The first epoch at format level 13.
+    pub(crate) row_fields_from: u64,
 }
 
 impl Truth {
@@ -131,6 +189,7 @@ impl Truth {
             end: Version::ZERO,
             known_committed: Version::ZERO,
             data: BTreeMap::from([(Version::ZERO, Data::new())]),
+            row_fields_from: u64::MAX,
         }
     }
 
@@ -164,47 +223,60 @@ impl Truth {
                 known_committed,
                 messages,
                 traceparent: None,
-                row_fields: false,
+                row_fields: self.has_row_fields(),
             });
         }
     }
 
+    fn has_row_fields(&self) -> bool {
+        self.generation.epoch.0 >= self.row_fields_from
+    }
+
     fn commit(&mut self, version: Version, mutations: &[Mutation]) {
-        let mut data = self.at(version).clone();
+        let (mut data, has_fields) = (self.at(version).clone(), self.has_row_fields());
         // Versions of keys are kept from the version after this one on.
-        let keeps_versions = data.contains_key(VERSIONS_SINCE);
+        let changed = (has_fields || data.contains_key(VERSIONS_SINCE)).then_some(version);
+        let write = |data: &mut Data, key: Key, value: Value, lease| {
+            let mut row = Row::new(value, changed.filter(|_| !key.is_system()));
+            if has_fields && !key.is_system() {
+                row.lease = lease;
+                if let Some(old) = data.get(&key) {
+                    row.created = old.created;
+                    row.count = if old.changed == changed { old.count } else { old.count + 1 };
+                }
+            }
+            data.insert(key, row);
+        };
         for mutation in mutations {
-            let before = data.clone();
+            let (before, range) = (data.clone(), mutation.range());
+            let mut detaches = true;
             match mutation.clone() {
                 Mutation::Set { key, .. } if key.as_bytes() == VERSIONS_SINCE => {
-                    data.entry(key).or_insert(version.to_value());
+                    data.entry(key).or_insert(Row::new(version.to_value(), None));
                 }
-                Mutation::Set { key, value } => {
-                    if keeps_versions {
-                        data.insert(key.version_row(), version.to_value());
+                Mutation::Set { key, value } => write(&mut data, key, value, None),
+                Mutation::SetLeased { key, value, lease } => {
+                    write(&mut data, key, value, Some(lease))
+                }
+                Mutation::Clear { .. } | Mutation::ClearRange(_) => {
+                    data.retain(|key, _| !range.contains(key.as_bytes()));
+                }
+                Mutation::Restore { .. } | Mutation::RestoreRow { .. } => {
+                    unreachable!("only a restore writes these")
+                }
+                Mutation::Atomic { key, op, operand } => {
+                    let old = before.get(&key);
+                    let value = op.apply(old.map(|row| &row.value), &operand);
+                    detaches = has_fields && old.is_some() != value.is_some();
+                    match value {
+                        Some(value) if old.is_some_and(|row| row.value == value) => {}
+                        Some(value) => write(&mut data, key, value, old.and_then(|row| row.lease)),
+                        None => drop(data.remove(&key)),
                     }
-                    data.insert(key, value);
                 }
-                Mutation::Clear { key } => drop(data.remove(&key)),
-                Mutation::ClearRange(range) => {
-                    data.retain(|key, _| !range.contains(key.as_bytes()))
-                }
-                Mutation::Restore { .. }
-                | Mutation::RestoreRow { .. }
-                | Mutation::SetLeased { .. } => unreachable!("no transaction writes these"),
-                Mutation::Atomic { key, op, operand } => match op.apply(data.get(&key), &operand) {
-                    Some(value) => drop(data.insert(key, value)),
-                    None => drop(data.remove(&key)),
-                },
             }
-            for key in keys() {
-                match (before.get(&key), data.get(&key)) {
-                    (_, None) => drop(data.remove(&key.version_row())),
-                    (old, new) if old != new && keeps_versions => {
-                        data.insert(key.version_row(), version.to_value());
-                    }
-                    _ => {}
-                }
+            for key in keys().filter(|key| detaches && range.contains(key.as_bytes())) {
+                data.remove(&key.lease_row());
             }
         }
         self.data.insert(version, data);
@@ -284,7 +356,7 @@ impl Replica {
                         if limit.is_multiple_of(2) { usize::MAX } else { ROOMS[turn % ROOMS.len()] }
                     };
                     let room = ValueBudget { clears: room(turn), keys: room(turn / ROOMS.len()) };
-                    self.stream.apply(&entry, &*self.store, room).unwrap();
+                    self.stream.apply(&entry, &ShortScans(&*self.store), room).unwrap();
                 }
                 self.stream.advance(accepted.end, accepted.known_committed, usize::MAX);
             }
@@ -338,7 +410,7 @@ impl Replica {
             return;
         }
         assert!(status.oldest <= status.durable);
-        crate::history::check(&self.stream, &*self.store, truth);
+        crate::history::check(&self.stream, &ShortScans(&*self.store), truth);
         let inside = truth.data.keys().copied().filter(|version| *version <= status.version);
         for version in inside.chain([status.oldest, status.version]) {
             match self.stream.readable(version) {
@@ -359,37 +431,31 @@ impl Replica {
         for key in keys() {
             match self.stream.get(&key, version, &*self.store) {
                 Err(Refusal::RangeGone(_)) if may_be_gone => {}
-                found => assert_eq!(found.unwrap(), row(data, &key), "{key:?} at {version}"),
+                found => {
+                    assert_eq!(found.unwrap().as_ref(), data.get(&key), "{key:?} at {version}")
+                }
             }
         }
-        for (range, keys) in [
-            (KeyRange::all(), 3),
-            (KeyRange::all(), 100),
-            (KeyRange::new(vec![2].into(), vec![6].into()), 100),
-        ] {
-            let mut expected = rows(data, &range);
-            for direction in [Direction::Forward, Direction::Reverse] {
-                let cut = Cut { keys, bytes: usize::MAX, direction };
-                let page = match self.stream.range(&range, version, cut, &*self.store) {
-                    Err(Refusal::RangeGone(_)) if may_be_gone => break,
-                    page => page.unwrap(),
-                };
-                assert_eq!(
-                    page.rows,
-                    expected[..keys.min(expected.len())],
-                    "{direction:?} at {version}"
-                );
-                assert_eq!(page.more, expected.len() > keys);
-                expected.reverse();
+        let store = ShortScans(&*self.store);
+        for range in [KeyRange::all(), KeyRange::new(vec![2].into(), vec![6].into())] {
+            let all = RangeRead { range: range.clone(), limit: 1, reverse: false };
+            let mut page = RangePage::new(&all, RangeContent::Count, 0);
+            match self.stream.range(&range, version, &mut page, &store) {
+                Err(Refusal::RangeGone(_)) if may_be_gone => continue,
+                result => result.unwrap(),
             }
+            check_pages(data, &range, |range, mut page| {
+                self.stream.range(range, version, &mut page, &store).unwrap();
+                page.finish()
+            });
         }
     }
 }
 
-async fn run(ops: Vec<Op>, seed: u64) {
+async fn run(ops: Vec<Op>, seed: u64, row_fields_from: u64) {
     let random = Arc::new(Seeded(AtomicU64::new(seed)));
     let disk = SimulatedDisk::new("machine", random.clone(), DiskDelays::default(), None);
-    let mut truth = Truth::new();
+    let mut truth = Truth { row_fields_from, ..Truth::new() };
     let mut replica = Replica::open(disk).await;
     replica.assign(truth.generation);
     for op in ops {
@@ -449,9 +515,9 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 256, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_readable_version_is_what_was_committed(ops in prop::collection::vec(op(), 1..80), seed: u64) {
+    fn every_readable_version_is_what_was_committed(ops in prop::collection::vec(op(), 1..80), seed: u64, row_fields_from in 0..4_u64) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
-        runtime.unwrap().block_on(run(ops, seed));
+        runtime.unwrap().block_on(run(ops, seed, row_fields_from));
     }
 }
 

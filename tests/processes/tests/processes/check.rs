@@ -7,7 +7,7 @@ use anyhow::{Context as _, ensure};
 use plinth_api::check::{CheckPass, Estimate, EstimateRequest};
 use plinth_api::coordinator::Recoveries;
 use plinth_storage::records::{TABLES, USER};
-use plinth_storage::row::Row;
+use plinth_storage::row;
 use plinth_store::{Batch, Disk as _, Durability};
 use plinth_store_rocksdb::RocksDisk;
 use plinth_test_processes::cluster::Cluster;
@@ -47,7 +47,7 @@ fn overwrite(store: &Path) -> Outcome {
         let store = RocksDisk::default().open(store, &TABLES).await?;
         ensure!(store.get(USER, b"00/500")?.is_some(), "the key is not durable");
         let mut batch = Batch::new();
-        batch.put(USER, "00/500", Row { value: "evil".into(), changed: None }.encode());
+        batch.put(USER, "00/500", row::encode(&plinth_types::Row::new("evil".into(), None)));
         Ok(store.write(batch, Durability::Synced).await?)
     })
 }

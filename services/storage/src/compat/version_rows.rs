@@ -1,17 +1,23 @@
 //! Reads and writes of the table `user` as format levels up to 8 store it: bare values, and version rows beside them.
+//!
+//! The level can be raised to 13 before the conversion has ended. A version row then holds the whole header, as a row
+//! without a value. That is never eight bytes long, as a bare version is.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use plinth_store::{Batch, Change, Direction, Reader, ScanLimit, Scanned, StoreError};
-use plinth_types::{Key, KeyRange, Value, Version};
+use plinth_types::{Key, KeyRange, Row, Value, Version};
 
-use crate::row::Row;
+use crate::row;
 use crate::tables::{self, SCAN, USER};
 
-fn encode(value: Bytes, version_row: Option<Bytes>) -> Bytes {
-    let changed = version_row.and_then(|row| Version::from_value(&Value(row)));
-    Row { value: Value(value), changed }.encode()
+fn encode(value: Bytes, version_row: Option<Bytes>) -> Result<Bytes, StoreError> {
+    let header = match version_row.map(Value) {
+        Some(header) if header.0.len() > 8 => row::decode(header.0)?,
+        version => Row::new(Value::default(), version.as_ref().and_then(Version::from_value)),
+    };
+    Ok(row::encode(&Row { value: Value(value), ..header }))
 }
 
 /// Returns a key's row in the current format.
@@ -21,7 +27,7 @@ pub(super) fn get(store: &dyn Reader, key: &Key) -> Result<Option<Bytes>, StoreE
         true => None,
         false => store.get(USER, key.version_row().as_bytes())?,
     };
-    Ok(Some(encode(value, version_row)))
+    encode(value, version_row).map(Some)
 }
 
 /// Returns rows in the current format. The range must not contain version rows.
@@ -45,8 +51,11 @@ pub(super) fn scan(
         );
     }
     // Headers only add bytes, so a scan that was cut is still cut.
-    let rows = values.rows.into_iter();
-    Ok(limit.take(rows.map(|(key, value)| (key.clone(), encode(value, versions.remove(&key))))))
+    let rows = values.rows.into_iter().map(|(key, value)| {
+        let row = encode(value, versions.remove(&key))?;
+        Ok((key, row))
+    });
+    Ok(limit.take(rows.collect::<Result<Vec<_>, StoreError>>()?))
 }
 
 /// Rewrites the changes of keys from `cursor` on to the old format.
@@ -56,10 +65,12 @@ pub(super) fn translate(batch: Batch, cursor: &Key) -> Result<Batch, StoreError>
     for change in batch.0 {
         match &change {
             Change::Put(USER, key, row) if *key >= cursor.0 => {
-                let Row { value, changed } = Row::decode(row)?;
-                values.put(USER, key.clone(), value.0);
-                if let Some(changed) = changed {
-                    versions.put(USER, Key(key.clone()).version_row().0, changed.to_value().0);
+                let (mut row, key) = (row::decode(row.clone())?, Key(key.clone()));
+                values.put(USER, key.0.clone(), std::mem::take(&mut row.value).0);
+                if !row.has_default_fields() {
+                    versions.put(USER, key.version_row().0, row::encode(&row));
+                } else if let Some(changed) = row.changed {
+                    versions.put(USER, key.version_row().0, changed.to_value().0);
                 }
                 continue;
             }

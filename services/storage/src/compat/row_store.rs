@@ -14,8 +14,6 @@
 //! cursor are ignored, and the last page deletes them all. Below level 9 the cursor stays at the start, and the store
 //! remains readable by earlier releases. Replicas convert independently, because a row means the same in both formats.
 
-mod old_format;
-
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use bytes::Bytes;
@@ -26,6 +24,7 @@ use plinth_store::{
 };
 use plinth_types::{Key, KeyRange};
 
+use super::version_rows;
 use crate::tables::{self, META, SCAN, USER};
 
 /// The row of the cursor. Earlier releases refuse a store with this row under `tag/`, instead of misreading its values.
@@ -148,7 +147,7 @@ impl Translator {
             let scanned = match source {
                 Source::Current => self.stored().scan_part(USER, from, to, direction, rest)?,
                 Source::Page(page) => tables::scan_sorted(&page.rows, &part, direction, rest),
-                Source::Old => old_format::scan(self.stored(), &part, direction, rest)?,
+                Source::Old => version_rows::scan(self.stored(), &part, direction, rest)?,
             };
             bytes += tables::stored_bytes(&scanned.rows);
             rows.extend(scanned.rows);
@@ -169,7 +168,7 @@ impl Reader for Translator {
         let range = KeyRange::single(&key);
         self.stable(&range, |progress| match &progress.page {
             _ if progress.old_from().is_some_and(|from| *from <= key) => {
-                old_format::get(self.stored(), &key)
+                version_rows::get(self.stored(), &key)
             }
             Some(page) if page.range.contains(key.as_bytes()) => {
                 let found = page.rows.binary_search_by(|(row, _)| row.cmp(&key.0));
@@ -321,7 +320,7 @@ impl Store for RowStore {
     ) -> BoxFuture<'static, Result<(), StoreError>> {
         let batch = match self.disk.shared.progress().cursor {
             None => Ok(batch),
-            Some(cursor) => old_format::translate(batch, &cursor),
+            Some(cursor) => version_rows::translate(batch, &cursor),
         };
         match batch {
             Ok(batch) => self.stored().write(batch, durability),

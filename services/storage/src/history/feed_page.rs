@@ -1,0 +1,61 @@
+//! Builds the responses of the change feed.
+
+use plinth_api::storage::{RowChange, RowChanges};
+use plinth_types::{KeyRange, Version};
+
+/// Returns the memory that a change takes.
+pub(super) fn memory(change: &RowChange) -> usize {
+    change.size() + size_of::<RowChange>()
+}
+
+/// Returns the part of a change that concerns a watcher of `range`.
+fn within(change: &RowChange, range: &KeyRange) -> Option<RowChange> {
+    let Some(to) = &change.to else {
+        return range.contains(change.key.as_bytes()).then(|| change.clone());
+    };
+    let KeyRange { from, to } =
+        KeyRange::new(change.key.clone(), to.clone()).intersection(range)?;
+    Some(RowChange { key: from, to, ..change.clone() })
+}
+
+/// Collects the changes of some ranges, and ends the response only between two versions.
+pub(super) struct FeedPage<'a> {
+    ranges: &'a [KeyRange],
+    /// The response's version is that of the last change examined.
+    answer: RowChanges,
+    /// Bytes that may still be added.
+    budget: usize,
+}
+
+impl FeedPage<'_> {
+    pub(super) fn new(ranges: &[KeyRange], after: Version, budget: usize) -> FeedPage<'_> {
+        FeedPage { ranges, answer: RowChanges { version: after, ..RowChanges::default() }, budget }
+    }
+
+    /// Adds the next change. Returns false, and adds nothing, if the page is full and the change begins a new version.
+    pub(super) fn add(&mut self, change: &RowChange) -> bool {
+        if self.budget == 0 && self.answer.version < change.version {
+            self.answer.more = true;
+            return false;
+        }
+        self.answer.version = change.version;
+        for event in self.ranges.iter().filter_map(|range| within(change, range)) {
+            self.budget = self.budget.saturating_sub(memory(change));
+            self.answer.changes.push(event);
+        }
+        true
+    }
+
+    /// Ends the page after the current version.
+    pub(super) fn exhaust(&mut self) {
+        self.budget = 0;
+    }
+
+    /// Returns the response. It extends to `through` unless a change was left out.
+    pub(super) fn finish(mut self, through: Version) -> RowChanges {
+        if !self.answer.more {
+            self.answer.version = self.answer.version.max(through);
+        }
+        self.answer
+    }
+}

@@ -1,0 +1,108 @@
+//! Collects the first rows of a range within a request's limits, for reads of the window and of the archive alike.
+
+use plinth_api::storage::{ROW_RESPONSE_BYTES, RangeContent, RangeRead, RangeRows};
+use plinth_store::Direction;
+use plinth_types::{Key, KeyRange, KeyRow, Row};
+
+use crate::tables::split_after;
+
+/// The most rows that one request counts or returns, about. Other requests wait meanwhile.
+pub(crate) const COUNTED_ROWS: u32 = 10_000;
+
+/// A response under construction.
+#[derive(Debug)]
+pub struct RangePage {
+    range: KeyRange,
+    direction: Direction,
+    content: RangeContent,
+    rows: Vec<KeyRow>,
+    count: usize,
+    limit: usize,
+    bytes: usize,
+    limit_bytes: usize,
+    /// Bytes of the keys and values that were added, including values that were left out.
+    examined: usize,
+    last: Option<Key>,
+    rest: Option<KeyRange>,
+}
+
+impl RangePage {
+    /// Creates a page that ends with the row at which it reaches `limit_bytes`. It takes at least one row, unless the
+    /// read's limit is 0.
+    #[must_use]
+    pub fn new(read: &RangeRead, content: RangeContent, limit_bytes: usize) -> RangePage {
+        let (limit, limit_bytes) = match content {
+            RangeContent::Rows { .. } => (read.limit, limit_bytes.max(1)),
+            RangeContent::Count => (COUNTED_ROWS, usize::MAX),
+        };
+        RangePage {
+            range: read.range.clone(),
+            direction: if read.reverse { Direction::Reverse } else { Direction::Forward },
+            content,
+            rows: Vec::new(),
+            count: 0,
+            limit: limit as usize,
+            bytes: 0,
+            limit_bytes,
+            examined: 0,
+            last: None,
+            rest: None,
+        }
+    }
+
+    pub(crate) fn range(&self) -> &KeyRange {
+        &self.range
+    }
+
+    pub(crate) fn direction(&self) -> Direction {
+        self.direction
+    }
+
+    /// Returns the bytes of the keys and values in the response.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns the most rows that may still be added.
+    pub(crate) fn free_rows(&self) -> usize {
+        let is_full = self.bytes >= self.limit_bytes || self.examined >= ROW_RESPONSE_BYTES;
+        if is_full { 0 } else { self.limit - self.count }
+    }
+
+    /// Adds the range's next row. If the page is full, ends it instead and returns false.
+    pub(crate) fn add(&mut self, key: Key, row: Row) -> bool {
+        debug_assert!(self.rest.is_none() && self.range.contains(key.as_bytes()));
+        if self.free_rows() == 0 {
+            let last = self.last.as_ref().or(self.rows.last().map(|it| &it.key));
+            let rest = last.map(|last| split_after(&self.range, last, self.direction).1);
+            self.rest = rest.or_else(|| Some(self.range.clone()));
+            return false;
+        }
+        self.count += 1;
+        self.examined += key.0.len() + row.value.0.len();
+        match self.content {
+            RangeContent::Rows { value_limit } => {
+                let row = KeyRow { key, row: row.limited(value_limit) };
+                self.bytes += row.size();
+                self.rows.push(row);
+            }
+            RangeContent::Count => self.last = Some(key),
+        }
+        true
+    }
+
+    /// Ends the page before a part of the range that was not examined.
+    pub(crate) fn stop_before(&mut self, rest: KeyRange) {
+        self.rest = Some(rest).filter(|rest| !rest.is_empty());
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        self.rest.is_some()
+    }
+
+    /// Returns the response.
+    #[must_use]
+    pub fn finish(self) -> RangeRows {
+        RangeRows { rows: self.rows, count: self.count as u64, rest: self.rest }
+    }
+}

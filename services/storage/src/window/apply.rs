@@ -1,0 +1,301 @@
+//! Applies a transaction's mutations to the window, and derives each new row's header from the row that it replaces.
+//!
+//! A header is a function of the previous header and the mutation. It never depends on free memory or on where flushes,
+//! restarts and copies fall, so all replicas agree. Memory decides only whether the previous *value* is kept.
+
+use plinth_api::storage::RowChange;
+use plinth_store::{Direction, StoreError};
+use plinth_types::{Epoch, Key, KeyRange, LeaseId, Mutation, Row, Value, Version};
+
+use super::chains::{Content, Item};
+use super::{Step, Window, range_bytes};
+use crate::tables::{Base, SCAN, split};
+
+/// A range clear counts each scan of the disk as reading this many bytes beside its rows.
+const SCAN_COST: usize = 1 << 10;
+/// A range clear counts each row as this many bytes beside its key and value.
+const ROW_COST: usize = 64;
+
+/// The bytes of old values that one batch may bring into memory.
+#[derive(Clone, Copy, Debug)]
+pub struct ValueBudget {
+    /// For the ranges that it clears.
+    pub clears: usize,
+    /// For the single keys that it changes.
+    pub keys: usize,
+}
+
+/// The fields that a transaction maintains in the rows of users' keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Header {
+    /// None, below format level 7.
+    Empty,
+    /// The version of the last change.
+    Version,
+    /// Also the create version, change count and lease, from format level 13 on.
+    Full,
+}
+
+/// One transaction.
+#[derive(Clone, Copy, Debug)]
+pub struct Commit<'a> {
+    /// Its epoch.
+    pub epoch: Epoch,
+    /// Its version.
+    pub version: Version,
+    /// In their order.
+    pub mutations: &'a [Mutation],
+    /// The fields of the rows that it writes.
+    pub header: Header,
+    /// The lease rows that an atomic operation removes if it creates or removes their key.
+    pub lease_rows: Option<&'a KeyRange>,
+    /// True if the history also records the system keys that a backup contains.
+    pub records_system_keys: bool,
+    /// True for the last of a batch. A flush must end there, since the logs are pulled by whole batches.
+    pub ends_batch: bool,
+}
+
+/// A key's state before a mutation.
+struct Previous {
+    /// `None` if the key is absent, or if its row was not read.
+    row: Option<Row>,
+    /// The disk's content, if the key has no chain yet.
+    stored: Option<Content>,
+}
+
+/// A transaction that is being applied. Its step is the window's last.
+struct Applier<'a> {
+    window: &'a mut Window,
+    base: &'a dyn Base,
+    commit: Commit<'a>,
+    budget: &'a mut ValueBudget,
+}
+
+impl Window {
+    /// Applies a transaction. Versions must ascend.
+    ///
+    /// Old values that exceed the budget stay on disk until a flush replaces them: see [`super::Changes::floors`].
+    ///
+    /// # Errors
+    /// The disk fails, and nothing was applied. A damaged row is an error only if the result depends on it, as for an
+    /// atomic operation or a [`Header::Full`]: this replica would then differ from the others.
+    pub fn apply(
+        &mut self,
+        base: &dyn Base,
+        commit: Commit<'_>,
+        budget: &mut ValueBudget,
+    ) -> Result<(), StoreError> {
+        let Commit { epoch, version, ends_batch, .. } = commit;
+        assert!(self.steps.back().is_none_or(|last| last.version < version), "versions descend");
+        self.steps.push_back(Step { version, epoch, ends_batch, ..Step::default() });
+        let mut applier = Applier { window: self, base, commit, budget };
+        let result = commit.mutations.iter().try_for_each(|mutation| applier.mutate(mutation));
+        result.inspect_err(|_| self.drop_above(version.minus(1)))
+    }
+}
+
+impl Applier<'_> {
+    fn mutate(&mut self, mutation: &Mutation) -> Result<(), StoreError> {
+        match mutation {
+            Mutation::Set { key, value } => self.set(key, value, None)?,
+            Mutation::SetLeased { key, value, lease } => self.set(key, value, Some(*lease))?,
+            Mutation::Clear { key } => self.clear(key)?,
+            Mutation::Atomic { key, op, operand } => {
+                let previous = self.previous(key, true)?;
+                let old = previous.row.as_ref();
+                assert!(!old.is_some_and(Row::is_value_omitted), "an operand was not fetched");
+                let value = op.apply(old.map(|row| &row.value), operand);
+                if value.as_ref() == old.map(|row| &row.value) {
+                    return Ok(());
+                }
+                let is_same_life = old.is_some() && value.is_some();
+                let row = value.map(|it| self.row(key, old, it, old.and_then(|row| row.lease)));
+                self.write(key, previous, row);
+                // A counter keeps its lease, but a lease does not pass from one life of a key to the next.
+                if let Some(rows) =
+                    self.commit.lease_rows.filter(|_| !is_same_life && !key.is_system())
+                    && rows.contains(key.lease_row().as_bytes())
+                {
+                    self.clear(&key.lease_row())?;
+                }
+            }
+            Mutation::Restore { key, value, changed } => {
+                self.restore(key, value.clone().map(|value| Row::new(value, *changed)))?;
+            }
+            Mutation::RestoreRow { key, row } => {
+                self.restore(key, Some(Row { omitted_bytes: 0, ..Row::clone(row) }))?;
+            }
+            Mutation::ClearRange(range) if range.is_empty() => {}
+            Mutation::ClearRange(range) => self.clear_range(range)?,
+        }
+        Ok(())
+    }
+
+    fn set(&mut self, key: &Key, value: &Value, lease: Option<LeaseId>) -> Result<(), StoreError> {
+        let previous =
+            self.previous(key, self.commit.header == Header::Full && !key.is_system())?;
+        let row = self.row(key, previous.row.as_ref(), value.clone(), lease);
+        self.write(key, previous, Some(row));
+        Ok(())
+    }
+
+    fn clear(&mut self, key: &Key) -> Result<(), StoreError> {
+        // Once any key has a lease, every write clears its key's lease row. Nearly all of these are absent.
+        let is_absent = key.is_system()
+            && self.window.chains.get(key).is_none()
+            && self.base.get(key.as_bytes()) == Ok(None);
+        if !is_absent {
+            self.write(key, self.previous(key, false)?, None);
+        }
+        Ok(())
+    }
+
+    /// Writes a row as it is, and records no change.
+    fn restore(&mut self, key: &Key, row: Option<Row>) -> Result<(), StoreError> {
+        if let Some(stored) = self.previous(key, false)?.stored {
+            self.keep(key, stored);
+        }
+        self.window.push(key, self.commit.version, row);
+        Ok(())
+    }
+
+    fn row(&self, key: &Key, old: Option<&Row>, value: Value, lease: Option<LeaseId>) -> Row {
+        match if key.is_system() { Header::Empty } else { self.commit.header } {
+            Header::Empty => Row::new(value, None),
+            Header::Version => Row::new(value, Some(self.commit.version)),
+            Header::Full => Row::replacing(old, value, self.commit.version, lease),
+        }
+    }
+
+    /// Finds a key's newest row. Unless it `is_needed`, the disk is read only while the budget lasts.
+    fn previous(&self, key: &Key, is_needed: bool) -> Result<Previous, StoreError> {
+        if let Some(chain) = self.window.chains.get(key) {
+            return Ok(Previous { row: chain.last().and_then(Item::row).cloned(), stored: None });
+        }
+        // Under a range clear the key is absent. Its stored row matters only to older reads.
+        let is_cleared = self.window.cleared.at(key.as_bytes()).is_some();
+        let is_needed = is_needed && !is_cleared;
+        let read = (is_needed || self.budget.keys > 0).then(|| self.base.get(key.as_bytes()));
+        let stored = match read {
+            None => Content::OnDisk,
+            Some(Err(StoreError::Corrupt { path, detail })) if !is_needed => {
+                tracing::error!(%key, path, detail, "a damaged value is overwritten");
+                Content::OnDisk
+            }
+            Some(row) => Content::Row(row?),
+        };
+        Ok(Previous { row: stored.row().filter(|_| !is_cleared).cloned(), stored: Some(stored) })
+    }
+
+    /// Begins a key's chain with its stored row, or leaves that on disk if it exceeds the budget. Returns true if the
+    /// chain then ends with the key's newest row.
+    fn keep(&mut self, key: &Key, mut stored: Content) -> bool {
+        let bytes = stored.bytes() + key.0.len();
+        let is_too_large = |row: &Row| bytes > self.budget.keys || row.is_value_omitted();
+        if stored.row().is_some_and(is_too_large) {
+            // Spend the rest too, so that later mutations do not read rows only to drop them.
+            (stored, self.budget.keys) = (Content::OnDisk, 0);
+        }
+        self.budget.keys = self.budget.keys.saturating_sub(bytes);
+        let is_on_disk = stored == Content::OnDisk;
+        if is_on_disk {
+            self.step().unread.push(key.clone());
+        }
+        let is_cleared = self.window.begin_chain(key, stored);
+        is_cleared || !is_on_disk
+    }
+
+    /// Gives a key its new row, and records the change for the history.
+    fn write(&mut self, key: &Key, Previous { row: old, stored }: Previous, row: Option<Row>) {
+        let is_kept = stored.is_none_or(|stored| self.keep(key, stored));
+        let may_have_existed = old.is_some() || !is_kept;
+        let is_recorded = !key.is_system() || self.recorded().any(|it| it.contains(key.as_bytes()));
+        if is_recorded && (may_have_existed || row.is_some()) {
+            // System keys are never read at older versions, so their previous rows are not needed.
+            let previous = old.filter(|_| is_kept && !key.is_system());
+            self.record(RowChange {
+                version: self.commit.version,
+                key: key.clone(),
+                row: row.clone(),
+                is_previous_lost: may_have_existed && previous.is_none(),
+                previous,
+                to: None,
+            });
+        }
+        self.window.push(key, self.commit.version, row);
+    }
+
+    /// Returns the ranges whose changes the history records.
+    fn recorded(&self) -> impl Iterator<Item = KeyRange> + use<> {
+        let system = self.commit.records_system_keys.then(KeyRange::backed_up_system_keys);
+        std::iter::once(KeyRange::user_keys()).chain(system)
+    }
+
+    fn record(&mut self, change: RowChange) {
+        let step = self.step();
+        step.replaced_bytes += change.previous.as_ref().map_or(0, |row| row.value.0.len());
+        // Most transactions change one key, and a vector's first growth would be to four.
+        step.changes.reserve_exact(usize::from(step.changes.is_empty()));
+        step.changes.push(change);
+    }
+
+    fn step(&mut self) -> &mut Step {
+        let last = self.window.steps.len() - 1;
+        &mut self.window.steps[last]
+    }
+
+    /// Clears a range: key by key if the disk has little of it, otherwise as a whole.
+    fn clear_range(&mut self, range: &KeyRange) -> Result<(), StoreError> {
+        let mut keys: Vec<Key> = self.window.chains.present(range).cloned().collect();
+        let rows = self.few_rows(range)?;
+        let is_key_by_key = rows.is_some();
+        for (key, row) in rows.into_iter().flatten() {
+            if self.window.chains.get(&key).is_none() {
+                self.window.begin_chain(&key, Content::Row(Some(row)));
+                keys.push(key);
+            }
+        }
+        // Watchers get the deletions in key order, whichever keys this replica happens to have in memory.
+        keys.sort_unstable();
+        for key in keys {
+            self.write(&key, self.previous(&key, false)?, None);
+        }
+        if is_key_by_key {
+            return Ok(());
+        }
+        let version = self.commit.version;
+        let parts = self.window.cleared.add(range, version);
+        self.window.bytes += parts.iter().map(range_bytes).sum::<usize>();
+        for recorded in self.recorded() {
+            for part in parts.iter().filter_map(|it| it.intersection(&recorded)) {
+                let (key, to, row, previous) = (part.from, part.to, None, None);
+                self.record(RowChange { version, key, row, previous, is_previous_lost: true, to });
+            }
+        }
+        self.step().cleared.extend(parts);
+        Ok(())
+    }
+
+    /// Returns the stored rows of a range, unless they exceed the budget. That spends the whole budget, so that many
+    /// clears in one batch cannot cause much reading.
+    fn few_rows(&mut self, range: &KeyRange) -> Result<Option<Vec<(Key, Row)>>, StoreError> {
+        let base = self.window.cleared.over(self.base, self.commit.version);
+        let (mut few, mut rest) = (Vec::new(), Some(range.clone()));
+        while let Some(range) = rest.filter(|rest| !rest.is_empty()) {
+            if self.budget.clears == 0 {
+                return Ok(None);
+            }
+            let scanned = base.scan(&range, Direction::Forward, SCAN)?;
+            let sizes =
+                scanned.rows.iter().map(|(key, row)| key.0.len() + row.value.0.len() + ROW_COST);
+            let left = self.budget.clears.checked_sub(SCAN_COST + sizes.sum::<usize>());
+            self.budget.clears = left.unwrap_or(0);
+            if left.is_none() {
+                return Ok(None);
+            }
+            rest = split(&range, &scanned, Direction::Forward).1;
+            few.extend(scanned.rows);
+        }
+        Ok(Some(few))
+    }
+}
