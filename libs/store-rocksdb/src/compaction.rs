@@ -7,14 +7,18 @@
 //! of them is compacted by RocksDB itself (see `options`). Nor is anything left then in the write-ahead log
 //! that could be damaged, or had to be read when the store is opened.
 //!
+//! Deleted ranges that are still in memory slow down their table, however small they are: after each new one RocksDB sorts
+//! them all again. So a table with many of them is written out at once, even if the store is busy.
+//!
 //! Large ranges are noted on disk with their deletion, for the next life of the process. A store to which
 //! nothing is written costs nothing.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use plinth_store::{Batch, Change, StoreError, record};
+use plinth_store::{Batch, Change, StoreError, Table, record};
 use rocksdb::properties::NUM_DELETES_ACTIVE_MEM_TABLE;
 use rocksdb::{
     DEFAULT_COLUMN_FAMILY_NAME, Direction, IteratorMode, ReadOptions, WriteBatch, WriteOptions,
@@ -26,6 +30,8 @@ use crate::engine::Engine;
 const LARGE: usize = 1 << 20;
 /// So many single deletions are worth to be written out.
 const MANY: usize = 1_000;
+/// A table is written out after this many deletions of ranges.
+const MANY_RANGES: usize = 128;
 /// Ranges that wait at most. Beyond them RocksDB goes its own pace.
 const RANGES: usize = 1_000;
 /// How often it is looked whether the store is quiet.
@@ -45,6 +51,8 @@ struct Pending {
     /// With the keys of their rows.
     ranges: Vec<(Vec<u8>, Deleted)>,
     singles: usize,
+    /// The deletions of ranges in each table since this thread last wrote it out.
+    range_counts: BTreeMap<Table, usize>,
     /// Writes so far.
     writes: u64,
     /// Whether memory holds anything.
@@ -53,6 +61,11 @@ struct Pending {
 }
 
 impl Pending {
+    /// Returns a table that has too many deleted ranges in memory.
+    fn crowded_table(&self) -> Option<Table> {
+        self.range_counts.iter().find(|(_, count)| **count >= MANY_RANGES).map(|(table, _)| *table)
+    }
+
     /// Whether much room is to be won.
     fn is_worth_it(&self) -> bool {
         !self.ranges.is_empty() || self.singles >= MANY
@@ -102,6 +115,7 @@ impl Deletions {
                 Change::Put(..) => {}
                 Change::Delete(..) => noted.singles += 1,
                 Change::DeleteRange(table, from, to) => {
+                    noted.tables.push(table);
                     if from >= to || !is_large(engine, table, from, to) {
                         continue;
                     }
@@ -127,7 +141,10 @@ impl Deletions {
         pending.singles += noted.singles;
         pending.ranges.extend(noted.ranges);
         pending.ranges.truncate(RANGES);
-        if !std::mem::replace(&mut pending.unwritten, true) {
+        for table in noted.tables {
+            *pending.range_counts.entry(table).or_default() += 1;
+        }
+        if !std::mem::replace(&mut pending.unwritten, true) || pending.crowded_table().is_some() {
             self.0.changed.notify_one();
         }
     }
@@ -138,6 +155,8 @@ impl Deletions {
 pub(crate) struct Noted {
     ranges: Vec<(Vec<u8>, Deleted)>,
     singles: usize,
+    /// The table of each deleted range, large or small.
+    tables: Vec<Table>,
 }
 
 /// Reads as much of a range as it takes to know.
@@ -234,9 +253,16 @@ fn next(shared: &Shared, engine: &Engine, mut pause: Duration) -> Option<Pending
     let mut waited = Duration::ZERO;
     while !pending.closed {
         let writes = pending.writes;
-        pending = shared.wait(pending, LOOK, |pending| !pending.closed);
+        pending = shared.wait(pending, LOOK, |it| !it.closed && it.crowded_table().is_none());
+        let is_quiet = pending.writes == writes && pending.crowded_table().is_none();
+        if let Some(table) = pending.crowded_table() {
+            pending.range_counts.remove(table);
+            drop(pending);
+            // A failure, as on a full disk, only leaves the table slow until the next attempt.
+            let _ = engine.table(table).map(|family| engine.db().flush_cf(family));
+            pending = shared.lock();
+        }
         (waited, pause) = (waited + LOOK, pause.saturating_sub(LOOK));
-        let is_quiet = pending.writes == writes;
         let is_due = match pending.is_worth_it() {
             true => is_quiet || waited >= PAUSE || engine.is_short_of_space(),
             false => is_quiet && pause.is_zero(),

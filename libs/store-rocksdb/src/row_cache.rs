@@ -2,9 +2,10 @@
 //! lookup.
 //!
 //! The cache never differs from the store. A write removes its rows before it begins, and a read that overlaps a write
-//! adds nothing.
+//! adds nothing. Finding the rows of a deleted range would take a pass over the whole cache, so such a write makes all
+//! cached rows of its table unreachable instead.
 
-use std::ops::Range;
+use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -16,18 +17,17 @@ use quick_cache::{Equivalent, Weighter};
 const VALUE_LIMIT: usize = 4 << 10;
 /// What a row takes beside its key and value, in bytes.
 const OVERHEAD: usize = 160;
-/// A write that deletes more ranges empties the cache. To compare each row with each range would hold up readers.
-const RANGE_LIMIT: usize = 4;
 
-type RowKey = (Table, Box<[u8]>);
+/// The table, its generation, and the key.
+type RowKey = (Table, u64, Box<[u8]>);
 
 /// A [`RowKey`] that is borrowed. Both hash alike.
 #[derive(Hash)]
-struct Lookup<'a>(Table, &'a [u8]);
+struct Lookup<'a>(Table, u64, &'a [u8]);
 
 impl Equivalent<RowKey> for Lookup<'_> {
-    fn equivalent(&self, (table, key): &RowKey) -> bool {
-        self.0 == *table && *self.1 == **key
+    fn equivalent(&self, (table, generation, key): &RowKey) -> bool {
+        (self.0, self.1, self.2) == (*table, *generation, &**key)
     }
 }
 
@@ -35,15 +35,23 @@ impl Equivalent<RowKey> for Lookup<'_> {
 struct Size;
 
 impl Weighter<RowKey, Bytes> for Size {
-    fn weight(&self, (_, key): &RowKey, value: &Bytes) -> u64 {
+    fn weight(&self, (.., key): &RowKey, value: &Bytes) -> u64 {
         (key.len() + value.len() + OVERHEAD) as u64
     }
 }
 
 struct State {
     rows: Cache<RowKey, Bytes, Size>,
+    /// The number of ranges that were deleted in each table.
+    generations: BTreeMap<Table, u64>,
     writes_begun: u64,
     writes_ended: u64,
+}
+
+impl State {
+    fn lookup<'a>(&self, table: Table, key: &'a [u8]) -> Lookup<'a> {
+        Lookup(table, self.generations.get(table).copied().unwrap_or(0), key)
+    }
 }
 
 pub(crate) struct RowCache(Mutex<State>);
@@ -51,7 +59,12 @@ pub(crate) struct RowCache(Mutex<State>);
 impl RowCache {
     pub(crate) fn new(bytes: u64) -> RowCache {
         let rows = Cache::with_weighter(bytes, Size);
-        RowCache(Mutex::new(State { rows, writes_begun: 0, writes_ended: 0 }))
+        RowCache(Mutex::new(State {
+            rows,
+            generations: BTreeMap::new(),
+            writes_begun: 0,
+            writes_ended: 0,
+        }))
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -66,7 +79,8 @@ impl RowCache {
         read: impl FnOnce() -> Result<Option<Bytes>, StoreError>,
     ) -> Result<Option<Bytes>, StoreError> {
         let state = self.lock();
-        if let Some(value) = state.rows.get(&Lookup(table, key)) {
+        let lookup = state.lookup(table, key);
+        if let Some(value) = state.rows.get(&lookup) {
             return Ok(Some(value.clone()));
         }
         let ended_before = state.writes_ended;
@@ -75,7 +89,7 @@ impl RowCache {
         if let Some(value) = found.as_ref().filter(|value| value.len() <= VALUE_LIMIT) {
             let mut state = self.lock();
             if state.writes_begun == ended_before {
-                state.rows.insert((table, key.into()), value.clone());
+                state.rows.insert((table, lookup.1, key.into()), value.clone());
             }
         }
         Ok(found)
@@ -84,30 +98,20 @@ impl RowCache {
     /// Runs `write`, which makes the changes of these batches in the store.
     pub(crate) fn write<T>(&self, batches: &[&Batch], write: impl FnOnce() -> T) -> T {
         self.lock().writes_begun += 1;
-        let mut ranges = Vec::new();
         // Locked for each row, so that a large batch holds up no reader.
         for change in batches.iter().flat_map(|batch| &batch.0) {
+            let mut state = self.lock();
             match change {
                 Change::Put(table, key, _) | Change::Delete(table, key) => {
-                    self.lock().rows.remove(&Lookup(table, key));
+                    let lookup = state.lookup(table, key);
+                    state.rows.remove(&lookup);
                 }
-                Change::DeleteRange(table, from, to) => ranges.push((*table, &**from..&**to)),
+                Change::DeleteRange(table, ..) => *state.generations.entry(table).or_default() += 1,
             }
         }
-        self.remove_ranges(&ranges);
         let outcome = write();
         self.lock().writes_ended += 1;
         outcome
-    }
-
-    fn remove_ranges(&self, ranges: &[(Table, Range<&[u8]>)]) {
-        match ranges.len() {
-            0 => {}
-            1..=RANGE_LIMIT => self.lock().rows.retain(|(of, key), _| {
-                !ranges.iter().any(|(table, range)| table == of && range.contains(&&**key))
-            }),
-            _ => self.lock().rows.clear(),
-        }
     }
 }
 
@@ -121,17 +125,18 @@ mod tests {
     }
 
     #[test]
-    fn a_write_removes_its_rows_and_no_others() {
+    fn a_write_removes_its_rows_and_a_deleted_range_those_of_its_table() {
         let cache = RowCache::new(1 << 20);
         let rows = [("t", "a"), ("t", "b"), ("t", "c"), ("t", "d"), ("u", "a"), ("u", "c")];
         let all = |stored| rows.map(|(table, key)| get(&cache, table, key, stored));
         all("old");
         let mut batch = Batch::new();
-        batch.put("t", "a", "new").delete("t", "b").delete_range("t", "c", "d");
+        batch.put("t", "a", "new").delete("t", "b");
         cache.write(&[&batch], || ());
-        assert_eq!(all("new"), ["new", "new", "new", "old", "old", "old"]);
-        cache.write(&[&batch; RANGE_LIMIT + 1], || ());
-        assert_eq!(all("last"), ["last"; 6]);
+        assert_eq!(all("new"), ["new", "new", "old", "old", "old", "old"]);
+        batch.delete_range("t", "c", "d");
+        cache.write(&[&batch], || ());
+        assert_eq!(all("last"), ["last", "last", "last", "last", "old", "old"]);
     }
 
     #[test]

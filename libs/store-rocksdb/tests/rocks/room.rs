@@ -75,3 +75,21 @@ async fn rows_that_are_deleted_one_by_one_give_their_room_back() {
     shrinks(&directory, full).await;
     assert!(store.get("t", &0_u32.to_be_bytes()).expect("it is readable").is_some());
 }
+
+/// Ranges that stay in memory make each further one cost more, so they must not wait for a quiet moment.
+#[tokio::test]
+async fn a_busy_store_writes_out_many_small_deleted_ranges() {
+    let (disk, directory, _guard) = fresh();
+    let store = open(&*disk, &directory).await;
+    for number in 0_u32.. {
+        assert!(number < 3_000, "the ranges are still in memory");
+        let mut batch = Batch::new();
+        batch.put("t", (number + 1).to_be_bytes().to_vec(), "item");
+        batch.delete_range("t", Vec::new(), number.to_be_bytes().to_vec());
+        store.write(batch, Durability::Buffered).await.expect("the write succeeds");
+        if !files(&directory, ".sst").is_empty() {
+            break;
+        }
+        sleep(Duration::from_millis(5)).await;
+    }
+}

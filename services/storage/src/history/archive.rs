@@ -243,20 +243,23 @@ impl Archive {
                 extent.floor = extent.floor.max(last.version);
             }
         }
-        let mut has_garbage = self.has_garbage;
+        // The names of the own segments that expire. Leftovers of a discarded archive can have any name.
+        let mut expired = self.has_garbage.then_some(Version::ZERO..Version(u64::MAX));
         while extent.oldest_has_expired(retention) {
             let is_own = extent.inherited.is_empty();
             let oldest =
                 if is_own { extent.segments.remove(0) } else { extent.inherited.remove(0).1 };
             extent.floor = extent.floor.max(oldest.last);
-            has_garbage |= is_own;
+            if is_own && !self.has_garbage {
+                expired = Some(expired.map_or(oldest.first, |it| it.start)..oldest.first.plus(1));
+            }
         }
         extent.inherited.retain(|(_, segment)| segment.last > extent.floor);
-        if has_garbage {
-            // Leftovers of a discarded archive can have any name, so all of them go.
-            let kept = extent.segments.first().filter(|_| !self.has_garbage);
-            let end = SegmentKeys::new(tag, kept.map_or(Version(u64::MAX), |it| it.first));
-            batch.delete_range(META, SegmentKeys::new(tag, Version::ZERO).start(), end.start());
+        // Deletions must not cover earlier ones again: the engine's work for nested ranges grows with their square.
+        if let Some(names) = expired {
+            let [from, to] =
+                [names.start, names.end].map(|name| SegmentKeys::new(tag, name).start());
+            batch.delete_range(META, from, to);
         }
         if !extent.segments.is_empty() {
             batch.0.append(&mut rows.0);

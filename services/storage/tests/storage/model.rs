@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use plinth_api::log::{EarlierCommit, Entry, Generation, PullAnswer, TagMutations};
@@ -19,8 +20,8 @@ use plinth_storage::records::{self, Position, TABLES};
 use plinth_storage::stream::{Stream, Unusable, Urgency};
 use plinth_storage::window::ValueBudget;
 use plinth_store::{
-    Direction, Disk, DiskDelays, Durability, Reader, ScanLimit, Scanned, SimulatedDisk, Store,
-    StoreError, Table,
+    Change, Direction, Disk, DiskDelays, Durability, Reader, ScanLimit, Scanned, SimulatedDisk,
+    Store, StoreError, Table,
 };
 use plinth_types::{
     AtomicOp, Epoch, Key, KeyRange, KeyRow, LeaseId, Mutation, Row, Tag, VERSION_GAP,
@@ -86,7 +87,7 @@ pub(crate) fn check_pages(
 struct ShortScans<'a>(&'a dyn Reader);
 
 impl Reader for ShortScans<'_> {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<bytes::Bytes>, StoreError> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.0.get(table, key)
     }
 
@@ -318,6 +319,8 @@ pub(crate) struct Replica {
     pub(crate) disk: SimulatedDisk,
     pub(crate) store: Arc<RowStore>,
     now_ms: u64,
+    /// The end of the last range of history that has expired.
+    expired_to: Bytes,
     /// Whether the write in flight converts rows.
     is_converting: bool,
     pub(crate) stream: Stream,
@@ -338,7 +341,15 @@ impl Replica {
                 .into_iter()
                 .fold(Stream::restore(TAG, durable), Stream::with_archive),
         };
-        Replica { disk, store, stream, writing: None, now_ms: 0, is_converting: false }
+        Replica {
+            disk,
+            store,
+            stream,
+            writing: None,
+            now_ms: 0,
+            expired_to: Bytes::new(),
+            is_converting: false,
+        }
     }
 
     pub(crate) fn assign(&mut self, generation: Generation) {
@@ -376,6 +387,15 @@ impl Replica {
         }
         self.stream.check_retention(&retention);
         if let Some(flush) = self.stream.flush(limit, &retention).unwrap() {
+            for change in &flush.batch.0 {
+                // Except for the removal of all history, no expiry covers an earlier one.
+                if let Change::DeleteRange(records::META, from, to) = change
+                    && to.starts_with(b"history/")
+                    && !to.ends_with(&[0xff; 8])
+                {
+                    assert!(*from >= std::mem::replace(&mut self.expired_to, to.clone()));
+                }
+            }
             self.writing = Some(self.store.write(flush.batch, Durability::Synced));
         }
     }
