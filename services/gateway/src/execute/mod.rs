@@ -19,4 +19,4 @@ pub(crate) use budget::{Reservation, ResponseBudget};
 pub(crate) use engine::{Engine, Scoped};
 pub(crate) use interactive::{Remote, Routed, StepResult};
 pub(crate) use leased_keys::LeasePage;
-pub(crate) use watch::{Fragment, KeyWatch, RangeWatch};
+pub(crate) use watch::{Fragment, KeyWatch, RangeWatch, WatchGroup};

@@ -116,7 +116,7 @@ impl Scoped<'_> {
         let reservation = self.reserve(watch.pending_bytes()).await?;
         let mut changes = Vec::new();
         while let Some(fragment) = watch.read(usize::MAX)? {
-            changes.extend(fragment.changes);
+            changes.extend(fragment.changes.into_iter().map(Into::into));
         }
         Ok((RangeChanges { changes, version: watch.version() }, reservation))
     }

@@ -157,7 +157,7 @@ fn encode(fragment: Fragment, is_first: &mut bool) -> String {
         if !std::mem::take(is_first) {
             text.push(',');
         }
-        text += &json(&change);
+        text += &json(&plinth_api::storage::KeyChange::from(change));
     }
     if is_last {
         text.extend(["],\"version\":", &json(&version), "}\n\n"]);
@@ -180,7 +180,10 @@ mod tests {
             KeyChange { version, key: "a\n".into(), value: None, previous: None, to: None };
         let mut is_first = true;
         let parts = [false, true].map(|is_last| {
-            encode(Fragment { version, changes: vec![change.clone(); 2], is_last }, &mut is_first)
+            encode(
+                Fragment { version, changes: vec![change.clone().into(); 2], is_last },
+                &mut is_first,
+            )
         });
         let whole = json(&RangeChanges { changes: vec![change; 4], version });
         assert_eq!(parts.concat(), format!("event: changes\nid: 7\ndata: {whole}\n\n"));

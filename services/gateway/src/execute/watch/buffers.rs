@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 use std::time::Duration;
 
-use plinth_api::storage::KeyChange;
+use plinth_api::storage::RowChange;
 use plinth_service::{ByteBudget, HeldBytes};
 use plinth_types::Version;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -25,12 +25,12 @@ const FETCH_BYTES: usize = 16 << 20;
 pub(super) struct Batch {
     /// The batch is complete up to this version.
     pub(super) version: Version,
-    contents: RwLock<Option<(Vec<KeyChange>, HeldBytes)>>,
+    contents: RwLock<Option<(Vec<RowChange>, HeldBytes)>>,
 }
 
 impl Batch {
     /// Calls `read` with the changes, unless the batch was evicted.
-    pub(super) fn with<T>(&self, read: impl FnOnce(&[KeyChange]) -> T) -> Option<T> {
+    pub(super) fn with<T>(&self, read: impl FnOnce(&[RowChange]) -> T) -> Option<T> {
         self.contents
             .read()
             .unwrap_or_else(PoisonError::into_inner)
@@ -40,10 +40,10 @@ impl Batch {
 }
 
 /// Returns the memory used by a change.
-pub(super) fn size(change: &KeyChange) -> usize {
-    let values = change.value.iter().chain(&change.previous).map(|value| value.0.len());
+pub(super) fn size(change: &RowChange) -> usize {
+    let values = change.row.iter().chain(&change.previous).map(|row| row.value.0.len());
     let keys = change.to.iter().chain([&change.key]).map(|key| key.0.len());
-    size_of::<KeyChange>() + values.chain(keys).sum::<usize>()
+    size_of::<RowChange>() + values.chain(keys).sum::<usize>()
 }
 
 pub(super) struct Buffers {
@@ -73,7 +73,7 @@ impl Buffers {
     }
 
     /// Charges changes to the budget, evicting older batches if necessary.
-    pub(super) async fn store(&self, changes: Vec<KeyChange>, version: Version) -> Arc<Batch> {
+    pub(super) async fn store(&self, changes: Vec<RowChange>, version: Version) -> Arc<Batch> {
         let bytes = changes.iter().map(size).sum::<usize>().min(self.budget.bytes());
         let _turn = self.turn.lock().await;
         let held = loop {
@@ -110,12 +110,13 @@ impl Buffers {
 mod tests {
     use super::*;
 
-    fn changes(bytes: usize) -> Vec<KeyChange> {
-        vec![KeyChange {
+    fn changes(bytes: usize) -> Vec<RowChange> {
+        vec![RowChange {
             version: Version(1),
             key: "k".into(),
-            value: Some(vec![0; bytes].into()),
+            row: Some(plinth_types::Row::new(vec![0; bytes].into(), None)),
             previous: None,
+            is_previous_lost: false,
             to: None,
         }]
     }

@@ -8,9 +8,11 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use plinth_client::{Database, Topology};
-use plinth_types::{KeyRange, RangeSet};
+use plinth_types::KeyRange;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
+
+use super::index::RangeIndex;
 
 /// The interval between probes of a shard.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -22,8 +24,8 @@ const WITHIN: Duration = Duration::from_secs(3);
 pub(super) struct LostShards(BTreeMap<KeyRange, String>);
 
 impl LostShards {
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+    pub(super) fn ranges(&self) -> impl Iterator<Item = &KeyRange> {
+        self.0.keys()
     }
 
     /// Returns the reason why part of `range` cannot be read, if any.
@@ -49,16 +51,22 @@ impl LostShards {
     }
 }
 
+/// The number of watches of each range.
+#[derive(Default)]
+struct WatchedRanges {
+    counts: BTreeMap<KeyRange, usize>,
+    index: RangeIndex,
+}
+
 /// Probes every shard that has a watched key.
 #[derive(Clone, Default)]
 pub(super) struct ContactMonitor {
-    /// The number of watches of each range.
-    watched: Arc<Mutex<BTreeMap<KeyRange, usize>>>,
+    watched: Arc<Mutex<WatchedRanges>>,
     lost: watch::Sender<LostShards>,
 }
 
 impl ContactMonitor {
-    fn watched(&self) -> MutexGuard<'_, BTreeMap<KeyRange, usize>> {
+    fn watched(&self) -> MutexGuard<'_, WatchedRanges> {
         self.watched.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -76,8 +84,7 @@ impl ContactMonitor {
                     self.lost.send_if_modified(|lost| lost.record(shard, failure));
                 }
                 _ = ticks.tick() => {
-                    let watched: RangeSet = self.watched().keys().collect();
-                    let is_watched = |shard: &KeyRange| watched.within(shard).next().is_some();
+                    let is_watched = |shard: &KeyRange| self.watched().index.overlaps(shard);
                     self.lost.send_if_modified(|lost| lost.forget(|shard| !is_watched(shard)));
                     for shard in shards(database.topology().as_deref()) {
                         if is_watched(&shard) && in_flight.insert(shard.clone()) {
@@ -91,7 +98,12 @@ impl ContactMonitor {
 
     /// Has the shards of `range` probed until the result and its clones are dropped.
     pub(super) fn subscribe(&self, range: KeyRange) -> Contact {
-        *self.watched().entry(range.clone()).or_default() += 1;
+        let WatchedRanges { counts, index } = &mut *self.watched();
+        let count = counts.entry(range.clone()).or_default();
+        if *count == 0 {
+            index.insert(range.clone());
+        }
+        *count += 1;
         let registration = Arc::new(Registration { monitor: self.clone(), range });
         Contact { registration, shards: self.lost_shards(), was_lost: false }
     }
@@ -122,10 +134,11 @@ struct Registration {
 impl Drop for Registration {
     fn drop(&mut self) {
         let mut watched = self.monitor.watched();
-        if let Some(count) = watched.get_mut(&self.range) {
+        if let Some(count) = watched.counts.get_mut(&self.range) {
             *count -= 1;
             if *count == 0 {
-                watched.remove(&self.range);
+                watched.counts.remove(&self.range);
+                watched.index.remove(&self.range);
             }
         }
     }
@@ -194,6 +207,6 @@ mod tests {
         assert!(probed(range("m", "p"), None));
         assert_eq!(changed(), [false, true]);
         drop(contacts);
-        assert!(monitor.watched().is_empty());
+        assert!(!monitor.watched().index.overlaps(&KeyRange::all()));
     }
 }

@@ -19,9 +19,9 @@ use super::feed::{Feed, Subscription};
 /// The feeds that have watchers.
 pub(super) struct Feeds {
     scope: Scope,
-    database: Database,
-    buffers: Arc<Buffers>,
-    monitor: ContactMonitor,
+    pub(super) database: Database,
+    pub(super) buffers: Buffers,
+    pub(super) monitor: ContactMonitor,
     /// By shard. The feed for ranges that span shards has none.
     running: Mutex<BTreeMap<Option<Tag>, Feed>>,
 }
@@ -30,7 +30,7 @@ impl Feeds {
     pub(super) fn new(
         scope: Scope,
         database: Database,
-        buffers: Arc<Buffers>,
+        buffers: Buffers,
         monitor: ContactMonitor,
     ) -> Feeds {
         Feeds { scope, database, buffers, monitor, running: Mutex::default() }

@@ -2,11 +2,15 @@
 
 mod buffers;
 mod contact;
+mod cover;
+mod delivery;
 mod feed;
 mod feeds;
+mod index;
 mod key;
 mod permit;
 mod range;
+mod watchers;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,24 +22,28 @@ use plinth_types::{Key, KeyRange, Value, Version};
 
 use buffers::Buffers;
 use contact::ContactMonitor;
-pub(crate) use feed::Fragment;
+pub(crate) use delivery::Fragment;
 use feeds::Feeds;
 pub(crate) use key::KeyWatch;
 use permit::WatchPermits;
-pub(crate) use range::RangeWatch;
+pub(crate) use range::{RangeWatch, WatchGroup};
 
+use super::engine::Scoped;
 use crate::access::{Gatekeeper, Principal};
 use crate::config::Config;
 use crate::request::failed;
+
+/// The limit on watches in groups, as a multiple of [`Config::watches`]. They share their connections and their
+/// requests to storages, so each costs only a few kilobytes.
+const GROUPED_PER_WATCH: usize = 16;
 
 /// Authorizes and opens watches.
 pub(super) struct Watches {
     database: Database,
     deadline: Duration,
     permits: WatchPermits,
-    buffers: Arc<Buffers>,
+    grouped_permits: WatchPermits,
     feeds: Arc<Feeds>,
-    contact: ContactMonitor,
 }
 
 impl Watches {
@@ -45,14 +53,13 @@ impl Watches {
         gatekeeper: Arc<Gatekeeper>,
         config: &Config,
     ) -> Watches {
-        let buffers = Arc::new(Buffers::new(config.watch_bytes));
+        let buffers = Buffers::new(config.watch_bytes);
         let contact = ContactMonitor::default();
         drop(scope.spawn("probing watched shards", contact.clone().run(database.clone())));
-        let feeds =
-            Feeds::new(scope.clone(), database.clone(), Arc::clone(&buffers), contact.clone());
-        let feeds = Arc::new(feeds);
-        let permits = WatchPermits::new(gatekeeper, config.watches);
-        Watches { database, deadline: config.deadline, permits, buffers, feeds, contact }
+        let feeds = Arc::new(Feeds::new(scope.clone(), database.clone(), buffers, contact));
+        let permits = WatchPermits::new(Arc::clone(&gatekeeper), config.watches);
+        let grouped_permits = WatchPermits::new(gatekeeper, config.watches * GROUPED_PER_WATCH);
+        Watches { database, deadline: config.deadline, permits, grouped_permits, feeds }
     }
 
     pub(super) fn key(
@@ -62,7 +69,7 @@ impl Watches {
         seen: Option<Option<Value>>,
     ) -> Result<KeyWatch, Failure> {
         let permit = self.permits.issue(principal, KeyRange::single(&key))?;
-        let contact = self.contact.subscribe(permit.range.clone());
+        let contact = self.feeds.monitor.subscribe(permit.range.clone());
         Ok(KeyWatch::new(permit, contact, self.database.clone(), self.deadline, seen))
     }
 
@@ -78,15 +85,21 @@ impl Watches {
             Some(after) => after,
             None => self.database.read_version(self.deadline).await.map_err(failed)?,
         };
-        let contact = self.contact.subscribe(permit.range.clone());
-        Ok(RangeWatch::new(
-            permit,
-            contact,
-            self.database.clone(),
-            Arc::clone(&self.feeds),
-            Arc::clone(&self.buffers),
-            after,
-            previous,
-        ))
+        let (feeds, group) = (Arc::clone(&self.feeds), WatchGroup::default());
+        Ok(RangeWatch::new(permit, feeds, group, after, previous))
+    }
+}
+
+impl Scoped<'_> {
+    /// Watches the changes to a range after a committed version, with the rows that they replaced.
+    pub(crate) fn watch_in_group(
+        &self,
+        group: &WatchGroup,
+        range: KeyRange,
+        after: Version,
+    ) -> Result<RangeWatch, Failure> {
+        let Watches { grouped_permits, feeds, .. } = &self.engine.watches;
+        let permit = grouped_permits.issue(&self.principal, range)?;
+        Ok(RangeWatch::new(permit, Arc::clone(feeds), group.clone(), after, true))
     }
 }

@@ -4,30 +4,48 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::ErrorCode;
-use plinth_client::Database;
+use plinth_api::storage::RowChange;
 use plinth_service::Failure;
 use plinth_types::Version;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use super::buffers::Buffers;
+use super::buffers::size;
 use super::contact::Contact;
-use super::feed::{Delivery, Fragment, Subscription, WITHIN};
+use super::delivery::{Delivery, Fragment};
+use super::feed::{Subscription, Update, WITHIN};
 use super::feeds::Feeds;
 use super::permit::WatchPermit;
 use crate::request::failed;
 
-/// Alternate between [`RangeWatch::wait`] and calling [`RangeWatch::read`] until it returns `None`.
+/// The batches of past changes that one group may be fetching or have left unread.
+const GROUP_BATCHES: usize = 4;
+
+/// Watches that one client reads. Only a few of them catch up at a time, so that a client which opens thousands and
+/// reads slowly does not fill the buffers of all others.
+#[derive(Clone)]
+pub(crate) struct WatchGroup(Arc<Semaphore>);
+
+impl Default for WatchGroup {
+    fn default() -> WatchGroup {
+        WatchGroup(Arc::new(Semaphore::new(GROUP_BATCHES)))
+    }
+}
+
+/// Alternate between waiting and reading until nothing is left. Poll a wait until it ends, or drop it: it may hold
+/// permits that other watches need.
 pub(crate) struct RangeWatch {
     permit: WatchPermit,
     contact: Contact,
-    database: Database,
     feeds: Arc<Feeds>,
-    buffers: Arc<Buffers>,
+    group: WatchGroup,
     /// All changes up to this version have been read.
     at: Version,
     previous: bool,
     subscription: Option<Subscription>,
     pending: Option<Delivery>,
+    /// Held while `pending` is a batch of past changes.
+    group_permit: Option<OwnedSemaphorePermit>,
     /// True if only some changes of the next version have been read.
     is_mid_version: bool,
 }
@@ -35,23 +53,21 @@ pub(crate) struct RangeWatch {
 impl RangeWatch {
     pub(super) fn new(
         permit: WatchPermit,
-        contact: Contact,
-        database: Database,
         feeds: Arc<Feeds>,
-        buffers: Arc<Buffers>,
+        group: WatchGroup,
         at: Version,
         previous: bool,
     ) -> RangeWatch {
         RangeWatch {
+            contact: feeds.monitor.subscribe(permit.range.clone()),
             permit,
-            contact,
-            database,
             feeds,
-            buffers,
+            group,
             at,
             previous,
             subscription: None,
             pending: None,
+            group_permit: None,
             is_mid_version: false,
         }
     }
@@ -66,9 +82,19 @@ impl RangeWatch {
         self.at
     }
 
+    /// Returns true if changes are ready to read.
+    pub(crate) fn has_pending(&self) -> bool {
+        self.pending.is_some()
+    }
+
     /// Returns the size of the changes that are ready to read.
     pub(crate) fn pending_bytes(&self) -> usize {
         self.pending.as_ref().map_or(0, |delivery| delivery.bytes(&self.permit.range))
+    }
+
+    /// Returns the cluster's latest version, at which a client whose watch has lost its history can begin again.
+    pub(crate) async fn latest_version(&self) -> Result<Version, Failure> {
+        self.feeds.database.read_version(WITHIN).await.map_err(failed)
     }
 
     /// Waits up to `within` for changes, and returns true if there are some to read.
@@ -76,23 +102,41 @@ impl RangeWatch {
     /// # Errors
     /// `history_gone` if the watch is too far behind, or a refusal if the caller has lost access.
     pub(crate) async fn wait(&mut self, within: Duration) -> Result<bool, Failure> {
-        while self.pending.is_none() {
+        self.wait_until(None, within).await
+    }
+
+    /// Waits like [`RangeWatch::wait`], but also returns once the watch has reached `goal`, a committed version. The
+    /// feed then does not wait for further changes.
+    pub(crate) async fn wait_until(
+        &mut self,
+        goal: Option<Version>,
+        within: Duration,
+    ) -> Result<bool, Failure> {
+        while self.pending.is_none() && goal.is_none_or(|goal| self.at < goal) {
             let Some(subscription) = &mut self.subscription else {
-                self.catch_up().await?;
+                // Boxed, because most watches are waiting for the feed and need not carry this future.
+                Box::pin(self.catch_up()).await?;
                 continue;
             };
-            match timeout(within, subscription.deliveries.recv()).await {
-                Ok(None) => self.subscription = None,
-                Ok(delivery) => self.pending = delivery,
+            match timeout(within, subscription.next(goal)).await {
+                Ok(Update::Changes(delivery)) => self.pending = Some(delivery),
+                Ok(Update::Reached(version)) => self.at = self.at.max(version),
+                Ok(Update::Dropped) => self.subscription = None,
                 Err(_) => {
                     self.at = self.at.max(subscription.progress().unwrap_or_default());
                     break;
                 }
             }
         }
-        // Discard the changes on a refusal, so that `read` cannot return them.
-        self.permit.check().inspect_err(|_| (self.pending, self.subscription) = (None, None))?;
+        self.check_permit()?;
         Ok(self.pending.is_some())
+    }
+
+    /// Discards the changes on a refusal, so that they cannot be read.
+    fn check_permit(&mut self) -> Result<(), Failure> {
+        self.permit.check().inspect_err(|_| {
+            (self.pending, self.group_permit, self.subscription) = (None, None, None);
+        })
     }
 
     /// Returns about `limit` bytes of the changes that are ready.
@@ -102,23 +146,54 @@ impl RangeWatch {
     /// the caller must discard that version's fragments and open a new watch.
     pub(crate) fn read(&mut self, limit: usize) -> Result<Option<Fragment>, Failure> {
         let Some(mut delivery) = self.pending.take() else { return Ok(None) };
+        let group_permit = self.group_permit.take();
         let Some(mut fragment) = delivery.read(&self.permit.range, limit) else {
             // The queue continues after the evicted batch, so catch up from a storage instead.
             self.subscription = None;
             return if self.is_mid_version { Err(overloaded()) } else { Ok(None) };
         };
+        debug_assert!(self.at < fragment.version, "a version was delivered twice");
         self.is_mid_version = !fragment.is_last;
         if fragment.is_last {
             self.at = fragment.version;
         }
-        match delivery.next {
-            Some(_) => self.pending = Some(delivery),
-            None => self.at = delivery.batch.version,
+        if delivery.is_finished() {
+            self.at = delivery.batch.version;
+        } else {
+            (self.pending, self.group_permit) = (Some(delivery), group_permit);
         }
         if !self.previous {
             fragment.changes.iter_mut().for_each(|change| change.previous = None);
         }
         Ok(Some(fragment))
+    }
+
+    /// Returns about `limit` bytes of whole versions without waiting, none of them above `through`.
+    ///
+    /// # Errors
+    /// A refusal if the caller has lost access.
+    pub(crate) fn read_versions(
+        &mut self,
+        through: Option<Version>,
+        limit: usize,
+    ) -> Result<Vec<RowChange>, Failure> {
+        self.check_permit()?;
+        let (mut changes, mut bytes) = (Vec::new(), 0);
+        while bytes < limit {
+            if self.pending.is_none() {
+                self.pending = self.subscription.as_mut().and_then(Subscription::try_next);
+            }
+            if let Some(next) = self.pending.as_ref().and_then(Delivery::next_version)
+                && let Some(through) = through.filter(|through| *through < next)
+            {
+                self.at = self.at.max(through);
+                break;
+            }
+            let Some(fragment) = self.read(usize::MAX)? else { break };
+            bytes += fragment.changes.iter().map(size).sum::<usize>();
+            changes.extend(fragment.changes);
+        }
+        Ok(changes)
     }
 
     /// Fetches one batch of past changes, and subscribes to the feed if it was the last.
@@ -127,14 +202,15 @@ impl RangeWatch {
         if timeout(WITHIN, self.until_readable()).await.is_err() {
             return Err(unavailable(self.contact.lost()));
         }
-        let range = &self.permit.range;
+        let (range, Feeds { database, buffers, .. }) = (&self.permit.range, &*self.feeds);
         let fetch = async {
-            let permit = self.buffers.fetch_permit(WITHIN).await.ok_or_else(overloaded)?;
+            let group_permit = Arc::clone(&self.group.0).acquire_owned().await.ok();
+            let permit = buffers.fetch_permit(WITHIN).await.ok_or_else(overloaded)?;
             let ranges = std::slice::from_ref(range);
-            let answer = self.database.changes(ranges, self.at, Duration::ZERO, WITHIN).await;
-            Ok::<_, Failure>((permit, answer.map_err(failed)?))
+            let answer = database.row_changes(ranges, self.at, Duration::ZERO, WITHIN).await;
+            Ok::<_, Failure>((group_permit, permit, answer.map_err(failed)?))
         };
-        let (_permit, answer) = tokio::select! {
+        let (group_permit, _permit, answer) = tokio::select! {
             biased;
             fetched = fetch => fetched?,
             () = self.contact.until_lost() => return Err(unavailable(self.contact.lost())),
@@ -142,8 +218,9 @@ impl RangeWatch {
         if answer.changes.is_empty() {
             self.at = answer.version;
         } else {
-            let batch = self.buffers.store(answer.changes, answer.version).await;
-            self.pending = Some(Delivery { batch, next: Some(0) });
+            let count = answer.changes.len();
+            let batch = buffers.store(answer.changes, answer.version).await;
+            (self.pending, self.group_permit) = (Some(Delivery::whole(batch, count)), group_permit);
         }
         if !answer.more {
             self.subscription = Some(self.feeds.subscribe(range.clone(), answer.version));
@@ -155,7 +232,7 @@ impl RangeWatch {
     /// noticed because nobody was watching the shard.
     async fn until_readable(&mut self) {
         self.contact.until_established().await;
-        self.database.until_served(&self.permit.range).await;
+        self.feeds.database.until_served(&self.permit.range).await;
     }
 }
 
