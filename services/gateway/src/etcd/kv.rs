@@ -1,31 +1,50 @@
 //! The KV service.
 
 use plinth_etcd::{
-    Code, CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse,
-    PutRequest, PutResponse, RangeRequest, RangeResponse, Status, TxnRequest, TxnResponse,
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
+    PutResponse, RangeRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse,
 };
 
-use super::{Call, Error};
+use super::{Call, Effect, Error};
+use crate::execute::etcd_may_write;
 
-pub(super) async fn range(_: &Call, _: RangeRequest) -> Result<RangeResponse, Error> {
-    Err(Status::new(Code::Unimplemented, "range").into())
+/// Adds the cluster's and the member's identity to a header that has only its revision.
+pub(super) fn complete(call: &Call, header: Option<ResponseHeader>) -> Option<ResponseHeader> {
+    call.header(header.unwrap_or_default().revision)
 }
 
-pub(super) async fn put(_: &Call, _: PutRequest) -> Result<PutResponse, Error> {
-    Err(Status::new(Code::Unimplemented, "put").into())
+pub(super) async fn range(call: &Call, request: RangeRequest) -> Result<RangeResponse, Error> {
+    let (response, memory) = call.admit(Effect::Read).await?.etcd_range(request).await?;
+    call.keep(memory);
+    Ok(RangeResponse { header: complete(call, response.header), ..response })
+}
+
+pub(super) async fn put(call: &Call, request: PutRequest) -> Result<PutResponse, Error> {
+    let (response, memory) = call.admit(Effect::Write).await?.etcd_put(request).await?;
+    call.keep(memory);
+    Ok(PutResponse { header: complete(call, response.header), ..response })
 }
 
 pub(super) async fn delete_range(
-    _: &Call,
-    _: DeleteRangeRequest,
+    call: &Call,
+    request: DeleteRangeRequest,
 ) -> Result<DeleteRangeResponse, Error> {
-    Err(Status::new(Code::Unimplemented, "delete_range").into())
+    let (response, memory) = call.admit(Effect::Write).await?.etcd_delete_range(request).await?;
+    call.keep(memory);
+    Ok(DeleteRangeResponse { header: complete(call, response.header), ..response })
 }
 
-pub(super) async fn txn(_: &Call, _: TxnRequest) -> Result<TxnResponse, Error> {
-    Err(Status::new(Code::Unimplemented, "txn").into())
+pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse, Error> {
+    let effect = if etcd_may_write(&request) { Effect::Write } else { Effect::Read };
+    let (response, memory) = call.admit(effect).await?.etcd_txn(request).await?;
+    call.keep(memory);
+    Ok(TxnResponse { header: complete(call, response.header), ..response })
 }
 
-pub(super) async fn compact(_: &Call, _: CompactionRequest) -> Result<CompactionResponse, Error> {
-    Err(Status::new(Code::Unimplemented, "compact").into())
+pub(super) async fn compact(
+    call: &Call,
+    request: CompactionRequest,
+) -> Result<CompactionResponse, Error> {
+    let response = call.admit(Effect::Write).await?.etcd_compact(request).await?;
+    Ok(CompactionResponse { header: complete(call, response.header) })
 }

@@ -1,35 +1,67 @@
 //! The Lease service.
 
+use futures::StreamExt as _;
 use plinth_etcd::{
-    Code, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse,
-    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, Status,
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
 
-use super::{Call, Error, Requests, Responses};
+use super::kv::complete;
+use super::{Call, Effect, Error, Requests, Responses};
 
-pub(super) async fn grant(_: &Call, _: LeaseGrantRequest) -> Result<LeaseGrantResponse, Error> {
-    Err(Status::new(Code::Unimplemented, "grant").into())
+/// The most renewals in one commit. A client renews all its leases on one stream, and one commit for each would let
+/// them expire.
+const RENEWALS: usize = 256;
+
+pub(super) async fn grant(
+    call: &Call,
+    request: LeaseGrantRequest,
+) -> Result<LeaseGrantResponse, Error> {
+    let response = call.admit(Effect::Write).await?.etcd_lease_grant(request).await?;
+    Ok(LeaseGrantResponse { header: complete(call, response.header), ..response })
 }
 
-pub(super) async fn revoke(_: &Call, _: LeaseRevokeRequest) -> Result<LeaseRevokeResponse, Error> {
-    Err(Status::new(Code::Unimplemented, "revoke").into())
+pub(super) async fn revoke(
+    call: &Call,
+    request: LeaseRevokeRequest,
+) -> Result<LeaseRevokeResponse, Error> {
+    let response = call.admit(Effect::Write).await?.etcd_lease_revoke(request).await?;
+    Ok(LeaseRevokeResponse { header: complete(call, response.header) })
 }
 
 pub(super) async fn time_to_live(
-    _: &Call,
-    _: LeaseTimeToLiveRequest,
+    call: &Call,
+    request: LeaseTimeToLiveRequest,
 ) -> Result<LeaseTimeToLiveResponse, Error> {
-    Err(Status::new(Code::Unimplemented, "time_to_live").into())
+    let (response, memory) =
+        call.admit(Effect::Read).await?.etcd_lease_time_to_live(request).await?;
+    call.keep(memory);
+    Ok(LeaseTimeToLiveResponse { header: complete(call, response.header), ..response })
 }
 
-pub(super) async fn leases(_: &Call, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse, Error> {
-    Err(Status::new(Code::Unimplemented, "leases").into())
+pub(super) async fn leases(
+    call: &Call,
+    _: LeaseLeasesRequest,
+) -> Result<LeaseLeasesResponse, Error> {
+    let (response, memory) = call.admit(Effect::Read).await?.etcd_lease_leases().await?;
+    call.keep(memory);
+    Ok(LeaseLeasesResponse { header: complete(call, response.header), ..response })
 }
 
 pub(super) async fn keep_alive(
-    _: Call,
-    _: Requests<LeaseKeepAliveRequest>,
+    call: Call,
+    requests: Requests<LeaseKeepAliveRequest>,
 ) -> Result<Responses<LeaseKeepAliveResponse>, Error> {
-    Err(Status::new(Code::Unimplemented, "keep_alive").into())
+    let mut batches = requests.ready_chunks(RENEWALS);
+    Ok(Box::pin(async_stream::try_stream! {
+        while let Some(batch) = batches.next().await {
+            let ids: Vec<i64> = batch.into_iter().map(|request| Ok(request?.id)).collect::<Result<_, Error>>()?;
+            // The admission ends before the responses are sent, since the client may be slow to read them.
+            let responses = call.admit(Effect::Write).await?.etcd_lease_keep_alive(&ids).await?;
+            for response in responses {
+                yield LeaseKeepAliveResponse { header: complete(&call, response.header), ..response };
+            }
+        }
+    }))
 }

@@ -10,6 +10,7 @@ use plinth_system_config::Permission;
 use plinth_types::KeyRange;
 
 use super::budget::{Reservation, ResponseBudget};
+use super::etcd::{Counts, Turns};
 use super::sessions::{Bounds, Sessions};
 use super::watch::Watches;
 use crate::access::{Gatekeeper, Principal};
@@ -24,6 +25,8 @@ pub(crate) struct Engine {
     pub(super) expiry: LeaseExpiry,
     pub(super) sessions: Sessions,
     pub(super) watches: Watches,
+    pub(super) counts: Counts,
+    pub(super) turns: Turns,
     gatekeeper: Arc<Gatekeeper>,
     responses: ResponseBudget,
 }
@@ -50,6 +53,8 @@ impl Engine {
                 Arc::clone(&gatekeeper),
                 config,
             ),
+            counts: Counts::default(),
+            turns: Turns::default(),
             gatekeeper,
             responses: ResponseBudget::new(config.answer_bytes),
             context,

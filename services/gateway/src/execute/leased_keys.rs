@@ -88,7 +88,7 @@ async fn read_page(transaction: &Transaction, listing: &Listing) -> Result<Lease
     let leases = attached.into_iter().map(|(key, id)| LeasedKey {
         key,
         ttl: ttls.get(&id).copied().unwrap_or(Ttl::SHORTEST),
-        lease_hash: hash(id),
+        lease_hash: format!("{:016x}", lease_hash(id)),
     });
     let last = rows.items.last().filter(|_| rows.more);
     let rest = last.map(|row| listing.after(&user_key(&row.key)));
@@ -110,7 +110,7 @@ async fn read_ttls(
     Ok(ttls)
 }
 
-fn hash(id: LeaseId) -> String {
+pub(super) fn lease_hash(id: LeaseId) -> u64 {
     let digest = Sha256::digest(id.0.to_be_bytes());
-    format!("{:016x}", digest.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes)))
+    digest.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }

@@ -5,6 +5,7 @@
 
 mod budget;
 mod engine;
+mod etcd;
 mod idempotency;
 mod interactive;
 mod leased_keys;
@@ -17,6 +18,7 @@ mod writes;
 
 pub(crate) use budget::{Reservation, ResponseBudget};
 pub(crate) use engine::{Engine, Scoped};
+pub(crate) use etcd::{etcd_key_range, etcd_key_value, etcd_may_write, etcd_revision};
 pub(crate) use interactive::{Remote, Routed, StepResult};
 pub(crate) use leased_keys::LeasePage;
 pub(crate) use watch::{Fragment, KeyWatch, RangeWatch, WatchGroup};

@@ -1,8 +1,11 @@
 //! Translates Plinth's errors into etcd's.
 
 use plinth_api::ErrorCode;
+use plinth_client::ClientError;
 use plinth_etcd::{Code, Status};
 use plinth_service::Failure;
+
+use super::errors::failed;
 
 /// The error of a call of etcd's API.
 #[derive(Clone, Debug)]
@@ -24,6 +27,16 @@ impl EtcdError {
 
     pub(crate) fn cause(&self) -> Option<&Failure> {
         self.cause.as_ref()
+    }
+
+    pub(crate) fn has_cause(&self, code: ErrorCode) -> bool {
+        self.cause().is_some_and(|cause| cause.0.code == code)
+    }
+}
+
+impl From<ClientError> for EtcdError {
+    fn from(error: ClientError) -> EtcdError {
+        failed(error).into()
     }
 }
 

@@ -1,0 +1,240 @@
+//! The Lease service.
+//!
+//! Each owner has its own 64-bit ids. A caller's id names its own lease, or else one without an owner. For a caller
+//! whose grants are not restricted, it may also name the lease of any other owner.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use plinth_api::ErrorCode;
+use plinth_api::leases::{LeaseId, Ttl};
+use plinth_client::{ClientError, Lease, Transaction};
+use plinth_etcd::{
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveResponse, LeaseLeasesResponse,
+    LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
+    LeaseTimeToLiveResponse, Status,
+};
+use plinth_service::Failure;
+use plinth_system_config::Permission;
+use plinth_types::{Key, KeyRange, Version};
+
+use super::convert::{etcd_lease_id, header, stored_lease_id};
+use super::reader::Reader;
+use crate::access::Owner;
+use crate::execute::budget::Reservation;
+use crate::execute::engine::Scoped;
+use crate::execute::operations::BodyError;
+use crate::request::EtcdError;
+
+/// Shorter TTLs are raised to this, as etcd does with its default settings.
+const LEAST_TTL: i64 = 2;
+
+impl Scoped<'_> {
+    pub(crate) async fn etcd_lease_grant(
+        &self,
+        request: LeaseGrantRequest,
+    ) -> Result<LeaseGrantResponse, EtcdError> {
+        self.principal.may_somewhere(Permission::Write)?;
+        self.principal.may_store()?;
+        let seconds = request.ttl.max(LEAST_TTL);
+        let ttl = Ttl::new(seconds.unsigned_abs()).ok_or(Status::LEASE_TTL_TOO_LARGE)?;
+        self.engine.expiry.admit(1).await?;
+        let id = match request.id {
+            0 => (self.engine.context.runtime().random_u64() >> 1).max(1) as i64,
+            chosen => chosen,
+        };
+        let stored = stored_lease_id(self.principal.owner(), id);
+        let granted =
+            self.engine.database.run(self.engine.deadline, async |transaction: Transaction| {
+                // A lease that has ended may still have keys, which a new one with its id would save from removal.
+                if request.id != 0
+                    && (self.find_lease(&transaction, id).await?.is_some()
+                        || !transaction.keys_of_lease(stored).await?.0.is_empty())
+                {
+                    return Ok(None);
+                }
+                transaction.grant_lease(stored, ttl)?;
+                Ok::<_, ClientError>(Some(transaction))
+            });
+        let version = version_of(&granted.await?.ok_or(Status::LEASE_EXISTS)?);
+        self.engine.expiry.granted();
+        Ok(LeaseGrantResponse { header: header(version), id, ttl: seconds, error: String::new() })
+    }
+
+    pub(crate) async fn etcd_lease_revoke(
+        &self,
+        request: LeaseRevokeRequest,
+    ) -> Result<LeaseRevokeResponse, EtcdError> {
+        self.principal.may_somewhere(Permission::Write)?;
+        let found =
+            self.engine.database.run(self.engine.deadline, async |transaction: Transaction| {
+                self.find_lease(&transaction, request.id).await
+            });
+        let (stored, _) = found.await?.ok_or(Status::LEASE_NOT_FOUND)?;
+        match self.revoke_lease(stored).await {
+            Err(failure) if failure.0.code == ErrorCode::NotFound => {
+                return Err(Status::LEASE_NOT_FOUND.into());
+            }
+            revoked => revoked?,
+        }
+        let version = self.read_version().await;
+        let version =
+            version.map_err(|it| Failure::new(ErrorCode::CommitUnknownResult, it.0.detail))?;
+        Ok(LeaseRevokeResponse { header: header(version) })
+    }
+
+    /// Renews leases in one transaction, and returns a response for each. A lease that has ended has a TTL of 0.
+    pub(crate) async fn etcd_lease_keep_alive(
+        &self,
+        ids: &[i64],
+    ) -> Result<Vec<LeaseKeepAliveResponse>, EtcdError> {
+        self.principal.may_somewhere(Permission::Write)?;
+        let distinct = BTreeSet::from_iter(ids.iter().copied());
+        let (database, within) = (&self.engine.database, self.engine.deadline);
+        let renewed = database.run(within, async |transaction: Transaction| {
+            transaction.read_version().await?;
+            let renewals = distinct.iter().map(|id| self.renew(&transaction, *id));
+            let ttls = futures::future::try_join_all(renewals).await?;
+            Ok::<_, ClientError>((transaction, BTreeMap::from_iter(distinct.iter().zip(ttls))))
+        });
+        let (transaction, ttls) = renewed.await?;
+        let respond = |id: &i64| LeaseKeepAliveResponse {
+            header: header(version_of(&transaction)),
+            id: *id,
+            ttl: ttls.get(id).copied().flatten().map_or(0, seconds),
+        };
+        Ok(ids.iter().map(respond).collect())
+    }
+
+    async fn renew(&self, transaction: &Transaction, id: i64) -> Result<Option<Ttl>, ClientError> {
+        if let Some(ttl) =
+            transaction.renew_lease(stored_lease_id(self.principal.owner(), id)).await?
+        {
+            return Ok(Some(ttl));
+        }
+        match self.find_foreign_lease(transaction, id).await? {
+            Some(stored) => transaction.renew_lease(stored).await,
+            None => Ok(None),
+        }
+    }
+
+    /// A lease that has ended has a TTL of −1. Only the keys that the caller may read are listed.
+    pub(crate) async fn etcd_lease_time_to_live(
+        &self,
+        request: LeaseTimeToLiveRequest,
+    ) -> Result<(LeaseTimeToLiveResponse, Reservation), EtcdError> {
+        self.principal.may_somewhere(Permission::Read)?;
+        let (database, within) = (&self.engine.database, self.engine.deadline);
+        let read = database.run(within, async |transaction: Transaction| {
+            let (version, mut reader) =
+                (transaction.read_version().await?, Reader::new(self).await?);
+            let mut response = LeaseTimeToLiveResponse {
+                header: header(version),
+                id: request.id,
+                ttl: -1,
+                ..Default::default()
+            };
+            let Some((stored, lease)) = self.find_lease(&transaction, request.id).await? else {
+                return Ok((response, reader.finish()));
+            };
+            response.granted_ttl = seconds(lease.ttl);
+            response.ttl = database.lease_remaining(lease, version, within).await?.as_secs() as i64;
+            let mut rest = request.keys.then(KeyRange::user_keys);
+            while let Some(range) = rest {
+                let (mut keys, more) = transaction.keys_of_lease_in(stored, &range).await?;
+                rest = keys
+                    .last()
+                    .filter(|_| more)
+                    .map(|last| KeyRange { from: last.successor(), ..range });
+                keys.retain(|key| self.authorize_read(&KeyRange::single(key)).is_ok());
+                reader.keep(keys.iter().map(|key| key.0.len() + size_of::<Key>()).sum()).await?;
+                response.keys.extend(keys.into_iter().map(|key| key.0));
+            }
+            Ok::<_, BodyError>((response, reader.finish()))
+        });
+        Ok(read.await.map_err(Failure::from)?)
+    }
+
+    /// Lists the leases that were granted through etcd's API: the caller's, or all if its grants are not restricted.
+    pub(crate) async fn etcd_lease_leases(
+        &self,
+    ) -> Result<(LeaseLeasesResponse, Reservation), EtcdError> {
+        self.principal.may_somewhere(Permission::Read)?;
+        let (version, mut reader) = (self.read_version().await?, Reader::new(self).await?);
+        let mut firsts = vec![stored_lease_id(self.principal.owner(), 0)];
+        if self.may_use_all_leases() {
+            firsts.extend(self.foreign_lease_ids(0));
+        }
+        let mut leases = Vec::new();
+        for LeaseId(mut from) in firsts {
+            let last = LeaseId(from | u128::from(u64::MAX));
+            while from <= last.0 {
+                let ids = self
+                    .engine
+                    .database
+                    .lease_ids(LeaseId(from)..=last, version, self.engine.deadline)
+                    .await?;
+                from = ids.last().unwrap_or(&last).0 + 1;
+                reader.keep(ids.len() * size_of::<LeaseId>()).await?;
+                leases.extend(ids.into_iter().map(|id| LeaseStatus { id: etcd_lease_id(id) }));
+            }
+        }
+        Ok((LeaseLeasesResponse { header: header(version), leases }, reader.finish()))
+    }
+
+    /// Returns the lease that `id` names for the caller. The transaction conflicts with the lease's renewal or end.
+    pub(super) async fn find_lease(
+        &self,
+        transaction: &Transaction,
+        id: i64,
+    ) -> Result<Option<(LeaseId, Lease)>, ClientError> {
+        let own = stored_lease_id(self.principal.owner(), id);
+        if let Some(lease) = transaction.lease(own).await? {
+            return Ok(Some((own, lease)));
+        }
+        let Some(stored) = self.find_foreign_lease(transaction, id).await? else { return Ok(None) };
+        Ok(transaction.lease(stored).await?.map(|lease| (stored, lease)))
+    }
+
+    async fn find_foreign_lease(
+        &self,
+        transaction: &Transaction,
+        id: i64,
+    ) -> Result<Option<LeaseId>, ClientError> {
+        let (ids, version) = (self.foreign_lease_ids(id), transaction.read_version().await?);
+        let leases = self.engine.database.leases_at(&ids, version, self.engine.deadline).await?;
+        Ok(ids.into_iter().zip(leases).find_map(|(stored, lease)| lease.map(|_| stored)))
+    }
+
+    /// Returns the stored ids, other than the caller's own, that `id` may name for the caller.
+    fn foreign_lease_ids(&self, id: i64) -> Vec<LeaseId> {
+        let (mut owners, topology) = (vec![None], self.engine.database.topology());
+        if self.may_use_all_leases() {
+            let users = topology.iter().flat_map(|now| now.live.recorded.config.users.keys());
+            owners.extend(
+                users.map(|name| Owner(name.as_str())).chain([Owner::ADMINISTRATOR]).map(Some),
+            );
+        }
+        owners.retain(|owner| *owner != self.principal.owner());
+        owners.into_iter().map(|owner| stored_lease_id(owner, id)).collect()
+    }
+
+    /// A caller that may use the administrator's leases may use everybody's.
+    fn may_use_all_leases(&self) -> bool {
+        self.principal
+            .may_use_lease(stored_lease_id(Some(Owner::ADMINISTRATOR), 0), std::iter::empty())
+            .is_ok()
+    }
+}
+
+fn seconds(ttl: Ttl) -> i64 {
+    ttl.seconds() as i64
+}
+
+/// Returns the version at which a finished transaction committed, or read if it wrote nothing.
+fn version_of(transaction: &Transaction) -> Version {
+    transaction
+        .versionstamp()
+        .map(|stamp| stamp.version)
+        .or(transaction.known_read_version())
+        .unwrap_or_default()
+}

@@ -1,0 +1,98 @@
+//! Queues the transactions that keep conflicting on a key. No I/O.
+//!
+//! etcd has no conflicts, so its clients expect a Txn on a hot key to finish. Optimistic retries alone would let it lose
+//! to newer requests until its deadline. After some conflicts it therefore takes a *turn* on the keys that it reads,
+//! and this gateway's other etcd writes of those keys wait for it in the order of arrival. Turns affect only fairness.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use plinth_types::Key;
+use tokio::sync::OwnedMutexGuard;
+
+type Queue = Arc<tokio::sync::Mutex<()>>;
+
+/// The queue of each key for which a transaction has or awaits a turn, and the number of these transactions.
+#[derive(Debug, Default)]
+pub(crate) struct Turns(Mutex<BTreeMap<Key, (Queue, usize)>>);
+
+/// A turn on some keys, until it is dropped.
+pub(super) struct Turn<'a> {
+    turns: &'a Turns,
+    keys: Vec<Key>,
+    guards: Vec<OwnedMutexGuard<()>>,
+}
+
+impl Turns {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, (Queue, usize)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits for a turn on `keys`. They must be ascending, so that two transactions cannot wait for each other.
+    pub(super) async fn take(&self, keys: impl IntoIterator<Item = &Key>) -> Turn<'_> {
+        let mut turn = Turn { turns: self, keys: Vec::new(), guards: Vec::new() };
+        for key in keys {
+            debug_assert!(turn.keys.last().is_none_or(|last| last < key), "keys out of order");
+            let queue = {
+                let mut queues = self.lock();
+                let (queue, members) = queues.entry(key.clone()).or_default();
+                *members += 1;
+                Arc::clone(queue)
+            };
+            turn.keys.push(key.clone());
+            turn.guards.push(queue.lock_owned().await);
+        }
+        turn
+    }
+
+    /// Returns a future that waits for the present turns on `keys`, or `None` if there are none.
+    pub(super) fn ahead_of<'k>(
+        &self,
+        keys: impl Iterator<Item = &'k Key>,
+    ) -> Option<impl Future<Output = ()>> {
+        let all = self.lock();
+        let queues: Vec<Queue> =
+            keys.filter_map(|key| Some(Arc::clone(&all.get(key)?.0))).collect();
+        (!queues.is_empty()).then_some(async move {
+            for queue in queues {
+                drop(queue.lock().await);
+            }
+        })
+    }
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        let mut queues = self.turns.lock();
+        for key in &self.keys {
+            if let Some((_, members)) = queues.get_mut(key) {
+                *members -= 1;
+                if *members == 0 {
+                    queues.remove(key);
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_turn_holds_up_only_its_keys_and_leaves_nothing_behind() {
+        let (turns, keys) = (Turns::default(), [Key::from("a"), Key::from("b")]);
+        let first = turns.take(&keys[1..]).now_or_never().unwrap();
+        assert!(turns.ahead_of(keys[..1].iter()).is_none());
+        assert!(turns.take(&keys).now_or_never().is_none(), "this one is cancelled while it waits");
+        let mut writer = pin!(turns.ahead_of(keys.iter()).unwrap());
+        assert!(writer.as_mut().now_or_never().is_none());
+        drop(first);
+        assert!(writer.now_or_never().is_some());
+        assert!(turns.lock().is_empty());
+    }
+}
