@@ -338,11 +338,10 @@ impl<'a, 'r> Plan<'a, 'r> {
         before: Version,
         earlier: &Overlay,
     ) -> Result<(), EtcdError> {
-        let is_count_of_range = deletion.range.as_single().is_none() && !deletion.request.prev_kv;
         match self.read_deleted(deletion, At::Recent(before), earlier, 0).await {
             Ok(found) => deletion.found = found,
-            // Storages soon forget the keys of a large range that was cleared. The earlier count is the best that remains.
-            Err(error) if is_count_of_range && error.has_cause(ErrorCode::TransactionTooOld) => {}
+            // Storages forget a cleared range of this size before it can be counted. The earlier count is the best there is.
+            Err(error) if deletion.found.more && error.has_cause(ErrorCode::TransactionTooOld) => {}
             Err(error) => return Err(error),
         }
         Ok(())
