@@ -25,7 +25,6 @@ mod output;
 mod server;
 mod watch;
 
-#[allow(unused_imports, reason = "no handler admits a call yet")]
 use call::{Call, Effect, Requests, Responses};
 pub(crate) use connections::serve;
 
