@@ -38,8 +38,8 @@ groups:
 
       - alert: PlinthRequestsFail
         expr: |
-          sum(rate(plinth_http_requests_total{service=~"gateway-.*", route=~"/v1/(keys|transactions).*", status=~"5.."}[5m]))
-            / sum(rate(plinth_http_requests_total{service=~"gateway-.*", route=~"/v1/(keys|transactions).*"}[5m])) > 0.05
+          sum(rate(plinth_http_requests_total{service=~"gateway-.*", route=~"/v1/(keys|transactions).*|/v3/kv/.*", status=~"5.."}[5m]))
+            / sum(rate(plinth_http_requests_total{service=~"gateway-.*", route=~"/v1/(keys|transactions).*|/v3/kv/.*"}[5m])) > 0.05
         for: 5m
         labels: {severity: page}
         annotations:
