@@ -88,6 +88,7 @@ impl Call {
             Effect::Write => Some(gateway.write_gate().enter().ok_or(Status::STOPPED)?),
         };
         let principal = self.authenticate().await?;
+        self.server().check_format_level()?;
         gateway.gatekeeper().throttle(&principal).await?;
         Ok(Admission { scoped: gateway.engine().scoped(principal), _permit: permit, _write: write })
     }

@@ -29,7 +29,7 @@ pub(super) async fn probe(server: &Server, path: &str) -> Option<(StatusCode, Va
         }
         "/livez" => Ok(()),
         // Boxed to keep the future of every call small.
-        "/health" | "/readyz" => Box::pin(server.gateway.readiness().serves()).await,
+        "/health" | "/readyz" => Box::pin(health(server)).await,
         _ => return None,
     };
     Some(match health {
@@ -38,6 +38,11 @@ pub(super) async fn probe(server: &Server, path: &str) -> Option<(StatusCode, Va
             (StatusCode::SERVICE_UNAVAILABLE, json!({"health": "false", "reason": reason}))
         }
     })
+}
+
+async fn health(server: &Server) -> Result<(), String> {
+    server.check_format_level().map_err(|status| status.message)?;
+    server.gateway.readiness().serves().await
 }
 
 /// A gateway that reaches the cluster calls itself the leader, since it accepts writes without forwarding them.
