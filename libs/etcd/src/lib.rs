@@ -14,6 +14,8 @@ mod macros;
 mod messages;
 mod shape;
 mod status;
+#[cfg(test)]
+mod tests;
 
 pub use encoding::{
     Decoded, Encoding, Message, REQUEST_LIMIT, STREAM_MESSAGE_LIMIT, StreamDecoder,

@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use plinth_runtime::{Listener, Runtime, Stream};
 use plinth_tls::{
-    Authority, CA_FILE, CERTIFICATE_FILE, Callers, Credentials, CredentialsError, Issued, KEY_FILE,
-    Plaintext, TlsNetwork,
+    Authority, CA_FILE, CERTIFICATE_FILE, Callers, ClientConfig, Credentials, CredentialsError,
+    Issued, KEY_FILE, Plaintext, Role, TlsNetwork, Trust, UserAcceptor,
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::sleep;
+use tokio_rustls::TlsConnector;
 
 fn authority() -> Authority {
     Authority::new("test", &Runtime::real()).unwrap()
@@ -182,4 +183,59 @@ fn what_can_t_be_used_is_named() {
     equip(directory.path(), &authority());
     std::fs::write(directory.path().join(CA_FILE), "nonsense").unwrap();
     assert!(matches!(read(), CredentialsError::Form(_)));
+}
+
+/// Connects to a port for users, and returns the negotiated protocol and the name that the server saw.
+async fn visit(
+    acceptor: &UserAcceptor,
+    mut client: ClientConfig,
+) -> std::io::Result<(Vec<u8>, Option<String>)> {
+    client.alpn_protocols = vec![b"h2".to_vec()];
+    let (ours, theirs) = tokio::io::duplex(1 << 16);
+    let connect = TlsConnector::from(std::sync::Arc::new(client))
+        .connect("localhost".try_into().unwrap(), ours);
+    let (connected, accepted) = tokio::join!(connect, acceptor.accept(Box::new(theirs)));
+    Ok((connected?.get_ref().1.alpn_protocol().unwrap_or_default().to_vec(), accepted?.1))
+}
+
+#[tokio::test(start_paused = true)]
+async fn users_certificates_come_from_a_separate_authority_that_no_service_trusts() {
+    let [node, user] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let (cluster, users) = (authority(), Authority::new("users", &Runtime::real()).unwrap());
+    let [cluster_pem, users_pem] =
+        [&cluster, &users].map(|it| it.certificate().unwrap().certificate);
+    equip(node.path(), &cluster);
+    let Issued { certificate, key } = users.sign("ann", Role::Client, &[], 1).unwrap();
+    let both = format!("{users_pem}{cluster_pem}");
+    for (name, text) in [(CA_FILE, &both), (CERTIFICATE_FILE, &certificate), (KEY_FILE, &key)] {
+        std::fs::write(user.path().join(name), text).unwrap();
+    }
+    let [of_node, of_ann] =
+        [&node, &user].map(|it| Credentials::read(it.path(), Callers::Anyone).unwrap());
+    let file = user.path().join("users.pem");
+    let acceptor = |pem: &str| {
+        std::fs::write(&file, pem).unwrap();
+        UserAcceptor::new(of_node.clone(), Plaintext::Refused, Some(&file))
+    };
+    assert!(acceptor(&both).unwrap_err().to_string().contains("separate authority"));
+    let acceptor = acceptor(&users_pem).unwrap();
+
+    let as_ann = (b"h2".to_vec(), Some("ann".to_owned()));
+    assert_eq!(visit(&acceptor, of_ann.client_config()).await.unwrap(), as_ann);
+    let anonymous = Trust::Authorities(cluster_pem.as_bytes()).config().unwrap();
+    assert_eq!(visit(&acceptor, anonymous).await.unwrap(), (b"h2".to_vec(), None));
+    assert!(visit(&acceptor, of_node.client_config()).await.is_err(), "a node is not a user");
+    let [ann, service] =
+        [&user, &node].map(|it| network(it.path(), Callers::Services, Plaintext::Refused));
+    assert!(talk(&ann, &service).await.1.is_err(), "a user is not a service");
+
+    // A replacement that includes the cluster's authority is ignored; a valid one takes effect.
+    for (pem, admits_ann) in
+        [(cluster_pem, true), (authority().certificate().unwrap().certificate, false)]
+    {
+        std::fs::write(&file, pem).unwrap();
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert_eq!(visit(&acceptor, of_ann.client_config()).await.is_ok(), admits_ann);
+        assert!(visit(&acceptor, of_node.client_config()).await.is_err());
+    }
 }

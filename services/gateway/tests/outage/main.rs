@@ -2,6 +2,8 @@
 //! nothing answers, and the status answers all the same.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
+mod etcd;
+
 use std::time::Duration;
 
 use bytes::Bytes;

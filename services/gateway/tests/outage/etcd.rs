@@ -1,0 +1,250 @@
+//! The limits of etcd's port. Connections are in memory and the clock is paused, so that time limits pass at once.
+
+use std::convert::Infallible;
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream};
+use futures::{FutureExt as _, StreamExt as _};
+use http::{Request, Response};
+use http_body::Frame;
+use http_body_util::{BodyExt as _, StreamBody};
+use hyper::body::Incoming;
+use hyper::client::conn::http2::{self, SendRequest};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use plinth_etcd::{Code, Encoding, MemberListRequest, MemberListResponse};
+use plinth_gateway::{Config, EtcdPort};
+use plinth_runtime::{Accept, Runtime, Scope, ScopeGuard, Stream};
+use plinth_service::{Context, Host, HostOptions, Secrets};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout};
+
+const MEMBER_LIST: &str = "/etcdserverpb.Cluster/MemberList";
+const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
+const EMPTY_MESSAGE: &[u8] = &[0; 5];
+const ADDRESS: SocketAddr =
+    SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 2379);
+
+type Body = StreamBody<BoxStream<'static, Result<Frame<Bytes>, Infallible>>>;
+
+struct Pipes(mpsc::UnboundedReceiver<DuplexStream>);
+
+impl Accept for Pipes {
+    fn accept(&mut self) -> BoxFuture<'_, io::Result<(Stream, SocketAddr)>> {
+        async {
+            Ok((Box::new(self.0.recv().await.ok_or(io::ErrorKind::BrokenPipe)?) as Stream, ADDRESS))
+        }
+        .boxed()
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        Ok(ADDRESS)
+    }
+}
+
+/// A gateway that knows no coordinator. It permits two short calls and eight streams.
+struct Gateway {
+    context: Context,
+    pipes: mpsc::UnboundedSender<DuplexStream>,
+    scope: Scope,
+    _end: ScopeGuard,
+}
+
+impl Gateway {
+    /// The member list repeats `url` twice, which is the only way to a large response without a cluster.
+    async fn start(url: &str) -> Gateway {
+        let options = HostOptions {
+            service: "gateway-1@node-1".parse().unwrap(),
+            bind: "127.0.0.1:0".to_owned(),
+            advertise: None,
+            cluster: None,
+            secrets: Secrets::default(),
+        };
+        let host = Host::bind(Runtime::real(), options).await.unwrap();
+        let ((scope, _end), (pipes, accepted), context) =
+            (Scope::new(), mpsc::unbounded_channel(), host.context());
+        let port = EtcdPort {
+            listener: Box::new(Pipes(accepted)),
+            url: url.to_owned(),
+            handshake: None,
+            requires_credentials: false,
+        };
+        let config = Config {
+            requests: 1,
+            watches: 1,
+            answer_bytes: 1 << 20,
+            ..Config::new(Vec::new(), None)
+        };
+        drop(scope.spawn("gateway", plinth_gateway::serve_with_etcd(host, config, Some(port))));
+        Gateway { context, pipes, scope, _end }
+    }
+
+    fn connect(&self) -> DuplexStream {
+        let (ours, theirs) = tokio::io::duplex(64 << 10);
+        self.pipes.send(theirs).unwrap();
+        ours
+    }
+
+    async fn client(&self) -> Client {
+        let mut builder = http2::Builder::new(TokioExecutor::new());
+        let handshake =
+            builder.initial_stream_window_size(64 << 10).handshake(TokioIo::new(self.connect()));
+        let (sender, connection) = handshake.await.unwrap();
+        drop(self.scope.spawn("client", connection));
+        Client(sender)
+    }
+
+    /// Sends raw bytes, and returns everything until the gateway closes the connection.
+    async fn exchange(&self, request: &str) -> String {
+        let (mut stream, mut response) = (self.connect(), Vec::new());
+        stream.write_all(request.as_bytes()).await.unwrap();
+        timeout(Duration::from_secs(61), stream.read_to_end(&mut response))
+            .await
+            .expect("closed")
+            .unwrap();
+        String::from_utf8_lossy(&response).into_owned()
+    }
+}
+
+struct Client(SendRequest<Body>);
+
+impl Client {
+    fn send(
+        &self,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &'static [u8],
+        is_left_open: bool,
+    ) -> BoxFuture<'static, Response<Incoming>> {
+        let request =
+            Request::post(format!("http://etcd{path}")).header("content-type", "application/grpc");
+        let request =
+            headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+        let rest = stream::pending().take(is_left_open.into());
+        let frames = stream::iter([Ok(Frame::data(Bytes::from_static(body)))]).chain(rest);
+        self.0
+            .clone()
+            .send_request(request.body(StreamBody::new(frames.boxed())).unwrap())
+            .map(Result::unwrap)
+            .boxed()
+    }
+
+    async fn call(&self, path: &str) -> (Code, String) {
+        status(self.send(path, &[], EMPTY_MESSAGE, false).await).await
+    }
+
+    async fn open_stream(&self, headers: &[(&str, &str)]) -> Response<Incoming> {
+        self.send(KEEP_ALIVE, headers, b"", true).await
+    }
+}
+
+/// Reads a call to its end.
+async fn status(response: Response<Incoming>) -> (Code, String) {
+    let (head, body) = response.into_parts();
+    let body =
+        timeout(Duration::from_secs(60), body.collect()).await.expect("the call ends").unwrap();
+    let status = tonic::Status::from_header_map(body.trailers().unwrap_or(&head.headers)).unwrap();
+    (status.code(), status.message().to_owned())
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_port_serves_grpc_and_json_and_counts_both() {
+    let gateway = Gateway::start("http://here:2379").await;
+    let client = gateway.client().await;
+    let body = client
+        .send(MEMBER_LIST, &[], EMPTY_MESSAGE, false)
+        .await
+        .collect()
+        .await
+        .unwrap()
+        .to_bytes();
+    let listed: MemberListResponse = Encoding::Grpc.decode(body).unwrap().message;
+    assert_eq!(listed.members[0].client_urls, ["http://here:2379"]);
+
+    let post = |path: &str, header: &str| {
+        format!("POST {path} HTTP/1.1\r\n{header}connection: close\r\n\r\n")
+    };
+    let json = gateway.exchange(&post("/v3beta/cluster/member/list", "")).await;
+    assert!(json.ends_with(&serde_json::to_string(&listed).unwrap()), "{json}");
+    let from_page = gateway
+        .exchange(&post("/v3/cluster/member/list", "origin: http://other.example\r\n"))
+        .await;
+    assert!(from_page.starts_with("HTTP/1.1 403"), "{from_page}");
+    let series = gateway.context.metrics().series("http_requests_total");
+    let counts: Vec<_> =
+        series.iter().map(|it| (&*it.labels["route"], &*it.labels["status"], it.count)).collect();
+    assert_eq!(
+        counts,
+        [("/v3/cluster/member/list", "200", 2), ("/v3/cluster/member/list", "403", 1)]
+    );
+
+    let health = gateway.exchange("GET /health HTTP/1.0\r\n\r\n").await;
+    assert!(health.contains(" 503 ") && health.contains(r#""health":"false""#), "{health}");
+    let (code, message) = client.call("/etcdserverpb.Maintenance/Snapshot").await;
+    assert!(code == Code::Unimplemented && message.contains("plinth backup"), "{message}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn streams_are_limited_apart_from_short_calls() {
+    let gateway = Gateway::start("url").await;
+    let client = gateway.client().await;
+    let mut open = futures::future::join_all((0..8).map(|_| client.open_stream(&[]))).await;
+    assert!(open.iter().all(|response| !response.headers().contains_key("grpc-status")));
+    assert_eq!(status(client.open_stream(&[]).await).await.0, Code::ResourceExhausted);
+    assert_eq!(client.call(MEMBER_LIST).await.0, Code::Ok);
+    // A cancelled stream returns its permit. The paused clock moves only once the gateway is idle.
+    open.pop();
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(
+        status(client.open_stream(&[("grpc-timeout", "2S")]).await).await.0,
+        Code::DeadlineExceeded
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_senders_lose_their_calls_and_connections() {
+    let gateway = Gateway::start("url").await;
+    let (client, began) = (gateway.client().await, Instant::now());
+    let slow = [MEMBER_LIST, MEMBER_LIST, KEEP_ALIVE]
+        .map(|path| client.send(path, &[], &[0, 0, 0, 0, 9], true));
+    assert_eq!(gateway.client().await.call(MEMBER_LIST).await.0, Code::ResourceExhausted);
+    for call in slow {
+        assert_eq!(status(call.await).await.0, Code::Cancelled);
+    }
+    assert_eq!(began.elapsed().as_secs(), 30);
+    assert_eq!(client.call(MEMBER_LIST).await.0, Code::Ok);
+    for start in
+        ["", "PRI * HTTP", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", "POST /v3/kv/put HTTP/1.1\r\n"]
+    {
+        assert!(!gateway.exchange(start).await.contains("200"), "{start}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_does_not_read_is_disconnected_and_frees_its_memory() {
+    // One response takes more than half of the budget.
+    let gateway = Gateway::start(&"u".repeat(300 << 10)).await;
+    let (stalled, other, began) = (gateway.client().await, gateway.client().await, Instant::now());
+    let unread = stalled.send(MEMBER_LIST, &[], EMPTY_MESSAGE, false).await;
+    assert_eq!(other.call(MEMBER_LIST).await.0, Code::Ok);
+    assert_eq!(began.elapsed().as_secs(), 30);
+    assert!(unread.collect().await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn streams_end_when_they_lack_a_required_leader_or_the_gateway_stops() {
+    let gateway = Gateway::start("url").await;
+    let (client, required) = (gateway.client().await, [("hasleader", "true")]);
+    let (patient, impatient) = (client.open_stream(&[]).await, client.open_stream(&required).await);
+    let no_leader = (Code::Unavailable, "etcdserver: no leader".to_owned());
+    assert!(!impatient.headers().contains_key("grpc-status"), "the first probe has not failed yet");
+    assert_eq!(status(impatient).await, no_leader);
+    let request = Encoding::Grpc.encode(&MemberListRequest::default()).leak();
+    assert_eq!(status(client.send(MEMBER_LIST, &required, request, false).await).await, no_leader);
+    gateway.context.request_stop();
+    assert_eq!(status(patient).await, (Code::Unavailable, "etcdserver: server stopped".to_owned()));
+}
