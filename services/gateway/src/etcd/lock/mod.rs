@@ -1,0 +1,23 @@
+//! The Lock service.
+
+pub(super) mod follow;
+pub(super) mod queue;
+
+use bytes::Bytes;
+use plinth_etcd::{
+    DeleteRangeRequest, LockRequest, LockResponse, Status, UnlockRequest, UnlockResponse,
+};
+
+use super::{Call, Error, kv};
+use queue::Queue;
+
+pub(super) async fn lock(call: &Call, request: LockRequest) -> Result<LockResponse, Error> {
+    let turn = Queue::new(call, &request.name).acquire(request.lease, Bytes::new()).await?;
+    let turn = turn.ok_or(Status::LOCK_SESSION_EXPIRED)?;
+    Ok(LockResponse { header: call.header(turn.revision), key: turn.key })
+}
+
+pub(super) async fn unlock(call: &Call, request: UnlockRequest) -> Result<UnlockResponse, Error> {
+    let request = DeleteRangeRequest { key: request.key, ..DeleteRangeRequest::default() };
+    Ok(UnlockResponse { header: kv::delete_range(call, request).await?.header })
+}

@@ -1,0 +1,227 @@
+//! The queue of contenders that locks and elections share.
+//!
+//! Each contender writes the key `NAME/LEASE`, with its lease's id in hexadecimal, and attaches the lease. The key with
+//! the lowest create revision has its turn. Go's `concurrency` package follows the same rules with plain KV calls, so
+//! its clients and ours exclude each other.
+//!
+//! Joining is a blind write, so contenders do not conflict. Each watches only the one before it, so a release wakes
+//! one of them.
+
+use bytes::Bytes;
+use plinth_etcd::{
+    Compare, CompareTarget, DeleteRangeRequest, KeyValue, LeaseGrantRequest, Operand, PutRequest,
+    RangeRequest, Request, RequestOp, ResponseHeader, SortOrder, SortTarget, Status, TxnRequest,
+    TxnResponse,
+};
+use plinth_types::KeyRange;
+
+use super::follow::Follower;
+use crate::etcd::watch::patience::patiently;
+use crate::etcd::{Call, Effect, Error};
+use crate::execute::etcd_key_range;
+
+/// The TTL of the lease for a contender that names none, in seconds. Nobody renews it. As in etcd.
+const DEFAULT_TTL: i64 = 60;
+
+/// The contenders for one name.
+#[derive(Clone)]
+pub(in crate::etcd) struct Queue {
+    call: Call,
+    /// The name followed by a slash.
+    prefix: Bytes,
+    end: Bytes,
+}
+
+/// A contender that has reached the head of the queue.
+pub(in crate::etcd) struct Turn {
+    pub(in crate::etcd) key: Bytes,
+    pub(in crate::etcd) lease: i64,
+    pub(in crate::etcd) create_revision: i64,
+    /// A revision at which it was at the head.
+    pub(in crate::etcd) revision: i64,
+}
+
+impl Queue {
+    pub(in crate::etcd) fn new(call: &Call, name: &[u8]) -> Queue {
+        let bound = |last: u8| Bytes::from([name, &[last]].concat());
+        Queue { call: call.clone(), prefix: bound(b'/'), end: bound(b'/' + 1) }
+    }
+
+    pub(in crate::etcd) fn range(&self) -> KeyRange {
+        etcd_key_range(&self.prefix, &self.end)
+    }
+
+    /// Joins the queue and waits for the turn. Returns `None` if the contender's key was deleted first, as at the end
+    /// of its lease. If the call fails or is dropped, the contender leaves the queue.
+    pub(in crate::etcd) async fn acquire(
+        &self,
+        mut lease: i64,
+        value: Bytes,
+    ) -> Result<Option<Turn>, Error> {
+        if lease == 0 {
+            let request = LeaseGrantRequest { ttl: DEFAULT_TTL, id: 0 };
+            lease = self.call.admit(Effect::Write).await?.etcd_lease_grant(request).await?.id;
+        }
+        let key = contender_key(&self.prefix, lease);
+        // The write may commit after the client has left. Its task then drops the ticket, which withdraws it.
+        let joining = self.clone().join(PutRequest {
+            key: key.clone(),
+            value,
+            lease,
+            prev_kv: true,
+            ..PutRequest::default()
+        });
+        let task = self.call.context().scope().spawn("joining an etcd lock", joining);
+        let mut ticket = task.await.ok().flatten().ok_or(Status::STOPPED)??;
+        let create_revision = ticket.create_revision;
+        loop {
+            let (contenders, revision) = self.read(self.listing()).await?;
+            if !contenders.iter().any(|it| it.key == key && it.create_revision == create_revision) {
+                ticket.withdrawal = None;
+                return Ok(None);
+            }
+            let earlier = contenders.into_iter().filter(|it| it.create_revision < create_revision);
+            let Some(before) = earlier.max_by_key(|it| it.create_revision) else {
+                ticket.withdrawal = None;
+                return Ok(Some(Turn { key, lease, create_revision, revision }));
+            };
+            let before = Follower::open(&self.call, etcd_key_range(&before.key, &[]), revision);
+            let own = Follower::open(&self.call, etcd_key_range(&key, &[]), revision);
+            let (before, own) = (before.await?, own.await?);
+            tokio::select! {
+                biased;
+                deleted = before.until_deletion() => deleted?,
+                deleted = own.until_deletion() => deleted?,
+            }
+        }
+    }
+
+    /// Writes the contender's key even if it exists, which keeps its place. The new mod revision protects it from the
+    /// withdrawal of an earlier call with the same lease, which could otherwise release a lock that this one grants.
+    async fn join(self, request: PutRequest) -> Result<Ticket, Error> {
+        let put =
+            || async { self.call.admit(Effect::Write).await?.etcd_put(request.clone()).await };
+        let (response, _) = patiently(put).await?;
+        let mod_revision = revision_of(response.header);
+        let create_revision = response.prev_kv.map_or(mod_revision, |it| it.create_revision);
+        let withdrawal =
+            Withdrawal { queue: self, key: request.key, create_revision, mod_revision };
+        Ok(Ticket { create_revision, withdrawal: Some(withdrawal) })
+    }
+
+    /// Returns the contender at the head as of a revision, or of the latest for 0, and the response's revision.
+    pub(in crate::etcd) async fn head(
+        &self,
+        revision: i64,
+    ) -> Result<(Option<KeyValue>, i64), Error> {
+        let (mut first, latest) = self
+            .read(RangeRequest {
+                revision,
+                limit: 1,
+                sort_target: SortTarget::Create.into(),
+                sort_order: SortOrder::Ascend.into(),
+                keys_only: false,
+                ..self.listing()
+            })
+            .await?;
+        Ok((first.pop(), latest))
+    }
+
+    fn listing(&self) -> RangeRequest {
+        let (key, range_end) = (self.prefix.clone(), self.end.clone());
+        RangeRequest { key, range_end, keys_only: true, ..RangeRequest::default() }
+    }
+
+    async fn read(&self, request: RangeRequest) -> Result<(Vec<KeyValue>, i64), Error> {
+        let read =
+            || async { self.call.admit(Effect::Read).await?.etcd_range(request.clone()).await };
+        let (response, _) = patiently(read).await?;
+        Ok((response.kvs, revision_of(response.header)))
+    }
+}
+
+/// A place in the queue, which is given up when dropped unless `withdrawal` was cleared.
+struct Ticket {
+    create_revision: i64,
+    withdrawal: Option<Withdrawal>,
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        let Some(withdrawal) = self.withdrawal.take() else { return };
+        // No task can start while the runtime is being dropped.
+        if tokio::runtime::Handle::try_current().is_err() {
+            return;
+        }
+        let scope = withdrawal.queue.call.context().scope().clone();
+        drop(scope.spawn("leaving an etcd lock", async move {
+            if let Err(error) = withdrawal.run().await {
+                tracing::debug!("a contender's key stays until its lease ends: {}", error.status());
+            }
+        }));
+    }
+}
+
+struct Withdrawal {
+    queue: Queue,
+    key: Bytes,
+    create_revision: i64,
+    mod_revision: i64,
+}
+
+impl Withdrawal {
+    async fn run(self) -> Result<(), Error> {
+        let Withdrawal { queue, key, create_revision, mod_revision } = self;
+        // A key at the head that an earlier call wrote may be a lock which the client holds.
+        if create_revision < mod_revision && queue.head(0).await?.0.is_some_and(|it| it.key == key)
+        {
+            return Ok(());
+        }
+        let is_unchanged = || Operand::ModRevision(mod_revision);
+        patiently(|| write_if(&queue.call, &key, is_unchanged(), deletion(&key))).await.map(drop)
+    }
+}
+
+/// Go prints a negative id with a sign.
+fn contender_key(prefix: &[u8], lease: i64) -> Bytes {
+    let id = format!("{}{:x}", if lease < 0 { "-" } else { "" }, lease.unsigned_abs());
+    [prefix, id.as_bytes()].concat().into()
+}
+
+pub(in crate::etcd) fn revision_of(header: Option<ResponseHeader>) -> i64 {
+    header.map_or(0, |header| header.revision)
+}
+
+pub(in crate::etcd) fn deletion(key: &Bytes) -> Request {
+    Request::DeleteRange(DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() })
+}
+
+/// Runs `write` if the key has this create or mod revision.
+pub(in crate::etcd) async fn write_if(
+    call: &Call,
+    key: &Bytes,
+    revision: Operand,
+    write: Request,
+) -> Result<TxnResponse, Error> {
+    let is_create = matches!(revision, Operand::CreateRevision(_));
+    let compare = Compare {
+        key: key.clone(),
+        target: if is_create { CompareTarget::Create } else { CompareTarget::Mod }.into(),
+        operand: Some(revision),
+        ..Compare::default()
+    };
+    let success = vec![RequestOp { request: Some(write) }];
+    let request = TxnRequest { compare: vec![compare], success, failure: Vec::new() };
+    Ok(call.admit(Effect::Write).await?.etcd_txn(request).await?.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_spelt_as_by_gos_concurrency_package() {
+        let keys = [0x694d_0a1f, -255, i64::MIN].map(|lease| contender_key(b"jobs/", lease));
+        assert_eq!(keys, ["jobs/694d0a1f", "jobs/-ff", "jobs/-8000000000000000"]);
+    }
+}

@@ -1,0 +1,225 @@
+//! The task of one watch stream.
+//!
+//! Changes are read from the shared buffers only when the client has taken the previous responses. A client that stops
+//! reading therefore holds one batch of responses here. The feed drops its watches, which catch up when it resumes.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use futures::future::{BoxFuture, OptionFuture};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
+use plinth_api::ErrorCode;
+use plinth_api::storage::RowChange;
+use plinth_etcd::{WatchRequest, WatchResponse};
+use plinth_service::Failure;
+use plinth_types::Version;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep_until};
+
+use super::machine::{Faults, Machine};
+use super::open::{Command, cancel_reason, prepare};
+use super::patience::{PATIENCE, cut_off};
+use super::slot::{Slot, Stop, Woken};
+use crate::etcd::{Call, Error, Requests};
+use crate::execute::WatchGroup;
+
+/// Requests that are prepared at a time.
+const REQUESTS: usize = 64;
+/// No further request is read while this many responses are unsent.
+const BACKLOG: usize = 1_024;
+/// Watches that contribute to one batch of responses.
+const BATCH_WATCHES: usize = 128;
+/// Bytes of changes in one batch of responses, about. A revision is never split, so a batch may be larger.
+const BATCH_BYTES: usize = 128 << 10;
+/// The longest that a progress request holds events back.
+const HOLD: Duration = Duration::from_millis(500);
+
+type Batches = mpsc::Sender<Vec<Result<WatchResponse, Error>>>;
+
+/// Each watch has one [`Slot`], which is in `waiting`, `ready` or `held`.
+pub(super) struct Driver {
+    call: Call,
+    machine: Machine,
+    group: WatchGroup,
+    handles: BTreeMap<i64, oneshot::Sender<()>>,
+    waiting: FuturesUnordered<BoxFuture<'static, Option<Woken>>>,
+    ready: VecDeque<Woken>,
+    /// Slots whose next changes lie above the machine's horizon.
+    held: Vec<Slot>,
+    goals: watch::Sender<Version>,
+    /// The machine's horizon, and when to release it.
+    hold: Option<(Version, Instant)>,
+    /// When to end the stream, while none of its watches can be served.
+    give_up: Option<Instant>,
+}
+
+impl Driver {
+    pub(super) fn new(call: Call) -> Driver {
+        Driver {
+            call,
+            machine: Machine::default(),
+            group: WatchGroup::default(),
+            handles: BTreeMap::new(),
+            waiting: FuturesUnordered::new(),
+            ready: VecDeque::new(),
+            held: Vec::new(),
+            goals: watch::Sender::default(),
+            hold: None,
+            give_up: None,
+        }
+    }
+
+    /// Serves the stream until the client leaves or an error ends it.
+    pub(super) async fn run(self, requests: Requests<WatchRequest>, batches: Batches) {
+        if let Err(error) = self.serve(requests, &batches).await {
+            let _ = batches.send(vec![Err(error)]).await;
+        }
+    }
+
+    async fn serve(
+        mut self,
+        requests: Requests<WatchRequest>,
+        batches: &Batches,
+    ) -> Result<(), Error> {
+        // The watches outlive the client's half of the stream.
+        let mut requests = requests.ready_chunks(REQUESTS).fuse();
+        let mut preparing = None::<BoxFuture<'static, Result<Vec<Command>, Error>>>;
+        loop {
+            let takes_requests = preparing.is_none() && self.machine.backlog() < BACKLOG;
+            let has_output = self.machine.backlog() > 0 || !self.ready.is_empty();
+            let hold_ends = OptionFuture::from(self.hold.map(|(_, end)| sleep_until(end)));
+            tokio::select! {
+                biased;
+                () = batches.closed() => return Ok(()),
+                Some(()) = hold_ends => self.machine.release(),
+                Some(woken) = self.waiting.next() => self.ready.extend(woken),
+                Some(commands) = OptionFuture::from(preparing.as_mut()) => {
+                    preparing = None;
+                    commands?.into_iter().for_each(|command| self.apply(command));
+                }
+                Some(requests) = requests.next(), if takes_requests => {
+                    preparing = Some(prepare(self.call.clone(), self.group.clone(), requests).boxed());
+                }
+                Ok(permit) = batches.reserve(), if has_output => {
+                    let responses = self.next_batch()?;
+                    if !responses.is_empty() {
+                        permit.send(responses);
+                    }
+                }
+                // Slots that are ready may have regained contact.
+                Some(()) = OptionFuture::from(self.give_up.map(sleep_until)), if !has_output => {
+                    return Err(cut_off());
+                }
+            }
+            self.follow_machine();
+        }
+    }
+
+    fn apply(&mut self, command: Command) {
+        match command {
+            Command::Create(new, watch) => {
+                if let Some(id) = self.machine.create(new) {
+                    let (slot, handle) = Slot::new(id, watch);
+                    self.handles.insert(id, handle);
+                    self.resume(slot);
+                }
+            }
+            Command::Compacted(new, oldest) => {
+                if let Some(id) = self.machine.create(new) {
+                    self.machine.compact(id, oldest);
+                }
+            }
+            Command::Refuse(reason, latest) => self.machine.refuse(reason, latest),
+            Command::Cancel(id) => {
+                self.handles.remove(&id);
+                self.machine.cancel(id, String::new());
+            }
+            Command::Progress(latest) => {
+                self.read_faults();
+                self.machine.request_progress(latest);
+            }
+        }
+    }
+
+    fn read_faults(&mut self) {
+        let runtime = self.call.context().runtime();
+        self.machine.faults = Faults {
+            progress_ahead: runtime.fault("gateway.etcd_progress_ahead"),
+            split_revision: runtime.fault("gateway.etcd_split_revision"),
+        };
+    }
+
+    fn resume(&mut self, slot: Slot) {
+        self.waiting.push(slot.wait(self.goals.subscribe()).boxed());
+    }
+
+    fn next_batch(&mut self) -> Result<Vec<Result<WatchResponse, Error>>, Error> {
+        self.read_faults();
+        let mut bytes = 0;
+        for _ in 0..BATCH_WATCHES {
+            let next = self.ready.pop_front_if(|_| bytes < BATCH_BYTES);
+            let Some((mut slot, stop)) = next else { break };
+            if slot.has_ended() {
+                continue;
+            }
+            let id = slot.id;
+            match stop.map_or_else(|| self.deliver(slot), Err) {
+                Ok(delivered) => bytes += delivered,
+                Err(Stop::Compacted(oldest)) => self.machine.compact(id, oldest),
+                Err(Stop::Failed(failure)) => self.fail(id, failure)?,
+            }
+            if !self.machine.is_watching(id) {
+                self.handles.remove(&id);
+            }
+        }
+        let responses = self.machine.take_responses().into_iter().map(|response| {
+            let header = response.header.as_ref().and_then(|it| self.call.header(it.revision));
+            Ok(WatchResponse { header, ..response })
+        });
+        Ok(responses.collect())
+    }
+
+    /// Passes what a slot has to the machine, and returns the bytes of its changes.
+    fn deliver(&mut self, mut slot: Slot) -> Result<usize, Stop> {
+        let horizon = self.machine.horizon();
+        let changes = slot.watch.read_versions(horizon, BATCH_BYTES).map_err(Stop::Failed)?;
+        let position = slot.watch.version();
+        self.machine.set_lost(slot.id, slot.is_lost);
+        self.machine.advance(slot.id, &changes, position);
+        if slot.take_tick() {
+            self.machine.tick(slot.id);
+        }
+        // A horizon that `follow_machine` has not seen might end unnoticed, so only the recorded one holds slots.
+        let hold = self.hold.map(|(version, _)| version);
+        if slot.watch.has_pending() && hold.is_some_and(|version| version <= position) {
+            self.held.push(slot);
+        } else {
+            self.resume(slot);
+        }
+        Ok(changes.iter().map(RowChange::size).sum())
+    }
+
+    /// A lost grant ends one watch. Any other failure, such as a revoked token, ends the stream.
+    fn fail(&mut self, id: i64, failure: Failure) -> Result<(), Error> {
+        if failure.0.code != ErrorCode::Forbidden {
+            return Err(if failure.0.retryable { cut_off() } else { failure.into() });
+        }
+        self.machine.cancel(id, cancel_reason(&self.call, failure));
+        Ok(())
+    }
+
+    /// Brings the goal of the slots and the timers in line with the machine.
+    fn follow_machine(&mut self) {
+        if let Some(goal) = self.machine.goal() {
+            self.goals.send_if_modified(|last| std::mem::replace(last, goal) != goal);
+        }
+        let horizon = self.machine.horizon();
+        if horizon != self.hold.map(|(version, _)| version) {
+            self.hold = horizon.map(|version| (version, Instant::now() + HOLD));
+            self.ready.extend(self.held.drain(..).map(|slot| (slot, None)));
+        }
+        let give_up = self.give_up.unwrap_or_else(|| Instant::now() + PATIENCE);
+        self.give_up = self.machine.is_cut_off().then_some(give_up);
+    }
+}

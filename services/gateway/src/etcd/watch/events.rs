@@ -1,0 +1,77 @@
+//! Turns the changes of one revision into etcd's events. No I/O.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use plinth_api::storage::RowChange;
+use plinth_etcd::{Event, EventType, FilterType, KeyValue, WatchCreateRequest};
+
+use crate::execute::{etcd_key_value, etcd_revision};
+
+/// Which events a watch wants, and in which form.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Options {
+    pub(super) omits_puts: bool,
+    pub(super) omits_deletes: bool,
+    pub(super) prev_kv: bool,
+    pub(super) fragment: bool,
+    pub(super) progress_notify: bool,
+}
+
+impl Options {
+    pub(super) fn of(request: &WatchCreateRequest) -> Options {
+        let has = |filter: FilterType| request.filters.contains(&filter.into());
+        Options {
+            omits_puts: has(FilterType::NoPut),
+            omits_deletes: has(FilterType::NoDelete),
+            prev_kv: request.prev_kv,
+            fragment: request.fragment,
+            progress_notify: request.progress_notify,
+        }
+    }
+}
+
+/// Returns one event for each key that the changes of one version affect. Returns `None` if the feed lacks something
+/// that the watch needs: the keys of a removed range, or a previous value.
+pub(super) fn events(changes: &[RowChange], options: Options) -> Option<Vec<Event>> {
+    if changes.iter().any(|change| change.to.is_some()) {
+        // A put in the same transaction may have been removed again, so only a watch without any is safe.
+        let is_irrelevant = options.omits_deletes && changes.iter().all(|it| it.row.is_none());
+        return is_irrelevant.then(Vec::new);
+    }
+    // A native transaction may change a key several times. Its first change has the previous row, its last the new.
+    let (mut spans, mut indexes) = (Vec::<(&RowChange, &RowChange)>::new(), BTreeMap::new());
+    for change in changes {
+        match indexes.entry(&change.key) {
+            Entry::Occupied(index) => spans.get_mut::<usize>(*index.get())?.1 = change,
+            Entry::Vacant(index) => {
+                index.insert(spans.len());
+                spans.push((change, change));
+            }
+        }
+    }
+    let mut events = Vec::with_capacity(spans.len());
+    for (first, RowChange { version, key, row, .. }) in spans {
+        let existed = first.previous.is_some() || first.is_previous_lost;
+        let (kind, kv) = match row {
+            Some(row) if !options.omits_puts => {
+                (EventType::Put, etcd_key_value(key.clone(), row.clone()))
+            }
+            None if existed && !options.omits_deletes => {
+                (EventType::Delete, KeyValue { key: key.0.clone(), ..KeyValue::default() })
+            }
+            _ => continue,
+        };
+        if options.prev_kv && first.is_previous_lost {
+            return None;
+        }
+        let previous = first.previous.as_ref().filter(|_| options.prev_kv);
+        events.push(Event {
+            kind: kind.into(),
+            // A restored row keeps its own version, but clients resume after the mod revision of an event.
+            kv: Some(KeyValue { mod_revision: etcd_revision(*version), ..kv }),
+            prev_kv: previous.map(|row| etcd_key_value(key.clone(), row.clone())),
+        });
+    }
+    Some(events)
+}

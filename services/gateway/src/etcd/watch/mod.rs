@@ -1,0 +1,37 @@
+//! The Watch service: many watches on one stream.
+//!
+//! | module | job |
+//! |---|---|
+//! | `open` | authorizes requests, and reads the revisions that they need |
+//! | `slot` | waits for one watch's changes |
+//! | `events` | turns the changes of a revision into events |
+//! | `machine` | decides which responses the stream sends, and in which order; no I/O |
+//! | `driver` | the task of one stream, which connects these |
+
+mod driver;
+mod events;
+mod machine;
+mod open;
+pub(super) mod patience;
+mod slot;
+
+use futures::{StreamExt as _, stream};
+use plinth_etcd::{WatchRequest, WatchResponse};
+use tokio::sync::mpsc;
+
+use super::{Call, Effect, Error, Requests, Responses};
+use driver::Driver;
+use patience::patiently;
+
+pub(super) async fn watch(
+    call: Call,
+    requests: Requests<WatchRequest>,
+) -> Result<Responses<WatchResponse>, Error> {
+    drop(patiently(|| call.admit(Effect::Read)).await?);
+    // The responses are polled only while the client reads. A watch that is catching up holds permits which other
+    // clients need, so a task of its own keeps it going.
+    let (sender, mut receiver) = mpsc::channel(1);
+    let driver = Driver::new(call.clone());
+    drop(call.context().scope().spawn("serving an etcd watch", driver.run(requests, sender)));
+    Ok(stream::poll_fn(move |context| receiver.poll_recv(context)).flat_map(stream::iter).boxed())
+}

@@ -1,0 +1,115 @@
+//! Authorizes the requests of a watch stream, and reads the revisions that they need.
+
+use plinth_api::ErrorCode;
+use plinth_etcd::{Status, WatchAction, WatchCreateRequest, WatchRequest};
+use plinth_service::Failure;
+use plinth_types::{KeyRange, Version};
+
+use super::events::Options;
+use super::machine::NewWatch;
+use super::patience::patiently;
+use crate::etcd::{Call, Effect, Error};
+use crate::execute::{RangeWatch, WatchGroup, etcd_key_range};
+
+/// A request with everything that the machine needs to respond.
+pub(super) enum Command {
+    Create(NewWatch, Box<RangeWatch>),
+    /// A watch that begins before this version, which is the oldest available.
+    Compacted(NewWatch, Version),
+    Refuse(String, Version),
+    Cancel(i64),
+    Progress(Version),
+}
+
+/// Prepares requests that have all arrived, so that they can share one read version.
+pub(super) async fn prepare(
+    call: Call,
+    group: WatchGroup,
+    requests: Vec<Result<WatchRequest, Error>>,
+) -> Result<Vec<Command>, Error> {
+    let mut opener = Opener { call: &call, group: &group, latest: None, floor: None };
+    let mut commands = Vec::new();
+    for request in requests {
+        commands.push(match request?.request {
+            Some(WatchAction::Create(create)) => opener.create(&create).await?,
+            Some(WatchAction::Cancel(cancel)) => Command::Cancel(cancel.watch_id),
+            Some(WatchAction::Progress(_)) => Command::Progress(opener.latest().await?),
+            None => continue,
+        });
+    }
+    Ok(commands)
+}
+
+struct Opener<'a> {
+    call: &'a Call,
+    group: &'a WatchGroup,
+    latest: Option<Version>,
+    floor: Option<Version>,
+}
+
+impl Opener<'_> {
+    async fn latest(&mut self) -> Result<Version, Error> {
+        if let Some(latest) = self.latest {
+            return Ok(latest);
+        }
+        let call = self.call;
+        let read = || async move { Ok(call.admit(Effect::Read).await?.read_version().await?) };
+        Ok(*self.latest.insert(patiently(read).await?))
+    }
+
+    /// Returns the oldest revision at which a watch may start.
+    async fn floor(&mut self, latest: Version) -> Result<Version, Error> {
+        if let Some(floor) = self.floor {
+            return Ok(floor);
+        }
+        let floor =
+            patiently(|| self.call.admit(Effect::Read)).await?.compaction_floor(latest).await;
+        // The floor's shard may be lost. Compact frees nothing, and the feed itself refuses history that is gone.
+        Ok(*self.floor.insert(floor.unwrap_or_default()))
+    }
+
+    async fn create(&mut self, request: &WatchCreateRequest) -> Result<Command, Error> {
+        let latest = self.latest().await?;
+        let range = match watched_range(request) {
+            Ok(range) => range,
+            Err(reason) => return Ok(Command::Refuse(reason.to_owned(), latest)),
+        };
+        let (after, floor) = match u64::try_from(request.start_revision) {
+            Ok(0) => (latest, Version(0)),
+            Ok(start) => (Version(start - 1), self.floor(latest).await?),
+            Err(_) => return Ok(Command::Refuse(Status::COMPACTED.message.into_owned(), latest)),
+        };
+        let new = NewWatch { id: request.watch_id, options: Options::of(request), after, latest };
+        let scoped = patiently(|| self.call.admit(Effect::Read)).await?;
+        Ok(match scoped.watch_in_group(self.group, range, new.position()) {
+            Ok(_) if after.plus(1) < floor => Command::Compacted(new, floor),
+            Ok(watch) => Command::Create(new, Box::new(watch)),
+            Err(failure) => Command::Refuse(cancel_reason(self.call, failure), latest),
+        })
+    }
+}
+
+/// Returns the text with which a failure cancels one watch, and records a refusal in the audit log.
+pub(super) fn cancel_reason(call: &Call, failure: Failure) -> String {
+    if failure.0.code != ErrorCode::Forbidden {
+        return format!("plinth: {}", failure.0.detail);
+    }
+    call.audit(&failure.into());
+    Status::PERMISSION_DENIED.to_string()
+}
+
+fn watched_range(request: &WatchCreateRequest) -> Result<KeyRange, &'static str> {
+    let key: &[u8] = if request.key.is_empty() { &[0] } else { &request.key };
+    let end: &[u8] = &request.range_end;
+    if !matches!(end, [] | [0]) && end <= key {
+        return Err("mvcc: watcher range is empty");
+    }
+    let range = etcd_key_range(key, end);
+    if range.is_empty() {
+        Err(
+            "plinth: no key can exist in this range: keys lie below \\xff and have at most 10,000 bytes",
+        )
+    } else {
+        Ok(range)
+    }
+}
