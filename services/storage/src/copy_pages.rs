@@ -1,10 +1,8 @@
 //! Pages of what is on disk, for a storage that takes a copy.
 
-use std::collections::BTreeMap;
-
 use plinth_api::storage::{KeyValue, Page, PageRequest};
 use plinth_store::{Direction, Scanned, StoreError};
-use plinth_types::{Key, KeyRange, KeyRow, Row, StoreId, Tag, Value, Version};
+use plinth_types::{Key, KeyRange, KeyRow, Row, StoreId, Value, Version};
 
 use crate::compat::row_store::RowStore;
 use crate::config::Limits;
@@ -102,7 +100,7 @@ impl PageRead {
 /// [`Refusal::Future`] may pass: the version is not durable yet, or a write is under way.
 pub fn page(
     here: StoreId,
-    streams: &BTreeMap<Tag, Stream>,
+    stream: Option<&Stream>,
     request: &PageRequest,
     limits: Limits,
 ) -> Result<PageRead, Refusal> {
@@ -111,7 +109,7 @@ pub fn page(
         return Err(Refusal::OtherStore { asked: *source, here });
     }
     let lacking = || Refusal::NoCopy(*tag);
-    let stream = streams.get(tag).ok_or_else(lacking)?;
+    let stream = stream.ok_or_else(lacking)?;
     let is_held = stream.ranges().iter().any(|held| held.covers(range));
     if !is_held || range.is_empty() || stream.copy().is_some() {
         return Err(lacking());

@@ -1,17 +1,39 @@
-//! The storage: applies the logs' streams of its tags, and serves reads at a version.
+//! The storage: applies the logs' mutations of its tags, and serves reads at a version.
 //!
-//! For each tag that it is assigned it pulls the tag's mutations from one of the epoch's logs that
-//! hold it, in order, going to the next log when one fails. The newest versions live in memory, as
-//! long as the window says and until they are durable; the store below holds one version of every
-//! key, always one that is known to be committed, together with the (epoch, version) that it is. A
-//! tag that is durable further than before is popped from every log that holds it.
+//! The newest versions of each tag are in memory, in its *window*. The store on disk holds one version of every key,
+//! always one that is known to be committed. Each flush also archives its changes, for watches and for reads at older
+//! versions.
 //!
-//! Each flush also archives the changes that it contains, for watches and reads at older versions: see [`history`].
+//! # The path of one write
 //!
-//! The system shard has a tag and a table of its own. Its changes are made durable at once, since a
-//! recovery waits for them; user data follows within a fraction of a second.
+//! Tag 1 is durable at version 100, where `a` is 1. A transaction sets `a` to 2 at version 110.
 //!
-//! Invariants:
+//! | step | part | applied | known committed | durable |
+//! |---|---|---|---|---|
+//! | A pull returns entry 110. The old row is read, so that the window has `a` = 1 before 110 and `a` = 2 from then on. Reads at 110 are served: a client has that read version only if it is committed. | `ingest`, `read` | 110 | 100 | 100 |
+//! | The next pull, at most 25 ms later, returns entry 120, which reports 110 as committed. Watchers get the change, and a flush is scheduled. | `ingest`, `feed` | 120 | 110 | 100 |
+//! | After 250 ms, one synced write stores the new row, the change with the old row for the history, and the position 110. | `flush` | 120 | 110 | 110 |
+//! | Each log that holds the tag is told that this storage no longer needs 110. | `ingest` | 120 | 110 | 110 |
+//! | Once 110 is older than the window, about 5 s, `a` leaves memory. Reads at 100 then come from the history, until that expires. | [`stream`], `retention` | | | |
+//!
+//! After a crash before the synced write, the storage pulls again from 100. A recovery between the first two steps drops
+//! 110 from the window; it is pulled again if the recovery has kept it.
+//!
+//! The system shard has a tag and a table of its own. Its changes are flushed at once, since a recovery waits for them.
+//!
+//! # Layers
+//!
+//! Each layer imports only from those below it.
+//!
+//! | modules | own |
+//! |---|---|
+//! | `driver`; `routes` | the order of events; the endpoints, which reach the driver through `command` |
+//! | `ingest`, `flush`, `read`, `feed`, `retention`, `movement`, `conversion`, `statistics`, `kept_config` | their waiting requests, tasks and disk operations |
+//! | `shards` | the assignment, and one `Shard` with all state of each tag |
+//! | [`stream`], [`window`], [`history`], [`copy`] | one tag's data, without tasks or timers |
+//! | [`records`], [`tables`], [`row`] | the formats on disk |
+//!
+//! # Invariants
 //!
 //! - what is durable was known to be committed, so no recovery version is ever below it. A storage
 //!   that finds otherwise stops and says so;
@@ -33,35 +55,41 @@
 //! copies to others. It decides neither: the director chooses the members. A member that needs what
 //! every log has dropped says so in `/readyz` and goes on asking.
 
-mod check;
+mod background;
 mod cleared;
+mod command;
 pub mod compat;
 mod config;
+mod conversion;
 pub mod copy;
-mod copy_client;
 pub mod copy_pages;
 mod driver;
+mod env;
+mod feed;
+mod flush;
 pub mod history;
-mod http;
-mod log_client;
+mod ingest;
+mod kept_config;
 mod meters;
+mod movement;
 mod mutations;
 pub mod page;
 mod pins;
 mod prefetch;
-mod reads;
+mod query;
+mod read;
 pub mod records;
 mod refusal;
 mod response_memory;
+mod retention;
+mod routes;
 pub mod row;
-mod row_reads;
-mod sample;
-mod shared_calls;
+mod shards;
 mod startup;
+mod statistics;
 pub mod stream;
 pub mod tables;
-mod version_waiters;
-mod watches;
+mod waiters;
 pub mod window;
 
 use std::sync::Arc;
@@ -74,7 +102,7 @@ pub use refusal::{Breach, Refusal};
 /// What the endpoints look like.
 #[must_use]
 pub fn openapi() -> utoipa::openapi::OpenApi {
-    http::ROUTES.openapi()
+    routes::ROUTES.openapi()
 }
 
 /// Serves until it is asked to stop, or until its disk fails.
@@ -88,7 +116,7 @@ async fn start(host: Host, config: Config, disk: Arc<dyn Disk>) -> Exit {
     context.set_directory(&config.directory);
     let (handle, mut commands) = Mailbox::new("the storage", config.limits.commands);
     let sender = handle.sender();
-    let routes = http::ROUTES.clone().with_state(handle);
+    let routes = routes::ROUTES.clone().with_state(handle);
     let main = async move {
         let work = startup::run(context.clone(), config, disk, sender, &mut commands);
         tokio::select! {

@@ -1,16 +1,13 @@
 //! What a storage shows at `/metrics`.
 
-use std::collections::BTreeMap;
-
 use plinth_telemetry::{Counter, CounterVec, Gauge, MetricError, Metrics};
-use plinth_types::Tag;
 
 use crate::stream::Stream;
 
-/// The metrics; none where they could not be made, which is logged and hinders nothing.
-pub(crate) struct Meters(Option<Made>);
+/// The metrics; `None` if they could not be registered, which is logged and otherwise ignored.
+pub(crate) struct Meters(Option<Registered>);
 
-struct Made {
+struct Registered {
     reads: CounterVec,
     window_bytes: Gauge,
     lag_versions: Gauge,
@@ -19,9 +16,9 @@ struct Made {
     converting: Gauge,
 }
 
-impl Made {
-    fn new(metrics: &Metrics) -> Result<Made, MetricError> {
-        Ok(Made {
+impl Registered {
+    fn new(metrics: &Metrics) -> Result<Registered, MetricError> {
+        Ok(Registered {
             reads: metrics.counter_vec(
                 "storage_reads_total",
                 "Reads answered, by result",
@@ -49,40 +46,42 @@ impl Made {
 
 impl Meters {
     pub(crate) fn new(metrics: &Metrics) -> Meters {
-        let made = Made::new(metrics).inspect_err(|error| {
+        let registered = Registered::new(metrics).inspect_err(|error| {
             tracing::error!(%error, "metrics can't be shown");
         });
-        Meters(made.ok())
+        Meters(registered.ok())
     }
 
     pub(crate) fn count_read(&self, ok: bool) {
-        if let Some(made) = &self.0 {
+        if let Some(metrics) = &self.0 {
             let result = if ok { "ok" } else { "refused" };
-            Counter::inc(&made.reads.with_label_values(&[result]));
+            Counter::inc(&metrics.reads.with_label_values(&[result]));
         }
     }
 
     pub(crate) fn show_damage(&self, is_damaged: bool) {
-        if let Some(made) = &self.0 {
-            made.damaged.set(i64::from(is_damaged));
+        if let Some(metrics) = &self.0 {
+            metrics.damaged.set(i64::from(is_damaged));
         }
     }
 
     pub(crate) fn show_conversion(&self, is_converting: bool) {
-        if let Some(made) = &self.0 {
-            made.converting.set(i64::from(is_converting));
+        if let Some(metrics) = &self.0 {
+            metrics.converting.set(i64::from(is_converting));
         }
     }
 
-    pub(crate) fn show(&self, streams: &BTreeMap<Tag, Stream>) {
-        let Some(made) = &self.0 else { return };
-        let bytes: usize = streams.values().map(Stream::window_bytes).sum();
+    pub(crate) fn show<'a>(&self, streams: impl Iterator<Item = &'a Stream> + Clone) {
+        let Some(metrics) = &self.0 else { return };
+        let bytes: usize = streams.clone().map(Stream::window_bytes).sum();
         let lags = streams
-            .values()
+            .clone()
             .map(|stream| stream.version().0.saturating_sub(stream.durable().version.0));
-        let history: u64 = streams.values().map(|stream| stream.archive().bytes()).sum();
-        made.history_bytes.set(i64::try_from(history).unwrap_or(i64::MAX));
-        made.window_bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
-        made.lag_versions.set(lags.max().map_or(0, |lag| i64::try_from(lag).unwrap_or(i64::MAX)));
+        let history: u64 = streams.clone().map(|stream| stream.archive().bytes()).sum();
+        metrics.history_bytes.set(i64::try_from(history).unwrap_or(i64::MAX));
+        metrics.window_bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
+        metrics
+            .lag_versions
+            .set(lags.max().map_or(0, |lag| i64::try_from(lag).unwrap_or(i64::MAX)));
     }
 }

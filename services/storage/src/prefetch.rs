@@ -9,22 +9,20 @@
 //! row is not consulted.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::join_all;
-use plinth_api::storage::RangeRows;
+use futures::future::{BoxFuture, join_all};
 use plinth_runtime::Runtime;
 use plinth_store::{Direction, Reader, Rows, ScanLimit, Scanned, Store, StoreError, Table};
-use plinth_types::{Key, KeyRange, KeyRow, Tag, Version};
+use plinth_types::{Key, KeyRange, Tag};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
 use crate::pins::WindowPin;
-use crate::reads::Found;
 use crate::refusal::Refusal;
 use crate::response_memory::{Reservation, ResponseMemory};
 use crate::row;
@@ -75,16 +73,16 @@ pub(crate) struct Prefetched {
 
 impl Prefetched {
     /// Pins the windows. Must be called before the first fetch.
-    pub(crate) fn pin(&mut self, streams: &mut BTreeMap<Tag, Stream>) {
+    fn pin<'a>(&mut self, streams: impl Iterator<Item = &'a mut Stream>) {
         if self.pins.is_empty() {
-            self.pins = streams.iter_mut().map(|(tag, stream)| (*tag, stream.pin())).collect();
+            self.pins = streams.map(|stream| (stream.tag(), stream.pin())).collect();
         }
     }
 
     /// Drops everything if a copy has replaced a tag's rows since the windows were pinned.
-    pub(crate) fn revalidate(&mut self, streams: &BTreeMap<Tag, Stream>) {
+    pub(crate) fn revalidate<'a>(&mut self, stream: impl Fn(Tag) -> Option<&'a Stream>) {
         let is_held = |(tag, pin): &(Tag, WindowPin)| {
-            streams.get(tag).is_some_and(|stream| stream.is_pinned_by(pin))
+            stream(*tag).is_some_and(|stream| stream.is_pinned_by(pin))
         };
         if !self.pins.iter().all(is_held) {
             *self = Prefetched::default();
@@ -107,7 +105,7 @@ impl Prefetched {
     }
 
     /// Whether a lookup would add nothing.
-    pub(crate) fn has(&self, table: Table, lookup: &Lookup) -> bool {
+    fn has(&self, table: Table, lookup: &Lookup) -> bool {
         match lookup {
             Lookup::Row(key) | Lookup::Header(key) => {
                 self.rows.contains_key(&(table, key.0.clone()))
@@ -330,15 +328,36 @@ impl Fetcher {
         Fetcher { runtime, store, threads, reserved_threads, memory, lookup_ns }
     }
 
-    /// Reserves memory for rows that were read from the archive.
-    pub(crate) fn admit(&self, version: Version, part: RangeRows) -> Result<Found, Refusal> {
-        let bytes = part.rows.iter().map(KeyRow::size).sum();
-        let mut found = Found { version, ranges: vec![part], bytes, ..Found::default() };
-        self.memory.grow(&mut found.memory, bytes).then_some(found).ok_or(Refusal::NoMemory)
+    /// Reserves memory for a response without waiting.
+    pub(crate) fn try_reserve(&self, bytes: usize) -> Option<Reservation> {
+        let mut reservation = Reservation::default();
+        self.memory.grow(&mut reservation, bytes).then_some(reservation)
+    }
+
+    /// Pins the windows, and fetches the row that a request missed together with the others that it is likely to need.
+    pub(crate) fn fetch_missed<'a>(
+        &self,
+        mut prefetched: Prefetched,
+        streams: impl Iterator<Item = &'a mut Stream>,
+        miss: (Table, Lookup),
+        mut likely: Vec<(Table, Lookup)>,
+    ) -> BoxFuture<'static, Prefetched> {
+        prefetched.pin(streams);
+        likely.retain(|(table, lookup)| !prefetched.has(table, lookup));
+        // The miss goes first, which guarantees progress. Rows before it were in the cache.
+        match likely.iter().position(|(table, it)| *table == miss.0 && it.starts_like(&miss.1)) {
+            Some(index) => drop(likely.drain(..index)),
+            None => likely.insert(0, miss),
+        }
+        let fetcher = self.clone();
+        Box::pin(async move {
+            fetcher.fetch(&mut prefetched, likely).await;
+            prefetched
+        })
     }
 
     /// Adds the rows of `lookups` to `prefetched`. The first lookup is always read, the others up to a byte limit.
-    pub(crate) async fn fetch(&self, prefetched: &mut Prefetched, lookups: Vec<(Table, Lookup)>) {
+    async fn fetch(&self, prefetched: &mut Prefetched, lookups: Vec<(Table, Lookup)>) {
         if let Some(&(_, Lookup::Memory { bytes, wait })) = lookups.first() {
             // The request waits without rows, pins or memory.
             *prefetched = Prefetched::default();

@@ -19,9 +19,11 @@ use plinth_store::{Disk, StoreError};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
+use crate::command::Command;
 use crate::compat::row_store::RowStore;
 use crate::config::Config;
-use crate::driver::{Command, Driver};
+use crate::driver::Driver;
+use crate::env::Env;
 use crate::records::{self, Found, ReadError, TABLES};
 
 /// The check of `/readyz` that says whether the store is open.
@@ -42,7 +44,7 @@ pub(crate) async fn run(
     loop {
         let taking = announcement.take_directory(&context, &*disk, &config.directory).boxed();
         let reason = "the storage waits for the cluster to be founded";
-        let directory = match meanwhile(taking, commands, reason, true).await {
+        let directory = match refuse_commands_until(taking, commands, reason, true).await {
             Ok(directory) => directory,
             Err(exit) => return exit,
         };
@@ -53,8 +55,8 @@ pub(crate) async fn run(
             Err(Unusable::Exit(exit)) => return exit,
             Err(Unusable::Damaged(damage)) => {
                 context.set_check(CHECK, Err(damage.clone()));
-                is_heard(&mut announcement, commands).await;
-                match put_aside(&context, &*disk, directory.path()) {
+                await_foreman(&mut announcement, commands).await;
+                match set_aside(&context, &*disk, directory.path()) {
                     Ok(aside) => {
                         let aside = aside.display();
                         tracing::error!(store = %id, damage, %aside, "the store is damaged: it is put aside, and another one is begun");
@@ -75,7 +77,8 @@ pub(crate) async fn run(
         context.set_state("standby");
         let copies: Vec<_> = found.copies.keys().collect();
         tracing::info!(store = %id, tags = ?found.tags, ?copies, "open");
-        return Driver::new(context, config, id, store, sender, found).run(commands).await;
+        let env = Env::new(context, config, id, store, sender);
+        return Driver::new(env, found).run(commands).await;
     }
 }
 
@@ -99,7 +102,7 @@ async fn open(
     let (mut lost, deadline) = (None, Instant::now() + RELEASE_LIMIT);
     let store = loop {
         let opening = disk.open(&directory.store_path(), &TABLES);
-        match meanwhile(opening, commands, REASON, false).await {
+        match refuse_commands_until(opening, commands, REASON, false).await {
             Ok(store) => break store,
             Err(StoreError::Corrupt { detail, .. }) if lost.is_none() => lost = Some(detail),
             Err(error @ StoreError::Corrupt { .. }) => {
@@ -162,7 +165,7 @@ fn explain(error: &ReadError) -> String {
 
 /// Renames a directory whose store is damaged. Nothing deletes it but an operator, or its foreman, which
 /// first makes sure that no layout needs it.
-fn put_aside(context: &Context, disk: &dyn Disk, path: &Path) -> Result<PathBuf, StoreError> {
+fn set_aside(context: &Context, disk: &dyn Disk, path: &Path) -> Result<PathBuf, StoreError> {
     let mut aside = path.as_os_str().to_owned();
     aside.push(format!(".damaged-{}", context.runtime().unix_ms()));
     let aside = PathBuf::from(aside);
@@ -171,15 +174,18 @@ fn put_aside(context: &Context, disk: &dyn Disk, path: &Path) -> Result<PathBuf,
 
 /// Waits until the foreman has heard of the store that there was: it takes another one from the process that had that
 /// one, and from nobody else.
-async fn is_heard(announcement: &mut StoreAnnouncement, commands: &mut mpsc::Receiver<Command>) {
+async fn await_foreman(
+    announcement: &mut StoreAnnouncement,
+    commands: &mut mpsc::Receiver<Command>,
+) {
     let Some(response) = &mut announcement.response else { return };
     let heard = response.wait_for(Option::is_some).map(drop).boxed();
-    meanwhile(heard, commands, "the storage's store is damaged", false).await;
+    refuse_commands_until(heard, commands, "the storage's store is damaged", false).await;
 }
 
 /// Waits for something, and meanwhile answers that there is no storage yet. Where there is no
 /// directory, it is known that nothing is kept.
-async fn meanwhile<F: Future + Unpin>(
+async fn refuse_commands_until<F: Future + Unpin>(
     mut future: F,
     commands: &mut mpsc::Receiver<Command>,
     reason: &'static str,

@@ -1,7 +1,6 @@
 //! A copy that is taken page by page, from sources that go on meanwhile and machines that lose power,
 //! against a full copy of the data at every version.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
@@ -198,8 +197,8 @@ fn request(
 }
 
 fn give(index: usize, source: &Replica, request: &PageRequest) -> Result<Page, Refusal> {
-    let streams = BTreeMap::from([(TAG, source.stream.clone())]);
-    copy_pages::page(SOURCES[index], &streams, request, Limits::default())?.read(&source.store)
+    copy_pages::page(SOURCES[index], Some(&source.stream), request, Limits::default())?
+        .read(&source.store)
 }
 
 async fn run(ops: Vec<Op>, seed: u64, with_versions: bool) {

@@ -1,0 +1,131 @@
+//! The messages that routes and background tasks send to the driver, and its responses to the tasks.
+
+use plinth_api::Nothing;
+use plinth_api::check::{Checkpoint, DataSize};
+use plinth_api::log::{KeepRequest, Kept, PullAnswer};
+use plinth_api::shards::{MeasureRequest, Measurement, SweepRequest};
+use plinth_api::storage::{
+    Assignment, ChangesRequest, Page, PageRequest, RangeRowsRequest, RowChanges, ShardConfig,
+    ShardConfigQuery, Status, WatchAnswer, WatchRequest,
+};
+use plinth_service::{Mailbox, Reply};
+use plinth_types::{Epoch, Key, KeyRange, Tag, Version};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use crate::copy::Want;
+use crate::query::{Found, Query};
+use crate::refusal::Refusal;
+
+/// The driver's mailbox.
+pub(crate) type Handle = Mailbox<Command>;
+
+pub(crate) enum Command {
+    Assign(Assignment, Reply<Nothing>),
+    Read(Query, Reply<Found>),
+    /// Compares a key's committed value with the one that a watcher has seen. Does not wait.
+    Compare(WatchRequest, Reply<WatchAnswer>),
+    /// Responds when the key is worth comparing again.
+    AwaitKey(KeyWait, Reply<()>),
+    Past(RangeRowsRequest, Reply<Found>),
+    Changes(ChangesRequest, Reply<RowChanges>),
+    ShardConfig(ShardConfigQuery, Reply<ShardConfig>),
+    Keep(Box<KeepRequest>, Reply<Nothing>),
+    Kept(Reply<Kept>),
+    Status(Reply<Status>),
+    Checkpoint(Box<Checkpoint>, Reply<Checkpoint>),
+    /// Returns the size of the ranges, or `None` while the sample does not cover them.
+    Estimate(Vec<KeyRange>, Reply<Option<DataSize>>),
+    Measure(MeasureRequest, Reply<Measurement>),
+    Sweep(SweepRequest, Reply<Nothing>),
+    Page(PageRequest, Reply<Page>),
+    /// A log has responded to a pull. The puller exits if the sender is dropped.
+    Pulled(TaskId, PullAnswer, oneshot::Sender<NextPull>),
+    /// A member has sent a page of a copy. The fetcher exits if the sender is dropped.
+    Fetched(TaskId, Page, oneshot::Sender<NextPage>),
+    /// Every log of a tag, or every source of its copy, has failed. The task keeps retrying.
+    Stalled(TaskId, String),
+    /// Every log has dropped the tag's next mutations. The puller retries if signalled, and exits if the sender is dropped.
+    Dropped(TaskId, String, oneshot::Sender<()>),
+}
+
+impl Command {
+    /// Responds that the storage has not started yet.
+    pub(crate) fn refuse(self, reason: &'static str) {
+        let refusal = Refusal::Starting(reason);
+        match self {
+            Command::Assign(_, reply) | Command::Keep(_, reply) | Command::Sweep(_, reply) => {
+                refuse(reply, refusal)
+            }
+            Command::Read(_, reply) | Command::Past(_, reply) => refuse(reply, refusal),
+            Command::Compare(_, reply) => refuse(reply, refusal),
+            Command::AwaitKey(_, reply) => refuse(reply, refusal),
+            Command::Changes(_, reply) => refuse(reply, refusal),
+            Command::ShardConfig(_, reply) => refuse(reply, refusal),
+            Command::Kept(reply) => refuse(reply, refusal),
+            Command::Status(reply) => refuse(reply, refusal),
+            Command::Checkpoint(_, reply) => refuse(reply, refusal),
+            Command::Estimate(_, reply) => refuse(reply, refusal),
+            Command::Measure(_, reply) => refuse(reply, refusal),
+            Command::Page(_, reply) => refuse(reply, refusal),
+            Command::Pulled(..)
+            | Command::Fetched(..)
+            | Command::Stalled(..)
+            | Command::Dropped(..) => {}
+        }
+    }
+}
+
+/// Sends a response. The caller may have left, which is not an error.
+pub(crate) fn respond<T>(reply: Reply<T>, result: Result<T, Refusal>) {
+    let _ = reply.send(result.map_err(Into::into));
+}
+
+pub(crate) fn refuse<T>(reply: Reply<T>, refusal: Refusal) {
+    respond(reply, Err(refusal));
+}
+
+/// A watch whose key was unchanged when it was last compared.
+pub(crate) struct KeyWait {
+    pub(crate) epoch: Epoch,
+    pub(crate) key: Key,
+    /// The committed version at the last comparison.
+    pub(crate) compared: Version,
+    /// The version at which the watcher read the key. Earlier values are not compared.
+    pub(crate) from: Version,
+    pub(crate) deadline: Instant,
+}
+
+/// Identifies a puller or a fetcher. Its messages can outlive its assignment in the mailbox, and are then ignored.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TaskId {
+    /// The number of the assignment that started the task.
+    pub(crate) session: u64,
+    pub(crate) tag: Tag,
+}
+
+/// The position from which a tag is pulled.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PullPosition {
+    pub(crate) after: Version,
+    pub(crate) known_committed: Version,
+}
+
+/// A puller's next step.
+pub(crate) enum NextPull {
+    Continue(PullPosition),
+    /// The pull may wait for the tag's next mutation until this channel closes.
+    Idle(PullPosition, oneshot::Receiver<()>),
+    /// The response was invalid.
+    SwitchLog(PullPosition),
+}
+
+/// A fetcher's next step.
+pub(crate) enum NextPage {
+    /// The page is durable.
+    Continue(Want),
+    /// The page cannot be written now.
+    Retry(Want),
+    /// The page was invalid.
+    SwitchSource(Want),
+}

@@ -1,0 +1,254 @@
+//! The change feed: requests that wait for committed changes of ranges or of single keys.
+//!
+//! A subscriber is served from its shard's recent changes in memory, or from the archive if it is further behind. The
+//! watch of a single key waits here only for a signal, and then compares the key's value again. Such watches are many,
+//! so they are indexed by key, and a commit costs nothing for those that it does not concern.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use plinth_api::storage::{ChangesRequest, RowChanges};
+use plinth_service::Reply;
+use plinth_store::StoreError;
+use plinth_types::{Key, KeyRange, Tag, Version};
+use tokio::time::Instant;
+
+use crate::background::InFlight;
+use crate::command::{KeyWait, refuse, respond};
+use crate::env::Env;
+use crate::refusal::Refusal;
+use crate::shards::Shards;
+use crate::stream::Stream;
+use crate::waiters::{Waiters, deadline_after};
+
+/// How long a response may be held beyond its wait, for the stream to reach the request's read version.
+const CATCH_UP: Duration = Duration::from_millis(500);
+
+pub(crate) struct Feed {
+    env: Arc<Env>,
+    subscribers: Vec<Subscriber>,
+    archive_reads: InFlight<Box<ArchivedChanges>>,
+    key_watches: Waiters<Key, Reply<()>>,
+    /// Watches of a key that was read at a version which its shard does not yet know to be committed.
+    early_watches: Waiters<(Tag, Version), Reply<()>>,
+}
+
+struct Subscriber {
+    request: ChangesRequest,
+    reply: Reply<RowChanges>,
+    deadline: Instant,
+    /// True once the request's own wait is over.
+    is_catching_up: bool,
+}
+
+/// A read of the archive that has finished.
+pub(crate) struct ArchivedChanges {
+    request: ChangesRequest,
+    reply: Reply<RowChanges>,
+    result: Result<RowChanges, StoreError>,
+}
+
+impl Feed {
+    pub(crate) fn new(env: Arc<Env>) -> Feed {
+        Feed {
+            env,
+            subscribers: Vec::new(),
+            archive_reads: InFlight::new(),
+            key_watches: Waiters::new(),
+            early_watches: Waiters::new(),
+        }
+    }
+
+    pub(crate) fn has_waiters(&self) -> bool {
+        self.subscribers.len() + self.key_watches.len() + self.early_watches.len() > 0
+    }
+
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        let watches = self.key_watches.deadline().into_iter().chain(self.early_watches.deadline());
+        self.subscribers.iter().map(|it| it.deadline).chain(watches).min()
+    }
+
+    pub(crate) fn on_timer(&mut self, shards: &mut Shards, now: Instant) {
+        wake(self.key_watches.take_expired(now));
+        wake(self.early_watches.take_expired(now));
+        if self.subscribers.iter().any(|it| it.deadline <= now) {
+            self.retry_subscribers(shards);
+        }
+    }
+
+    /// Serves the requests that a tag's changes after `committed_before` concern.
+    pub(crate) fn on_advance(&mut self, shards: &mut Shards, tag: Tag, committed_before: Version) {
+        let Some(stream) = shards.stream(tag) else { return };
+        wake(self.early_watches.take((tag, Version::ZERO)..=(tag, stream.committed())));
+        if self.key_watches.len() > 0 && !self.env.fault("storage.forget_watches") {
+            for change in stream.changes_since(committed_before) {
+                wake(match &change.to {
+                    Some(to) => self.key_watches.take(&change.key..to),
+                    None => self.key_watches.take(&change.key..=&change.key),
+                });
+            }
+        }
+        if tag != Tag::SYSTEM {
+            self.retry_subscribers(shards);
+        }
+    }
+
+    /// Retries every request, after the epoch or the set of shards has changed.
+    pub(crate) fn retry_all(&mut self, shards: &mut Shards) {
+        wake(self.key_watches.take(..));
+        wake(self.early_watches.take(..));
+        self.retry_subscribers(shards);
+    }
+
+    /// Responds once a key may differ from its last comparison, or at the deadline.
+    pub(crate) fn await_key(&mut self, shards: &Shards, wait: KeyWait, reply: Reply<()>) {
+        let KeyWait { epoch, key, compared, from, deadline } = wait;
+        let stream = match shards.orders().serves(epoch).and_then(|()| shards.serving(&key)) {
+            Ok(stream) => stream,
+            Err(refusal) => return refuse(reply, refusal),
+        };
+        let (limits, committed) = (&self.env.limits, stream.committed());
+        // Commits may have been applied since the comparison. If the feed cannot rule out a change, assume one.
+        let may_have_changed = || {
+            let missed = || stream.changes(&[KeyRange::single(&key)], compared);
+            compared < committed && !missed().is_ok_and(|it| it.changes.is_empty())
+        };
+        if committed < from {
+            if self.early_watches.len() >= limits.waiting {
+                return refuse(reply, Refusal::Waiting(limits.waiting));
+            }
+            self.early_watches.add((stream.tag(), from), deadline, reply);
+        } else if compared < from || may_have_changed() {
+            respond(reply, Ok(()));
+        } else if self.key_watches.len() >= limits.watches {
+            refuse(reply, Refusal::Watches(limits.watches));
+        } else {
+            self.key_watches.add(key, deadline, reply);
+        }
+    }
+
+    /// Responds with the changes of some ranges, and waits for the first one if there is none.
+    pub(crate) fn subscribe(
+        &mut self,
+        shards: &mut Shards,
+        request: ChangesRequest,
+        reply: Reply<RowChanges>,
+    ) {
+        if self.subscribers.len() >= self.env.limits.watches {
+            return refuse(reply, Refusal::Watches(self.env.limits.watches));
+        }
+        let deadline = deadline_after(request.wait_ms);
+        self.attempt(shards, Subscriber { request, reply, deadline, is_catching_up: false });
+    }
+
+    fn retry_subscribers(&mut self, shards: &mut Shards) {
+        for subscriber in std::mem::take(&mut self.subscribers) {
+            if !subscriber.reply.is_closed() {
+                self.attempt(shards, subscriber);
+            }
+        }
+    }
+
+    fn attempt(&mut self, shards: &mut Shards, mut it: Subscriber) {
+        let now = Instant::now();
+        if now >= it.deadline && !it.is_catching_up {
+            (it.is_catching_up, it.deadline) = (true, now + CATCH_UP);
+        }
+        let stream = match stream_for(shards, &it.request) {
+            Ok(stream) => stream,
+            Err(refusal) => return refuse(it.reply, refusal),
+        };
+        let keeps_waiting = |answer: &RowChanges| {
+            let has_caught_up = it.is_catching_up && answer.version >= it.request.read_version;
+            answer.changes.is_empty() && now < it.deadline && !has_caught_up
+        };
+        match recent_changes(stream, &it.request, it.is_catching_up) {
+            Ok(answer) if keeps_waiting(&answer) => {
+                // Nothing up to this version concerns the subscriber, so the next attempt begins after it.
+                it.request.after = answer.version;
+                shards.want(stream.tag(), it.request.read_version);
+                self.subscribers.push(it);
+            }
+            Err(Refusal::HistoryGone { .. }) => self.read_archive(stream, it.request, it.reply),
+            result => self.send(it.reply, result),
+        }
+    }
+
+    fn read_archive(&mut self, stream: &Stream, request: ChangesRequest, reply: Reply<RowChanges>) {
+        let waiting = self.archive_reads.len();
+        if waiting >= self.env.limits.waiting / 2 {
+            return refuse(reply, Refusal::Waiting(waiting));
+        }
+        let plan = match stream.archived_changes(request.after) {
+            Ok(plan) => plan,
+            Err(refusal) => return refuse(reply, refusal),
+        };
+        self.env.mark("storage.archived_changes");
+        let through = stream.durable().version;
+        self.archive_reads.push(self.env.read_archive(move |store| {
+            let result = plan.changes(store, &request.ranges, through);
+            Box::new(ArchivedChanges { request, reply, result })
+        }));
+    }
+
+    pub(crate) async fn read(&mut self) -> Box<ArchivedChanges> {
+        self.archive_reads.next().await
+    }
+
+    /// Responds with changes from the archive, unless they expired while they were read.
+    pub(crate) fn finish(&mut self, shards: &mut Shards, read: ArchivedChanges) {
+        let ArchivedChanges { request, reply, result } = read;
+        // The read stopped at the version that was durable when it began, so later flushes added nothing to it.
+        let check = stream_for(shards, &request).and_then(|it| it.archived_changes(request.after));
+        match check.and_then(|_| Ok(result?)) {
+            // The archive has nothing for these ranges, so the request continues in memory.
+            Ok(it) if it.changes.is_empty() && !it.more && it.version > request.after => {
+                self.subscribe(shards, ChangesRequest { after: it.version, ..request }, reply);
+            }
+            result => self.send(reply, result.map(|it| RowChanges { more: true, ..it })),
+        }
+    }
+
+    fn send(&self, reply: Reply<RowChanges>, mut result: Result<RowChanges, Refusal>) {
+        if let Ok(answer) = &mut result
+            && self.env.fault("storage.feed_skips_change")
+        {
+            answer.changes.pop();
+        }
+        respond(reply, result);
+    }
+}
+
+fn wake(watches: Vec<Reply<()>>) {
+    watches.into_iter().for_each(|reply| respond(reply, Ok(())));
+}
+
+fn stream_for<'a>(shards: &'a Shards, request: &ChangesRequest) -> Result<&'a Stream, Refusal> {
+    shards.orders().serves(request.epoch)?;
+    shards.serving_all(&request.ranges)
+}
+
+/// Returns the changes in memory that are known to be committed. With `catch_up`, an empty response extends to the
+/// request's read version if the stream has applied it. On a quiet cluster that is the closing empty batch, and no later
+/// batch reports it as committed.
+fn recent_changes(
+    stream: &Stream,
+    request: &ChangesRequest,
+    catch_up: bool,
+) -> Result<RowChanges, Refusal> {
+    let ChangesRequest { ranges, after, read_version, .. } = request;
+    let mut answer = stream.changes(ranges, *after)?;
+    let is_applied = answer.version < *read_version && *read_version <= stream.version();
+    if catch_up && is_applied && answer.changes.is_empty() {
+        let rest = stream.newly_committed(answer.version, *read_version, *read_version);
+        let is_changed = |range: &KeyRange| {
+            !range.is_empty()
+                && (rest.rows.range::<Key, _>(range.bounds()).next().is_some()
+                    || rest.cleared.iter().any(|cleared| cleared.intersection(range).is_some()))
+        };
+        if !ranges.iter().any(is_changed) {
+            answer.version = *read_version;
+        }
+    }
+    Ok(answer)
+}

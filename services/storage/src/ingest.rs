@@ -1,0 +1,299 @@
+//! Ingestion: pulls each tag from the logs, and applies the entries to its window.
+//!
+//! A tag has one puller, and one popper for each log that holds it. The puller waits while its entries are applied, so
+//! a tag has at most one pull in memory. An entry that needs a row from the disk suspends only its own tag.
+
+mod log_client;
+mod shared_calls;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use plinth_api::Target;
+use plinth_api::commit_proxy::LogPeer;
+use plinth_api::log::{Entry, PullAnswer};
+use plinth_service::Exit;
+use plinth_store::{Reader, StoreError};
+use plinth_telemetry::{deferred_span, record_epoch, record_version, set_parent_from_traceparent};
+use plinth_types::{Epoch, Tag, Version};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use self::log_client::LogRoute;
+use self::shared_calls::SharedCalls;
+use crate::background::{InFlight, Task};
+use crate::command::{NextPull, TaskId};
+use crate::env::{Env, disk_failed};
+use crate::prefetch::Prefetched;
+use crate::shards::{Pull, Puller, Shard, Shards};
+use crate::stream::{Accepted, Stream, Unusable};
+use crate::tables;
+use crate::window::ValueBudget;
+
+pub(crate) struct Ingest {
+    env: Arc<Env>,
+    /// The tasks of the current assignment. They do not belong to their shard, because the last pop of a parent must
+    /// reach the logs after its children have replaced it.
+    tasks: Vec<Task>,
+    /// The combined requests to each log, by its index in the assignment.
+    shared_calls: BTreeMap<usize, SharedCalls>,
+    /// Tags that are followed once the epoch's system transaction is durable.
+    deferred: Vec<Tag>,
+    suspended: InFlight<PendingPull>,
+}
+
+/// The entries of a pull that are still to be applied.
+pub(crate) struct PendingPull {
+    task: TaskId,
+    entries: VecDeque<Entry>,
+    /// The log has no other entry up to this version.
+    end: Version,
+    known_committed: Version,
+    /// The stream's committed version when the pull arrived.
+    committed_before: Version,
+    puller: Puller,
+    prefetched: Prefetched,
+}
+
+/// The progress of one tag, for the requests that wait for it.
+#[derive(Clone, Copy)]
+pub(crate) struct Advance {
+    pub(crate) tag: Tag,
+    pub(crate) applied: Version,
+    /// The changes after this version have just become known to be committed.
+    pub(crate) committed_before: Version,
+}
+
+/// The kinds of requests that wait for the logs now. They end the pullers' pauses.
+#[derive(Clone, Copy)]
+pub(crate) struct Demand {
+    pub(crate) reads: bool,
+    pub(crate) watches: bool,
+    pub(crate) pages: bool,
+    pub(crate) shard_config: bool,
+}
+
+impl Ingest {
+    pub(crate) fn new(env: Arc<Env>) -> Ingest {
+        let (tasks, shared_calls, deferred) = Default::default();
+        Ingest { env, tasks, shared_calls, deferred, suspended: InFlight::new() }
+    }
+
+    /// Stops the tasks of the previous assignment.
+    pub(crate) fn end_assignment(&mut self) {
+        self.tasks.clear();
+        self.shared_calls.clear();
+        self.deferred.clear();
+    }
+
+    /// Follows a tag now, or after the system transaction if a recovery is waiting for that.
+    pub(crate) fn follow_in_turn(&mut self, shards: &mut Shards, tag: Tag) {
+        if tag != Tag::SYSTEM && shards.awaits_system_transaction() {
+            self.deferred.push(tag);
+        } else {
+            self.follow(shards, tag);
+        }
+    }
+
+    /// Follows the deferred tags once the system transaction is durable, or cannot be had.
+    pub(crate) fn follow_deferred(&mut self, shards: &mut Shards) {
+        if !self.deferred.is_empty() && !shards.awaits_system_transaction() {
+            std::mem::take(&mut self.deferred).into_iter().for_each(|it| self.follow(shards, it));
+        }
+    }
+
+    /// Starts to pull a tag, and to pop it from every log that holds it.
+    pub(crate) fn follow(&mut self, shards: &mut Shards, tag: Tag) {
+        let Some(Shard { stream, pull, .. }) = shards.get_mut(tag) else { return };
+        let (from, is_shared) = (Pull::position(stream), stream.is_partial());
+        let poppable = pull.start_popping(stream.durable().version);
+        let (orders, env) = (shards.orders(), Arc::clone(&self.env));
+        let (epoch, task) = (orders.epoch(), TaskId { session: orders.session(), tag });
+
+        // Storages begin at different logs, so that the load spreads. A storage's shards prefer the same logs, so that
+        // they share their pulls.
+        let logs = orders.logs();
+        let first = env.id.0.checked_rem(logs.len() as u128).unwrap_or(0) as usize;
+        let holders =
+            (first..logs.len()).chain(0..first).filter(|it| logs[*it].tags.contains(&tag));
+        let routes: Vec<_> =
+            holders.map(|it| self.route(it, &logs[it], epoch, is_shared)).collect();
+        for log in routes.iter().cloned() {
+            let pop = log_client::pop(Arc::clone(&env), epoch, tag, log, poppable.clone());
+            self.tasks.push(Task::spawn(&env.context, "popping", pop));
+        }
+        if !routes.is_empty() {
+            let pull = log_client::pull(Arc::clone(&env), epoch, task, routes, from);
+            self.tasks.push(Task::spawn(&env.context, "pulling", pull));
+        }
+    }
+
+    fn route(&mut self, index: usize, log: &LogPeer, epoch: Epoch, is_shared: bool) -> LogRoute {
+        let (target, Env { context, limits, .. }) = (Target::from(&log.peer.pid), &*self.env);
+        let start = || {
+            let (calls, serve) =
+                SharedCalls::new(context.clone(), target.clone(), epoch, limits.peer_timeout);
+            self.tasks.push(Task::spawn(context, "sharing", serve));
+            calls
+        };
+        let shared =
+            is_shared.then(|| self.shared_calls.entry(index).or_insert_with(start).clone());
+        LogRoute { target, shared }
+    }
+
+    /// Checks a log's response, and begins to apply it.
+    pub(crate) fn on_pulled(
+        &mut self,
+        shards: &mut Shards,
+        task: TaskId,
+        answer: PullAnswer,
+        next: oneshot::Sender<NextPull>,
+    ) -> Result<Option<Advance>, Exit> {
+        let Some(Shard { stream, .. }) = shards.of_task(task) else { return Ok(None) };
+        let Accepted { entries, end, mut known_committed } = match stream.accept(answer) {
+            Ok(accepted) => accepted,
+            Err(unusable @ Unusable::Superseded(_)) => {
+                tracing::info!(tag = %task.tag, %unusable, "nothing more is applied in this epoch");
+                return Ok(None);
+            }
+            Err(unusable @ Unusable::Misfit { .. }) => {
+                tracing::error!(tag = %task.tag, %unusable, "a log's answer is refused");
+                let _ = next.send(NextPull::SwitchLog(Pull::position(stream)));
+                return Ok(None);
+            }
+        };
+        if self.env.fault("storage.take_all_for_committed") {
+            known_committed = end;
+        }
+        let pending = PendingPull {
+            task,
+            puller: Puller { next, is_quiet: entries.is_empty() },
+            entries: entries.into(),
+            end,
+            known_committed,
+            committed_before: stream.committed(),
+            prefetched: Prefetched::default(),
+        };
+        self.apply(shards, pending)
+    }
+
+    /// Waits until the rows for a suspended pull have been fetched. Pass the result to [`Ingest::apply`].
+    pub(crate) async fn fetched(&mut self) -> PendingPull {
+        self.suspended.next().await
+    }
+
+    /// Applies a pull up to the first entry that needs the disk, and fetches the rows for the rest.
+    pub(crate) fn apply(
+        &mut self,
+        shards: &mut Shards,
+        mut pending: PendingPull,
+    ) -> Result<Option<Advance>, Exit> {
+        let PendingPull { task, known_committed, .. } = pending;
+        let (env, tag, limit) = (&self.env, task.tag, shards.window_limit(task.tag));
+        pending.prefetched.revalidate(|tag| shards.stream(tag));
+        let Some(Shard { stream, pull, .. }) = shards.of_task(task) else { return Ok(None) };
+        let (committed_before, applied_before) = (stream.committed(), stream.version());
+
+        let view = pending.prefetched.over(&env.fetcher);
+        // A small entry can produce large values, so the limit is tested before each. The rest is pulled again later.
+        while let Some(entry) = pending.entries.front()
+            && !stream.is_full(limit, known_committed)
+        {
+            match apply_entry(env, stream, entry, &view, limit) {
+                Ok(()) => drop(pending.entries.pop_front()),
+                Err(StoreError::NotCached) => break,
+                Err(error) => return Err(disk_failed(&error)),
+            }
+        }
+        let miss = view.into_miss();
+        if stream.version() > applied_before {
+            // Rows of applied entries would pile up, and their pins would keep the window from shrinking.
+            pending.prefetched = Prefetched::default();
+        }
+        let end = if pending.entries.is_empty() { pending.end } else { stream.version() };
+        stream.advance(end, known_committed, limit);
+        let advance = Advance { tag, applied: stream.version(), committed_before };
+        pull.has_lost_data = false;
+        if env.fault("storage.pop_above_durable") {
+            pull.pop(stream.committed());
+        }
+
+        if let Some(miss) = miss {
+            let likely = stream.lookups_to_apply(pending.entries.iter());
+            let likely = likely.into_iter().map(|lookup| (tables::table(tag), lookup)).collect();
+            let rows = std::mem::take(&mut pending.prefetched);
+            let fetch = env.fetcher.fetch_missed(rows, shards.streams_mut(), miss, likely);
+            self.suspended.push(async move { PendingPull { prefetched: fetch.await, ..pending } });
+        } else if stream.is_congested(limit) {
+            pull.block(pending.puller);
+        } else if end > known_committed && stream.committed() > pending.committed_before {
+            // The tag has caught up, and commits continue.
+            pull.pause(pending.puller, Instant::now() + env.limits.pull_pause);
+        } else {
+            pull.proceed(pending.puller, stream);
+        }
+        shards.set_stall(tag, None);
+        Ok(Some(advance))
+    }
+
+    /// Resumes the pullers whose pause is over or whose tag is needed. Returns the end of the next remaining pause.
+    pub(crate) fn resume_paused(&self, shards: &mut Shards, demand: Demand) -> Option<Instant> {
+        let next_end =
+            |shards: &Shards| shards.iter().filter_map(|it| it.pull.paused_until()).min();
+        let (earliest, now) = (next_end(shards)?, Instant::now());
+        let is_due = |shard: &&Shard| {
+            let until = shard.pull.paused_until();
+            until.is_some_and(|until| until <= now || self.is_needed(shards, shard, demand, now))
+        };
+        let due: Vec<_> = shards.iter().filter(is_due).map(Shard::tag).collect();
+        if due.is_empty() {
+            return Some(earliest);
+        }
+        // Shards of users' keys resume together, because they then share one request to the log.
+        let all_resume = due.iter().any(|tag| shards.stream(*tag).is_some_and(Stream::is_partial));
+        for Shard { stream, pull, .. } in shards.iter_mut() {
+            if (all_resume && stream.is_partial()) || due.contains(&stream.tag()) {
+                pull.end_pause(stream);
+            }
+        }
+        next_end(shards)
+    }
+
+    fn is_needed(&self, shards: &Shards, shard: &Shard, demand: Demand, now: Instant) -> bool {
+        let Shard { stream, pull, .. } = shard;
+        if stream.is_retired() || demand.pages {
+            return true;
+        }
+        if stream.is_partial() {
+            // Pulling ahead of the reads of many shards would cost a message for each storage and batch.
+            return demand.watches || pull.is_wanted(stream);
+        }
+        pull.last_read().is_some_and(|at| now < at + self.env.limits.pull_pause)
+            || match stream.tag() {
+                Tag::SYSTEM => demand.shard_config || shards.awaits_system_transaction(),
+                _ => demand.watches || demand.reads,
+            }
+    }
+}
+
+/// Applies one entry, in the trace of the transaction that it carries.
+fn apply_entry(
+    env: &Env,
+    stream: &mut Stream,
+    entry: &Entry,
+    rows: &dyn Reader,
+    window_limit: usize,
+) -> Result<(), StoreError> {
+    if env.fault("storage.skip_entry") {
+        return Ok(());
+    }
+    let _span = entry.traceparent.as_deref().map(|traceparent| {
+        let span = deferred_span("apply", &env.context.service().to_string());
+        set_parent_from_traceparent(&span, traceparent);
+        record_epoch(&span, entry.epoch.0);
+        record_version(&span, entry.version.0);
+        span.entered()
+    });
+    let free = window_limit.saturating_sub(stream.window_bytes());
+    stream.apply(entry, rows, ValueBudget { clears: env.limits.clear_bytes.min(free), keys: free })
+}

@@ -1,0 +1,180 @@
+//! The tasks that call the logs: a puller for each tag, and a popper for each tag and log.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use plinth_api::log::{POP, PULL, PopRequest, PullAnswer, PullQuery, ShardPull};
+use plinth_api::{CallError, ErrorCode, Target};
+use plinth_service::Context;
+use plinth_types::{Epoch, Tag, Version};
+use tokio::sync::{oneshot, watch};
+use tokio::time::sleep;
+
+use super::shared_calls::SharedCalls;
+use crate::background::backoff;
+use crate::command::{Command, NextPull, PullPosition, TaskId};
+use crate::env::Env;
+
+/// An idle tag's pull waits this many times `pull_wait`.
+const LAZY_WAIT_FACTOR: u32 = 4;
+
+/// A log, as one tag calls it.
+#[derive(Clone)]
+pub(super) struct LogRoute {
+    pub(super) target: Target,
+    /// Present if the tag is one of several shards.
+    pub(super) shared: Option<SharedCalls>,
+}
+
+impl LogRoute {
+    async fn pull(
+        &self,
+        context: &Context,
+        mut query: PullQuery,
+        is_lazy: bool,
+        timeout: Duration,
+    ) -> Result<PullAnswer, CallError> {
+        if let Some(shared) = &self.shared {
+            if let Some(answer) = shared.pull(ShardPull { query: query.clone(), is_lazy }).await? {
+                return Ok(answer);
+            }
+            // The waiting is over; this call only fetches the entries or the error.
+            query.wait_ms = 0;
+        }
+        context.peers().call(&self.target, &PULL, &query, Some(query.epoch), timeout).await
+    }
+
+    async fn pop(
+        &self,
+        context: &Context,
+        request: PopRequest,
+        timeout: Duration,
+    ) -> Result<(), CallError> {
+        if let Some(shared) = &self.shared
+            && shared.pop(request.clone()).await?.is_some()
+        {
+            return Ok(());
+        }
+        let epoch = Some(request.epoch);
+        context.peers().call(&self.target, &POP, &request, epoch, timeout).await.map(drop)
+    }
+}
+
+/// Pulls a tag until the driver stops responding. `logs` are tried in turn, and must not be empty.
+pub(super) async fn pull(
+    env: Arc<Env>,
+    epoch: Epoch,
+    task: TaskId,
+    logs: Vec<LogRoute>,
+    mut from: PullPosition,
+) {
+    let (Env { context, limits, commands, .. }, tag) = (&*env, task.tag);
+    let mut woken = None;
+    let mut failures = 0;
+    let mut last_error = None;
+    // The number of consecutive logs that have dropped the next mutations.
+    let mut dropped = 0;
+    for log in logs.iter().cycle() {
+        loop {
+            let is_lazy = woken.is_some();
+            let wait = limits.pull_wait * if is_lazy { LAZY_WAIT_FACTOR } else { 1 };
+            let PullPosition { after, known_committed } = from;
+            let (wait_ms, limit_bytes) =
+                (u64::try_from(wait.as_millis()).unwrap_or(u64::MAX), limits.pull_bytes);
+            let query = PullQuery { tag, epoch, after, known_committed, wait_ms, limit_bytes };
+            let call = log.pull(context, query, is_lazy, wait + limits.peer_timeout);
+            let Some(answer) = unless_woken(call, woken.take()).await else { continue };
+            let answer = match answer {
+                Ok(answer) => answer,
+                Err(error) => {
+                    // Only the first round of failures is logged.
+                    if failures < logs.len() {
+                        tracing::warn!(log = log.target.address, %tag, %error, "the log can't be pulled from");
+                    }
+                    let is_dropped = error.code() == Some(ErrorCode::TransactionTooOld);
+                    dropped = if is_dropped { dropped + 1 } else { 0 };
+                    last_error = Some(error);
+                    break;
+                }
+            };
+            let (next, taken) = oneshot::channel();
+            if commands.send(Command::Pulled(task, answer, next)).await.is_err() {
+                return;
+            }
+            match taken.await {
+                Ok(NextPull::Continue(position)) => {
+                    (from, failures, dropped, last_error) = (position, 0, 0, None);
+                }
+                Ok(NextPull::Idle(position, wake)) => {
+                    (from, failures, dropped, last_error, woken) =
+                        (position, 0, 0, None, Some(wake));
+                }
+                Ok(NextPull::SwitchLog(position)) => {
+                    from = position;
+                    break;
+                }
+                Err(_) => return,
+            }
+        }
+        failures += 1;
+        // Each log is tried once before there is a pause.
+        if failures >= logs.len() {
+            let detail = last_error
+                .as_ref()
+                .map_or("no answer that can be applied".to_owned(), ToString::to_string);
+            if dropped >= logs.len() {
+                let (retry, retried) = oneshot::channel();
+                let command = Command::Dropped(task, detail, retry);
+                // If the driver restarts the copy, it drops `retry` and later spawns a new puller, so this one exits.
+                if commands.send(command).await.is_err() || retried.await.is_err() {
+                    return;
+                }
+            } else if commands.send(Command::Stalled(task, detail)).await.is_err() {
+                return;
+            }
+            sleep(backoff(limits.retry_delay, failures / logs.len())).await;
+        }
+    }
+}
+
+async fn unless_woken<T>(
+    call: impl Future<Output = T>,
+    woken: Option<oneshot::Receiver<()>>,
+) -> Option<T> {
+    let Some(woken) = woken else { return Some(call.await) };
+    tokio::select! {
+        biased;
+        answer = call => Some(answer),
+        _ = woken => None,
+    }
+}
+
+/// Reports each new durable version to a log, which may then drop the tag's mutations up to it.
+pub(super) async fn pop(
+    env: Arc<Env>,
+    epoch: Epoch,
+    tag: Tag,
+    log: LogRoute,
+    mut durable: watch::Receiver<Version>,
+) {
+    let Env { context, limits, id: store, .. } = &*env;
+    let mut popped = Version::ZERO;
+    let mut round = 0;
+    while durable.wait_for(|version| *version > popped).await.is_ok() {
+        let version = *durable.borrow();
+        let request = PopRequest { epoch, tag, store: *store, version };
+        match log.pop(context, request, limits.peer_timeout).await {
+            Ok(()) => {
+                (popped, round) = (version, 0);
+                if tag == Tag::SYSTEM {
+                    sleep(limits.pop_pause).await;
+                }
+            }
+            Err(error) => {
+                tracing::debug!(log = log.target.address, %tag, %error, "the log can't be popped");
+                round += 1;
+                sleep(backoff(limits.retry_delay, round)).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,16 @@
+//! Movement: how keys arrive at a storage and leave it, other than through the logs.
+//!
+//! | part | job |
+//! |---|---|
+//! | [`CopySource`] | reads pages of a tag for a storage that joins its team |
+//! | [`CopyReceiver`] | fetches and writes such pages; [`crate::copy`] explains why they make one consistent copy |
+//! | [`Reshaper`] | hands rows from parents to children at a split or merge, and deletes shards that have moved away |
+
+mod page_client;
+mod receiver;
+mod reshape;
+mod source;
+
+pub(crate) use receiver::CopyReceiver;
+pub(crate) use reshape::{Reshaped, Reshaper};
+pub(crate) use source::CopySource;

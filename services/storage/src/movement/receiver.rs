@@ -1,0 +1,186 @@
+//! Takes the copy of a tag whose team this storage is joining. Each page is written together with the copy's progress,
+//! and the next one is fetched only when that write is durable.
+
+use std::sync::Arc;
+
+use plinth_api::storage::Page;
+use plinth_service::Exit;
+use plinth_store::{Durability, StoreError};
+use plinth_types::{Tag, Version};
+use tokio::sync::oneshot;
+
+use super::page_client;
+use crate::background::{InFlight, Task};
+use crate::command::{NextPage, TaskId};
+use crate::conversion::Converter;
+use crate::copy::{Copying, Want};
+use crate::env::Env;
+use crate::shards::{Shard, Shards};
+use crate::statistics::Statistics;
+
+pub(crate) struct CopyReceiver {
+    env: Arc<Env>,
+    /// The fetchers of the current assignment.
+    tasks: Vec<Task>,
+    writes: InFlight<Box<PageWrite>>,
+}
+
+/// The write of a page that has finished.
+pub(crate) struct PageWrite {
+    tag: Tag,
+    /// The page that the copy needed when the write began.
+    want: Want,
+    /// The copy's progress with this page.
+    progress: Copying,
+    unchanged_since: Option<Version>,
+    next: oneshot::Sender<NextPage>,
+    result: Result<(), StoreError>,
+}
+
+impl CopyReceiver {
+    pub(crate) fn new(env: Arc<Env>) -> CopyReceiver {
+        CopyReceiver { env, tasks: Vec::new(), writes: InFlight::new() }
+    }
+
+    /// Stops the fetchers of the previous assignment. A page that is being written still counts.
+    pub(crate) fn end_assignment(&mut self) {
+        self.tasks.clear();
+    }
+
+    /// Starts to fetch the remaining pages of a tag. Returns false if none remain, so that it can follow the logs.
+    pub(crate) fn fetch(&mut self, shards: &mut Shards, tag: Tag) -> bool {
+        let Some(shard) = shards.get(tag) else { return false };
+        let Some(copy) = shard.stream.copy().filter(|it| !it.has_everything()) else {
+            return false;
+        };
+        let Some((joining, want)) = shard.joining().zip(copy.want()) else { return true };
+        if copy.record().keys > 0 {
+            self.env.mark("storage.copy_resumed");
+        }
+        if joining.sources.is_empty() {
+            let detail = "no member of its team runs that it could be copied from";
+            shards.set_stall(tag, Some(detail.to_owned()));
+            return true;
+        }
+        let (epoch, session) = (shards.orders().epoch(), shards.orders().session());
+        let (env, task) = (Arc::clone(&self.env), TaskId { session, tag });
+        let fetch = page_client::fetch(env, epoch, task, joining.clone(), want);
+        self.tasks.push(Task::spawn(&self.env.context, "fetching", fetch));
+        true
+    }
+
+    /// Checks a page that has arrived, and begins to write it.
+    pub(crate) fn on_fetched(
+        &mut self,
+        shards: &mut Shards,
+        statistics: &mut Statistics,
+        converter: &Converter,
+        task: TaskId,
+        page: Page,
+        next: oneshot::Sender<NextPage>,
+    ) -> Result<(), Exit> {
+        let (env, tag) = (&self.env, task.tag);
+        let awaits_parent =
+            shards.stream(tag).is_some_and(|it| shards.has_unfinished_parent(it.ranges()));
+        let Some(Shard { stream, .. }) = shards.of_task(task) else { return Ok(()) };
+        let Some((copy, want)) = stream.copy().and_then(|it| Some((it, it.want()?))) else {
+            return Ok(());
+        };
+        // The first page deletes the tag's keys. In the old format, other shards keep their versions among them.
+        let awaits_conversion = stream.is_partial() && !env.store.is_converted();
+        if stream.is_writing() || converter.blocks(tag) || awaits_conversion || awaits_parent {
+            // Something else still writes these keys: an earlier assignment, the conversion or a retired tag.
+            let _ = next.send(NextPage::Retry(want));
+            return Ok(());
+        }
+        let mut progress = match copy.with(&page) {
+            Ok(progress) => progress,
+            Err(fault) => {
+                tracing::error!(%tag, source = %page.source, %fault, "a page of a copy is refused");
+                let _ = next.send(NextPage::SwitchSource(want));
+                return Ok(());
+            }
+        };
+        if env.fault("storage.whole_too_early") {
+            progress.pretend_whole();
+        }
+        let unchanged_since = page.unchanged_since;
+        let batch = copy
+            .batch(tag, page, &progress)
+            .map_err(|error| Exit::failure(format!("a record can't be written: {error}")))?;
+        stream.begin_page();
+        statistics.observe(&batch);
+        // A page in the old format holds the rows as they are stored.
+        let store = if want.with_versions { &*env.store } else { env.store.stored() };
+        let write = store.write(batch, Durability::Synced);
+        self.writes.push(async move {
+            Box::new(PageWrite { tag, want, progress, unchanged_since, next, result: write.await })
+        });
+        shards.set_stall(tag, None);
+        Ok(())
+    }
+
+    pub(crate) async fn written(&mut self) -> Box<PageWrite> {
+        self.writes.next().await
+    }
+
+    /// Asks for the next page. After the last one it returns the tag, which must then follow the logs.
+    pub(crate) fn finish(
+        &self,
+        shards: &mut Shards,
+        write: PageWrite,
+    ) -> Result<Option<Tag>, Exit> {
+        let PageWrite { tag, want, progress, unchanged_since, next, result } = write;
+        let Some(Shard { stream, .. }) = shards.get_mut(tag) else { return Ok(None) };
+        if stream.copy().and_then(Copying::want).as_ref() != Some(&want) {
+            return Ok(None);
+        }
+        if let Err(error) = result {
+            stream.unflushed();
+            self.env.write_failed(tag, &error)?;
+            let _ = next.send(NextPage::Retry(want));
+            return Ok(None);
+        }
+        self.env.clear_disk_full();
+        let (keys, bytes) = (progress.record().keys, progress.record().bytes);
+        stream.take_copy(progress);
+        if let Some(want) = stream.copy().and_then(Copying::want) {
+            let _ = next.send(NextPage::Continue(want));
+            return Ok(None);
+        }
+        if let Some(version) = unchanged_since {
+            stream.backdate_history(version);
+        }
+        tracing::info!(%tag, keys, bytes, "a copy has come, and follows the logs now");
+        Ok(Some(tag))
+    }
+
+    /// Handles the report that every log has dropped a tag's next mutations.
+    ///
+    /// A newcomer copies the tag again, and its puller exits. A member can only report the loss and keep retrying,
+    /// until the director assigns it a new copy.
+    pub(crate) fn on_dropped(
+        &mut self,
+        shards: &mut Shards,
+        task: TaskId,
+        detail: String,
+        retry: oneshot::Sender<()>,
+    ) {
+        let (tag, with_versions) = (task.tag, shards.copies_with_versions());
+        let Some(shard) = shards.of_task(task) else { return };
+        let is_member = shard.joining().is_none();
+        if is_member && !std::mem::replace(&mut shard.pull.has_lost_data, true) {
+            tracing::error!(%tag, detail, "what was durable here is not there any more");
+        }
+        // A newcomer with a write in flight restarts at the puller's next report.
+        if is_member || shard.stream.is_writing() {
+            shards.set_stall(tag, Some(detail));
+            let _ = retry.send(());
+            return;
+        }
+        tracing::warn!(%tag, detail, "the copy is begun again");
+        self.env.mark("storage.copy_again");
+        shard.restart_copy(with_versions);
+        self.fetch(shards, tag);
+    }
+}

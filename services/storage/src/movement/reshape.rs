@@ -1,0 +1,260 @@
+//! The two writes that add or remove shards. At most one is in flight, and assignments are refused meanwhile.
+//!
+//! **Handover.** At a split or merge the children take over the rows of their parents; no row is copied. The assignment
+//! names the children before their layout is recorded, and it may never be, so they wait in memory only. A parent has no
+//! mutation after the children's recovery version. Once it is durable at their first version or later, the layout is
+//! known to be recorded and the rows are those of the recovery version. One write then removes the parents' positions
+//! and places the children there.
+//!
+//! **Sweep.** When the director orders it, one write deletes the released tags and all rows outside the assignment.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use plinth_api::Nothing;
+use plinth_api::shards::SweepRequest;
+use plinth_api::storage::TagAssignment;
+use plinth_service::{Exit, Reply};
+use plinth_store::record::RecordError;
+use plinth_store::{Batch, Durability, Store as _, StoreError};
+use plinth_system_config::{Recorded, TagOrigin};
+use plinth_types::{KeyRange, RangeSet, Tag};
+use tokio::time::Instant;
+
+use crate::background::InFlight;
+use crate::command::{refuse, respond};
+use crate::env::{Env, FULL_PAUSE};
+use crate::history::archive::Archive;
+use crate::records::{self, Position};
+use crate::refusal::Refusal;
+use crate::shards::{FlushHold, Shard, Shards};
+use crate::statistics::Statistics;
+use crate::stream::Stream;
+use crate::tables::{self, USER};
+
+pub(crate) struct Reshaper {
+    env: Arc<Env>,
+    write: InFlight<ReshapeWrite>,
+    /// The time at which a handover that found the disk full is retried.
+    retry_at: Option<Instant>,
+}
+
+enum Change {
+    Handover { parents: BTreeSet<Tag>, children: Vec<Stream> },
+    Sweep { tags: Vec<Tag>, reply: Reply<Nothing> },
+}
+
+/// A handover or sweep that has finished.
+pub(crate) struct ReshapeWrite {
+    change: Change,
+    /// The number of the assignment from which the write was computed.
+    session: u64,
+    /// A parent's flush would bring back the position that the handover deletes.
+    _holds: Vec<FlushHold>,
+    result: Result<(), StoreError>,
+}
+
+/// The tags that a handover has replaced, and those that replace them.
+pub(crate) struct Reshaped {
+    pub(crate) parents: BTreeSet<Tag>,
+    pub(crate) children: Vec<Tag>,
+}
+
+impl Reshaper {
+    pub(crate) fn new(env: Arc<Env>) -> Reshaper {
+        Reshaper { env, write: InFlight::new(), retry_at: None }
+    }
+
+    pub(crate) fn is_writing(&self) -> bool {
+        self.write.len() > 0
+    }
+
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        self.retry_at
+    }
+
+    pub(crate) fn on_timer(&mut self, now: Instant) {
+        self.retry_at.take_if(|at| *at <= now);
+    }
+
+    /// Begins the handover to all children whose parents have ended.
+    pub(crate) fn start_handover(
+        &mut self,
+        shards: &Shards,
+        statistics: &mut Statistics,
+        kept: Option<&Recorded>,
+    ) -> Result<(), Exit> {
+        if self.is_writing() || self.retry_at.is_some() {
+            return Ok(());
+        }
+        let waiting = shards.waiting_children().iter();
+        let waiting = waiting.filter_map(|child| Some((child, child.origin.as_ref()?)));
+        let ready: Vec<_> =
+            waiting.filter(|(child, origin)| self.is_ready(shards, kept, child, origin)).collect();
+        if !ready.is_empty() {
+            let (batch, change) = prepare_handover(shards, &ready)
+                .map_err(|error| Exit::failure(format!("cannot encode a record: {error}")))?;
+            self.begin(shards, statistics, batch, change);
+        }
+        Ok(())
+    }
+
+    fn is_ready(
+        &self,
+        shards: &Shards,
+        kept: Option<&Recorded>,
+        child: &TagAssignment,
+        origin: &TagOrigin,
+    ) -> bool {
+        if origin.parents.is_empty() {
+            // An abandoned shard's successor deletes rows, so its layout must be known to be recorded.
+            let recorded = kept.and_then(|it| it.config.sharding.origin(origin.tag));
+            // A storage that was away may still follow the abandoned shard's parent, for the sake of a sibling.
+            return recorded == Some(origin) && !shards.has_unfinished_parent(&child.ranges);
+        }
+        let is_early = self.env.fault("storage.child_starts_early");
+        let has_ended = |parent: &Stream| {
+            !parent.is_writing() && (is_early || parent.durable().version >= origin.first_version)
+        };
+        origin.parents.iter().all(|parent| shards.stream(*parent).is_some_and(has_ended))
+    }
+
+    /// Begins to delete the released tags. The response follows once that is durable.
+    pub(crate) fn sweep(
+        &mut self,
+        shards: &Shards,
+        statistics: &mut Statistics,
+        request: &SweepRequest,
+        reply: Reply<Nothing>,
+    ) {
+        let tags = match self.sweepable(shards, request) {
+            Ok(tags) if tags.is_empty() => return respond(reply, Ok(Nothing {})),
+            Ok(tags) => tags,
+            Err(refusal) => return refuse(reply, refusal),
+        };
+        let mut batch = Batch::new();
+        // The ranges of a released tag are not stored, and a current tag may have some of its keys by now.
+        let assigned: RangeSet = shards.orders().tags().iter().flat_map(|it| &it.ranges).collect();
+        for gap in assigned.gaps(&KeyRange::all()) {
+            batch.delete_range(USER, gap.from.0.clone(), tables::end_of(&gap).0);
+        }
+        for tag in &tags {
+            records::delete_tag(&mut batch, *tag);
+            Archive::delete_segments(&mut batch, *tag);
+        }
+        self.begin(shards, statistics, batch, Change::Sweep { tags, reply });
+    }
+
+    fn sweepable(&self, shards: &Shards, request: &SweepRequest) -> Result<Vec<Tag>, Refusal> {
+        let orders = shards.orders();
+        orders.serves(request.epoch)?;
+        let assigned: BTreeSet<Tag> = orders.tags().iter().map(|it| it.tag).collect();
+        if orders.config_version() > request.config_version || assigned != request.tags {
+            return Err(Refusal::Starting("the storage has another assignment"));
+        }
+        // A tag that is assigned but cannot be followed keeps its records, which show that it is missing.
+        let has_left = |it: &&Stream| !assigned.contains(&it.tag()) && it.tag() != Tag::SYSTEM;
+        let left = shards.streams().filter(has_left);
+        // Rows in the old format have their versions under system keys, which may lie in a gap.
+        let is_busy = self.is_writing() || !self.env.store.is_converted();
+        match left.clone().find(|stream| is_busy || stream.is_writing()) {
+            Some(stream) => Err(Refusal::Writing(stream.tag())),
+            None => Ok(left.map(Stream::tag).collect()),
+        }
+    }
+
+    fn begin(
+        &mut self,
+        shards: &Shards,
+        statistics: &mut Statistics,
+        batch: Batch,
+        change: Change,
+    ) {
+        debug_assert!(!self.is_writing(), "two writes change the set of shards");
+        let retired = shards.iter().filter(|it| it.stream.is_retired());
+        let (_holds, session) =
+            (retired.map(Shard::hold_flushes).collect(), shards.orders().session());
+        statistics.observe(&batch);
+        let write = self.env.store.write(batch, Durability::Synced);
+        self.write
+            .push(async move { ReshapeWrite { change, session, _holds, result: write.await } });
+    }
+
+    pub(crate) async fn written(&mut self) -> ReshapeWrite {
+        self.write.next().await
+    }
+
+    /// Changes the shards in memory as the write has changed them on disk. Returns the tags of a successful handover.
+    pub(crate) fn finish(
+        &mut self,
+        shards: &mut Shards,
+        write: ReshapeWrite,
+    ) -> Result<Option<Reshaped>, Exit> {
+        // Shards of another assignment could depend on the rows that were just deleted.
+        assert_eq!(write.session, shards.orders().session(), "assigned while shards were reshaped");
+        match (write.change, write.result) {
+            (Change::Handover { parents, children }, Ok(())) => {
+                parents.iter().for_each(|parent| shards.remove(*parent));
+                let tags = children.iter().map(Stream::tag).collect();
+                for child in children {
+                    tracing::info!(tag = %child.tag(), version = %child.version(), "a new shard begins");
+                    shards.add_child(child)?;
+                }
+                self.env.mark("storage.succession");
+                return Ok(Some(Reshaped { parents, children: tags }));
+            }
+            (Change::Handover { children, .. }, Err(error)) => {
+                self.retry_at = Some(Instant::now() + FULL_PAUSE);
+                children.iter().try_for_each(|child| self.env.write_failed(child.tag(), &error))?;
+            }
+            (Change::Sweep { tags, reply }, Ok(())) => {
+                for tag in tags {
+                    tracing::info!(%tag, "a shard that has moved away is deleted");
+                    self.env.mark("storage.swept");
+                    shards.remove(tag);
+                }
+                respond(reply, Ok(Nothing {}));
+            }
+            (Change::Sweep { tags, reply }, Err(error)) => {
+                tags.iter().try_for_each(|tag| self.env.write_failed(*tag, &error))?;
+                refuse(reply, Refusal::Store(error));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Returns the write that puts some children in the place of their parents.
+fn prepare_handover(
+    shards: &Shards,
+    ready: &[(&TagAssignment, &TagOrigin)],
+) -> Result<(Batch, Change), RecordError> {
+    let (mut batch, mut parents, mut children) = (Batch::new(), BTreeSet::new(), Vec::new());
+    for (child, origin) in ready {
+        if origin.parents.is_empty() {
+            // The successor of an abandoned shard begins empty.
+            child.ranges.iter().for_each(|range| tables::delete_keys(&mut batch, child.tag, range));
+        }
+        let origins = shards.waiting_children().iter().flat_map(|it| &it.origin);
+        let siblings = origins.filter(|it| it.parents == origin.parents).count();
+        let streams = origin.parents.iter().filter_map(|parent| shards.stream(*parent));
+        let archives: Vec<_> = streams.map(|it| (it.tag(), it.archive())).collect();
+        let position = Position { epoch: origin.epoch, version: origin.recovery_version };
+        let archive = Archive::inherit(&archives, position.version, siblings);
+        archive.put_inherited(&mut batch, child.tag)?;
+        batch.put(records::META, records::tag_key(child.tag), records::tag_value(position)?);
+        children.push(Stream::restore(child.tag, position).with_archive(archive));
+        parents.extend(&origin.parents);
+    }
+    let current = shards.orders().tags().iter().filter(|it| !it.is_retired);
+    let assigned: RangeSet = current.flat_map(|it| &it.ranges).collect();
+    for parent in parents.iter().filter_map(|parent| shards.stream(*parent)) {
+        records::delete_tag(&mut batch, parent.tag());
+        batch.put(records::META, records::ancestor_key(parent.tag()), Vec::new());
+        // This storage may have left one of the children while it was behind.
+        for gap in parent.ranges().iter().flat_map(|range| assigned.gaps(range)) {
+            tables::delete_keys(&mut batch, parent.tag(), &gap);
+        }
+    }
+    Ok((batch, Change::Handover { parents, children }))
+}

@@ -1,0 +1,90 @@
+//! Reads at older versions, from the archive. They run on other threads beside flushes, and are validated afterwards.
+
+use std::sync::Arc;
+
+use plinth_api::storage::{RangeRows, RangeRowsRequest};
+use plinth_service::Reply;
+use plinth_store::StoreError;
+use plinth_types::{KeyRow, Version};
+
+use crate::background::InFlight;
+use crate::command::{refuse, respond};
+use crate::env::Env;
+use crate::history::reader::ArchiveRead;
+use crate::page::RangePage;
+use crate::query::Found;
+use crate::refusal::Refusal;
+use crate::shards::Shards;
+
+pub(crate) struct PastReader {
+    env: Arc<Env>,
+    reads: InFlight<Box<ArchivedRows>>,
+}
+
+/// A read of the archive that has finished.
+pub(crate) struct ArchivedRows {
+    request: RangeRowsRequest,
+    reply: Reply<Found>,
+    /// The segments that the read consulted.
+    plan: ArchiveRead,
+    result: Result<RangeRows, StoreError>,
+}
+
+impl PastReader {
+    pub(crate) fn new(env: Arc<Env>) -> PastReader {
+        PastReader { env, reads: InFlight::new() }
+    }
+
+    pub(crate) fn start(
+        &mut self,
+        shards: &Shards,
+        request: RangeRowsRequest,
+        reply: Reply<Found>,
+    ) {
+        if self.reads.len() >= self.env.limits.waiting / 2 {
+            return refuse(reply, Refusal::Waiting(self.reads.len()));
+        }
+        let plan = match plan(shards, &request) {
+            Ok(plan) => plan,
+            Err(refusal) => return refuse(reply, refusal),
+        };
+        let is_unchecked = self.env.fault("storage.old_row_unchecked");
+        self.env.mark("storage.past_read");
+        self.reads.push(self.env.read_archive(move |store| {
+            let page = RangePage::new(&request.read, request.content, request.limit_bytes as usize);
+            let result = ArchiveRead { is_unchecked, ..plan.clone() }.range(store, page);
+            Box::new(ArchivedRows { request, reply, plan, result })
+        }));
+    }
+
+    pub(crate) async fn read(&mut self) -> Box<ArchivedRows> {
+        self.reads.next().await
+    }
+
+    /// Responds unless a flush has invalidated the read meanwhile.
+    pub(crate) fn finish(&mut self, shards: &Shards, read: ArchivedRows) {
+        let ArchivedRows { request, reply, plan: consulted, result } = read;
+        match plan(shards, &request) {
+            // A row that was just replaced may be in a segment that the read did not know.
+            Ok(now) if now != consulted && !reply.is_closed() => self.start(shards, request, reply),
+            now => respond(reply, now.and_then(|_| self.admit(request.version, result?))),
+        }
+    }
+
+    /// Reserves memory for the response.
+    fn admit(&self, version: Version, part: RangeRows) -> Result<Found, Refusal> {
+        let bytes = part.rows.iter().map(KeyRow::size).sum();
+        let memory = self.env.fetcher.try_reserve(bytes).ok_or(Refusal::NoMemory)?;
+        Ok(Found { version, rows: Vec::new(), ranges: vec![part], bytes, memory })
+    }
+}
+
+fn plan(shards: &Shards, request: &RangeRowsRequest) -> Result<ArchiveRead, Refusal> {
+    shards.orders().serves(request.epoch)?;
+    let range = &request.read.range;
+    let stream = shards.serving(&range.from)?;
+    if !stream.ranges().iter().any(|held| held.covers(range)) {
+        return Err(Refusal::WrongShard(range.from.clone()));
+    }
+    stream.archived_range(range, request.version)
+}

@@ -1,0 +1,250 @@
+//! The storage's endpoints.
+
+mod check;
+mod checksum;
+mod compat;
+mod key_watch;
+mod rows;
+
+use axum::extract::State;
+use plinth_api::log::{KeepDeltaRequest, KeepRequest, Kept};
+use plinth_api::shards::{MeasureRequest, Measurement, SweepRequest};
+use plinth_api::storage::{
+    self, Assignment, ChangesAnswer, ChangesRequest, KeyRowsAnswer, KeyRowsRequest, Page,
+    PageRequest, PastRead, PastRows, RangeRows, RangeRowsRequest, ReadAnswer, ReadBatch,
+    ReadBatchAnswer, ReadRequest, RowChanges, ShardConfig, ShardConfigQuery, Size, SizeRequest,
+    Status, WatchAnswer, WatchRequest,
+};
+use plinth_api::{ErrorCode, Nothing};
+use plinth_service::{Answer, FENCED, Fails as _, Json, Query, Routes, STORED, SharedRoutes};
+use utoipa_axum::routes;
+
+use crate::command::{Command, Handle};
+
+/// How a read may fail, beside a wrong epoch and the disk.
+const READ: &[ErrorCode] = &[
+    ErrorCode::FutureVersion,
+    ErrorCode::TransactionTooOld,
+    ErrorCode::WrongShard,
+    ErrorCode::LimitExceeded,
+    ErrorCode::Overloaded,
+];
+
+/// The endpoints and who may call them.
+pub(crate) static ROUTES: SharedRoutes<Handle> = SharedRoutes::new(routes);
+
+fn routes() -> Routes<Handle> {
+    Routes::new()
+        .describe("Plinth storage", "Applies the logs, and serves reads at a version.")
+        .service(routes!(assign).fails(FENCED).fails(STORED))
+        .service(routes!(read).fails(FENCED).fails(STORED).fails(READ))
+        .service(routes!(read_batch).fails(&[ErrorCode::NotReady]))
+        .service(routes!(past_read).fails(FENCED).fails(STORED).fails(READ))
+        .service(routes!(size).fails(FENCED).fails(STORED).fails(READ))
+        .service(routes!(watch).fails(FENCED).fails(STORED).fails(READ))
+        .service(
+            routes!(changes)
+                .fails(FENCED)
+                .fails(STORED)
+                .fails(READ)
+                .fails(&[ErrorCode::HistoryGone]),
+        )
+        .service(routes!(key_rows).fails(&[ErrorCode::NotReady, ErrorCode::LimitExceeded]))
+        .service(routes!(range_rows).fails(FENCED).fails(STORED).fails(READ))
+        .service(
+            routes!(row_changes)
+                .fails(FENCED)
+                .fails(STORED)
+                .fails(READ)
+                .fails(&[ErrorCode::HistoryGone]),
+        )
+        .service(routes!(page).fails(FENCED).fails(STORED).fails(READ))
+        .service(routes!(shard_config).fails(STORED).fails(&[
+            ErrorCode::NotReady,
+            ErrorCode::FutureVersion,
+            ErrorCode::Overloaded,
+        ]))
+        .service(routes!(check::checksum).fails(FENCED).fails(STORED).fails(READ))
+        .service(routes!(check::estimate_size).fails(FENCED).fails(STORED).fails(READ))
+        .service(routes!(check::checkpoint).fails(&[ErrorCode::NotReady]))
+        .service(routes!(measure).fails(FENCED).fails(&[ErrorCode::NotReady]))
+        .service(routes!(sweep).fails(FENCED).fails(STORED).fails(&[ErrorCode::NotReady]))
+        .service(routes!(keep).fails(FENCED).fails(STORED))
+        .service(
+            routes!(keep_delta).fails(FENCED).fails(STORED).fails(&[ErrorCode::PreconditionFailed]),
+        )
+        .service(routes!(kept).fails(STORED).fails(&[ErrorCode::NotReady]))
+        .observer(routes!(status).fails(&[ErrorCode::NotReady, ErrorCode::Damaged]))
+        .linked(&storage::READ_KEY_ROWS, |handle, request| key_rows(State(handle), Json(request)))
+        .linked(&storage::READ_RANGE_ROWS, |handle, it| range_rows(State(handle), Json(it)))
+        .linked(&storage::ROW_CHANGES, |handle, request| row_changes(State(handle), Json(request)))
+        .linked(&storage::READ, |handle, request| read(State(handle), Json(request)))
+        .linked(&storage::PAST_READ, |handle, request| past_read(State(handle), Json(request)))
+        .linked(&storage::READ_BATCH, |handle, batch| read_batch(State(handle), Json(batch)))
+}
+
+/// Takes up an epoch. A lower one, and the same one of another director, are refused.
+#[utoipa::path(put, path = "/v1/assignment", tag = "storage", request_body = Assignment,
+    responses((status = 200, body = Nothing)))]
+async fn assign(
+    State(handle): State<Handle>,
+    Json(assignment): Json<Assignment>,
+) -> Answer<Nothing> {
+    handle.answer(|reply| Command::Assign(assignment, reply)).await
+}
+
+/// Reads keys and ranges at one version. It waits shortly for a version that has not arrived.
+#[utoipa::path(post, path = "/v1/reads", tag = "storage", request_body = ReadRequest,
+    responses((status = 200, body = ReadAnswer)))]
+async fn read(
+    State(handle): State<Handle>,
+    Json(request): Json<ReadRequest>,
+) -> Answer<ReadAnswer> {
+    compat::read(&handle, request).await.map(Json)
+}
+
+/// Reads keys for several readers at once. What is wrong with one read is said in its answer. The
+/// wait for a version that has not arrived is shorter than that of a read alone.
+#[utoipa::path(post, path = "/v1/read_batches", tag = "storage", request_body = ReadBatch,
+    responses((status = 200, body = ReadBatchAnswer)))]
+async fn read_batch(
+    State(handle): State<Handle>,
+    Json(batch): Json<ReadBatch>,
+) -> Answer<ReadBatchAnswer> {
+    compat::read_batch(&handle, batch).await.map(Json)
+}
+
+/// Reads users' keys at any version that the history still covers.
+#[utoipa::path(post, path = "/v1/past_reads", tag = "storage", request_body = PastRead,
+    responses((status = 200, body = PastRows)))]
+async fn past_read(
+    State(handle): State<Handle>,
+    Json(request): Json<PastRead>,
+) -> Answer<PastRows> {
+    compat::past_read(&handle, request).await.map(Json)
+}
+
+/// Counts keys and bytes of a range as it is now, from its beginning on, a few megabytes at a time.
+#[utoipa::path(post, path = "/v1/sizes", tag = "storage", request_body = SizeRequest,
+    responses((status = 200, body = Size)))]
+async fn size(State(handle): State<Handle>, Json(request): Json<SizeRequest>) -> Answer<Size> {
+    rows::size(&handle, request).await.map(Json)
+}
+
+/// Waits until a key has another value than the caller has seen, and that value is known to be
+/// committed. A watch ends with its epoch: `stale_epoch` says to begin it again.
+#[utoipa::path(post, path = "/v1/watches", tag = "storage", request_body = WatchRequest,
+    responses((status = 200, body = WatchAnswer)))]
+async fn watch(
+    State(handle): State<Handle>,
+    Json(request): Json<WatchRequest>,
+) -> Answer<WatchAnswer> {
+    key_watch::watch(&handle, request).await.map(Json)
+}
+
+/// Returns the committed changes of ranges after a version, in order, and waits for the first one. Fails with
+/// `history_gone` if some of them have expired.
+#[utoipa::path(post, path = "/v1/changes", tag = "storage", request_body = ChangesRequest,
+    responses((status = 200, body = ChangesAnswer)))]
+async fn changes(
+    State(handle): State<Handle>,
+    Json(request): Json<ChangesRequest>,
+) -> Answer<ChangesAnswer> {
+    handle.ask(|reply| Command::Changes(request, reply)).await.map(|changes| Json(changes.into()))
+}
+
+/// Returns changes as `/v1/changes` does, with whole rows.
+#[utoipa::path(post, path = "/v1/row_changes", tag = "storage", request_body = ChangesRequest,
+    responses((status = 200, body = RowChanges)))]
+async fn row_changes(
+    State(handle): State<Handle>,
+    Json(request): Json<ChangesRequest>,
+) -> Answer<RowChanges> {
+    handle.answer(|reply| Command::Changes(request, reply)).await
+}
+
+/// Reads the rows of keys for several readers at once. Each read succeeds or fails on its own.
+#[utoipa::path(post, path = "/v1/key_rows", tag = "storage", request_body = KeyRowsRequest,
+    responses((status = 200, body = KeyRowsAnswer)))]
+async fn key_rows(
+    State(handle): State<Handle>,
+    Json(request): Json<KeyRowsRequest>,
+) -> Answer<KeyRowsAnswer> {
+    rows::key_rows(&handle, request).await.map(Json)
+}
+
+/// Reads or counts the first rows of a range, at a recent version or at one that the history still covers.
+#[utoipa::path(post, path = "/v1/range_rows", tag = "storage", request_body = RangeRowsRequest,
+    responses((status = 200, body = RangeRows)))]
+async fn range_rows(
+    State(handle): State<Handle>,
+    Json(request): Json<RangeRowsRequest>,
+) -> Answer<RangeRows> {
+    rows::range_rows(&handle, request).await.map(Json)
+}
+
+/// A part of what is on disk, for a storage that takes a copy of the tag.
+#[utoipa::path(post, path = "/v1/pages", tag = "storage", request_body = PageRequest,
+    responses((status = 200, body = Page)))]
+async fn page(State(handle): State<Handle>, Json(request): Json<PageRequest>) -> Answer<Page> {
+    handle.answer(|reply| Command::Page(request, reply)).await
+}
+
+/// The configuration as the system shard holds it on disk, assigned or not. It can wait until a
+/// version is durable.
+#[utoipa::path(get, path = "/v1/shard_config", tag = "storage", params(ShardConfigQuery),
+    responses((status = 200, body = ShardConfig)))]
+async fn shard_config(
+    State(handle): State<Handle>,
+    Query(query): Query<ShardConfigQuery>,
+) -> Answer<ShardConfig> {
+    handle.answer(|reply| Command::ShardConfig(query, reply)).await
+}
+
+/// Returns the size and load of each shard. The first request starts a scan, and shards appear as it passes them.
+#[utoipa::path(post, path = "/v1/measurements", tag = "storage", request_body = MeasureRequest,
+    responses((status = 200, body = Measurement)))]
+async fn measure(
+    State(handle): State<Handle>,
+    Json(request): Json<MeasureRequest>,
+) -> Answer<Measurement> {
+    handle.answer(|reply| Command::Measure(request, reply)).await
+}
+
+/// Deletes the tags that have moved away.
+#[utoipa::path(post, path = "/v1/sweeps", tag = "storage", request_body = SweepRequest,
+    responses((status = 200, body = Nothing)))]
+async fn sweep(State(handle): State<Handle>, Json(request): Json<SweepRequest>) -> Answer<Nothing> {
+    handle.answer(|reply| Command::Sweep(request, reply)).await
+}
+
+/// Keeps a configuration durably. An older one than is kept already is refused.
+#[utoipa::path(put, path = "/v1/system_config", tag = "storage", request_body = KeepRequest,
+    responses((status = 200, body = Nothing)))]
+async fn keep(State(handle): State<Handle>, Json(request): Json<KeepRequest>) -> Answer<Nothing> {
+    handle.answer(|reply| Command::Keep(Box::new(request), reply)).await
+}
+
+/// Keeps the configuration that results from a change of the kept one.
+#[utoipa::path(patch, path = "/v1/system_config", tag = "storage", request_body = KeepDeltaRequest,
+    responses((status = 200, body = Nothing)))]
+async fn keep_delta(
+    State(handle): State<Handle>,
+    Json(request): Json<KeepDeltaRequest>,
+) -> Answer<Nothing> {
+    let request =
+        request.complete(&handle.ask(Command::Kept).await?).map_err(|problem| *problem)?;
+    keep(State(handle), Json(request)).await
+}
+
+/// The configuration that is kept.
+#[utoipa::path(get, path = "/v1/system_config", tag = "storage", responses((status = 200, body = Kept)))]
+async fn kept(State(handle): State<Handle>) -> Answer<Kept> {
+    handle.answer(Command::Kept).await
+}
+
+/// Where the storage stands.
+#[utoipa::path(get, path = "/v1/status", tag = "storage", responses((status = 200, body = Status)))]
+async fn status(State(handle): State<Handle>) -> Answer<Status> {
+    handle.answer(Command::Status).await
+}

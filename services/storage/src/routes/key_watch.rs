@@ -1,0 +1,28 @@
+//! The watch of a single key: compares its value, and waits at the change feed until that is worth repeating.
+
+use std::time::Duration;
+
+use plinth_api::storage::{WatchAnswer, WatchRequest};
+use plinth_service::Failure;
+use tokio::time::Instant;
+
+use crate::command::{Command, Handle, KeyWait};
+use crate::waiters::deadline_after;
+
+/// The feed omits most system keys, so they are compared at this interval.
+const SYSTEM_KEY_INTERVAL: Duration = Duration::from_millis(50);
+
+pub(super) async fn watch(handle: &Handle, request: WatchRequest) -> Result<WatchAnswer, Failure> {
+    let end = deadline_after(request.wait_ms);
+    loop {
+        let answer = handle.ask(|reply| Command::Compare(request.clone(), reply)).await?;
+        let now = Instant::now();
+        if answer.changed || now >= end {
+            return Ok(answer);
+        }
+        let WatchRequest { epoch, ref key, from, .. } = request;
+        let deadline = if key.is_system() { end.min(now + SYSTEM_KEY_INTERVAL) } else { end };
+        let wait = KeyWait { epoch, key: key.clone(), compared: answer.version, from, deadline };
+        handle.ask(|reply| Command::AwaitKey(wait, reply)).await?;
+    }
+}

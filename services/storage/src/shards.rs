@@ -1,0 +1,349 @@
+//! The set of tags on this storage: one [`Shard`] for each, and the assignment that they reflect.
+//!
+//! The set changes in three ways only: an assignment adds shards, a split or merge replaces parents with their children,
+//! and a sweep removes shards that have moved away. A shard that an assignment leaves out is *released*: it keeps its
+//! data, but serves and flushes nothing.
+
+mod orders;
+mod plan;
+mod pull;
+mod shard;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use plinth_api::EpochFence;
+use plinth_api::storage::{Assignment, CopyStatus, Status, TagAssignment, TagStatus};
+use plinth_service::Exit;
+use plinth_types::{Epoch, Key, KeyRange, Tag, Version};
+
+use self::orders::Orders;
+use self::plan::{Plan, needs_new_copy};
+pub(crate) use self::pull::{Pull, Puller};
+pub(crate) use self::shard::{FlushHold, Shard};
+use crate::command::TaskId;
+use crate::env::Env;
+use crate::query;
+use crate::records::{Found, Position};
+use crate::refusal::{Breach, Refusal};
+use crate::stream::{Faults, Stream};
+
+/// The check of `/readyz` that fails while a tag is stalled.
+const STREAMS_CHECK: &str = "streams";
+
+pub(crate) struct Shards {
+    env: Arc<Env>,
+    orders: Orders,
+    shards: BTreeMap<Tag, Shard>,
+    /// Assigned tags whose parents have not ended here yet. They have no shard.
+    waiting_children: Vec<TagAssignment>,
+    /// Assigned tags that cannot be followed, because their data is not here.
+    missing: BTreeSet<Tag>,
+}
+
+impl Shards {
+    /// Restores the shards that were found on disk. None is assigned yet.
+    pub(crate) fn restore(env: Arc<Env>, found: &Found) -> Shards {
+        let whole = found.tags.iter().map(|(tag, durable)| {
+            let archive = found.archives.get(tag).cloned();
+            archive.into_iter().fold(Stream::restore(*tag, *durable), Stream::with_archive)
+        });
+        let copies = found.copies.iter().map(|(tag, copy)| Stream::copied(*tag, copy.clone()));
+        let shards = whole.chain(copies).map(|mut stream| {
+            if found.released.contains(&stream.tag()) {
+                stream.release();
+            }
+            (stream.tag(), Shard::new(stream))
+        });
+        let epochs = (found.tags.values().map(|it| it.epoch))
+            .chain(found.copies.values().map(|it| it.record().newest.epoch))
+            .chain(found.kept.iter().flatten().map(|it| it.stamp().epoch));
+        Shards {
+            env,
+            orders: Orders::new(epochs.fold(Epoch::ZERO, Epoch::max)),
+            shards: shards.collect(),
+            waiting_children: Vec::new(),
+            missing: BTreeSet::new(),
+        }
+    }
+
+    pub(crate) fn orders(&self) -> &Orders {
+        &self.orders
+    }
+
+    /// Refuses the orders of earlier epochs from now on.
+    pub(crate) fn observe_epoch(&mut self, epoch: Epoch) {
+        self.orders.observe_epoch(epoch);
+    }
+
+    pub(crate) fn get(&self, tag: Tag) -> Option<&Shard> {
+        self.shards.get(&tag)
+    }
+
+    pub(crate) fn get_mut(&mut self, tag: Tag) -> Option<&mut Shard> {
+        self.shards.get_mut(&tag)
+    }
+
+    /// Returns the shard that a task works for, unless a later assignment has replaced the task.
+    pub(crate) fn of_task(&mut self, task: TaskId) -> Option<&mut Shard> {
+        self.shards.get_mut(&task.tag).filter(|_| task.session == self.orders.session())
+    }
+
+    pub(crate) fn stream(&self, tag: Tag) -> Option<&Stream> {
+        self.get(tag).map(|shard| &shard.stream)
+    }
+
+    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = &Shard> + Clone {
+        self.shards.values()
+    }
+
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Shard> {
+        self.shards.values_mut()
+    }
+
+    pub(crate) fn streams(&self) -> impl Iterator<Item = &Stream> + Clone {
+        self.iter().map(|shard| &shard.stream)
+    }
+
+    pub(crate) fn streams_mut(&mut self) -> impl Iterator<Item = &mut Stream> {
+        self.iter_mut().map(|shard| &mut shard.stream)
+    }
+
+    pub(crate) fn waiting_children(&self) -> &[TagAssignment] {
+        &self.waiting_children
+    }
+
+    /// Returns the stream that serves a key.
+    pub(crate) fn serving(&self, key: &Key) -> Result<&Stream, Refusal> {
+        query::serving(self.streams(), key)
+    }
+
+    /// Returns the stream whose history has the changes of all these ranges.
+    pub(crate) fn serving_all(&self, ranges: &[KeyRange]) -> Result<&Stream, Refusal> {
+        let first = ranges.first().map(|range| range.from.clone()).unwrap_or_default();
+        let stream = self.serving(&first)?;
+        let is_held = |range| stream.ranges().iter().any(|held| held.covers(range));
+        // Earlier releases ask the only shard for ranges that reach into the configuration.
+        let holds_all = !stream.is_partial() || ranges.iter().all(is_held);
+        if holds_all { Ok(stream) } else { Err(Refusal::WrongShard(first)) }
+    }
+
+    /// Returns true while a recovery waits for the epoch's system transaction to be durable here. No other tag is pulled
+    /// or flushed meanwhile: users' data may be far behind, and nobody commits or reads any before that.
+    pub(crate) fn awaits_system_transaction(&self) -> bool {
+        let system = self.get(Tag::SYSTEM);
+        system.is_some_and(|it| it.pull.stall.is_none() && it.stream.awaits_first_version())
+    }
+
+    /// Returns true if a retired tag is still being applied to some of these keys. No other tag may write them until it
+    /// has ended, or its old mutations would overwrite newer rows.
+    pub(crate) fn has_unfinished_parent(&self, ranges: &[KeyRange]) -> bool {
+        let mut written = self.streams().filter(|it| it.is_retired()).flat_map(Stream::ranges);
+        written.any(|range| ranges.iter().any(|own| own.intersection(range).is_some()))
+    }
+
+    /// Returns true unless this storage takes copies as rows of the old format.
+    pub(crate) fn copies_with_versions(&self) -> bool {
+        self.orders.row_headers() || !self.env.store.is_unconverted()
+    }
+
+    /// Keeps a tag pulling until it has reached a version.
+    pub(crate) fn want(&mut self, tag: Tag, version: Version) {
+        let Some(Shard { stream, pull, .. }) = self.get_mut(tag) else { return };
+        if stream.is_partial() && stream.version() < version && pull.want(version) {
+            // Idle shards wake together, because they then share one request to the log.
+            self.iter_mut().for_each(|shard| shard.pull.end_idling());
+        }
+    }
+
+    /// Records why a tag makes no progress, or with `None` that it does again.
+    pub(crate) fn set_stall(&mut self, tag: Tag, stall: Option<String>) {
+        if let Some(shard) = self.get_mut(tag).filter(|shard| shard.pull.stall != stall) {
+            shard.pull.stall = stall;
+            self.show_stalls();
+        }
+    }
+
+    fn show_stalls(&self) {
+        let first = self.iter().find_map(|it| Some((it.tag(), it.pull.stall.as_ref()?)));
+        let result = first.map_or(Ok(()), |(tag, detail)| {
+            Err(format!("tag {tag} can't be pulled from any log: {detail}"))
+        });
+        self.env.context.set_check(STREAMS_CHECK, result);
+    }
+
+    /// Returns the assigned streams of users' keys, which divide the limits of memory and history among them.
+    fn sharing(&self) -> impl Iterator<Item = &Stream> {
+        self.streams().filter(|it| it.tag() != Tag::SYSTEM && it.generation().is_some())
+    }
+
+    /// Returns a tag's part of `limit`: an equal share, or whatever the others leave if that is more. A busy shard can
+    /// thus use nearly all of it, and gives it back as the others grow.
+    pub(crate) fn share(&self, tag: Tag, limit: u64, used: impl Fn(&Stream) -> u64) -> u64 {
+        let others = self.sharing().filter(|it| it.tag() != tag && tag != Tag::SYSTEM);
+        let (count, taken) =
+            others.fold((1, 0), |(count, taken), it| (count + 1, taken + used(it)));
+        limit.saturating_sub(taken).max(limit / count)
+    }
+
+    /// Returns the bytes that a tag's window may hold now.
+    pub(crate) fn window_limit(&self, tag: Tag) -> usize {
+        self.share(tag, self.env.limits.window_bytes as u64, |it| it.window_bytes() as u64) as usize
+    }
+
+    /// Divides the memory for recent changes equally.
+    fn share_memory(&mut self) {
+        let count = self.sharing().count();
+        self.streams_mut().for_each(|stream| stream.share_memory(count));
+    }
+
+    /// Adopts an assignment, and returns the tags to pull or copy. A refusal changes nothing. The outer error means that
+    /// a recovery has dropped a version that was committed here, so the storage must stop.
+    pub(crate) fn assign(
+        &mut self,
+        assignment: Assignment,
+        is_reshaping: bool,
+    ) -> Result<Result<Vec<Tag>, Refusal>, Exit> {
+        let with_versions = assignment.row_headers || !self.env.store.is_unconverted();
+        let fence = match self.admit(&assignment, with_versions, is_reshaping) {
+            Ok(fence) => fence,
+            Err(refusal) => return Ok(Err(refusal)),
+        };
+        let Plan { followed, ends, waiting, missing } =
+            Plan::new(&assignment.tags, |tag| self.stream(tag));
+        let generation = assignment.generation;
+        self.orders.accept(assignment, fence);
+        (self.waiting_children, self.missing) = (waiting, missing);
+        self.iter_mut().for_each(Shard::end_assignment);
+        self.show_stalls();
+
+        // New copies begin before the check below, because the data that they discard no longer matters.
+        for it in &followed {
+            let empty = || Shard::new(Stream::restore(it.tag, Position::default()));
+            let stream = &mut self.shards.entry(it.tag).or_insert_with(empty).stream;
+            if needs_new_copy(stream, it, with_versions) {
+                debug_assert!(!stream.is_writing(), "the assignment should have been refused");
+                stream.begin_copy(it.ranges.clone(), with_versions);
+            }
+        }
+        // Tags that are not assigned are checked too: they are evidence of a loss all the same.
+        self.streams().try_for_each(|stream| stream.check(generation)).map_err(breached)?;
+
+        for it in &followed {
+            self.assign_shard(it, ends.get(&it.tag).copied())?;
+        }
+        let tags: Vec<Tag> = followed.iter().map(|it| it.tag).collect();
+        self.streams_mut().filter(|it| !tags.contains(&it.tag())).for_each(Stream::release);
+        self.share_memory();
+        Ok(Ok(tags))
+    }
+
+    /// Returns the new fence if an assignment can be adopted now.
+    fn admit(
+        &self,
+        assignment: &Assignment,
+        with_versions: bool,
+        is_reshaping: bool,
+    ) -> Result<EpochFence, Refusal> {
+        let fence = self.orders.fence_for(assignment)?;
+        if is_reshaping {
+            // The write in flight was computed from the current assignment.
+            return Err(Refusal::Starting("the storage is adding or deleting shards"));
+        }
+        self.orders.validate(assignment)?;
+        // A write in flight would count as one of the new copy's.
+        let is_busy = |it: &&TagAssignment| {
+            let writing = self.stream(it.tag).filter(|stream| stream.is_writing());
+            writing.is_some_and(|stream| needs_new_copy(stream, it, with_versions))
+        };
+        if let Some(it) = assignment.tags.iter().find(is_busy) {
+            return Err(Refusal::Writing(it.tag));
+        }
+        let Assignment { epoch, generation, .. } = *assignment;
+        let mut current = self.streams().filter_map(Stream::generation);
+        if current.any(|it| it.epoch == epoch && it != generation) {
+            return Err(Refusal::Reassigned(epoch));
+        }
+        Ok(fence)
+    }
+
+    /// Begins the assignment's generation in a shard. `end` is the version at which a retired tag ends.
+    fn assign_shard(&mut self, it: &TagAssignment, end: Option<Version>) -> Result<(), Exit> {
+        let (Some(shard), Some(&Assignment { generation, window_versions, .. })) =
+            (self.shards.get_mut(&it.tag), self.orders.assignment())
+        else {
+            return Ok(());
+        };
+        shard.join(it.joining.clone());
+        let (env, stream, joins) = (&self.env, &mut shard.stream, it.joining.is_some());
+        let applied = stream.version();
+        stream.faults = Faults {
+            no_range_floors: env.fault("storage.clear_without_floor"),
+            short_history: env.fault("storage.short_history"),
+            serves_retired: end.is_some() && env.fault("storage.parent_serves"),
+            skips_old_header: env.fault("storage.skips_old_header"),
+            ..stream.faults
+        };
+        if env.fault("storage.keep_void") {
+            stream.begin(generation, it.ranges.clone(), window_versions, joins);
+        }
+        // A deliberate fault: the parent of a split is narrowed to its first child.
+        let is_child = |child: &&TagAssignment| child.origin.iter().any(|o| o.parents == [it.tag]);
+        let child = self.waiting_children.iter().find(is_child);
+        let ranges = &child.filter(|_| env.fault("storage.narrow_parent")).unwrap_or(it).ranges;
+        stream.assign(generation, ranges.clone(), window_versions, joins).map_err(breached)?;
+        end.into_iter().for_each(|end| stream.retire(end));
+        if stream.version() < applied {
+            env.mark("storage.dropped_back");
+        }
+        Ok(())
+    }
+
+    /// Gives a waiting child its shard, once its records are durable.
+    pub(crate) fn add_child(&mut self, stream: Stream) -> Result<(), Exit> {
+        let tag = stream.tag();
+        let replaced = self.shards.insert(tag, Shard::new(stream));
+        debug_assert!(replaced.is_none(), "a waiting child already had a shard");
+        let assignment = self.waiting_children.extract_if(.., |it| it.tag == tag).next();
+        assignment.map_or(Ok(()), |it| self.assign_shard(&it, None))?;
+        self.share_memory();
+        Ok(())
+    }
+
+    /// Forgets a tag whose records have been deleted. Its puller and poppers exit when their channels close.
+    pub(crate) fn remove(&mut self, tag: Tag) {
+        let removed = self.shards.remove(&tag);
+        debug_assert!(removed.is_none_or(|it| !it.stream.is_writing()), "removed during a write");
+        self.show_stalls();
+    }
+
+    pub(crate) fn status(&self, format_level: Option<u32>) -> Status {
+        let lost = self.iter().filter(|it| it.pull.has_lost_data).map(Shard::tag);
+        Status {
+            store: self.env.id,
+            epoch: self.orders.epoch(),
+            config_version: Some(self.orders.config_version()),
+            tags: self.iter().map(|shard| self.tag_status(shard)).collect(),
+            released: self.streams().filter(|it| it.is_released()).map(Stream::tag).collect(),
+            queue_bytes: self.streams().map(|it| it.window_bytes() as u64).sum(),
+            lacks: lost.chain(self.missing.iter().copied()).collect(),
+            is_full: self.env.is_disk_full(),
+            format_level,
+        }
+    }
+
+    fn tag_status(&self, Shard { stream, pull, .. }: &Shard) -> TagStatus {
+        let mut status = TagStatus { is_idle: pull.is_idle(), ..stream.status() };
+        // During a rolling upgrade, a director that ignores `released` would take a shard that has left for the new copy
+        // when it returns. Only a storage that is still in the layout can get a shard back.
+        if stream.is_released() && stream.tag() != Tag::SYSTEM && !self.orders.tags().is_empty() {
+            status.copying = Some(CopyStatus::default());
+        }
+        status
+    }
+}
+
+fn breached(breach: Breach) -> Exit {
+    tracing::error!(%breach, "an invariant is broken");
+    Exit::failure(breach.to_string())
+}
