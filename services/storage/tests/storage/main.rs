@@ -12,4 +12,6 @@ mod model;
 mod newcomers;
 mod pull_pauses;
 mod service;
+mod statistics;
 mod succession;
+mod watches;
