@@ -71,6 +71,7 @@ fn routes() -> Routes<Shared> {
         .observer(routes!(nodes::processes))
         .observer(routes!(status::recoveries).fails(LED))
         .administrator(routes!(status::begin_recovery).fails(LED).fails(&[ErrorCode::Overloaded]))
+        .service(routes!(status::skip_versions).fails(LED).fails(&[ErrorCode::Overloaded]))
         .observer(routes!(manual_recovery::recovery_plan).fails(PLANNED))
         .administrator(
             routes!(manual_recovery::carry_out).fails(PLANNED).fails(&[ErrorCode::Superseded]),

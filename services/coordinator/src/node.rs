@@ -11,7 +11,7 @@ use plinth_api::coordinator::{Bootstrap, EpochEnded, FoundingMember};
 use plinth_api::members::OrderMember;
 use plinth_api::{ErrorCode, Target};
 use plinth_service::{Context, Failure};
-use plinth_types::{ConfigVersion, Epoch, Incarnation};
+use plinth_types::{ConfigVersion, Epoch, Incarnation, Version};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 use tracing::Instrument as _;
@@ -80,6 +80,9 @@ pub(crate) struct Node {
     pub(crate) reported: Notify,
     pub(crate) records: tokio::sync::Mutex<Records>,
     pub(crate) group: watch::Sender<Option<Group>>,
+    /// The version that new epochs must begin above, at an import's request. It is not replicated, because the importer
+    /// checks the result and the recorded layout then keeps later epochs above it.
+    pub(crate) requested_floor: watch::Sender<Version>,
     /// When it started.
     pub(crate) since: Instant,
     /// When the last ready epoch ended, or this process started; none while an epoch is ready.
@@ -147,6 +150,7 @@ impl Node {
             reported: Notify::new(),
             records: tokio::sync::Mutex::new(records),
             group: watch::Sender::new(None),
+            requested_floor: watch::Sender::new(Version::ZERO),
             since: Instant::now(),
             recovering_since: watch::Sender::new(Some(Instant::now())),
             registry: Mutex::new(Registry::default()),

@@ -31,7 +31,7 @@ pub(super) async fn read_holding(node: &Node, group: &Group) -> Result<Coordinat
         appointed: state.appointed.clone(),
         recorded: state.recorded.clone(),
         ready: state.ready.clone(),
-        version_floor: state.version_floor,
+        version_floor: state.version_floor.max(*node.requested_floor.borrow()),
     })
 }
 

@@ -8,6 +8,7 @@ use http::HeaderMap;
 use plinth_api::coordinator::{
     BEGIN_RECOVERY, BeginRecovery, Begun, COORDINATED_STATE, RECOVERIES, Recoveries, STATUS, Status,
 };
+use plinth_api::import::{REVISION_LIMIT, SKIP_VERSIONS, SkipVersions};
 use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{Failure, Json, tagged};
 use plinth_system_config::{Layout, Recorded, SystemConfig};
@@ -218,17 +219,52 @@ pub(super) async fn begin_recovery(
     }
     match node.place(passed_on)? {
         Place::Here(group) => {
-            let superseded = node.read(&group).await?.epoch;
-            tracing::info!(epoch = %superseded, reason = request.reason, "a new epoch is asked for");
-            let begin = Event::Begin { over: superseded, reason: request.reason };
-            if node.events.try_send(begin).is_err() {
-                return Err(Failure::new(ErrorCode::Overloaded, "too many requests at once"));
-            }
-            Ok(served(node.context.service(), Begun { superseded }))
+            Ok(served(node.context.service(), begin_epoch(&node, &group, request.reason).await?))
         }
         Place::There(leader) => {
             let answer = node.pass_on(&leader, &BEGIN_RECOVERY, &request).await?;
             Ok(served(&leader.service, answer))
         }
     }
+}
+
+/// `POST /v1/version_skips`.
+#[utoipa::path(
+    post,
+    path = "/v1/version_skips",
+    tag = "status",
+    summary = "Begins a new epoch above a version",
+    request_body = SkipVersions,
+    responses((status = 200, body = Begun))
+)]
+pub(super) async fn skip_versions(
+    State(node): State<Shared>,
+    PassedOn(passed_on): PassedOn,
+    Json(request): Json<SkipVersions>,
+) -> Served<Begun> {
+    let above = request.above;
+    if above > REVISION_LIMIT {
+        let detail = format!("above: must be at most {REVISION_LIMIT}, but is {above}");
+        return Err(Failure::new(ErrorCode::InvalidRequest, detail).with("field", "above"));
+    }
+    match node.place(passed_on)? {
+        Place::Here(group) => {
+            node.requested_floor.send_modify(|floor| *floor = above.max(*floor));
+            let reason = format!("an import needs versions above {above}");
+            Ok(served(node.context.service(), begin_epoch(&node, &group, reason).await?))
+        }
+        Place::There(leader) => {
+            let answer = node.pass_on(&leader, &SKIP_VERSIONS, &request).await?;
+            Ok(served(&leader.service, answer))
+        }
+    }
+}
+
+async fn begin_epoch(node: &Node, group: &Group, reason: String) -> Result<Begun, Failure> {
+    let superseded = node.read(group).await?.epoch;
+    tracing::info!(epoch = %superseded, reason, "a new epoch is asked for");
+    if node.events.try_send(Event::Begin { over: superseded, reason }).is_err() {
+        return Err(Failure::new(ErrorCode::Overloaded, "too many requests at once"));
+    }
+    Ok(Begun { superseded })
 }
