@@ -34,7 +34,7 @@ pub use configuration::{
 pub(crate) use connection::GATEWAY;
 pub use connection::{AskArgs, HealthArgs};
 pub use drill::{DrillAction, DrillArgs, FaultArgs, FreezeArgs, LocalClusterArgs};
-pub use dump::{ExportArgs, ExportFormat, ImportArgs, ImportFormat};
+pub use dump::{EtcdSourceArgs, ExportArgs, ExportFormat, ImportArgs, ImportFormat};
 pub use keys::{
     AddArgs, DeleteArgs, GetArgs, KeyArgs, ListArgs, PutArgs, TransactionArgs, WatchArgs,
 };

@@ -48,14 +48,15 @@ pub enum ExportFormat {
 #[derive(Args, Clone, Debug)]
 #[command(
     mut_arg("escaped", |flag| flag.help(ESCAPED_HELP)),
-    after_help = "Existing keys are overwritten. Keys that are not in the file are kept."
+    after_help = "A file overwrites existing keys, and keeps the others. --from-etcd needs an empty cluster; see docs/etcd.md."
 )]
 pub struct ImportArgs {
     /// The cluster and credentials
     #[command(flatten)]
     pub common: KeyArgs,
     /// The file, which may be compressed with gzip; - reads standard input
-    pub file: PathBuf,
+    #[arg(required_unless_present = "from_etcd")]
+    pub file: Option<PathBuf>,
     /// The format; by default it is detected from the contents
     #[arg(long)]
     pub format: Option<ImportFormat>,
@@ -71,9 +72,36 @@ pub struct ImportArgs {
     /// The TTL for keys that had a lease in etcd, whose export has no TTLs; by default they never expire
     #[arg(long, value_name = "TIME")]
     pub etcd_ttl: Option<Ttl>,
-    /// Only check the file and count its keys, without contacting the cluster
+    /// Only check and count the keys. For a file, the cluster is not contacted
     #[arg(long)]
     pub dry_run: bool,
+    /// A running etcd to import instead of a file
+    #[command(flatten)]
+    pub etcd: EtcdSourceArgs,
+}
+
+/// The flags that select the etcd to import, and the credentials for it.
+#[derive(Args, Clone, Debug)]
+#[command(next_help_heading = "Importing a running etcd")]
+pub struct EtcdSourceArgs {
+    /// Import the etcd with this client URL, keeping its revisions and leases
+    #[arg(long, value_name = "URL", conflicts_with_all = ["file", "format", "into", "skip", "etcd_ttl"])]
+    pub from_etcd: Option<String>,
+    /// PEM file with the authority of etcd's certificate; by default the system's authorities are trusted
+    #[arg(long, value_name = "FILE", conflicts_with = "file")]
+    pub etcd_cacert: Option<PathBuf>,
+    /// PEM file with a client certificate for etcd
+    #[arg(long, value_name = "FILE", requires = "etcd_key", conflicts_with = "file")]
+    pub etcd_cert: Option<PathBuf>,
+    /// PEM file with the key of that certificate
+    #[arg(long, value_name = "FILE", requires = "etcd_cert")]
+    pub etcd_key: Option<PathBuf>,
+    /// A user of etcd who may read all keys and leases
+    #[arg(long, value_name = "NAME", requires = "etcd_password_file", conflicts_with = "file")]
+    pub etcd_user: Option<String>,
+    /// File with that user's password
+    #[arg(long, value_name = "FILE", requires = "etcd_user")]
+    pub etcd_password_file: Option<PathBuf>,
 }
 
 /// The formats that `plinth import` reads.

@@ -4,6 +4,7 @@
 //! reports the count up to which all are imported, which is the `--skip` that continues the import.
 
 mod batch;
+mod etcd;
 mod leases;
 mod pipeline;
 
@@ -32,7 +33,8 @@ use crate::output::{FAILURE, USAGE, say};
 const LISTED_ERRORS: u64 = 20;
 
 pub(crate) fn import(args: &ImportArgs) -> Result<(), Stop> {
-    let mut input = Input::open(args)?;
+    let Some(file) = &args.file else { return etcd::import(args) };
+    let mut input = Input::open(args, file)?;
     let totals = if args.dry_run { check(&mut input)? } else { write(&mut input)? };
     if input.position < args.skip {
         let (name, records) = (&input.name, counted(input.position, "record"));
@@ -160,16 +162,16 @@ struct Input<'a> {
 }
 
 impl<'a> Input<'a> {
-    fn open(args: &'a ImportArgs) -> Result<Input<'a>, Stop> {
+    fn open(args: &'a ImportArgs, path: &Path) -> Result<Input<'a>, Stop> {
         let bytes = |flag: &Option<std::ffi::OsString>| {
             flag.as_ref().map(|prefix| bytes_of(prefix, &args.common)).transpose()
         };
         let (prefix, new_prefix) = (bytes(&args.prefix)?.unwrap_or_default(), bytes(&args.into)?);
-        let (name, size, inner): (_, _, Box<dyn Read>) = if args.file == Path::new("-") {
+        let (name, size, inner): (_, _, Box<dyn Read>) = if path == Path::new("-") {
             ("standard input".to_owned(), 0, Box::new(io::stdin()))
         } else {
-            let name = args.file.display().to_string();
-            let file = File::open(&args.file)
+            let name = path.display().to_string();
+            let file = File::open(path)
                 .map_err(|error| Refused::new(USAGE, format!("cannot read {name}: {error}")))?;
             (name, file.metadata().map_or(0, |metadata| metadata.len()), Box::new(file))
         };

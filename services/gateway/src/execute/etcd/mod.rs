@@ -29,6 +29,7 @@ mod turns;
 mod txn;
 mod validate;
 
+pub(super) use convert::stored_lease_id;
 pub(crate) use convert::{etcd_key_range, etcd_key_value, etcd_revision};
 pub(super) use counts::Counts;
 pub(super) use turns::Turns;

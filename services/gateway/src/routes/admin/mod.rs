@@ -3,6 +3,7 @@
 mod backup;
 mod check;
 mod cluster;
+mod import;
 mod issuers;
 mod members;
 mod nodes;
@@ -20,6 +21,7 @@ pub(super) fn routes() -> Routes<Gateway> {
         .merge(check::routes())
         .merge(shards::routes())
         .merge(backup::routes())
+        .merge(import::routes())
         .merge(members::routes())
         .merge(users::routes())
         .merge(issuers::routes())

@@ -1,0 +1,255 @@
+//! `plinth import --from-etcd`: copies a running etcd into an empty cluster.
+//!
+//! etcd is read twice at one revision: first to find what Plinth cannot hold, then to copy. Keys keep their revisions,
+//! so a client that has cached them still compares the right numbers. Leases come last, because one that expired during
+//! the copy would leave its later keys behind.
+
+mod grpc;
+mod source;
+
+use std::collections::BTreeSet;
+
+use plinth_api::import::{
+    BATCH_LIMIT, BeginImport, FinishImport, ImportBatch, ImportStep, ImportedKey, ImportedLease,
+};
+use plinth_api::leases::Ttl;
+use plinth_client::LEASED_KEY_LIMIT;
+use plinth_etcd::KeyValue;
+use plinth_types::{KEY_LIMIT, Key, LARGE_VALUE_LIMIT, Value, Version};
+use serde::Serialize;
+use serde_json::json;
+
+use self::source::Source;
+use crate::cli::ImportArgs;
+use crate::client::keys::{Stop, bytes_of, new_name};
+use crate::client::progress::{Progress, Totals, counted, on_interrupt};
+use crate::connection::request::{GatewayPool, Refused, Sent};
+use crate::output::{FAILURE, say};
+
+const BATCH_BYTES: usize = 1 << 20;
+/// Leases are asked for one by one, and the first one's remaining time grows stale until the batch is committed.
+const BATCH_LEASES: usize = 100;
+/// The most obstacles that are listed.
+const LISTED_OBSTACLES: usize = 20;
+/// The most bytes of a key that are shown.
+const SHOWN_KEY_BYTES: usize = 100;
+
+const NOTHING_IMPORTED: &str = "nothing was imported";
+const INCOMPLETE: &str = "the cluster may have some of the keys, so do not start etcd's clients on it; etcd is unchanged\n\
+    hint: remove them with `plinth delete --prefix ''`, and run the import again";
+
+pub(super) fn import(args: &ImportArgs) -> Result<(), Stop> {
+    let prefix = args.prefix.as_ref().map(|prefix| bytes_of(prefix, &args.common)).transpose()?;
+    let mut source = Source::new(&args.etcd, &prefix.unwrap_or_default())?;
+    let target = Target { pool: GatewayPool::new(&args.common.ask)?, id: new_name() };
+    let revision = source.revision()?;
+    let survey = target
+        .begin(revision, true)
+        .and_then(|()| Survey::take(&mut source, revision))
+        .and_then(|survey| {
+            if args.dry_run { Ok(survey) } else { target.begin(revision, false).map(|()| survey) }
+        })
+        .map_err(|error| with_advice(error, NOTHING_IMPORTED))?;
+    if args.dry_run {
+        report(args, &survey, None);
+        return Ok(());
+    }
+    on_interrupt(|| format!("the import was interrupted\n{INCOMPLETE}"));
+    let outcome =
+        copy(&mut source, &target, &survey).map_err(|error| with_advice(error, INCOMPLETE))?;
+    report(args, &survey, Some(outcome));
+    Ok(())
+}
+
+fn with_advice(error: Refused, advice: &str) -> Refused {
+    Refused::new(error.status, format!("{}\n{advice}", error.message))
+}
+
+/// The contents of etcd at the revision that is imported.
+struct Survey {
+    revision: i64,
+    totals: Totals,
+    keys_without_lease: u64,
+    /// The leases of the keys, and those without keys.
+    leases: BTreeSet<i64>,
+}
+
+impl Survey {
+    /// Reads everything, and fails if Plinth cannot hold some of it.
+    fn take(source: &mut Source, revision: i64) -> Result<Survey, Refused> {
+        let mut leases: BTreeSet<i64> = source.lease_ids()?.into_iter().collect();
+        let (mut totals, mut keys_without_lease) = (Totals::default(), 0);
+        let (mut listed, mut obstacles) = (Vec::new(), 0);
+        let mut note = |obstacle: String| {
+            obstacles += 1;
+            if listed.len() < LISTED_OBSTACLES {
+                listed.push(obstacle);
+            }
+        };
+        let mut progress = Progress::new(true);
+        source.scan(revision, true, |pair, percent| {
+            count(&mut totals, &pair);
+            match pair.lease {
+                0 => keys_without_lease += 1,
+                id => drop(leases.insert(id)),
+            }
+            check_key(&pair).unwrap_or_else(&mut note);
+            progress.show(Some(percent), || format!("checked {totals}"));
+            Ok(())
+        })?;
+        for id in &leases {
+            let (ttl, limit) = (source.lease(*id)?.granted_ttl, Ttl::LONGEST);
+            if ttl.unsigned_abs() > limit {
+                note(format!("lease {id:016x} has a TTL of {ttl} s, but the limit is {limit}"));
+            }
+        }
+        if obstacles == 0 {
+            return Ok(Survey { revision, totals, keys_without_lease, leases });
+        }
+        let (listed, number) = (listed.join("\nerror: "), counted(obstacles, "item"));
+        let advice = "change or delete them in etcd, or select other keys with --prefix";
+        Err(Refused::new(FAILURE, format!("{listed}\nPlinth cannot hold {number}; {advice}")))
+    }
+}
+
+fn count(totals: &mut Totals, pair: &KeyValue) {
+    totals.keys += 1;
+    totals.bytes += (pair.key.len() + pair.value.len()) as u64;
+}
+
+fn check_key(pair: &KeyValue) -> Result<(), String> {
+    let key_limit = if pair.lease == 0 { KEY_LIMIT } else { LEASED_KEY_LIMIT };
+    let reason = match (pair.key.len(), pair.value.len()) {
+        _ if pair.key.starts_with(b"\xff") => r"begins with \xff, which is reserved".to_owned(),
+        (bytes, _) if bytes > key_limit => {
+            format!("has {bytes} bytes, but the limit is {key_limit}")
+        }
+        (_, bytes) if bytes > LARGE_VALUE_LIMIT => {
+            format!("has a value of {bytes} bytes, but the limit is {LARGE_VALUE_LIMIT}")
+        }
+        _ => return Ok(()),
+    };
+    let shown = Key(pair.key.slice(..pair.key.len().min(SHOWN_KEY_BYTES)));
+    Err(format!("the key '{shown}' {reason}"))
+}
+
+#[derive(Clone, Copy)]
+struct Outcome {
+    /// The cluster's first revision that is not compacted.
+    version: Version,
+    /// True if clients have written to etcd since the imported revision.
+    is_outdated: bool,
+}
+
+fn copy(source: &mut Source, target: &Target<'_>, survey: &Survey) -> Result<Outcome, Refused> {
+    let mut progress = Progress::new(true);
+    let (mut keys, mut bytes, mut totals) = (Vec::new(), 0, Totals::default());
+    source.scan(survey.revision, true, |pair, percent| {
+        count(&mut totals, &pair);
+        bytes += pair.key.len() + pair.value.len();
+        keys.push(ImportedKey {
+            key: Key(pair.key),
+            value: Value(pair.value),
+            created: version(pair.create_revision),
+            changed: version(pair.mod_revision),
+            count: pair.version.unsigned_abs(),
+            lease: pair.lease,
+        });
+        if keys.len() == BATCH_LIMIT || bytes >= BATCH_BYTES {
+            target.write(std::mem::take(&mut keys), Vec::new())?;
+            bytes = 0;
+            progress.show(Some(percent), || format!("imported {totals}"));
+        }
+        Ok(())
+    })?;
+    target.write(keys, Vec::new())?;
+    // This may take long, so it precedes the leases, whose time runs from their commit on.
+    let is_outdated = has_changed(source, survey)?;
+    for ids in Vec::from_iter(survey.leases.iter().copied()).chunks(BATCH_LEASES) {
+        let leases = ids.iter().map(|id| read_lease(source, *id));
+        target.write(Vec::new(), leases.collect::<Result<_, _>>()?)?;
+    }
+    Ok(Outcome { version: target.finish(source.revision()?)?, is_outdated })
+}
+
+/// A lease that has ended since the imported revision gets the shortest TTL, so that its keys go as they did in etcd.
+fn read_lease(source: &mut Source, id: i64) -> Result<ImportedLease, Refused> {
+    let lease = source.lease(id)?;
+    let seconds = |number| u64::try_from(number).ok().and_then(Ttl::new).unwrap_or(Ttl::SHORTEST);
+    // etcd rounds the remaining time down, and a lease must not expire early.
+    let remaining = lease.ttl.saturating_add(1).min(lease.granted_ttl);
+    Ok(ImportedLease { id, ttl: seconds(lease.granted_ttl), remaining: seconds(remaining) })
+}
+
+/// Returns true if a key has been written since the survey, or one without a lease has been deleted. etcd's revision
+/// alone does not show that, because expiry raises it too.
+fn has_changed(source: &mut Source, survey: &Survey) -> Result<bool, Refused> {
+    let latest = source.revision()?;
+    if latest == survey.revision {
+        return Ok(false);
+    }
+    let (mut is_written, mut keys_without_lease) = (false, 0);
+    source.scan(latest, false, |pair, _| {
+        is_written |= pair.mod_revision > survey.revision;
+        keys_without_lease += u64::from(pair.lease == 0);
+        Ok(())
+    })?;
+    Ok(is_written || keys_without_lease != survey.keys_without_lease)
+}
+
+fn report(args: &ImportArgs, survey: &Survey, outcome: Option<Outcome>) {
+    let (Survey { revision, totals, .. }, leases) = (survey, survey.leases.len() as u64);
+    let is_outdated = outcome.is_some_and(|it| it.is_outdated);
+    if is_outdated {
+        eprintln!(
+            "plinth: warning: clients wrote to etcd after revision {revision}, and the cluster lacks those writes; \
+             stop the clients before the final import"
+        );
+    }
+    if args.common.ask.json {
+        return say(&json!({
+            "keys": totals.keys,
+            "bytes": totals.bytes,
+            "leases": leases,
+            "revision": version(*revision),
+            "version": outcome.map(|it| it.version),
+            "outdated": is_outdated,
+            "dry_run": args.dry_run,
+        }));
+    }
+    let contents = format!("{totals} and {} at revision {revision}", counted(leases, "lease"));
+    say(&match outcome {
+        Some(it) => format!("imported {contents}; new revisions are above {}", it.version),
+        None => format!("would import {contents}"),
+    });
+}
+
+const fn version(revision: i64) -> Version {
+    Version(revision.unsigned_abs())
+}
+
+/// One import into the cluster.
+struct Target<'a> {
+    pool: GatewayPool<'a>,
+    id: String,
+}
+
+impl Target<'_> {
+    fn begin(&self, revision: i64, dry_run: bool) -> Result<(), Refused> {
+        let request = BeginImport { id: self.id.clone(), revision: version(revision), dry_run };
+        self.send("/v1/import", &request).map(drop)
+    }
+
+    fn write(&self, keys: Vec<ImportedKey>, leases: Vec<ImportedLease>) -> Result<(), Refused> {
+        self.send("/v1/import/batch", &ImportBatch { id: self.id.clone(), keys, leases }).map(drop)
+    }
+
+    fn finish(&self, revision: i64) -> Result<Version, Refused> {
+        let request = FinishImport { id: self.id.clone(), revision: version(revision) };
+        self.send("/v1/import/finish", &request)
+    }
+
+    fn send(&self, path: &str, request: &impl Serialize) -> Result<Version, Refused> {
+        Ok(self.pool.send(path, &Sent::Named(&json!(request)))?.read::<ImportStep>()?.version)
+    }
+}

@@ -1,0 +1,234 @@
+//! Stores the keys of an etcd with their own revisions and leases.
+//!
+//! Such rows are restored rather than written: they have no history, so watchers and backups do not see them. They are
+//! therefore accepted only between the beginning of an import, which needs an empty cluster, and its end. One row
+//! records that state. Every commit of an import conflicts with it, so a delayed batch cannot overwrite later writes.
+
+use std::time::Duration;
+
+use plinth_api::ErrorCode;
+use plinth_api::import::{BATCH_LIMIT, ImportedKey, ImportedLease, REVISION_LIMIT};
+use plinth_client::{LEASED_KEY_LIMIT, Lease, RawCommit};
+use plinth_service::Failure;
+use plinth_system_config::{Feature, Permission};
+use plinth_types::{COMPACTED_KEY, Key, KeyRange, Mutation, Row, Value, Version};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use super::engine::{Engine, Scoped};
+use super::etcd::stored_lease_id;
+use crate::request::{failed, invalid};
+
+const STATE_KEY: &[u8] = b"\xff/etcd/import";
+const ID_LIMIT: usize = 64;
+/// The revisions that etcd may still reach after the import without meeting the cluster's.
+const REVISION_MARGIN: u64 = 10_000_000;
+const VERSION_POLL: Duration = Duration::from_millis(50);
+
+/// The latest import.
+#[derive(Debug, Serialize, Deserialize)]
+struct State {
+    id: String,
+    /// No imported key is newer.
+    revision: Version,
+    is_finished: bool,
+}
+
+/// Returns the version that the cluster must exceed to continue an etcd at `revision`.
+pub(crate) fn version_floor(revision: Version) -> Result<Version, Failure> {
+    let limit = REVISION_LIMIT.minus(REVISION_MARGIN);
+    if revision > limit {
+        return Err(invalid("revision", format!("must be at most {limit}, but is {revision}")));
+    }
+    Ok(revision.plus(REVISION_MARGIN))
+}
+
+fn refused(detail: &str) -> Failure {
+    Failure::new(ErrorCode::Unsatisfiable, detail)
+}
+
+impl Scoped<'_> {
+    /// Returns the steps of the import with this name. The routes admit only administrators.
+    pub(crate) async fn importer<'a>(&'a self, id: &'a str) -> Result<Importer<'a>, Failure> {
+        if !(1..=ID_LIMIT).contains(&id.len()) {
+            return Err(invalid("id", format!("must have 1 to {ID_LIMIT} bytes")));
+        }
+        self.principal.may(Permission::Write, &KeyRange::user_keys())?;
+        let importer = Importer { engine: self.engine, id };
+        // A version is returned only once the topology is known.
+        importer.version().await?;
+        let database = &self.engine.database;
+        database.require(Feature::RowFields).map_err(failed)?;
+        if database.topology().is_some_and(|now| now.backups().continuous.is_some()) {
+            return Err(refused(
+                "the continuous backup would miss the imported keys; run `plinth backup stop`, and start it again \
+                 after the import",
+            ));
+        }
+        Ok(importer)
+    }
+}
+
+/// The steps of one import. Each returns the cluster's version, and may be repeated.
+pub(crate) struct Importer<'a> {
+    engine: &'a Engine,
+    id: &'a str,
+}
+
+impl Importer<'_> {
+    pub(crate) async fn version(&self) -> Result<Version, Failure> {
+        self.engine.database.read_version(self.engine.deadline).await.map_err(failed)
+    }
+
+    /// Waits for the recovery that raises the cluster's version above `floor`.
+    pub(crate) async fn wait_for_version(&self, floor: Version) -> Result<(), Failure> {
+        let began = Instant::now();
+        while self.version().await? <= floor {
+            if began.elapsed() > self.engine.deadline {
+                let detail = format!("the cluster's version is not yet above {floor}; retry");
+                return Err(Failure::new(ErrorCode::NotReady, detail));
+            }
+            sleep(VERSION_POLL).await;
+        }
+        Ok(())
+    }
+
+    /// Fails if the cluster has keys.
+    pub(crate) async fn check_empty(&self) -> Result<Version, Failure> {
+        let (version, mut rest) = (self.version().await?, Some(KeyRange::user_keys()));
+        while let Some(range) = rest {
+            let page = self.engine.database.scan(&range, version, 1, self.engine.deadline).await;
+            let page = page.map_err(failed)?;
+            if !page.rows.is_empty() {
+                return Err(refused(match self.state(version).await? {
+                    Some(State { is_finished: false, .. }) => {
+                        "the cluster has keys, and an earlier import has not finished; if they are only that import's, \
+                         remove them with `plinth delete --prefix ''`"
+                    }
+                    _ => "the cluster already has keys; import etcd into an empty cluster",
+                }));
+            }
+            rest = page.rest;
+        }
+        Ok(version)
+    }
+
+    /// Begins the import. The cluster's version must be above `revision` already.
+    pub(crate) async fn begin(&self, revision: Version) -> Result<Version, Failure> {
+        let version = self.check_empty().await?;
+        // Otherwise a later write could give a key a lower revision than it has.
+        debug_assert!(version > revision, "version {version} is not above revision {revision}");
+        let mut commit = RawCommit::default();
+        commit.reads.push(KeyRange::user_keys());
+        self.commit(
+            version,
+            commit,
+            &State { id: self.id.to_owned(), revision, is_finished: false },
+        )
+        .await
+    }
+
+    pub(crate) async fn write(
+        &self,
+        keys: &[ImportedKey],
+        leases: &[ImportedLease],
+    ) -> Result<Version, Failure> {
+        if keys.len() + leases.len() > BATCH_LIMIT {
+            let detail = format!("a batch has at most {BATCH_LIMIT} keys and leases");
+            return Err(Failure::new(ErrorCode::LimitExceeded, detail));
+        }
+        let version = self.version().await?;
+        let state = self.own_state(version).await?;
+        if state.is_finished {
+            return Err(refused("the import has finished, and takes no more batches"));
+        }
+        let mut commit = RawCommit::default();
+        for key in keys {
+            commit.restore_row(key.key.clone(), row(key, state.revision)?);
+        }
+        // etcd's leases have no owner, so whoever held one can go on renewing it.
+        let ids = leases.iter().map(|lease| stored_lease_id(None, lease.id));
+        let records: Vec<Key> = ids.clone().map(Lease::record_key).collect();
+        let stored =
+            self.engine.database.get_many_raw(&records, version, self.engine.deadline).await;
+        for ((id, lease), stored) in ids.zip(leases).zip(stored.map_err(failed)?) {
+            // A repeated batch finds its leases granted.
+            if stored.is_none() {
+                commit.grant_lease(id, lease.ttl);
+            }
+        }
+        commit.reads.extend(records.iter().map(KeyRange::single));
+        let version = self.commit(version, commit, &state).await?;
+        if !leases.is_empty() {
+            self.engine.expiry.granted();
+        }
+        Ok(version)
+    }
+
+    /// Fails unless this is the latest import.
+    pub(crate) async fn check_latest(&self) -> Result<(), Failure> {
+        self.own_state(self.version().await?).await.map(drop)
+    }
+
+    /// Ends the import, and compacts all earlier revisions: the cluster has neither etcd's history nor the import's.
+    pub(crate) async fn finish(&self) -> Result<Version, Failure> {
+        let version = self.version().await?;
+        let state = self.own_state(version).await?;
+        if state.is_finished {
+            return Ok(version);
+        }
+        let (mut commit, key) = (RawCommit::default(), Key::from_static(COMPACTED_KEY));
+        commit.reads.push(KeyRange::single(&key));
+        commit.mutations.push(Mutation::Set { key, value: version.to_value() });
+        self.commit(version, commit, &State { is_finished: true, ..state }).await
+    }
+
+    async fn state(&self, version: Version) -> Result<Option<State>, Failure> {
+        let key = Key::from_static(STATE_KEY);
+        let stored = self.engine.database.get_raw(&key, version, self.engine.deadline).await;
+        Ok(stored.map_err(failed)?.and_then(|value| serde_json::from_slice(value.as_bytes()).ok()))
+    }
+
+    async fn own_state(&self, version: Version) -> Result<State, Failure> {
+        let state = self.state(version).await?.filter(|state| state.id == self.id);
+        state.ok_or_else(|| refused("this import has not begun, or another has begun since"))
+    }
+
+    /// Commits together with the state, which must have been read at `version`.
+    async fn commit(
+        &self,
+        version: Version,
+        mut commit: RawCommit,
+        state: &State,
+    ) -> Result<Version, Failure> {
+        let key = Key::from_static(STATE_KEY);
+        commit.reads.push(KeyRange::single(&key));
+        let value = Value::from(serde_json::json!(state).to_string().into_bytes());
+        commit.mutations.push(Mutation::Set { key, value });
+        self.engine
+            .database
+            .commit_rows(version, commit, self.engine.deadline)
+            .await
+            .map_err(failed)
+    }
+}
+
+/// Checks what the commit proxy does not: it admits some system keys, and takes a restored header as it is.
+fn row(imported: &ImportedKey, revision: Version) -> Result<Row, Failure> {
+    let ImportedKey { key, value, created, changed, count, lease } = imported.clone();
+    let is_ordered = Version::ZERO < created && created <= changed && changed <= revision;
+    let refuse = |problem: &str| Err(invalid("keys", format!("the key '{key}' {problem}")));
+    if key.is_system() {
+        return refuse(r"begins with \xff, which is reserved");
+    }
+    if !is_ordered || !(1..=REVISION_LIMIT.0).contains(&count) {
+        return refuse(&format!(
+            "needs 0 < created <= changed <= {revision}, and a positive count"
+        ));
+    }
+    let lease = (lease != 0).then(|| stored_lease_id(None, lease));
+    if lease.is_some() && key.0.len() > LEASED_KEY_LIMIT {
+        return refuse(&format!("has a lease and more than {LEASED_KEY_LIMIT} bytes"));
+    }
+    Ok(Row { created: Some(created), count, lease, ..Row::new(value, Some(changed)) })
+}
