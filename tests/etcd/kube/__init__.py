@@ -1,0 +1,1 @@
+"""Trials of a real Kubernetes control plane on Plinth."""

@@ -1,0 +1,101 @@
+"""kube-apiserver and kube-controller-manager, and requests to them."""
+
+import contextlib
+import http.client
+import json
+import secrets
+import ssl
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlencode
+
+from .processes import check, eventually, running
+
+PORT = 6443
+# Objects without their contents. The API server still reads them whole.
+METADATA = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"
+
+
+class ControlPlane:
+    """One Kubernetes cluster without nodes. Its keys and certificates outlast restarts of its servers."""
+
+    def __init__(self, programs: Path, work: Path) -> None:
+        self.programs, self.work, self.token = programs, work, secrets.token_hex(16)
+        self.key, self.certificate = work / "service-accounts.key", work / "certificates/apiserver.crt"
+        subprocess.run(["openssl", "genrsa", "-out", self.key, "2048"], check=True, capture_output=True)
+        (work / "tokens.csv").write_text(f"{self.token},admin,1,system:masters\n")
+
+    @contextlib.contextmanager
+    def api_server(self, endpoints: list[str], *flags: str) -> Iterator[None]:
+        command: list[str | Path] = [
+            self.programs / "kube-apiserver",
+            f"--etcd-servers={','.join(endpoints)}",
+            "--bind-address=127.0.0.1",
+            "--advertise-address=127.0.0.1",
+            f"--secure-port={PORT}",
+            "--endpoint-reconciler-type=none",
+            f"--cert-dir={self.certificate.parent}",
+            f"--token-auth-file={self.work}/tokens.csv",
+            f"--service-account-key-file={self.key}",
+            f"--service-account-signing-key-file={self.key}",
+            "--service-account-issuer=https://127.0.0.1",
+            "--service-cluster-ip-range=10.0.0.0/24",
+        ]
+        with running([*command, *flags], self.work / "kube-apiserver.log") as process:
+            eventually("kube-apiserver starts", lambda: process.poll() is not None or self.status("/readyz") == 200)
+            check(process.poll() is None, "kube-apiserver starts", f"exit status {process.returncode}")
+            yield
+
+    @contextlib.contextmanager
+    def controllers(self) -> Iterator[None]:
+        cluster = {"server": f"https://127.0.0.1:{PORT}", "certificate-authority": str(self.certificate)}
+        configuration = {
+            "clusters": [{"name": "trial", "cluster": cluster}],
+            "users": [{"name": "admin", "user": {"token": self.token}}],
+            "contexts": [{"name": "trial", "context": {"cluster": "trial", "user": "admin"}}],
+            "current-context": "trial",
+        }
+        (self.work / "kubeconfig").write_text(json.dumps(configuration))
+        command: list[str | Path] = [
+            self.programs / "kube-controller-manager",
+            f"--kubeconfig={self.work}/kubeconfig",
+            f"--service-account-private-key-file={self.key}",
+            f"--flex-volume-plugin-dir={self.work}/volume-plugins",
+            "--secure-port=0",
+        ]
+        with running(command, self.work / "kube-controller-manager.log"):
+            yield
+
+    def open(
+        self, method: str, path: str, body: Any = None, accept: str = "application/json", **query: Any
+    ) -> http.client.HTTPResponse:
+        trust = ssl.create_default_context(cafile=self.certificate)
+        connection = http.client.HTTPSConnection("127.0.0.1", PORT, timeout=120, context=trust)
+        kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
+        headers = {"Authorization": f"Bearer {self.token}", "Content-Type": kind, "Accept": accept}
+        connection.request(method, f"{path}?{urlencode(query)}", body and json.dumps(body), headers)
+        return connection.getresponse()
+
+    def status(self, path: str) -> int:
+        with self.open("GET", path) as response:
+            return response.status
+
+    def call(self, method: str, path: str, body: Any = None, **options: Any) -> Any:
+        with self.open(method, path, body, **options) as response:
+            text = response.read()
+            check(response.status < 300, f"{method} {path} succeeds", (response.status, text))
+            return json.loads(text)
+
+    def items(self, path: str) -> list[Any]:
+        return list(self.call("GET", path)["items"])
+
+    def pages(self, path: str, limit: int) -> Iterator[Any]:
+        """Yields the pages of one list, with only the objects' metadata."""
+        token = ""
+        while True:
+            page = self.call("GET", path, accept=METADATA, limit=limit, **{"continue": token})
+            yield page
+            if not (token := page["metadata"].get("continue")):
+                return
