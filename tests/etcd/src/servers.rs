@@ -1,0 +1,108 @@
+//! The two servers of etcd's API. Dropping one ends its processes and removes its data.
+
+use std::fs::File;
+use std::net::{Ipv4Addr, TcpStream};
+use std::process::{Child, Command, Stdio};
+
+use anyhow::ensure;
+use plinth_test_processes::cluster::{coordinator_ports, free_port};
+use plinth_test_processes::{Cluster, eventually, executable};
+use tempfile::TempDir;
+
+use crate::Program;
+use crate::command::tool;
+
+/// A cluster whose gateways serve etcd's API.
+pub struct Plinth {
+    /// The cluster.
+    pub cluster: Cluster,
+    /// The `plinth` command, as the cluster's administrator.
+    pub cli: Program,
+    port: u16,
+    _directory: TempDir,
+}
+
+impl Plinth {
+    /// Starts one node in one process.
+    ///
+    /// # Errors
+    /// The cluster does not become ready.
+    pub fn dev() -> anyhow::Result<Plinth> {
+        Plinth::start(&["dev", "--nodes", "1"])
+    }
+
+    /// Runs `plinth dev` or `plinth up`, with flags.
+    ///
+    /// # Errors
+    /// The cluster does not become ready.
+    pub fn start(arguments: &[&str]) -> anyhow::Result<Plinth> {
+        let directory = tempfile::tempdir()?;
+        let port = coordinator_ports(1)?[0];
+        let mut command = Command::new(executable()?);
+        command.args(arguments).args(["--json", "--data-dir"]).arg(directory.path());
+        command.args(["--gateway-port", &free_port()?.to_string()]);
+        command.args(["--etcd-port", &port.to_string()]);
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let cluster = Cluster::run(command, directory.path())?;
+        let file = |name| directory.path().join(name).display().to_string();
+        let flags = ["--url", cluster.gateway()?, "--admin-token-file", &file("admin-token")];
+        let mut cli = Program::new(executable()?).with(&flags);
+        if cluster.gateway()?.starts_with("https://") {
+            cli = cli.with(&["--ca", &file("tls/ca.pem")]);
+        }
+        Ok(Plinth { cluster, cli, port, _directory: directory })
+    }
+
+    /// Returns the plaintext URL of etcd's API on the first node.
+    #[must_use]
+    pub fn url(&self) -> String {
+        format!("http://127.0.0.1:{}", self.port)
+    }
+}
+
+/// A real etcd with one member.
+pub struct Etcd {
+    /// The client URL.
+    pub url: String,
+    process: Child,
+    _directory: TempDir,
+}
+
+impl Etcd {
+    /// Starts etcd with further flags. Its URL has TLS if these name a certificate. It answers the first request when
+    /// it is ready.
+    ///
+    /// # Errors
+    /// It is not installed, or does not start.
+    pub fn start(flags: &[&str]) -> anyhow::Result<Etcd> {
+        let directory = tempfile::tempdir()?;
+        let port = coordinator_ports(1)?[0];
+        let scheme = if flags.contains(&"--cert-file") { "https" } else { "http" };
+        let (url, log) = (format!("{scheme}://127.0.0.1:{port}"), directory.path().join("log"));
+        let process = Command::new(tool("etcd")?)
+            .arg("--data-dir")
+            .arg(directory.path().join("data"))
+            .args(["--listen-client-urls", &url, "--advertise-client-urls", &url])
+            .args(["--listen-peer-urls", "http://127.0.0.1:0", "--unsafe-no-fsync"])
+            // The shortest lease lasts one and a half election timeouts.
+            .args(["--heartbeat-interval=20", "--election-timeout=200", "--bcrypt-cost=4"])
+            .args(flags)
+            .stdin(Stdio::null())
+            .stderr(File::create(&log)?)
+            .spawn()?;
+        let etcd = Etcd { url, process, _directory: directory };
+        eventually("etcd listens", || {
+            let is_listening = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_ok();
+            ensure!(is_listening, "{}", std::fs::read_to_string(&log)?);
+            Ok(())
+        })?;
+        Ok(etcd)
+    }
+}
+
+impl Drop for Etcd {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}

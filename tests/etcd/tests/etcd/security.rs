@@ -1,0 +1,136 @@
+//! Users and their grants, by password and by certificate.
+
+use etcd_client::{
+    Client, Compare, CompareOp, ConnectOptions, DeleteOptions, GetOptions, LockOptions, Txn, TxnOp,
+    WatchOptions,
+};
+use plinth_test_etcd::{Certificates, Plinth, etcdctl};
+use plinth_test_processes::eventually;
+use tonic::Code;
+
+use crate::Outcome;
+use crate::cases::{Session, assert_refused, block_on, events, next, refusal};
+
+const DENIED: &str = "permission denied";
+const NO_USER: &str = "user name is empty";
+const WRONG_PASSWORD: &str = "authentication failed, invalid user ID or password";
+
+/// Adds a user who may do everything below `NAME/`. Returns the token.
+fn add_user(plinth: &Plinth, name: &str) -> anyhow::Result<String> {
+    let [read, write, watch] = ["read", "write", "watch"].map(|it| format!("--{it}={name}/"));
+    plinth.cli.run(&["users", "add", name, &read, &write, &watch])
+}
+
+async fn connect(url: &str, name: &str, password: &str) -> Result<Session, etcd_client::Error> {
+    let options = ConnectOptions::new().with_user(name, password);
+    let client = Client::connect([url], Some(options)).await?;
+    Ok(Session { client, url: url.to_owned(), prefix: format!("{name}/") })
+}
+
+#[test]
+fn users_are_confined_to_their_grants() -> Outcome {
+    let plinth = Plinth::dev()?;
+    let (ann, bob) = (add_user(&plinth, "ann")?, add_user(&plinth, "bob")?);
+    let url = plinth.url();
+    // The gateway learns of a user shortly after the change is acknowledged.
+    let as_bob = etcdctl(&url)?.with(&["--user", "bob", "--password", &bob]);
+    eventually("bob is known", || as_bob.run(&["put", "bob/secret", "1"]))?;
+    block_on(async {
+        let mut anonymous = Session::connect(&url, "").await?;
+        assert_refused(anonymous.client.get("ann/a", None).await, Code::InvalidArgument, NO_USER);
+        for password in ["wrong", &bob] {
+            let login = connect(&url, "ann", password).await.map(drop);
+            assert_refused(login, Code::InvalidArgument, WRONG_PASSWORD);
+        }
+        let (ann, bob) = (connect(&url, "ann", &ann).await?, connect(&url, "bob", &bob).await?);
+        keys_of_others_are_refused(ann.clone()).await?;
+        leases_of_others_are_invisible(&ann, &bob).await?;
+
+        let mut stream = ann.watch(WatchOptions::new()).await?;
+        ann.put("a", "1").await?;
+        assert_eq!(ann.show_events(&events(&mut stream, 1).await?), "a=1");
+        tokio::task::spawn_blocking({
+            let cli = plinth.cli.clone();
+            move || cli.run(&["users", "remove", "ann"])
+        })
+        .await??;
+        let end = stream.message().await;
+        assert!(
+            end.as_ref().map_or(true, |it| it.as_ref().is_some_and(|it| it.canceled())),
+            "{end:?}"
+        );
+        assert_refused(
+            ann.client.kv_client().get("ann/a", None).await,
+            Code::Unauthenticated,
+            "invalid auth token",
+        );
+        Ok(())
+    })
+}
+
+async fn keys_of_others_are_refused(ann: Session) -> Outcome {
+    let (lease, written) = (ann.grant(600).await?, ann.put("a", "0").await?);
+    let mut client = ann.client;
+    let is_guessed = [Compare::value("bob/secret", CompareOp::Equal, "1")];
+    // A branch that is not taken needs its grants too.
+    let hidden =
+        Txn::new().or_else([TxnOp::txn(Txn::new().and_then([TxnOp::delete("bob/secret", None)]))]);
+    for refusal in [
+        refusal(client.get("bob/secret", None).await),
+        refusal(
+            client.get("ann/", Some(GetOptions::new().with_from_key().with_count_only())).await,
+        ),
+        refusal(client.put("bob/secret", "2", None).await),
+        refusal(client.delete("", Some(DeleteOptions::new().with_all_keys())).await),
+        refusal(client.txn(Txn::new().when(is_guessed)).await),
+        refusal(client.txn(hidden).await),
+        refusal(client.compact(written, None).await),
+    ] {
+        assert_eq!(refusal, (Code::PermissionDenied, format!("etcdserver: {DENIED}")));
+    }
+    let lock = client.lock("bob/lock", Some(LockOptions::new().with_lease(lease))).await;
+    assert!(refusal(lock).1.contains(DENIED));
+    assert!(refusal(client.leader("bob/election").await).1.contains(DENIED));
+    let watch = next(&mut client.watch("bob/secret", None).await?).await?;
+    assert!(watch.canceled() && watch.cancel_reason().contains(DENIED), "{watch:?}");
+    Ok(())
+}
+
+async fn leases_of_others_are_invisible(ann: &Session, bob: &Session) -> Outcome {
+    let lease = bob.grant(600).await?;
+    bob.put_leased("leased", "1", lease).await?;
+    let mut leases = ann.client.lease_client();
+    assert_refused(leases.revoke(lease).await, Code::NotFound, "requested lease not found");
+    assert_eq!(leases.time_to_live(lease, None).await?.ttl(), -1);
+    assert!(leases.leases().await?.leases().iter().all(|it| it.id() != lease));
+    assert_eq!(bob.list(GetOptions::new()).await?.0, "leased=1 secret=1");
+    Ok(())
+}
+
+#[test]
+fn a_client_certificate_names_a_user() -> Outcome {
+    let (trusted, untrusted) = (Certificates::new()?, Certificates::new()?);
+    let flags = ["--one-process", "--tls", "--etcd-client-ca", &trusted.authority()];
+    let plinth = Plinth::start(&[&["up", "--nodes", "1"], &flags[..]].concat())?;
+    let token = add_user(&plinth, "kube")?;
+    let authority = plinth.cluster.directory().join("tls/ca.pem").display().to_string();
+    let anonymous =
+        etcdctl(&plinth.url().replace("http", "https"))?.with(&["--cacert", &authority]);
+    let with = |(certificate, key): (String, String)| {
+        anonymous.with(&["--cert", &certificate, "--key", &key])
+    };
+
+    let kube = with(trusted.issue("kube")?);
+    eventually("kube is known", || kube.run(&["put", "kube/a", "1"]))?;
+    kube.fails(&["get", "elsewhere"], DENIED)?;
+    with(trusted.issue("stranger")?).fails(&["get", "kube/a"], DENIED)?;
+    anonymous.fails(&["get", "kube/a"], NO_USER)?;
+    let by_password = anonymous.with(&["--user", "kube", "--password", &token]);
+    assert_eq!(by_password.run(&["get", "kube/a"])?, "kube/a\n1");
+
+    // The Go client retries a refused handshake until its timeout.
+    let impostor = with(untrusted.issue("kube")?).with(&["--command-timeout=1s"]);
+    impostor.fails(&["put", "kube/a", "2"], "tls: ")?;
+    assert_eq!(plinth.cli.run(&["get", "kube/a"])?, "1");
+    Ok(())
+}
