@@ -8,7 +8,7 @@
 //! | `input`, `output` | turn bodies into messages and back; nothing else depends on gRPC or JSON |
 //! | `kv`, `lease`, `watch`, `lock`, `election`, `cluster`, `auth` | the handlers |
 //! | `call` | a handler's view of its call; the only way to data |
-//! | `server` | the state that all calls share |
+//! | `server`, `unsent` | the state that all calls share |
 
 mod auth;
 mod call;
@@ -23,6 +23,7 @@ mod lock;
 mod methods;
 mod output;
 mod server;
+mod unsent;
 mod watch;
 
 use call::{Call, Effect, Requests, Responses};

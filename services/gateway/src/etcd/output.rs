@@ -1,9 +1,8 @@
-//! Turns messages and errors into HTTP responses, and bounds the memory of those that clients have not read.
+//! Turns messages and errors into HTTP responses.
 
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -11,19 +10,10 @@ use futures::stream::BoxStream;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use http_body::{Frame, SizeHint};
 use plinth_etcd::{Encoding, Message, Status};
-use plinth_service::HeldBytes;
 use serde_json::json;
-use tokio::sync::oneshot;
-use tokio::time::timeout;
 
+use super::unsent::UNCOUNTED_BYTES;
 use super::{Call, Error, Responses};
-
-/// A message up to this size is not counted. The number of calls bounds such messages.
-const UNCOUNTED_BYTES: usize = 8 << 10;
-/// The time in which a client must read a counted message, plus one second for each MiB of it.
-const READ_TIME: Duration = Duration::from_secs(30);
-/// How long a message waits for memory. Clients that do not read are disconnected before that.
-const MEMORY_WAIT: Duration = Duration::from_secs(45);
 
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 /// Carries Plinth's explanation of an error whose text etcd has fixed.
@@ -67,19 +57,6 @@ impl Output {
     }
 }
 
-/// An encoded message that holds its part of the budget until the connection has written its last byte.
-struct Unsent {
-    bytes: Vec<u8>,
-    _memory: HeldBytes,
-    _is_pending: oneshot::Sender<()>,
-}
-
-impl AsRef<[u8]> for Unsent {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
-
 async fn encode(
     call: &Call,
     encoding: Encoding,
@@ -88,29 +65,15 @@ async fn encode(
 ) -> Result<Bytes, Error> {
     let _reservations = call.take_reservations();
     let size = message.encoded_len() * if encoding == Encoding::Json { 2 } else { 1 };
-    let mut memory = None;
-    if size > UNCOUNTED_BYTES {
-        // The call may have committed, so the error must not suggest otherwise.
-        memory = Some(
-            Box::pin(call.server().unsent.hold(size, MEMORY_WAIT)).await.ok_or(Status::TIMEOUT)?,
-        );
+    let encode =
+        || if is_streamed { encoding.encode_streamed(&message) } else { encoding.encode(&message) };
+    if size <= UNCOUNTED_BYTES {
+        return Ok(encode().into());
     }
-    let bytes =
-        if is_streamed { encoding.encode_streamed(&message) } else { encoding.encode(&message) };
-    let Some(memory) = memory else { return Ok(bytes.into()) };
-
-    // An HTTP/2 client can stall one stream by flow control while its socket stays healthy. hyper then keeps the
-    // message and polls nothing of ours, so only closing the connection frees the memory.
-    let (is_pending, is_sent) = oneshot::channel();
-    let (abort, from) = (call.peer().abort.clone(), call.peer().address);
-    let limit = READ_TIME + Duration::from_secs(bytes.len() as u64 >> 20);
-    drop(call.context().scope().spawn("timing an etcd response", async move {
-        if timeout(limit, is_sent).await.is_err() && !abort.is_cancelled() {
-            tracing::warn!(%from, "closing the connection of an etcd client that does not read its responses");
-            abort.cancel();
-        }
-    }));
-    Ok(Bytes::from_owner(Unsent { bytes, _memory: memory, _is_pending: is_pending }))
+    let (peer, unsent) = (call.peer(), &call.server().unsent);
+    // The call may have committed, so the error must not suggest otherwise.
+    let memory = unsent.reserve(size).await.ok_or(Status::TIMEOUT)?;
+    Ok(unsent.track(encode(), memory, peer.address, peer.abort.clone()))
 }
 
 /// The body of a response.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_etcd::{Code, Status};
-use plinth_service::{ByteBudget, SharedShell};
+use plinth_service::SharedShell;
 use plinth_system_config::Feature;
 use plinth_types::ServiceRef;
 use sha2::{Digest as _, Sha256};
@@ -13,6 +13,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use super::unsent::UnsentBudget;
 use crate::cluster::EtcdMembers;
 use crate::config::EtcdPort;
 use crate::routes::state::Gateway;
@@ -35,8 +36,7 @@ pub(super) struct Server {
     pub(super) calls: Arc<Semaphore>,
     /// Permits for streams, and for calls that wait for a lock or an election.
     pub(super) streams: Arc<Semaphore>,
-    /// Bounds the encoded responses that clients have not read yet.
-    pub(super) unsent: ByteBudget,
+    pub(super) unsent: UnsentBudget,
     pub(super) stopping: CancellationToken,
     is_cut_off: watch::Sender<bool>,
 }
@@ -67,7 +67,7 @@ impl Server {
             members: EtcdMembers::default(),
             calls: Arc::new(Semaphore::new(2 * config.requests)),
             streams: Arc::new(Semaphore::new(STREAMS_PER_WATCH * config.watches)),
-            unsent: ByteBudget::new(config.answer_bytes),
+            unsent: UnsentBudget::new(context.scope().clone(), config.answer_bytes),
             stopping: CancellationToken::new(),
             is_cut_off: watch::Sender::new(false),
             gateway,

@@ -231,8 +231,13 @@ async fn a_client_that_does_not_read_is_disconnected_and_frees_its_memory() {
     let (stalled, other, began) = (gateway.client().await, gateway.client().await, Instant::now());
     let unread = stalled.send(MEMBER_LIST, &[], EMPTY_MESSAGE, false).await;
     assert_eq!(other.call(MEMBER_LIST).await.0, Code::Ok);
-    assert_eq!(began.elapsed().as_secs(), 30);
+    assert_eq!(began.elapsed().as_secs(), 2, "the memory was needed");
     assert!(unread.collect().await.is_err());
+    for (pause, is_served) in [(29, true), (31, false)] {
+        let unread = other.send(MEMBER_LIST, &[], EMPTY_MESSAGE, false).await;
+        sleep(Duration::from_secs(pause)).await;
+        assert_eq!(unread.collect().await.is_ok(), is_served, "after {pause} s");
+    }
 }
 
 #[tokio::test(start_paused = true)]
