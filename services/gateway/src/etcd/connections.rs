@@ -15,6 +15,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::authority::LenientAuthority;
 use super::dispatch::Dispatcher;
 use super::server::{Peer, Server};
 use crate::config::{EtcdPort, Handshake};
@@ -151,7 +152,8 @@ impl EtcdService {
                 async move { Ok::<_, Infallible>(service.dispatcher.respond(peer, request).await) },
             )
         });
-        let stream = TokioIo::new(WriteTimeout::new(stream, PATIENCE));
+        let stream =
+            TokioIo::new(LenientAuthority::new(Box::new(WriteTimeout::new(stream, PATIENCE))));
         let mut connection = std::pin::pin!(self.http.serve_connection(stream, respond));
         // hyper waits forever for the first bytes, by which it recognizes the protocol.
         let stays_unused = || async {

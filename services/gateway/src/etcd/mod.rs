@@ -2,7 +2,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `connections` | accepts connections, and speaks HTTP/1 or HTTP/2 on each |
+//! | `connections`, `authority` | accept connections, and speak HTTP/1 or HTTP/2 on each |
 //! | `dispatch` | finds a request's method, and runs it with its limits, metrics and trace |
 //! | `methods` | the table of methods |
 //! | `input`, `output` | turn bodies into messages and back; nothing else depends on gRPC or JSON |
@@ -11,6 +11,7 @@
 //! | `server`, `unsent` | the state that all calls share |
 
 mod auth;
+mod authority;
 mod call;
 mod cluster;
 mod connections;

@@ -60,6 +60,11 @@ impl From<Failure> for EtcdError {
             ErrorCode::HistoryGone => Status::COMPACTED,
             ErrorCode::FutureVersion => Status::FUTURE_REVISION,
             ErrorCode::LimitExceeded if failure.0.facts.contains_key("quota") => Status::NO_SPACE,
+            ErrorCode::LimitExceeded
+                if failure.0.facts.get("field").is_some_and(|it| it == "response") =>
+            {
+                with_detail(Code::ResourceExhausted)
+            }
             ErrorCode::LimitExceeded => Status::REQUEST_TOO_LARGE,
             ErrorCode::DiskFull => Status::NO_SPACE,
             ErrorCode::Overloaded => Status::TOO_MANY_REQUESTS,
