@@ -71,7 +71,9 @@ impl Encoding {
         self.check_partial(&body)?;
         let size = body.len();
         let (message, shape): (T, _) = match self {
-            Encoding::Grpc if frame_length(&body, size)? != Some(size) => return Err(truncated()),
+            Encoding::Grpc if frame_length(&body, usize::MAX)? != Some(size) => {
+                return Err(truncated());
+            }
             Encoding::Grpc => {
                 body.advance(PREFIX);
                 let shape = if T::IS_TRANSACTION {

@@ -77,7 +77,11 @@ fn allowed(krate: &str) -> Option<&'static [&'static str]> {
             "plinth-store",
             "plinth-telemetry",
         ],
+        "plinth-expiry" => {
+            &["plinth-types", "plinth-system-config", "plinth-api", "plinth-runtime"]
+        }
         "plinth-client" => &[
+            "plinth-expiry",
             "plinth-types",
             "plinth-system-config",
             "plinth-api",

@@ -1,6 +1,5 @@
 //! The limits of etcd's port. Connections are in memory and the clock is paused, so that time limits pass at once.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -25,11 +24,12 @@ use tokio::time::{Instant, sleep, timeout};
 
 const MEMBER_LIST: &str = "/etcdserverpb.Cluster/MemberList";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
+const LEFT_OPEN: Option<Duration> = Some(Duration::from_secs(3_600));
 const EMPTY_MESSAGE: &[u8] = &[0; 5];
 const ADDRESS: SocketAddr =
     SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 2379);
 
-type Body = StreamBody<BoxStream<'static, Result<Frame<Bytes>, Infallible>>>;
+type Body = StreamBody<BoxStream<'static, io::Result<Frame<Bytes>>>>;
 
 struct Pipes(mpsc::UnboundedReceiver<DuplexStream>);
 
@@ -113,18 +113,20 @@ impl Gateway {
 struct Client(SendRequest<Body>);
 
 impl Client {
+    /// With `cancel_after`, the request stays open for that time and is then reset.
     fn send(
         &self,
         path: &str,
         headers: &[(&str, &str)],
         body: &'static [u8],
-        is_left_open: bool,
+        cancel_after: Option<Duration>,
     ) -> BoxFuture<'static, Response<Incoming>> {
         let request =
             Request::post(format!("http://etcd{path}")).header("content-type", "application/grpc");
         let request =
             headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
-        let rest = stream::pending().take(is_left_open.into());
+        let rest =
+            stream::iter(cancel_after).then(sleep).map(|()| Err(io::Error::other("cancelled")));
         let frames = stream::iter([Ok(Frame::data(Bytes::from_static(body)))]).chain(rest);
         self.0
             .clone()
@@ -134,11 +136,11 @@ impl Client {
     }
 
     async fn call(&self, path: &str) -> (Code, String) {
-        status(self.send(path, &[], EMPTY_MESSAGE, false).await).await
+        status(self.send(path, &[], EMPTY_MESSAGE, None).await).await
     }
 
     async fn open_stream(&self, headers: &[(&str, &str)]) -> Response<Incoming> {
-        self.send(KEEP_ALIVE, headers, b"", true).await
+        self.send(KEEP_ALIVE, headers, b"", LEFT_OPEN).await
     }
 }
 
@@ -192,13 +194,13 @@ async fn one_port_serves_grpc_and_json_and_counts_both() {
 async fn streams_are_limited_apart_from_short_calls() {
     let gateway = Gateway::start("url").await;
     let client = gateway.client().await;
-    let mut open = futures::future::join_all((0..8).map(|_| client.open_stream(&[]))).await;
+    let _brief = client.send(KEEP_ALIVE, &[], b"", Some(Duration::from_secs(10))).await;
+    let open = futures::future::join_all((0..7).map(|_| client.open_stream(&[]))).await;
     assert!(open.iter().all(|response| !response.headers().contains_key("grpc-status")));
     assert_eq!(status(client.open_stream(&[]).await).await.0, Code::ResourceExhausted);
     assert_eq!(client.call(MEMBER_LIST).await.0, Code::Ok);
     // A cancelled stream returns its permit. The paused clock moves only once the gateway is idle.
-    open.pop();
-    sleep(Duration::from_secs(1)).await;
+    sleep(Duration::from_secs(11)).await;
     assert_eq!(
         status(client.open_stream(&[("grpc-timeout", "2S")]).await).await.0,
         Code::DeadlineExceeded
@@ -210,7 +212,7 @@ async fn slow_senders_lose_their_calls_and_connections() {
     let gateway = Gateway::start("url").await;
     let (client, began) = (gateway.client().await, Instant::now());
     let slow = [MEMBER_LIST, MEMBER_LIST, KEEP_ALIVE]
-        .map(|path| client.send(path, &[], &[0, 0, 0, 0, 9], true));
+        .map(|path| client.send(path, &[], &[0, 0, 0, 0, 9], LEFT_OPEN));
     assert_eq!(gateway.client().await.call(MEMBER_LIST).await.0, Code::ResourceExhausted);
     for call in slow {
         assert_eq!(status(call.await).await.0, Code::Cancelled);
@@ -229,12 +231,12 @@ async fn a_client_that_does_not_read_is_disconnected_and_frees_its_memory() {
     // One response takes more than half of the budget.
     let gateway = Gateway::start(&"u".repeat(300 << 10)).await;
     let (stalled, other, began) = (gateway.client().await, gateway.client().await, Instant::now());
-    let unread = stalled.send(MEMBER_LIST, &[], EMPTY_MESSAGE, false).await;
+    let unread = stalled.send(MEMBER_LIST, &[], EMPTY_MESSAGE, None).await;
     assert_eq!(other.call(MEMBER_LIST).await.0, Code::Ok);
     assert_eq!(began.elapsed().as_secs(), 2, "the memory was needed");
     assert!(unread.collect().await.is_err());
     for (pause, is_served) in [(29, true), (31, false)] {
-        let unread = other.send(MEMBER_LIST, &[], EMPTY_MESSAGE, false).await;
+        let unread = other.send(MEMBER_LIST, &[], EMPTY_MESSAGE, None).await;
         sleep(Duration::from_secs(pause)).await;
         assert_eq!(unread.collect().await.is_ok(), is_served, "after {pause} s");
     }
@@ -249,7 +251,7 @@ async fn streams_end_when_they_lack_a_required_leader_or_the_gateway_stops() {
     assert!(!impatient.headers().contains_key("grpc-status"), "the first probe has not failed yet");
     assert_eq!(status(impatient).await, no_leader);
     let request = Encoding::Grpc.encode(&MemberListRequest::default()).leak();
-    assert_eq!(status(client.send(MEMBER_LIST, &required, request, false).await).await, no_leader);
+    assert_eq!(status(client.send(MEMBER_LIST, &required, request, None).await).await, no_leader);
     gateway.context.request_stop();
     assert_eq!(status(patient).await, (Code::Unavailable, "etcdserver: server stopped".to_owned()));
 }
