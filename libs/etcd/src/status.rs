@@ -70,13 +70,12 @@ impl Status {
     pub const fn http_status(&self) -> u16 {
         match self.code {
             Code::Ok => 200,
-            Code::InvalidArgument | Code::OutOfRange => 400,
+            Code::InvalidArgument | Code::OutOfRange | Code::FailedPrecondition => 400,
             Code::Unauthenticated => 401,
             Code::PermissionDenied => 403,
             Code::NotFound => 404,
             Code::Cancelled => 408,
             Code::AlreadyExists | Code::Aborted => 409,
-            Code::FailedPrecondition => 412,
             Code::ResourceExhausted => 429,
             Code::Unknown | Code::Internal | Code::DataLoss => 500,
             Code::Unimplemented => 501,

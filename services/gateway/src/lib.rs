@@ -21,7 +21,6 @@
 mod access;
 mod cluster;
 mod config;
-#[allow(dead_code, reason = "no handler admits a call yet")]
 mod etcd;
 mod execute;
 mod parse;

@@ -158,7 +158,7 @@ async fn one_port_serves_grpc_and_json_and_counts_both() {
     let gateway = Gateway::start("http://here:2379").await;
     let client = gateway.client().await;
     let body = client
-        .send(MEMBER_LIST, &[], EMPTY_MESSAGE, false)
+        .send(MEMBER_LIST, &[], EMPTY_MESSAGE, None)
         .await
         .collect()
         .await
