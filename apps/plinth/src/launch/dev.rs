@@ -43,7 +43,7 @@ pub(crate) fn dev(disk: MakeDisk, args: &DevArgs) -> ExitCode {
         Resources::of(args.start.resources, prepared.cluster.nodes.len()),
     );
     let result = runtime.block_on(run(world, args, prepared, started));
-    runtime.shutdown_background();
+    runtime.shutdown_timeout(process::CLOSE_STORES);
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => output::failure(&error),

@@ -27,6 +27,10 @@ pub type MakeDisk = fn(usize) -> Arc<dyn Disk>;
 /// How long an ending process tries to send the spans it still has.
 const FLUSH: Duration = Duration::from_millis(300);
 
+/// How long an ending process waits for its threads to close their stores. RocksDB aborts the process if it is still
+/// in use when its static objects are destroyed.
+pub(super) const CLOSE_STORES: Duration = Duration::from_secs(1);
+
 /// Takes as many open files as the system allows: each connection is one, and the usual limit of 1,024 is meant
 /// for programs that use `select`. Whatever this process starts has them as well.
 pub(crate) fn allow_open_files() {
@@ -114,8 +118,9 @@ where
         }
         run(real_world(disk, Resources::of(args.resources, 1)), launch).await
     });
-    // What blocks, such as a flush to disk, must not hold the end up.
-    runtime.shutdown_background();
+    // What blocks, such as a flush to disk, must not hold the end up for long. A foreman may run storages as tasks.
+    let may_have_stores = matches!(kind, ServiceKind::Storage | ServiceKind::Foreman);
+    runtime.shutdown_timeout(if may_have_stores { CLOSE_STORES } else { Duration::ZERO });
     end(&exit, &telemetry)
 }
 
