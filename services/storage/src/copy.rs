@@ -34,31 +34,10 @@ use plinth_api::storage::{CopyStatus, KeyValue, Page};
 use plinth_store::Batch;
 use plinth_store::record::RecordError;
 use plinth_types::{Key, KeyRange, KeyRow, Row, StoreId, Tag, Value, Version};
-use serde::{Deserialize, Serialize};
 
-use crate::records::{self, Position};
+use crate::records::{self, CopyRecord, Position, StoredCopy};
 use crate::row;
 use crate::tables;
-
-/// How far a copy is, as it stands on disk.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CopyRecord {
-    /// The tag's keys.
-    pub ranges: Vec<KeyRange>,
-    /// The logs have been followed to here; F at first, 0 before the first page.
-    pub applied: Position,
-    /// What the newest page is as of.
-    pub newest: Position,
-    /// Where the next page begins; none once everything has come.
-    pub next: Option<Key>,
-    /// Keys that have come.
-    pub keys: u64,
-    /// Bytes of keys and values that have come.
-    pub bytes: u64,
-    /// Whether its pages have versions beside values. The record's format number stores this.
-    #[serde(skip)]
-    pub with_versions: bool,
-}
 
 /// What is to be asked for next.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -114,9 +93,9 @@ impl Copying {
         Copying { record, parts: Vec::new() }
     }
 
-    /// A copy as the disk has it. `parts` are in the order of keys.
+    /// Resumes a copy that was found on disk.
     #[must_use]
-    pub fn restore(record: CopyRecord, parts: Vec<(Key, Version)>) -> Copying {
+    pub fn restore((record, parts): StoredCopy) -> Copying {
         Copying { record, parts }
     }
 

@@ -3,19 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use plinth_api::log::Kept;
 use plinth_api::storage::KeyValue;
-use plinth_service::{Failure, read_kept_config};
+use plinth_service::read_kept_config;
 use plinth_store::record::{self, RecordError};
 use plinth_store::{Batch, Direction, Store, StoreError};
 use plinth_system_config::{DecodeError, Recorded, keys};
-use plinth_types::{Epoch, Key, Tag, Value, Version};
+use plinth_types::{Epoch, Key, KeyRange, Tag, Value, Version};
 use serde::{Deserialize, Serialize};
 
 use crate::compat::row_store::CURSOR;
-use crate::copy::{CopyRecord, Copying};
 use crate::history::archive::Archive;
-use crate::refusal::Refusal;
 use crate::tables::{Base as _, OnDisk, split};
 pub use crate::tables::{META, SYSTEM, TABLES, USER};
 
@@ -49,6 +46,29 @@ pub struct Position {
     pub version: Version,
 }
 
+/// How far a copy is, as it stands on disk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CopyRecord {
+    /// The tag's keys.
+    pub ranges: Vec<KeyRange>,
+    /// The logs have been followed to here; F at first, 0 before the first page.
+    pub applied: Position,
+    /// What the newest page is as of.
+    pub newest: Position,
+    /// Where the next page begins; none once everything has come.
+    pub next: Option<Key>,
+    /// Keys that have come.
+    pub keys: u64,
+    /// Bytes of keys and values that have come.
+    pub bytes: u64,
+    /// Whether its pages have versions beside values. The record's format number stores this.
+    #[serde(skip)]
+    pub with_versions: bool,
+}
+
+/// An incomplete copy, with the first key and the version of each of its parts, in key order.
+pub type StoredCopy = (CopyRecord, Vec<(Key, Version)>);
+
 /// What was found on disk.
 #[derive(Clone, Debug)]
 pub struct Found {
@@ -61,7 +81,7 @@ pub struct Found {
     /// Tags that an assignment has left out since their copy was begun.
     pub released: BTreeSet<Tag>,
     /// The copies that are not whole.
-    pub copies: BTreeMap<Tag, Copying>,
+    pub copies: BTreeMap<Tag, StoredCopy>,
     /// The kept configuration, or what is wrong with it.
     pub kept: Result<Option<Recorded>, String>,
     /// The format level of the last configuration that was kept, even if that is damaged.
@@ -209,7 +229,7 @@ pub fn delete_parts(batch: &mut Batch, tag: Tag) {
 ///
 /// # Errors
 /// Anything that can't be read.
-pub fn read_copies(store: &dyn Store) -> Result<BTreeMap<Tag, Copying>, ReadError> {
+pub fn read_copies(store: &dyn Store) -> Result<BTreeMap<Tag, StoredCopy>, ReadError> {
     let mut copies = BTreeMap::new();
     for (tag, value) in rows_of_tags(store, COPIES, COPIES_END)? {
         let row = || format!("copy/{tag}");
@@ -217,7 +237,7 @@ pub fn read_copies(store: &dyn Store) -> Result<BTreeMap<Tag, Copying>, ReadErro
         let copy = record::open(if with_versions { COPY_WITH_VERSIONS } else { FORMAT }, &value)
             .map_err(|source| ReadError::Record { row: row(), source })?;
         let copy = CopyRecord { with_versions, ..copy };
-        copies.insert(tag, Copying::restore(copy, read_parts(store, tag)?));
+        copies.insert(tag, (copy, read_parts(store, tag)?));
     }
     Ok(copies)
 }
@@ -287,17 +307,6 @@ pub fn read_tags(store: &dyn Store) -> Result<BTreeMap<Tag, Position>, ReadError
 /// The store can't be read, or the configuration comes from a release that this one can't read.
 pub fn read_config(store: &dyn Store) -> Result<Result<Option<Recorded>, String>, ReadError> {
     read_kept_config(store, META, CONFIG)
-}
-
-/// What is answered to the question for the kept configuration.
-///
-/// # Errors
-/// What is wrong with the one on disk.
-pub fn kept(kept: Option<&Recorded>, damage: Option<&str>) -> Result<Kept, Failure> {
-    match damage {
-        Some(damage) => Err(Refusal::DamagedConfig(damage.to_owned()).into()),
-        None => Ok(Kept { recorded: kept.cloned() }),
-    }
 }
 
 /// The configuration of the system shard: its value and the rows of the shards.

@@ -22,6 +22,7 @@ use self::plan::{Plan, needs_new_copy};
 pub(crate) use self::pull::{Pull, Puller};
 pub(crate) use self::shard::{FlushHold, Shard};
 use crate::command::TaskId;
+use crate::copy::Copying;
 use crate::env::Env;
 use crate::query;
 use crate::records::{Found, Position};
@@ -48,7 +49,10 @@ impl Shards {
             let archive = found.archives.get(tag).cloned();
             archive.into_iter().fold(Stream::restore(*tag, *durable), Stream::with_archive)
         });
-        let copies = found.copies.iter().map(|(tag, copy)| Stream::copied(*tag, copy.clone()));
+        let copies = found
+            .copies
+            .iter()
+            .map(|(tag, copy)| Stream::copied(*tag, Copying::restore(copy.clone())));
         let shards = whole.chain(copies).map(|mut stream| {
             if found.released.contains(&stream.tag()) {
                 stream.release();
@@ -56,7 +60,7 @@ impl Shards {
             (stream.tag(), Shard::new(stream))
         });
         let epochs = (found.tags.values().map(|it| it.epoch))
-            .chain(found.copies.values().map(|it| it.record().newest.epoch))
+            .chain(found.copies.values().map(|(record, _)| record.newest.epoch))
             .chain(found.kept.iter().flatten().map(|it| it.stamp().epoch));
         Shards {
             env,

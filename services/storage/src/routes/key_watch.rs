@@ -1,4 +1,6 @@
 //! The watch of a single key: compares its value, and waits at the change feed until that is worth repeating.
+//!
+//! Rows that a restore writes have no event in the feed. The comparison at the end of the wait finds them.
 
 use std::time::Duration;
 

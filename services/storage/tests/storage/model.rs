@@ -14,6 +14,7 @@ use plinth_api::storage::{HistoryLimits, RangeContent, RangeRead, RangeRows};
 use plinth_runtime::Random;
 use plinth_storage::Refusal;
 use plinth_storage::compat::row_store::RowStore;
+use plinth_storage::copy::Copying;
 use plinth_storage::history::archive::Retention;
 use plinth_storage::page::RangePage;
 use plinth_storage::records::{self, Position, TABLES};
@@ -334,7 +335,7 @@ impl Replica {
         let mut found = records::read(&*store).unwrap();
         let durable = found.tags.get(&TAG).copied().unwrap_or_default();
         let stream = match found.copies.get(&TAG) {
-            Some(copy) => Stream::copied(TAG, copy.clone()),
+            Some(copy) => Stream::copied(TAG, Copying::restore(copy.clone())),
             None => found
                 .archives
                 .remove(&TAG)
