@@ -8,6 +8,8 @@ use crate::tables::split_after;
 
 /// The most rows that one request counts or returns, about. Other requests wait meanwhile.
 pub(crate) const COUNTED_ROWS: u32 = 10_000;
+/// A page ends once it has left out this many bytes of values, because they are read all the same.
+pub(crate) const OMITTED_BYTES: usize = 1 << 20;
 
 /// A response under construction.
 #[derive(Debug)]
@@ -20,8 +22,8 @@ pub struct RangePage {
     limit: usize,
     bytes: usize,
     limit_bytes: usize,
-    /// Bytes of the keys and values that were added, including values that were left out.
-    examined: usize,
+    /// Bytes that were added and are not in the response.
+    omitted: usize,
     last: Option<Key>,
     rest: Option<KeyRange>,
 }
@@ -32,7 +34,7 @@ impl RangePage {
     #[must_use]
     pub fn new(read: &RangeRead, content: RangeContent, limit_bytes: usize) -> RangePage {
         let (limit, limit_bytes) = match content {
-            RangeContent::Rows { .. } => (read.limit, limit_bytes.max(1)),
+            RangeContent::Rows { .. } => (read.limit, limit_bytes.clamp(1, ROW_RESPONSE_BYTES)),
             RangeContent::Count => (COUNTED_ROWS, usize::MAX),
         };
         RangePage {
@@ -44,7 +46,7 @@ impl RangePage {
             limit: limit as usize,
             bytes: 0,
             limit_bytes,
-            examined: 0,
+            omitted: 0,
             last: None,
             rest: None,
         }
@@ -65,7 +67,7 @@ impl RangePage {
 
     /// Returns the most rows that may still be added.
     pub(crate) fn free_rows(&self) -> usize {
-        let is_full = self.bytes >= self.limit_bytes || self.examined >= ROW_RESPONSE_BYTES;
+        let is_full = self.bytes >= self.limit_bytes || self.omitted >= OMITTED_BYTES;
         if is_full { 0 } else { self.limit - self.count }
     }
 
@@ -79,14 +81,17 @@ impl RangePage {
             return false;
         }
         self.count += 1;
-        self.examined += key.0.len() + row.value.0.len();
         match self.content {
             RangeContent::Rows { value_limit } => {
                 let row = KeyRow { key, row: row.limited(value_limit) };
                 self.bytes += row.size();
+                self.omitted += row.row.omitted_bytes as usize;
                 self.rows.push(row);
             }
-            RangeContent::Count => self.last = Some(key),
+            RangeContent::Count => {
+                self.omitted += key.0.len() + row.value.0.len();
+                self.last = Some(key);
+            }
         }
         true
     }

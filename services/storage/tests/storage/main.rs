@@ -11,6 +11,7 @@ mod history;
 mod model;
 mod newcomers;
 mod pull_pauses;
+mod rows;
 mod service;
 mod statistics;
 mod succession;

@@ -1,0 +1,171 @@
+//! Whole rows through the service: headers when memory is short or a row is damaged, counts, and large values.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use futures::future::join_all;
+use plinth_api::ErrorCode;
+use plinth_api::storage::{
+    ASSIGN, ChangesRequest, KeyRowsRead, KeyRowsRequest, READ_KEY_ROWS, READ_RANGE_ROWS,
+    ROW_CHANGES, RangeContent, RangeRead, RangeRowsRequest,
+};
+use plinth_runtime::{Faults, Runtime};
+use plinth_storage::{Limits, records};
+use plinth_store::SimulatedDisk;
+use plinth_types::{
+    Epoch, Key, KeyRange, LARGE_VALUE_LIMIT, LeaseId, Mutation, Row, Value, Version,
+};
+
+use crate::fixture::{Log, generation};
+use crate::service::{PATIENCE, Running, USER, assignment, new_disk, set, start_in};
+
+/// Makes every read wait for the disk.
+struct NoCache;
+
+impl Faults for NoCache {
+    fn fires(&self, point: &'static str) -> bool {
+        point == "storage.cache_miss"
+    }
+}
+
+/// Stores mutations at format level 13, and restarts the storage so that the rows are only on disk.
+async fn stored(
+    mutations: Vec<Mutation>,
+    limits: Limits,
+) -> (SimulatedDisk, Log, Running, Version) {
+    let (disk, first) = (new_disk(), generation(1, Version::ZERO));
+    let log = Log::start("log-1@node-1", first).await;
+    log.held.send_modify(|held| held.row_fields = true);
+    let start = async || {
+        let runtime = Runtime::real().with_faults(Arc::new(NoCache));
+        let storage = start_in(runtime, "storage-1@node-1", &disk, limits).await;
+        storage.ask(ASSIGN, &assignment(first, &[&log])).await.unwrap();
+        storage
+    };
+    let storage = start().await;
+    let version = commit(&log, &storage, mutations).await;
+    drop(storage);
+    disk.process_crash();
+    let storage = start().await;
+    (disk, log, storage, version)
+}
+
+async fn commit(log: &Log, storage: &Running, mutations: Vec<Mutation>) -> Version {
+    let version = log.push(USER, mutations);
+    log.commit();
+    storage.status_when(|status| status.tags[1].durable == version).await;
+    version
+}
+
+fn keys_at(version: Version, reads: impl Iterator<Item = Vec<Key>>) -> KeyRowsRequest {
+    let read = |keys| KeyRowsRead { version, newest: false, keys, value_limit: u32::MAX };
+    KeyRowsRequest { epoch: Epoch(1), reads: reads.map(read).collect(), is_patient: true }
+}
+
+async fn row(storage: &Running, key: Key, version: Version) -> Row {
+    let answer = storage.ask(READ_KEY_ROWS, &keys_at(version, [vec![key]].into_iter())).await;
+    let read = answer.unwrap().reads.remove(0);
+    assert_eq!(read.problem, None);
+    read.rows[0].clone().unwrap()
+}
+
+fn name(number: u8) -> Key {
+    Key::from(vec![b'k', number])
+}
+
+fn large(count: u8) -> Vec<Mutation> {
+    let value = Value::from(vec![7; LARGE_VALUE_LIMIT]);
+    (0..count).map(|number| Mutation::Set { key: name(number), value: value.clone() }).collect()
+}
+
+/// Returns the number of rows, and of requests.
+async fn count(
+    storage: &Running,
+    version: Version,
+    content: RangeContent,
+    is_past: bool,
+) -> (u64, usize) {
+    let (mut rest, mut rows, mut requests) = (Some(KeyRange::user_keys()), 0, 0);
+    while let Some(range) = rest {
+        let read = RangeRead { range, limit: 1_000, reverse: false };
+        let request = RangeRowsRequest {
+            epoch: Epoch(1),
+            version,
+            read,
+            limit_bytes: u32::MAX,
+            content,
+            is_past,
+        };
+        let part = storage.ask(READ_RANGE_ROWS, &request).await.unwrap();
+        (rest, rows, requests) = (part.rest, rows + part.count, requests + 1);
+    }
+    (rows, requests)
+}
+
+#[tokio::test]
+async fn a_restored_header_is_continued_although_the_old_value_is_not_kept() {
+    let (changed, created, lease) = (Some(Version(5)), Some(Version(2)), Some(LeaseId(9)));
+    let restored = Row { created, count: 4, lease, ..Row::new(vec![0; 5_000].into(), changed) };
+    let limits = Limits { window_bytes: 1_000, ..Limits::default() };
+    let (_, log, storage, after) =
+        stored(vec![Mutation::restore("a".into(), restored.clone())], limits).await;
+    assert_eq!(row(&storage, "a".into(), after).await, restored);
+
+    let version = commit(&log, &storage, set("a", "new")).await;
+    let expected = Row { created, count: 5, ..Row::new("new".into(), Some(version)) };
+    assert_eq!(row(&storage, "a".into(), version).await, expected);
+    let ranges = vec![KeyRange::user_keys()];
+    let feed = ChangesRequest { epoch: Epoch(1), ranges, after, read_version: version, wait_ms: 0 };
+    let change = storage.ask(ROW_CHANGES, &feed).await.unwrap().changes.remove(0);
+    assert_eq!(
+        (change.row, change.previous, change.is_previous_lost),
+        (Some(expected), None, true)
+    );
+}
+
+#[tokio::test]
+async fn a_damaged_row_can_be_cleared_but_setting_it_stops_the_storage() {
+    let (disk, log, storage, _) =
+        stored([set("a", "1"), set("b", "1")].concat(), Limits::default()).await;
+    for key in [b"a", b"b"] {
+        assert!(disk.corrupt_row(Path::new("/data/storage-1/store"), records::USER, key));
+    }
+    let version =
+        commit(&log, &storage, [vec![Mutation::Clear { key: "a".into() }], set("a", "2")].concat())
+            .await;
+    assert_eq!(row(&storage, "a".into(), version).await, Row::new("2".into(), Some(version)));
+    log.push(USER, set("b", "2"));
+    let exit = tokio::time::timeout(PATIENCE, storage.exit).await.unwrap().unwrap();
+    assert!(format!("{exit:?}").contains("damaged"), "{exit:?}");
+}
+
+#[tokio::test]
+async fn large_values_are_read_counted_and_replaced_in_bounded_parts() {
+    let limits = Limits { response_bytes: 4 << 20, ..Limits::default() };
+    let (_, log, storage, old) = stored(large(40), limits).await;
+    // The memory holds two responses, so these reads wait for each other.
+    for row in join_all((0..12).map(|number| row(&storage, name(number), old))).await {
+        assert_eq!(row.value.0.len(), LARGE_VALUE_LIMIT);
+    }
+    let one_read = keys_at(old, [(0..40).map(name).collect()].into_iter());
+    assert_eq!(storage.ask(READ_KEY_ROWS, &one_read).await.unwrap().reads[0].rows.len(), 3);
+    let batch =
+        KeyRowsRequest { is_patient: false, ..keys_at(old, (0..40).map(|it| vec![name(it)])) };
+    let reads = storage.ask(READ_KEY_ROWS, &batch).await.unwrap().reads;
+    assert!((1..=3).contains(&reads.iter().map(|read| read.rows.len()).sum::<usize>()));
+    assert!(reads.iter().flat_map(|read| &read.problem).all(|it| it.code == ErrorCode::Overloaded));
+    for is_past in [false, true] {
+        for content in [RangeContent::Count, RangeContent::Rows { value_limit: 0 }] {
+            let (rows, requests) = count(&storage, old, content, is_past).await;
+            assert!(rows == 40 && requests >= 40, "{rows} rows in {requests} requests");
+        }
+    }
+
+    // One small transaction replaces 60 MiB. Only the headers of the last rows are fetched.
+    let new = commit(&log, &storage, (0..40).flat_map(|it| set(name(it), "small")).collect()).await;
+    for number in [0, 39] {
+        let expected = Row { created: Some(old), count: 2, ..Row::new("small".into(), Some(new)) };
+        assert_eq!(row(&storage, name(number), new).await, expected);
+    }
+    assert_eq!(count(&storage, new, RangeContent::Count, false).await.0, 40);
+}
