@@ -15,7 +15,6 @@ mod mark;
 mod options;
 mod reader;
 mod row_cache;
-mod statistics;
 mod store;
 mod warm_up;
 mod writer;

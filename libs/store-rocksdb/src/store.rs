@@ -133,10 +133,6 @@ impl Store for RocksStore {
         &self.cache
     }
 
-    fn row_groups(&self, table: Table) -> Result<Vec<plinth_store::RowGroup>, StoreError> {
-        crate::statistics::row_groups(&self.engine, table)
-    }
-
     fn write(
         &self,
         batch: Batch,

@@ -119,8 +119,6 @@ fn push_within(scope: &Scope<'_>, mutation: Mutation, applied: &mut Vec<Mutation
         | Mutation::SetLeased { ref key, .. }
         | Mutation::Clear { ref key }
         | Mutation::Atomic { ref key, .. }
-        | Mutation::SetLeased { ref key, .. }
-        | Mutation::RestoreRow { ref key, .. }
         | Mutation::Restore { ref key, .. }
         | Mutation::RestoreRow { ref key, .. }
             if is_settled(key) => {}

@@ -9,7 +9,7 @@ use plinth_store::Reader;
 use plinth_types::{Epoch, Key, KeyRange, Row, Version};
 
 use crate::config::Limits;
-use crate::page::{COUNTED_ROWS, RangePage};
+use crate::page::{COUNTED_ROWS, OMITTED_BYTES, RangePage};
 use crate::prefetch::{Prefetched, View};
 use crate::refusal::Refusal;
 use crate::response_memory::Reservation;
@@ -80,10 +80,11 @@ impl Query {
     pub(crate) fn widen(&self, miss: &mut Lookup, prefetched: &Prefetched) {
         let Lookup::Scan { rows, bytes, .. } = miss else { return };
         let (limit, limit_bytes) = match self.content {
-            RangeContent::Count => (COUNTED_ROWS, ROW_RESPONSE_BYTES),
+            RangeContent::Count => (COUNTED_ROWS, OMITTED_BYTES),
             RangeContent::Rows { value_limit } => {
                 let limit = self.ranges.iter().map(|range| range.limit).max().unwrap_or(0);
-                (limit, if value_limit == u32::MAX { self.range_bytes } else { ROW_RESPONSE_BYTES })
+                let returned = if value_limit > 0 { self.range_bytes } else { 0 };
+                (limit, returned + if value_limit < u32::MAX { OMITTED_BYTES } else { 0 })
             }
         };
         // Recent deletions can hide any number of rows on disk. Doubling keeps the attempts few.

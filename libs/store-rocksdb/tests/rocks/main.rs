@@ -8,7 +8,6 @@ mod lookups;
 mod power;
 mod processes;
 mod room;
-mod statistics;
 mod version;
 
 use std::path::{Path, PathBuf};

@@ -19,8 +19,8 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use plinth_store::{
-    Batch, Direction, Durability, Reader, RowGroup, Rows, ScanLimit, Scanned, Store, StoreError,
-    Table, record,
+    Batch, Direction, Durability, Reader, Rows, ScanLimit, Scanned, Store, StoreError, Table,
+    record,
 };
 use plinth_types::{Key, KeyRange};
 
@@ -307,10 +307,6 @@ impl Reader for RowStore {
 impl Store for RowStore {
     fn cache(&self) -> &dyn Reader {
         &self.cache
-    }
-
-    fn row_groups(&self, table: Table) -> Result<Vec<RowGroup>, StoreError> {
-        self.stored().row_groups(table)
     }
 
     fn write(

@@ -3,6 +3,10 @@
 use plinth_api::storage::{RowChange, RowChanges};
 use plinth_types::{KeyRange, Version};
 
+/// A transaction of a few bytes can replace many large values, and its changes are never divided. Beyond this size a
+/// response therefore omits the replaced rows, or it would exceed what a caller accepts.
+const MOST_BYTES: usize = 16 << 20;
+
 /// Returns the memory that a change takes.
 pub(super) fn memory(change: &RowChange) -> usize {
     change.size() + size_of::<RowChange>()
@@ -25,11 +29,17 @@ pub(super) struct FeedPage<'a> {
     answer: RowChanges,
     /// Bytes that may still be added.
     budget: usize,
+    bytes: usize,
 }
 
 impl FeedPage<'_> {
     pub(super) fn new(ranges: &[KeyRange], after: Version, budget: usize) -> FeedPage<'_> {
-        FeedPage { ranges, answer: RowChanges { version: after, ..RowChanges::default() }, budget }
+        FeedPage {
+            ranges,
+            answer: RowChanges { version: after, ..RowChanges::default() },
+            budget,
+            bytes: 0,
+        }
     }
 
     /// Adds the next change. Returns false, and adds nothing, if the page is full and the change begins a new version.
@@ -39,8 +49,12 @@ impl FeedPage<'_> {
             return false;
         }
         self.answer.version = change.version;
-        for event in self.ranges.iter().filter_map(|range| within(change, range)) {
+        for mut event in self.ranges.iter().filter_map(|range| within(change, range)) {
             self.budget = self.budget.saturating_sub(memory(change));
+            self.bytes += event.size();
+            if self.bytes > MOST_BYTES {
+                event.is_previous_lost |= event.previous.take().is_some();
+            }
             self.answer.changes.push(event);
         }
         true

@@ -167,5 +167,10 @@ async fn large_values_are_read_counted_and_replaced_in_bounded_parts() {
         let expected = Row { created: Some(old), count: 2, ..Row::new("small".into(), Some(new)) };
         assert_eq!(row(&storage, name(number), new).await, expected);
     }
+    let (epoch, ranges) = (Epoch(1), vec![KeyRange::user_keys()]);
+    let feed = ChangesRequest { epoch, ranges, after: old, read_version: new, wait_ms: 0 };
+    let changes = storage.ask(ROW_CHANGES, &feed).await.unwrap().changes;
+    let lost = changes.iter().filter(|change| change.is_previous_lost).count();
+    assert_eq!((changes.len(), lost), (40, 30), "a response holds 16 MiB of replaced values");
     assert_eq!(count(&storage, new, RangeContent::Count, false).await.0, 40);
 }
