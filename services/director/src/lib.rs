@@ -59,7 +59,7 @@ use std::sync::Arc;
 
 use plinth_api::coordinator::{EPOCH_ENDED, EpochEnded};
 use plinth_service::{Context, Exit, Host, KnownCoordinators, Serving, announce};
-use plinth_system_config::SERVICE_SHARD_LEVEL;
+use plinth_system_config::Feature;
 use tokio::time::{Instant, timeout};
 
 pub use config::Config;
@@ -107,7 +107,7 @@ async fn direct(context: Context, config: Config, handle: DirectorHandle) -> Exi
     };
     let parameters = Arc::new(config.parameters);
     let mut ctx = EpochContext::begin(context.clone(), accepted, coordinators, parameters, &handle);
-    ctx.first_shards = Arc::new(match config.format_level >= SERVICE_SHARD_LEVEL {
+    ctx.first_shards = Arc::new(match Feature::ServiceShard.is_in(config.format_level) {
         true => config.shards.with_service_shard(),
         false => config.shards,
     });

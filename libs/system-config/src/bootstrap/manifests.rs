@@ -13,9 +13,8 @@ use plinth_types::{
 
 use super::{Doubt, EPOCH_GAP, Held, Inputs, Keeper, Manifest};
 use crate::{
-    ANONYMOUS, AUTOMATIC_SIZES_LEVEL, Coordinator, Layout, LogEntry, NodeEntry, Parameters,
-    Policies, Recorded, ResolverEntry, SHARDS_LEVEL, ShardMap, StorageMember, StorageTeam,
-    SystemConfig, UNIQUE_VERSIONS_LEVEL, USERS_LEVEL, User,
+    ANONYMOUS, Coordinator, Feature, Layout, LogEntry, NodeEntry, Parameters, Policies, Recorded,
+    ResolverEntry, ShardMap, StorageMember, StorageTeam, SystemConfig, User,
 };
 
 type Worker<'a> = (&'a Manifest, &'a Held);
@@ -86,7 +85,7 @@ pub(super) fn rebuild(
             .map(|(raft_id, it)| Coordinator { service: it.clone(), raft_id, address: None })
             .collect(),
         next_coordinators: Vec::new(),
-        parameters: match format_level >= AUTOMATIC_SIZES_LEVEL {
+        parameters: match Feature::AutomaticSizes.is_in(format_level) {
             true => Parameters::of_new_cluster(),
             false => Parameters::default(),
         },
@@ -130,14 +129,15 @@ fn format_level(storages: &[Worker<'_>], tags: &BTreeSet<Tag>, doubts: &mut Vec<
     }
     // Take the lowest level that can serve whatever rows and shards these storages have.
     let has_reshaped = tags.iter().any(|tag| *tag > Tag(1));
-    let level = if has_reshaped { SHARDS_LEVEL } else { UNIQUE_VERSIONS_LEVEL };
+    let level =
+        if has_reshaped { Feature::Shards.level() } else { Feature::UniqueVersions.level() };
     doubts.push(Doubt::AssumedLevel(level));
     level
 }
 
 /// The lost configuration may have had users, if its level allowed them. One user without grants keeps the data closed.
 fn closed_users(level: u32, doubts: &mut Vec<Doubt>) -> Result<BTreeMap<UserName, User>, String> {
-    if level < USERS_LEVEL {
+    if !Feature::Users.is_in(level) {
         return Ok(BTreeMap::new());
     }
     doubts.push(Doubt::UsersLost);

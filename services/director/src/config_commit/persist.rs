@@ -9,9 +9,7 @@ use futures::stream::FuturesUnordered;
 use plinth_api::Nothing;
 use plinth_api::commit_proxy::{COMMIT, CommitRequest, Peer};
 use plinth_api::storage::{self, SHARD_CONFIG, ShardConfig, ShardConfigQuery};
-use plinth_system_config::{
-    LastRecovery, Recorded, VERSIONS_LEVEL, system_changes, system_mutations,
-};
+use plinth_system_config::{Feature, LastRecovery, Recorded, system_changes, system_mutations};
 use plinth_telemetry::record_version;
 use plinth_types::{Key, Mutation, ServiceRef, StoreId, VERSIONS_SINCE, Value, Version};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -64,7 +62,7 @@ async fn commit(
     };
     let mut mutations = mutations
         .map_err(|error| Fatal::new(format!("the configuration can't be written: {error}")))?;
-    if plan.recorded.config.format_level >= VERSIONS_LEVEL {
+    if plan.recorded.config.supports(Feature::KeyVersions) {
         // Storages take the first of these, and keep the versions of keys from there on.
         let key = Key::from_static(VERSIONS_SINCE);
         mutations.push(Mutation::Set { key, value: Value::default() });

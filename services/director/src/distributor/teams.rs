@@ -60,7 +60,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use plinth_system_config::{
-    FORMAT_LEVEL, JoiningMember, NodeEntry, Recorded, Sharding, StorageMember, StorageTeam,
+    Feature, JoiningMember, NodeEntry, Recorded, Sharding, StorageMember, StorageTeam,
 };
 use plinth_types::{NodeId, ServiceRef, StoreId, Tag};
 
@@ -69,9 +69,6 @@ pub(crate) use self::drain::Leaving;
 pub(crate) use self::logs::LogSite;
 pub(crate) use self::sizes::{ShardSize, Sizes};
 pub(crate) use self::view::View;
-
-/// The level of the written form that can name a newcomer.
-const LEVEL: u32 = 2;
 
 /// A change of the recorded layout.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -224,7 +221,7 @@ pub(crate) fn next(view: &View<'_>) -> Option<Step> {
     if let Some(change) = surplus(view) {
         return Some(Step::Change(change));
     }
-    if view.recorded.config.format_level < LEVEL.min(FORMAT_LEVEL) {
+    if !view.recorded.config.supports(Feature::StorageReplacement) {
         return None;
     }
     let damaged = repair::drop_damaged(view).filter(|_| joining.is_empty());

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use plinth_system_config::{MOST_SHARDS, Move, SHARDS_LEVEL, Sharding};
+use plinth_system_config::{Feature, MOST_SHARDS, Move, Sharding};
 use plinth_types::{Key, NodeId, Tag};
 
 use super::placement::Team;
@@ -26,8 +26,7 @@ const FOR_MERGE: &str = "to be merged with its neighbour";
 impl View<'_> {
     /// Returns true if the cluster has more nodes than each key has copies.
     pub(crate) fn can_spread(&self) -> bool {
-        self.recorded.config.format_level >= SHARDS_LEVEL
-            && self.hosts().count() > self.copies(Tag(1))
+        self.recorded.config.supports(Feature::Shards) && self.hosts().count() > self.copies(Tag(1))
     }
 
     /// Returns the size that automatic splits aim at.
@@ -99,7 +98,7 @@ pub(crate) fn next(view: &View<'_>, epoch_age: Duration) -> Option<Step> {
     {
         return Some(step);
     }
-    if view.recorded.config.format_level < SHARDS_LEVEL || !view.teams().all(is_complete) {
+    if !view.recorded.config.supports(Feature::Shards) || !view.teams().all(is_complete) {
         return None;
     }
     align(view).or_else(|| {

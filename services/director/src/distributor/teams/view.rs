@@ -7,7 +7,7 @@ use plinth_api::check::CheckStatus;
 use plinth_api::foreman::{Worker, WorkerState};
 use plinth_api::storage::{Status, TagStatus};
 use plinth_system_config::{
-    JoiningMember, NodeEntry, Recorded, SHARDS_LEVEL, StorageMember, StorageTeam,
+    Feature, JoiningMember, NodeEntry, Recorded, StorageMember, StorageTeam,
 };
 use plinth_types::{
     Incarnation, NodeId, Pid, ServiceKind, ServiceName, ServiceRef, StoreId, Tag, Version, Zone,
@@ -95,7 +95,7 @@ impl View<'_> {
                 .map(|it| it.tag)
                 .filter(|tag| *tag != Tag::SYSTEM && !tags.contains(tag))
                 .collect();
-            self.recorded.config.format_level >= SHARDS_LEVEL
+            self.recorded.config.supports(Feature::Shards)
                 && !left.is_empty()
                 && left.iter().all(is_spare)
         });

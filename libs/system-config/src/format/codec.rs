@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::migration::{downgrade, upgrade};
+use super::migration::{downgrade, upgrade};
 use crate::{
     Directory, Envelope, EnvelopeError, FORMAT_LEVEL, MigrationError, Recorded, Service,
     ShardSummary, SystemConfig, UnknownPid,

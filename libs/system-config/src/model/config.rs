@@ -11,8 +11,7 @@ use plinth_types::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::backup::Backups;
-use crate::migration::{APPENDED_STAMPS_LEVEL, UNIQUE_VERSIONS_LEVEL};
+use super::backup::Backups;
 use crate::{Issuer, NodeState, Sharding, User};
 
 /// A service as memory knows it.
@@ -199,20 +198,6 @@ const fn is_default<const DEFAULT: u64>(number: &u64) -> bool {
 
 const fn is_zero(number: &u32) -> bool {
     *number == 0
-}
-
-impl<S> SystemConfig<S> {
-    /// Returns true if a versionstamp without an offset replaces the first ten bytes instead of being appended.
-    #[must_use]
-    pub const fn has_legacy_versionstamps(&self) -> bool {
-        self.format_level < APPENDED_STAMPS_LEVEL || self.parameters.legacy_versionstamps != 0
-    }
-
-    /// Returns true if each transaction has its own version. Below that level, those of a batch share one.
-    #[must_use]
-    pub const fn has_unique_versions(&self) -> bool {
-        self.format_level >= UNIQUE_VERSIONS_LEVEL
-    }
 }
 
 impl Default for Parameters {

@@ -5,9 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use plinth_types::{Key, NodeId, Tag};
 use serde::{Deserialize, Serialize};
 
-use crate::migration::SHARDS_LEVEL;
-use crate::sharding::{BOUNDARY_BYTES, MOST_SHARDS, Move};
-use crate::{NodeEntry, Recorded};
+use crate::{BOUNDARY_BYTES, Feature, MOST_SHARDS, Move, NodeEntry, Recorded, Unsupported};
 
 /// An order about shards. Each is idempotent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -62,9 +60,7 @@ pub enum ShardError {
     #[error("{0}")]
     Impossible(String),
     /// The cluster's format level is too low.
-    #[error(
-        "shards need format level {SHARDS_LEVEL}, and the cluster has level {0}: run `plinth config raise`"
-    )]
+    #[error("{}", Unsupported { feature: Feature::Shards, level: *.0 })]
     Level(u32),
 }
 

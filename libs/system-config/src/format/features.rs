@@ -63,6 +63,8 @@ features! {
     UniqueVersions = 9, "a separate version for each transaction";
     /// Storages record leases and idempotency records in their history, and accept restored rows.
     Backups = 10, "backups";
+    /// A restore can be limited to a part of a prefix.
+    PartialRestores = 11, "from and to in restores";
     /// Shards split, merge and move.
     Shards = 11, "shards";
     /// Idempotency records and the lease clock get a shard without users' keys.
@@ -138,6 +140,18 @@ impl<S> SystemConfig<S> {
     /// As [`Feature::require`].
     pub const fn require(&self, feature: Feature) -> Result<(), Unsupported> {
         feature.require(self.format_level)
+    }
+
+    /// Returns true if a versionstamp without an offset replaces the first ten bytes instead of being appended.
+    #[must_use]
+    pub const fn has_legacy_versionstamps(&self) -> bool {
+        !self.supports(Feature::AppendedVersionstamps) || self.parameters.legacy_versionstamps != 0
+    }
+
+    /// Returns true if each transaction has its own version. Below that level, those of a batch share one.
+    #[must_use]
+    pub const fn has_unique_versions(&self) -> bool {
+        self.supports(Feature::UniqueVersions)
     }
 
     /// Returns the longest value that a user may write, in bytes.

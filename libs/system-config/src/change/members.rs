@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use plinth_types::{NodeId, ServiceKind, ServiceRef, Zone};
 
 use crate::{
-    Coordinator, Invalid, MEMBERS_LEVEL, NodeEntry, NodeState, Recorded, SystemConfig,
-    encode_stored,
+    Coordinator, Feature, Invalid, NodeEntry, NodeState, Recorded, SystemConfig, Unsupported,
+    encode_stored, names_of,
 };
 
 /// The most members. Each further one makes every change slower, and none was ever of use.
@@ -95,9 +95,7 @@ pub enum MembersError {
         silent: String,
     },
     /// Releases of before could not read it.
-    #[error(
-        "the cluster is at format level {level}, which can't say it: a change of the coordinators' membership needs level {MEMBERS_LEVEL}"
-    )]
+    #[error("{}", Unsupported { feature: Feature::Members, level: *.level })]
     Level {
         /// The cluster's level.
         level: u32,
@@ -110,12 +108,6 @@ pub enum MembersError {
     Unwritable(String),
 }
 
-/// The names of coordinators, in their order.
-#[must_use]
-pub fn names_of(members: &[Coordinator]) -> BTreeSet<ServiceRef> {
-    members.iter().map(|member| member.service.clone()).collect()
-}
-
 fn list(members: &BTreeSet<ServiceRef>) -> String {
     let names: Vec<String> = members.iter().map(ToString::to_string).collect();
     names.join(", ")
@@ -125,33 +117,12 @@ impl Coordinator {
     /// What a level can say of it.
     #[must_use]
     pub fn at_level(self, level: u32) -> Coordinator {
-        let address = self.address.filter(|_| level >= MEMBERS_LEVEL);
+        let address = self.address.filter(|_| Feature::Members.is_in(level));
         Coordinator { address, ..self }
     }
 }
 
 impl<S> SystemConfig<S> {
-    /// Every coordinator that it names. During a change of the membership one that stays comes twice.
-    pub fn every_coordinator(&self) -> impl Iterator<Item = &Coordinator> {
-        self.coordinators.iter().chain(&self.next_coordinators)
-    }
-
-    /// The memberships that Raft may have: one, or two during a change, the next one last.
-    #[must_use]
-    pub fn memberships(&self) -> Vec<BTreeSet<ServiceRef>> {
-        let sets = [&self.coordinators, &self.next_coordinators];
-        sets.into_iter().filter(|set| !set.is_empty()).map(|set| names_of(set)).collect()
-    }
-
-    /// Where coordinators answer, each once. Where the next members say another address than those of
-    /// before, theirs is the newer one.
-    #[must_use]
-    pub fn coordinator_addresses(&self) -> BTreeMap<ServiceRef, String> {
-        self.every_coordinator()
-            .filter_map(|member| Some((member.service.clone(), member.address.clone()?)))
-            .collect()
-    }
-
     fn under_way(&self) -> MembersError {
         let (from, to) = (names_of(&self.coordinators), names_of(&self.next_coordinators));
         MembersError::UnderWay { from: list(&from), to: list(&to) }
@@ -246,7 +217,7 @@ impl Recorded {
         if service.kind() != ServiceKind::Coordinator {
             return Err(MembersError::WrongKind(service.clone()));
         }
-        if level < MEMBERS_LEVEL {
+        if !Feature::Members.is_in(level) {
             return Err(MembersError::Level { level });
         }
         Ok(())

@@ -1,13 +1,11 @@
-//! Issuers outside the cluster, whose signed tokens (JWT) prove users. Pure.
+//! The rules for adding and removing issuers of tokens.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use plinth_types::UserName;
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::{Recorded, SUBJECTS_LEVEL, USERS_LEVEL};
+use crate::{Feature, Issuer, Recorded, Unsupported};
 
 /// Issuers of a cluster at most.
 const ISSUERS: usize = 20;
@@ -18,41 +16,6 @@ const TEXT: usize = 4_096;
 /// The most bytes of an issuer's JWKS settings and subject mappings together, as JSON. Every configuration change
 /// rewrites them.
 const SETTINGS_BYTES: usize = 16_384;
-
-/// An issuer as the configuration has it, under what its tokens say in `iss`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct Issuer {
-    /// Its public keys: PEM, or a JWK as text. Several while one is being replaced.
-    #[serde(default)]
-    pub keys: Vec<String>,
-    /// What a token must say in `aud`. A token for another service is none for this cluster.
-    pub audience: String,
-    /// Which claim has the user's name.
-    #[serde(default = "subject")]
-    pub claim: String,
-    /// Where gateways fetch its keys, in addition to `keys`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub jwks: Option<JwksSource>,
-    /// Maps values of the claim to users. One `*` in a value matches any text. An unmapped value is itself the user's name.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub subjects: BTreeMap<String, UserName>,
-}
-
-/// The location of an issuer's JWK set.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct JwksSource {
-    /// An HTTPS URL, or an HTTP URL on loopback.
-    pub url: String,
-    /// The authorities to trust for the URL, in PEM; by default the system's.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ca: Option<String>,
-}
-
-fn subject() -> String {
-    "sub".to_owned()
-}
 
 /// Why an issuer can't be changed so.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -85,15 +48,8 @@ pub enum IssuerError {
     #[error("the subject {0:?} must not be empty or contain more than one *")]
     Subject(String),
     /// Releases of before do not know them.
-    #[error(
-        "this issuer needs format level {needed}, but the cluster is at {level}; upgrade every node, then run `plinth config raise {needed}`"
-    )]
-    Level {
-        /// The cluster's level.
-        level: u32,
-        /// The lowest level that can store this issuer.
-        needed: u32,
-    },
+    #[error(transparent)]
+    Level(Unsupported),
 }
 
 impl Recorded {
@@ -125,20 +81,14 @@ impl Recorded {
             return Ok(None);
         }
         let is_simple = issuer.is_none_or(|it| it.jwks.is_none() && it.subjects.is_empty());
-        let needed = if is_simple { USERS_LEVEL } else { SUBJECTS_LEVEL };
-        next.number_after(self).map_err(|level| IssuerError::Level { level, needed })?;
+        let feature = if is_simple { Feature::Users } else { Feature::Subjects };
+        next.number_after(self)
+            .map_err(|level| IssuerError::Level(Unsupported { feature, level }))?;
         Ok(Some(next))
     }
 }
 
 impl Issuer {
-    /// Creates an issuer with fixed keys, whose tokens name their user in `sub`.
-    #[must_use]
-    pub fn new(keys: Vec<String>, audience: &str) -> Issuer {
-        let audience = audience.to_owned();
-        Issuer { keys, audience, claim: subject(), jwks: None, subjects: BTreeMap::new() }
-    }
-
     /// Returns the user for a value of the claim: its exact mapping, else that of the longest matching pattern, else
     /// the value itself if it is a valid name.
     #[must_use]

@@ -10,42 +10,6 @@ use serde_json::{Map, Value};
 /// The newest level of the written form that this release reads and writes.
 pub const FORMAT_LEVEL: u32 = 13;
 
-/// The level that can say where coordinators answer, and that their membership changes.
-pub const MEMBERS_LEVEL: u32 = 4;
-
-/// The level of a cluster whose storages all know leases: each drops the lease of a key that is written again.
-pub const LEASES_LEVEL: u32 = 5;
-
-/// The level that has users. A release that does not know them would let everybody in.
-pub const USERS_LEVEL: u32 = 6;
-
-/// The level of a cluster whose storages all keep the versions of keys, each in rows of its own.
-pub const VERSIONS_LEVEL: u32 = 7;
-
-/// The level that has JWKS URLs, subject mappings, and user names such as e-mail addresses.
-pub const SUBJECTS_LEVEL: u32 = 8;
-
-/// The level whose gateways all understand leases of more than a day.
-pub const LONG_LEASES_LEVEL: u32 = 8;
-
-/// The level at which each transaction has its own version, and storages keep a key's version in the key's row. Raising
-/// a cluster to it begins an epoch.
-pub const UNIQUE_VERSIONS_LEVEL: u32 = 9;
-
-/// The level that has backups: storages record leases and idempotency records in their history, and accept restored rows.
-pub const BACKUP_LEVEL: u32 = 10;
-/// The level at which shards split, merge and move.
-pub const SHARDS_LEVEL: u32 = 11;
-
-/// The level at which `logs`, `commit_proxies` and `config_team` can follow the number of nodes.
-pub const AUTOMATIC_SIZES_LEVEL: u32 = 12;
-
-/// The level at which a restore stages its keys before it replaces any.
-pub const STAGED_RESTORE_LEVEL: u32 = 12;
-
-/// The level at which idempotency records and the lease clock get a shard without users' keys.
-pub const SERVICE_SHARD_LEVEL: u32 = 12;
-
 /// JSON pointers to the fields that level 12 added. Each is left out while it has its default.
 const LEVEL_12_FIELDS: &[&str] = &[
     "/backups/continuous/interval_ms",
@@ -53,9 +17,6 @@ const LEVEL_12_FIELDS: &[&str] = &[
     "/parameters/automatic_commit_proxies",
     "/parameters/automatic_config_team",
 ];
-
-/// The first level of the releases that append a versionstamp without an offset.
-pub(crate) const APPENDED_STAMPS_LEVEL: u32 = 5;
 
 /// One level up or down.
 struct Step {

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use plinth_types::{Key, Mutation, SYSTEM_SHARD, ServiceRef, Tag, Value};
 use serde::Serialize;
 
-use crate::codec::{DecodeError, EncodeError, decode_stored, encode_stored};
+use super::codec::{DecodeError, EncodeError, decode_stored, encode_stored};
 use crate::{LastRecovery, Recorded, ShardMap, SystemConfig, keys};
 
 /// Every row of `\xff/system`, by key. A value is JSON, the configuration's own in its envelope.

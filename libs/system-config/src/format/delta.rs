@@ -11,9 +11,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Recorded, RetiredTag, ShardMap, Stamp, StorageTeam, SystemConfig, TagOrigin};
 
-/// The format level from which every coordinator can read a delta in Raft's log.
-pub const DELTAS_LEVEL: u32 = 12;
-
 /// Turns one configuration into a later one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfigDelta {

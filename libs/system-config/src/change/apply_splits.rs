@@ -10,8 +10,7 @@ use std::collections::BTreeSet;
 
 use plinth_types::{Key, KeyRange, SYSTEM_KEYSPACE, ServiceRef, StoreId, Tag};
 
-use crate::sharding::{RetiredTag, TagOrigin};
-use crate::{Recorded, SERVICE_SHARD_LEVEL, ShardMap, StorageMember, StorageTeam};
+use crate::{Feature, Recorded, RetiredTag, ShardMap, StorageMember, StorageTeam, TagOrigin};
 
 /// Adjacent shards that one step replaces.
 struct Group {
@@ -129,7 +128,7 @@ impl Recorded {
 
     /// Returns true if the service keys share a shard with users' keys, which could be lost while other shards are not.
     fn needs_service_shard(&self) -> bool {
-        self.config.format_level >= SERVICE_SHARD_LEVEL
+        self.config.supports(Feature::ServiceShard)
             && self.shards.service_shard().is_none()
             && (self.shards.is_split() || !self.config.sharding.splits.is_empty())
     }

@@ -1,0 +1,12 @@
+//! The changes that can be ordered: whether each is allowed, and the configuration after it.
+
+pub(crate) mod apply_splits;
+pub(crate) mod automatic_sizes;
+pub(crate) mod backup;
+pub(crate) mod issuers;
+pub(crate) mod level;
+pub(crate) mod members;
+pub(crate) mod nodes;
+pub(crate) mod parameters;
+pub(crate) mod shards;
+pub(crate) mod users;

@@ -1,0 +1,198 @@
+//! The rules for adding, amending and removing users.
+
+use std::collections::BTreeSet;
+
+use plinth_types::UserName;
+use serde::{Deserialize, Serialize};
+
+use crate::{ANONYMOUS, Feature, Grant, Permission, Recorded, TokenHash, Unsupported, User};
+
+/// Users of a cluster at most: all of them are written with each change of the configuration.
+pub(crate) const USERS: usize = 1_000;
+/// Grants of a user at most.
+pub(crate) const GRANTS: usize = 100;
+
+/// A change of one user.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum UserChange {
+    /// There is to be a new user.
+    Add(User),
+    /// It is to be no more.
+    Remove,
+    /// It has a new token.
+    Token {
+        /// The token's hash.
+        hash: TokenHash,
+        /// Whether the last one goes on to count, until there is another new one.
+        keep_last: bool,
+    },
+    /// Other things about it change.
+    Amend(Amendment),
+}
+
+/// What is to be otherwise about a user. What is left out stays.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct Amendment {
+    /// What it may do from now on.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub grant: BTreeSet<Grant>,
+    /// What it may do no more, as it was granted.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub revoke: BTreeSet<Grant>,
+    /// Requests a second that each gateway takes of it; 0 for any number.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub requests_per_second: Option<u32>,
+    /// Bytes of keys and values that may stand below the prefixes it may write; 0 for any number.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub storage_bytes: Option<u64>,
+}
+
+/// Why a user can't be changed so.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UserError {
+    /// The name is taken.
+    #[error("user {0} already exists")]
+    Exists(UserName),
+    /// There is none.
+    #[error("there is no user {0}")]
+    Unknown(UserName),
+    /// What is to be revoked was not granted.
+    #[error("{user} has no grant of {} on {:?}", .grant.permission.as_str(), .grant.prefix)]
+    NotGranted {
+        /// The user.
+        user: UserName,
+        /// What was named.
+        grant: Grant,
+    },
+    /// A grant that means nothing, or too much.
+    #[error("{0}")]
+    Grant(&'static str),
+    /// Too many of them.
+    #[error("{what}: the limit is {limit}")]
+    TooMany {
+        /// What there would be.
+        what: String,
+        /// The limit.
+        limit: usize,
+    },
+    /// Releases of before would let everybody in.
+    #[error(transparent)]
+    Level(Unsupported),
+}
+
+impl Recorded {
+    /// The configuration in which a user is otherwise; none where all is so already.
+    ///
+    /// # Errors
+    /// Why it must not be.
+    pub fn with_user(
+        &self,
+        name: &UserName,
+        change: &UserChange,
+    ) -> Result<Option<Recorded>, UserError> {
+        let users = &self.config.users;
+        let known = || users.get(name).cloned().ok_or_else(|| UserError::Unknown(name.clone()));
+        let user = match change {
+            UserChange::Add(_) if users.contains_key(name) => {
+                return Err(UserError::Exists(name.clone()));
+            }
+            UserChange::Add(user) => Some(user.clone()),
+            UserChange::Remove => {
+                known()?;
+                None
+            }
+            UserChange::Token { hash, keep_last } => {
+                let mut user = known()?;
+                let kept = user.tokens.last().copied().filter(|_| *keep_last);
+                user.tokens = kept.into_iter().chain([*hash]).collect();
+                Some(user)
+            }
+            UserChange::Amend(amendment) => Some(amendment.apply(name, known()?)?),
+        };
+        if let Some(user) = &user {
+            check(name, user)?;
+        }
+        let mut next = self.clone();
+        match user {
+            Some(user) => next.config.users.insert(name.clone(), user),
+            None => next.config.users.remove(name),
+        };
+        if next.config.users == *users {
+            return Ok(None);
+        }
+        if next.config.users.len() > USERS {
+            return Err(UserError::TooMany { what: "too many users".to_owned(), limit: USERS });
+        }
+        let feature = if name.is_simple() { Feature::Users } else { Feature::Subjects };
+        next.number_after(self)
+            .map_err(|level| UserError::Level(Unsupported { feature, level }))?;
+        Ok(Some(next))
+    }
+}
+
+impl Amendment {
+    fn apply(&self, name: &UserName, mut user: User) -> Result<User, UserError> {
+        for grant in &self.revoke {
+            if !user.grants.remove(grant) {
+                return Err(UserError::NotGranted { user: name.clone(), grant: grant.clone() });
+            }
+        }
+        user.grants.extend(self.grant.iter().cloned());
+        if let Some(rate) = self.requests_per_second {
+            user.requests_per_second = (rate > 0).then_some(rate);
+        }
+        if let Some(bytes) = self.storage_bytes {
+            user.storage_bytes = (bytes > 0).then_some(bytes);
+        }
+        Ok(user)
+    }
+}
+
+fn check(name: &UserName, user: &User) -> Result<(), UserError> {
+    if user.grants.len() > GRANTS {
+        let what = format!("{name} would have {} grants", user.grants.len());
+        return Err(UserError::TooMany { what, limit: GRANTS });
+    }
+    let of_all =
+        |grant: &&Grant| grant.permission == Permission::Administer && !grant.prefix.0.is_empty();
+    if user.grants.iter().any(|grant| of_all(&grant)) {
+        return Err(UserError::Grant(
+            "administer applies to the whole cluster, and takes no prefix",
+        ));
+    }
+    if user.grants.iter().any(|grant| grant.prefix.is_system()) {
+        return Err(UserError::Grant(
+            "keys from \\xff on belong to the system: only administer lets a user read them",
+        ));
+    }
+    if name.as_str() == ANONYMOUS && user.administers() {
+        return Err(UserError::Grant("a client without a token can't administer the cluster"));
+    }
+    Ok(())
+}
+#[cfg(test)]
+mod tests {
+    use plinth_types::Key;
+
+    use super::*;
+
+    fn grant(permission: Permission, prefix: &str) -> Grant {
+        Grant { permission, prefix: prefix.into() }
+    }
+
+    #[test]
+    fn grants_that_can_t_be_meant_are_refused() {
+        let name = |text: &str| text.parse::<UserName>().unwrap();
+        let with = |grant: Grant| User { grants: [grant].into(), ..User::default() };
+        for (user, grant) in [
+            ("a", grant(Permission::Administer, "x")),
+            (ANONYMOUS, grant(Permission::Administer, "")),
+            ("a", Grant { permission: Permission::Read, prefix: Key::from(&b"\xff/system/"[..]) }),
+        ] {
+            assert!(check(&name(user), &with(grant.clone())).is_err(), "{user}: {grant:?}");
+        }
+        check(&name("a"), &with(grant(Permission::Administer, ""))).unwrap();
+    }
+}

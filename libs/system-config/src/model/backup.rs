@@ -1,0 +1,143 @@
+//! The configuration of backups and restores.
+
+use plinth_types::{ConfigVersion, Key, KeyRange, Version};
+use serde::{Deserialize, Serialize};
+
+/// Where a backup is kept, and how gateways reach it. Contains no secret, only the paths of files on the gateways' machines.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[schema(as = BackupLocation)]
+pub struct Location {
+    /// `s3://bucket/prefix` or `file:///directory`.
+    pub url: String,
+    /// The URL of an S3-compatible server. Defaults to `AWS_ENDPOINT_URL`, then to Amazon S3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub endpoint: Option<String>,
+    /// The bucket's region. Defaults to `AWS_REGION`, then to `us-east-1`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub region: Option<String>,
+    /// A credentials file in the format of the AWS CLI. Defaults to the `AWS_` variables of the gateway.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub credentials_file: Option<String>,
+    /// Use the role of the machine, container or pod instead of an access key.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub instance_credentials: bool,
+    /// A file with at least 32 random bytes, with which the backup is encrypted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_file: Option<String>,
+}
+
+/// A restorable point: a version, and a time at which it was already committed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[schema(as = BackupPoint)]
+pub struct Point {
+    /// The version.
+    pub version: Version,
+    /// Milliseconds since 1970, by a gateway's clock.
+    pub unix_ms: u64,
+}
+
+/// The settings of the continuous backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[schema(as = BackupSettings)]
+pub struct Continuous {
+    /// The configuration that chose this destination and key. A new number begins a new timeline.
+    pub since: ConfigVersion,
+    /// The destination.
+    pub location: Location,
+    /// How far back the backup stays restorable, in milliseconds.
+    pub retention_ms: u64,
+    /// The interval between uploads while there are changes, in milliseconds. Absent for the default of 2 s.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interval_ms: Option<u64>,
+}
+
+/// The part of a backup that a prefix restore reads, and where it writes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[schema(as = RestoreTarget)]
+pub struct Target {
+    /// The prefix in the backup.
+    pub prefix: Key,
+    /// The prefix that replaces it in the cluster.
+    pub into: Key,
+    /// True if existing keys below `into` are deleted first.
+    pub overwrite: bool,
+    /// Restricts the restore to these keys, which keep their names. Needs format level 11.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub range: Option<KeyRange>,
+}
+
+/// A restore that is in progress.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Restore {
+    /// A random name.
+    pub id: String,
+    /// The backup.
+    pub location: Location,
+    /// The timeline in that backup.
+    pub timeline: String,
+    /// The snapshot to load.
+    pub snapshot: u64,
+    /// The last segment to apply.
+    pub last_segment: u64,
+    /// The state to restore.
+    pub point: Point,
+    /// The object with the newest configuration of the original cluster.
+    pub config_object: String,
+    /// A version that the original cluster has not reached. A new cluster begins above it.
+    pub version_floor: Version,
+    /// The target of a prefix restore. Absent if the whole cluster is restored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target: Option<Target>,
+}
+
+impl Restore {
+    /// Returns the keys that are unavailable until the restore ends.
+    #[must_use]
+    pub fn range(&self) -> KeyRange {
+        let range = |it: &Target| it.range.clone().unwrap_or_else(|| KeyRange::of_prefix(&it.into));
+        self.target.as_ref().map_or_else(KeyRange::user_keys, range)
+    }
+}
+
+/// The backup from which a cluster was created.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[schema(as = BackupOrigin)]
+pub struct Origin {
+    /// The backup's URL.
+    pub url: String,
+    /// The restored timeline.
+    pub timeline: String,
+    /// The restored state.
+    pub point: Point,
+    /// The version at which the restore was complete. The cluster has no history before it.
+    pub completed: Version,
+}
+
+/// Everything that the configuration stores about backups.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(default)]
+pub struct Backups {
+    /// The continuous backup, if it is on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub continuous: Option<Continuous>,
+    /// The restore in progress.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restore: Option<Restore>,
+    /// Present if the cluster was created from a backup.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub origin: Option<Origin>,
+}
+
+impl Backups {
+    /// Returns true if there is nothing to store.
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
+        self.continuous.is_none() && self.restore.is_none() && self.origin.is_none()
+    }
+
+    /// Returns the restore of the whole cluster, while it is in progress.
+    #[must_use]
+    pub fn whole_restore(&self) -> Option<&Restore> {
+        self.restore.as_ref().filter(|restore| restore.target.is_none())
+    }
+}

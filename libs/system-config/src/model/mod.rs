@@ -1,0 +1,15 @@
+//! The configuration's types, and queries on them. This folder uses no other.
+
+pub(crate) mod backup;
+pub(crate) mod config;
+pub(crate) mod directory;
+pub(crate) mod issuers;
+pub(crate) mod members;
+pub(crate) mod nodes;
+pub(crate) mod parameters;
+pub(crate) mod phases;
+pub(crate) mod recorded;
+pub(crate) mod services;
+pub(crate) mod shard_map;
+pub(crate) mod shard_moves;
+pub(crate) mod users;
