@@ -26,6 +26,10 @@ impl Deadline {
         Deadline { at: Instant::now() + within, within }
     }
 
+    pub(crate) fn at(at: Instant) -> Deadline {
+        Deadline { at, within: at.saturating_duration_since(Instant::now()) }
+    }
+
     pub(crate) fn left(&self) -> Duration {
         self.at.saturating_duration_since(Instant::now())
     }

@@ -224,7 +224,7 @@ impl Database {
         }
         let mut rest = Some(CommitAttempt::rows(marker.since, version.plus(1)));
         while let Some(range) = rest {
-            let chunk = self.chunk_at(version, &range, ROWS, false, deadline).await?;
+            let chunk = self.chunk_at(version, &range, ROWS, deadline).await?;
             let mut found = chunk.items.iter();
             if let Some(stamp) = found.find_map(|row| marker.attempt.find(&row.key, &row.value)) {
                 return Ok(Some(stamp));

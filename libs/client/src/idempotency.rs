@@ -15,13 +15,11 @@
 //! eight bytes, big endian. A transaction that writes such a key also reads it, so that of all
 //! attempts with one key at most one is committed.
 
-use plinth_types::{IDEMPOTENCY_KEYS, Key, KeyRange, Value, Versionstamp};
+use plinth_expiry::outcomes;
+use plinth_types::{Key, KeyRange, Value, Versionstamp};
 use serde::{Deserialize, Serialize};
 
 use crate::ClientError;
-
-const IDS: &[u8] = b"id/";
-const EXPIRIES: &[u8] = b"expiry/";
 
 /// The longest idempotency id, in bytes.
 pub const ID_LIMIT: usize = 256;
@@ -63,11 +61,11 @@ impl IdempotencyId {
     }
 
     pub(crate) fn key(&self) -> Key {
-        below(IDS, &[&self.0])
+        outcomes::record_key(&self.0)
     }
 
     pub(crate) fn expiry_key(&self, unix_ms: u64) -> Key {
-        below(EXPIRIES, &[&unix_ms.to_be_bytes(), &self.0])
+        outcomes::expiry_key(&self.0, unix_ms)
     }
 }
 
@@ -137,30 +135,14 @@ impl Metadata {
     }
 }
 
-fn below(kind: &[u8], parts: &[&[u8]]) -> Key {
-    let mut key = [IDEMPOTENCY_KEYS, kind].concat();
-    parts.iter().for_each(|part| key.extend_from_slice(part));
-    Key::from(key)
-}
-
-/// The expiries of ids that were written before a time.
-pub(crate) fn expiries_before(unix_ms: u64) -> KeyRange {
-    KeyRange::new(below(EXPIRIES, &[]), below(EXPIRIES, &[&unix_ms.to_be_bytes()]))
-}
-
 /// The key of the expiry that was written with what an id stands for.
 pub(crate) fn expiry_of(id: &IdempotencyId, value: &Value) -> Option<Key> {
     Metadata::of(value)?.written_ms.map(|at| id.expiry_key(at))
 }
 
-/// The key of the id that an expiry belongs to.
-pub(crate) fn id_of_expiry(key: &Key) -> Option<Key> {
-    let rest = key.as_bytes().strip_prefix(IDEMPOTENCY_KEYS)?.strip_prefix(EXPIRIES)?;
-    Some(below(IDS, &[rest.get(8..)?]))
-}
-
 #[cfg(test)]
 mod tests {
+    use plinth_expiry::outcomes::{expiries_before, id_of_expiry};
     use plinth_types::{CommitAttempt, Version};
 
     use super::*;

@@ -228,3 +228,25 @@ fn remainder(read: &RangeRead, shard: &KeyRange, rest: Option<KeyRange>) -> Opti
     };
     (!rest.is_empty()).then_some(rest)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn range(from: &str, to: Option<&str>) -> KeyRange {
+        KeyRange { from: from.into(), to: to.map(Key::from) }
+    }
+
+    #[test]
+    fn the_remainder_begins_where_the_response_ends_and_includes_the_other_shards() {
+        let (whole, low, high) = (range("a", None), range("a", Some("p")), range("p", None));
+        let left = |reverse, shard, rest| {
+            remainder(&RangeRead { range: whole.clone(), limit: 1, reverse }, shard, rest)
+        };
+        assert_eq!(left(false, &low, None), Some(high.clone()));
+        assert_eq!(left(false, &low, Some(range("m", Some("p")))), Some(range("m", None)));
+        assert_eq!(left(true, &high, None), Some(low.clone()));
+        assert_eq!(left(true, &high, Some(range("p", Some("t")))), Some(range("a", Some("t"))));
+        assert_eq!((left(false, &whole, None), left(true, &whole, None)), (None, None));
+    }
+}

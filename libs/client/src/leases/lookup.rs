@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use plinth_api::leases::LeaseId;
+use plinth_expiry::leases::rows::{self, Lease};
 use plinth_types::{Key, KeyRange, Version};
 
-use super::rows::{self, ClockRecord, Lease, Mark};
 use crate::attempts::Deadline;
 use crate::{ClientError, Database};
 
@@ -40,7 +40,7 @@ impl Database {
     ) -> Result<Vec<LeaseId>, ClientError> {
         let end = rows::record_key(*ids.end()).successor();
         let range = KeyRange::new(rows::record_key(*ids.start()), end);
-        let chunk = self.chunk_at(version, &range, PAGE, false, Deadline::after(within)).await?;
+        let chunk = self.chunk_at(version, &range, PAGE, Deadline::after(within)).await?;
         let ids = chunk.items.iter().filter_map(|row| row.key.as_bytes().last_chunk());
         Ok(ids.map(|id| LeaseId(u128::from_be_bytes(*id))).collect())
     }
@@ -56,17 +56,6 @@ impl Database {
         version: Version,
         within: Duration,
     ) -> Result<Duration, ClientError> {
-        let (deadline, clock) = (Deadline::after(within), ClockRecord::key());
-        let from = Mark { version: lease.renewed.version, time_ms: 0 }.key();
-        let marks = KeyRange { from, ..Mark::rows() };
-        let (clock, marks) = futures::try_join!(
-            self.get_at(version, &clock, deadline),
-            self.chunk_at(version, &marks, 1, false, deadline),
-        )?;
-        let clock = clock.as_ref().and_then(ClockRecord::from_value).unwrap_or_default();
-        // The TTL begins to count at the first mark that covers the renewal.
-        let began = marks.items.first().and_then(|row| Mark::from_row(&row.key, &row.value));
-        let used_ms = began.map_or(0, |mark| clock.time_ms.saturating_sub(mark.time_ms));
-        Ok(Duration::from_secs(lease.ttl.seconds()).saturating_sub(Duration::from_millis(used_ms)))
+        plinth_expiry::leases::remaining(self, lease, version, Deadline::after(within).at).await
     }
 }

@@ -3,10 +3,10 @@
 
 use plinth_api::commit_proxy::StampPart;
 use plinth_api::leases::{LeaseId, Ttl};
+use plinth_expiry::leases::rows::{self, Due, Lease};
 use plinth_types::{KEY_LIMIT, Key, KeyRange, Mutation, Value, Versionstamp};
 
 use super::{State, Transaction, limit};
-use crate::leases::rows::{self, Due, Lease};
 use crate::{ClientError, Isolation, RangeOptions};
 
 /// The longest key that can have a lease, in bytes. The rows that refer to it add a prefix.
@@ -22,10 +22,14 @@ impl Transaction {
     /// # Errors
     /// As [`Transaction::get`].
     pub async fn lease(&self, id: LeaseId) -> Result<Option<Lease>, ClientError> {
+        Ok(self.lease_record(id).await?.as_ref().and_then(Lease::from_value))
+    }
+
+    async fn lease_record(&self, id: LeaseId) -> Result<Option<Value>, ClientError> {
         let (version, key) = (self.read_version().await?, rows::record_key(id));
         let value = self.database.get_at(version, &key, self.deadline).await?;
         self.state(|state| state.has_read([KeyRange::single(&key)]))?;
-        Ok(value.as_ref().and_then(Lease::from_value))
+        Ok(value)
     }
 
     /// Returns a random id for a new lease.
@@ -74,12 +78,15 @@ impl Transaction {
     /// # Errors
     /// As [`Transaction::get`] and [`Transaction::set`].
     pub async fn renew_lease(&self, id: LeaseId) -> Result<Option<Ttl>, ClientError> {
-        let Some(lease) = self.lease(id).await? else { return Ok(None) };
+        let Some(record) = self.lease_record(id).await? else { return Ok(None) };
+        let Some((lease, ttl)) = Lease::from_value(&record).zip(Lease::full_ttl(&record)) else {
+            return Ok(None);
+        };
         self.state(|state| {
             state.mutations.push(Mutation::Clear { key: Due { id, lease }.key() });
-            state.start_lease(id, lease.ttl)
+            state.start_lease(id, ttl)
         })?;
-        Ok(Some(lease.ttl))
+        Ok(Some(ttl))
     }
 
     /// Sets a key that is removed when a lease ends. Unless this transaction grants the lease, it must have found the

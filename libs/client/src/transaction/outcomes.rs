@@ -1,11 +1,12 @@
 //! Reads and writes the records of idempotency ids within a transaction.
 
 use plinth_api::commit_proxy::StampPart;
+use plinth_expiry::outcomes::id_of_expiry;
 use plinth_types::{KeyRange, Mutation, Value, Versionstamp};
 
 use super::{Transaction, limit};
 use crate::ClientError;
-use crate::idempotency::{IdempotencyId, Outcome, OutcomeRecord, expiry_of, id_of_expiry};
+use crate::idempotency::{IdempotencyId, Outcome, OutcomeRecord, expiry_of};
 
 impl Transaction {
     /// Returns the versionstamp and outcome of the transaction that was committed with `id`, if any.

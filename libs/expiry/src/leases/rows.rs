@@ -2,13 +2,13 @@
 //!
 //! | key | value |
 //! |---|---|
-//! | `id/` id | the lease's record: the versionstamp of its grant or last renewal, then its TTL |
+//! | `id/` id | the lease's record: the versionstamp of its grant or last renewal, then its TTL. Until an imported lease is renewed, this is the time that it had left, and its full TTL follows |
 //! | `due/` TTL, that versionstamp, id | empty; leases with one TTL are sorted in the order in which they expire |
 //! | `keys/` id, key | empty; every key that was written with the lease |
-//! | `of/` key | the id of the key's current lease; storages drop the row when the key is set or cleared |
+//! | `of/` key | the id of the key's current lease; storages drop the row when the key is set or cleared. From format level 13 on, the key's own row repeats it |
 //! | `least_ttl` | a lower bound on all TTLs, little-endian; absent if there are no leases |
-//! | `clock` | a [`ClockRecord`] |
-//! | `clock/` version | the time of a [`Mark`] |
+//! | `clock` | a `ClockRecord` |
+//! | `clock/` version | the time of a `Mark` |
 //!
 //! Numbers are eight bytes and big-endian, TTLs are in seconds, and times are in milliseconds. A lease has ended once
 //! its record is gone. A `due/` row remains until the last of its keys is removed, so that any process can finish.
@@ -43,29 +43,55 @@ impl Lease {
         [IDS, KEYS].map(|kind| KeyRange::of_prefix(&below(kind, &[prefix])))
     }
 
-    pub(crate) fn to_value(self) -> Value {
+    /// Returns the key of a lease's record, which exists until the lease ends.
+    #[must_use]
+    pub fn record_key(id: LeaseId) -> Key {
+        record_key(id)
+    }
+
+    /// Returns the id in the key of a record, or in the value of a [`Key::lease_row`]. Both end with it.
+    #[must_use]
+    pub fn id_in(bytes: &[u8]) -> Option<LeaseId> {
+        bytes.last_chunk().map(|id| LeaseId(u128::from_be_bytes(*id)))
+    }
+
+    /// Encodes the lease's record.
+    #[must_use]
+    pub fn to_value(self) -> Value {
         [&self.renewed.to_bytes()[..], &self.ttl.seconds().to_be_bytes()].concat().into()
     }
 
-    pub(crate) fn from_value(value: &Value) -> Option<Lease> {
+    /// Decodes a lease's record.
+    #[must_use]
+    pub fn from_value(value: &Value) -> Option<Lease> {
         let renewed = Versionstamp::from_prefix(value.as_bytes())?;
-        let ttl = number(value.as_bytes().get(Versionstamp::LENGTH..)?)?;
+        let ttl = number(value.as_bytes().get(Versionstamp::LENGTH..)?.get(..8)?)?;
         Some(Lease { ttl: Ttl::new(ttl)?, renewed })
+    }
+
+    /// Returns the TTL that a renewal starts, which is the last number of the record.
+    #[must_use]
+    pub fn full_ttl(record: &Value) -> Option<Ttl> {
+        Ttl::new(u64::from_be_bytes(*record.as_bytes().last_chunk()?))
     }
 }
 
 /// A row below `due/`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Due {
-    pub(crate) id: LeaseId,
-    pub(crate) lease: Lease,
+pub struct Due {
+    /// The lease's id.
+    pub id: LeaseId,
+    /// Its record when the row was written.
+    pub lease: Lease,
 }
 
 impl Due {
     /// The position of the versionstamp in the key.
-    pub(crate) const STAMP_OFFSET: usize = LEASE_KEYS.len() + DUES.len() + 8;
+    pub const STAMP_OFFSET: usize = LEASE_KEYS.len() + DUES.len() + 8;
 
-    pub(crate) fn key(&self) -> Key {
+    /// Returns the row's key.
+    #[must_use]
+    pub fn key(&self) -> Key {
         let Lease { ttl, renewed } = self.lease;
         below(DUES, &[&ttl.seconds().to_be_bytes(), &renewed.to_bytes(), &self.id.0.to_be_bytes()])
     }
@@ -156,32 +182,39 @@ pub(super) fn least_ttl(value: &Value) -> Option<Ttl> {
 }
 
 /// Returns the mutation that must accompany a new `due/` row, so that the clock runs and is saved often enough.
-pub(crate) fn lower_least_ttl(ttl: Ttl) -> Mutation {
+#[must_use]
+pub fn lower_least_ttl(ttl: Ttl) -> Mutation {
     Mutation::Atomic { key: least_ttl_key(), op: AtomicOp::Min, operand: least_ttl_value(ttl) }
 }
 
-pub(crate) fn record_key(id: LeaseId) -> Key {
+/// Returns the key of a lease's record.
+#[must_use]
+pub fn record_key(id: LeaseId) -> Key {
     below(IDS, &[&id.0.to_be_bytes()])
 }
 
 /// Returns the row that lists `key` under a lease.
-pub(crate) fn listing_key(id: LeaseId, key: &Key) -> Key {
+#[must_use]
+pub fn listing_key(id: LeaseId, key: &Key) -> Key {
     below(KEYS, &[&id.0.to_be_bytes(), key.as_bytes()])
 }
 
 /// Returns the rows that list a range of keys under a lease.
-pub(crate) fn listing(id: LeaseId, keys: &KeyRange) -> KeyRange {
+#[must_use]
+pub fn listing(id: LeaseId, keys: &KeyRange) -> KeyRange {
     let end = keys.to.clone().unwrap_or(Key::from_static(b"\xff"));
     KeyRange::new(listing_key(id, &keys.from), listing_key(id, &end))
 }
 
 /// The inverse of [`listing_key`].
-pub(crate) fn listed_key(row: &Key) -> Key {
+#[must_use]
+pub fn listed_key(row: &Key) -> Key {
     Key(row.0.slice(LEASE_KEYS.len() + KEYS.len() + ID_BYTES..))
 }
 
 /// Returns true if the value of an `of/` row names this lease.
-pub(crate) fn is_attached(row: Option<&Value>, id: LeaseId) -> bool {
+#[must_use]
+pub fn is_attached(row: Option<&Value>, id: LeaseId) -> bool {
     row.is_some_and(|value| value.0 == id.0.to_be_bytes()[..])
 }
 

@@ -15,12 +15,11 @@ use plinth_types::{Epoch, KeyRange, Mutation, Version};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
+use super::Shared;
 use super::rows::{self, ClockRecord, Due, Mark};
 use super::timeline::{PRECISION, Timeline};
-use super::{Shared, WITHIN};
-use crate::attempts::Deadline;
-use crate::commit::Commit;
-use crate::{ClientError, Database};
+use crate::cluster::deadline;
+use crate::{Cluster, Commit};
 
 /// The interval between probes. A lease can be late by two of these: one until its mark, and one until it is found.
 const PROBE: Duration = Duration::from_millis(200);
@@ -72,8 +71,8 @@ impl Uptime {
     }
 }
 
-pub(super) struct Keeper {
-    database: Database,
+pub(super) struct Keeper<C> {
+    cluster: C,
     shared: Arc<Shared>,
     /// Present while this process leads and there are leases.
     timeline: watch::Sender<Option<Timeline>>,
@@ -91,15 +90,15 @@ pub(super) struct Keeper {
     next_recount: Instant,
 }
 
-impl Keeper {
+impl<C: Cluster> Keeper<C> {
     pub(super) fn new(
-        database: Database,
+        cluster: C,
         shared: Arc<Shared>,
         timeline: watch::Sender<Option<Timeline>>,
-    ) -> Keeper {
+    ) -> Keeper<C> {
         Keeper {
-            id: database.shared.runtime.random_u64(),
-            database,
+            id: cluster.runtime().random_u64(),
+            cluster,
             shared,
             timeline,
             uptime: Uptime::default(),
@@ -116,7 +115,8 @@ impl Keeper {
         loop {
             let began = Instant::now();
             match self.step().await {
-                Ok(()) | Err(ClientError::Conflict) => {}
+                Ok(()) => {}
+                Err(error) if C::is_conflict(&error) => {}
                 Err(error) => {
                     tracing::debug!(%error, "the lease clock stands still");
                     self.uptime.has_failed = true;
@@ -141,11 +141,11 @@ impl Keeper {
         self.record.leader == self.id
     }
 
-    async fn step(&mut self) -> Result<(), ClientError> {
-        let deadline = Deadline::after(WITHIN);
-        let version = self.database.read_version_by(deadline).await?;
+    async fn step(&mut self) -> Result<(), C::Error> {
+        let deadline = deadline();
+        let version = self.cluster.read_version(deadline).await?;
         let keys = [ClockRecord::key(), rows::least_ttl_key()];
-        let mut values = self.database.get_many_at(version, &keys, deadline).await?.into_iter();
+        let mut values = self.cluster.values(version, &keys, deadline).await?.into_iter();
         let record = values.next().flatten().as_ref().and_then(ClockRecord::from_value);
         let least_ttl = values.next().flatten().as_ref().and_then(rows::least_ttl);
         self.observe(record.unwrap_or_default());
@@ -176,8 +176,9 @@ impl Keeper {
 
     /// Advances this process's clock, or sets it to the stored one if another process has saved since the last probe.
     fn observe(&mut self, record: ClockRecord) {
-        let runtime = &self.database.shared.runtime;
-        let (now, epoch) = (Instant::now(), self.database.topology().map(|now| now.epoch()));
+        let runtime = self.cluster.runtime();
+        let (now, epoch) =
+            (Instant::now(), self.cluster.with_config(|now| now.config.layout.epoch));
         let gap = self.uptime.last_probe.map(|(then, _)| now - then).unwrap_or_default();
         let mut step = self.uptime.probed(now, epoch.unwrap_or_default());
         if runtime.fault("leases.count_outages") {
@@ -209,7 +210,7 @@ impl Keeper {
     }
 
     /// Passes a mark to the reaper, after loading the stored ones if this process has just become the leader.
-    async fn publish(&mut self, mark: Mark, deadline: Deadline) -> Result<(), ClientError> {
+    async fn publish(&mut self, mark: Mark, deadline: Instant) -> Result<(), C::Error> {
         let is_loaded = self.timeline.borrow().is_some();
         let mut loaded = None;
         if !is_loaded {
@@ -218,8 +219,7 @@ impl Keeper {
             let version = mark.version;
             let mut rest = Some(Mark::rows());
             while let Some(range) = rest {
-                let chunk =
-                    self.database.chunk_at(version, &range, MARK_ROWS, false, deadline).await?;
+                let chunk = self.cluster.chunk(version, &range, MARK_ROWS, deadline).await?;
                 let marks =
                     chunk.items.iter().filter_map(|row| Mark::from_row(&row.key, &row.value));
                 marks.for_each(|stored| timeline.advance(stored));
@@ -236,7 +236,7 @@ impl Keeper {
     }
 
     /// Saves the clock and its new marks, unless another process has saved since `version`.
-    async fn save(&mut self, version: Version, deadline: Deadline) -> Result<(), ClientError> {
+    async fn save(&mut self, version: Version, deadline: Instant) -> Result<(), C::Error> {
         let lag_ms = self.shared.lag_ms.load(Ordering::Relaxed);
         let record = ClockRecord { leader: self.id, time_ms: self.now_ms, lag_ms };
         let mut mutations =
@@ -252,15 +252,17 @@ impl Keeper {
     }
 
     /// Sets `least_ttl` to its true value. Grants only ever lower it, and those of older gateways do not write it.
-    async fn recount(&self) -> Result<(), ClientError> {
-        let (database, key) = (&self.database, rows::least_ttl_key());
-        let deadline = Deadline::after(WITHIN);
-        let version = database.read_version_by(deadline).await?;
+    async fn recount(&self) -> Result<(), C::Error> {
+        let (cluster, key) = (&self.cluster, rows::least_ttl_key());
+        let deadline = deadline();
+        let version = cluster.read_version(deadline).await?;
         let all = KeyRange::new(Due::start(0), Due::start(Ttl::LONGEST + 1));
-        let first = database.chunk_at(version, &all, 1, false, deadline).await?.items;
+        let first = cluster.chunk(version, &all, 1, deadline).await?.items;
         let least = first.first().and_then(|row| Due::from_key(&row.key)).map(|due| due.lease.ttl);
         let value = least.map(rows::least_ttl_value);
-        if database.get_at(version, &key, deadline).await? == value {
+        if cluster.values(version, std::slice::from_ref(&key), deadline).await?.pop().flatten()
+            == value
+        {
             return Ok(());
         }
         let mutation = match value {
@@ -278,12 +280,12 @@ impl Keeper {
         version: Version,
         read: KeyRange,
         mutations: Vec<Mutation>,
-        deadline: Deadline,
-    ) -> Result<(), ClientError> {
+        deadline: Instant,
+    ) -> Result<(), C::Error> {
         let (read_version, reads) = (Some(version), vec![read]);
         let commit =
-            Commit { read_version, reads, mutations, is_marked: true, ..Commit::default() };
-        self.database.commit_once(commit, deadline).await.map(drop)
+            Commit { read_version, reads, mutations, is_repeatable: true, ..Commit::default() };
+        self.cluster.commit(commit, deadline).await.map(drop)
     }
 }
 

@@ -21,9 +21,9 @@ use super::removal::{self, Leftover};
 use super::rows::Due;
 use super::schedule::{Overdue, Scan, Schedule};
 use super::timeline::Timeline;
-use super::{Shared, WITHIN, lost_shards};
-use crate::attempts::Deadline;
-use crate::{ClientError, Database};
+use super::{Shared, lost_shards};
+use crate::Cluster;
+use crate::cluster::deadline;
 
 /// Leases removed by one transaction.
 const BATCH: usize = 256;
@@ -65,9 +65,9 @@ enum Progress {
     Stalled(Vec<KeyRange>),
 }
 
-enum Event {
-    Scanned(Scan, Result<Vec<RangeAnswer>, ClientError>),
-    Finished(Lane, Job, Result<Progress, ClientError>),
+enum Event<C: Cluster> {
+    Scanned(Scan, Result<Vec<RangeAnswer>, C::Error>),
+    Finished(Lane, Job, Result<Progress, C::Error>),
     /// A lost shard can be read again.
     Returned(KeyRange),
 }
@@ -87,12 +87,12 @@ enum Scanner {
     Failed,
 }
 
-struct Reaper<'a> {
-    database: &'a Database,
+struct Reaper<'a, C: Cluster> {
+    cluster: &'a C,
     schedule: Schedule,
     scanner: Scanner,
     queues: [Queue; 2],
-    running: FuturesUnordered<BoxFuture<'a, Event>>,
+    running: FuturesUnordered<BoxFuture<'a, Event<C>>>,
     /// The shards whose leases are skipped. For each, `running` has a task that waits for its return.
     lost: BTreeSet<KeyRange>,
     /// Lag is counted from this time at the earliest. A new schedule finds the leases that were skipped, however long
@@ -102,13 +102,13 @@ struct Reaper<'a> {
 
 /// Removes due leases whenever this process has a timeline. Each term as leader begins with an empty schedule, which
 /// finds whatever an earlier leader left unfinished.
-pub(super) async fn run(
-    database: Database,
+pub(super) async fn run<C: Cluster>(
+    cluster: C,
     shared: Arc<Shared>,
     mut timelines: watch::Receiver<Option<Timeline>>,
 ) {
     while timelines.wait_for(Option::is_some).await.is_ok() {
-        let mut reaper = Reaper::new(&database);
+        let mut reaper = Reaper::new(&cluster);
         let mut event = None;
         loop {
             match (&*timelines.borrow(), event) {
@@ -132,10 +132,10 @@ pub(super) async fn run(
     }
 }
 
-impl<'a> Reaper<'a> {
-    fn new(database: &'a Database) -> Reaper<'a> {
+impl<'a, C: Cluster> Reaper<'a, C> {
+    fn new(cluster: &'a C) -> Reaper<'a, C> {
         Reaper {
-            database,
+            cluster,
             schedule: Schedule::new(),
             scanner: Scanner::Ready,
             queues: Default::default(),
@@ -161,7 +161,7 @@ impl<'a> Reaper<'a> {
         oldest.map_or(0, |oldest| now_ms.saturating_sub(oldest.max(since_ms)))
     }
 
-    fn handle(&mut self, event: Event, timeline: &Timeline) {
+    fn handle(&mut self, event: Event<C>, timeline: &Timeline) {
         match event {
             Event::Scanned(scan, Ok(pages)) => {
                 self.scanner = Scanner::Ready;
@@ -182,7 +182,7 @@ impl<'a> Reaper<'a> {
             Event::Returned(shard) => {
                 // Start over as a new leader would, which is safe at any point of a removal.
                 let mut lost = std::mem::take(&mut self.lost);
-                *self = Reaper::new(self.database);
+                *self = Reaper::new(self.cluster);
                 lost.remove(&shard);
                 lost.into_iter().for_each(|shard| self.skip_until_readable(shard));
             }
@@ -193,9 +193,9 @@ impl<'a> Reaper<'a> {
     fn skip_until_readable(&mut self, shard: KeyRange) {
         self.schedule.keep_cursors();
         if self.lost.insert(shard.clone()) {
-            let database = self.database;
+            let cluster = self.cluster;
             let returned = async move {
-                lost_shards::until_readable(database, &shard).await;
+                lost_shards::until_readable(cluster, &shard).await;
                 Event::Returned(shard)
             };
             self.running.push(returned.boxed());
@@ -206,7 +206,7 @@ impl<'a> Reaper<'a> {
         self.queues[lane as usize].waiting.push_back(Job { work, deadline_ms, conflicts: 0 });
     }
 
-    fn finished(&mut self, lane: Lane, job: Job, result: Result<Progress, ClientError>) {
+    fn finished(&mut self, lane: Lane, job: Job, result: Result<Progress, C::Error>) {
         let queue = &mut self.queues[lane as usize];
         queue.running -= 1;
         let parts = match (result, &job.work) {
@@ -219,10 +219,10 @@ impl<'a> Reaper<'a> {
                 return shards.into_iter().for_each(|shard| self.skip_until_readable(shard));
             }
             // Isolate the leases whose keys are being written, so that the others can go.
-            (Err(ClientError::Conflict), Work::Leases(leases)) if leases.len() > 1 => {
+            (Err(error), Work::Leases(leases)) if C::is_conflict(&error) && leases.len() > 1 => {
                 split(leases, leases.len())
             }
-            (Err(ClientError::Conflict), _) => {
+            (Err(error), _) if C::is_conflict(&error) => {
                 let job = Job { deadline_ms: None, conflicts: job.conflicts + 1, ..job };
                 if job.conflicts.is_multiple_of(RETRIES + 1) {
                     return queue.postponed.push(job);
@@ -240,7 +240,7 @@ impl<'a> Reaper<'a> {
     }
 
     fn start(&mut self, now_ms: u64) {
-        let database = self.database;
+        let cluster = self.cluster;
         for lane in [Lane::Urgent, Lane::Bulk] {
             let queue = &mut self.queues[lane as usize];
             while queue.running < SLOTS
@@ -249,7 +249,7 @@ impl<'a> Reaper<'a> {
                 queue.running += 1;
                 let lost: RangeSet = self.lost.iter().collect();
                 let finished = async move {
-                    let result = perform(database, &job.work, &lost).await;
+                    let result = perform(cluster, &job.work, &lost).await;
                     Event::Finished(lane, job, result)
                 };
                 self.running.push(finished.boxed());
@@ -262,9 +262,9 @@ impl<'a> Reaper<'a> {
         {
             self.scanner = Scanner::Running;
             let scanned = async move {
-                let deadline = Deadline::after(WITHIN);
-                let pages = match database.read_version_by(deadline).await {
-                    Ok(version) => database.ranges_at(version, scan.reads.clone(), deadline).await,
+                let deadline = deadline();
+                let pages = match cluster.read_version(deadline).await {
+                    Ok(version) => cluster.ranges(version, scan.reads.clone(), deadline).await,
                     Err(error) => Err(error),
                 };
                 Event::Scanned(scan, pages)
@@ -279,18 +279,18 @@ fn split(leases: &[Due], size: usize) -> Vec<Work> {
     leases.chunks(size.div_ceil(PARTS)).map(|part| Work::Leases(part.to_vec())).collect()
 }
 
-async fn perform(
-    database: &Database,
+async fn perform<C: Cluster>(
+    cluster: &C,
     work: &Work,
     lost: &RangeSet,
-) -> Result<Progress, ClientError> {
-    let deadline = Deadline::after(WITHIN);
+) -> Result<Progress, C::Error> {
+    let deadline = deadline();
     let (leases, from) = match work {
         Work::Leases(leases) => (leases.as_slice(), Key::default()),
         Work::Keys(due, from) => (std::slice::from_ref(due), from.clone()),
         Work::Rows(range) => {
-            let version = database.read_version_by(deadline).await?;
-            let chunk = database.chunk_at(version, range, SLOTS * BATCH, false, deadline).await?;
+            let version = cluster.read_version(deadline).await?;
+            let chunk = cluster.chunk(version, range, SLOTS * BATCH, deadline).await?;
             let leases: Vec<Due> =
                 chunk.items.iter().filter_map(|row| Due::from_key(&row.key)).collect();
             let batches = leases.chunks(BATCH).map(|batch| Work::Leases(batch.to_vec()));
@@ -298,13 +298,13 @@ async fn perform(
         }
     };
     let (removal, leftover) =
-        removal::prepare_expiry(database, leases, from, lost, deadline).await?;
-    let shards = lost_shards::shards_of(database, removal.keys());
+        removal::prepare_expiry(cluster, leases, from, lost, deadline).await?;
+    let shards = lost_shards::shards_of(cluster, removal.keys());
     tokio::select! {
         biased;
         finished = removal.finish() => finished?,
         // The removal may still commit after it is dropped here. Repeating it is harmless.
-        lost = lost_shards::find(database, &shards) => return Ok(Progress::Stalled(lost)),
+        lost = lost_shards::find(cluster, &shards) => return Ok(Progress::Stalled(lost)),
     }
     Ok(match leftover {
         Leftover::Leases(rest) => Progress::Split(split(&rest, leases.len())),

@@ -3,31 +3,23 @@
 //! A lease of up to [`KEYS`] keys ends atomically with all of them. A larger one ends with its first transaction, and
 //! its `due/` row remains until further transactions have removed the rest.
 
-use std::time::Duration;
-
 use plinth_api::commit_proxy::{StampPart, StampPlace};
 use plinth_api::leases::{LeaseId, Ttl};
 use plinth_api::storage::{RangeAnswer, RangeRead};
-use plinth_api::{ErrorCode, Problem};
 use plinth_types::{Key, KeyRange, Mutation, RangeSet, Value, Version, Versionstamp};
-use tokio::time::sleep;
+use tokio::time::Instant;
 
 use super::rows::{self, Due, Lease};
-use crate::attempts::Deadline;
-use crate::commit::Commit;
-use crate::{ClientError, Database};
+use crate::{Cluster, Commit};
 
 /// Keys removed by one transaction.
 const KEYS: usize = 1_024;
 /// Bytes of those keys, approximately. Each key occurs several times in the transaction.
 const KEY_BYTES: usize = 1 << 20;
-/// The longest pause before a revocation retries after a conflict.
-const RETRY: Duration = Duration::from_millis(10);
-/// The same once the lease has ended. The conflict then usually means that the leader is removing the same keys.
-const YIELD: Duration = Duration::from_millis(200);
 
 /// The work that a transaction has left.
-pub(super) enum Leftover {
+#[derive(Debug)]
+pub enum Leftover {
     /// Leases that did not fit and are unchanged.
     Leases(Vec<Due>),
     /// The transaction's only lease has ended, and its keys from this one on remain.
@@ -35,9 +27,9 @@ pub(super) enum Leftover {
 }
 
 /// A transaction under construction.
-pub(super) struct Removal<'a> {
-    database: &'a Database,
-    deadline: Deadline,
+pub(super) struct Removal<'a, C> {
+    cluster: &'a C,
+    deadline: Instant,
     version: Version,
     /// The keys that are considered.
     range: KeyRange,
@@ -47,28 +39,28 @@ pub(super) struct Removal<'a> {
     bytes: usize,
 }
 
-impl<'a> Removal<'a> {
+impl<'a, C: Cluster> Removal<'a, C> {
     /// Reads each lease's record and its share of listed keys, from `from` on.
     async fn begin(
-        database: &'a Database,
+        cluster: &'a C,
         ids: &[LeaseId],
         from: Key,
-        deadline: Deadline,
-    ) -> Result<(Removal<'a>, Vec<(Option<Lease>, RangeAnswer)>), ClientError> {
-        let version = database.read_version_by(deadline).await?;
+        deadline: Instant,
+    ) -> Result<(Removal<'a, C>, Vec<(Option<Lease>, RangeAnswer)>), C::Error> {
+        let version = cluster.read_version(deadline).await?;
         let range = KeyRange { from, to: None };
         let limit = KEYS.div_ceil(ids.len().max(1)) as u32;
         let read =
             |id: &LeaseId| RangeRead { range: rows::listing(*id, &range), limit, reverse: false };
         let records: Vec<Key> = ids.iter().copied().map(rows::record_key).collect();
         let (records, pages) = futures::try_join!(
-            database.get_many_at(version, &records, deadline),
-            database.ranges_at(version, ids.iter().map(read).collect(), deadline),
+            cluster.values(version, &records, deadline),
+            cluster.ranges(version, ids.iter().map(read).collect(), deadline),
         )?;
         let leases = records.iter().map(|record| record.as_ref().and_then(Lease::from_value));
         let commit = Commit { read_version: Some(version), ..Commit::default() };
         let removal =
-            Removal { database, deadline, version, range, commit, listed: Vec::new(), bytes: 0 };
+            Removal { cluster, deadline, version, range, commit, listed: Vec::new(), bytes: 0 };
         Ok((removal, leases.zip(pages).collect()))
     }
 
@@ -100,7 +92,7 @@ impl<'a> Removal<'a> {
     }
 
     /// Commits, unless there is nothing to change.
-    pub(super) async fn finish(self) -> Result<(), ClientError> {
+    pub(super) async fn finish(self) -> Result<(), C::Error> {
         if !self.commit.mutations.is_empty() {
             self.commit().await?;
         }
@@ -108,9 +100,9 @@ impl<'a> Removal<'a> {
     }
 
     /// Removes the listed keys that still have their lease, and commits.
-    async fn commit(mut self) -> Result<Versionstamp, ClientError> {
+    async fn commit(mut self) -> Result<Versionstamp, C::Error> {
         let of: Vec<Key> = self.listed.iter().map(|(_, key)| key.lease_row()).collect();
-        let leases = self.database.get_many_at(self.version, &of, self.deadline).await?;
+        let leases = self.cluster.values(self.version, &of, self.deadline).await?;
         for ((id, key), lease) in std::mem::take(&mut self.listed).into_iter().zip(leases) {
             if rows::is_attached(lease.as_ref(), id) {
                 // A concurrent write detaches the key, and must not be lost.
@@ -118,7 +110,7 @@ impl<'a> Removal<'a> {
                 self.clear(key);
             }
         }
-        Ok(self.database.commit_once(self.commit, self.deadline).await?.versionstamp())
+        self.cluster.commit(self.commit, self.deadline).await
     }
 }
 
@@ -126,17 +118,17 @@ impl<'a> Removal<'a> {
 /// must be gone already.
 ///
 /// Leases that were renewed are skipped. So are those with a key in `lost`, whose `due/` rows remain for a later scan.
-pub(super) async fn prepare_expiry<'a>(
-    database: &'a Database,
+pub(super) async fn prepare_expiry<'a, C: Cluster>(
+    cluster: &'a C,
     leases: &[Due],
     from: Key,
     lost: &RangeSet,
-    deadline: Deadline,
-) -> Result<(Removal<'a>, Leftover), ClientError> {
+    deadline: Instant,
+) -> Result<(Removal<'a, C>, Leftover), C::Error> {
     let ids: Vec<LeaseId> = leases.iter().map(|due| due.id).collect();
-    let (mut removal, states) = Removal::begin(database, &ids, from, deadline).await?;
+    let (mut removal, states) = Removal::begin(cluster, &ids, from, deadline).await?;
     // Repeating the transaction is harmless, so it needs no marker.
-    removal.commit.is_marked = true;
+    removal.commit.is_repeatable = true;
     let (mut unchanged, mut unfinished) = (Vec::new(), None);
     for (due, (record, page)) in leases.iter().zip(states) {
         let bytes: usize = page.items.iter().map(|row| row.key.0.len()).sum();
@@ -158,25 +150,31 @@ pub(super) async fn prepare_expiry<'a>(
 }
 
 /// Removes the next keys of a lease that has ended.
-async fn remove_keys(
-    database: &Database,
+///
+/// # Errors
+/// A read or the commit failed.
+pub async fn remove_keys<C: Cluster>(
+    cluster: &C,
     due: Due,
     from: Key,
-    deadline: Deadline,
-) -> Result<Leftover, ClientError> {
+    deadline: Instant,
+) -> Result<Leftover, C::Error> {
     let (removal, leftover) =
-        prepare_expiry(database, &[due], from, &RangeSet::default(), deadline).await?;
+        prepare_expiry(cluster, &[due], from, &RangeSet::default(), deadline).await?;
     removal.finish().await.map(|()| leftover)
 }
 
 /// Ends a lease in one transaction. Returns `None` if neither the lease nor any of its keys exists.
-async fn revoke(
-    database: &Database,
+///
+/// # Errors
+/// A read or the commit failed.
+pub async fn revoke<C: Cluster>(
+    cluster: &C,
     id: LeaseId,
-    deadline: Deadline,
-) -> Result<Option<Leftover>, ClientError> {
+    deadline: Instant,
+) -> Result<Option<Leftover>, C::Error> {
     let (mut removal, mut states) =
-        Removal::begin(database, &[id], Key::default(), deadline).await?;
+        Removal::begin(cluster, &[id], Key::default(), deadline).await?;
     let exists =
         |(record, page): &(Option<Lease>, RangeAnswer)| record.is_some() || !page.items.is_empty();
     let Some((record, page)) = states.pop().filter(exists) else { return Ok(None) };
@@ -196,49 +194,4 @@ async fn revoke(
     mutations.push(rows::lower_least_ttl(Ttl::SHORTEST));
     due.lease.renewed = removal.commit().await?;
     Ok(Some(Leftover::Keys(due, next)))
-}
-
-impl Database {
-    /// Ends a lease before its time, and returns once its keys are removed. Returns false if the lease and its keys
-    /// were gone already.
-    ///
-    /// # Errors
-    /// [`ClientError::Refused`] with `deadline_exceeded` if the lease has ended but some keys remain after `within`.
-    /// The gateways then remove them, and another call waits for that. Otherwise as [`Database::run`].
-    pub async fn revoke_lease(&self, id: LeaseId, within: Duration) -> Result<bool, ClientError> {
-        let deadline = Deadline::after(within);
-        let mut leftover = loop {
-            match revoke(self, id, deadline).await {
-                Ok(Some(leftover)) => break leftover,
-                Ok(None) => return Ok(false),
-                Err(error) => self.pause_to_retry(error, RETRY, deadline).await?,
-            }
-        };
-        while let Leftover::Keys(due, from) = &leftover {
-            match remove_keys(self, *due, from.clone(), deadline).await {
-                Ok(rest) => leftover = rest,
-                Err(error) => self.pause_to_retry(error, YIELD, deadline).await.map_err(|_| {
-                    let detail = format!(
-                        "lease {id} has ended, and its keys are still being removed: repeat the request to wait for them"
-                    );
-                    ClientError::Refused(Box::new(Problem::new(ErrorCode::DeadlineExceeded, detail)))
-                })?,
-            }
-        }
-        Ok(true)
-    }
-
-    /// Returns the error unless another attempt may succeed before the deadline.
-    async fn pause_to_retry(
-        &self,
-        error: ClientError,
-        pause: Duration,
-        deadline: Deadline,
-    ) -> Result<(), ClientError> {
-        if !error.is_retryable() || deadline.left() <= pause {
-            return Err(error);
-        }
-        sleep(pause / 2 + self.jitter(pause / 2)).await;
-        Ok(())
-    }
 }

@@ -1,0 +1,121 @@
+//! Puts each key's lease into the key's own row, where a write below format level 13 has left it out.
+//!
+//! The `of/` rows decide when a key is removed. From level 13 on, a write names the same lease in the key's row. Keys that
+//! were leased earlier lack it, and so do those that were restored from an older backup. The leader of the lease clock
+//! therefore compares the two, and rewrites each row that differs with the same value and versions, which no watcher sees.
+//!
+//! Nothing records the progress. Each process makes one pass when it first leads, and one after a whole restore.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use plinth_system_config::{Feature, Recorded};
+use plinth_types::{Key, KeyRange, LeaseId, Mutation, Row};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::timeline::Timeline;
+use crate::cluster::deadline;
+use crate::{Cluster, Commit};
+
+/// The interval between looks at the configuration, and the pause after a failure.
+const POLL: Duration = Duration::from_secs(1);
+/// The pause between two steps. It limits a pass to 10,000 keys a second.
+const PAUSE: Duration = Duration::from_millis(25);
+/// Keys compared by one step.
+const KEYS: usize = 250;
+/// Bytes rewritten by one step, approximately.
+const BYTES: usize = 1 << 20;
+
+pub(super) async fn run<C: Cluster>(cluster: C, timelines: watch::Receiver<Option<Timeline>>) {
+    // The epoch in which the level is raised goes on writing rows without leases until it ends.
+    let mut old_epoch = None;
+    let mut compared_origin = None;
+    loop {
+        sleep(POLL).await;
+        let state = cluster.with_config(|Recorded { config, .. }| {
+            let origin = config.backups.origin.as_ref().map(|origin| origin.completed);
+            (config.supports(Feature::RowFields), config.layout.epoch, origin)
+        });
+        let Some((has_fields, epoch, origin)) = state else { continue };
+        if !has_fields {
+            old_epoch = Some(epoch);
+        }
+        let is_leader = timelines.borrow().is_some();
+        if is_leader && old_epoch != Some(epoch) && compared_origin != Some(origin) {
+            pass(&cluster).await;
+            compared_origin = Some(origin);
+        }
+    }
+}
+
+/// Compares all leased keys. The shards take turns, so that a lost one does not hold up the others.
+async fn pass<C: Cluster>(cluster: &C) {
+    let shards =
+        cluster.with_config(|it| it.shards.user_shards().map(|(keys, _)| (keys, KEYS)).collect());
+    let mut pending: VecDeque<(KeyRange, usize)> = shards.unwrap_or_default();
+    while let Some((keys, limit)) = pending.pop_front() {
+        if !cluster.is_served(&keys) {
+            pending.push_back((keys, limit));
+            sleep(POLL).await;
+            continue;
+        }
+        match step(cluster, &keys, limit).await {
+            Ok(None) => {}
+            Ok(Some(rest)) => pending.push_front((rest, (limit * 2).min(KEYS))),
+            // Smaller steps isolate a key that is being written, such as a counter.
+            Err(error) if C::is_conflict(&error) => pending.push_back((keys, limit.div_ceil(2))),
+            Err(error) => {
+                tracing::debug!(%error, "cannot compare the leases of keys with their rows");
+                pending.push_back((keys, limit));
+                sleep(POLL).await;
+            }
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+/// Corrects the rows of up to `limit` leased keys at the start of `keys`. Returns the range that remains.
+async fn step<C: Cluster>(
+    cluster: &C,
+    keys: &KeyRange,
+    limit: usize,
+) -> Result<Option<KeyRange>, C::Error> {
+    let Some(lease_rows) = keys.rows(Key::lease_row) else { return Ok(None) };
+    let deadline = deadline();
+    let version = cluster.read_version(deadline).await?;
+    let chunk = cluster.chunk(version, &lease_rows, limit, deadline).await?;
+    let mut next = chunk.rest.and_then(|rest| rest.from.of_lease_row());
+    let leased = chunk
+        .items
+        .iter()
+        .filter_map(|row| row.key.of_lease_row().zip(LeaseId::from_value(&row.value)));
+    let (leased, leases): (Vec<Key>, Vec<LeaseId>) = leased.unzip();
+    let headers = cluster.rows(version, &leased, 0, deadline).await?;
+
+    let (mut wrong, mut wanted, mut bytes) = (Vec::new(), Vec::new(), 0);
+    for ((key, lease), header) in leased.into_iter().zip(leases).zip(headers) {
+        let Some(header) = header.filter(|header| header.lease != Some(lease)) else { continue };
+        if bytes >= BYTES {
+            next = Some(key);
+            break;
+        }
+        bytes += key.0.len() + header.value_bytes();
+        wrong.push(key);
+        wanted.push(lease);
+    }
+    if !wrong.is_empty() {
+        let rows = cluster.rows(version, &wrong, u32::MAX, deadline).await?;
+        // Whatever changes a key's lease also writes the key, so this conflict covers the `of/` row too.
+        let reads = wrong.iter().map(KeyRange::single).collect();
+        let rewrites = wrong.into_iter().zip(wanted).zip(rows).filter_map(|((key, lease), row)| {
+            Some(Mutation::restore(key, Row { lease: Some(lease), ..row? }))
+        });
+        let (read_version, mutations) = (Some(version), rewrites.collect());
+        // A second attempt at the commit conflicts with the first.
+        let commit =
+            Commit { read_version, reads, mutations, is_repeatable: true, ..Commit::default() };
+        cluster.commit(commit, deadline).await?;
+    }
+    Ok(next.map(|from| KeyRange { from, to: keys.to.clone() }))
+}

@@ -1,0 +1,132 @@
+//! Expiry and revocation of leases.
+//!
+//! Wall clocks get set and versions leap at each recovery, so leases use a clock of their own. The *lease clock* is
+//! stored in the cluster and runs only while leases can be renewed. A *mark* records its reading once a version was
+//! known to be committed, and a lease is due one TTL after the first mark at or above its last renewal. For example:
+//!
+//! ```text
+//! marks:  version 100 at 5.0 s, version 180 at 5.2 s
+//! lease:  ttl 3 s, renewed at version 150, so due at 8.2 s
+//! ```
+//!
+//! The clock never runs faster than the monotonic clock of the process that advances it, so no lease expires early.
+//!
+//! | module | job |
+//! |---|---|
+//! | `rows` | the stored format |
+//! | `keeper` | advances the clock in one process, the *leader*, and takes over if the leader stops |
+//! | `timeline` | maps versions to readings of the clock |
+//! | `schedule` | finds the leases that are due, without reading the others |
+//! | `reaper` | runs the leader's scans and removals concurrently |
+//! | `removal` | removes leases and their keys in one transaction |
+//! | `lost_shards` | finds the shards whose leases must wait, so that the others need not |
+//! | `stored_clock` | computes the time that a lease has left |
+//! | `headers` | puts the leases of keys from below format level 13 into the keys' own rows |
+
+mod headers;
+mod keeper;
+mod lost_shards;
+mod reaper;
+mod removal;
+pub mod rows;
+mod schedule;
+mod stored_clock;
+mod timeline;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use plinth_api::{ErrorCode, Problem};
+use plinth_runtime::Scope;
+use tokio::sync::{Notify, watch};
+use tokio::time::sleep;
+
+use crate::Cluster;
+
+pub use removal::{Leftover, remove_keys, revoke};
+pub use stored_clock::{StoredClock, remaining};
+
+/// The lag of expiry at which grants begin to be delayed.
+const TOLERATED_LAG: Duration = Duration::from_secs(1);
+/// A request that grants this many leases is delayed by the whole excess lag, and others in proportion.
+const REFERENCE_GRANTS: u32 = 1_000;
+const LONGEST_DELAY: Duration = Duration::from_secs(2);
+/// The lag at which a request is refused if the longest delay is too short for it.
+const REFUSING_LAG: Duration = Duration::from_secs(10);
+
+/// A handle to the task that [`expire_leases`] starts. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub struct LeaseExpiry(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    granted: Notify,
+    /// How long the oldest due lease has waited. The leader measures it, and other processes read it with the clock.
+    lag_ms: AtomicU64,
+}
+
+impl LeaseExpiry {
+    /// Reports that a grant has been committed. If it is the cluster's only lease, its TTL begins to count a little
+    /// sooner.
+    pub fn granted(&self) {
+        self.0.granted.notify_one();
+    }
+
+    /// Delays a request that is about to grant `grants` leases while expiry is behind. Writers therefore cannot
+    /// outrun expiry, and a request for a single lock is hardly affected.
+    ///
+    /// # Errors
+    /// `overloaded` for a large request if expiry is far behind.
+    pub async fn admit(&self, grants: usize) -> Result<(), Box<Problem>> {
+        let lag = Duration::from_millis(self.0.lag_ms.load(Ordering::Relaxed));
+        match admission_delay(lag, grants) {
+            Some(Duration::ZERO) => {}
+            Some(delay) => Box::pin(sleep(delay)).await,
+            None => {
+                let detail = format!(
+                    "expiry is {} s behind: retry later, or write fewer than {grants} keys with a ttl at a time",
+                    lag.as_secs()
+                );
+                return Err(Box::new(Problem::new(ErrorCode::Overloaded, detail)));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns `None` if the request must be refused.
+fn admission_delay(lag: Duration, grants: usize) -> Option<Duration> {
+    let excess = lag.saturating_sub(TOLERATED_LAG);
+    let delay = excess.saturating_mul(u32::try_from(grants).unwrap_or(u32::MAX)) / REFERENCE_GRANTS;
+    (delay <= LONGEST_DELAY || lag < REFUSING_LAG).then_some(delay.min(LONGEST_DELAY))
+}
+
+/// Takes part in expiring leases for as long as the scope lives. Every gateway calls this.
+pub fn expire_leases(scope: &Scope, cluster: impl Cluster) -> LeaseExpiry {
+    let expiry = LeaseExpiry::default();
+    let (timeline, timelines) = watch::channel(None);
+    let keeper = keeper::Keeper::new(cluster.clone(), Arc::clone(&expiry.0), timeline);
+    drop(scope.spawn("keeping the lease clock", keeper.run()));
+    drop(scope.spawn("naming leases in rows", headers::run(cluster.clone(), timelines.clone())));
+    drop(scope.spawn("expiring leases", reaper::run(cluster, Arc::clone(&expiry.0), timelines)));
+    expiry
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn grants_are_delayed_in_proportion_to_their_number_and_the_lag() {
+        let delay = |lag_ms, grants| {
+            admission_delay(Duration::from_millis(lag_ms), grants).map(|delay| delay.as_millis())
+        };
+        assert_eq!(delay(1_000, 10_000), Some(0));
+        assert_eq!(delay(1_500, 1_000), Some(500));
+        assert_eq!(delay(9_000, 1_000), Some(2_000));
+        assert_eq!(delay(11_000, 1_000), None);
+        assert_eq!(delay(11_000, 1), Some(10));
+        assert_eq!(delay(3_600_000, 0), Some(0));
+    }
+}

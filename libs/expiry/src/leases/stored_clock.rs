@@ -1,0 +1,94 @@
+//! Computes the time that a lease has left from the stored rows of the lease clock, in a cluster or in a backup.
+
+use std::time::Duration;
+
+use plinth_api::leases::Ttl;
+use plinth_types::{Key, KeyRange, Value, Version};
+use tokio::time::Instant;
+
+use super::rows::{ClockRecord, Lease, Mark};
+use super::timeline::Timeline;
+use crate::Cluster;
+
+/// The lease clock as it was stored at one version.
+#[derive(Debug, Default)]
+pub struct StoredClock {
+    timeline: Timeline,
+    saved_ms: u64,
+}
+
+impl StoredClock {
+    /// Returns the range of the clock's rows.
+    #[must_use]
+    pub fn rows() -> KeyRange {
+        KeyRange { from: ClockRecord::key(), ..Mark::rows() }
+    }
+
+    /// Builds the clock from its rows, which must be in key order.
+    #[must_use]
+    pub fn from_rows(rows: &[(Key, Value)]) -> StoredClock {
+        let mut clock = StoredClock::default();
+        for (key, value) in rows {
+            match Mark::from_row(key, value) {
+                Some(mark) => clock.timeline.advance(mark),
+                None => clock.saved_ms = ClockRecord::from_value(value).map_or(0, |it| it.time_ms),
+            }
+        }
+        // A lease that was renewed after the last mark has all of its TTL left.
+        clock.timeline.advance(Mark { version: Version(u64::MAX), time_ms: clock.saved_ms });
+        clock
+    }
+
+    /// Returns the time that the lease with this record had left, rounded up. A lease that was due has one second.
+    #[must_use]
+    pub fn time_left(&self, record: &Value) -> Ttl {
+        let deadline_ms = Lease::from_value(record).map_or(0, |it| self.timeline.deadline_ms(it));
+        let left_ms = deadline_ms.saturating_sub(self.timeline.now_ms());
+        Ttl::new(left_ms.div_ceil(1_000)).unwrap_or(Ttl::SHORTEST)
+    }
+}
+
+/// Returns the time until a lease is due, by the lease clock as it was saved at a recent version.
+///
+/// # Errors
+/// The clock's rows could not be read.
+pub async fn remaining<C: Cluster>(
+    cluster: &C,
+    lease: Lease,
+    version: Version,
+    deadline: Instant,
+) -> Result<Duration, C::Error> {
+    let from = Mark { version: lease.renewed.version, time_ms: 0 }.key();
+    let (clock, marks) = ([ClockRecord::key()], KeyRange { from, ..Mark::rows() });
+    let (mut clock, marks) = futures::try_join!(
+        cluster.values(version, &clock, deadline),
+        cluster.chunk(version, &marks, 1, deadline)
+    )?;
+    let clock =
+        clock.pop().flatten().as_ref().and_then(ClockRecord::from_value).unwrap_or_default();
+    // The TTL begins to count at the first mark that covers the renewal.
+    let began = marks.items.first().and_then(|row| Mark::from_row(&row.key, &row.value));
+    let used_ms = began.map_or(0, |mark| clock.time_ms.saturating_sub(mark.time_ms));
+    Ok(Duration::from_secs(lease.ttl.seconds()).saturating_sub(Duration::from_millis(used_ms)))
+}
+
+#[cfg(test)]
+mod tests {
+    use plinth_types::Versionstamp;
+
+    use super::*;
+
+    #[test]
+    fn the_time_left_counts_from_the_saved_reading_of_the_clock() {
+        let record = ClockRecord { leader: 1, time_ms: 50_500, lag_ms: 0 };
+        let mark = Mark { version: Version(100), time_ms: 10_000 };
+        let rows = [(ClockRecord::key(), record.to_value()), (mark.key(), mark.to_value())];
+        assert!(rows.iter().all(|(key, _)| StoredClock::rows().contains(key.as_bytes())));
+        let left = |seconds, version| {
+            let renewed = Versionstamp { version: Version(version), index: 0 };
+            let lease = Lease { ttl: Ttl::new(seconds).unwrap(), renewed };
+            StoredClock::from_rows(&rows).time_left(&lease.to_value()).seconds()
+        };
+        assert_eq!([left(60, 90), left(60, 101), left(30, 90)], [20, 60, 1]);
+    }
+}
