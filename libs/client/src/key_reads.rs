@@ -88,13 +88,8 @@ impl KeyReads {
             return Err(Problem::new(ErrorCode::Overloaded, detail).into());
         }
         match timeout_at(until, answered).await {
-            // A batch does not wait long for a version or for memory. Boxed, so that the common case has a small future.
-            Ok(Ok(Err(error)))
-                if matches!(
-                    error.code(),
-                    Some(ErrorCode::FutureVersion | ErrorCode::Overloaded)
-                ) =>
-            {
+            // A batch does not wait long for a version. Boxed, so that the common case has a small future.
+            Ok(Ok(Err(error))) if error.code() == Some(ErrorCode::FutureVersion) => {
                 self.get_alone(&storage, read, until).boxed().await
             }
             Ok(Ok(answer)) => answer,
@@ -138,19 +133,21 @@ impl KeyReads {
 
 async fn serve(peers: Peers, storage: Target, mut queue: mpsc::Receiver<Request>) {
     let mut waiting = Vec::new();
-    let mut most_keys = READ_BATCH_KEYS;
+    let (mut most_keys, mut is_patient) = (READ_BATCH_KEYS, false);
     while collect(&mut queue, &mut waiting, QUEUE).await {
         // Drop reads that another replica has already served.
         waiting.retain(|request: &Request| !request.answer.is_closed());
         if let Some(batch) = Batch::take(&mut waiting, most_keys) {
             let asked = batch.groups.values().flatten().count();
-            let postponed = batch.ask(&peers, &storage).await;
+            let postponed = batch.ask(&peers, &storage, is_patient).await;
             // A storage may fetch every requested row from its disk before it finds that they do not fit. So batches
             // shrink to what a response has held, and grow again while everything fits.
             most_keys = match postponed.len() {
                 0 => (most_keys * 2).min(READ_BATCH_KEYS),
-                postponed => asked - postponed,
+                postponed => (asked - postponed).max(1),
             };
+            // If the storage was short of memory, one request waits there on behalf of all readers.
+            is_patient = !postponed.is_empty();
             waiting.splice(..0, postponed);
         }
     }
@@ -230,17 +227,19 @@ impl Batch {
     }
 
     /// Sends the request. Returns the reads that did not fit into the response.
-    async fn ask(self, peers: &Peers, storage: &Target) -> Vec<Request> {
+    async fn ask(self, peers: &Peers, storage: &Target, is_patient: bool) -> Vec<Request> {
         let requests = || self.groups.values().flatten();
         let until = requests().map(|request| request.until).max().unwrap_or_else(Instant::now);
         let span = requests().next().map_or_else(Span::none, |request| request.span.clone());
-        let request = KeyRowsRequest { epoch: self.epoch, reads: self.reads(), is_patient: false };
-        let error =
-            match send(peers, storage, &request, self.is_legacy, until).instrument(span).await {
-                Ok(reads) if self.is_served_by(&reads) => return self.distribute(reads),
-                Ok(_) => incomplete(storage),
-                Err(error) => error,
-            };
+        let request = KeyRowsRequest { epoch: self.epoch, reads: self.reads(), is_patient };
+        let error = match send(peers, storage, &request, self.is_legacy, until)
+            .instrument(span)
+            .await
+        {
+            Ok(reads) if self.is_served_by(&reads) => return self.distribute(reads, is_patient),
+            Ok(_) => incomplete(storage),
+            Err(error) => error,
+        };
         for request in self.groups.into_values().flatten() {
             let _ = request.answer.send(Err(error.clone()));
         }
@@ -254,10 +253,11 @@ impl Batch {
     }
 
     /// Gives each reader its rows, and returns the readers for which the response has none.
-    fn distribute(self, reads: Vec<KeyRows>) -> Vec<Request> {
+    fn distribute(self, reads: Vec<KeyRows>, is_patient: bool) -> Vec<Request> {
         let mut postponed = Vec::new();
         for (requests, KeyRows { version, rows, problem }) in self.groups.into_values().zip(reads) {
             let mut rows = rows.into_iter();
+            let problem = problem.filter(|it| is_patient || it.code != ErrorCode::Overloaded);
             for request in requests {
                 let answer = match &problem {
                     Some(problem) => Err(problem.clone().into()),
@@ -313,11 +313,24 @@ mod tests {
         let mut reads = vec![KeyRows { version: Version(20), rows: vec![], problem: None }; 2];
         assert!(!batch.is_served_by(&reads), "an empty response is an error");
         (reads[0].problem, reads[1].rows) = (Some(problem), rows(&["1"]));
-        let postponed = batch.distribute(reads);
+        let postponed = batch.distribute(reads, false);
         assert_eq!(first_answer.await.unwrap(), Ok((Version(20), rows(&["1"]))));
         let code = second_answer.await.unwrap().unwrap_err().code();
         assert_eq!(code, Some(ErrorCode::TransactionTooOld));
         assert_eq!(Vec::from_iter(postponed.iter().map(|it| &it.read.keys[0])), [&Key::from("d")]);
+    }
+
+    #[tokio::test]
+    async fn a_read_that_finds_no_memory_is_refused_only_after_a_patient_request() {
+        let problem = Some(Problem::new(ErrorCode::Overloaded, "no memory"));
+        let reads = vec![KeyRows { version: Version(1), rows: vec![], problem }];
+        let (request, answered) = request(3, 1, &["a"]);
+        let mut waiting = vec![request];
+        for is_patient in [false, true] {
+            let batch = Batch::take(&mut waiting, 1).expect("the read waits");
+            waiting = batch.distribute(reads.clone(), is_patient);
+        }
+        assert_eq!(answered.await.unwrap().unwrap_err().code(), Some(ErrorCode::Overloaded));
     }
 
     #[tokio::test]
