@@ -154,7 +154,7 @@ impl Importer<'_> {
         for ((id, lease), stored) in ids.zip(leases).zip(stored.map_err(failed)?) {
             // A repeated batch finds its leases granted.
             if stored.is_none() {
-                commit.grant_lease(id, lease.ttl);
+                commit.resume_lease(id, lease.ttl, lease.remaining);
             }
         }
         commit.reads.extend(records.iter().map(KeyRange::single));
