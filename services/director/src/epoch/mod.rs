@@ -6,6 +6,7 @@ pub(crate) mod coordinators;
 pub(crate) mod fatal;
 pub(crate) mod faulty_nodes;
 pub(crate) mod handle;
+pub(crate) mod history;
 pub(crate) mod keeping;
 mod layout_updates;
 pub(crate) mod live;

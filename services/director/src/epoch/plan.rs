@@ -64,6 +64,8 @@ pub(crate) struct Frame {
     pub(crate) first_restore: Option<Restore>,
     /// Where each tag begins, where an operator has given the earlier logs up.
     pub(crate) given_up: Vec<log::TagExtent>,
+    /// The ordered merges that wait for history, and remain ordered.
+    pub(crate) premature_merges: BTreeSet<Key>,
 }
 
 impl Frame {
@@ -259,7 +261,9 @@ impl Plan {
         };
         let old_tags = tags_of(&recorded);
         if continued.is_some() {
+            recorded.config.sharding.merges.retain(|key| !frame.premature_merges.contains(key));
             recorded.reshape();
+            recorded.config.sharding.merges.extend(frame.premature_merges.iter().cloned());
         }
         let tags = tags_of(&recorded);
         let new_tags: Vec<Tag> = tags.difference(&old_tags).copied().collect();
@@ -522,7 +526,7 @@ impl Plan {
 }
 
 /// The members of a team that run.
-fn sources(team: &StorageTeam<ServiceRef>, nodes: &Registry) -> Vec<CopySource> {
+pub(super) fn sources(team: &StorageTeam<ServiceRef>, nodes: &Registry) -> Vec<CopySource> {
     let source = |member: &StorageMember<ServiceRef>| {
         let WorkerStatus::Up(pid) = nodes.find(&member.service, member.store) else { return None };
         let peer = Peer { service: member.service.clone(), pid: pid.clone() };

@@ -13,6 +13,7 @@ pub(crate) mod replaying;
 pub(crate) mod starting_transaction_system;
 pub(crate) mod system_transaction;
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::future::ready;
 use std::sync::Arc;
@@ -24,6 +25,7 @@ use crate::config_commit::Account;
 use crate::distributor::{self, assignments};
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::Fatal;
+use crate::epoch::history;
 use crate::epoch::plan::{Frame, Plan};
 use crate::{checker, ratekeeper, watchdog};
 
@@ -39,7 +41,7 @@ pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
     let versions = ctx.phase(Phase::ChoosingVersion, chosen).await?;
     let plan = ctx.phase(Phase::Recruiting, async {
         let recruits = recruiting::run(ctx, &read.coordinated, &locked).await?;
-        let frame = frame(ctx, &read, &locked);
+        let frame = frame(ctx, &read, &locked).await;
         Plan::draw_up(&frame, locked.recorded.as_ref(), versions, &locked.logs, recruits)
             .map_err(|error| Fatal::new(error.to_string()))
     });
@@ -67,9 +69,13 @@ pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
     Err(ctx.failed().await)
 }
 
-fn frame(ctx: &EpochContext, read: &reading_layout::Read, locked: &locking::Locked) -> Frame {
+async fn frame(ctx: &EpochContext, read: &reading_layout::Read, locked: &locking::Locked) -> Frame {
     // A configuration that a log kept may be newer than the coordinators'.
     let kept = locked.recorded.as_ref().map(|recorded| recorded.config.config_version);
+    let premature_merges = match &locked.recorded {
+        Some(previous) => history::probe_merges(ctx, previous).await,
+        None => BTreeSet::new(),
+    };
     Frame {
         cluster: read.coordinated.cluster,
         group: read.coordinated.group,
@@ -83,6 +89,7 @@ fn frame(ctx: &EpochContext, read: &reading_layout::Read, locked: &locking::Lock
         first_level: ctx.first_level,
         first_restore: ctx.first_restore.as_deref().cloned(),
         given_up: locked.given_up.iter().flat_map(|remains| remains.tags.clone()).collect(),
+        premature_merges,
     }
 }
 

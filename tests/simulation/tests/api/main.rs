@@ -7,6 +7,7 @@ mod harness;
 mod isolation;
 mod leases;
 mod lost_shard;
+mod merges;
 mod ownership;
 mod recover;
 mod restores;

@@ -10,6 +10,7 @@ use plinth_types::{Key, NodeId, Tag};
 
 use super::placement::Team;
 use super::{Change, Step, View, service_shard};
+use crate::epoch::history::premature_merges;
 
 /// The number of shards that a node should hold. More would balance better, but enlarge every configuration.
 const SHARDS_PER_NODE: u64 = 8;
@@ -59,11 +60,19 @@ impl View<'_> {
     }
 
     /// Returns true if the epoch should end so that the next one changes boundaries. Merges whose shards are still moving
-    /// together are waited for, so that one recovery serves all.
+    /// together are waited for, so that one recovery serves all. Merges that wait for history are no reason to end it.
     pub(crate) fn should_reshape(&self) -> bool {
         let sharding = &self.recorded.config.sharding;
         let is_aligning = sharding.moves.iter().any(|order| order.reason == FOR_MERGE);
-        self.recorded.can_reshape() && (!is_aligning || !sharding.abandoned.is_empty())
+        if !self.recorded.can_reshape() || (is_aligning && sharding.abandoned.is_empty()) {
+            return false;
+        }
+        let premature = premature_merges(self.recorded, self.statuses);
+        premature.is_empty() || {
+            let mut due = self.recorded.clone();
+            due.config.sharding.merges.retain(|key| !premature.contains(key));
+            due.can_reshape()
+        }
     }
 
     /// Returns each boundary with the shards before and after it.

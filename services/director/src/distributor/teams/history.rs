@@ -6,13 +6,12 @@
 use std::time::Duration;
 
 use plinth_system_config::{JoiningMember, StorageMember};
-use plinth_types::{ServiceRef, Tag, VERSION_GAP, VERSIONS_PER_SECOND, Version};
+use plinth_types::{ServiceRef, Tag, Version};
 
 use super::placement::Team;
 use super::{Change, View, milliseconds};
+use crate::epoch::history::{is_long_enough, planned_ms};
 
-/// The most history that planned work waits for, in milliseconds.
-const HISTORY_MS: u64 = 60_000;
 /// How long the source may be silent before its history is given up. The newcomer serves no reads until then.
 const SOURCE_PATIENCE: Duration = Duration::from_secs(5);
 
@@ -23,7 +22,7 @@ impl View<'_> {
         else {
             return false;
         };
-        let wait_ms = (self.recorded.config.parameters.history_ms / 5).min(HISTORY_MS);
+        let wait_ms = planned_ms(&self.recorded.config.parameters);
         // Versions stand still without commits, so the director's clock limits the wait too.
         let has_waited =
             self.whole.get(&newcomer.store).copied().unwrap_or_default() >= milliseconds(wait_ms);
@@ -33,10 +32,9 @@ impl View<'_> {
         let statuses =
             || team.everybody().filter_map(|(it, _)| Some((it, self.status(it, team.tag)?)));
         let now = statuses().map(|(_, status)| status.version).max().unwrap_or_default();
-        let first_version = self.recorded.config.layout.first_version;
         let is_enough = |floor: Version| {
             self.status(leaver.store, team.tag).is_some_and(|status| floor <= status.history)
-                || least_age(floor, now, first_version) >= wait_ms * VERSIONS_PER_SECOND / 1_000
+                || is_long_enough(self.recorded, floor, now)
         };
         !statuses().any(|(store, status)| store != leaver.store && is_enough(status.history))
             && self.is_planned(team, newcomer, leaver)
@@ -70,13 +68,4 @@ impl View<'_> {
         // A storage receives one copy at a time, so a waiting newcomer could delay a repair.
         is_voluntary && is_healthy && !self.is_short(team) && !self.needs_repair()
     }
-}
-
-/// Returns a lower bound of the time from `floor` to `now`, in versions.
-///
-/// Each recovery skips [`VERSION_GAP`] versions in which no time passes, and the number of recoveries since a version of
-/// an earlier epoch is unknown. Assuming as many as possible is exact for ages below one gap, which is longer than any wait.
-fn least_age(floor: Version, now: Version, first_version: Version) -> u64 {
-    let in_this_epoch = now.0.saturating_sub(floor.max(first_version).0);
-    in_this_epoch.max(now.0.saturating_sub(floor.0) % VERSION_GAP)
 }

@@ -18,6 +18,7 @@ fn frame() -> Frame {
         first_level: config.format_level,
         first_restore: None,
         given_up: vec![],
+        premature_merges: BTreeSet::new(),
     }
 }
 

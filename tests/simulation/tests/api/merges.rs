@@ -1,0 +1,89 @@
+//! A merge keeps the history that its parents have on different storages.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use plinth_system_config::Parameters;
+use plinth_test_simulation::Shape;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use crate::harness::{Client, simulate_on};
+
+/// Waits until the listing of shards meets a condition. Commits meanwhile, so that versions advance.
+async fn shards_when(admin: &Client, condition: impl Fn(&[Value]) -> bool) -> Vec<Value> {
+    let deadline = Instant::now() + Duration::from_secs(30);
+    loop {
+        let listing = admin.until(200, "GET /v1/shards").await.json();
+        let shards = listing["shards"].as_array().expect("shards");
+        if condition(shards) {
+            return shards.clone();
+        }
+        assert!(Instant::now() < deadline, "{listing}");
+        admin.until(200, "PUT /v1/keys/m/clock tick").await;
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+async fn move_shard(admin: &Client, index: usize, from: &Value, to: &Value) {
+    let shard = &shards_when(admin, |_| true).await[index]["shard"];
+    let order = json!({"shard": shard, "from": from, "to": to});
+    admin.until(200, &format!("POST /v1/shards/move {order}")).await;
+    let has_moved = |shards: &[Value]| {
+        let nodes = shards[index]["nodes"].as_array().expect("nodes");
+        nodes.contains(to) && !nodes.contains(from)
+    };
+    shards_when(admin, has_moved).await;
+}
+
+/// Returns the status of an old read just after a merge was ordered, and a recovery took place.
+fn old_read_after_merge(control: Option<&'static str>) -> u16 {
+    // Planned work keeps a fifth of this.
+    let parameters = Parameters { replication: 2, history_ms: 40_000, ..Parameters::default() };
+    let status = Rc::new(Cell::new(0));
+    let outcome = Rc::clone(&status);
+    let result =
+        simulate_on(&Shape { parameters, ..Shape::default() }, 1, control, async move |bed| {
+            let admin = &bed.service;
+            admin.until(200, "PUT /v1/shards/pause").await;
+            admin.until(200, r#"POST /v1/shards/split {"keys": ["m", "n", "o"]}"#).await;
+            let nodes = shards_when(admin, |shards| shards.len() == 4).await[1]["nodes"].clone();
+            let (a, b) = (&nodes[0], &nodes[1]);
+            let all = ["node-1", "node-2", "node-3"].map(Value::from);
+            let c = all.iter().find(|node| ![a, b].contains(node)).expect("a third node");
+            move_shard(admin, 2, b, c).await;
+
+            admin.until(200, "PUT /v1/keys/m/key old").await;
+            let version =
+                admin.until(200, "PUT /v1/keys/n/key old").await.json()["version"].clone();
+            for key in ["m/key", "n/key"] {
+                admin.until(200, &format!("PUT /v1/keys/{key} new")).await;
+            }
+            // Now both shards are on B and C. Only B has the history of the first, and only C that of the second.
+            move_shard(admin, 1, a, c).await;
+            move_shard(admin, 2, a, b).await;
+            admin.until(200, r#"POST /v1/shards/merge {"keys": ["n"]}"#).await;
+            admin.until(200, r#"POST /v1/shards/split {"keys": ["x"]}"#).await;
+            shards_when(admin, |shards| shards.iter().any(|it| it["from"] == "x")).await;
+            admin.until(200, "GET /v1/keys/n/key").await;
+            let version = version.to_string().replace('"', "");
+            outcome.set(admin.send(&format!("GET /v1/keys?from=m&to=o&at={version}")).await.status);
+
+            shards_when(admin, |shards| shards.iter().all(|it| it["from"] != "n")).await;
+            Ok(())
+        });
+    result.expect("the test's own checks");
+    status.get()
+}
+
+#[test]
+fn a_merge_waits_until_one_storage_has_the_history_of_both_shards() {
+    assert_eq!(old_read_after_merge(None), 200);
+}
+
+/// The negative control.
+#[test]
+fn a_merge_that_does_not_wait_loses_history() {
+    assert_eq!(old_read_after_merge(Some("director.merges_early")), 410);
+}
