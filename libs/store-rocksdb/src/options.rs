@@ -37,7 +37,8 @@ pub struct RocksOptions {
     pub open_files: i32,
     /// Bytes of a journal's segment.
     pub segment_size: u32,
-    /// A table that is read into the block cache after a store is opened, if most of it fits.
+    /// The table that most reads are for. It has the row cache to itself, and is read into the block cache after a store
+    /// is opened, if most of it fits.
     pub warm_table: Option<Table>,
 }
 
@@ -97,7 +98,7 @@ impl Tuning {
     }
 
     pub(crate) fn row_cache(&self) -> RowCache {
-        RowCache::new(self.options.row_cache)
+        RowCache::new(self.options.row_cache, self.options.warm_table)
     }
 
     pub(crate) fn segment_size(&self) -> u32 {

@@ -54,21 +54,30 @@ impl State {
     }
 }
 
-pub(crate) struct RowCache(Mutex<State>);
+pub(crate) struct RowCache {
+    state: Mutex<State>,
+    /// If set, no other table is cached, and their writes cost nothing here.
+    only: Option<Table>,
+}
 
 impl RowCache {
-    pub(crate) fn new(bytes: u64) -> RowCache {
+    pub(crate) fn new(bytes: u64, only: Option<Table>) -> RowCache {
         let rows = Cache::with_weighter(bytes, Size);
-        RowCache(Mutex::new(State {
+        let state = Mutex::new(State {
             rows,
             generations: BTreeMap::new(),
             writes_begun: 0,
             writes_ended: 0,
-        }))
+        });
+        RowCache { state, only }
+    }
+
+    fn holds(&self, table: Table) -> bool {
+        self.only.is_none_or(|only| only == table)
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A row's value, by `read` if it is not cached.
@@ -78,6 +87,9 @@ impl RowCache {
         key: &[u8],
         read: impl FnOnce() -> Result<Option<Bytes>, StoreError>,
     ) -> Result<Option<Bytes>, StoreError> {
+        if !self.holds(table) {
+            return read();
+        }
         let state = self.lock();
         let lookup = state.lookup(table, key);
         if let Some(value) = state.rows.get(&lookup) {
@@ -99,7 +111,8 @@ impl RowCache {
     pub(crate) fn write<T>(&self, batches: &[&Batch], write: impl FnOnce() -> T) -> T {
         self.lock().writes_begun += 1;
         // Locked for each row, so that a large batch holds up no reader.
-        for change in batches.iter().flat_map(|batch| &batch.0) {
+        for change in batches.iter().flat_map(|batch| &batch.0).filter(|it| self.holds(it.table()))
+        {
             let mut state = self.lock();
             match change {
                 Change::Put(table, key, _) | Change::Delete(table, key) => {
@@ -126,7 +139,7 @@ mod tests {
 
     #[test]
     fn a_write_removes_its_rows_and_a_deleted_range_those_of_its_table() {
-        let cache = RowCache::new(1 << 20);
+        let cache = RowCache::new(1 << 20, None);
         let rows = [("t", "a"), ("t", "b"), ("t", "c"), ("t", "d"), ("u", "a"), ("u", "c")];
         let all = |stored| rows.map(|(table, key)| get(&cache, table, key, stored));
         all("old");
@@ -141,7 +154,7 @@ mod tests {
 
     #[test]
     fn a_read_that_overlaps_a_write_is_not_cached() {
-        let cache = RowCache::new(1 << 20);
+        let cache = RowCache::new(1 << 20, None);
         let mut batch = Batch::new();
         batch.put("t", "a", "new").put("t", "b", "new");
         cache.write(&[&batch], || get(&cache, "t", "a", "old"));
@@ -151,8 +164,15 @@ mod tests {
     }
 
     #[test]
+    fn only_the_chosen_table_is_cached() {
+        let cache = RowCache::new(1 << 20, Some("t"));
+        let both = |stored| ["t", "u"].map(|table| get(&cache, table, "a", stored));
+        assert_eq!([both("old"), both("new")], [["old", "old"], ["old", "new"]]);
+    }
+
+    #[test]
     fn it_keeps_to_its_size() {
-        let cache = RowCache::new(100 * OVERHEAD as u64);
+        let cache = RowCache::new(100 * OVERHEAD as u64, None);
         (0..1_000).for_each(|key| drop(get(&cache, "t", &key.to_string(), "value")));
         assert!((50..100).contains(&cache.lock().rows.len()));
     }

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use plinth_store::{
-    Batch, Change, Direction, DirectoryLock, Durability, GroupCommit, Reader, ScanLimit, Scanned,
-    Store, StoreError, Table,
+    Batch, Direction, DirectoryLock, Durability, GroupCommit, Reader, ScanLimit, Scanned, Store,
+    StoreError, Table,
 };
 use rocksdb::{DB, DEFAULT_COLUMN_FAMILY_NAME};
 
@@ -101,11 +101,8 @@ impl RocksStore {
 
     fn accepts(&self, batch: &Batch) -> Result<(), StoreError> {
         self.engine.check()?;
-        for change in &batch.0 {
-            let (Change::Put(table, ..)
-            | Change::Delete(table, ..)
-            | Change::DeleteRange(table, ..)) = change;
-            self.engine.table(table)?;
+        for changes in batch.0.chunk_by(|a, b| a.table() == b.table()) {
+            self.engine.table(changes[0].table())?;
         }
         Ok(())
     }

@@ -67,14 +67,16 @@ fn is_stalled(error: &rocksdb::Error) -> bool {
 
 fn merge(engine: &Engine, batches: &[&Batch]) -> Result<WriteBatch, StoreError> {
     let mut together = WriteBatch::default();
-    for change in batches.iter().flat_map(|batch| &batch.0) {
-        match change {
-            Change::Put(table, key, value) => together.put_cf(engine.table(table)?, key, value),
-            Change::Delete(table, key) => together.delete_cf(engine.table(table)?, key),
-            // RocksDB takes a reversed range for an error.
-            Change::DeleteRange(_, from, to) if from >= to => {}
-            Change::DeleteRange(table, from, to) => {
-                together.delete_range_cf(engine.table(table)?, from, to)
+    for changes in batches.iter().flat_map(|batch| batch.0.chunk_by(|a, b| a.table() == b.table()))
+    {
+        let family = engine.table(changes[0].table())?;
+        for change in changes {
+            match change {
+                Change::Put(_, key, value) => together.put_cf(family, key, value),
+                Change::Delete(_, key) => together.delete_cf(family, key),
+                // RocksDB takes a reversed range for an error.
+                Change::DeleteRange(_, from, to) if from >= to => {}
+                Change::DeleteRange(_, from, to) => together.delete_range_cf(family, from, to),
             }
         }
     }

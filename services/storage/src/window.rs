@@ -38,8 +38,8 @@ struct Step {
     unread: Vec<Key>,
     /// The recorded changes in order, until the history takes them.
     changes: Vec<RowChange>,
-    /// Bytes of the values that these changes replace. A flush writes them to the history.
-    replaced_bytes: usize,
+    /// Bytes of its keys and values, and of the replaced values that a flush writes to the history.
+    flush_bytes: usize,
     ends_batch: bool,
 }
 
@@ -89,6 +89,7 @@ impl Window {
         };
         let step = &mut self.steps[step];
         assert_eq!(step.version, version, "a change has no step");
+        step.flush_bytes += key.0.len() + row.as_ref().map_or(0, |row| row.value.0.len());
         let pushed = self.chains.update(key, |chain| {
             match chain.pop_if(|last| last.version == version) {
                 Some(replaced) => self.bytes -= replaced.content.bytes(),
@@ -117,15 +118,10 @@ impl Window {
     #[must_use]
     pub fn changes(&self, from: Version, to: Version, limit: usize) -> Changes {
         let mut changes = Changes { version: to, ..Changes::default() };
-        let (mut rows, mut bytes) = (Vec::new(), 0);
+        let (mut keys, mut bytes) = (Vec::new(), 0);
         for step in self.between(from, to) {
-            for key in &step.keys {
-                let row =
-                    self.chains.get(key).and_then(|it| chains::at(it, step.version)).flatten();
-                bytes += key.0.len() + row.as_ref().map_or(0, |row| row.value.0.len());
-                rows.push((key.clone(), row));
-            }
-            bytes += step.replaced_bytes;
+            keys.extend(&step.keys);
+            bytes += step.flush_bytes;
             changes.cleared.extend_from_slice(&step.cleared);
             let lost = step.unread.iter().map(KeyRange::single).chain(step.cleared.iter().cloned());
             changes.floors.extend(lost.map(|range| (range, step.version)));
@@ -134,11 +130,12 @@ impl Window {
                 break;
             }
         }
-        // Sorted once, which is faster than key by key. The sort is stable, so a key's newest value comes first.
-        rows.reverse();
-        rows.sort_by(|(a, _), (b, _)| a.cmp(b));
-        rows.dedup_by(|(a, _), (b, _)| a == b);
-        Changes { rows: rows.into_iter().collect(), ..changes }
+        // A key that changed many times is looked up and written once.
+        keys.sort_unstable();
+        keys.dedup();
+        let row =
+            |key| self.chains.get(key).and_then(|it| chains::at(it, changes.version)).flatten();
+        Changes { rows: keys.into_iter().map(|key| (key.clone(), row(key))).collect(), ..changes }
     }
 
     /// Whether anything changed after `from`, up to `to`.

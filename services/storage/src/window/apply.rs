@@ -233,7 +233,7 @@ impl Applier<'_> {
 
     fn record(&mut self, change: RowChange) {
         let step = self.step();
-        step.replaced_bytes += change.previous.as_ref().map_or(0, |row| row.value.0.len());
+        step.flush_bytes += change.previous.as_ref().map_or(0, |row| row.value.0.len());
         // Most transactions change one key, and a vector's first growth would be to four.
         step.changes.reserve_exact(usize::from(step.changes.is_empty()));
         step.changes.push(change);
