@@ -3,6 +3,7 @@
 #![expect(clippy::expect_used, reason = "a failed expectation fails the test")]
 
 mod backup_writer;
+mod client_rows;
 mod harness;
 mod isolation;
 mod leases;
