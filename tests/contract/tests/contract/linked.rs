@@ -79,6 +79,9 @@ fn a_change_of_what_travels_on_links_raises_their_level() {
         types(&storage, &storage::READ),
         types(&storage, &storage::READ_BATCH),
         types(&storage, &storage::PAST_READ),
+        types(&storage, &storage::READ_KEY_ROWS),
+        types(&storage, &storage::READ_RANGE_ROWS),
+        types(&storage, &storage::ROW_CHANGES),
     ];
     let text = serde_json::to_vec(&all).expect("text");
     let now = (LINK_LEVEL, crc32c::crc32c(&text));
