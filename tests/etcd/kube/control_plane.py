@@ -35,6 +35,7 @@ class ControlPlane:
             "--bind-address=127.0.0.1",
             "--advertise-address=127.0.0.1",
             f"--secure-port={PORT}",
+            "--authorization-mode=RBAC",
             "--endpoint-reconciler-type=none",
             f"--cert-dir={self.certificate.parent}",
             f"--token-auth-file={self.work}/tokens.csv",

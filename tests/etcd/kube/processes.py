@@ -78,6 +78,9 @@ class Plinth:
         scheme = "https" if (self.data / "tls").exists() else "http"
         urls = ",".join(f"{scheme}://127.0.0.1:{4000 + node}" for node in range(self.nodes))
         environment = {"PLINTH_DATA_DIR": str(self.data), "PLINTH_URL": urls}
+        environment["PLINTH_ADMIN_TOKEN_FILE"] = f"{self.data}/admin-token"
+        if scheme == "https":
+            environment["PLINTH_CA"] = f"{self.data}/tls/ca.pem"
         result = subprocess.run([self.executable, *arguments], capture_output=True, text=True, env=environment)
         check(result.returncode == 0, f"plinth {' '.join(arguments)} succeeds", result.stderr)
         return result.stdout

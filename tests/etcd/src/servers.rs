@@ -18,7 +18,6 @@ pub struct Plinth {
     pub cluster: Cluster,
     /// The `plinth` command, as the cluster's administrator.
     pub cli: Program,
-    port: u16,
     _directory: TempDir,
 }
 
@@ -50,13 +49,13 @@ impl Plinth {
         if cluster.gateway()?.starts_with("https://") {
             cli = cli.with(&["--ca", &file("tls/ca.pem")]);
         }
-        Ok(Plinth { cluster, cli, port, _directory: directory })
+        Ok(Plinth { cluster, cli, _directory: directory })
     }
 
-    /// Returns the plaintext URL of etcd's API on the first node.
+    /// Returns the URL of etcd's API on the first node.
     #[must_use]
     pub fn url(&self) -> String {
-        format!("http://127.0.0.1:{}", self.port)
+        self.cluster.ready.etcd[0].clone()
     }
 }
 

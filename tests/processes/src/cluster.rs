@@ -35,6 +35,9 @@ pub struct Ready {
     pub ready_ms: u64,
     /// URLs of the gateways.
     pub gateways: Vec<String>,
+    /// URLs of etcd's API, if it is on.
+    #[serde(default)]
+    pub etcd: Vec<String>,
     /// URL of the trace store; none where traces go elsewhere.
     pub jaeger: Option<String>,
     /// Every process.

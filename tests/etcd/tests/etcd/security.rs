@@ -114,8 +114,7 @@ fn a_client_certificate_names_a_user() -> Outcome {
     let plinth = Plinth::start(&[&["up", "--nodes", "1"], &flags[..]].concat())?;
     let token = add_user(&plinth, "kube")?;
     let authority = plinth.cluster.directory().join("tls/ca.pem").display().to_string();
-    let anonymous =
-        etcdctl(&plinth.url().replace("http", "https"))?.with(&["--cacert", &authority]);
+    let anonymous = etcdctl(&plinth.url())?.with(&["--cacert", &authority]);
     let with = |(certificate, key): (String, String)| {
         anonymous.with(&["--cert", &certificate, "--key", &key])
     };
