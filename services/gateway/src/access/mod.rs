@@ -107,7 +107,7 @@ impl Gatekeeper {
         self.principal(role, within).await
     }
 
-    /// Returns the principal and the user for the common name of a verified client certificate. While the cluster has
+    /// Returns the principal for the common name of a verified client certificate. While the cluster has
     /// no users, any name is admitted like a caller without a token.
     ///
     /// # Errors
@@ -116,10 +116,9 @@ impl Gatekeeper {
         &self,
         name: &str,
         within: Duration,
-    ) -> Result<(Principal, Option<KnownUser>), Failure> {
+    ) -> Result<Principal, Failure> {
         let role = self.certified(&*self.topology(within).await?, name)?;
-        let user = if let Role::User(user) = &role { Some(user.clone()) } else { None };
-        Ok((self.principal(role, within).await?.with_certificate(name), user))
+        Ok(self.principal(role, within).await?.with_certificate(name))
     }
 
     fn certified(&self, topology: &Topology, name: &str) -> Result<Role, Failure> {

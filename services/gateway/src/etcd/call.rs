@@ -104,9 +104,8 @@ impl Call {
                 server.shell.identify(token.strip_prefix(b"Bearer ").unwrap_or(token)).await?
             }
             (None, Some(name)) => {
-                let (principal, user) = gatekeeper.authenticate_certificate(name, within).await?;
-                identity.get_or_init(|| (Caller::User, user));
-                return Ok(principal);
+                identity.get_or_init(|| (Caller::User, named(name)));
+                return Ok(gatekeeper.authenticate_certificate(name, within).await?);
             }
             (None, None) if server.requires_credentials => return Err(Status::USER_EMPTY.into()),
             (None, None) => (Caller::Anonymous, None),
@@ -183,4 +182,9 @@ impl Call {
     pub(super) fn context(&self) -> &Context {
         self.server().gateway.context()
     }
+}
+
+/// Describes a certificate's holder to the audit log, which must show the name also if no such user exists.
+fn named(name: &str) -> Option<KnownUser> {
+    Some(KnownUser { name: name.parse().ok()?, user: Arc::default(), signed_token: None })
 }

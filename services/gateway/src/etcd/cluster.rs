@@ -65,7 +65,7 @@ pub(super) async fn status(call: &Call, _: StatusRequest) -> Result<StatusRespon
         .read_version(server.gateway.config().deadline)
         .await
         .map_err(failed)?;
-    let bytes = server.members.survey(server.gateway.observer()).await.data_bytes.cast_signed();
+    let bytes = server.survey().await.data_bytes.cast_signed();
     Ok(StatusResponse {
         header: call.header(version.0.cast_signed()),
         leader: server.member_id,
@@ -86,11 +86,7 @@ pub(super) async fn member_list(
     let server = call.server();
     let may_list = server.shell.may_observe(Caller::Anonymous, server.listens_at)
         || call.authenticate().await.is_ok();
-    let survey = if may_list {
-        server.members.survey(server.gateway.observer()).await
-    } else {
-        EtcdSurvey::default()
-    };
+    let survey = if may_list { server.survey().await } else { EtcdSurvey::default() };
     let mut urls = survey.urls;
     urls.insert(call.context().service().clone(), server.url.clone());
     let members = urls.into_iter().map(|(gateway, url)| Member {

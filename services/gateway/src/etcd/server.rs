@@ -14,12 +14,14 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::unsent::UnsentBudget;
-use crate::cluster::EtcdMembers;
+use crate::cluster::{EtcdMembers, EtcdSurvey};
 use crate::config::EtcdPort;
 use crate::routes::state::Gateway;
 
 /// The pause between two probes of the cluster.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest pause between two surveys of the members.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(60);
 /// Open streams for each of the configured watches. Kubernetes opens a stream for every watch.
 const STREAMS_PER_WATCH: usize = 8;
 
@@ -31,7 +33,7 @@ pub(super) struct Server {
     pub(super) requires_credentials: bool,
     pub(super) cluster_id: u64,
     pub(super) member_id: u64,
-    pub(super) members: EtcdMembers,
+    members: EtcdMembers,
     /// Permits for short calls, including those whose request is still arriving.
     pub(super) calls: Arc<Semaphore>,
     /// Permits for streams, and for calls that wait for a lock or an election.
@@ -74,7 +76,23 @@ impl Server {
         });
         let scope = server.gateway.context().scope();
         drop(scope.spawn("probing the cluster for etcd clients", Arc::clone(&server).probe()));
+        drop(scope.spawn("surveying etcd members", Arc::clone(&server).keep_surveying()));
         server
+    }
+
+    /// Learns the other members before any client asks, because by then the gateway may be cut off.
+    async fn keep_surveying(self: Arc<Self>) {
+        // Gateways that start together appear within the first seconds.
+        let mut pause = PROBE_INTERVAL;
+        loop {
+            sleep(pause).await;
+            self.survey().await;
+            pause = (2 * pause).min(SURVEY_INTERVAL);
+        }
+    }
+
+    pub(super) async fn survey(&self) -> EtcdSurvey {
+        self.members.survey(self.gateway.observer(), self.is_cut_off()).await
     }
 
     /// A probe waits as long as a request does, so an ordinary recovery does not count as a lost leader.
