@@ -15,7 +15,7 @@ use crate::connection::tls::Tls;
 /// The checked settings of the port.
 #[derive(Clone)]
 pub struct EtcdLaunch {
-    bind: String,
+    pub(super) bind: String,
     advertise: Option<String>,
     tls: Option<Arc<UserAcceptor>>,
     requires_credentials: bool,

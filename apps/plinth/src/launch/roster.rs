@@ -12,6 +12,7 @@ use plinth_service::{Exit, Host, HostError, HostOptions};
 use plinth_store::Disk;
 use plinth_types::{ServiceKind, ServiceName, ServiceRef};
 
+use super::addresses::host_of;
 use super::limits::Tuning;
 use super::settings::Launch;
 use super::temporary::{asks_for_restart, is_temporary};
@@ -106,7 +107,11 @@ pub(crate) async fn bind(world: &World, launch: &Launch) -> Result<Host, Exit> {
     let mut runtime = world.runtime.clone();
     match &launch.tls {
         Some(tls) => runtime = tls.encrypt(runtime),
-        None => warn_of_plaintext(launch),
+        None if launch.insecure => {}
+        None => {
+            warn_of_plaintext(&launch.bind);
+            launch.etcd.iter().for_each(|etcd| warn_of_plaintext(&etcd.bind));
+        }
     }
     let host =
         Host::bind(runtime, options).await.map_err(|error| cannot_bind(&launch.service, &error))?;
@@ -142,12 +147,12 @@ fn cannot_bind(service: &ServiceRef, error: &HostError) -> Exit {
 }
 
 /// Says that others can read along, where others can: release 77bb2a2 had no TLS, and what it ran goes on to run.
-fn warn_of_plaintext(launch: &Launch) {
-    let host = launch.bind.rsplit_once(':').map_or(&*launch.bind, |(host, _)| host);
+fn warn_of_plaintext(bind: &str) {
+    let host = host_of(bind);
     let is_local = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
-    if !is_local && host != "localhost" && !launch.insecure {
+    if !is_local && host != "localhost" {
         tracing::warn!(
-            bind = launch.bind,
+            bind,
             "connections to this address are not encrypted; set --tls-dir, or pass --insecure to suppress this warning",
         );
     }

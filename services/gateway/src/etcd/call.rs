@@ -13,7 +13,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::Error;
 use super::server::{Peer, Server};
 use crate::access::{Credentials, Principal};
-use crate::execute::{Engine, Reservation, Scoped};
+use crate::execute::{Reservation, Scoped};
 use crate::routes::write_gate::WritePermit;
 
 /// The term in every header. Patroni rejects a member whose term is below one that it has seen, also after a restore.
@@ -173,10 +173,6 @@ impl Call {
 
     pub(super) fn server(&self) -> &Server {
         &self.0.peer.server
-    }
-
-    pub(super) fn engine(&self) -> &Engine {
-        self.server().gateway.engine()
     }
 
     pub(super) fn context(&self) -> &Context {

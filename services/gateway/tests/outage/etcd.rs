@@ -255,3 +255,12 @@ async fn streams_end_when_they_lack_a_required_leader_or_the_gateway_stops() {
     gateway.context.request_stop();
     assert_eq!(status(patient).await, (Code::Unavailable, "etcdserver: server stopped".to_owned()));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_beyond_the_limit_waits_for_a_free_slot() {
+    let gateway = Gateway::start("url").await;
+    let (_silent, began): (Vec<_>, _) =
+        ((0..4_096).map(|_| gateway.connect()).collect(), Instant::now());
+    assert!(gateway.exchange("GET /version HTTP/1.0\r\n\r\n").await.contains("etcdserver"));
+    assert_eq!(began.elapsed().as_secs(), 30);
+}
