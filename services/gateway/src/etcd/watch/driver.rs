@@ -183,7 +183,15 @@ impl Driver {
     /// Passes what a slot has to the machine, and returns the bytes of its changes.
     fn deliver(&mut self, mut slot: Slot) -> Result<usize, Stop> {
         let horizon = self.machine.horizon();
-        let changes = slot.watch.read_versions(horizon, BATCH_BYTES).map_err(Stop::Failed)?;
+        let changes = match slot.watch.read_versions(horizon, BATCH_BYTES) {
+            Ok(changes) => changes,
+            // The next wait meets the same error, and finds the revision to report.
+            Err(Failure(problem)) if problem.code == ErrorCode::HistoryGone => {
+                self.resume(slot);
+                return Ok(0);
+            }
+            Err(failure) => return Err(Stop::Failed(failure)),
+        };
         let position = slot.watch.version();
         self.machine.set_lost(slot.id, slot.is_lost);
         self.machine.advance(slot.id, &changes, position);

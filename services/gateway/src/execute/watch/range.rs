@@ -39,6 +39,8 @@ pub(crate) struct RangeWatch {
     contact: Contact,
     feeds: Arc<Feeds>,
     group: WatchGroup,
+    /// The version after which the watch began.
+    start: Version,
     /// All changes up to this version have been read.
     at: Version,
     previous: bool,
@@ -63,6 +65,7 @@ impl RangeWatch {
             permit,
             feeds,
             group,
+            start: at,
             at,
             previous,
             subscription: None,
@@ -128,15 +131,28 @@ impl RangeWatch {
                 }
             }
         }
-        self.check_permit()?;
+        self.check_valid()?;
         Ok(self.pending.is_some())
     }
 
-    /// Discards the changes on a refusal, so that they cannot be read.
-    fn check_permit(&mut self) -> Result<(), Failure> {
-        self.permit.check().inspect_err(|_| {
+    /// Checks the caller's access and the cluster's origin. Discards the changes on a refusal, so that they cannot be read.
+    fn check_valid(&mut self) -> Result<(), Failure> {
+        self.permit.check().and_then(|()| self.check_origin()).inspect_err(|_| {
             (self.pending, self.group_permit, self.subscription) = (None, None, None);
         })
+    }
+
+    /// Fails if the cluster was restored after the watch began. Restored keys have no changes, and the feed may have
+    /// passed the end of the restore before this gateway hears of it.
+    fn check_origin(&self) -> Result<(), Failure> {
+        let topology = self.feeds.database.topology();
+        match topology.as_ref().and_then(|it| it.backups().origin.as_ref()) {
+            Some(origin) if self.start < origin.completed => {
+                let detail = "the cluster was restored after this watch began: read the keys again";
+                Err(Failure::new(ErrorCode::HistoryGone, detail))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Returns about `limit` bytes of the changes that are ready.
@@ -177,7 +193,7 @@ impl RangeWatch {
         through: Option<Version>,
         limit: usize,
     ) -> Result<Vec<RowChange>, Failure> {
-        self.check_permit()?;
+        self.check_valid()?;
         let (mut changes, mut bytes) = (Vec::new(), 0);
         while bytes < limit {
             if self.pending.is_none() {
