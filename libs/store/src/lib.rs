@@ -204,17 +204,6 @@ impl<Row> Default for Scanned<Row> {
     }
 }
 
-/// An engine's statistics of one part of a table, such as a file. Groups may overlap.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RowGroup {
-    /// The first and the last key, if known.
-    pub bounds: Option<(Bytes, Bytes)>,
-    /// Entries, including deletions and rows that have been overwritten.
-    pub entries: u64,
-    /// Entries that are deletions.
-    pub deletions: u64,
-}
-
 /// Reads the tables of a store.
 pub trait Reader {
     /// The value of a key.
@@ -257,14 +246,6 @@ pub trait Reader {
 pub trait Store: Reader + Send + Sync {
     /// Returns a reader that never waits for the disk, and fails with [`StoreError::NotCached`] instead.
     fn cache(&self) -> &dyn Reader;
-
-    /// Returns approximate row counts without scanning the table; empty if the engine keeps none. May block.
-    ///
-    /// # Errors
-    /// [`StoreError::Corrupt`] or [`StoreError::Io`].
-    fn row_groups(&self, _table: Table) -> Result<Vec<RowGroup>, StoreError> {
-        Ok(Vec::new())
-    }
 
     /// Applies a batch atomically. Calls take effect in their order even if their futures are
     /// polled in another; the write is queued by the call itself, not by the first poll.
