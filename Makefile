@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .DELETE_ON_ERROR:
 .PHONY: help setup setup-test up down test test-compose test-image test-power test-package sim scale soak check deny fix bench profile \
-  package release test-rocksdb test-large test-upgrade
+  cost package release test-rocksdb test-large test-upgrade
 
 help:
 	@echo 'make up      set up, build, start a three-node cluster in data/, print what to curl; make down stops it'
@@ -24,6 +24,7 @@ help:
 	@echo 'make release build target/release/plinth with a current RocksDB, which takes an hour to compile the first time'
 	@echo 'make package build for release: .tar.gz, .deb and an image; see docs/packages.md'
 	@echo 'make bench   compare with etcd and ZooKeeper on this machine; BENCH_QUICK=1 for a short run; see docs/performance.md'
+	@echo 'make cost    count instructions, allocations and system calls per operation; needs valgrind'
 	@echo 'make profile where the processor time of a loaded cluster goes'
 
 setup:
@@ -127,6 +128,10 @@ fix: setup-test
 
 bench: setup
 	tools/bench/run
+
+cost: setup
+	ROCKSDB_LIB_DIR=$$(tools/rocksdb) cargo build --release -p plinth
+	tools/cost $${CARGO_TARGET_DIR:-target}/release/plinth --output $${CARGO_TARGET_DIR:-target}/cost
 
 KEYS ?= 20000000
 MEMORY_MIB ?= 1024
