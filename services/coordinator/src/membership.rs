@@ -15,7 +15,7 @@
 use std::collections::BTreeSet;
 
 use openraft::Membership;
-use plinth_system_config::{Coordinator, MEMBERS_LEVEL, Recorded, names_of};
+use plinth_system_config::{Coordinator, Feature, Recorded, names_of};
 use plinth_types::{ConfigVersion, ServiceRef};
 
 use crate::raft::{self, Member};
@@ -169,7 +169,7 @@ pub(crate) fn next(state: &ClusterState, seats: &Seats, wanted: Option<u64>) -> 
     };
     let Some(recorded) = state.recorded.as_ref() else { return Step::Rest };
     let config = &recorded.config;
-    if config.format_level < MEMBERS_LEVEL || Some(config.group_id) != state.group {
+    if !config.supports(Feature::Members) || Some(config.group_id) != state.group {
         return forget(seats, wanted);
     }
     let now = names(voters);

@@ -15,9 +15,7 @@ use std::collections::BTreeSet;
 
 use plinth_api::coordinator::{Appointed, Founding, ReadyRequest, RecordRequest, Recovery};
 use plinth_system_config::bootstrap::{EPOCH_GAP, Floor, apart};
-use plinth_system_config::{
-    ConfigDelta, DELTAS_LEVEL, MEMBERS_LEVEL, NodeEntry, Parameters, Recorded, Stamp,
-};
+use plinth_system_config::{ConfigDelta, Feature, NodeEntry, Parameters, Recorded, Stamp};
 use plinth_types::{
     ClusterId, ConfigVersion, Epoch, GroupId, Incarnation, NodeId, Pid, ServiceRef, Version,
 };
@@ -98,7 +96,7 @@ pub(crate) enum Command {
     },
     /// Records a configuration.
     Record(RecordRequest),
-    /// Records a configuration by its difference from the recorded one. Only from [`DELTAS_LEVEL`] on.
+    /// Records a configuration by its difference from the recorded one. Only from [`Feature::ConfigDeltas`] on.
     RecordDelta {
         /// The sender's epoch.
         epoch: Epoch,
@@ -224,7 +222,7 @@ impl ClusterState {
     /// entry is a delta if possible. Should this state be stale, applying the delta fails as the request itself would.
     pub(crate) fn command_for(&self, request: RecordRequest) -> Command {
         let base = self.recorded.as_ref().filter(|it| {
-            it.config.format_level >= DELTAS_LEVEL
+            it.config.supports(Feature::ConfigDeltas)
                 && Some(it.config.config_version) == request.expected
                 && it.stamp() < request.recorded.stamp()
         });
@@ -487,10 +485,7 @@ impl ClusterState {
         let named = recorded.config.memberships();
         let is_unnamed = |membership: &&BTreeSet<ServiceRef>| !named.contains(membership);
         let needed = members.iter().chain(&self.moving);
-        needed
-            .into_iter()
-            .find(is_unnamed)
-            .filter(|_| recorded.config.format_level >= MEMBERS_LEVEL)
+        needed.into_iter().find(is_unnamed).filter(|_| recorded.config.supports(Feature::Members))
     }
 
     /// Raft may take the next members up once a configuration that names both memberships is recorded and

@@ -9,7 +9,7 @@ use std::time::Duration;
 use plinth_api::backup::{self, BackupStatus, BackupStopped, Timelines};
 use plinth_client::{ClientError, Database};
 use plinth_service::Context;
-use plinth_system_config::BACKUP_LEVEL;
+use plinth_system_config::Feature;
 use plinth_system_config::backup::{BackupChange, BackupError, Backups, Location};
 use plinth_telemetry::MetricError;
 use plinth_types::{ClusterId, KeyRange, Mutation};
@@ -118,7 +118,7 @@ impl Agent {
         let (level, backups) = (topology.live.recorded.config.format_level, topology.backups());
         match backups.whole_restore() {
             Some(restore) => Err(refused(&BackupError::Restoring(restore.location.url.clone()))),
-            None if level < BACKUP_LEVEL => Err(refused(&BackupError::Level(level))),
+            None if !Feature::Backups.is_in(level) => Err(refused(&BackupError::Level(level))),
             None => Ok(backups.clone()),
         }
     }

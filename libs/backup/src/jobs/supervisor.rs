@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use plinth_api::backup::JobError;
 use plinth_client::ClientError;
-use plinth_system_config::BACKUP_LEVEL;
+use plinth_system_config::Feature;
 use plinth_telemetry::Counter;
 use plinth_types::{BACKUP_KEYS, Key, KeyRange, Value};
 use tokio::sync::{Notify, watch};
@@ -29,7 +29,7 @@ pub(super) struct Rows(BTreeMap<Key, Value>);
 
 impl Rows {
     pub(super) async fn read(env: &Env) -> Result<Rows, Error> {
-        if env.topology()?.live.recorded.config.format_level < BACKUP_LEVEL {
+        if !env.topology()?.live.recorded.config.supports(Feature::Backups) {
             return Ok(Rows::default());
         }
         let mut rest = Some(KeyRange::of_prefix(&[BACKUP_KEYS, b"job/"].concat().into()));

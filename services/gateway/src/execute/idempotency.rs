@@ -1,7 +1,7 @@
 //! Looks up and stores the outcomes of requests with an idempotency key.
 //!
 //! Each owner has its own namespace of keys. Callers without an owner use the shared namespace, as every caller did
-//! in earlier releases, so lookups read both. Below [`OWNED_LEVEL`] a retry may reach an older gateway, which reads
+//! in earlier releases, so lookups read both. Without [`Feature::OwnedIdempotency`] a retry may reach an older gateway, which reads
 //! only the shared namespace. The record is then copied there, marked so that other owners ignore it.
 
 use plinth_api::ErrorCode;
@@ -9,15 +9,13 @@ use plinth_api::gateway::{ReadResult, TransactionAnswer};
 use plinth_api::leases::LeaseId;
 use plinth_client::{ClientError, Outcome, OutcomeRecord, Transaction};
 use plinth_service::Failure;
-use plinth_system_config::Permission;
+use plinth_system_config::{Feature, Permission};
 
 use super::engine::Scoped;
 use super::operations::BodyError;
 use crate::access::Owner;
 use crate::request::{IdempotencyKey, ended};
 
-/// The format level from which all gateways read owners' namespaces.
-const OWNED_LEVEL: u32 = 8;
 /// Stored in place of a response if an interactive transaction ended without committing.
 const GIVEN_UP: serde_json::Value = serde_json::Value::Null;
 
@@ -68,12 +66,7 @@ impl Scoped<'_> {
         };
         let is_shared = match &earlier {
             Some(earlier) => earlier.versionstamp == shared_stamp,
-            None => {
-                let topology = self.engine.database.topology();
-                is_free
-                    && topology
-                        .is_none_or(|now| now.live.recorded.config.format_level < OWNED_LEVEL)
-            }
+            None => is_free && !self.engine.database.supports(Feature::OwnedIdempotency),
         };
         Ok(Lookup { key, fingerprint, owner, is_shared, earlier })
     }

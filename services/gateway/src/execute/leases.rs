@@ -10,7 +10,7 @@ use plinth_api::gateway::Action;
 use plinth_api::leases::{KeyLease, LeaseAnswer, LeaseId, LeaseStatus, Ttl};
 use plinth_client::Transaction;
 use plinth_service::Failure;
-use plinth_system_config::{LEASES_LEVEL, Permission};
+use plinth_system_config::{Feature, Permission};
 use plinth_types::{Key, KeyRange};
 
 use super::engine::Scoped;
@@ -170,17 +170,9 @@ impl Scoped<'_> {
 
     /// Refuses leases while some storages may not support them.
     fn require_lease_level(&self) -> Result<(), Failure> {
-        let level =
-            self.engine.database.topology().map(|now| now.live.recorded.config.format_level);
-        match level.filter(|level| *level < LEASES_LEVEL) {
-            None => Ok(()),
-            Some(level) => Err(Failure::new(
-                ErrorCode::Unsatisfiable,
-                format!(
-                    "leases need format level {LEASES_LEVEL}, and the cluster is at {level}: once every node runs \
-                     this release, run `plinth config raise {LEASES_LEVEL}`"
-                ),
-            )),
-        }
+        self.engine
+            .database
+            .require(Feature::Leases)
+            .map_err(|error| plinth_api::Problem::from(error).into())
     }
 }

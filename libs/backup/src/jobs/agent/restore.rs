@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use plinth_api::backup::{KeyCounts, PlannedRestore, RestorePlan, RestoreRequest, TtlKeys};
 use plinth_client::ClientError;
-use plinth_system_config::SHARDS_LEVEL;
+use plinth_system_config::Feature;
 use plinth_system_config::backup::Target;
 use plinth_types::{Key, KeyRange};
 use tokio::time::{Instant, sleep};
@@ -41,9 +41,8 @@ impl Agent {
             return Err(refused("from and to cannot be combined with into"));
         }
         // A gateway of an earlier release would ignore the range, and overwrite the whole prefix.
-        if self.env.topology()?.live.recorded.config.format_level < SHARDS_LEVEL {
-            return Err(refused("from and to need format level 11: run `plinth config raise`"));
-        }
+        let supported = self.env.topology()?.live.recorded.config.require(Feature::PartialRestores);
+        supported.map_err(|error| refused(&error.to_string()))?;
         let range = KeyRange { from: from.unwrap_or_default(), to }
             .intersection(&KeyRange::of_prefix(prefix));
         range.map(Some).ok_or_else(|| refused("no key with the prefix lies between from and to"))

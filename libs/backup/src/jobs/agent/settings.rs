@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use plinth_api::backup::{BackupStarted, CreateBackup, RETENTION_MS, StartBackup};
+use plinth_system_config::Feature;
 use plinth_system_config::backup::{BackupChange, Location, check_interval};
 use plinth_types::ConfigVersion;
 use tokio::time::timeout;
@@ -21,8 +22,6 @@ use crate::{Error, Store};
 const RECENT_MS: u64 = 600_000;
 /// How long a request waits for work that the gateways would otherwise do a little later.
 const FOLLOW_UP: Duration = Duration::from_secs(2);
-/// The first format level at which every gateway understands `{bucket}` in an endpoint.
-const VIRTUAL_HOST_LEVEL: u32 = 12;
 
 impl Agent {
     /// Returns the location that a request names, with the settings that it had before.
@@ -41,10 +40,9 @@ impl Agent {
             }
         };
         let is_virtual_host = location.endpoint.as_ref().is_some_and(|it| it.contains('{'));
-        if is_virtual_host && self.level()? < VIRTUAL_HOST_LEVEL {
-            return Err(Error::Refused(format!(
-                "{{bucket}} in an endpoint needs format level {VIRTUAL_HOST_LEVEL}: run `plinth config raise`"
-            )));
+        if is_virtual_host {
+            let supported = Feature::VirtualHostBuckets.require(self.level()?);
+            supported.map_err(|error| Error::Refused(error.to_string()))?;
         }
         location.check().map(|()| location).map_err(|error| refused(&error))
     }

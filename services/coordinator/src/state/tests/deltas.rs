@@ -1,5 +1,7 @@
 //! A configuration that travels through Raft as a delta is recorded exactly as a whole one.
 
+use plinth_system_config::DELTAS_LEVEL;
+
 use super::*;
 
 fn request(expected: u64, recorded: Recorded) -> RecordRequest {

@@ -1,5 +1,7 @@
 //! What the coordinators agree on while their membership changes.
 
+use plinth_system_config::MEMBERS_LEVEL;
+
 use super::*;
 
 fn name(on: u32) -> ServiceRef {

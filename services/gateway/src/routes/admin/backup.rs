@@ -8,7 +8,7 @@ use plinth_api::backup::{
 use plinth_api::{ErrorCode, Nothing, Problem, coordinator};
 use plinth_backup::{Agent, Error, JobKind, LAST_SEGMENT};
 use plinth_service::{Answer, Fails as _, Failure, Json, LED, Query, Routes};
-use plinth_system_config::STAGED_RESTORE_LEVEL;
+use plinth_system_config::Feature;
 use tokio::time::{Duration, timeout};
 use utoipa_axum::routes;
 
@@ -136,11 +136,11 @@ async fn restore(
 
 /// Returns false if a running process could not follow a staged restore. One that starts later leaves such a job alone.
 async fn can_stage(gateway: &Gateway) -> Result<bool, Failure> {
-    if gateway.started().await?.live.recorded.config.format_level >= STAGED_RESTORE_LEVEL {
+    if gateway.started().await?.live.recorded.config.supports(Feature::StagedRestores) {
         return Ok(true);
     }
     let nodes = gateway.coordinators().ask(&coordinator::NODES).await?.body.nodes;
-    Ok(nodes.iter().all(|node| node.reads() >= Some(STAGED_RESTORE_LEVEL)))
+    Ok(nodes.iter().all(|node| node.reads() >= Some(Feature::StagedRestores.level())))
 }
 
 /// Cancels the restore of a prefix, and puts its target back as it was.

@@ -7,7 +7,7 @@ use plinth_api::shards::{
 };
 use plinth_api::{ErrorCode, Nothing, Target};
 use plinth_service::{Answer, Fails as _, Failure, Json, LED, Query, Routes};
-use plinth_system_config::{ShardChange, ShardError};
+use plinth_system_config::{Feature, ShardChange, ShardError};
 use tokio::time::{Duration, Instant, sleep};
 use utoipa_axum::routes;
 
@@ -110,7 +110,7 @@ fn not_ready(detail: &str) -> Failure {
 async fn order(gateway: &Gateway, change: ShardChange) -> Answer<ShardsChanged> {
     // A director of an earlier release would only say that it has no such route.
     let level = gateway.readiness().topology().map(|it| it.live.recorded.config.format_level);
-    if let Some(level) = level.filter(|level| *level < plinth_system_config::SHARDS_LEVEL) {
+    if let Some(level) = level.filter(|level| !Feature::Shards.is_in(*level)) {
         return Err(plinth_api::shards::refused(&ShardError::Level(level)).into());
     }
     let (peers, order) = (gateway.context().peers(), &ChangeShards { change });
