@@ -1,5 +1,6 @@
 //! The storage: applies the logs and serves reads at a version.
 
+mod row_watch;
 mod rows;
 
 use std::collections::BTreeSet;
@@ -15,6 +16,7 @@ use crate::commit_proxy::{LogPeer, Peer};
 use crate::log::Generation;
 use crate::{Endpoint, Nothing, Problem};
 
+pub use row_watch::{RowWatchAnswer, RowWatchRequest, WATCH_ROW};
 pub use rows::{
     KeyRows, KeyRowsAnswer, KeyRowsRead, KeyRowsRequest, READ_KEY_ROWS, READ_RANGE_ROWS,
     ROW_CHANGES, ROW_RESPONSE_BYTES, RangeContent, RangeRows, RangeRowsRequest, RowChange,

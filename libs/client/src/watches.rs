@@ -2,12 +2,15 @@
 
 use std::time::Duration;
 
-use plinth_api::storage::{WATCH, WatchAnswer, WatchRequest};
-use plinth_api::{ErrorCode, Target};
-use plinth_types::{Key, Pid};
+use plinth_api::storage::{
+    RowWatchAnswer, RowWatchRequest, WATCH, WATCH_ROW, WatchAnswer, WatchRequest,
+};
+use plinth_api::{CallError, ErrorCode, Target};
+use plinth_system_config::Feature;
+use plinth_types::{Key, Pid, Row};
 
 use crate::attempts::{Attempts, Deadline};
-use crate::{ClientError, Database, Read};
+use crate::{ClientError, Database, Read, RowRead};
 
 /// The longest that one storage is asked to wait; then another one may be.
 const POLL: Duration = Duration::from_secs(10);
@@ -42,6 +45,24 @@ impl Database {
         seen: &Read,
         within: Duration,
     ) -> Result<Option<Read>, ClientError> {
+        let row = seen.value.clone().map(|value| Row::new(value, None));
+        let seen = RowRead { version: seen.version, row };
+        let next = self.watch_row(key, &seen, u32::MAX, within).await?;
+        Ok(next.map(|RowRead { version, row }| Read { version, value: row.map(|row| row.value) }))
+    }
+
+    /// As [`Database::watch`], but returns the key's row. From format level 13 on, a value of more than `value_limit`
+    /// bytes is left out. If that of `seen` is, any later write ends the watch; this needs level 13 and a user's key.
+    ///
+    /// # Errors
+    /// As [`Database::watch`].
+    pub async fn watch_row(
+        &self,
+        key: &Key,
+        seen: &RowRead,
+        value_limit: u32,
+        within: Duration,
+    ) -> Result<Option<RowRead>, ClientError> {
         let deadline = Deadline::after(within);
         let mut attempts = Attempts::new(&self.shared.followed, deadline);
         let mut from = seen.version;
@@ -63,18 +84,17 @@ impl Database {
                 continue;
             };
             let wait = left.min(POLL);
-            let request = WatchRequest {
+            let request = RowWatchRequest {
                 epoch,
                 key: key.clone(),
-                seen: seen.value.clone(),
+                seen: seen.row.clone(),
                 from,
                 wait_ms: u64::try_from(wait.as_millis()).unwrap_or(u64::MAX),
+                value_limit,
             };
             let target = Target::from(*replica);
-            let call = async {
-                let limit = wait + GRACE;
-                self.shared.peers.call(&target, &WATCH, &request, Some(epoch), limit).await
-            };
+            let has_rows = topology.live.recorded.config.supports(Feature::RowFields);
+            let call = self.ask_to_watch(&target, request, has_rows, wait + GRACE);
             let mut news = self.shared.followed.watch();
             let over = news.wait_for(|newest| {
                 newest.as_ref().is_some_and(|topology| topology.epoch() > epoch)
@@ -86,13 +106,13 @@ impl Database {
                 _ = over => continue,
             };
             match answer {
-                Ok(WatchAnswer { changed: true, value, version }) => {
-                    return Ok(Some(Read { version, value }));
+                Ok(RowWatchAnswer { changed: true, row, version }) => {
+                    return Ok(Some(RowRead { version, row }));
                 }
-                Ok(WatchAnswer { changed: false, version, .. }) => from = from.max(version),
+                Ok(RowWatchAnswer { changed: false, version, .. }) => from = from.max(version),
                 Err(error) => {
                     turn = turn.wrapping_add(1);
-                    if let plinth_api::CallError::Problem(problem) = &error
+                    if let CallError::Problem(problem) = &error
                         && !problem.retryable
                         && problem.code != ErrorCode::DeadlineExceeded
                     {
@@ -102,5 +122,24 @@ impl Database {
                 }
             }
         }
+    }
+
+    /// Storages of releases before format level 13 know only values, so the row of their response has no header.
+    async fn ask_to_watch(
+        &self,
+        storage: &Target,
+        request: RowWatchRequest,
+        has_rows: bool,
+        limit: Duration,
+    ) -> Result<RowWatchAnswer, CallError> {
+        let (peers, epoch) = (&self.shared.peers, request.epoch);
+        if has_rows {
+            return peers.call(storage, &WATCH_ROW, &request, Some(epoch), limit).await;
+        }
+        let RowWatchRequest { key, seen, from, wait_ms, .. } = request;
+        let request = WatchRequest { epoch, key, seen: seen.map(|row| row.value), from, wait_ms };
+        let WatchAnswer { changed, value, version } =
+            peers.call(storage, &WATCH, &request, Some(epoch), limit).await?;
+        Ok(RowWatchAnswer { changed, row: value.map(|value| Row::new(value, None)), version })
     }
 }

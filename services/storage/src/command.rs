@@ -5,8 +5,8 @@ use plinth_api::check::{Checkpoint, DataSize};
 use plinth_api::log::{KeepRequest, Kept, PullAnswer};
 use plinth_api::shards::{MeasureRequest, Measurement, SweepRequest};
 use plinth_api::storage::{
-    Assignment, ChangesRequest, Page, PageRequest, RangeRowsRequest, RowChanges, ShardConfig,
-    ShardConfigQuery, Status, WatchAnswer, WatchRequest,
+    Assignment, ChangesRequest, Page, PageRequest, RangeRowsRequest, RowChanges, RowWatchAnswer,
+    RowWatchRequest, ShardConfig, ShardConfigQuery, Status,
 };
 use plinth_service::{Mailbox, Reply};
 use plinth_types::{Epoch, Key, KeyRange, Tag, Version};
@@ -24,7 +24,7 @@ pub(crate) enum Command {
     Assign(Assignment, Reply<Nothing>),
     Read(Query, Reply<Found>),
     /// Compares a key's committed value with the one that a watcher has seen. Does not wait.
-    Compare(WatchRequest, Reply<WatchAnswer>),
+    Compare(RowWatchRequest, Reply<RowWatchAnswer>),
     /// Responds when the key is worth comparing again.
     AwaitKey(KeyWait, Reply<()>),
     Past(RangeRowsRequest, Reply<Found>),

@@ -12,8 +12,8 @@ use plinth_api::shards::{MeasureRequest, Measurement, SweepRequest};
 use plinth_api::storage::{
     self, Assignment, ChangesAnswer, ChangesRequest, KeyRowsAnswer, KeyRowsRequest, Page,
     PageRequest, PastRead, PastRows, RangeRows, RangeRowsRequest, ReadAnswer, ReadBatch,
-    ReadBatchAnswer, ReadRequest, RowChanges, ShardConfig, ShardConfigQuery, Size, SizeRequest,
-    Status, WatchAnswer, WatchRequest,
+    ReadBatchAnswer, ReadRequest, RowChanges, RowWatchAnswer, RowWatchRequest, ShardConfig,
+    ShardConfigQuery, Size, SizeRequest, Status, WatchAnswer, WatchRequest,
 };
 use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{Answer, FENCED, Fails as _, Json, Query, Routes, STORED, SharedRoutes};
@@ -42,6 +42,7 @@ fn routes() -> Routes<Handle> {
         .service(routes!(past_read).fails(FENCED).fails(STORED).fails(READ))
         .service(routes!(size).fails(FENCED).fails(STORED).fails(READ))
         .service(routes!(watch).fails(FENCED).fails(STORED).fails(READ))
+        .service(routes!(watch_row).fails(FENCED).fails(STORED).fails(READ))
         .service(
             routes!(changes)
                 .fails(FENCED)
@@ -139,6 +140,16 @@ async fn watch(
     State(handle): State<Handle>,
     Json(request): Json<WatchRequest>,
 ) -> Answer<WatchAnswer> {
+    key_watch::watch(&handle, request.into()).await.map(|answer| Json(answer.into()))
+}
+
+/// As `/v1/watches`, but with the key's header, and without a long value.
+#[utoipa::path(post, path = "/v1/row_watches", tag = "storage", request_body = RowWatchRequest,
+    responses((status = 200, body = RowWatchAnswer)))]
+async fn watch_row(
+    State(handle): State<Handle>,
+    Json(request): Json<RowWatchRequest>,
+) -> Answer<RowWatchAnswer> {
     key_watch::watch(&handle, request).await.map(Json)
 }
 

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_api::storage::{WatchAnswer, WatchRequest};
+use plinth_api::storage::{RowWatchAnswer, RowWatchRequest};
 use plinth_service::Reply;
 use plinth_store::Table;
 use plinth_types::{Key, Version};
@@ -43,7 +43,7 @@ struct Read {
 
 enum Request {
     Read(Read),
-    Compare(WatchRequest, Reply<WatchAnswer>),
+    Compare(RowWatchRequest, Reply<RowWatchAnswer>),
 }
 
 /// A request whose rows have been fetched.
@@ -142,8 +142,8 @@ impl Reader {
     pub(crate) fn compare(
         &mut self,
         shards: &mut Shards,
-        request: WatchRequest,
-        reply: Reply<WatchAnswer>,
+        request: RowWatchRequest,
+        reply: Reply<RowWatchAnswer>,
     ) {
         self.attempt_compare(shards, request, reply, Prefetched::default());
     }
@@ -151,8 +151,8 @@ impl Reader {
     fn attempt_compare(
         &mut self,
         shards: &mut Shards,
-        request: WatchRequest,
-        reply: Reply<WatchAnswer>,
+        request: RowWatchRequest,
+        reply: Reply<RowWatchAnswer>,
         prefetched: Prefetched,
     ) {
         let view = prefetched.over(&self.env.fetcher);
@@ -224,19 +224,17 @@ fn is_in_waiting_child(shards: &Shards, key: &Key) -> bool {
 fn compare(
     env: &Env,
     shards: &Shards,
-    request: &WatchRequest,
+    request: &RowWatchRequest,
     view: &View<'_>,
-) -> Result<WatchAnswer, Refusal> {
+) -> Result<RowWatchAnswer, Refusal> {
     shards.orders().serves(request.epoch)?;
     let stream = shards.serving(&request.key)?;
     let is_early = env.fault("storage.watch_uncommitted");
     let version = if is_early { stream.version() } else { stream.committed() };
     if version < request.from {
         // The value here may be older than the one that the watcher has seen.
-        return Ok(WatchAnswer { changed: false, value: None, version });
+        return Ok(RowWatchAnswer { changed: false, row: None, version });
     }
     stream.readable(version)?;
-    let value = stream.get(&request.key, version, view)?.map(|row| row.value);
-    let changed = value != request.seen;
-    Ok(WatchAnswer { changed, value: value.filter(|_| changed), version })
+    Ok(request.answer(stream.get(&request.key, version, view)?, version))
 }

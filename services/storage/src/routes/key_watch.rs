@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use plinth_api::storage::{WatchAnswer, WatchRequest};
+use plinth_api::storage::{RowWatchAnswer, RowWatchRequest};
 use plinth_service::Failure;
 use tokio::time::Instant;
 
@@ -14,7 +14,10 @@ use crate::waiters::deadline_after;
 /// The feed omits most system keys, so they are compared at this interval.
 const SYSTEM_KEY_INTERVAL: Duration = Duration::from_millis(50);
 
-pub(super) async fn watch(handle: &Handle, request: WatchRequest) -> Result<WatchAnswer, Failure> {
+pub(super) async fn watch(
+    handle: &Handle,
+    request: RowWatchRequest,
+) -> Result<RowWatchAnswer, Failure> {
     let end = deadline_after(request.wait_ms);
     loop {
         let answer = handle.ask(|reply| Command::Compare(request.clone(), reply)).await?;
@@ -22,7 +25,7 @@ pub(super) async fn watch(handle: &Handle, request: WatchRequest) -> Result<Watc
         if answer.changed || now >= end {
             return Ok(answer);
         }
-        let WatchRequest { epoch, ref key, from, .. } = request;
+        let RowWatchRequest { epoch, ref key, from, .. } = request;
         let deadline = if key.is_system() { end.min(now + SYSTEM_KEY_INTERVAL) } else { end };
         let wait = KeyWait { epoch, key: key.clone(), compared: answer.version, from, deadline };
         handle.ask(|reply| Command::AwaitKey(wait, reply)).await?;

@@ -1,0 +1,66 @@
+//! The watch of one key in terms of rows. A long value travels in neither direction.
+
+use plinth_types::{Epoch, Key, Row, Version};
+use serde::{Deserialize, Serialize};
+
+use super::{WatchAnswer, WatchRequest};
+use crate::Endpoint;
+
+/// Waits until a key differs from the row that the caller has seen.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct RowWatchRequest {
+    /// The caller's epoch.
+    pub epoch: Epoch,
+    /// The key.
+    pub key: Key,
+    /// The row that the caller has seen; null if the key did not exist. Its value is compared, or its version if the
+    /// value is left out.
+    pub seen: Option<Row>,
+    /// The version at which it was seen. No earlier state is compared with it.
+    pub from: Version,
+    /// How long to wait, in milliseconds. At most 30,000.
+    pub wait_ms: u64,
+    /// A value of more bytes than this is left out of the response.
+    pub value_limit: u32,
+}
+
+/// The result of a watch of one key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct RowWatchAnswer {
+    /// True if a committed state of the key differs.
+    pub changed: bool,
+    /// The new row; null if the key does not exist, or has not changed.
+    pub row: Option<Row>,
+    /// The version that was compared.
+    pub version: Version,
+}
+
+impl RowWatchRequest {
+    /// Returns the response if the key has `row`, with its whole value, at `version`.
+    #[must_use]
+    pub fn answer(&self, row: Option<Row>, version: Version) -> RowWatchAnswer {
+        let changed = match (&self.seen, &row) {
+            (Some(seen), Some(row)) if seen.is_value_omitted() => seen.changed != row.changed,
+            (Some(seen), Some(row)) => seen.value != row.value,
+            (seen, row) => seen.is_some() != row.is_some(),
+        };
+        let row = row.filter(|_| changed).map(|row| row.limited(self.value_limit));
+        RowWatchAnswer { changed, row, version }
+    }
+}
+
+impl From<WatchRequest> for RowWatchRequest {
+    fn from(WatchRequest { epoch, key, seen, from, wait_ms }: WatchRequest) -> RowWatchRequest {
+        let seen = seen.map(|value| Row::new(value, None));
+        RowWatchRequest { epoch, key, seen, from, wait_ms, value_limit: u32::MAX }
+    }
+}
+
+impl From<RowWatchAnswer> for WatchAnswer {
+    fn from(RowWatchAnswer { changed, row, version }: RowWatchAnswer) -> WatchAnswer {
+        WatchAnswer { changed, value: row.map(|row| row.value), version }
+    }
+}
+
+/// `POST /v1/row_watches`, which clients use from format level 13 on.
+pub const WATCH_ROW: Endpoint<RowWatchRequest, RowWatchAnswer> = Endpoint::post("/v1/row_watches");
