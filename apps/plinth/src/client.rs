@@ -5,6 +5,7 @@ pub(crate) mod escapes;
 pub(crate) mod export;
 pub(crate) mod import;
 pub(crate) mod keys;
+pub(crate) mod list;
 mod progress;
 pub(crate) mod shell;
 pub(crate) mod watch;

@@ -80,7 +80,7 @@ pub fn main(disk: MakeDisk) -> ExitCode {
         Command::Put(args) => keys::end(keys::put(args)),
         Command::Get(args) => keys::end(keys::get(args)),
         Command::Delete(args) => keys::end(keys::delete(args)),
-        Command::List(args) => keys::end(keys::list(args)),
+        Command::List(args) => keys::end(client::list::list(args)),
         Command::Watch(args) => keys::end(watch::watch(args)),
         Command::Add(args) => keys::end(keys::add(args)),
         Command::Transaction(args) => keys::end(keys::transaction(args)),

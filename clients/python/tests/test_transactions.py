@@ -71,7 +71,7 @@ def test_an_exception_gives_the_transaction_up(database: plinth.Database) -> Non
 
 def test_a_failure_that_is_caught_is_not_committed(database: plinth.Database) -> None:
     def careless(transaction: plinth.Transaction) -> None:
-        transaction.put("a", b"x" * 100_001)
+        transaction.put("a", b"x" * ((3 << 19) + 1))
         with pytest.raises(plinth.RefusedError):
             transaction.get("a")
         transaction.put("b", "1")

@@ -1,30 +1,19 @@
 //! The gateway: the public API.
 
+mod reads;
+
 use std::cmp::Ordering;
 
 use bytes::Bytes;
 use plinth_types::{AtomicOp, Epoch, Key, KeyRange, Value, ValueBytes, Version, Versionstamp};
 use serde::{Deserialize, Serialize};
 
+pub use self::reads::{
+    Item, KeyAnswer, KeyCount, KeyFields, KeyPage, ListedKey, Page, RangeChanges, ReadResult,
+    WatchEvent, WatchedChange,
+};
 use crate::Nothing;
 use crate::leases::{KeyLease, LeaseId, Ttl};
-use crate::storage::KeyChange;
-
-/// A key and its value, returned if the client accepts JSON.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct KeyAnswer {
-    /// The key.
-    pub key: Key,
-    /// Its value.
-    #[schema(value_type = ValueBytes)]
-    pub value: Value,
-    /// The read version.
-    pub version: Version,
-    /// The version of the key's last change, which is also its ETag. Absent if that change preceded format level 7, or
-    /// if the reading transaction has written the key.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub mod_version: Option<Version>,
-}
 
 /// The result of a committed write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -41,7 +30,7 @@ pub struct Written {
 /// The result of a dry run of a deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct DeletePreview {
-    /// The number of keys that would be deleted. Counting stops at 10,000 keys or 8 MiB of keys and values.
+    /// The number of keys that would be deleted. Counting stops at 10,000 keys or 8 MiB of keys.
     pub would_delete: u64,
     /// True if counting stopped before the end of the range.
     pub more: bool,
@@ -73,28 +62,6 @@ pub enum DeletionInTransaction {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ReadVersionAnswer {
     /// A version that includes every commit acknowledged before the request.
-    pub version: Version,
-}
-
-/// A key with its value.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct Item {
-    /// The key.
-    pub key: Key,
-    /// Its value.
-    #[schema(value_type = ValueBytes)]
-    pub value: Value,
-}
-
-/// A page of a range.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct Page {
-    /// The keys and values, in the requested order.
-    pub items: Vec<Item>,
-    /// Pass this as `cursor` to read the next page at the same version. Absent on the last page.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub cursor: Option<String>,
-    /// The read version of all pages. It remains readable for 5 s.
     pub version: Version,
 }
 
@@ -218,7 +185,7 @@ pub enum Change {
     /// Bitwise exclusive or.
     #[schema(title = "XorChange")]
     Xor(Operating),
-    /// Appends the operand, unless the value would exceed the size limit.
+    /// Appends the operand, unless the value would exceed 100,000 bytes.
     #[schema(title = "AppendIfFitsChange")]
     AppendIfFits(Operating),
     /// Deletes the key if its value equals the operand.
@@ -262,7 +229,7 @@ pub enum AtomicName {
     Or,
     /// Bitwise exclusive or.
     Xor,
-    /// Appends the operand, unless the value would exceed the size limit.
+    /// Appends the operand, unless the value would exceed 100,000 bytes.
     AppendIfFits,
     /// Deletes the key if its value equals the operand.
     CompareAndClear,
@@ -465,33 +432,6 @@ pub struct TransactionRequest {
     pub idempotency_id: Option<String>,
 }
 
-/// The result of one read.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(untagged)]
-pub enum ReadResult {
-    /// A key.
-    #[schema(title = "KeyRead")]
-    Key {
-        /// The key.
-        key: Key,
-        /// The value, or null if the key does not exist.
-        #[schema(value_type = Option<ValueBytes>)]
-        value: Option<Value>,
-    },
-    /// A range.
-    #[schema(title = "RangeRead")]
-    Range {
-        /// The start of the range, inclusive.
-        from: Key,
-        /// The end of the range, exclusive.
-        to: Option<Key>,
-        /// The keys and values, in the requested order.
-        items: Vec<Item>,
-        /// True if a limit was reached before the end of the range.
-        more: bool,
-    },
-}
-
 /// The result of a committed transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct TransactionAnswer {
@@ -539,29 +479,6 @@ pub struct CommitTransaction {
     /// The idempotency key. A commit that is retried with the same key takes effect once and returns the same response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idempotency_id: Option<String>,
-}
-
-/// An event from a watch of one key.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct WatchEvent {
-    /// The key.
-    pub key: Key,
-    /// The value, or null if the key does not exist.
-    #[schema(value_type = Option<ValueBytes>)]
-    pub value: Option<Value>,
-    /// The version at which the value was read.
-    pub version: Version,
-    /// True if the value differs from the one that the client supplied.
-    pub changed: bool,
-}
-
-/// Committed changes to a watched range, in commit order.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct RangeChanges {
-    /// The changes; empty if the wait timed out.
-    pub changes: Vec<KeyChange>,
-    /// All changes up to this version have been returned. Pass it as `after` to continue.
-    pub version: Version,
 }
 
 /// `GET /v1/status`: a summary of the cluster.

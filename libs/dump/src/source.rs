@@ -8,8 +8,8 @@ use flate2::read::MultiGzDecoder;
 
 use crate::ReadError;
 
-/// The most bytes of a file that one record may take. The largest valid record, fully escaped, takes 660 kB.
-pub(crate) const RECORD_LIMIT: usize = 1 << 20;
+/// The most bytes of a file that one record may take. The largest valid record, fully escaped, takes 9.5 MB.
+pub(crate) const RECORD_LIMIT: usize = 10 << 20;
 /// The most bytes that are passed over to get behind an overlong record.
 const SKIP_LIMIT: usize = 64 << 20;
 const BUFFER_BYTES: usize = 64 << 10;

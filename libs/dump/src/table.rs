@@ -14,18 +14,27 @@ use std::io::{self, Write};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use plinth_api::gateway::KeyFields;
 
 use crate::source::{RECORD_LIMIT, Source, is_padding, without_mark};
 use crate::{ReadError, Record, decode_base64, utf8};
 
 pub(crate) const COLUMNS: [&str; 5] = ["key", "value", "ttl", "lease", "base64"];
+/// The columns of an export with the keys' fields, which an import ignores.
+pub(crate) const ALL_COLUMNS: [&str; 8] =
+    ["key", "value", "ttl", "lease", "mod_version", "create_version", "change_count", "base64"];
 const DELIMITERS: [u8; 4] = *b",;\t|";
 /// With their full-width forms, which Excel accepts in East Asian locales.
 const FORMULA_STARTS: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
 /// The most lines, such as a title or Excel's `sep=;`, that may precede the header.
 const TITLE_LINES: usize = 10;
 
-pub(crate) fn write(output: &mut csv::Writer<impl Write>, record: &Record) -> io::Result<()> {
+/// Writes a row of [`COLUMNS`], or with `fields` one of [`ALL_COLUMNS`].
+pub(crate) fn write(
+    output: &mut csv::Writer<impl Write>,
+    record: &Record,
+    fields: Option<&KeyFields>,
+) -> io::Result<()> {
     let (key, value) = (plain_key(record.key.as_bytes()), plain_text(record.value.as_bytes()));
     let encoded = match (key, value) {
         (Some(_), Some(_)) => "",
@@ -37,7 +46,13 @@ pub(crate) fn write(output: &mut csv::Writer<impl Write>, record: &Record) -> io
     let value = value.map_or_else(|| STANDARD.encode(record.value.as_bytes()).into(), Cow::from);
     let ttl = record.ttl.map(|ttl| ttl.to_string()).unwrap_or_default();
     let lease = record.lease.as_deref().unwrap_or_default();
-    Ok(output.write_record([&*key, &*value, &*ttl, lease, encoded])?)
+    [&*key, &*value, &*ttl, lease].into_iter().try_for_each(|cell| output.write_field(cell))?;
+    if let Some(KeyFields { mod_version, create_version, change_count, .. }) = fields {
+        for number in [mod_version.map(|it| it.0), create_version.map(|it| it.0), *change_count] {
+            output.write_field(number.map(|it| it.to_string()).unwrap_or_default())?;
+        }
+    }
+    Ok(output.write_record([encoded])?)
 }
 
 /// Returns the bytes as text if they would survive a conversion of the file's line endings or encoding, and if no
@@ -65,8 +80,10 @@ fn has_formula(text: &str) -> bool {
 }
 
 /// Returns true if a row without a line ending may be the start of a longer one that [`write`] wrote.
-fn may_be_cut_off(row: &[Vec<u8>]) -> bool {
-    let [key, value, _, _, encoded] = row else { return row.len() < COLUMNS.len() };
+fn may_be_cut_off(row: &[Vec<u8>], columns: usize) -> bool {
+    let ([key, value, .., encoded], true) = (row, row.len() == columns) else {
+        return row.len() < columns;
+    };
     // The last field is all that can be missing, so look for a field that it should have named.
     let is_encoded = |cell: &[u8], plain: fn(&[u8]) -> Option<&str>| {
         STANDARD.decode(cell).is_ok_and(|bytes| plain(&bytes).is_none())
@@ -124,7 +141,7 @@ impl TableParser {
 
     fn check_header(self) -> Result<TableParser, String> {
         for (index, name) in self.header.iter().enumerate().filter(|(_, name)| !name.is_empty()) {
-            if !COLUMNS.contains(&name.as_str()) {
+            if !ALL_COLUMNS.contains(&name.as_str()) {
                 let known = COLUMNS.join(", ");
                 return Err(format!("unknown column {name:?}; remove it, or use one of {known}"));
             }
@@ -145,7 +162,9 @@ impl TableParser {
             // `buffer` has the row's last line. Files with another header are not exports, and may have short rows.
             let is_terminated = matches!(buffer.last(), Some(b'\n' | b'\r'));
             let is_padded = buffer.iter().copied().all(is_padding);
-            if !is_padded && !is_terminated && self.header == COLUMNS && may_be_cut_off(&row) {
+            let is_export = self.header == COLUMNS || self.header == ALL_COLUMNS;
+            if !is_padded && !is_terminated && is_export && may_be_cut_off(&row, self.header.len())
+            {
                 return Err(source.bad_file(
                     "the file ends inside a row, so it is probably truncated; if it is whole, add a line break at its end",
                 ));

@@ -4,6 +4,7 @@ use std::io::{self, BufWriter, Write};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use plinth_api::gateway::KeyFields;
 
 use crate::{Record, json_lines, table};
 
@@ -14,7 +15,7 @@ pub struct Writer<W: Write>(Encoder<W>);
 
 enum Encoder<W: Write> {
     JsonLines(BufWriter<W>),
-    Csv(Box<csv::Writer<W>>),
+    Csv { output: Box<csv::Writer<W>>, has_fields: bool },
 }
 
 impl<W: Write> Writer<W> {
@@ -28,10 +29,22 @@ impl<W: Write> Writer<W> {
     /// # Errors
     /// The output failed.
     pub fn csv(output: W) -> io::Result<Writer<W>> {
-        let mut writer =
-            csv::WriterBuilder::new().buffer_capacity(BUFFER_BYTES).from_writer(output);
-        writer.write_record(table::COLUMNS)?;
-        Ok(Writer(Encoder::Csv(Box::new(writer))))
+        Writer::table(output, false)
+    }
+
+    /// Begins a CSV file that also has columns for the keys' versions and change counts.
+    ///
+    /// # Errors
+    /// The output failed.
+    pub fn csv_with_fields(output: W) -> io::Result<Writer<W>> {
+        Writer::table(output, true)
+    }
+
+    fn table(output: W, has_fields: bool) -> io::Result<Writer<W>> {
+        let mut output =
+            Box::new(csv::WriterBuilder::new().buffer_capacity(BUFFER_BYTES).from_writer(output));
+        output.write_record(if has_fields { &table::ALL_COLUMNS[..] } else { &table::COLUMNS })?;
+        Ok(Writer(Encoder::Csv { output, has_fields }))
     }
 
     /// Appends a record.
@@ -39,9 +52,19 @@ impl<W: Write> Writer<W> {
     /// # Errors
     /// The output failed.
     pub fn write(&mut self, record: &Record) -> io::Result<()> {
+        self.write_with_fields(record, &KeyFields::default())
+    }
+
+    /// Appends a record with its versions and change count, if the file has a place for them.
+    ///
+    /// # Errors
+    /// The output failed.
+    pub fn write_with_fields(&mut self, record: &Record, fields: &KeyFields) -> io::Result<()> {
         match &mut self.0 {
-            Encoder::JsonLines(output) => json_lines::write(output, record),
-            Encoder::Csv(output) => table::write(output, record),
+            Encoder::JsonLines(output) => json_lines::write(output, record, fields),
+            Encoder::Csv { output, has_fields } => {
+                table::write(output, record, has_fields.then_some(fields))
+            }
         }
     }
 
@@ -52,7 +75,7 @@ impl<W: Write> Writer<W> {
     pub fn finish(self) -> io::Result<W> {
         match self.0 {
             Encoder::JsonLines(output) => output.into_inner().map_err(|error| error.into_error()),
-            Encoder::Csv(output) => output.into_inner().map_err(|error| error.into_error()),
+            Encoder::Csv { output, .. } => output.into_inner().map_err(|error| error.into_error()),
         }
     }
 }

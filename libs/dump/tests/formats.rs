@@ -113,11 +113,35 @@ fn random_records_survive_both_formats_however_the_file_is_saved() {
 #[test]
 fn the_largest_records_survive() {
     for byte in [b'"', b'\\', 0, 0xfe] {
-        let record = Record::new(vec![byte; 10_000].into(), vec![byte; 100_000].into());
+        let record = Record::new(
+            vec![byte; 10_000].into(),
+            vec![byte; plinth_types::LARGE_VALUE_LIMIT].into(),
+        );
         let records = [record.clone(), record];
         for is_csv in [false, true] {
             assert!(read(write(&records, is_csv)) == records, "{byte}, csv {is_csv}");
         }
+    }
+}
+
+#[test]
+fn exported_fields_are_written_and_then_ignored_by_a_reader() {
+    let record = Record::new("a".into(), vec![0].into());
+    let fields = serde_json::json!({"mod_version": "9", "create_version": "7", "change_count": 2});
+    let fields = serde_json::from_value(fields).unwrap();
+    let json = r#"{"key":"a","value":{"b64":"AA=="},"mod_version":"9","create_version":"7","change_count":2}"#;
+    let csv =
+        "key,value,ttl,lease,mod_version,create_version,change_count,base64\na,AA==,,,9,7,2,value";
+    for (mut writer, expected) in [
+        (Writer::json_lines(Vec::new()), json),
+        (Writer::csv_with_fields(Vec::new()).unwrap(), csv),
+    ] {
+        writer.write_with_fields(&record, &fields).unwrap();
+        let file = writer.finish().unwrap();
+        assert_eq!(String::from_utf8_lossy(&file).trim_end(), expected);
+        assert_eq!(read(file), std::slice::from_ref(&record));
+        let cut = results(&expected.as_bytes()[..expected.len() - "value".len()]);
+        assert!(matches!(cut[..], [Err(_)]), "{cut:?}");
     }
 }
 
@@ -179,7 +203,7 @@ fn a_bad_record_has_its_line_and_reading_continues() {
         (json(r#"{"key":"a","value":"","ttl":0}"#), "invalid ttl"),
         (json(r#"{"key":"a","value":"","lease":"x"}"#), "no ttl"),
         (json(r#"{"key":"a","#), "invalid JSON"),
-        (json(&"{".repeat(3 << 20)), "longer than"),
+        (json(&"{".repeat(11 << 20)), "longer than"),
         (csv(b"a"), "no value"),
         (csv(b"a,1,,,2"), "field 5"),
         (csv(b"a,\"x\ny\"z"), "closing quote"),
@@ -187,7 +211,7 @@ fn a_bad_record_has_its_line_and_reading_continues() {
         (csv(b"a,b,,yes"), "base64 is"),
         (csv(b"a,gr\xfcn"), "not UTF-8"),
         (consul(r#"{"key":"a","value":"text"}"#), "no `flags`"),
-        (consul(&format!("\"{}\"", "x".repeat(3 << 20))), "longer than"),
+        (consul(&format!("\"{}\"", "x".repeat(11 << 20))), "longer than"),
     ] {
         let results = results(file.as_slice());
         let [Err(ReadError::Record { line: 2, reason }), Ok(last)] = &results[..] else {
@@ -259,7 +283,7 @@ fn an_export_that_is_cut_inside_a_record_never_yields_another_record() {
 #[test]
 fn an_overlong_record_is_refused_at_the_limit() {
     for start in [r#"{"key":"a","value":""#, "key,value\na,", r#"[{"key":""#] {
-        let mut rest = std::io::repeat(b'x').take(2 << 20);
+        let mut rest = std::io::repeat(b'x').take(11 << 20);
         let error = Reader::new(start.as_bytes().chain(&mut rest), None).unwrap().read();
         assert!(matches!(error, Err(ReadError::Record { .. })) && rest.limit() > 0, "{error:?}");
     }

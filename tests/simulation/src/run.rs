@@ -481,7 +481,7 @@ impl Users {
         self.world.faults().switch_on("director.small_chunks", When::OneIn(2));
         self.stage.send_replace(Stage::Working);
         let spawn = |(name, task)| scope.spawn(name, self.operator.when_allowed(name, task));
-        let model = self.workloads.model(&scene);
+        let model = self.workloads.model(&scene, self.operator.starts_at_newest_level());
         let backing_up =
             self.backup.clone().map(|it| ("backup", backup::run(scene.clone(), it).boxed()));
         let working = self.workloads.start(&scene, &model).into_iter().chain(backing_up).map(spawn);

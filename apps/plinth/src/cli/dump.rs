@@ -33,6 +33,9 @@ pub struct ExportArgs {
     /// Leave out TTLs, so that the keys never expire after an import
     #[arg(long)]
     pub no_ttl: bool,
+    /// Add each key's mod_version, create_version and change_count. An import ignores them
+    #[arg(long)]
+    pub with_fields: bool,
 }
 
 /// The formats that `plinth export` writes.

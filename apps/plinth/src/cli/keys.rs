@@ -83,9 +83,12 @@ pub struct ListArgs {
     /// Maximum number of keys to print
     #[arg(long, value_name = "KEYS")]
     pub limit: Option<u64>,
-    /// Print only the keys
+    /// Print only the keys; with --json also their fields and the lengths of their values
     #[arg(long)]
     pub keys_only: bool,
+    /// Print only the number of keys
+    #[arg(long, conflicts_with_all = ["limit", "keys_only", "reverse"])]
+    pub count: bool,
     /// List in descending order
     #[arg(long)]
     pub reverse: bool,

@@ -11,7 +11,7 @@ use std::path::Path;
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use plinth_api::ErrorCode;
-use plinth_api::gateway::{Item, Page, ReadVersionAnswer};
+use plinth_api::gateway::{Item, KeyFields, Page, ReadVersionAnswer};
 use plinth_dump::{Compressor, Record, Writer};
 use plinth_types::{Key, Version};
 use serde_json::json;
@@ -72,19 +72,20 @@ fn run(
         None => pool.send("/v1/read_version", &Sent::Nothing)?.read::<ReadVersionAnswer>()?.version,
     };
 
-    let mut writer = new_writer(&mut destination, &name, args.format).map_err(write_failed)?;
+    let mut writer = new_writer(&mut destination, &name, args).map_err(write_failed)?;
     let mut totals = Totals::default();
     let mut position = Some(range_query(prefix, prefix));
     while let Some(query) = position {
         let path = format!("/v1/keys?{query}&at={version}&limit={PAGE_KEYS}");
         let page = pool.send(&path, &Sent::Nothing).map_err(|error| explain(error, args, totals));
         let Page { items, cursor, .. } = page?.read()?;
-        for Item { key, value } in items {
+        for Item { key, value, fields } in items {
             let mut record = Record::new(key, value);
             if let Some(spool) = &mut spool {
                 spool.attach(&mut record)?;
             }
-            writer.write(&record).map_err(write_failed)?;
+            let fields = if args.with_fields { fields } else { KeyFields::default() };
+            writer.write_with_fields(&record, &fields).map_err(write_failed)?;
             totals.count(&record);
         }
         progress.show(None, || format!("exported {totals}"));
@@ -99,18 +100,17 @@ fn run(
 fn new_writer<W: Write>(
     output: W,
     name: &str,
-    format: Option<ExportFormat>,
+    args: &ExportArgs,
 ) -> io::Result<Writer<Compressor<W>>> {
     let name = name.to_ascii_lowercase();
     let (name, output) = match name.strip_suffix(".gz") {
         Some(name) => (name, Compressor::gzip(output)),
         None => (&*name, Compressor::Plain(output)),
     };
-    match format {
-        Some(ExportFormat::Csv) => Writer::csv(output),
-        None if name.ends_with(".csv") => Writer::csv(output),
-        Some(ExportFormat::Jsonl) | None => Ok(Writer::json_lines(output)),
+    if !args.format.map_or(name.ends_with(".csv"), |format| format == ExportFormat::Csv) {
+        return Ok(Writer::json_lines(output));
     }
+    if args.with_fields { Writer::csv_with_fields(output) } else { Writer::csv(output) }
 }
 
 /// Returns the query parameters for the keys with a prefix, starting at `from`.

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use plinth_client::LEASED_KEY_LIMIT;
 use plinth_dump::{Format, ReadError, Reader, Record};
-use plinth_types::{KEY_LIMIT, Key, VALUE_LIMIT};
+use plinth_types::{KEY_LIMIT, Key, LARGE_VALUE_LIMIT};
 use serde_json::json;
 
 use self::leases::SharedLeases;
@@ -300,7 +300,7 @@ fn check_limits(record: &Record) -> Result<(), String> {
     }
     let key_limit = if record.ttl.is_some() { LEASED_KEY_LIMIT } else { KEY_LIMIT };
     for (part, bytes, limit) in
-        [("key", record.key.0.len(), key_limit), ("value", record.value.0.len(), VALUE_LIMIT)]
+        [("key", record.key.0.len(), key_limit), ("value", record.value.0.len(), LARGE_VALUE_LIMIT)]
     {
         if bytes > limit {
             return Err(format!("the {part} has {bytes} bytes, but the limit is {limit}"));

@@ -1,5 +1,5 @@
-//! The commands that read and write keys: `put`, `get`, `delete`, `list`, `add` and `transaction`. [`crate::client::watch`] has
-//! `watch`.
+//! The commands that read and write keys: `put`, `get`, `delete`, `add` and `transaction`. `list` and `watch` have
+//! modules of their own.
 //!
 //! Keys and values are any bytes. They go to standard output as they are, or escaped, or as the API's JSON.
 
@@ -8,13 +8,12 @@ use std::io::{self, BufWriter, IsTerminal as _, Read as _, StdoutLock, Write as 
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::process::ExitCode;
-use std::sync::mpsc;
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use plinth_api::ErrorCode;
 use plinth_api::gateway::{
-    Change, Checking, Clearing, Comparison, DeletePreview, Item, KeyAnswer, Operand, Operating,
-    Page, RangeClearing, ReadResult, Reading, Setting, TransactionAnswer, TransactionRequest,
+    Change, Checking, Clearing, Comparison, DeletePreview, KeyAnswer, Operand, Operating,
+    RangeClearing, ReadResult, Reading, Setting, TransactionAnswer, TransactionRequest,
 };
 use plinth_runtime::Runtime;
 use plinth_service::decode_text;
@@ -23,16 +22,9 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::escapes::{escape, unescape};
-use crate::cli::{
-    AddArgs, AskArgs, DeleteArgs, GetArgs, KeyArgs, ListArgs, PutArgs, TransactionArgs,
-};
+use crate::cli::{AddArgs, AskArgs, DeleteArgs, GetArgs, KeyArgs, PutArgs, TransactionArgs};
 use crate::connection::request::{ANSWER, Refused, Sent, exchange, insist};
 use crate::output::{FAILURE, USAGE};
-
-/// Keys of a page, where more are wanted.
-const PAGE: u64 = 1_000;
-/// Pages that `list` buffers for a slow consumer.
-const READ_AHEAD: usize = 100;
 
 /// Why a command ends early.
 pub(crate) enum Stop {
@@ -349,121 +341,6 @@ fn preview(args: &DeleteArgs, prefix: &Key) -> Result<(), Stop> {
     output.finish()
 }
 
-/// Prints the keys with a prefix.
-///
-/// History is bounded, so a thread reads ahead of a slow consumer.
-pub(crate) fn list(args: &ListArgs) -> Result<(), Stop> {
-    let prefix = Key::from(bytes_of(&args.prefix, &args.common)?);
-    let listing = Listing {
-        at: args.at,
-        ..Listing::new(&args.common.ask, &prefix, args.limit, args.reverse)
-    };
-    let (sender, pages) = mpsc::sync_channel(READ_AHEAD);
-    std::thread::scope(|scope| {
-        scope.spawn(move || listing.map(|page| sender.send(page)).all(|sent| sent.is_ok()));
-        let mut output = Output::new(&args.common);
-        for page in pages {
-            let ListedPage { items, is_newer } = page?;
-            if let Some(first) = items.first().filter(|_| is_newer) {
-                let key = escape(first.key.as_bytes());
-                let message = format!("the listing took too long to read at one version, at {key}");
-                if args.consistent {
-                    return Err(Refused::new(FAILURE, message).into());
-                }
-                eprintln!("plinth: warning: {message}; keys from there on are read at a later one");
-            }
-            items.iter().try_for_each(|item| print_item(&mut output, item, args.keys_only))?;
-        }
-        output.finish()
-    })
-}
-
-fn print_item(output: &mut Output<'_>, item: &Item, keys_only: bool) -> io::Result<()> {
-    match (output.common.ask.json, keys_only) {
-        (true, true) => return output.json(&json!({ "key": item.key })),
-        (true, false) => return output.json(item),
-        (false, _) => output.bytes(item.key.as_bytes())?,
-    }
-    if !keys_only {
-        output.to.write_all(b"\t")?;
-        output.bytes(item.value.as_bytes())?;
-    }
-    output.line()
-}
-
-/// The pages of the keys with a prefix. It ends after an error.
-pub(crate) struct Listing<'a> {
-    ask: &'a AskArgs,
-    /// The range that has not been read yet.
-    from: Key,
-    to: Key,
-    reverse: bool,
-    left: u64,
-    cursor: Option<String>,
-    /// The version to read at, instead of the latest.
-    at: Option<Version>,
-}
-
-pub(crate) struct ListedPage {
-    pub(crate) items: Vec<Item>,
-    /// True if the version of the previous pages has expired, so that this one was read at a later version.
-    is_newer: bool,
-}
-
-impl<'a> Listing<'a> {
-    pub(crate) fn new(ask: &'a AskArgs, prefix: &Key, limit: Option<u64>, reverse: bool) -> Self {
-        let left = limit.unwrap_or(u64::MAX);
-        Listing {
-            ask,
-            from: prefix.clone(),
-            to: end_of(prefix),
-            reverse,
-            left,
-            cursor: None,
-            at: None,
-        }
-    }
-
-    fn read(&self, cursor: Option<&str>) -> Result<Page, Refused> {
-        let encode = |key: &Key| percent_encode(key.as_bytes(), NON_ALPHANUMERIC).to_string();
-        let Listing { from, to, reverse, .. } = self;
-        let start = match cursor {
-            Some(cursor) => format!("cursor={cursor}"),
-            None => format!("from={}&to={}&reverse={reverse}", encode(from), encode(to)),
-        };
-        // With `at`, an expired cursor fails with `history_gone`, so the listing never moves to a later version.
-        let at = self.at.map(|version| format!("&at={version}")).unwrap_or_default();
-        let path = format!("/v1/keys?{start}{at}&limit={}", self.left.min(PAGE));
-        insist(self.ask, &path, &Sent::Nothing)?.read()
-    }
-
-    fn advance(&mut self) -> Result<ListedPage, Refused> {
-        let (page, is_newer) = match self.read(self.cursor.as_deref()) {
-            Err(refused) if self.cursor.is_some() && refused.is(ErrorCode::TransactionTooOld) => {
-                (self.read(None)?, true)
-            }
-            page => (page?, false),
-        };
-        match page.items.last() {
-            Some(last) if self.reverse => self.to = last.key.clone(),
-            Some(last) => self.from = last.key.successor(),
-            None => {}
-        }
-        self.cursor = page.cursor;
-        let left = self.left.saturating_sub(page.items.len() as u64);
-        self.left = if self.cursor.is_some() { left } else { 0 };
-        Ok(ListedPage { items: page.items, is_newer })
-    }
-}
-
-impl Iterator for Listing<'_> {
-    type Item = Result<ListedPage, Refused>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        (self.left > 0).then(|| self.advance().inspect_err(|_| self.left = 0))
-    }
-}
-
 /// Commits a transaction that is described in JSON, and prints the answer.
 pub(crate) fn transaction(args: &TransactionArgs) -> Result<(), Stop> {
     let shown = args.file.display();
@@ -486,7 +363,6 @@ pub(crate) fn transaction(args: &TransactionArgs) -> Result<(), Stop> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::connection::request::tests::serve;
 
     #[test]
     fn a_prefix_ends_where_other_keys_begin() {
@@ -495,26 +371,6 @@ mod tests {
         assert_eq!(end(b"a\xff\xff"), b"b");
         assert_eq!(end(b""), b"\xff");
         assert_eq!(end(b"\xff"), b"\xff\xff\xff\xff");
-    }
-
-    #[test]
-    fn a_listing_reports_that_its_version_expired() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let ask = AskArgs { url: listener.local_addr().unwrap().to_string(), ..AskArgs::default() };
-        let page = |key: &str, cursor: Option<&str>| {
-            let items = [json!({"key": key, "value": ""})];
-            let page = json!({"version": "1", "items": items, "cursor": cursor});
-            Some((200, page))
-        };
-        let expired = Some((409, json!({"code": "transaction_too_old"})));
-        let responses = [page("a", Some("1")), page("b", Some("2")), expired, page("c", None)];
-        std::thread::scope(|scope| {
-            let server = scope.spawn(|| serve(&listener, &responses));
-            let pages = Listing::new(&ask, &Key::default(), None, false);
-            let newer: Vec<bool> = pages.map(|page| page.unwrap().is_newer).collect();
-            assert_eq!(newer, [false, false, true]);
-            assert!(server.join().unwrap()[3].contains("from=b%00&"));
-        });
     }
 
     #[test]

@@ -81,8 +81,8 @@ fn show(read: &ReadResult) {
         say(&format_args!("{} is {}", quoted(key.as_bytes()), quoted(value.as_bytes())));
     };
     match read {
-        ReadResult::Key { key, value: Some(value) } => line(key, value),
-        ReadResult::Key { key, value: None } => {
+        ReadResult::Key { key, value: Some(value), .. } => line(key, value),
+        ReadResult::Key { key, value: None, .. } => {
             say(&format_args!("{} has no value", quoted(key.as_bytes())));
         }
         ReadResult::Range { items, more, .. } => {

@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use plinth_api::Problem;
-use plinth_api::gateway::{RangeChanges, WatchEvent};
-use plinth_api::storage::KeyChange;
+use plinth_api::gateway::{RangeChanges, WatchEvent, WatchedChange};
 use plinth_types::{Key, Value, Version};
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -137,7 +136,7 @@ impl Watched for Changes<'_> {
 }
 
 /// One line a change: the key, and its value where it has one.
-fn print_change(common: &KeyArgs, change: &KeyChange) -> Result<(), Stop> {
+fn print_change(common: &KeyArgs, change: &WatchedChange) -> Result<(), Stop> {
     let mut output = Output::new(common);
     if common.ask.json {
         output.json(change)?;
@@ -157,8 +156,14 @@ fn print_value(common: &KeyArgs, event: &WatchEvent) -> Result<(), Stop> {
     let mut output = Output::new(common);
     match &event.value {
         _ if common.ask.json => {
-            let WatchEvent { key, value, version, .. } = event;
-            output.json(&json!({ "key": key, "value": value, "version": version }))?;
+            let WatchEvent { key, value, version, fields, .. } = event;
+            let mut line = json!({ "key": key, "value": value, "version": version });
+            if let (Some(line), serde_json::Value::Object(fields)) =
+                (line.as_object_mut(), json!(fields))
+            {
+                line.extend(fields);
+            }
+            output.json(&line)?;
         }
         Some(value) => {
             output.bytes(value.as_bytes())?;

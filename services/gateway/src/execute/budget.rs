@@ -152,7 +152,6 @@ impl Reservation {
     }
 
     /// Grows an empty reservation to `bytes` if at least half of the budget stays free. Never waits.
-    #[expect(dead_code, reason = "reads of single values will use it")]
     pub(crate) fn grow_if_idle(&mut self, bytes: usize) -> bool {
         let mut ledger = self.budget.ledger();
         if !self.is_empty() || !ledger.waiting.is_empty() || ledger.used + bytes > ledger.limit / 2
@@ -212,7 +211,7 @@ fn too_large(bytes: usize, limit: usize) -> Failure {
         "the response needs {bytes} bytes, but the response buffer of this gateway has {limit}; read less at a time"
     );
     let failure = Failure::new(ErrorCode::LimitExceeded, detail);
-    failure.with("limit_bytes", limit).with("actual_bytes", bytes)
+    failure.with("field", "response").with("limit_bytes", limit).with("actual_bytes", bytes)
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::borrow::Cow;
 
 use plinth_api::Outcome;
 use plinth_api::gateway::{Begun, DeletePreview, KeyAnswer, Page, ReadResult, TransactionAnswer};
-use plinth_client::Transaction;
+use plinth_client::{Isolation, Transaction};
 use plinth_service::Failure;
 use plinth_system_config::Permission;
 use plinth_types::KeyRange;
@@ -15,11 +15,11 @@ use plinth_types::KeyRange;
 use super::budget::Reservation;
 use super::engine::Scoped;
 use super::operations::{self, BodyError};
+use super::pages::{self, Content};
 use super::sessions::LIFE;
 use crate::access::Owner;
 use crate::request::{
-    ANSWER_BYTES, IdempotencyKey, Plan, SessionId, Step, ended, failed, invalid, outcome_unknown,
-    undecided,
+    IdempotencyKey, Plan, SessionId, Step, ended, failed, invalid, outcome_unknown, undecided,
 };
 
 /// The result of a request, or the gateway to forward it to.
@@ -48,7 +48,7 @@ impl Remote {
 
 /// The result of each kind of [`Step`].
 pub(crate) enum StepResult {
-    Value(KeyAnswer),
+    Value(KeyAnswer, Reservation),
     Page(Page, Reservation),
     Preview(DeletePreview),
     Applied(Vec<ReadResult>, Reservation),
@@ -91,22 +91,33 @@ impl Scoped<'_> {
         };
         let transaction =
             self.engine.sessions.grow(number, step.retained_bytes())?.ok_or_else(ended)?;
-        let reservation = self.reserve(step.max_bytes()).await?;
+        let (presenter, mut reservation) = (self.presenter(), self.reserve(0).await?);
         Ok(Routed::Local(match step {
-            Step::Get(key) => StepResult::Value(operations::get(&transaction, &key).await?),
+            Step::Get(key) => {
+                let found = operations::get(&transaction, &key, &mut reservation).await?;
+                StepResult::Value(presenter.answer(key, found)?, reservation)
+            }
             Step::List(listing) => {
                 let version = transaction.read_version().await.map_err(failed)?;
                 if listing.version.is_some_and(|of_cursor| of_cursor != version) {
                     return Err(invalid("cursor", "the cursor belongs to another transaction"));
                 }
-                StepResult::Page(operations::page(&transaction, listing).await?, reservation)
+                let (content, isolation) = (Content::Values, Isolation::Serializable);
+                let rows = pages::in_transaction(
+                    &transaction,
+                    &listing,
+                    content,
+                    isolation,
+                    &mut reservation,
+                );
+                StepResult::Page(rows.await?.with_values(presenter), reservation)
             }
-            Step::Preview(range) => {
-                let _reservation = self.reserve(ANSWER_BYTES).await?;
-                StepResult::Preview(operations::preview(&transaction, &range).await?)
-            }
+            Step::Preview(range) => StepResult::Preview(
+                operations::preview(&transaction, &range, &mut reservation).await?,
+            ),
             Step::Apply(plan) => {
-                StepResult::Applied(self.apply(number, &transaction, &plan).await?, reservation)
+                let reads = self.apply(number, &transaction, &plan, &mut reservation).await?;
+                StepResult::Applied(reads, reservation)
             }
         }))
     }
@@ -116,10 +127,10 @@ impl Scoped<'_> {
         number: u64,
         transaction: &Transaction,
         plan: &Plan,
+        reservation: &mut Reservation,
     ) -> Result<Vec<ReadResult>, BodyError> {
         self.engine.expiry.admit(plan.grants()).await?;
-        operations::check(transaction, &plan.checks).await?;
-        let reads = operations::read(transaction, &plan.reads).await?;
+        let reads = self.check_and_read(transaction, plan, reservation).await?;
         self.check_leases(transaction, &plan.actions).await?;
         // A concurrent commit on another thread must see all of the mutations or none.
         let changed = self.engine.sessions.mutate(number, plan.actions.len() > 1, |transaction| {

@@ -12,7 +12,9 @@ mod interactive;
 mod leased_keys;
 mod leases;
 mod operations;
+mod pages;
 mod reads;
+mod rows;
 mod sessions;
 mod watch;
 mod writes;
@@ -23,4 +25,5 @@ pub(crate) use etcd::{etcd_key_range, etcd_key_value, etcd_may_write, etcd_revis
 pub(crate) use import::{Importer, version_floor};
 pub(crate) use interactive::{Remote, Routed, StepResult};
 pub(crate) use leased_keys::LeasePage;
+pub(crate) use reads::EventBuffer;
 pub(crate) use watch::{Fragment, KeyWatch, RangeWatch, WatchGroup};

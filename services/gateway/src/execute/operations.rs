@@ -1,18 +1,18 @@
 //! Checks, reads and mutations on a transaction. Callers must have authorized them.
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use plinth_api::gateway::{Action, DeletePreview, Item, KeyAnswer, Operand, Page, ReadResult};
+use plinth_api::ErrorCode;
+use plinth_api::gateway::{Action, DeletePreview, Operand, ReadResult};
 use plinth_api::leases::{KeyLease, LeaseId};
-use plinth_api::storage::READ_BATCH_KEYS;
-use plinth_api::{ErrorCode, Retry};
-use plinth_client::{
-    ClientError, Isolation, RangeOptions, Read, Transaction, TransactionError, VersionedRead,
-};
+use plinth_client::{ClientError, Isolation, RowOptions, RowRead, Transaction, TransactionError};
 use plinth_service::Failure;
-use plinth_types::{Key, KeyRange, Value};
+use plinth_types::{Key, KeyRange, Row, VALUE_LIMIT, Value};
 
+use super::budget::Reservation;
+use super::pages::{self, Content};
+use super::rows::{Presenter, check_read_size, read_many};
 use crate::request::{
-    ANSWER_BYTES, Cursor, Expected, Listing, MAX_ROWS, READ_BYTES, ReadSpec, failed,
+    ANSWER_BYTES, Expected, Listing, MAX_ROWS, ReadSpec, failed, max_range_bytes,
 };
 
 /// Ranges of one transaction that are read concurrently.
@@ -82,183 +82,131 @@ pub(super) fn change(
     })
 }
 
-/// Performs reads concurrently and returns their results in the requested order.
+/// Performs reads concurrently and returns their results in the requested order. Afterwards `reservation` covers the
+/// results.
 pub(super) async fn read(
     transaction: &Transaction,
     wanted: &[ReadSpec],
+    presenter: Presenter,
+    reservation: &mut Reservation,
 ) -> Result<Vec<ReadResult>, BodyError> {
-    if !wanted.is_empty() {
-        // All of them at once must not ask for a version each.
-        transaction.read_version().await?;
+    if wanted.is_empty() {
+        return Ok(Vec::new());
     }
+    let range_bytes = max_range_bytes(wanted);
+    reservation.grow_to(range_bytes).await?;
+    // The concurrent reads must not request a version each.
+    transaction.read_version().await?;
     let keys: Vec<Key> = wanted.iter().filter_map(ReadSpec::key).cloned().collect();
     let ranges = wanted.iter().filter(|wanted| wanted.key().is_none()).cloned();
-    let share = ANSWER_BYTES / wanted.len().max(1);
+    let share = ANSWER_BYTES / wanted.len();
     let ranges = stream::iter(ranges.collect::<Vec<_>>())
-        .map(|wanted| read_range(transaction.clone(), wanted, share))
+        .map(|wanted| read_range(transaction.clone(), wanted, share, presenter))
         .buffered(CONCURRENT)
         .map_err(BodyError::from)
         .try_fold((Vec::new(), 0), async |(mut results, mut bytes), result| {
-            if let Some(ReadResult::Range { items, .. }) = &result {
-                bytes +=
-                    items.iter().map(|item| item.key.0.len() + item.value.0.len()).sum::<usize>();
-            }
+            bytes += result.as_ref().map_or(0, ReadResult::size);
             check_read_size(bytes)?;
             results.push(result);
             Ok((results, bytes))
         });
-    let (values, ranges) = tokio::join!(read_keys(transaction, &keys), ranges);
-    let (mut values, mut ranges) = (values?.into_iter(), ranges?.0.into_iter().flatten());
-    let in_order = wanted.iter().filter_map(|wanted| match wanted.key() {
-        Some(key) => Some(ReadResult::Key { key: key.clone(), value: values.next()? }),
-        None => ranges.next(),
+    let rows = read_many(transaction, &keys, |_, _| true, (reservation, range_bytes));
+    let (rows, ranges) = tokio::join!(rows, ranges);
+    let (mut rows, mut ranges) = (rows?.into_iter(), ranges?.0.into_iter().flatten());
+    let in_order = wanted.iter().filter_map(|wanted| {
+        let Some(key) = wanted.key() else { return ranges.next() };
+        let row = rows.next()?;
+        let fields = row.as_ref().map(|row| presenter.fields(row)).unwrap_or_default();
+        Some(ReadResult::Key { key: key.clone(), value: row.map(|row| row.value), fields })
     });
     Ok(in_order.collect())
-}
-
-async fn read_keys(
-    transaction: &Transaction,
-    keys: &[Key],
-) -> Result<Vec<Option<Value>>, BodyError> {
-    if let [key] = keys {
-        return Ok(vec![transaction.get(key).await?]);
-    }
-    let (mut values, mut bytes) = (Vec::with_capacity(keys.len()), 0);
-    for keys in keys.chunks(READ_BATCH_KEYS) {
-        let found = transaction.get_many(keys, Isolation::Serializable).await?;
-        bytes += found.iter().flatten().map(|value| value.0.len()).sum::<usize>();
-        check_read_size(bytes)?;
-        values.extend(found);
-    }
-    Ok(values)
-}
-
-fn check_read_size(bytes: usize) -> Result<(), Failure> {
-    if bytes <= READ_BYTES {
-        return Ok(());
-    }
-    let detail = format!(
-        "the request reads at least {bytes} bytes, but the limit is {READ_BYTES}; read less at a time"
-    );
-    let failure = Failure::new(ErrorCode::LimitExceeded, detail);
-    let failure = failure.with("field", "reads").with("actual_bytes", bytes);
-    Err(failure.with("limit_bytes", READ_BYTES))
 }
 
 async fn read_range(
     transaction: Transaction,
     wanted: ReadSpec,
     limit_bytes: usize,
+    presenter: Presenter,
 ) -> Result<Option<ReadResult>, ClientError> {
     let ReadSpec::Range { range, limit, reverse } = wanted else { return Ok(None) };
-    // One more, to tell whether there is more.
+    // One row more than requested shows whether there are more.
     let rows = usize::try_from(limit).unwrap_or(usize::MAX);
-    let options = RangeOptions { limit: rows + 1, limit_bytes, reverse, ..RangeOptions::default() };
-    let mut result = transaction.get_range(&range, options).await?;
-    let more = result.more;
-    result.items.truncate(rows);
-    let items = result.items.into_iter();
-    let items = items.map(|item| Item { key: item.key, value: item.value }).collect();
+    let options = RowOptions { limit: rows + 1, limit_bytes, reverse, ..RowOptions::default() };
+    let page = transaction.get_row_range(&range, options).await?;
+    let more = page.rows.len() > rows || page.rest.is_some();
+    let items = page.rows.into_iter().take(rows).map(|row| presenter.item(row)).collect();
     let KeyRange { from, to } = range;
     Ok(Some(ReadResult::Range { from, to, items, more }))
 }
 
-/// Fails with `check_failed` at the first check that does not hold. The error contains the key's value.
+/// Fails with `check_failed` at the first check that does not hold. `reservation` grows to cover the keys' values.
 pub(super) async fn check(
     transaction: &Transaction,
     checks: &[(Key, Expected)],
+    reservation: &mut Reservation,
 ) -> Result<(), BodyError> {
     let keys: Vec<Key> = checks.iter().map(|(key, _)| key.clone()).collect();
-    let found = read_keys(transaction, &keys).await?;
-    let about_version = checks.iter().filter(|(_, expected)| expected.is_about_version());
-    let about_version: Vec<Key> = about_version.map(|(key, _)| key.clone()).collect();
-    let versions = match about_version.is_empty() {
-        true => Vec::new(),
-        false => transaction.mod_versions(&about_version).await?,
+    // An error shows a value of moderate size, and the entity tag of a row without a version is a hash of its value.
+    let needs_value = |index: usize, row: &Row| {
+        checks[index].1.compares_bytes()
+            || row.value_bytes() <= VALUE_LIMIT
+            || row.changed.is_none()
     };
-    let mut versions = versions.into_iter();
-    for (index, ((key, expected), value)) in checks.iter().zip(found).enumerate() {
-        let version = if expected.is_about_version() { versions.next().flatten() } else { None };
-        if !expected.holds(value.as_ref(), version) {
-            let there = match (expected, &value) {
-                (Expected::Changed(..), _) => version.unwrap_or_default().to_string(),
-                (_, Some(value)) => serde_json::to_string(value).unwrap_or_default(),
-                (_, None) => "null".to_owned(),
-            };
-            let what = if let Expected::Changed(..) = expected { "mod_version " } else { "" };
-            let is_numeric = matches!(expected, Expected::Compared(_, Operand::Number(_)));
-            let counter = value.as_ref().and_then(Value::as_counter).filter(|_| is_numeric);
-            let shown = counter.map_or_else(|| there.clone(), |number| number.to_string());
-            let detail = format!("checks[{index}]: key {key} has {what}{shown}");
-            let failure = Failure::new(ErrorCode::CheckFailed, detail);
-            let failure = failure.with("check", index).with("actual", there);
-            return Err(failure.with("key", serde_json::to_string(key).unwrap_or_default()).into());
+    let rows = read_many(transaction, &keys, needs_value, (reservation, 0)).await?;
+    for (index, ((key, expected), row)) in checks.iter().zip(&rows).enumerate() {
+        let row = row.as_ref();
+        if !expected.holds(row.map(|row| &row.value), row.and_then(|row| row.changed)) {
+            return Err(check_failed(index, key, expected, row).into());
         }
     }
     Ok(())
 }
 
-/// Returns the value that was read, or `key_not_found`.
-pub(super) fn found(key: Key, read: VersionedRead) -> Result<KeyAnswer, Failure> {
-    let VersionedRead { read: Read { version, value }, mod_version } = read;
-    match value {
-        Some(value) => Ok(KeyAnswer { key, value, version, mod_version }),
-        None => Err(Failure::new(ErrorCode::KeyNotFound, format!("there is no key {key}"))
-            .with("version", version)),
-    }
-}
-
-pub(super) async fn get(transaction: &Transaction, key: &Key) -> Result<KeyAnswer, BodyError> {
-    let version = transaction.read_version().await?;
-    let (value, versions) =
-        tokio::join!(transaction.get(key), transaction.mod_versions(std::slice::from_ref(key)));
-    let mod_version = versions?.into_iter().next().flatten();
-    Ok(found(key.clone(), VersionedRead { read: Read { version, value: value? }, mod_version })?)
-}
-
-pub(super) async fn page(transaction: &Transaction, listing: Listing) -> Result<Page, Failure> {
-    let Listing { ref range, reverse, rows, version: of_cursor } = listing;
-    // One more than are wanted, to tell whether there are more.
-    let options = RangeOptions {
-        limit: rows + 1,
-        limit_bytes: ANSWER_BYTES,
-        reverse,
-        ..RangeOptions::default()
+/// The error contains the key's value, or only its length if it is large: errors are outside the response budget.
+fn check_failed(index: usize, key: &Key, expected: &Expected, row: Option<&Row>) -> Failure {
+    let failure = |shown: &str| {
+        Failure::new(ErrorCode::CheckFailed, format!("checks[{index}]: key {key} has {shown}"))
+            .with("check", index)
+            .with("key", serde_json::to_string(key).unwrap_or_default())
     };
-    let found = transaction.get_range(range, options).await.map_err(|error| {
-        let mut failure = failed(error);
-        if of_cursor.is_some() && failure.0.code == ErrorCode::TransactionTooOld {
-            // The same cursor is never younger.
-            failure = Failure::from((*failure.0).but_retry(Retry::BeginAgain));
-            failure.0.detail =
-                "the cursor's version is no longer kept; start a new read from the last key that you received"
-                    .to_owned();
-        }
-        failure
-    })?;
-    let version = transaction.read_version().await.map_err(failed)?;
-    let mut items: Vec<Item> =
-        found.items.into_iter().map(|item| Item { key: item.key, value: item.value }).collect();
-    let more = found.more;
-    items.truncate(rows);
-    let rest = items.last().filter(|_| more).map(|last| listing.after(&last.key));
-    let cursor = rest.map(|rest| Cursor { version, rest, reverse }.to_text());
-    Ok(Page { items, cursor, version })
+    if let Expected::Changed(..) = expected {
+        let version = row.and_then(|row| row.changed).unwrap_or_default();
+        return failure(&format!("mod_version {version}")).with("actual", version);
+    }
+    if let Some(bytes) = row.map(Row::value_bytes).filter(|bytes| *bytes > VALUE_LIMIT) {
+        return failure(&format!("a value of {bytes} bytes")).with("actual_bytes", bytes);
+    }
+    let value = row.map(|row| &row.value);
+    let actual = serde_json::to_string(&value).unwrap_or_default();
+    let is_numeric = matches!(expected, Expected::Compared(_, Operand::Number(_)));
+    match value.and_then(Value::as_counter).filter(|_| is_numeric) {
+        Some(number) => failure(&number.to_string()),
+        None => failure(&actual),
+    }
+    .with("actual", actual)
+}
+
+/// Reads a key as the transaction sees it.
+pub(super) async fn get(
+    transaction: &Transaction,
+    key: &Key,
+    reservation: &mut Reservation,
+) -> Result<RowRead, BodyError> {
+    let version = transaction.read_version().await?;
+    let rows = read_many(transaction, std::slice::from_ref(key), |_, _| true, (reservation, 0));
+    Ok(RowRead { version, row: rows.await?.pop().flatten() })
 }
 
 /// Counts the keys that deleting a range would remove, without adding a read conflict.
 pub(super) async fn preview(
     transaction: &Transaction,
     range: &KeyRange,
+    reservation: &mut Reservation,
 ) -> Result<DeletePreview, Failure> {
-    let options = RangeOptions {
-        limit: MAX_ROWS as usize,
-        limit_bytes: ANSWER_BYTES,
-        isolation: Isolation::Snapshot,
-        ..RangeOptions::default()
-    };
-    let found = transaction.get_range(range, options).await.map_err(failed)?;
-    let version = transaction.read_version().await.map_err(failed)?;
-    let would_delete = u64::try_from(found.items.len()).unwrap_or(u64::MAX);
-    Ok(DeletePreview { would_delete, more: found.more, version })
+    let listing = Listing::new(Some(range.clone()), Some(MAX_ROWS), false, None)?;
+    let (content, isolation) = (Content::KeysOnly, Isolation::Snapshot);
+    let page =
+        pages::in_transaction(transaction, &listing, content, isolation, reservation).await?;
+    let (would_delete, more) = (page.rows.len() as u64, page.cursor.is_some());
+    Ok(DeletePreview { would_delete, more, version: page.version })
 }

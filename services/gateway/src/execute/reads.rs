@@ -3,29 +3,57 @@
 use std::time::Duration;
 
 use plinth_api::ErrorCode;
-use plinth_api::gateway::{DeletePreview, Item, KeyAnswer, Page, RangeChanges};
-use plinth_client::{Freshness, PastRows, RangeOptions};
+use plinth_api::gateway::{
+    DeletePreview, KeyAnswer, KeyCount, KeyPage, Page, RangeChanges, WatchedChange,
+};
+use plinth_api::storage::RowChange;
+use plinth_client::{Database, Freshness, Isolation, RowOptions, RowRead};
 use plinth_service::Failure;
 use plinth_types::{Key, KeyRange, Value, Version};
 
-use super::budget::Reservation;
+use super::budget::{Reservation, UNCOUNTED_BYTES};
 use super::engine::Scoped;
 use super::operations;
+use super::pages::{self, Content, ListedRows};
+use super::rows::{Presenter, read_one};
 use super::watch::{KeyWatch, RangeWatch};
-use crate::request::{ANSWER_BYTES, Cursor, Listing, failed, max_bytes};
+use crate::request::{Listing, failed};
 
 impl Scoped<'_> {
-    pub(crate) async fn get(&self, key: Key, freshness: Freshness) -> Result<KeyAnswer, Failure> {
+    pub(super) fn presenter(&self) -> Presenter {
+        Presenter::of(&self.engine.database)
+    }
+
+    pub(crate) async fn get(
+        &self,
+        key: Key,
+        freshness: Freshness,
+    ) -> Result<(KeyAnswer, Reservation), Failure> {
         self.authorize_read(&KeyRange::single(&key))?;
-        let read = self.engine.database.get_versioned(&key, freshness, self.engine.deadline).await;
-        operations::found(key, read.map_err(failed)?)
+        let (database, within) = (&self.engine.database, self.engine.deadline);
+        let (presenter, mut reservation) = (self.presenter(), self.reserve(0).await?);
+        let read = |value_limit| database.get_row(&key, freshness, value_limit, within);
+        let found = read_one(&mut reservation, read).await?;
+        Ok((presenter.answer(key, found)?, reservation))
     }
 
     /// Reads a key as it was at a version.
-    pub(crate) async fn get_at(&self, key: Key, version: Version) -> Result<KeyAnswer, Failure> {
-        self.authorize_read(&KeyRange::single(&key))?;
-        let read = self.engine.database.get_as_of(&key, version, self.engine.deadline).await;
-        operations::found(key, read.map_err(failed)?)
+    pub(crate) async fn get_at(
+        &self,
+        key: Key,
+        version: Version,
+    ) -> Result<(KeyAnswer, Reservation), Failure> {
+        let range = &KeyRange::single(&key);
+        self.authorize_read(range)?;
+        let (database, within) = (&self.engine.database, self.engine.deadline);
+        let (presenter, mut reservation) = (self.presenter(), self.reserve(0).await?);
+        let read = |value_limit| async move {
+            let options = RowOptions { limit: 1, value_limit, ..RowOptions::default() };
+            let mut page = database.rows_as_of(range, version, options, within).await?;
+            Ok(RowRead { version, row: page.rows.pop().map(|found| found.row) })
+        };
+        let found = read_one(&mut reservation, read).await?;
+        Ok((presenter.answer(key, found)?, reservation))
     }
 
     /// Reads a page at its cursor's version, at `at`, or else at the latest version.
@@ -34,52 +62,77 @@ impl Scoped<'_> {
         listing: Listing,
         at: Option<Version>,
     ) -> Result<(Page, Reservation), Failure> {
+        let presenter = self.presenter();
+        let (rows, reservation) = self.list_rows(&listing, at, Content::Values).await?;
+        Ok((rows.with_values(presenter), reservation))
+    }
+
+    /// As [`Scoped::list`], but the values stay in the storages.
+    pub(crate) async fn list_keys(
+        &self,
+        listing: Listing,
+        at: Option<Version>,
+    ) -> Result<(KeyPage, Reservation), Failure> {
+        let presenter = self.presenter();
+        let (rows, reservation) = self.list_rows(&listing, at, Content::KeysOnly).await?;
+        Ok((rows.keys_only(presenter), reservation))
+    }
+
+    async fn list_rows(
+        &self,
+        listing: &Listing,
+        at: Option<Version>,
+        content: Content,
+    ) -> Result<(ListedRows, Reservation), Failure> {
         self.authorize_read(&listing.range)?;
-        let reservation = self.reserve(max_bytes(listing.rows)).await?;
+        let (database, within) = (&self.engine.database, self.engine.deadline);
+        let mut reservation = self.reserve(0).await?;
         let has_history = KeyRange::user_keys().covers(&listing.range);
         if let Some(version) = at.or(listing.version.filter(|_| has_history)) {
-            match self.page_at(&listing, version).await {
+            let read = |range: KeyRange, options| async move {
+                database.rows_as_of(&range, version, options, within).await.map_err(failed)
+            };
+            match pages::read_page(listing, content, &mut reservation, read).await {
                 // The ordinary read below works with storages that keep no history, and reports an expired cursor with
                 // the code that clients expect.
                 Err(Failure(problem)) if at.is_none() && problem.code == ErrorCode::HistoryGone => {
                 }
-                page => return Ok((page?, reservation)),
+                page => return Ok((pages::with_cursor(listing, page?, version), reservation)),
             }
         }
-        let transaction = self.new_transaction(self.engine.deadline);
+        let transaction = self.new_transaction(within);
         if let Some(version) = listing.version {
             transaction.set_read_version(version);
         }
-        Ok((operations::page(&transaction, listing).await?, reservation))
+        let isolation = Isolation::Snapshot;
+        let rows =
+            pages::in_transaction(&transaction, listing, content, isolation, &mut reservation);
+        Ok((rows.await?, reservation))
     }
 
-    async fn page_at(&self, listing: &Listing, version: Version) -> Result<Page, Failure> {
-        let Listing { range, reverse, rows, .. } = listing;
-        // One row more than requested shows whether another page follows.
-        let options = RangeOptions {
-            limit: rows + 1,
-            limit_bytes: ANSWER_BYTES,
-            reverse: *reverse,
-            ..RangeOptions::default()
+    /// Counts the keys of a range at `at`, or else at the latest version.
+    pub(crate) async fn count(
+        &self,
+        range: &KeyRange,
+        at: Option<Version>,
+    ) -> Result<KeyCount, Failure> {
+        self.authorize_read(range)?;
+        let (database, within) = (&self.engine.database, self.engine.deadline);
+        let (version, count) = match at {
+            Some(version) => (version, database.count_as_of(range, version, within).await),
+            None => {
+                let version = self.read_version().await?;
+                (version, database.count_at(range, version, within).await)
+            }
         };
-        let found =
-            self.engine.database.range_as_of(range, version, options, self.engine.deadline).await;
-        let PastRows { rows: mut found, mut rest } = found.map_err(failed)?;
-        if found.len() > *rows {
-            found.truncate(*rows);
-            rest = found.last().map(|last| listing.after(&last.key));
-        }
-        let items = found.into_iter().map(|row| Item { key: row.key, value: row.value }).collect();
-        let cursor = rest.map(|rest| Cursor { version, rest, reverse: *reverse }.to_text());
-        Ok(Page { items, cursor, version })
+        Ok(KeyCount { count: count.map_err(failed)?, version })
     }
 
     /// Counts the keys that deleting a range would remove.
     pub(crate) async fn preview(&self, range: &KeyRange) -> Result<DeletePreview, Failure> {
         self.authorize_read(range)?;
         let transaction = self.new_transaction(self.engine.deadline);
-        let _reservation = self.reserve(ANSWER_BYTES).await?;
-        operations::preview(&transaction, range).await
+        operations::preview(&transaction, range, &mut self.reserve(0).await?).await
     }
 
     /// Returns the latest committed version, which needs no grant.
@@ -88,12 +141,12 @@ impl Scoped<'_> {
     }
 
     /// Watches a key. `seen` is the value or absence that the caller already knows.
-    pub(crate) fn watch_key(
+    pub(crate) async fn watch_key(
         &self,
         key: Key,
         seen: Option<Option<Value>>,
     ) -> Result<KeyWatch, Failure> {
-        self.engine.watches.key(&self.principal, key, seen)
+        self.engine.watches.key(&self.principal, key, seen, self.reserve(0).await?)
     }
 
     /// Watches the changes to a range after a version, by default the latest. `previous` adds the replaced values.
@@ -114,10 +167,42 @@ impl Scoped<'_> {
     ) -> Result<(RangeChanges, Reservation), Failure> {
         watch.wait(wait).await?;
         let reservation = self.reserve(watch.pending_bytes()).await?;
-        let mut changes = Vec::new();
+        let (presenter, mut changes) = (self.presenter(), Vec::new());
         while let Some(fragment) = watch.read(usize::MAX)? {
-            changes.extend(fragment.changes.into_iter().map(Into::into));
+            changes.extend(fragment.changes.into_iter().map(|it| presenter.change(it)));
         }
         Ok((RangeChanges { changes, version: watch.version() }, reservation))
+    }
+
+    /// Returns the memory for the events of one stream, which outlives the request.
+    pub(crate) async fn event_buffer(&self) -> Result<EventBuffer, Failure> {
+        let database = self.engine.database.clone();
+        Ok(EventBuffer { database, reservation: self.reserve(0).await? })
+    }
+}
+
+/// The part of the response budget that a stream holds while it sends a large value.
+pub(crate) struct EventBuffer {
+    database: Database,
+    reservation: Reservation,
+}
+
+impl EventBuffer {
+    /// Waits for the memory to encode `changes`, which stays reserved until [`EventBuffer::release`].
+    pub(crate) async fn admit(
+        &mut self,
+        changes: Vec<RowChange>,
+    ) -> Result<Vec<WatchedChange>, Failure> {
+        // Streams of small values must not wait for the budget, nor block it when their readers stall. Each sends so
+        // little at a time that the number of watches bounds them.
+        if changes.iter().any(|change| change.size() > UNCOUNTED_BYTES) {
+            self.reservation.grow_to(changes.iter().map(RowChange::size).sum()).await?;
+        }
+        let presenter = Presenter::of(&self.database);
+        Ok(changes.into_iter().map(|change| presenter.change(change)).collect())
+    }
+
+    pub(crate) fn release(&mut self) {
+        self.reservation.shrink_to(0);
     }
 }

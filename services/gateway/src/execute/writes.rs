@@ -4,17 +4,18 @@ use std::borrow::Cow;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use plinth_api::Retry;
-use plinth_api::gateway::{Action, TransactionAnswer, Written};
+use plinth_api::gateway::{Action, ReadResult, TransactionAnswer, Written};
 use plinth_api::leases::{KeyLease, LeaseId};
 use plinth_client::{FirstRead, Transaction};
 use plinth_service::Failure;
-use plinth_types::Version;
+use plinth_types::{LARGE_VALUE_LIMIT, Version};
+use tokio::sync::Mutex;
 
 use super::budget::Reservation;
 use super::engine::Scoped;
 use super::idempotency::Lookup;
 use super::operations::{BodyError, change, check, read};
-use crate::request::{IdempotencyKey, Plan, failed, outcome_unknown};
+use crate::request::{IdempotencyKey, Plan, failed, max_range_bytes, outcome_unknown};
 
 impl Scoped<'_> {
     /// Commits a plan that may have reads.
@@ -24,8 +25,12 @@ impl Scoped<'_> {
         key: Option<&IdempotencyKey>,
     ) -> Result<(TransactionAnswer, Reservation), Failure> {
         let plan = &*self.admit(plan).await.map_err(before_lookup(key))?;
-        let reservation = self.reserve(plan.max_bytes()).await.map_err(before_lookup(key))?;
-        Ok((self.commit_plan(plan, key, false).await?.0, reservation))
+        // A retry loads the first attempt's results from their record, which is one value.
+        let recorded = if key.is_some() && !plan.reads.is_empty() { LARGE_VALUE_LIMIT } else { 0 };
+        let bytes = max_range_bytes(&plan.reads).max(recorded);
+        let reservation = Mutex::new(self.reserve(bytes).await.map_err(before_lookup(key))?);
+        let (answer, _) = self.commit_plan(plan, key, false, Some(&reservation)).await?;
+        Ok((answer, reservation.into_inner()))
     }
 
     /// Commits a plan with one mutation, and reports the lease of its key.
@@ -40,7 +45,7 @@ impl Scoped<'_> {
             [Action::SetLeased(_, _, KeyLease::Granted(id))] => (false, Some(*id)),
             _ => (false, None),
         };
-        let (answer, granted) = self.commit_plan(plan, key, grants_lease).await?;
+        let (answer, granted) = self.commit_plan(plan, key, grants_lease, None).await?;
         let versionstamp = answer.versionstamp.unwrap_or_default();
         Ok(Written { version: answer.version, versionstamp, lease: granted.or(existing) })
     }
@@ -53,12 +58,13 @@ impl Scoped<'_> {
     }
 
     /// Commits an authorized plan exactly once, retrying after conflicts. With `reports_lease`, also returns the id of
-    /// the one lease that the plan grants.
+    /// the one lease that the plan grants. A plan with reads needs a `reservation`, which each attempt adjusts.
     async fn commit_plan(
         &self,
         plan: &Plan,
         key: Option<&IdempotencyKey>,
         reports_lease: bool,
+        reservation: Option<&Mutex<Reservation>>,
     ) -> Result<(TransactionAnswer, Option<LeaseId>), Failure> {
         let (database, within) = (&self.engine.database, self.engine.deadline);
         let is_looked_up = AtomicBool::new(false);
@@ -85,13 +91,14 @@ impl Scoped<'_> {
             if plan.stores() || (lookup.is_some() && !plan.reads.is_empty()) {
                 self.principal.may_store()?;
             }
-            if !plan.checks.is_empty() {
-                Box::pin(check(&transaction, &plan.checks)).await?;
-            }
-            let reads = if plan.reads.is_empty() {
+            let reads = if plan.checks.is_empty() && plan.reads.is_empty() {
                 Vec::new()
+            } else if let Some(reservation) = reservation {
+                let mut reservation = reservation.lock().await;
+                Box::pin(self.check_and_read(&transaction, plan, &mut reservation)).await?
             } else {
-                Box::pin(read(&transaction, &plan.reads)).await?
+                let mut reservation = self.reserve(0).await?;
+                Box::pin(self.check_and_read(&transaction, plan, &mut reservation)).await?
             };
             self.check_leases(&transaction, &plan.actions).await?;
             change(&transaction, &plan.actions, || lease.unwrap_or_else(|| self.new_lease()))?;
@@ -128,6 +135,20 @@ impl Scoped<'_> {
             answer.versionstamp = Some(stamp);
         }
         Ok((answer, lease))
+    }
+
+    /// Evaluates a plan's checks and performs its reads. Afterwards `reservation` covers only the results, so that a
+    /// commit holds no more memory than it needs.
+    pub(super) async fn check_and_read(
+        &self,
+        transaction: &Transaction,
+        plan: &Plan,
+        reservation: &mut Reservation,
+    ) -> Result<Vec<ReadResult>, BodyError> {
+        check(transaction, &plan.checks, reservation).await?;
+        let reads = read(transaction, &plan.reads, self.presenter(), reservation).await?;
+        reservation.shrink_to(reads.iter().map(ReadResult::size).sum());
+        Ok(reads)
     }
 }
 

@@ -122,6 +122,12 @@ pub(crate) struct ListQuery {
     /// not allowed and a cursor is valid for 5 s.
     #[serde(default)]
     leases: bool,
+    /// List the keys with the lengths of their values instead of the values.
+    #[serde(default)]
+    keys_only: bool,
+    /// Return only the number of keys in the whole range. Takes no `limit`, `reverse` or `cursor`.
+    #[serde(default)]
+    count: bool,
     /// Wait for the next changes to the range, or stream all changes with `Accept: text/event-stream`.
     #[serde(default)]
     #[param(nullable)]

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 use plinth_api::ErrorCode;
 use plinth_service::Failure;
-use plinth_types::{KEY_LIMIT, Key, VALUE_LIMIT, Value};
+use plinth_types::{KEY_LIMIT, Key, LARGE_VALUE_LIMIT, Value};
 
 use super::input::Input;
 
@@ -59,9 +59,10 @@ impl<'a> Input<'a> {
     }
 }
 
+/// Refuses a value that no cluster accepts. The transaction checks the lower limit of format levels below 13.
 pub(crate) fn user_value(body: Bytes) -> Result<Value, Failure> {
-    if body.len() > VALUE_LIMIT {
-        return Err(over("value", body.len(), VALUE_LIMIT));
+    if body.len() > LARGE_VALUE_LIMIT {
+        return Err(over("value", body.len(), LARGE_VALUE_LIMIT));
     }
     Ok(Value(body))
 }

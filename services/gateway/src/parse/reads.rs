@@ -127,6 +127,9 @@ pub(crate) enum GetKeys {
     Read(KeyRead),
     /// A page, and the version that the request names.
     List(Listing, Option<Version>),
+    /// A page without values.
+    KeysOnly(Listing, Option<Version>),
+    Count(KeyRange, Option<Version>),
     /// A page of the keys that have a lease.
     Leases(Listing),
     Watch(RangeWatchRequest),
@@ -134,7 +137,7 @@ pub(crate) enum GetKeys {
 
 impl Parse for GetKeys {
     fn parse(input: &mut Input<'_>) -> Result<GetKeys, Failure> {
-        input.skip_unset(&["reverse", "previous", "watch", "leases"]);
+        input.skip_unset(&["reverse", "previous", "watch", "leases", "keys_only", "count"]);
         // Ranges are always strict, which satisfies every level.
         let freshness = Freshness::parse(input)?;
         if let Some(key) = input.optional_key()? {
@@ -149,11 +152,16 @@ impl Parse for GetKeys {
             if input.flag("leases")? {
                 return Ok(GetKeys::Leases(Listing::parse(input)?));
             }
+            if input.flag("count")? {
+                let range = input.range()?.unwrap_or_else(KeyRange::user_keys);
+                return Ok(GetKeys::Count(range, at(input)?));
+            }
             let (listing, at) = (Listing::parse(input)?, at(input)?);
             if listing.version.zip(at).is_some_and(|(of_cursor, at)| of_cursor != at) {
                 return Err(invalid("at", "the cursor belongs to a listing at another version"));
             }
-            return Ok(GetKeys::List(listing, at));
+            let kind = if input.flag("keys_only")? { GetKeys::KeysOnly } else { GetKeys::List };
+            return Ok(kind(listing, at));
         }
         let range = input.range()?.unwrap_or_else(KeyRange::user_keys);
         if !KeyRange::user_keys().covers(&range) {

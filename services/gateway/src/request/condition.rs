@@ -40,9 +40,9 @@ pub(crate) enum Expected {
 }
 
 impl Expected {
-    /// Whether the version of the key's last change must be known.
-    pub(crate) fn is_about_version(&self) -> bool {
-        matches!(self, Expected::Tagged(_) | Expected::NotTagged(_) | Expected::Changed(..))
+    /// Returns true if the condition is about the bytes of the value, and not only its existence or version.
+    pub(crate) fn compares_bytes(&self) -> bool {
+        matches!(self, Expected::Value(_) | Expected::Compared(..))
     }
 
     pub(crate) fn holds(&self, value: Option<&Value>, mod_version: Option<Version>) -> bool {

@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use plinth_service::Failure;
-use plinth_types::{KEY_LIMIT, Key, KeyRange, SYSTEM_KEYSPACE, VALUE_LIMIT, Version};
+use plinth_types::{KEY_LIMIT, Key, KeyRange, LARGE_VALUE_LIMIT, SYSTEM_KEYSPACE, Version};
 use serde::{Deserialize, Serialize};
 
 use super::errors::invalid;
@@ -82,9 +82,10 @@ impl Listing {
     }
 }
 
-/// Estimates the largest size of `rows` rows in a response.
+/// Returns the largest size of `rows` rows in a response. A range ends with the row that reaches [`ANSWER_BYTES`].
 pub(crate) fn max_bytes(rows: usize) -> usize {
-    rows.saturating_mul(KEY_LIMIT + VALUE_LIMIT).min(ANSWER_BYTES)
+    let row = KEY_LIMIT + LARGE_VALUE_LIMIT;
+    rows.saturating_mul(row).min(ANSWER_BYTES + row)
 }
 
 /// Returns the range between two bounds, which default to the ends of the user key space.

@@ -5,7 +5,7 @@ use plinth_api::gateway::{Action, Change, Checking, Comparison, Reading, Setting
 use plinth_api::leases::KeyLease;
 use plinth_client::FirstRead;
 use plinth_service::Failure;
-use plinth_types::{Key, KeyRange, VALUE_LIMIT, Value};
+use plinth_types::{Key, KeyRange, LARGE_VALUE_LIMIT, Value};
 
 use super::condition::Expected;
 use super::errors::invalid;
@@ -160,21 +160,10 @@ impl Plan {
         self.actions.iter().map(size).sum()
     }
 
-    /// Estimates the most bytes of keys and values that the plan reads.
+    /// Returns the most bytes of keys and values in the response.
     pub(crate) fn max_bytes(&self) -> usize {
-        let of_keys = |keys: usize| keys.saturating_mul(VALUE_LIMIT).min(READ_BYTES);
         let keys = self.reads.iter().filter(|read| read.key().is_some()).count();
-        // Beside its share, each range may have one row more.
-        let rows = (self.reads.len() - keys).saturating_sub(1).saturating_mul(max_bytes(1));
-        let most = ANSWER_BYTES.saturating_add(rows).min(READ_BYTES);
-        let ranges = self.reads.iter().map(|read| match read {
-            ReadSpec::Key(_) => 0,
-            ReadSpec::Range { limit, .. } => {
-                max_bytes(usize::try_from(*limit).unwrap_or(usize::MAX))
-            }
-        });
-        let ranges = ranges.fold(0_usize, usize::saturating_add).min(most);
-        of_keys(self.checks.len()).max(of_keys(keys) + ranges)
+        keys.saturating_mul(LARGE_VALUE_LIMIT).min(READ_BYTES) + max_range_bytes(&self.reads)
     }
 
     /// Allows a cached read version if the commit checks everything that the response depends on.
@@ -185,6 +174,17 @@ impl Plan {
         let is_checked = reads_keys && !self.actions.is_empty() && !has_lease;
         if is_checked { FirstRead::Cached } else { FirstRead::Latest }
     }
+}
+
+/// Returns the most bytes of keys and values that the ranges among `reads` return.
+pub(crate) fn max_range_bytes(reads: &[ReadSpec]) -> usize {
+    let share = ANSWER_BYTES / reads.len().max(1);
+    let sizes = reads.iter().map(|read| match read {
+        ReadSpec::Key(_) => 0,
+        // A range ends with the row that reaches its share.
+        ReadSpec::Range { limit, .. } => max_bytes(*limit as usize).min(share + max_bytes(1)),
+    });
+    sizes.fold(0, usize::saturating_add).min(READ_BYTES)
 }
 
 /// Returns the offset of a versionstamped change if it was left out.

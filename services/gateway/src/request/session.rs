@@ -16,10 +16,11 @@ pub(crate) enum Step {
 }
 
 impl Step {
-    /// Estimates the most bytes of keys and values in the response, if it can have several values.
+    /// Returns the most bytes of keys and values in the response, which a gateway reserves to forward the step.
     pub(crate) fn max_bytes(&self) -> usize {
         match self {
-            Step::Get(_) | Step::Preview(_) => 0,
+            Step::Get(_) => max_bytes(1),
+            Step::Preview(_) => 0,
             Step::List(listing) => max_bytes(listing.rows),
             Step::Apply(plan) => plan.max_bytes(),
         }

@@ -8,12 +8,14 @@ use axum::body::Body;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse as _, Response};
 use plinth_api::ErrorCode;
-use plinth_api::gateway::{RangeChanges, WatchEvent};
+use plinth_api::gateway::{RangeChanges, WatchEvent, WatchedChange};
 use plinth_service::Failure;
+use plinth_types::{VALUE_LIMIT, Version};
 use serde::Serialize;
 use tokio::time::sleep;
 
-use crate::execute::{Fragment, KeyWatch, RangeWatch};
+use super::reserved::in_pieces;
+use crate::execute::{EventBuffer, Fragment, KeyWatch, RangeWatch};
 
 /// How long each wait for a key's next value lasts.
 const KEY_POLL: Duration = Duration::from_secs(30);
@@ -59,11 +61,15 @@ pub(crate) async fn values(mut watch: KeyWatch) -> Result<Response, Failure> {
                     // After an `unavailable` event, even the same value shows that the stream is current again.
                     let has_resumed = is_reported && contact.lost().is_none();
                     is_reported &= !has_resumed;
-                    if has_resumed || value.changed {
-                        let event = Event::default().event("value").id(value.version.to_string());
-                        yield Ok::<_, Infallible>(event.data(json(&value)));
+                    let event = (has_resumed || value.changed).then(|| {
+                        Event::default().event("value").id(value.version.to_string()).data(json(&value))
+                    });
+                    // An idle stream must not keep a large value.
+                    last = Some(WatchEvent { changed: false, ..value })
+                        .filter(|last| last.value.as_ref().is_none_or(|it| it.0.len() <= VALUE_LIMIT));
+                    if let Some(event) = event {
+                        yield Ok::<_, Infallible>(event);
                     }
-                    last = Some(WatchEvent { changed: false, ..value });
                 }
                 Ok(None) => {}
                 Err(failure) if failure.0.retryable => sleep(RETRY).await,
@@ -86,13 +92,16 @@ pub(crate) async fn values(mut watch: KeyWatch) -> Result<Response, Failure> {
             };
         }
     };
-    Ok(([UNBUFFERED], Sse::new(stream).keep_alive(KeepAlive::new().interval(KEEP_ALIVE)))
-        .into_response())
+    let stream = Sse::new(stream).keep_alive(KeepAlive::new().interval(KEEP_ALIVE));
+    Ok(in_pieces(([UNBUFFERED], stream).into_response()))
 }
 
 /// Streams the changes of a range as one event per version. The event's id is the version, so a client that resumes
 /// from it misses and repeats nothing.
-pub(crate) async fn changes(mut watch: RangeWatch) -> Result<Response, Failure> {
+pub(crate) async fn changes(
+    mut watch: RangeWatch,
+    mut buffer: EventBuffer,
+) -> Result<Response, Failure> {
     let mut contact = watch.contact();
     // The first wait returns at once, because a client that is cut off before any change needs an id to resume from.
     let mut ready = opened(watch.wait(Duration::ZERO).await)?;
@@ -115,14 +124,22 @@ pub(crate) async fn changes(mut watch: RangeWatch) -> Result<Response, Failure> 
             }
             let mut is_first = true;
             while let Some(read) = watch.read(FRAGMENT_BYTES).transpose() {
-                match read {
-                    Ok(fragment) => yield Ok(encode(fragment, &mut is_first)),
+                let admitted = match read {
+                    Ok(Fragment { version, changes, is_last }) => {
+                        let changes = buffer.admit(changes).await;
+                        changes.map(|changes| encode(version, changes, is_last, &mut is_first))
+                    }
+                    Err(failure) => Err(failure),
+                };
+                match admitted {
+                    Ok(text) => yield Ok(text),
                     // Break the connection. The client discards the incomplete event and resumes before it.
                     Err(Failure(problem)) => {
                         yield Err(io::Error::other(problem.detail));
                         return;
                     }
                 }
+                buffer.release();
             }
             ready = tokio::select! {
                 biased;
@@ -133,7 +150,7 @@ pub(crate) async fn changes(mut watch: RangeWatch) -> Result<Response, Failure> 
     };
     let headers =
         [("content-type", "text/event-stream"), ("cache-control", "no-cache"), UNBUFFERED];
-    Ok((headers, Body::from_stream(stream)).into_response())
+    Ok(in_pieces((headers, Body::from_stream(stream)).into_response()))
 }
 
 /// Encodes an event without changes: `progress`, or `unavailable` if the stream cannot keep up with the cluster.
@@ -147,8 +164,12 @@ fn position(watch: &RangeWatch, unavailable: Option<String>) -> String {
 }
 
 /// Encodes part of an event whose data is a `RangeChanges`. `is_first` tracks whether the next fragment begins one.
-fn encode(fragment: Fragment, is_first: &mut bool) -> String {
-    let Fragment { version, changes, is_last } = fragment;
+fn encode(
+    version: Version,
+    changes: Vec<WatchedChange>,
+    is_last: bool,
+    is_first: &mut bool,
+) -> String {
     let mut text = String::new();
     if *is_first {
         text = format!("event: changes\nid: {version}\ndata: {{\"changes\":[");
@@ -157,7 +178,7 @@ fn encode(fragment: Fragment, is_first: &mut bool) -> String {
         if !std::mem::take(is_first) {
             text.push(',');
         }
-        text += &json(&plinth_api::storage::KeyChange::from(change));
+        text += &json(&change);
     }
     if is_last {
         text.extend(["],\"version\":", &json(&version), "}\n\n"]);
@@ -168,23 +189,16 @@ fn encode(fragment: Fragment, is_first: &mut bool) -> String {
 
 #[cfg(test)]
 mod tests {
-    use plinth_api::storage::KeyChange;
-    use plinth_types::Version;
-
     use super::*;
 
     #[test]
     fn fragments_add_up_to_one_event() {
         let version = Version(7);
-        let change =
-            KeyChange { version, key: "a\n".into(), value: None, previous: None, to: None };
+        let (key, fields) = ("a\n".into(), Default::default());
+        let change = WatchedChange { version, key, value: None, previous: None, to: None, fields };
         let mut is_first = true;
-        let parts = [false, true].map(|is_last| {
-            encode(
-                Fragment { version, changes: vec![change.clone().into(); 2], is_last },
-                &mut is_first,
-            )
-        });
+        let parts = [false, true]
+            .map(|is_last| encode(version, vec![change.clone(); 2], is_last, &mut is_first));
         let whole = json(&RangeChanges { changes: vec![change; 4], version });
         assert_eq!(parts.concat(), format!("event: changes\nid: 7\ndata: {whole}\n\n"));
         assert!(is_first);

@@ -26,11 +26,11 @@ pub(crate) fn value(answer: KeyAnswer, format: &Format) -> Result<Response, Fail
     if format
         .if_match
         .as_ref()
-        .is_some_and(|expected| !expected.holds(Some(&answer.value), answer.mod_version))
+        .is_some_and(|expected| !expected.holds(Some(&answer.value), answer.fields.mod_version))
     {
         return Err(precondition_failed());
     }
-    let (tag, version) = (tag(&answer.value, answer.mod_version), answer.version);
+    let (tag, version) = (tag(&answer.value, answer.fields.mod_version), answer.version);
     let response = if format.is_json {
         tagged(&format.if_none_match, &tag, Json(answer))
     } else {

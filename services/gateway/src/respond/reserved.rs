@@ -11,7 +11,7 @@ use http_body::{Body as _, Frame, SizeHint};
 use crate::execute::Reservation;
 
 /// Bytes handed to the connection at a time. The connection drops a body as soon as it has the last piece.
-const PIECE: usize = 256 << 10;
+const PIECE: usize = 64 << 10;
 
 /// Keeps as much of `reservation` as the response needs, until it is sent or abandoned.
 pub(crate) fn until_sent(mut reservation: Reservation, response: Response) -> Response {
@@ -21,15 +21,22 @@ pub(crate) fn until_sent(mut reservation: Reservation, response: Response) -> Re
     if reservation.is_empty() {
         return response;
     }
-    response
-        .map(|body| Body::new(ReservedBody { body, rest: Bytes::new(), _reservation: reservation }))
+    response.map(|body| {
+        Body::new(ReservedBody { body, rest: Bytes::new(), _reservation: Some(reservation) })
+    })
+}
+
+/// Sends each event of a stream in pieces. The stream is polled for the next event only after the last piece, so it knows
+/// when to release an event's reservation.
+pub(super) fn in_pieces(response: Response) -> Response {
+    response.map(|body| Body::new(ReservedBody { body, rest: Bytes::new(), _reservation: None }))
 }
 
 struct ReservedBody {
     body: Body,
     /// The unsent part of the current frame.
     rest: Bytes,
-    _reservation: Reservation,
+    _reservation: Option<Reservation>,
 }
 
 impl http_body::Body for ReservedBody {
@@ -52,6 +59,10 @@ impl http_body::Body for ReservedBody {
         let piece = self.rest.len().min(PIECE);
         // A copy: a part of the whole would keep all of it.
         let piece = Bytes::copy_from_slice(&self.rest.split_to(piece));
+        if self.rest.is_empty() {
+            // An empty part still refers to the whole.
+            self.rest = Bytes::new();
+        }
         Poll::Ready(Some(Ok(Frame::data(piece))))
     }
 

@@ -1,6 +1,6 @@
 //! The parts of the OpenAPI document that cannot be derived from handlers.
 
-use plinth_api::gateway::{Page, RangeChanges, WatchEvent};
+use plinth_api::gateway::{KeyCount, KeyPage, Page, RangeChanges, WatchEvent};
 use serde::Serialize;
 use utoipa::openapi::path::{Operation, Parameter};
 use utoipa::openapi::{ContentBuilder, HttpMethod, PathItem, Ref, RefOr, ResponseBuilder};
@@ -21,6 +21,10 @@ pub(crate) enum Listed {
     Changes(RangeChanges),
     /// A page of keys with leases, for `leases=true`.
     Leases(LeasePage),
+    /// A page of keys without values, for `keys_only=true`.
+    Keys(KeyPage),
+    /// The number of keys, for `count=true`.
+    Count(KeyCount),
 }
 
 /// Gives `/atomic` and `/watch` their own paths. The router cannot match a suffix after a wildcard.

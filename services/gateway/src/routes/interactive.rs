@@ -72,7 +72,9 @@ async fn run_step(
     let scoped = admitted.authenticate(envelope.id.as_str()).await?;
     let max_bytes = step.max_bytes();
     match scoped.step(&envelope.id, step).await.map_err(respond::unmet)? {
-        Routed::Local(StepResult::Value(answer)) => respond::value(answer, &format),
+        Routed::Local(StepResult::Value(answer, reservation)) => {
+            Ok(respond::until_sent(reservation, respond::value(answer, &format)?))
+        }
         Routed::Local(StepResult::Page(page, reservation)) => {
             Ok(respond::until_sent(reservation, respond::json(page.version, page)))
         }

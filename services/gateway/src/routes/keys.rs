@@ -54,11 +54,11 @@ async fn get_key(admitted: Admitted, Parsed(request): Parsed<GetKey>) -> Result<
     match request {
         GetKey::Read(KeyRead { key, freshness, at, format }) => {
             let scoped = admitted.authenticate(&key).await?;
-            let answer = match at {
+            let (answer, reservation) = match at {
                 None => scoped.get(key, freshness).await?,
                 Some(version) => Box::pin(scoped.get_at(key, version)).await?,
             };
-            respond::value(answer, &format)
+            Ok(respond::until_sent(reservation, respond::value(answer, &format)?))
         }
         // Boxed, or every read would move a future large enough for a watch.
         GetKey::Watch(watch) => Box::pin(watches::key(&admitted, watch)).await,
@@ -83,6 +83,15 @@ async fn get_keys(
             let (page, reservation) =
                 admitted.authenticate(&listing.range).await?.list(listing, at).await?;
             Ok(respond::until_sent(reservation, respond::json(page.version, page)))
+        }
+        GetKeys::KeysOnly(listing, at) => {
+            let scoped = admitted.authenticate(&listing.range).await?;
+            let (page, reservation) = Box::pin(scoped.list_keys(listing, at)).await?;
+            Ok(respond::until_sent(reservation, respond::json(page.version, page)))
+        }
+        GetKeys::Count(range, at) => {
+            let count = Box::pin(admitted.authenticate(&range).await?.count(&range, at)).await?;
+            Ok(respond::json(count.version, count))
         }
         GetKeys::Leases(listing) => {
             let scoped = admitted.authenticate(&listing.range).await?;

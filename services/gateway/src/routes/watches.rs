@@ -13,10 +13,10 @@ pub(super) async fn key(
 ) -> Result<Response, Failure> {
     let KeyWatchRequest { key, seen, wait } = request;
     let scoped = admitted.authenticate(&key).await?;
-    let watch = scoped.watch_key(key, seen)?;
+    let watch = scoped.watch_key(key, seen).await?;
     let Some(wait) = wait else { return events::values(watch).await };
-    let event = watch.poll(wait).await?;
-    Ok(respond::json(event.version, event))
+    let (event, reservation) = watch.poll(wait).await?;
+    Ok(respond::until_sent(reservation, respond::json(event.version, event)))
 }
 
 pub(super) async fn range(
@@ -26,7 +26,9 @@ pub(super) async fn range(
     let RangeWatchRequest { range, after, previous, wait } = request;
     let scoped = admitted.authenticate(&range).await?;
     let watch = scoped.watch_range(range, after, previous).await?;
-    let Some(wait) = wait else { return events::changes(watch).await };
+    let Some(wait) = wait else {
+        return events::changes(watch, scoped.event_buffer().await?).await;
+    };
     let (changes, reservation) = scoped.poll(watch, wait).await?;
     Ok(respond::until_sent(reservation, respond::json(changes.version, changes)))
 }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use plinth_api::gateway::{Action, Item, ReadResult, Reading};
+use plinth_api::gateway::{Action, ReadResult, Reading};
 use plinth_types::{Key, Value, Version, Versionstamp};
 
 use crate::Anomaly;
@@ -98,7 +98,7 @@ impl State {
     /// What a read should have been, where it was not that.
     fn difference(&self, reading: &Reading, result: &ReadResult) -> Option<String> {
         match result {
-            ReadResult::Key { key, value } => {
+            ReadResult::Key { key, value, .. } => {
                 let expected = self.0.get(key);
                 (expected != value.as_ref())
                     .then(|| format!("read {value:?} of {key}; by the replay it is {expected:?}"))
@@ -108,15 +108,14 @@ impl State {
                     reading.limit.map_or(1_000, |limit| usize::try_from(limit).unwrap_or(0));
                 let is_in = |key: &Key| key >= from && to.as_ref().is_none_or(|to| key < to);
                 let inside = self.0.iter().filter(|(key, _)| is_in(key));
-                let item =
-                    |(key, value): (&Key, &Value)| Item { key: key.clone(), value: value.clone() };
-                let mut expected: Vec<Item> = inside.map(item).collect();
+                let mut expected: Vec<(&Key, &Value)> = inside.collect();
+                let items = Vec::from_iter(items.iter().map(|item| (&item.key, &item.value)));
                 if reading.reverse {
                     expected.reverse();
                 }
                 let expects_more = expected.len() > limit;
                 expected.truncate(limit);
-                if *items == expected && *more == expects_more {
+                if items == expected && *more == expects_more {
                     return None;
                 }
                 let lacking = expected.iter().find(|item| !items.contains(item));

@@ -8,7 +8,7 @@ use http::request::Builder;
 use http::{HeaderMap, Request, header};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use plinth_api::gateway::{
-    Item, KeyAnswer, Page, RangeChanges, ReadResult, TransactionAnswer, WatchEvent,
+    KeyAnswer, KeyCount, KeyFields, Page, RangeChanges, ReadResult, TransactionAnswer, WatchEvent,
 };
 use plinth_api::leases::{LeaseAnswer, LeaseId, LeaseStatus};
 use plinth_api::{ErrorCode, Nothing, Outcome, Problem};
@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value as Json, json};
 
 use super::log::{
-    Commit, Condition, Event, Mutation, Route, Rows, Snapshot, Start, Write, latest_until,
+    Commit, Condition, Event, Mutation, Route, Rows, Snapshot, Start, Write, latest_until, rows,
 };
 use super::{Model, Refusal, anomaly};
 use crate::users::Lost;
@@ -203,27 +203,30 @@ impl Model {
         let mut expected = vec![ErrorCode::KeyNotFound];
         expected.extend(old.map(|_| ErrorCode::HistoryGone));
         let start = self.log().start();
-        let (version, found) = match self.send::<KeyAnswer>(get(&path), &expected).await {
-            Ok((KeyAnswer { value, version, mod_version, .. }, headers)) => {
-                let (mod_version, tag) = (mod_version.unwrap_or_default(), headers.get("etag"));
-                if tag.is_none_or(|tag| *tag != format!("\"{mod_version}\"")) {
+        let (version, found, fields) = match self.send::<KeyAnswer>(get(&path), &expected).await {
+            Ok((KeyAnswer { value, version, fields, .. }, headers)) => {
+                let (mod_version, tag) =
+                    (fields.mod_version.unwrap_or_default(), headers.get("etag"));
+                if fields.mod_version.is_none()
+                    || tag.is_none_or(|tag| *tag != format!("\"{mod_version}\""))
+                {
                     self.complain("response", format!("{path}: ETag {tag:?} for {mod_version}"));
                 }
-                (version, Some((value, mod_version)))
+                (version, Some((value, mod_version)), fields)
             }
             Err(Failure::Expected(problem)) if problem.code == ErrorCode::KeyNotFound => {
                 let version = problem.facts.get("version").and_then(|text| text.parse().ok());
                 let missing =
                     || self.complain("response", format!("{path}: 404 without a version"));
-                (version.ok_or_else(missing)?, None)
+                (version.ok_or_else(missing)?, None, KeyFields::default())
             }
             Err(failure) => return Err(self.note_gone(failure, old, false)),
         };
         self.answered_at(old, version, "old_get");
-        let (value, mod_version) = found.clone().unzip();
-        let snapshot = Snapshot::of_key(key, version, value);
+        let snapshot =
+            Snapshot::of_key(key, version, found.clone().map(|(value, _)| value), fields);
         let is_strict = matches!(at, ReadAt::Latest);
-        self.log().record(start, Event::Read { snapshot, mod_version, is_strict });
+        self.log().record(start, Event::Read { snapshot, is_strict });
         Ok(found)
     }
 
@@ -274,8 +277,7 @@ impl Model {
             None => {}
         }
         let snapshot = Snapshot { range: covered, version, rows: rows(items) };
-        let read =
-            Event::Read { snapshot: snapshot.clone(), mod_version: None, is_strict: at.is_none() };
+        let read = Event::Read { snapshot: snapshot.clone(), is_strict: at.is_none() };
         self.log().record(start, read);
         let next = next.map(|cursor| Listing {
             range: rest,
@@ -284,6 +286,20 @@ impl Model {
             ..*listing
         });
         Ok((snapshot, next))
+    }
+
+    /// Counts the keys of a range, at a version or else at the latest.
+    pub(super) async fn count(&self, range: KeyRange, at: Option<Version>) {
+        let query = at.map(|at| format!("&at={at}")).unwrap_or_default();
+        let path = format!("/v1/keys?{}&count=true{query}", range_query(&range));
+        let (start, expected) = (self.log().start(), at.map(|_| ErrorCode::HistoryGone));
+        match self.send::<KeyCount>(get(&path), expected.as_slice()).await {
+            Ok((counted, _)) => {
+                self.answered_at(at, counted.version, "old_count");
+                self.log().record(start, Event::Counted(range, counted));
+            }
+            Err(failure) => _ = self.note_gone(failure, at, false),
+        }
     }
 
     /// Waits for changes after a snapshot, and returns the snapshot with them applied.
@@ -318,8 +334,8 @@ impl Model {
         if event.changed == (event.value.as_ref() == seen) {
             self.complain("watch", format!("{path}: {event:?}"));
         }
-        let snapshot = Snapshot::of_key(key, event.version, event.value);
-        self.log().record(start, Event::Read { snapshot, mod_version: None, is_strict: true });
+        let snapshot = Snapshot::of_key(key, event.version, event.value, event.fields);
+        self.log().record(start, Event::Read { snapshot, is_strict: true });
     }
 
     pub(super) async fn renew(&self, lease: LeaseId) {
@@ -408,10 +424,6 @@ fn range_query(range: &KeyRange) -> String {
         }
         _ => format!("prefix={KEYS}"),
     }
-}
-
-fn rows(items: Vec<Item>) -> Rows {
-    items.into_iter().map(|item| (item.key, item.value)).collect()
 }
 
 fn idempotency_key(write: &Write) -> String {

@@ -3,14 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use plinth_api::gateway::RangeChanges;
+use plinth_api::gateway::{KeyCount, RangeChanges, WatchedChange};
 use plinth_api::leases::{LeaseId, Ttl};
-use plinth_api::storage::KeyChange;
 use plinth_types::{Key, KeyRange, Version, Versionstamp};
 
 use super::anomaly;
 use super::log::{Call, Commit, Event, Mutation, Snapshot, Write, latest_until};
-use super::state::{Lifetime, NEVER, Row, State};
+use super::state::{Lifetime, NEVER, State};
 use crate::Anomaly;
 
 /// The end of a run.
@@ -20,6 +19,8 @@ pub(super) struct End {
     /// The time from which the cluster was healthy.
     pub(super) healthy: Duration,
     pub(super) lease_slack: Duration,
+    /// As in [`Options`](super::Options).
+    pub(super) has_fields: bool,
 }
 
 struct Checker<'a> {
@@ -30,7 +31,8 @@ struct Checker<'a> {
 }
 
 pub(super) fn check(calls: &[Call], end: &End) -> Result<(), Anomaly> {
-    let mut checker = Checker { calls, end, commits: order(calls)?, state: State::default() };
+    let mut checker =
+        Checker { calls, end, commits: order(calls)?, state: State::new(end.has_fields) };
     calls.iter().try_for_each(follows_real_time)?;
     checker.replay()?;
     calls.iter().try_for_each(|call| checker.observe(call))?;
@@ -106,8 +108,11 @@ impl Checker<'_> {
     /// Checks a response that names a version, or that bounds the end of a lease.
     fn observe(&mut self, call: &Call) -> Result<(), Anomaly> {
         let (rule, result) = match &call.event {
-            Event::Read { snapshot, mod_version, is_strict } => {
-                (if *is_strict { "read" } else { "old read" }, self.read(snapshot, *mod_version))
+            Event::Read { snapshot, is_strict } => {
+                (if *is_strict { "read" } else { "old read" }, self.read(snapshot))
+            }
+            Event::Counted(range, KeyCount { count, version }) if *version <= self.end.version => {
+                ("count", self.state.check_count(range, *version, *count))
             }
             Event::Changes(cache, response) => ("watch", self.watch(cache.clone(), response)),
             Event::Renewed(lease, Some(version)) => ("lease", self.state.alive(*lease, *version)),
@@ -118,21 +123,18 @@ impl Checker<'_> {
         result.map_err(|why| anomaly(rule, format!("{why}; in {call:?}")))
     }
 
-    fn read(&mut self, snapshot: &Snapshot, mod_version: Option<Version>) -> Result<(), String> {
+    fn read(&mut self, snapshot: &Snapshot) -> Result<(), String> {
         if snapshot.version > self.end.version {
             return Ok(());
         }
-        self.state.observe_all(snapshot)?;
-        let Some(mod_version) = mod_version else { return Ok(()) };
-        let has_version = |row: Option<&Row>| row.is_some_and(|row| row.mod_version == mod_version);
-        self.state.observe(&snapshot.range.from, snapshot.version, has_version)
+        self.state.observe_all(snapshot)
     }
 
     /// A cache that applies the events must equal the model at every version, so a skipped event shows even if its key
     /// is overwritten later in the same response.
     fn watch(&mut self, mut cache: Snapshot, response: &RangeChanges) -> Result<(), String> {
         let (after, RangeChanges { changes, version: last }) = (cache.version, response);
-        let is_inside = |change: &KeyChange| {
+        let is_inside = |change: &WatchedChange| {
             let to = change.to.clone().unwrap_or_else(|| change.key.successor());
             cache.range.covers(&KeyRange::new(change.key.clone(), to))
                 && (after.plus(1)..=*last).contains(&change.version)
@@ -146,16 +148,16 @@ impl Checker<'_> {
         let versions: BTreeSet<Version> = commits.chain(events).chain([*last]).collect();
         let mut changes = changes.iter().peekable();
         for &version in versions.range(..=self.end.version) {
-            let before = cache.rows.clone();
+            let before = cache.clone();
             while let Some(change) = changes.next_if(|change| change.version == version) {
-                let (key, cached) = (&change.key, cache.rows.get(&change.key));
+                let (key, cached) = (&change.key, cache.value(&change.key));
                 let is_new = change.value.as_ref() != cached;
                 if change.value.is_some() && !(is_new && self.state.is_written_at(key, version)) {
                     return Err(format!("{change:?} is repeated, or belongs to no commit"));
                 }
                 // A storage that is short of memory omits the previous value.
                 let previous = change.previous.as_ref();
-                if previous.is_some() && previous != cached && previous != before.get(key) {
+                if previous.is_some() && previous != cached && previous != before.value(key) {
                     return Err(format!("{change:?} follows {cached:?}"));
                 }
                 cache.apply(change);

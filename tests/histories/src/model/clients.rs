@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use super::api::{Failure, KEYS, Listing, ReadAt, all_keys};
 use super::check::End;
-use super::log::{Commit, Condition, Event, Mutation, Route, Snapshot, Write};
+use super::log::{Commit, Condition, Event, Mutation, Route, ShownRow, Snapshot, Write};
 use super::{Model, anomaly};
 use crate::Anomaly;
 
@@ -155,9 +155,13 @@ impl Model {
         let mut listings: Vec<Listing> = Vec::new();
         while self.world.is_working() {
             let at = self.old_version().filter(|_| !self.one_in(4));
-            let listing = match self.below(20) {
+            let listing = match self.below(22) {
                 0 => {
                     self.get_future(&self.any_key()).await;
+                    None
+                }
+                20 | 21 => {
+                    self.count(self.any_range(), at).await;
                     None
                 }
                 1..=6 => {
@@ -264,7 +268,7 @@ impl Model {
             let began = self.log().now();
             let last = persist("a listing", async || self.page(&whole(None)).await).await?;
             let Some((Snapshot { version, rows, .. }, _)) = last else { continue };
-            let is_leased = |value: &Value| value.as_bytes().starts_with(LEASED.as_bytes());
+            let is_leased = |row: &ShownRow| row.value.as_bytes().starts_with(LEASED.as_bytes());
             if began > overdue || !rows.values().any(is_leased) {
                 break version;
             }
@@ -282,7 +286,7 @@ impl Model {
             persist("a retry", async || self.settle(&write, start).await).await?;
             self.log().count("settled");
         }
-        Ok(End { version, healthy, lease_slack })
+        Ok(End { version, healthy, lease_slack, has_fields: self.options.has_fields })
     }
 
     /// Returns a version that a client has seen, the one before it, or one between two that were seen.

@@ -4,16 +4,27 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_api::gateway::RangeChanges;
+use plinth_api::gateway::{Item, KeyCount, KeyFields, RangeChanges, WatchedChange};
 use plinth_api::leases::{LeaseId, Ttl};
-use plinth_api::storage::KeyChange;
 use plinth_types::{Key, KeyRange, Value, Version, Versionstamp};
 use tokio::time::Instant;
 
 use super::Refusal;
 use crate::Anomaly;
 
-pub(super) type Rows = BTreeMap<Key, Value>;
+/// A value as a response shows it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct ShownRow {
+    pub(super) value: Value,
+    pub(super) fields: KeyFields,
+}
+
+pub(super) type Rows = BTreeMap<Key, ShownRow>;
+
+pub(super) fn rows(items: Vec<Item>) -> Rows {
+    let row = |Item { key, value, fields }| (key, ShownRow { value, fields });
+    items.into_iter().map(row).collect()
+}
 
 /// All keys of a range at one version.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,16 +35,29 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
-    pub(super) fn of_key(key: &Key, version: Version, value: Option<Value>) -> Snapshot {
-        let rows = value.map(|value| (key.clone(), value)).into_iter().collect();
+    pub(super) fn of_key(
+        key: &Key,
+        version: Version,
+        value: Option<Value>,
+        fields: KeyFields,
+    ) -> Snapshot {
+        let rows =
+            value.map(|value| (key.clone(), ShownRow { value, fields })).into_iter().collect();
         Snapshot { range: KeyRange::single(key), version, rows }
     }
 
+    pub(super) fn value(&self, key: &Key) -> Option<&Value> {
+        self.rows.get(key).map(|row| &row.value)
+    }
+
     /// Applies a watch event to the rows, as a cache would.
-    pub(super) fn apply(&mut self, change: &KeyChange) {
+    pub(super) fn apply(&mut self, change: &WatchedChange) {
         match (&change.value, &change.to) {
             (_, Some(to)) => self.rows.retain(|key, _| !(&change.key..to).contains(&key)),
-            (Some(value), None) => _ = self.rows.insert(change.key.clone(), value.clone()),
+            (Some(value), None) => {
+                let row = ShownRow { value: value.clone(), fields: change.fields.clone() };
+                self.rows.insert(change.key.clone(), row);
+            }
             (None, None) => _ = self.rows.remove(&change.key),
         }
     }
@@ -99,9 +123,10 @@ pub(super) enum Event {
     /// `is_strict` is false for reads that may miss the latest commits.
     Read {
         snapshot: Snapshot,
-        mod_version: Option<Version>,
         is_strict: bool,
     },
+    /// The number of keys in a range at a version.
+    Counted(KeyRange, KeyCount),
     /// A watch that continued from a snapshot.
     Changes(Snapshot, RangeChanges),
     /// Without a version, the outcome is unknown.

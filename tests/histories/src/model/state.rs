@@ -1,4 +1,4 @@
-//! The model: the value, version and lease of every key at every version.
+//! The model: the value, versions and lease of every key at every version.
 //!
 //! No response names the version at which a lease ends. The model therefore keeps bounds for it, and each observation
 //! narrows them. If a leased key is read at 30 and missing at 50, its lease ended in 31..=50, and all its other keys
@@ -6,10 +6,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use plinth_api::gateway::KeyFields;
 use plinth_api::leases::LeaseId;
 use plinth_types::{Key, KeyRange, Value, Version};
 
-use super::log::{Commit, Condition, Mutation, Snapshot, Write};
+use super::log::{Commit, Condition, Mutation, ShownRow, Snapshot, Write};
 
 /// A version above all that occur.
 pub(super) const NEVER: Version = Version(u64::MAX);
@@ -19,6 +20,8 @@ pub(super) struct Row {
     pub(super) value: Value,
     pub(super) mod_version: Version,
     pub(super) lease: Option<LeaseId>,
+    /// True if the write replaced the key's previous row, unless that row's lease had ended.
+    is_overwrite: bool,
 }
 
 /// The lease existed at `alive` and no longer at `ended`.
@@ -28,11 +31,14 @@ pub(super) struct Lifetime {
     pub(super) ended: Version,
 }
 
-#[derive(Default)]
 pub(super) struct State {
     /// The row that each write left. A row with a lease is visible only until the lease ends.
     keys: BTreeMap<Key, BTreeMap<Version, Option<Row>>>,
     leases: BTreeMap<LeaseId, Lifetime>,
+    /// The hash that responses have shown for each lease.
+    lease_hashes: BTreeMap<LeaseId, String>,
+    /// Writes from this version on are known to keep the fields of format level 13.
+    fields_since: Version,
 }
 
 impl Condition {
@@ -47,10 +53,26 @@ impl Condition {
 }
 
 impl State {
+    /// `has_fields` means that the cluster has had format level 13 from the start.
+    pub(super) fn new(has_fields: bool) -> State {
+        let (keys, leases, lease_hashes) = Default::default();
+        State {
+            keys,
+            leases,
+            lease_hashes,
+            fields_since: if has_fields { Version::ZERO } else { NEVER },
+        }
+    }
+
     /// Applies a committed write. Writes must come in the order of their versions.
     pub(super) fn apply(&mut self, write: &Write, commit: &Commit) -> Result<(), String> {
         let version = commit.version;
-        let row = |value: &Value, lease| Row { value: value.clone(), mod_version: version, lease };
+        let row = |value: &Value, lease| Row {
+            value: value.clone(),
+            mod_version: version,
+            lease,
+            is_overwrite: false,
+        };
         for mutation in &write.mutations {
             match mutation {
                 Mutation::Set(key, value) => self.put(key, version, Some(row(value, None))),
@@ -79,7 +101,11 @@ impl State {
         Ok(())
     }
 
-    fn put(&mut self, key: &Key, version: Version, row: Option<Row>) {
+    fn put(&mut self, key: &Key, version: Version, mut row: Option<Row>) {
+        // A transaction that clears a key and sets it creates the key again, and one that sets it twice counts once.
+        if let Some((row, previous)) = row.as_mut().zip(self.row(key, version)) {
+            row.is_overwrite = previous.mod_version < version || previous.is_overwrite;
+        }
         self.keys.entry(key.clone()).or_default().insert(version, row);
     }
 
@@ -113,15 +139,105 @@ impl State {
         narrowed.map_err(|reason| format!("key {key} at {version}: {reason}"))
     }
 
-    /// Checks that a snapshot has exactly the model's keys and values.
+    /// Checks that a snapshot has exactly the model's keys, values and fields.
     pub(super) fn observe_all(&mut self, snapshot: &Snapshot) -> Result<(), String> {
         let mut keys = self.keys_in(&snapshot.range);
         keys.extend(snapshot.rows.keys().cloned());
         keys.iter().try_for_each(|key| {
-            let seen = snapshot.rows.get(key);
+            let seen = snapshot.value(key);
             self.observe(key, snapshot.version, |row| row.map(|row| &row.value) == seen)
-                .map_err(|reason| format!("saw {seen:?} for {reason}"))
+                .map_err(|reason| format!("saw {seen:?} for {reason}"))?;
+            let Some(ShownRow { fields, .. }) = snapshot.rows.get(key) else { return Ok(()) };
+            self.observe_fields(key, snapshot.version, fields).map_err(|reason| {
+                format!("saw {fields:?} for key {key} at {}: {reason}", snapshot.version)
+            })
         })
+    }
+
+    /// Checks the fields of a key that exists at `version`.
+    fn observe_fields(
+        &mut self,
+        key: &Key,
+        version: Version,
+        fields: &KeyFields,
+    ) -> Result<(), String> {
+        let row = self.row(key, version).cloned().ok_or("the key does not exist")?;
+        if fields.mod_version.is_some_and(|shown| shown != row.mod_version) {
+            return Err(format!("it was last written at {}", row.mod_version));
+        }
+        let Some((created, count)) = fields.create_version.zip(fields.change_count) else {
+            // While the level is being raised, some gateways do not show the fields yet.
+            let is_required = self.fields_since == Version::ZERO;
+            return if is_required { Err("fields are missing".to_owned()) } else { Ok(()) };
+        };
+        self.observe_life(key, row.clone(), created, count)?;
+        match (row.lease, &fields.lease_hash) {
+            (None, None) => Ok(()),
+            // A key that got its lease below level 13 gets the field some time after the level is raised.
+            (Some(_), None) if row.mod_version < self.fields_since => Ok(()),
+            (Some(lease), Some(hash)) => {
+                self.lease_hashes.entry(lease).or_insert_with(|| hash.clone());
+                let mut known = self.lease_hashes.iter();
+                match known.find(|(id, other)| (**id == lease) != (*other == hash)) {
+                    Some((id, other)) => {
+                        Err(format!("it has lease {lease}, and {id} had the hash {other}"))
+                    }
+                    None => Ok(()),
+                }
+            }
+            (lease, _) => Err(format!("its lease is {lease:?}")),
+        }
+    }
+
+    /// Follows a key's writes back from `row`. The one that is `count` writes ago must have created the key, at `created`.
+    fn observe_life(
+        &mut self,
+        key: &Key,
+        mut row: Row,
+        created: Version,
+        count: u64,
+    ) -> Result<(), String> {
+        let replaced = |state: &State, row: &Row| {
+            state.row(key, row.mod_version.minus(1)).filter(|_| row.is_overwrite).cloned()
+        };
+        for _ in 1..count {
+            let at = row.mod_version;
+            row = replaced(self, &row).ok_or_else(|| format!("it was created at {at}"))?;
+            // Only a write at level 13 continues a count.
+            self.fields_since = self.fields_since.min(at);
+            row.lease.map_or(Ok(()), |lease| self.alive(lease, at.minus(1)))?;
+        }
+        if count == 0 || row.mod_version != created {
+            return Err(format!("the count begins at {}", row.mod_version));
+        }
+        match replaced(self, &row).filter(|_| created >= self.fields_since) {
+            None => Ok(()),
+            Some(Row { lease: Some(lease), .. }) => self.ended(lease, created.minus(1)),
+            Some(Row { mod_version, .. }) => {
+                Err(format!("it has existed since {mod_version} at least"))
+            }
+        }
+    }
+
+    /// Checks the number of keys in a range, as far as the bounds of leases determine it.
+    pub(super) fn check_count(
+        &self,
+        range: &KeyRange,
+        version: Version,
+        count: u64,
+    ) -> Result<(), String> {
+        let keys = self.keys_in(range);
+        let possibly = |exists: bool| {
+            keys.iter()
+                .filter(|key| self.allows(key, version, |row| row.is_some() == exists))
+                .count()
+        };
+        let bounds = keys.len() - possibly(false)..=possibly(true);
+        if bounds.contains(&(count as usize)) {
+            Ok(())
+        } else {
+            Err(format!("the model has {bounds:?} keys"))
+        }
     }
 
     /// Returns true if the bounds of leases allow `accepts` to be true of the key at `version`.

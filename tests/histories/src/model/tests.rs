@@ -3,9 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_api::gateway::RangeChanges;
+use plinth_api::gateway::{KeyFields, RangeChanges, WatchedChange};
 use plinth_api::leases::{LeaseId, Ttl};
-use plinth_api::storage::KeyChange;
 use plinth_types::{Value, Version};
 
 use super::check::{End, check};
@@ -15,6 +14,10 @@ const LEASE: LeaseId = LeaseId(1);
 
 /// Returns the broken rule, if any, of calls that follow each other at the given milliseconds.
 fn broken(events: Vec<(u64, Event)>) -> Option<String> {
+    broken_at_level(events, false)
+}
+
+fn broken_at_level(events: Vec<(u64, Event)>, has_fields: bool) -> Option<String> {
     let (mut calls, mut floor) = (Vec::new(), Version::ZERO);
     for (ms, event) in events {
         let time = Duration::from_millis(ms);
@@ -22,7 +25,12 @@ fn broken(events: Vec<(u64, Event)>) -> Option<String> {
         floor = floor.max(call.version().unwrap_or_default());
         calls.push(call);
     }
-    let end = End { version: floor, healthy: Duration::ZERO, lease_slack: Duration::from_secs(1) };
+    let end = End {
+        version: floor,
+        healthy: Duration::ZERO,
+        lease_slack: Duration::from_secs(1),
+        has_fields,
+    };
     check(&calls, &end).err().map(|anomaly| anomaly.name.replace("model: ", ""))
 }
 
@@ -42,11 +50,11 @@ fn committed(version: u64, write: Arc<Write>) -> Event {
 }
 
 fn snapshot(version: u64, value: Option<&str>) -> Snapshot {
-    Snapshot::of_key(&"k".into(), Version(version), value.map(Value::from))
+    Snapshot::of_key(&"k".into(), Version(version), value.map(Value::from), KeyFields::default())
 }
 
 fn read(version: u64, value: Option<&str>, is_strict: bool) -> Event {
-    Event::Read { snapshot: snapshot(version, value), mod_version: None, is_strict }
+    Event::Read { snapshot: snapshot(version, value), is_strict }
 }
 
 /// Checks an event after `k` was set to `a` at version 10 and to `b` at version 20.
@@ -91,12 +99,13 @@ fn a_write_has_one_version_and_a_version_one_write() {
 #[test]
 fn a_watch_reports_each_change_once() {
     let watch = |events: &[(u64, &str)]| {
-        let changes = Vec::from_iter(events.iter().map(|&(version, value)| KeyChange {
+        let changes = Vec::from_iter(events.iter().map(|&(version, value)| WatchedChange {
             version: Version(version),
             key: "k".into(),
             value: Some(value.into()),
             previous: None,
             to: None,
+            fields: KeyFields::default(),
         }));
         let response = RangeChanges { changes, version: Version(25) };
         after_two_writes(Event::Changes(snapshot(5, None), response))
@@ -127,4 +136,39 @@ fn a_lease_ends_once_and_on_time() {
     assert_eq!(leased(vec![renewal, (1_500, gone(20))]).unwrap(), "early lease");
     assert_eq!(leased(vec![(2_100, there(20))]).unwrap(), "late lease");
     assert_eq!(leased(vec![(1_100, gone(20)), (1_200, there(30))]).unwrap(), "read");
+}
+
+/// A read of `k`, whose value is `b`, with its create version, change count and lease hash.
+fn read_fields(version: u64, (created, count, hash): (u64, u64, Option<&str>)) -> Event {
+    let fields = KeyFields {
+        mod_version: None,
+        create_version: Some(Version(created)),
+        change_count: Some(count),
+        lease_hash: hash.map(str::to_owned),
+    };
+    let snapshot = Snapshot::of_key(&"k".into(), Version(version), Some("b".into()), fields);
+    Event::Read { snapshot, is_strict: true }
+}
+
+#[test]
+fn fields_count_the_writes_since_the_key_was_created() {
+    let is_accepted = |first: Mutation, read: Event, has_fields| {
+        let (first, second) = (write(1, None, first), write(2, None, set("b")));
+        let events = vec![(0, committed(10, first)), (1_500, committed(20, second)), (1_600, read)];
+        broken_at_level(events, has_fields).is_none()
+    };
+    let (continued, restarted) = (read_fields(30, (10, 2, None)), read_fields(30, (20, 1, None)));
+    assert!(is_accepted(set("a"), continued.clone(), true));
+    assert!(!is_accepted(set("a"), restarted.clone(), true));
+    assert!(is_accepted(set("a"), restarted.clone(), false), "the level was raised later");
+    assert!(!is_accepted(set("a"), read(30, Some("b"), true), true), "fields are missing");
+    for wrong in [(10, 1, None), (20, 2, None), (10, 3, None), (10, 2, Some("1"))] {
+        assert!(!is_accepted(set("a"), read_fields(30, wrong), false), "{wrong:?}");
+    }
+    assert!(!is_accepted(Mutation::Clear("k".into()), continued.clone(), true));
+    // The first write's lease may or may not have ended before the second.
+    for read in [continued, restarted] {
+        let leased = Mutation::SetWithTtl("k".into(), "a".into(), Ttl::SHORTEST);
+        assert!(is_accepted(leased, read, true));
+    }
 }

@@ -196,7 +196,7 @@ fn elements(name: &str, result: &ReadResult) -> Option<Vec<u64>> {
             .collect()
     };
     match result {
-        ReadResult::Key { key, value } => (key.as_bytes() == name.as_bytes())
+        ReadResult::Key { key, value, .. } => (key.as_bytes() == name.as_bytes())
             .then(|| value.as_ref().map(|value| of_value(value.as_bytes())).unwrap_or_default()),
         ReadResult::Range { from, to, items, more } => {
             let covers = |name: &[u8]| {

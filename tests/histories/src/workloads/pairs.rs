@@ -45,7 +45,7 @@ async fn change(user: &User, pair: &str) -> Option<()> {
     let mut gone = Vec::new();
     for read in reads {
         match read {
-            ReadResult::Key { key, value: Some(_) } => gone.push(key),
+            ReadResult::Key { key, value: Some(_), .. } => gone.push(key),
             ReadResult::Key { value: None, .. } => {}
             ReadResult::Range { items, .. } => gone.extend(items.into_iter().map(|item| item.key)),
         }

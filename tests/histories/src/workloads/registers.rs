@@ -53,7 +53,7 @@ pub(super) fn check(transactions: &[Transaction]) -> Vec<Anomaly> {
             operations.entry(register).or_default().push(operation);
         };
         for (_, result) in transaction.reads() {
-            if let ReadResult::Key { key, value } = result {
+            if let ReadResult::Key { key, value, .. } = result {
                 let value = value.as_ref().map(|value| value.as_bytes().to_vec());
                 note(key.as_bytes(), Outcome::Acknowledged, Action::Read(value));
             }

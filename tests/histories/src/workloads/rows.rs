@@ -75,7 +75,7 @@ pub(super) fn rows<'a>(
         return None;
     }
     let inside = items.iter().filter(|item| item.key.as_bytes().starts_with(prefix.as_bytes()));
-    Some(inside.map(|Item { key, value }| (key.as_bytes(), value.as_bytes())).collect())
+    Some(inside.map(|Item { key, value, .. }| (key.as_bytes(), value.as_bytes())).collect())
 }
 
 /// Every snapshot of all keys that begin with `prefix`, with the transaction that read it. Those of

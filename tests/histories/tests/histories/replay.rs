@@ -35,7 +35,14 @@ fn set(key: &str, value: &str) -> Change {
 
 fn get(key: &str, value: Option<&str>) -> (Reading, ReadResult) {
     let reading = Reading { key: Some(key.into()), ..Reading::default() };
-    (reading, ReadResult::Key { key: key.into(), value: value.map(Into::into) })
+    (
+        reading,
+        ReadResult::Key {
+            key: key.into(),
+            value: value.map(Into::into),
+            fields: Default::default(),
+        },
+    )
 }
 
 fn step(reads: Vec<(Reading, ReadResult)>, changes: Vec<Change>) -> Step {
@@ -92,7 +99,11 @@ fn ranges_limits_operations_and_stamps_are_replayed() {
     });
     let writes =
         transaction(1, committed(20, 3), vec![step(vec![], vec![add(5), add(-2), stamped])]);
-    let item = |key: &[u8], value: &[u8]| Item { key: key.into(), value: value.into() };
+    let item = |key: &[u8], value: &[u8]| Item {
+        key: key.into(),
+        value: value.into(),
+        fields: Default::default(),
+    };
     let key = [b"q/".as_slice(), &stamp(20, 3).to_bytes()].concat();
     let items = vec![item(&key, b"x"), item(b"n", &3i64.to_le_bytes())];
     let range = |items: Vec<Item>, limit, more| {

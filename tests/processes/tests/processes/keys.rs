@@ -53,7 +53,8 @@ fn keys_are_written_read_listed_and_removed() -> Outcome {
     ensure!(printed(&["list", "fruit/", "--keys-only", "--limit", "1"])? == "fruit/apple\n");
     ensure!(printed(&["list", "fruit/", "--reverse", "--limit", "1"])? == "fruit/plum\t-5\n");
     let line = printed(&["list", "fruit/", "--json", "--limit", "1"])?;
-    ensure!(serde_json::from_str::<Value>(&line)? == json!({"key": "fruit/apple", "value": "red"}));
+    let item: Value = serde_json::from_str(&line)?;
+    ensure!(item["key"] == "fruit/apple" && item["value"] == "red" && item["change_count"] == 1);
     let line = printed(&["get", "fruit/apple", "--json"])?;
     ensure!(serde_json::from_str::<Value>(&line)?["value"] == "red");
     fails(&cluster, &["get", "fruit/pear"], 1, "there is no key fruit/pear")?;
@@ -196,9 +197,8 @@ fn older_versions_are_read_after_a_crash_until_they_expire() -> Outcome {
     let cluster = Cluster::start(directory.path())?;
     ensure!(printed(&cluster, &["get", "past/a", "--at", at])? == "1");
     ensure!(printed(&cluster, &["list", "past/", "--at", at])? == "past/a\t1\npast/b\t2\n");
-    ensure!(
-        cluster.get_json::<Value>(&next_page)?["items"] == json!([{"key": "past/b", "value": "2"}])
-    );
+    let items = cluster.get_json::<Value>(&next_page)?["items"].take();
+    ensure!(items[0]["key"] == "past/b" && items[0]["value"] == "2" && items[1].is_null());
     let watch: Value = cluster.get_json(&format!("/v1/keys?prefix=past/&watch&after={at}"))?;
     ensure!(watch["changes"][0]["key"] == "past/a", "{watch}");
     let code = |path: &str| -> anyhow::Result<Value> {

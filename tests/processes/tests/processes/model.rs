@@ -14,6 +14,7 @@ use crate::Outcome;
 const OPTIONS: Options = Options {
     pause: Duration::from_millis(10),
     leases: true,
+    has_fields: true,
     lease_slack: Duration::from_secs(10),
 };
 

@@ -6,7 +6,7 @@ use plinth_api::director::LiveLayout;
 use plinth_api::{ErrorCode, HEADER_CLUSTER, HEADER_INCARNATION, HEADER_SECRET, Problem};
 use plinth_test_processes::Cluster;
 use plinth_test_processes::cluster::has_kind;
-use plinth_types::{KEY_LIMIT, ServiceKind, VALUE_LIMIT};
+use plinth_types::{KEY_LIMIT, LARGE_VALUE_LIMIT, ServiceKind};
 use reqwest::blocking::RequestBuilder;
 use serde_json::json;
 
@@ -58,8 +58,8 @@ fn keys(cluster: &Cluster) -> Outcome {
     ] {
         refused(request, ErrorCode::LimitExceeded, &["key", &limit])?;
     }
-    let limit = VALUE_LIMIT.to_string();
-    let largest = "v".repeat(VALUE_LIMIT);
+    let limit = LARGE_VALUE_LIMIT.to_string();
+    let largest = "v".repeat(LARGE_VALUE_LIMIT);
     cluster.put(cluster.gateway()?, "large", &largest)?;
     let request = http.put(format!("{keys}/large")).body(format!("{largest}v"));
     refused(request, ErrorCode::LimitExceeded, &["value", &limit])?;

@@ -60,6 +60,11 @@ impl Operator {
         Operator { variant, changes_shards, backup, nemesis, released: watch::Sender::new(false) }
     }
 
+    /// Returns true if the cluster is founded at the newest format level.
+    pub(crate) fn starts_at_newest_level(&self) -> bool {
+        self.variant.and_then(Variant::first_level).is_none()
+    }
+
     /// Delays a workload until its checks apply to the cluster.
     pub(crate) fn when_allowed(
         &self,

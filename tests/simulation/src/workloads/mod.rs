@@ -179,8 +179,8 @@ impl Workloads {
     }
 
     /// Prepares the model's clients.
-    pub(crate) fn model(&self, scene: &Scene) -> Model {
-        transactions::model(scene, self.leases)
+    pub(crate) fn model(&self, scene: &Scene, has_fields: bool) -> Model {
+        transactions::model(scene, self.leases, has_fields)
     }
 
     /// Everything that users do. Each task ends by itself once they no longer work.

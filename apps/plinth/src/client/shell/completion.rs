@@ -4,7 +4,7 @@ use plinth_types::Key;
 
 use crate::cli::AskArgs;
 use crate::client::escapes::{escape, unescape};
-use crate::client::keys::Listing;
+use crate::client::list::Listing;
 
 use super::command::COMMANDS;
 
@@ -21,10 +21,11 @@ pub(super) fn complete(ask: &AskArgs, line: &str) -> (usize, Vec<String>) {
     }
     // Nothing is offered if the cluster does not respond.
     let prefix = unescape(word.as_bytes()).map(Key::from);
-    let pages = prefix.iter().flat_map(|prefix| Listing::new(ask, prefix, Some(KEYS), false));
+    let pages =
+        prefix.iter().flat_map(|prefix| Listing::new(ask, prefix, Some(KEYS), false).keys_only());
     let items = pages.flatten().flat_map(|page| page.items);
     let quote = |key: String| key.replace(' ', "\\ ").replace('"', "\\\"").replace('\'', "\\'");
-    (start, items.map(|item| quote(escape(item.key.as_bytes()))).collect())
+    (start, items.map(|item| quote(escape(item.key().as_bytes()))).collect())
 }
 
 /// Where the last word of a line begins. One in quotes is not completed, since its end is not known.

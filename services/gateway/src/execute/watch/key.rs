@@ -1,25 +1,42 @@
 //! Watches of one key, which report its latest value and may skip intermediate ones.
+//!
+//! A waiting watch keeps only the digest and the version of a large value. The value itself is read within the response
+//! budget for each event.
 
 use std::time::Duration;
 
 use plinth_api::gateway::WatchEvent;
-use plinth_client::{Database, Read};
+use plinth_client::{Database, Freshness, RowRead};
 use plinth_service::Failure;
-use plinth_types::Value;
+use plinth_types::{Key, Row, VALUE_LIMIT, Value};
+use sha2::digest::Output;
+use sha2::{Digest as _, Sha256};
+use tokio::time::Instant;
 
 use super::contact::Contact;
 use super::permit::WatchPermit;
+use crate::execute::budget::{Reservation, UNCOUNTED_BYTES};
+use crate::execute::rows::{Presenter, read_one};
 use crate::request::failed;
+
+/// The digest of a value, or `None` for an absent key.
+type Digest = Option<Output<Sha256>>;
+
+fn digest(value: Option<&Value>) -> Digest {
+    value.map(|value| Sha256::digest(&value.0))
+}
 
 pub(crate) struct KeyWatch {
     permit: WatchPermit,
     contact: Contact,
     database: Database,
     deadline: Duration,
-    /// The value or absence that the caller knows, if any.
-    seen: Option<Option<Value>>,
-    /// The latest read. After an error the key is read again.
-    last: Option<Read>,
+    /// The state that the caller knows, if any.
+    seen: Option<Digest>,
+    /// The latest read, without its value if that is large. After an error the key is read again.
+    last: Option<RowRead>,
+    /// Covers the value of the latest event, until the next one is requested.
+    reservation: Reservation,
 }
 
 impl KeyWatch {
@@ -29,8 +46,10 @@ impl KeyWatch {
         database: Database,
         deadline: Duration,
         seen: Option<Option<Value>>,
+        reservation: Reservation,
     ) -> KeyWatch {
-        KeyWatch { permit, contact, database, deadline, seen, last: None }
+        let seen = seen.map(|value| digest(value.as_ref()));
+        KeyWatch { permit, contact, database, deadline, seen, last: None, reservation }
     }
 
     /// Returns a signal for a stream to report that the key cannot be read.
@@ -38,25 +57,58 @@ impl KeyWatch {
         self.contact.clone()
     }
 
+    fn key(&self) -> &Key {
+        &self.permit.range.from
+    }
+
     /// Reads the key on the first call and after an error. Otherwise waits up to `wait` for another value.
     pub(crate) async fn next(&mut self, wait: Duration) -> Result<WatchEvent, Failure> {
-        let key = &self.permit.range.from;
-        let read = match self.last.take() {
-            None => self.database.get(key, self.deadline).await,
-            Some(last) => {
-                self.database.watch(key, &last, wait).await.map(|next| next.unwrap_or(last))
+        let end = Instant::now() + wait;
+        loop {
+            self.reservation.shrink_to(0);
+            let (presenter, is_first) = (Presenter::of(&self.database), self.last.is_none());
+            let read = self.read(end.saturating_duration_since(Instant::now())).await;
+            self.permit.check()?;
+            let RowRead { version, row } = read?;
+            // System keys have no version to compare instead of the value.
+            let limit = if self.key().is_system() { u32::MAX } else { VALUE_LIMIT as u32 };
+            self.last = Some(RowRead { version, row: row.clone().map(|row| row.limited(limit)) });
+            let fields = row.as_ref().map(|row| presenter.fields(row)).unwrap_or_default();
+            let value = row.map(|row| row.value);
+            let state = digest(value.as_ref());
+            let changed = self.seen.replace(state) != Some(state);
+            // A large value that is written again wakes the watch, and is no change.
+            if changed || is_first || Instant::now() >= end {
+                return Ok(WatchEvent { key: self.key().clone(), value, version, changed, fields });
             }
-        };
-        self.permit.check()?;
-        let Read { version, value } = self.last.insert(read.map_err(failed)?).clone();
-        let changed = self.seen.replace(value.clone()).as_ref() != Some(&value);
-        Ok(WatchEvent { key: key.clone(), value, version, changed })
+        }
+    }
+
+    /// Returns the key with its whole value, after waiting for a change of the last read if there is one.
+    async fn read(&mut self, wait: Duration) -> Result<RowRead, Failure> {
+        let (database, key, within) = (&self.database, &self.permit.range.from, self.deadline);
+        if let Some(last) = self.last.take() {
+            let next = database.watch_row(key, &last, UNCOUNTED_BYTES as u32, wait).await;
+            let next = next.map_err(failed)?.unwrap_or(last);
+            if !next.row.as_ref().is_some_and(Row::is_value_omitted) {
+                return Ok(next);
+            }
+        }
+        let read = |value_limit| database.get_row(key, Freshness::Strict, value_limit, within);
+        read_one(&mut self.reservation, read).await
     }
 
     /// Waits up to `wait` for a value other than the one seen, or for the next change if the caller has seen none.
-    pub(crate) async fn poll(mut self, wait: Duration) -> Result<WatchEvent, Failure> {
+    pub(crate) async fn poll(
+        mut self,
+        wait: Duration,
+    ) -> Result<(WatchEvent, Reservation), Failure> {
         let has_seen = self.seen.is_some();
-        let current = self.next(wait).await?;
-        if has_seen && current.changed { Ok(current) } else { self.next(wait).await }
+        let current = Some(self.next(wait).await?).filter(|current| has_seen && current.changed);
+        let event = match current {
+            Some(current) => current,
+            None => self.next(wait).await?,
+        };
+        Ok((event, self.reservation))
     }
 }

@@ -67,10 +67,11 @@ impl Watches {
         principal: &Principal,
         key: Key,
         seen: Option<Option<Value>>,
+        reservation: super::Reservation,
     ) -> Result<KeyWatch, Failure> {
         let permit = self.permits.issue(principal, KeyRange::single(&key))?;
         let contact = self.feeds.monitor.subscribe(permit.range.clone());
-        Ok(KeyWatch::new(permit, contact, self.database.clone(), self.deadline, seen))
+        Ok(KeyWatch::new(permit, contact, self.database.clone(), self.deadline, seen, reservation))
     }
 
     pub(super) async fn range(

@@ -1,0 +1,252 @@
+//! `plinth list`: the keys with a prefix, or their number.
+
+use std::io::{self, Write as _};
+use std::sync::mpsc;
+
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+use plinth_api::ErrorCode;
+use plinth_api::gateway::{Item, KeyCount, ListedKey};
+use plinth_types::{Key, Version};
+use serde::Deserialize;
+
+use super::escapes::escape;
+use super::keys::{Output, Stop, bytes_of, end_of};
+use crate::cli::{AskArgs, ListArgs};
+use crate::connection::request::{Refused, Sent, insist};
+use crate::output::FAILURE;
+
+/// Keys of a page, where more are wanted.
+const PAGE: u64 = 1_000;
+/// Pages that `list` buffers for a slow consumer.
+const READ_AHEAD: usize = 100;
+
+/// Prints the keys with a prefix.
+///
+/// History is bounded, so a thread reads ahead of a slow consumer.
+pub(crate) fn list(args: &ListArgs) -> Result<(), Stop> {
+    let prefix = Key::from(bytes_of(&args.prefix, &args.common)?);
+    if args.count {
+        return count(args, &prefix);
+    }
+    let listing = Listing {
+        at: args.at,
+        keys_only: args.keys_only,
+        ..Listing::new(&args.common.ask, &prefix, args.limit, args.reverse)
+    };
+    let (sender, pages) = mpsc::sync_channel(READ_AHEAD);
+    std::thread::scope(|scope| {
+        scope.spawn(move || listing.map(|page| sender.send(page)).all(|sent| sent.is_ok()));
+        let mut output = Output::new(&args.common);
+        for page in pages {
+            let ListedPage { items, is_newer } = page?;
+            if let Some(first) = items.first().filter(|_| is_newer) {
+                let key = escape(first.key().as_bytes());
+                let message = format!("the listing took too long to read at one version, at {key}");
+                if args.consistent {
+                    return Err(Refused::new(FAILURE, message).into());
+                }
+                eprintln!("plinth: warning: {message}; keys from there on are read at a later one");
+            }
+            items
+                .iter()
+                .try_for_each(|item| print_entry(&mut output, item, args.common.ask.json))?;
+        }
+        output.finish()
+    })
+}
+
+fn count(args: &ListArgs, prefix: &Key) -> Result<(), Stop> {
+    let (range, at) = (range_query(prefix, &end_of(prefix)), at_query(args.at));
+    let path = format!("/v1/keys?{range}{at}&count=true");
+    let counted: KeyCount = insist(&args.common.ask, &path, &Sent::Nothing)?.read()?;
+    let mut output = Output::new(&args.common);
+    if args.common.ask.json {
+        output.json(&counted)?;
+    } else {
+        writeln!(output.to, "{}", counted.count)?;
+    }
+    output.finish()
+}
+
+fn range_query(from: &Key, to: &Key) -> String {
+    let [from, to] = [from, to].map(|key| percent_encode(key.as_bytes(), NON_ALPHANUMERIC));
+    format!("from={from}&to={to}")
+}
+
+fn at_query(at: Option<Version>) -> String {
+    at.map(|version| format!("&at={version}")).unwrap_or_default()
+}
+
+fn print_entry(output: &mut Output<'_>, entry: &Entry, as_json: bool) -> io::Result<()> {
+    match entry {
+        Entry::Item(item) if as_json => return output.json(item),
+        Entry::Key(key) if as_json => return output.json(key),
+        _ => output.bytes(entry.key().as_bytes())?,
+    }
+    if let Entry::Item(item) = entry {
+        output.to.write_all(b"\t")?;
+        output.bytes(item.value.as_bytes())?;
+    }
+    output.line()
+}
+
+/// A listed key, with or without its value.
+pub(crate) enum Entry {
+    Item(Item),
+    Key(ListedKey),
+}
+
+impl Entry {
+    pub(crate) const fn key(&self) -> &Key {
+        match self {
+            Entry::Item(Item { key, .. }) | Entry::Key(ListedKey { key, .. }) => key,
+        }
+    }
+}
+
+/// A page in either of the API's forms.
+#[derive(Deserialize)]
+struct AnyPage {
+    #[serde(default)]
+    items: Vec<Item>,
+    #[serde(default)]
+    keys: Vec<ListedKey>,
+    cursor: Option<String>,
+}
+
+/// The pages of the keys with a prefix. It ends after an error.
+pub(crate) struct Listing<'a> {
+    ask: &'a AskArgs,
+    /// The range that has not been read yet.
+    from: Key,
+    to: Key,
+    reverse: bool,
+    left: u64,
+    cursor: Option<String>,
+    /// The version to read at, instead of the latest.
+    at: Option<Version>,
+    keys_only: bool,
+}
+
+pub(crate) struct ListedPage {
+    pub(crate) items: Vec<Entry>,
+    /// True if the version of the previous pages has expired, so that this one was read at a later version.
+    is_newer: bool,
+}
+
+impl<'a> Listing<'a> {
+    pub(crate) fn new(ask: &'a AskArgs, prefix: &Key, limit: Option<u64>, reverse: bool) -> Self {
+        let left = limit.unwrap_or(u64::MAX);
+        Listing {
+            ask,
+            from: prefix.clone(),
+            to: end_of(prefix),
+            reverse,
+            left,
+            cursor: None,
+            at: None,
+            keys_only: false,
+        }
+    }
+
+    pub(crate) fn keys_only(self) -> Self {
+        Listing { keys_only: true, ..self }
+    }
+
+    fn read(&self, cursor: Option<&str>) -> Result<AnyPage, Refused> {
+        let start = match cursor {
+            Some(cursor) => format!("cursor={cursor}"),
+            None => format!("{}&reverse={}", range_query(&self.from, &self.to), self.reverse),
+        };
+        // With `at`, an expired cursor fails with `history_gone`, so the listing never moves to a later version.
+        let path = format!("/v1/keys?{start}{}&limit={}", at_query(self.at), self.left.min(PAGE));
+        if self.keys_only {
+            match insist(self.ask, &format!("{path}&keys_only=true"), &Sent::Nothing) {
+                // Gateways of releases before format level 13 do not know the parameter.
+                Err(refused) if refused.is(ErrorCode::InvalidRequest) => {}
+                response => return response?.read(),
+            }
+        }
+        insist(self.ask, &path, &Sent::Nothing)?.read()
+    }
+
+    fn entry(&self, item: Item) -> Entry {
+        if !self.keys_only {
+            return Entry::Item(item);
+        }
+        let Item { key, value, fields } = item;
+        Entry::Key(ListedKey { key, value_bytes: value.0.len() as u64, fields })
+    }
+
+    fn advance(&mut self) -> Result<ListedPage, Refused> {
+        let (page, is_newer) = match self.read(self.cursor.as_deref()) {
+            Err(refused) if self.cursor.is_some() && refused.is(ErrorCode::TransactionTooOld) => {
+                (self.read(None)?, true)
+            }
+            page => (page?, false),
+        };
+        let items = page.items.into_iter().map(|item| self.entry(item));
+        let items: Vec<Entry> = items.chain(page.keys.into_iter().map(Entry::Key)).collect();
+        match items.last() {
+            Some(last) if self.reverse => self.to = last.key().clone(),
+            Some(last) => self.from = last.key().successor(),
+            None => {}
+        }
+        self.cursor = page.cursor;
+        let left = self.left.saturating_sub(items.len() as u64);
+        self.left = if self.cursor.is_some() { left } else { 0 };
+        Ok(ListedPage { items, is_newer })
+    }
+}
+
+impl Iterator for Listing<'_> {
+    type Item = Result<ListedPage, Refused>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        (self.left > 0).then(|| self.advance().inspect_err(|_| self.left = 0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::connection::request::tests::serve;
+
+    #[test]
+    fn a_listing_reports_that_its_version_expired() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let ask = AskArgs { url: listener.local_addr().unwrap().to_string(), ..AskArgs::default() };
+        let page = |key: &str, cursor: Option<&str>| {
+            let items = [json!({"key": key, "value": ""})];
+            let page = json!({"version": "1", "items": items, "cursor": cursor});
+            Some((200, page))
+        };
+        let expired = Some((409, json!({"code": "transaction_too_old"})));
+        let responses = [page("a", Some("1")), page("b", Some("2")), expired, page("c", None)];
+        std::thread::scope(|scope| {
+            let server = scope.spawn(|| serve(&listener, &responses));
+            let pages = Listing::new(&ask, &Key::default(), None, false);
+            let newer: Vec<bool> = pages.map(|page| page.unwrap().is_newer).collect();
+            assert_eq!(newer, [false, false, true]);
+            assert!(server.join().unwrap()[3].contains("from=b%00&"));
+        });
+    }
+
+    #[test]
+    fn keys_are_listed_with_values_if_the_gateway_knows_no_other_way() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let ask = AskArgs { url: listener.local_addr().unwrap().to_string(), ..AskArgs::default() };
+        let page = json!({"version": "1", "items": [{"key": "a", "value": "red"}]});
+        let responses = [Some((400, json!({"code": "invalid_request"}))), Some((200, page))];
+        std::thread::scope(|scope| {
+            let server = scope.spawn(|| serve(&listener, &responses));
+            let mut pages = Listing::new(&ask, &Key::default(), None, false).keys_only();
+            let items = pages.next().unwrap().unwrap().items;
+            assert!(matches!(items[..], [Entry::Key(ListedKey { value_bytes: 3, .. })]));
+            let requests = server.join().unwrap();
+            assert!(requests[0].contains("keys_only") && !requests[1].contains("keys_only"));
+        });
+    }
+}
