@@ -10,7 +10,8 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Prk, Salt};
 
 const MAGIC: &[u8; 8] = b"PLINTHBK";
-const FORMAT: u8 = 1;
+/// The newest format. All formats have the same envelope.
+const FORMAT: u8 = 2;
 const PLAIN: u8 = 0;
 const ENCRYPTED: u8 = 1;
 /// Bounds the memory for an object that was crafted. Ours hold a few megabytes and at most one more transaction.
@@ -59,7 +60,7 @@ fn checksum(name: &str, bytes: &[u8]) -> [u8; 4] {
 /// Returns the stored form of `content`. `salt` must be random.
 pub(crate) fn seal(
     name: &str,
-    content: &[u8],
+    (format, content): (u8, &[u8]),
     key: Option<&EncryptionKey>,
     salt: [u8; 16],
 ) -> Option<Bytes> {
@@ -68,7 +69,7 @@ pub(crate) fn seal(
     encoder.write_all(content).ok()?;
     let mut body = encoder.finish().ok()?;
     let mut object =
-        [&MAGIC[..], &[FORMAT, if key.is_some() { ENCRYPTED } else { PLAIN }]].concat();
+        [&MAGIC[..], &[format, if key.is_some() { ENCRYPTED } else { PLAIN }]].concat();
     if let Some(key) = key {
         let (key, nonce) = key.of_object(&salt, name)?;
         key.seal_in_place_append_tag(nonce, Aad::from(&object), &mut body).ok()?;
@@ -93,10 +94,10 @@ pub(crate) fn open(
     let (header, body) = rest.split_first_chunk::<10>().ok_or(OpenError::Malformed)?;
     let mut decrypted;
     let compressed: &[u8] = match (header.strip_prefix(MAGIC), key) {
-        (Some([FORMAT, PLAIN]), None) => body,
-        (Some([FORMAT, PLAIN]), Some(_)) => return Err(OpenError::NotEncrypted),
-        (Some([FORMAT, ENCRYPTED]), None) => return Err(OpenError::NeedsKey),
-        (Some([FORMAT, ENCRYPTED]), Some(key)) => {
+        (Some([1..=FORMAT, PLAIN]), None) => body,
+        (Some([1..=FORMAT, PLAIN]), Some(_)) => return Err(OpenError::NotEncrypted),
+        (Some([1..=FORMAT, ENCRYPTED]), None) => return Err(OpenError::NeedsKey),
+        (Some([1..=FORMAT, ENCRYPTED]), Some(key)) => {
             let (salt, body) = body.split_first_chunk().ok_or(OpenError::Malformed)?;
             let (key, nonce) = key.of_object(salt, name).ok_or(OpenError::Malformed)?;
             decrypted = body.to_vec();
@@ -118,7 +119,7 @@ mod tests {
     #[test]
     fn every_truncation_and_altered_byte_is_noticed() {
         for key in [None, Some(&EncryptionKey::new(b"secret"))] {
-            let object = seal("a", b"some content", key, [7; 16]).unwrap();
+            let object = seal("a", (1, b"some content"), key, [7; 16]).unwrap();
             assert_eq!(open("a", &object, key).unwrap(), b"some content");
             assert_eq!(open("b", &object, key), Err(OpenError::Checksum));
             for at in 0..object.len() {
@@ -133,10 +134,10 @@ mod tests {
     #[test]
     fn keys_and_formats_must_match() {
         let (key, other) = (EncryptionKey::new(b"secret"), EncryptionKey::new(b"other"));
-        let object = seal("a", b"some content", Some(&key), [7; 16]).unwrap();
+        let object = seal("a", (1, b"some content"), Some(&key), [7; 16]).unwrap();
         assert_eq!(open("a", &object, None), Err(OpenError::NeedsKey));
         assert_eq!(open("a", &object, Some(&other)), Err(OpenError::WrongKey));
-        let plain = seal("a", b"some content", None, [7; 16]).unwrap();
+        let plain = seal("a", (1, b"some content"), None, [7; 16]).unwrap();
         assert_eq!(open("a", &plain, Some(&key)), Err(OpenError::NotEncrypted));
 
         let with_checksum = |name, mut bytes: Vec<u8>| {

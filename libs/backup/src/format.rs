@@ -1,12 +1,14 @@
 //! The names and contents of a backup's objects. `docs/backup-format.md` describes them, and a golden backup pins them.
 //!
-//! Contents are encoded with postcard, which stores no field names. Any change here needs a new format number.
+//! Contents are encoded with postcard, which stores no field names. Any change here needs a new format number. Format 2
+//! adds [`Action::SetRow`] and large values. An object without these keeps format 1, so that earlier releases can still read the backups of
+//! a cluster whose format level they support.
 
 use std::fmt;
 
 use bytes::Bytes;
 use plinth_system_config::backup::Point;
-use plinth_types::{Key, LEASE_KEYS_END, Value, Version};
+use plinth_types::{Key, LEASE_KEYS_END, LeaseId, Row, VALUE_LIMIT, Value, Version};
 use serde::{Deserialize, Serialize};
 
 /// The key at which the last page of a snapshot ends.
@@ -32,6 +34,73 @@ pub enum Action {
     Clear,
     /// All keys before this one are removed.
     ClearUntil(Key),
+    /// The key has this value, and a header whose fields are not the defaults.
+    SetRow(Value, Fields),
+}
+
+/// The fields of a row besides its value and the version that wrote it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fields {
+    /// The version that created the key, if known.
+    pub created: Option<Version>,
+    /// The number of transactions that have written it.
+    pub count: u64,
+    /// The id of its lease.
+    pub lease: Option<u128>,
+}
+
+impl Fields {
+    /// Returns the row that has these fields, and was last written at `changed`.
+    #[must_use]
+    pub fn row(self, value: Value, changed: Option<Version>) -> Row {
+        let Fields { created, count, lease } = self;
+        Row { created, count, lease: lease.map(LeaseId), ..Row::new(value, changed) }
+    }
+}
+
+impl Action {
+    /// Returns the action that writes a row.
+    pub(crate) fn set(row: Row) -> Action {
+        assert!(!row.is_value_omitted(), "a backup must not store a row without its value");
+        if row.has_default_fields() {
+            return Action::Set(row.value);
+        }
+        let Row { value, created, count, lease, .. } = row;
+        Action::SetRow(value, Fields { created, count, lease: lease.map(|id| id.0) })
+    }
+}
+
+/// The content of an object.
+pub trait Stored: Serialize + Send + 'static {
+    /// Returns the lowest format that can express it.
+    fn format(&self) -> u8;
+}
+
+fn format_of(entries: &[Entry]) -> u8 {
+    let needs_format_2 = |entry: &Entry| match &entry.action {
+        Action::Set(value) => value.0.len() > VALUE_LIMIT,
+        Action::SetRow(..) => true,
+        Action::Clear | Action::ClearUntil(_) => false,
+    };
+    if entries.iter().any(needs_format_2) { 2 } else { 1 }
+}
+
+impl Stored for Segment {
+    fn format(&self) -> u8 {
+        format_of(&self.changes)
+    }
+}
+
+impl Stored for Page {
+    fn format(&self) -> u8 {
+        format_of(&self.rows)
+    }
+}
+
+impl Stored for Manifest {
+    fn format(&self) -> u8 {
+        1
+    }
 }
 
 impl Entry {
@@ -39,6 +108,7 @@ impl Entry {
     pub(crate) fn size(&self) -> usize {
         let rest = match &self.action {
             Action::Set(value) => value.0.len(),
+            Action::SetRow(value, _) => value.0.len() + size_of::<Fields>(),
             Action::Clear => 0,
             Action::ClearUntil(end) => end.0.len(),
         };
@@ -202,6 +272,21 @@ impl fmt::Display for Object {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_row_with_default_fields_keeps_format_1() {
+        let row = Row::new("v".into(), Some(Version(9)));
+        let leased =
+            Row { created: Some(Version(7)), count: 2, lease: Some(LeaseId(5)), ..row.clone() };
+        for (row, format, bytes) in [
+            (row, 1, &b"\x01k\x01\x09\x00\x01v"[..]),
+            (leased, 2, b"\x01k\x01\x09\x03\x01v\x01\x07\x02\x01\x05"),
+        ] {
+            let entry = Entry { key: "k".into(), version: row.changed, action: Action::set(row) };
+            assert_eq!(postcard::to_stdvec(&entry).unwrap(), bytes);
+            assert_eq!(format_of(&[entry]), format);
+        }
+    }
 
     #[test]
     fn only_our_own_names_are_parsed() {

@@ -6,13 +6,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use plinth_runtime::Runtime;
 use plinth_system_config::backup::Location;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::envelope::{self, OpenError};
-use crate::format::Object;
+use crate::format::{Object, Stored};
 use crate::{Bucket, Destinations, EncryptionKey, Error};
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -100,7 +99,7 @@ impl Store {
     }
 
     /// Returns the stored form of an object.
-    pub(crate) async fn seal<T: Serialize + Send + 'static>(
+    pub(crate) async fn seal<T: Stored>(
         &self,
         timeline: &str,
         object: Object,
@@ -111,7 +110,7 @@ impl Store {
         let seal = move || {
             envelope::seal(
                 &name,
-                &postcard::to_stdvec(&content).ok()?,
+                (content.format(), &postcard::to_stdvec(&content).ok()?),
                 key.as_ref(),
                 salt.to_be_bytes(),
             )
@@ -126,7 +125,7 @@ impl Store {
     ///
     /// # Errors
     /// The bucket fails. The object may still be created.
-    pub async fn create<T: Serialize + Send + 'static>(
+    pub async fn create<T: Stored>(
         &self,
         timeline: &str,
         object: Object,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use plinth::cluster_file::FromBackup;
 use plinth_api::{ErrorCode, Target};
-use plinth_client::{ClientError, Database, RangeOptions};
+use plinth_client::{ClientError, Database, RowOptions};
 use plinth_runtime::{Runtime, Scope};
 use plinth_service::{Peers, Secrets, Sender, Transport};
 use plinth_simulation::{Options, Simulation, When};
@@ -174,8 +174,8 @@ async fn check(
 async fn users_at(database: &Database, version: Version) -> anyhow::Result<Rows> {
     let (mut rows, mut rest) = (Rows::new(), Some(KeyRange::user_keys()));
     while let Some(range) = &rest {
-        let page = database.range_as_of(range, version, RangeOptions::default(), END).await?;
-        rows.extend(page.rows.into_iter().map(|row| (row.key, (row.value, row.mod_version))));
+        let page = database.rows_as_of(range, version, RowOptions::default(), END).await?;
+        rows.extend(page.rows.into_iter().map(|found| (found.key, found.row)));
         rest = page.rest;
     }
     Ok(rows)

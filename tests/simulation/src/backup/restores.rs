@@ -214,8 +214,8 @@ async fn follow(
 type Keys = BTreeMap<Key, (Value, bool)>;
 
 fn keys(rows: &Rows, range: &KeyRange) -> Keys {
-    let key = |(key, (value, _)): (&Key, &(Value, _))| {
-        (key.clone(), (value.clone(), rows.contains_key(&key.lease_row())))
+    let key = |(key, row): (&Key, &plinth_types::Row)| {
+        (key.clone(), (row.value.clone(), rows.contains_key(&key.lease_row())))
     };
     rows.range::<Key, _>(range.bounds()).map(key).collect()
 }

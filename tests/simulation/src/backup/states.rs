@@ -6,14 +6,13 @@ use std::time::Duration;
 use futures::TryStreamExt as _;
 use plinth_backup::format::{Action, Entry};
 use plinth_backup::{Error, Replay, Store};
-use plinth_client::{ClientError, Database, RangeOptions};
+use plinth_client::{ClientError, Database, RowOptions};
 use plinth_system_config::backup::Restore;
-use plinth_types::{Key, KeyRange, Value, Version};
+use plinth_types::{Key, KeyRange, KeyRow, Row, Version};
 
 pub(super) const WITHIN: Duration = Duration::from_secs(4);
 
-/// Values, and the versions that wrote those of users' keys.
-pub(super) type Rows = BTreeMap<Key, (Value, Option<Version>)>;
+pub(super) type Rows = BTreeMap<Key, Row>;
 
 #[derive(Clone, Debug)]
 pub(super) struct State {
@@ -29,20 +28,12 @@ pub(super) async fn read(
     let transaction = database.begin(WITHIN);
     transaction.read_system_keys();
     version.into_iter().for_each(|version| transaction.set_read_version(version));
-    let users = transaction.get_range(&KeyRange::user_keys(), RangeOptions::default()).await?.items;
-    let system = transaction
-        .get_range(&KeyRange::backed_up_system_keys(), RangeOptions::default())
-        .await?
-        .items;
-    let keys: Vec<Key> = users.iter().map(|row| row.key.clone()).collect();
-    let versions =
-        transaction.mod_versions(&keys).await?.into_iter().chain(std::iter::repeat(None));
-    let rows = users
-        .into_iter()
-        .chain(system)
-        .zip(versions)
-        .map(|(row, version)| (row.key, (row.value, version)));
-    Ok(State { version: transaction.read_version().await?, rows: rows.collect() })
+    let mut rows = Rows::new();
+    for range in [KeyRange::user_keys(), KeyRange::backed_up_system_keys()] {
+        let page = transaction.get_row_range(&range, RowOptions::default()).await?;
+        rows.extend(page.rows.into_iter().map(|KeyRow { key, row }| (key, row)));
+    }
+    Ok(State { version: transaction.read_version().await?, rows })
 }
 
 /// Restores into memory.
@@ -53,7 +44,8 @@ pub(super) async fn replay(store: &Store, restore: &Restore) -> Result<Rows, Err
         for Entry { key, version, action } in step.entries {
             let version = version.filter(|_| !key.is_system());
             match action {
-                Action::Set(value) => drop(rows.insert(key, (value, version))),
+                Action::Set(value) => drop(rows.insert(key, Row::new(value, version))),
+                Action::SetRow(value, fields) => drop(rows.insert(key, fields.row(value, version))),
                 Action::Clear => drop(rows.remove(&key)),
                 Action::ClearUntil(end) => rows.retain(|other, _| !(&key..&end).contains(&other)),
             }
@@ -64,9 +56,13 @@ pub(super) async fn replay(store: &Store, restore: &Restore) -> Result<Rows, Err
 
 /// Describes the first key that differs.
 pub(super) fn difference(expected: &Rows, restored: &Rows) -> Option<String> {
-    let key = expected
-        .keys()
-        .chain(restored.keys())
-        .find(|key| expected.get(*key) != restored.get(*key))?;
+    // A key that got its lease below format level 13 gets the field later, and the feed does not report that. Such a key
+    // has the default count.
+    let comparable = |rows: &Rows, key| {
+        let row: &Row = rows.get(key)?;
+        Some(Row { lease: row.lease.filter(|_| row.count > 1), ..row.clone() })
+    };
+    let mut keys = expected.keys().chain(restored.keys());
+    let key = keys.find(|key| comparable(expected, *key) != comparable(restored, *key))?;
     Some(format!("{key} was {:?} and is restored as {:?}", expected.get(key), restored.get(key)))
 }

@@ -44,6 +44,7 @@ pub(super) fn mutation(
         let changed = version.filter(|_| !key.is_system());
         return Ok(Some(match action {
             Action::Set(value) => Mutation::Restore { key, value: Some(value), changed },
+            Action::SetRow(value, fields) => Mutation::restore(key, fields.row(value, changed)),
             Action::Clear => Mutation::Restore { key, value: None, changed: None },
             Action::ClearUntil(end) => Mutation::ClearRange(KeyRange::new(key, end)),
         }));
@@ -67,7 +68,9 @@ pub(super) fn mutation(
             Mutation::ClearRange(KeyRange { from: moved(&part.from, &prefix, &into), to })
         }
         _ if !key.0.starts_with(&prefix.0) => return Ok(None),
-        Action::Set(value) => Mutation::Set { key: moved(&key, &prefix, &into), value },
+        Action::Set(value) | Action::SetRow(value, _) => {
+            Mutation::Set { key: moved(&key, &prefix, &into), value }
+        }
         Action::Clear => Mutation::Clear { key: moved(&key, &prefix, &into) },
     };
     let range = mutation.range();

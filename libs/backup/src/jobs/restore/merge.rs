@@ -49,7 +49,10 @@ impl Layer {
                 *end = to.max(end.clone());
             }
             _ if !self.range.contains(key.as_bytes()) => return false,
-            Action::Set(value) => drop(self.values.insert(key.clone(), Some(value.clone()))),
+            // A restored key is written like any other, so its fields are not needed.
+            Action::Set(value) | Action::SetRow(value, _) => {
+                drop(self.values.insert(key.clone(), Some(value.clone())))
+            }
             Action::Clear => drop(self.values.insert(key.clone(), None)),
         }
         true
@@ -114,7 +117,7 @@ impl<'a> Merged<'a> {
                     *end = to.max(end.clone());
                     continue;
                 }
-                Action::Set(value) => Some(value),
+                Action::Set(value) | Action::SetRow(value, _) => Some(value),
                 Action::Clear => None,
             };
             debug_assert!(self.decided.as_ref() <= Some(&key), "a layer is out of order at {key}");
@@ -160,7 +163,9 @@ mod tests {
                     _ => Action::Set(vec![step].into()),
                 };
                 match &action {
-                    Action::Set(value) => drop(expected.insert(key(first), value.clone())),
+                    Action::Set(value) | Action::SetRow(value, _) => {
+                        drop(expected.insert(key(first), value.clone()))
+                    }
                     Action::Clear => drop(expected.remove(&key(first))),
                     Action::ClearUntil(end) => {
                         expected.retain(|it, _| *it < key(first) || it >= end)

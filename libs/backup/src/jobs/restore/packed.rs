@@ -71,14 +71,15 @@ fn take_items<T: DeserializeOwned>(bytes: &mut Vec<u8>) -> Option<Vec<T>> {
 
 #[cfg(test)]
 mod tests {
-    use plinth_types::{KEY_LIMIT, VALUE_LIMIT, Value};
+    use plinth_types::{KEY_LIMIT, LARGE_VALUE_LIMIT, VALUE_LIMIT, Value};
 
     use super::*;
 
     #[test]
     fn items_that_span_rows_are_read_back() {
         let item = |key, value| (Key::from(vec![1; key]), Value::from(vec![2; value]));
-        let items = vec![item(1, 0), item(KEY_LIMIT, VALUE_LIMIT), item(0, 0), item(7, ROW_BYTES)];
+        let items =
+            vec![item(1, 0), item(KEY_LIMIT, LARGE_VALUE_LIMIT), item(0, 0), item(7, ROW_BYTES)];
         let (mut bytes, mut read) = (Vec::new(), Vec::<(Key, Value)>::new());
         for row in pack(&"p".into(), &items).unwrap() {
             let Mutation::Set { value, .. } = row else { panic!("{row:?}") };

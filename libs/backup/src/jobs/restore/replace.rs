@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use plinth_api::backup::{KeyCounts, TtlKeys};
-use plinth_client::{Lease, RangeOptions, RawCommit};
-use plinth_types::{Key, KeyRange, Mutation, Version};
+use plinth_client::{Lease, RawCommit, RowOptions};
+use plinth_system_config::Feature;
+use plinth_types::{Key, KeyRange, Mutation, VALUE_LIMIT, Version};
 
 use super::difference::{Change, Row, compare};
 use super::source::{Rows, Source};
@@ -58,6 +59,7 @@ impl<'a> Walk<'a> {
             && self.ahead.len() < BATCH_SCANS * limits.scan_rows
         {
             let row = self.rows.next().await?;
+            row.as_ref().map_or(Ok(()), |row| check_size(self.env, row))?;
             self.is_exhausted = row.is_none();
             bytes += row.as_ref().map_or(0, size);
             self.ahead.extend(row);
@@ -72,13 +74,13 @@ impl<'a> Walk<'a> {
         let to = last.map(|row| row.key.successor()).or(self.rest.to.clone());
         let mut range = KeyRange { from: self.rest.from.clone(), to };
         let (limit, limit_bytes) = (BATCH_SCANS * limits.scan_rows, limits.commit_bytes);
-        let options = RangeOptions { limit, limit_bytes, ..RangeOptions::default() };
-        let page = database.range_as_of(&range, version, options, WITHIN).await?;
+        let options = RowOptions { limit, limit_bytes, ..RowOptions::default() };
+        let page = database.rows_as_of(&range, version, options, WITHIN).await?;
         range.to = page.rest.filter(|rest| !rest.is_empty()).map(|rest| rest.from).or(range.to);
         let mut present: Vec<Row> = page
             .rows
             .into_iter()
-            .map(|it| Row { key: it.key, value: it.value, lease: None })
+            .map(|it| Row { key: it.key, value: it.row.value, lease: None })
             .collect();
         let mut leases = range.rows(Key::lease_row).filter(|_| !present.is_empty());
         while let Some(rows) = leases {
@@ -118,6 +120,16 @@ impl<'a> Walk<'a> {
         self.ahead.drain(..batch.taken);
         batch.next.map(|next| self.rest.from = next).is_some()
     }
+}
+
+/// Refuses a value that the cluster's format level does not allow, so that the check fails and not the replacement.
+fn check_size(env: &Env, Row { key, value, .. }: &Row) -> Result<(), Error> {
+    let bytes = value.0.len();
+    if bytes <= VALUE_LIMIT {
+        return Ok(());
+    }
+    let supported = env.topology()?.live.recorded.config.require(Feature::LargeValues);
+    supported.map_err(|why| Error::Refused(format!("the value of {key} has {bytes} bytes: {why}")))
 }
 
 fn nothing(counts: KeyCounts) -> Error {

@@ -121,7 +121,9 @@ pub(super) async fn run(
 
 /// Counting needs no user's value.
 fn drop_value(entry: &mut Entry) {
-    if let (false, Action::Set(value)) = (entry.key.is_system(), &mut entry.action) {
+    if let (false, Action::Set(value) | Action::SetRow(value, _)) =
+        (entry.key.is_system(), &mut entry.action)
+    {
         *value = Value::default();
     }
 }

@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use plinth_api::ErrorCode;
-use plinth_api::storage::KeyChange;
+use plinth_api::storage::RowChange;
 use plinth_client::{ClientError, LEASE_CLOCK_KEYS};
 use plinth_system_config::backup::Point;
 use plinth_system_config::encode_stored;
@@ -51,8 +51,8 @@ impl Buffer {
     }
 }
 
-fn entry(KeyChange { version, key, value, to, .. }: KeyChange) -> Entry {
-    let action = value.map(Action::Set).or(to.map(Action::ClearUntil)).unwrap_or(Action::Clear);
+fn entry(RowChange { version, key, row, to, .. }: RowChange) -> Entry {
+    let action = row.map(Action::set).or(to.map(Action::ClearUntil)).unwrap_or(Action::Clear);
     Entry { key, version: Some(version), action }
 }
 
@@ -194,7 +194,7 @@ impl Writer<'_> {
             let answer = match self
                 .env
                 .database
-                .changes(&ranges, buffer.to, Duration::ZERO, WITHIN)
+                .row_changes(&ranges, buffer.to, Duration::ZERO, WITHIN)
                 .await
             {
                 Err(ClientError::Refused(problem)) if problem.code == ErrorCode::HistoryGone => {

@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use plinth_api::ErrorCode;
-use plinth_api::storage::PastRow;
 use plinth_client::ClientError;
 use plinth_system_config::backup::Point;
 use plinth_telemetry::{backup_span, record_error, step_span};
-use plinth_types::{Key, KeyRange};
+use plinth_types::{Key, KeyRange, KeyRow};
 use tokio::time::{Instant, sleep};
 use tracing::Instrument as _;
 
@@ -137,7 +136,11 @@ impl Writer<'_> {
             };
             let range = KeyRange { from: page.to.clone(), ..whole };
             let version = self.env.database.read_version(WITHIN).await?;
-            let part = match self.env.database.scan(&range, version, limits.scan_rows, WITHIN).await
+            let part = match self
+                .env
+                .database
+                .scan_rows(&range, version, limits.scan_rows, WITHIN)
+                .await
             {
                 Err(ClientError::TooOld) => continue,
                 Err(ClientError::Refused(problem)) if problem.code == ErrorCode::HistoryGone => {
@@ -146,8 +149,8 @@ impl Writer<'_> {
                 }
                 result => result?,
             };
-            for PastRow { key, value, mod_version } in part.rows {
-                let row = Entry { key, version: mod_version, action: Action::Set(value) };
+            for KeyRow { key, row } in part.rows {
+                let row = Entry { key, version: row.changed, action: Action::set(row) };
                 bytes += row.size();
                 page.rows.push(row);
             }
