@@ -184,7 +184,7 @@ def test_a_batch_is_committed_as_a_whole(db: Any) -> None:
 
 def test_a_request_that_can_never_succeed_is_refused(db: Any) -> None:
     with pytest.raises(plinth.RefusedError) as refused:
-        db.put("k", b"x" * 100_001)
+        db.put("k", b"x" * ((3 << 19) + 1))
     assert refused.value.code == "limit_exceeded"
     assert refused.value.facts
     with pytest.raises(plinth.RefusedError, match="system_key"):
@@ -276,7 +276,27 @@ def test_get_many_returns_values_in_order(db: Any) -> None:
         db.get_many("abc")
 
 
-@pytest.mark.parametrize(("count", "size"), [(10_001, 1), (170, 100_000)])
+@pytest.mark.parametrize(("count", "size"), [(10_001, 1), (170, 100_000), (11, 3 << 19)])
 def test_get_many_exceeds_the_limits_of_one_request(database: plinth.Database, count: int, size: int) -> None:
     database.put("k", b"x" * size)
     assert database.get_many(["k"] * count + ["missing"]) == [b"x" * size] * count + [None]
+
+
+def test_entries_and_changes_have_the_fields_of_their_keys(db: plinth.Database) -> None:
+    created = db.put("fields/a", "1").version
+    with db.watch_prefix("fields/", after=created) as changes:
+        changed = db.put("fields/a", "22").version
+        change = next(changes)
+    fields = plinth.KeyFields(mod_version=changed, create_version=created, change_count=2)
+    assert (tuple(change), change.fields) == ((changed, b"fields/a", b"22", None), fields)
+    assert db.get_entry("fields/a") == (b"fields/a", b"22", 2, fields)
+    assert db.get_entry("fields/a", at=created) == (b"fields/a", b"1", 1, (created, created, 1, None))
+    assert db.get_entry("fields/b") is None
+
+    db.put("fields/b", "", ttl=60)
+    first, second = db.list_entries("fields/")
+    assert first == db.get_entry("fields/a")
+    assert second.fields.lease_hash is not None
+    without_values = [entry._replace(value=None) for entry in (second, first)]
+    assert list(db.list_entries("fields/", keys_only=True, reverse=True)) == without_values
+    assert (db.count("fields/"), db.count("fields/", at=changed), db.count("fields/", start="z")) == (2, 1, 0)

@@ -11,7 +11,7 @@ from plinth._blocking.lease import Lease
 from plinth._blocking.lock import Lock
 from plinth._blocking.transaction import Transaction
 from plinth._blocking.watch import Watch
-from plinth._results import Change, Commit, Versioned
+from plinth._results import Change, Commit, Entry, KeyFields, Versioned
 from plinth._writes import Batch
 from plinth.errors import (
     AbortedError,
@@ -39,6 +39,8 @@ __all__ = [
     "CheckFailedError",
     "Commit",
     "Database",
+    "Entry",
+    "KeyFields",
     "Lease",
     "Lock",
     "LockLostError",

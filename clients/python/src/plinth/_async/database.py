@@ -21,7 +21,7 @@ from plinth._core.transaction import Attempt, run_transaction
 from plinth._core.watch import KeyWatcher, PrefixWatcher
 from plinth._encoding import Data, Key, key_bytes, key_list, to_int
 from plinth._io.tasks import AsyncIO
-from plinth._results import Change, Commit, Item, Values, Versioned
+from plinth._results import Change, Commit, Entry, Item, Values, Versioned
 from plinth._settings import FilePath, Settings
 from plinth._transactional import Transactional, TransactionalMethod, finished, transactional
 from plinth._writes import AnyLease, Batch, single_add, single_delete, single_put
@@ -68,6 +68,18 @@ class AsyncDatabase:
         """Returns a key's value with the version of its last change, or None if the key is absent."""
         return await reads.get_versioned(self._gateways, key)
 
+    async def get_entry(
+        self, key: Key, *, consistency: reads.Consistency = "strict", at: int | None = None
+    ) -> Entry | None:
+        """Returns a key with its value and fields, or None if the key is absent. The arguments are those of `get`."""
+        return await reads.get_entry(self._gateways, key, consistency, at)
+
+    async def count(
+        self, prefix: Key = b"", *, start: Key | None = None, end: Key | None = None, at: int | None = None
+    ) -> int:
+        """Returns the number of keys that `list` would yield, without reading their values."""
+        return await Listing(prefix, start, end, at=at).count(self._gateways)
+
     async def read_version(self) -> int:
         """Returns the latest committed version, for later reads with `at`."""
         return await reads.read_version(self._gateways)
@@ -97,6 +109,26 @@ class AsyncDatabase:
         while not listing.done:
             for item in await listing.next_page(self._gateways):
                 yield item
+
+    def list_entries(
+        self,
+        prefix: Key = b"",
+        *,
+        start: Key | None = None,
+        end: Key | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        one_version: bool = True,
+        at: int | None = None,
+        keys_only: bool = False,
+    ) -> AsyncGenerator[Entry, None]:
+        """Like `list`, but yields each key with its fields. With `keys_only`, the values are not transferred."""
+        return self._entries(Listing(prefix, start, end, limit, reverse, one_version, at, keys_only))
+
+    async def _entries(self, listing: Listing) -> AsyncGenerator[Entry, None]:
+        while not listing.done:
+            for entry in await listing.next_entries(self._gateways):
+                yield entry
 
     async def put(
         self,

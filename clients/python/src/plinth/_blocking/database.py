@@ -19,7 +19,7 @@ from plinth._core.snapshot import read_snapshot
 from plinth._core.watch import KeyWatcher, PrefixWatcher
 from plinth._encoding import Data, Key, key_bytes, key_list, to_int
 from plinth._io.threads import BlockingIO, block
-from plinth._results import Change, Commit, Item, Values, Versioned
+from plinth._results import Change, Commit, Entry, Item, Values, Versioned
 from plinth._settings import FilePath, Settings
 from plinth._transactional import Transactional, TransactionalMethod, transactional
 from plinth._writes import AnyLease, Batch, single_add, single_delete, single_put
@@ -68,6 +68,16 @@ class Database:
         """Returns a key's value with the version of its last change, or None if the key is absent."""
         return block(reads.get_versioned(self._gateways, key))
 
+    def get_entry(self, key: Key, *, consistency: reads.Consistency = "strict", at: int | None = None) -> Entry | None:
+        """Returns a key with its value and fields, or None if the key is absent. The arguments are those of `get`."""
+        return block(reads.get_entry(self._gateways, key, consistency, at))
+
+    def count(
+        self, prefix: Key = b"", *, start: Key | None = None, end: Key | None = None, at: int | None = None
+    ) -> int:
+        """Returns the number of keys that `list` would yield, without reading their values."""
+        return block(Listing(prefix, start, end, at=at).count(self._gateways))
+
     def read_version(self) -> int:
         """Returns the latest committed version, for later reads with `at`."""
         return block(reads.read_version(self._gateways))
@@ -98,6 +108,25 @@ class Database:
     def _items(self, listing: Listing) -> Iterator[Item]:
         while not listing.done:
             yield from block(listing.next_page(self._gateways))
+
+    def list_entries(
+        self,
+        prefix: Key = b"",
+        *,
+        start: Key | None = None,
+        end: Key | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        one_version: bool = True,
+        at: int | None = None,
+        keys_only: bool = False,
+    ) -> Iterator[Entry]:
+        """Like `list`, but yields each key with its fields. With `keys_only`, the values are not transferred."""
+        return self._entries(Listing(prefix, start, end, limit, reverse, one_version, at, keys_only))
+
+    def _entries(self, listing: Listing) -> Iterator[Entry]:
+        while not listing.done:
+            yield from block(listing.next_entries(self._gateways))
 
     def put(
         self,

@@ -3,12 +3,17 @@
 from typing import Final
 from urllib.parse import quote
 
+from plinth._core.entries import parse_entry
 from plinth._core.gateways import Gateways
 from plinth._encoding import Json, Key, from_json, key_bytes, prefix_range, range_query
-from plinth._results import Item
+from plinth._results import Entry, Item
 from plinth.errors import AbortedError
 
 PAGE_KEYS: Final = 1000
+
+
+def parse_items(items: list[Json]) -> list[Item]:
+    return [(from_json(item["key"]), from_json(item["value"])) for item in items]
 
 
 class Listing:
@@ -23,6 +28,7 @@ class Listing:
         reverse: bool = False,
         one_version: bool = True,
         at: int | None = None,
+        keys_only: bool = False,
     ) -> None:
         lowest, highest = prefix_range(prefix)
         self._start = lowest if start is None else max(lowest, key_bytes(start))
@@ -36,6 +42,7 @@ class Listing:
         self._reverse = reverse
         self._one_version = one_version or at is not None
         self._at = "" if at is None else f"&at={int(at)}"
+        self._form = "&keys_only=true" if keys_only else ""
         self._cursor: str | None = None
         self.version = 0
         """The read version of the latest page."""
@@ -44,12 +51,26 @@ class Listing:
         """Returns the path of the next page, relative to the API's root or to a transaction."""
         limit = PAGE_KEYS if self._remaining is None else min(self._remaining, PAGE_KEYS)
         if self._cursor:
-            return f"/keys?cursor={quote(self._cursor, safe='')}&limit={limit}"
+            return f"/keys?cursor={quote(self._cursor, safe='')}&limit={limit}{self._form}"
         order = str(self._reverse).lower()
-        return f"/keys?{range_query(self._start, self._end)}&limit={limit}&reverse={order}{self._at}"
+        return f"/keys?{range_query(self._start, self._end)}&limit={limit}&reverse={order}{self._at}{self._form}"
+
+    async def count(self, gateways: Gateways) -> int:
+        """Returns the number of keys from the position on."""
+        if self.done:
+            return 0
+        path = f"/v1/keys?{range_query(self._start, self._end)}&count=true{self._at}"
+        return int((await gateways.request("GET", path)).json()["count"])
 
     async def next_page(self, gateways: Gateways) -> list[Item]:
         """Reads the next page outside a transaction."""
+        return parse_items(await self._next(gateways))
+
+    async def next_entries(self, gateways: Gateways) -> list[Entry]:
+        """Reads the next page outside a transaction, with the keys' fields."""
+        return [parse_entry(item) for item in await self._next(gateways)]
+
+    async def _next(self, gateways: Gateways) -> list[Json]:
         pinned = self._cursor is not None
         try:
             return self.advance((await gateways.request("GET", "/v1" + self.path(), pinned=pinned)).json())
@@ -60,13 +81,13 @@ class Listing:
             self._cursor = None
             return []
 
-    def advance(self, page: Json) -> list[Item]:
+    def advance(self, page: Json) -> list[Json]:
         """Moves past a page and returns its items."""
-        items = [(from_json(item["key"]), from_json(item["value"])) for item in page["items"]]
+        items: list[Json] = page["keys" if self._form else "items"]
         if items and self._reverse:
-            self._end = items[-1][0]
+            self._end = from_json(items[-1]["key"])
         elif items:
-            self._start = items[-1][0] + b"\0"
+            self._start = from_json(items[-1]["key"]) + b"\0"
         if self._remaining is not None:
             self._remaining -= len(items)
         self.version = int(page["version"])

@@ -4,10 +4,11 @@ from typing import Final, Literal
 
 import httpx
 
+from plinth._core.entries import parse_entry
 from plinth._core.gateways import Gateways
 from plinth._core.transaction import REQUEST_OPERATIONS, is_response_too_large, read_values, reads_body, run_transaction
 from plinth._encoding import Key, key_bytes, quote_base64
-from plinth._results import Values, Versioned
+from plinth._results import Entry, Values, Versioned
 from plinth.errors import RefusedError
 
 Consistency = Literal["strict", "snapshot", "stale"]
@@ -15,12 +16,14 @@ Consistency = Literal["strict", "snapshot", "stale"]
 _VERSION_DIGITS: Final = 20
 
 
-async def _read(gateways: Gateways, key: Key, consistency: Consistency, at: int | None) -> httpx.Response | None:
+async def _read(
+    gateways: Gateways, key: Key, consistency: Consistency, at: int | None, accept: str = "application/octet-stream"
+) -> httpx.Response | None:
     path = f"/v1/keys?key_b64={quote_base64(key_bytes(key))}&consistency={consistency}"
     if at is not None:
         path += f"&at={int(at)}"
     try:
-        return await gateways.request("GET", path, accept="application/octet-stream")
+        return await gateways.request("GET", path, accept=accept)
     except RefusedError as error:
         if error.code == "key_not_found":
             return None
@@ -30,6 +33,11 @@ async def _read(gateways: Gateways, key: Key, consistency: Consistency, at: int 
 async def get(gateways: Gateways, key: Key, consistency: Consistency = "strict", at: int | None = None) -> bytes | None:
     response = await _read(gateways, key, consistency, at)
     return None if response is None else response.content
+
+
+async def get_entry(gateways: Gateways, key: Key, consistency: Consistency, at: int | None) -> Entry | None:
+    response = await _read(gateways, key, consistency, at, accept="application/json")
+    return None if response is None else parse_entry(response.json())
 
 
 async def get_versioned(gateways: Gateways, key: Key) -> Versioned | None:

@@ -21,7 +21,7 @@ from typing import Any, Final, NoReturn, TypeVar
 
 from plinth._core.commits import commit
 from plinth._core.gateways import Backoff, Gateways
-from plinth._core.listing import Listing
+from plinth._core.listing import Listing, parse_items
 from plinth._encoding import Json, optional_bytes, to_json
 from plinth._results import Item, Values
 from plinth._writes import Writes
@@ -31,8 +31,8 @@ T = TypeVar("T")
 
 # The gateway's limit on reads and mutations in one request.
 REQUEST_OPERATIONS: Final = 10_000
-# This many values of the maximum size fit in one response.
-LARGE_VALUES: Final = 160
+# The keys in a request after a response was too large: 160 values of 100,000 bytes fit, or 10 of the maximum size.
+_SMALLER_REQUESTS: Final = (160, 10)
 _RETRYABLE: Final = (AbortedError, UnavailableError)
 
 
@@ -98,7 +98,7 @@ class Attempt:
         async with self._turn():
             await self._begin()
             await self._flush()
-            return listing.advance(await self._request("GET", listing.path()))
+            return parse_items(listing.advance(await self._request("GET", listing.path())))
 
     async def commit(self) -> None:
         self._check_process()
@@ -185,14 +185,14 @@ class Attempt:
 
     async def _fetch(self, keys: list[bytes]) -> Values:
         values: Values = []
-        size = REQUEST_OPERATIONS
+        size, smaller = REQUEST_OPERATIONS, list(_SMALLER_REQUESTS)
         while chunk := keys[len(values) : len(values) + size]:
             try:
                 values += read_values(await self._request("POST", "/operations", reads_body(chunk)))
             except RefusedError as error:
-                if size <= LARGE_VALUES or not is_response_too_large(error):
+                if not smaller or not is_response_too_large(error):
                     raise
-                size = LARGE_VALUES
+                size = smaller.pop(0)
         return values
 
 

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from types import EllipsisType
 from typing import Final, Generic, TypeVar
 
+from plinth._core.entries import parse_fields
 from plinth._core.gateways import FIRST_PAUSE, Backoff, Gateways
 from plinth._encoding import Json, Key, from_json, key_bytes, optional_bytes, prefix_range, quote_key, range_query
 from plinth._io.base import Reply, Request, Stream
@@ -205,4 +206,6 @@ def parse_changes(event: Json, start: bytes, end: bytes) -> Iterator[Change]:
     """Yields an event's changes. Range deletions are clipped, since they may extend beyond the watched range."""
     for change in event["changes"]:
         key, to = max(from_json(change["key"]), start), optional_bytes(change, "to")
-        yield Change(int(change["version"]), key, optional_bytes(change), None if to is None else min(to, end))
+        parsed = Change(int(change["version"]), key, optional_bytes(change), None if to is None else min(to, end))
+        parsed.fields = parse_fields(change)
+        yield parsed
