@@ -9,8 +9,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, ensure};
+use plinth_api::gateway::{KeyFields, KeyPage};
 use plinth_system_config::SystemConfig;
-use plinth_types::ServiceRef;
+use plinth_types::{LARGE_VALUE_LIMIT, ServiceRef};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -38,6 +39,9 @@ pub struct Expected {
     /// Keys with their entity tags. A hash of the value, as before level 7, is the same in every release, too.
     #[serde(default)]
     pub tags: BTreeMap<String, String>,
+    /// Keys with their fields, from level 13 on.
+    #[serde(default)]
+    pub fields: BTreeMap<String, KeyFields>,
 }
 
 /// The archive that a release of this format level has left.
@@ -134,6 +138,7 @@ pub fn make(archive: &Path) -> anyhow::Result<()> {
         stores: cluster.stores()?,
         values,
         tags,
+        fields: fields(&cluster)?,
     };
     cluster.kill_all()?;
     without_output(&directory)?;
@@ -142,6 +147,13 @@ pub fn make(archive: &Path) -> anyhow::Result<()> {
     let owner = ["--owner=0", "--group=0", "--numeric-owner", "--sort=name"];
     // Most of a journal's segment is not written yet.
     tar(&[&owner[..], &["--sparse", "-czf", archive, CLUSTER, EXPECTED]].concat(), work.path())
+}
+
+/// Returns the fields of the keys that have other than the default ones.
+fn fields(cluster: &Cluster) -> anyhow::Result<BTreeMap<String, KeyFields>> {
+    let keys = cluster.get_json::<KeyPage>("/v1/keys?keys_only=true")?.keys.into_iter();
+    let keys = keys.filter(|it| it.fields.change_count > Some(1) || it.fields.lease_hash.is_some());
+    Ok(keys.map(|it| (it.key.to_string(), it.fields)).collect())
 }
 
 fn add_users_and_issuer(cluster: &Cluster) -> anyhow::Result<()> {
@@ -189,6 +201,7 @@ fn write(
     }
     put("overwritten".to_owned(), format!("in round {round}"))?;
     put(format!("large-{round}"), format!("{round}").repeat(20_000))?;
+    put("largest".to_owned(), format!("{round}").repeat(LARGE_VALUE_LIMIT))?;
     let removed = format!("removed-{round}");
     put(removed.clone(), "for a moment".to_owned())?;
     cluster.delete(gateway, &removed)?;

@@ -2,6 +2,7 @@
 
 mod damage;
 mod disaster;
+mod fields;
 mod prefixes;
 mod settings;
 mod stops;

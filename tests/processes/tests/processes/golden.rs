@@ -34,6 +34,10 @@ fn is_complete(cluster: &Cluster, expected: &Expected) -> Outcome {
         let found = golden::tag(cluster, key)?;
         ensure!(found == *tag, "{key}: the ETag is {found}, and was {tag}");
     }
+    for (key, fields) in &expected.fields {
+        let found = crate::fields::fields(cluster, key)?;
+        ensure!(found == *fields, "{key} has {found:?}, and had {fields:?}");
+    }
     Ok(())
 }
 

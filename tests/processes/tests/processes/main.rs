@@ -19,6 +19,7 @@ mod endings;
 mod examples;
 mod export;
 mod failures;
+mod fields;
 mod golden;
 mod histories;
 mod interactive;
