@@ -149,6 +149,7 @@ impl<'a> Listing<'a> {
         }
     }
 
+    #[cfg(any(feature = "editor", test))]
     pub(crate) fn keys_only(self) -> Self {
         Listing { keys_only: true, ..self }
     }
