@@ -255,10 +255,13 @@ fn new_cluster(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cli::{Cli, Command};
+    use clap::Parser as _;
     use std::os::unix::fs::PermissionsExt as _;
 
     fn prepare_in(path: &Path, nodes: Option<u32>) -> anyhow::Result<Prepared> {
-        prepare(path, nodes, None, None, None, &Runtime::real())
+        let Command::Dev(args) = Cli::parse_from(["plinth", "dev"]).command else { unreachable!() };
+        prepare(path, &StartArgs { nodes, ..args.start }, None, None, &Runtime::real())
     }
 
     #[test]
