@@ -23,6 +23,8 @@ use plinth_types::{ClusterId, NodeId, ServiceKind, ServiceName, ServiceRef};
 pub(crate) const COORDINATOR_PORT: u16 = 4500;
 /// Where the gateways listen, each on its node.
 const GATEWAY_PORT: u16 = 4000;
+/// The port at which each gateway serves etcd's API.
+pub(crate) const ETCD_PORT: u16 = 2379;
 /// Where a node keeps its data.
 pub(crate) const DATA: &str = "/data";
 /// The time after which a node's init starts a foreman again that has ended.
@@ -197,7 +199,7 @@ impl Cluster {
                     state_reads: StateReads::Anyone,
                     bind: format!("{id}:0"),
                     binds: binds.clone(),
-                    etcd_binds: BTreeMap::new(),
+                    etcd_binds: [(id.clone(), format!("{id}:{ETCD_PORT}"))].into(),
                     running: running.clone(),
                 };
                 run_node(cluster, id.clone())

@@ -25,7 +25,7 @@ use crate::user::{Fate, Gateway};
 use crate::workloads::{self, LAYOUT, Workloads};
 
 /// How long a healed cluster may take to accept commits, and then to be whole.
-const CONVERGENCE: Duration = Duration::from_secs(60);
+pub(crate) const CONVERGENCE: Duration = Duration::from_secs(60);
 /// Between two attempts.
 const PAUSE: Duration = Duration::from_millis(300);
 /// How long one question may take.

@@ -1,7 +1,7 @@
 //! The rare paths that a campaign has to take. What it never takes, it has not tested.
 
 /// Every mark that is expected to be passed in some seed of a long campaign.
-pub const ALL: [&str; 107] = [
+pub const ALL: [&str; 113] = [
     "backup.expired",
     "backup.half_restore_undone",
     "backup.interrupted",
@@ -79,11 +79,17 @@ pub const ALL: [&str; 107] = [
     "director.teams.join",
     "director.teams.leave",
     "director.teams.orders",
+    "gateway.etcd_contended",
     "gateway.outcome_given_again",
     "log.answers.damaged",
     "log.answers.disk_full",
     "log.answers.superseded",
     "model.commit",
+    "model.etcd_commit",
+    "model.etcd_event",
+    "model.etcd_failed_compare",
+    "model.etcd_progress",
+    "model.etcd_unknown_commit",
     "model.event",
     "model.failed_condition",
     "model.history_gone",

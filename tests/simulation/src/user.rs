@@ -66,6 +66,13 @@ impl Gateway {
         &self.address
     }
 
+    /// Returns the same gateway at another of its ports.
+    #[must_use]
+    pub fn at_port(&self, port: u16) -> Gateway {
+        let host = self.address.rsplit_once(':').map_or(&*self.address, |(host, _)| host);
+        Gateway { transport: self.transport.clone(), address: format!("{host}:{port}") }
+    }
+
     /// The value of a key and the version it was read at.
     ///
     /// # Errors

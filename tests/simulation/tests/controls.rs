@@ -206,6 +206,15 @@ controls! {
             "client.conflict_for_unknown" by ["refused is not there", "replay", "lists"];
         a_client_whose_marks_are_not_read: "client.mark_not_read" by ["replay", "lists: duplicate"];
     }
+    etcd {
+        a_gateway_whose_compares_have_no_conflict_range:
+            "gateway.etcd_compare_without_conflict" by ["etcd: compare", "etcd: response"];
+        a_gateway_whose_progress_overtakes_events: "gateway.etcd_progress_ahead" by ["etcd: progress"];
+        a_gateway_that_splits_a_revision: "gateway.etcd_split_revision" by ["etcd: watch"];
+    }
+    etcd_lost_responses {
+        a_client_that_repeats_a_txn_of_unknown_outcome: "client.conflict_for_unknown" by ["etcd: outcome"];
+    }
     killed_gateways {
         a_client_whose_ids_are_not_read: "client.id_not_read" by ["each id once", "replay"];
     }

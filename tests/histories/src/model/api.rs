@@ -85,7 +85,7 @@ pub(super) fn all_keys() -> KeyRange {
 
 impl Model {
     /// Sends a request to any gateway.
-    async fn send<T: DeserializeOwned>(
+    pub(super) async fn send<T: DeserializeOwned>(
         &self,
         (head, body): (Builder, Bytes),
         expected: &[ErrorCode],

@@ -15,10 +15,12 @@
 //! | `log` | those records |
 //! | `state` | the model: keys and leases at every version |
 //! | `check` | the comparison of the log with the model |
+//! | `etcd` | clients of etcd's API, with keys and a model of their own |
 
 mod api;
 mod check;
 mod clients;
+mod etcd;
 mod log;
 mod state;
 #[cfg(test)]
@@ -30,6 +32,7 @@ use std::time::Duration;
 
 use plinth_types::Version;
 
+pub use self::etcd::EtcdModel;
 use self::log::Log;
 use crate::Anomaly;
 use crate::users::World;

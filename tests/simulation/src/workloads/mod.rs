@@ -4,6 +4,7 @@
 mod check;
 mod config;
 mod counters;
+mod etcd;
 mod members;
 mod nodes;
 mod parameters;
@@ -54,6 +55,8 @@ const WATCHES: &str = "watches";
 const SELECTORS: &str = "selectors";
 /// The clients of the model of the public API, which every seed has.
 pub(crate) const MODEL: &str = "model";
+/// The clients of etcd's API, which half of the seeds have.
+const ETCD: &str = "etcd";
 
 /// What the users of a seed do.
 #[derive(Clone, Debug, Default)]
@@ -63,6 +66,8 @@ pub struct Workloads {
     other: Option<&'static str>,
     /// How many sets of the model's clients run.
     models: usize,
+    /// Whether clients use etcd's API.
+    etcd: bool,
     /// Whether replica checks run at full speed.
     checks: bool,
     /// Whether the model's clients use leases.
@@ -112,6 +117,7 @@ impl Workloads {
             transactions,
             other,
             models: 1,
+            etcd: random.next_u64().is_multiple_of(2),
             checks: true,
             leases,
             changes,
@@ -129,6 +135,7 @@ impl Workloads {
             let among = |all: &[&'static str]| all.iter().copied().find(|known| *known == name);
             match name {
                 MODEL => workloads.models += 1,
+                ETCD => workloads.etcd = true,
                 CHECK => workloads.checks = true,
                 LEASES => workloads.leases = true,
                 MEMBERS => workloads.joins = true,
@@ -169,7 +176,7 @@ impl Workloads {
     pub fn names(&self) -> impl Iterator<Item = &'static str> {
         let changes = self.changes.then_some(PARAMETERS);
         let both = self.singles.iter().chain(&self.transactions).chain(&self.other).copied();
-        let both = both.chain((self.models > 0).then_some(MODEL));
+        let both = both.chain((self.models > 0).then_some(MODEL)).chain(self.etcd.then_some(ETCD));
         let orders = [
             self.drains.then_some(DRAINING),
             self.joins.then_some(MEMBERS),
@@ -218,6 +225,9 @@ impl Workloads {
             }
         }
         tasks.extend((0..self.models).flat_map(|_| model.clients()).map(|task| (MODEL, task)));
+        if self.etcd {
+            tasks.push((ETCD, etcd::run(scene.clone(), model.clone()).boxed()));
+        }
         if self.changes {
             tasks.push((PARAMETERS, parameters::run(scene.clone()).boxed()));
         }

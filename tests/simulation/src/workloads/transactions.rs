@@ -25,6 +25,11 @@ pub(super) fn model(scene: &Scene, leases: bool, has_fields: bool) -> Model {
     Model::new(Arc::new(Gateways(scene.clone())), options)
 }
 
+/// Returns the world that sends requests to the scene's gateways.
+pub(super) fn world(scene: Scene) -> Arc<dyn World> {
+    Arc::new(Gateways(scene))
+}
+
 /// A user of the scene's gateways.
 pub(crate) fn user(scene: &Scene) -> User {
     User::new(Arc::new(Gateways(scene.clone())), scene.journal.clone(), "users")

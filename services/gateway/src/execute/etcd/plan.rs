@@ -153,7 +153,7 @@ impl<'a, 'r> Plan<'a, 'r> {
         let ranges: Vec<KeyRange> =
             compares.iter().map(|it| etcd_key_range(&it.key, &it.range_end)).collect();
         // The conflict ranges also keep the prefetched rows valid at V − 1.
-        if !self.scoped.engine.context.runtime().fault("etcd.compare_without_conflict") {
+        if !self.scoped.engine.context.runtime().fault("gateway.etcd_compare_without_conflict") {
             ranges.iter().try_for_each(|range| self.transaction.add_read_conflict(range))?;
         }
         self.reader

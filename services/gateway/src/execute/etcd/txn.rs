@@ -102,7 +102,7 @@ impl Scoped<'_> {
                 result => return result,
             }
             if conflicts >= CONTENDED && turn.is_none() {
-                self.engine.context.runtime().mark("etcd.contended");
+                self.engine.context.runtime().mark("gateway.etcd_contended");
                 let taken = Box::pin(timeout_at(deadline, turns.take(&footprint.guards))).await;
                 turn = Some(taken.map_err(|_| Status::TIMEOUT)?);
             }
