@@ -8,6 +8,7 @@ use plinth_etcd::{
 };
 
 use super::kv::complete;
+use super::watch::patience::patiently;
 use super::{Call, Effect, Error, Requests, Responses};
 
 /// The most renewals in one commit. A client renews all its leases on one stream, and one commit for each would let
@@ -57,8 +58,10 @@ pub(super) async fn keep_alive(
     Ok(Box::pin(async_stream::try_stream! {
         while let Some(batch) = batches.next().await {
             let ids: Vec<i64> = batch.into_iter().map(|request| Ok(request?.id)).collect::<Result<_, Error>>()?;
-            // The admission ends before the responses are sent, since the client may be slow to read them.
-            let responses = call.admit(Effect::Write).await?.etcd_lease_keep_alive(&ids).await?;
+            // Not all clients reopen a stream that has failed, so a recovery must not end it. The admission ends before
+            // the responses are sent, since the client may be slow to read them.
+            let renew = || async { call.admit(Effect::Write).await?.etcd_lease_keep_alive(&ids).await };
+            let responses = patiently(renew).await?;
             for response in responses {
                 yield LeaseKeepAliveResponse { header: complete(&call, response.header), ..response };
             }
