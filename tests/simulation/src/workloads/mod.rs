@@ -66,8 +66,8 @@ pub struct Workloads {
     other: Option<&'static str>,
     /// How many sets of the model's clients run.
     models: usize,
-    /// Whether clients use etcd's API.
-    etcd: bool,
+    /// How many sets of etcd clients run.
+    etcd: usize,
     /// Whether replica checks run at full speed.
     checks: bool,
     /// Whether the model's clients use leases.
@@ -117,7 +117,7 @@ impl Workloads {
             transactions,
             other,
             models: 1,
-            etcd: random.next_u64().is_multiple_of(2),
+            etcd: usize::from(random.next_u64().is_multiple_of(2)),
             checks: true,
             leases,
             changes,
@@ -127,7 +127,7 @@ impl Workloads {
         }
     }
 
-    /// Returns the workloads with these names. Repeating `registers`, `reads`, `writes`, `model` or a workload of transactions
+    /// Returns the workloads with these names. Repeating `registers`, `reads`, `writes`, `model`, `etcd` or a workload of transactions
     /// other than `lists` adds users.
     pub(crate) fn named(names: &[&str]) -> anyhow::Result<Workloads> {
         let mut workloads = Workloads::default();
@@ -135,7 +135,7 @@ impl Workloads {
             let among = |all: &[&'static str]| all.iter().copied().find(|known| *known == name);
             match name {
                 MODEL => workloads.models += 1,
-                ETCD => workloads.etcd = true,
+                ETCD => workloads.etcd += 1,
                 CHECK => workloads.checks = true,
                 LEASES => workloads.leases = true,
                 MEMBERS => workloads.joins = true,
@@ -176,7 +176,8 @@ impl Workloads {
     pub fn names(&self) -> impl Iterator<Item = &'static str> {
         let changes = self.changes.then_some(PARAMETERS);
         let both = self.singles.iter().chain(&self.transactions).chain(&self.other).copied();
-        let both = both.chain((self.models > 0).then_some(MODEL)).chain(self.etcd.then_some(ETCD));
+        let both =
+            both.chain((self.models > 0).then_some(MODEL)).chain((self.etcd > 0).then_some(ETCD));
         let orders = [
             self.drains.then_some(DRAINING),
             self.joins.then_some(MEMBERS),
@@ -225,8 +226,8 @@ impl Workloads {
             }
         }
         tasks.extend((0..self.models).flat_map(|_| model.clients()).map(|task| (MODEL, task)));
-        if self.etcd {
-            tasks.push((ETCD, etcd::run(scene.clone(), model.clone()).boxed()));
+        if self.etcd > 0 {
+            tasks.push((ETCD, etcd::run(scene.clone(), model.clone(), self.etcd).boxed()));
         }
         if self.changes {
             tasks.push((PARAMETERS, parameters::run(scene.clone()).boxed()));

@@ -90,7 +90,7 @@ impl EtcdModel {
             if let Some(listing) = self.range(all_keys()).await {
                 if self.model.options.leases && !self.record().has_lease {
                     let is_granted = self.grant(LEASE, LEASE_TTL).await;
-                    self.record().has_lease = is_granted;
+                    self.record().has_lease |= is_granted;
                 }
                 let (hot, lease) =
                     (self.below(KEY_COUNT), if self.record().has_lease { LEASE } else { 0 });
