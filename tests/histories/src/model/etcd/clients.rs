@@ -41,6 +41,7 @@ impl EtcdModel {
     pub fn clients(&self) -> Vec<BoxFuture<'static, ()>> {
         vec![
             self.clone().writer().boxed(),
+            self.clone().writer().boxed(),
             self.clone().pager().boxed(),
             self.clone().follower().boxed(),
         ]
