@@ -66,6 +66,12 @@ impl Client {
         client
     }
 
+    /// Returns a client of the gateways' etcd ports.
+    pub(crate) fn etcd(&self) -> Client {
+        let gateways = self.gateways.iter().map(|address| address.replace(":4000", ":2379"));
+        Client { gateways: gateways.collect(), ..self.clone() }
+    }
+
     /// Returns a client that asks for event streams and reads each for so long.
     pub(crate) fn listening(&self, body_time: Duration) -> Client {
         Client { body_time, ..self.with("accept", "text/event-stream") }

@@ -186,6 +186,50 @@ fn only_the_watches_of_a_lost_shard_stop_and_they_report_it() {
     });
 }
 
+/// Opens an etcd stream that watches keys, given in base64. Returns the keys of its events and any other messages but
+/// `created`.
+async fn etcd_watch(client: &Client, keys: &[&str], seconds: u32) -> Vec<String> {
+    let requests =
+        keys.iter().map(|key| json!({"create_request": {"key": key}}).to_string() + "\n");
+    let request = format!("POST /v3/watch {}", requests.collect::<String>());
+    let reply = client.etcd().listening(seconds * SECOND).send(&request).await;
+    assert_eq!(reply.status, 200, "{reply:?}");
+    let messages = reply.body.lines().filter_map(|line| {
+        let message: serde_json::Value = serde_json::from_str(line).expect("JSON");
+        let key = message["result"]["events"][0]["kv"]["key"].as_str();
+        (message["result"]["created"] != true).then(|| key.unwrap_or(line).to_owned())
+    });
+    messages.collect()
+}
+
+#[test]
+fn an_etcd_stream_outlasts_a_lost_shard_unless_it_watches_nothing_else() {
+    with_shards(3, async |cluster| {
+        let (client, a, m) = (&cluster.bed.anonymous, "YQ==", "bQ==");
+        let outage = async {
+            sleep(2 * SECOND).await;
+            cluster.lose().await;
+            client.send("PUT /v1/keys/m waited").await.json();
+            sleep(5 * SECOND).await;
+            // The lost watches outnumber those of one stream that may catch up at a time.
+            let keys = [m, m, m, m, m, m, a];
+            let write = async {
+                sleep(SECOND).await;
+                client.send("PUT /v1/keys/a v").await.json();
+            };
+            let (late, ()) = tokio::join!(etcd_watch(client, &keys, 2), write);
+            assert_eq!(late, [a]);
+            sleep(15 * SECOND).await;
+            cluster.bring_back().await;
+        };
+        let keys = [m, a];
+        let (mixed, lost, ()) =
+            tokio::join!(etcd_watch(client, &keys, 60), etcd_watch(client, &keys[..1], 60), outage);
+        assert_eq!(mixed, [a, m]);
+        assert!(matches!(&lost[..], [end] if end.contains("use another gateway")), "{lost:?}");
+    });
+}
+
 #[test]
 fn leases_of_other_shards_expire_while_a_shard_is_lost() {
     with_shards(2, async |cluster| {
