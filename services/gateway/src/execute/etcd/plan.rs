@@ -103,6 +103,8 @@ impl<'a, 'r> Plan<'a, 'r> {
         }
         plan.steps = steps;
         plan.buffer_writes()?;
+        // The commit may take long, and other requests may be waiting for memory.
+        plan.reader.release_surplus();
         Ok(plan)
     }
 

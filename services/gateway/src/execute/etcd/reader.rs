@@ -73,8 +73,13 @@ impl<'a> Reader<'a> {
 
     /// Returns the reservation for the results.
     pub(super) fn finish(mut self) -> Reservation {
-        self.memory.shrink_to(self.kept);
+        self.release_surplus();
         self.memory
+    }
+
+    /// Returns the memory that was reserved for reads and that their results do not need.
+    pub(super) fn release_surplus(&mut self) {
+        self.memory.shrink_to(self.kept);
     }
 
     /// Counts memory that the response takes.

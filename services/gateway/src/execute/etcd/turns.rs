@@ -29,7 +29,7 @@ impl Turns {
     }
 
     /// Waits for a turn on `keys`. They must be ascending, so that two transactions cannot wait for each other.
-    pub(super) async fn take(&self, keys: impl IntoIterator<Item = &Key>) -> Turn<'_> {
+    pub(super) async fn take(&self, keys: Vec<&Key>) -> Turn<'_> {
         let mut turn = Turn { turns: self, keys: Vec::new(), guards: Vec::new() };
         for key in keys {
             debug_assert!(turn.keys.last().is_none_or(|last| last < key), "keys out of order");
@@ -86,9 +86,12 @@ mod tests {
     #[test]
     fn a_turn_holds_up_only_its_keys_and_leaves_nothing_behind() {
         let (turns, keys) = (Turns::default(), [Key::from("a"), Key::from("b")]);
-        let first = turns.take(&keys[1..]).now_or_never().unwrap();
+        let first = turns.take(vec![&keys[1]]).now_or_never().unwrap();
         assert!(turns.ahead_of(keys[..1].iter()).is_none());
-        assert!(turns.take(&keys).now_or_never().is_none(), "this one is cancelled while it waits");
+        assert!(
+            turns.take(keys.iter().collect()).now_or_never().is_none(),
+            "this one is cancelled while it waits"
+        );
         let mut writer = pin!(turns.ahead_of(keys.iter()).unwrap());
         assert!(writer.as_mut().now_or_never().is_none());
         drop(first);

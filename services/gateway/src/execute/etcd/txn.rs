@@ -11,6 +11,7 @@ use plinth_etcd::{
 };
 use plinth_service::Failure;
 use plinth_system_config::Permission;
+use plinth_types::{Key, KeyRange};
 use tokio::time::{Instant, timeout_at};
 
 use super::plan::Plan;
@@ -103,7 +104,12 @@ impl Scoped<'_> {
             }
             if conflicts >= CONTENDED && turn.is_none() {
                 self.engine.context.runtime().mark("gateway.etcd_contended");
-                let taken = Box::pin(timeout_at(deadline, turns.take(&footprint.guards))).await;
+                // A caller must not be able to delay the writers of keys that it may only read.
+                let is_writable = |key: &&Key| {
+                    self.principal.may(Permission::Write, &KeyRange::single(key)).is_ok()
+                };
+                let keys: Vec<&Key> = footprint.guards.iter().filter(is_writable).collect();
+                let taken = Box::pin(timeout_at(deadline, turns.take(keys))).await;
                 turn = Some(taken.map_err(|_| Status::TIMEOUT)?);
             }
         }
