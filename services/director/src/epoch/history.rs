@@ -72,8 +72,8 @@ pub(crate) fn premature_merges(
     premature
 }
 
-/// Returns the members whose history is long enough, or the longest of their team. A member that has not reported is
-/// included: a dead storage must not hold up a merge.
+/// Returns the members whose history is long enough, or the longest among those that have reported. Returns all members
+/// if none has.
 fn members_with_history(
     recorded: &Recorded,
     statuses: &BTreeMap<StoreId, Status>,
@@ -86,7 +86,7 @@ fn members_with_history(
     let now = members.iter().flat_map(tags).map(|it| it.version).max().unwrap_or_default();
     let oldest = members.iter().filter_map(floor).min();
     members.retain(|store| {
-        floor(store).is_none_or(|own| Some(own) == oldest || is_long_enough(recorded, own, now))
+        floor(store) == oldest || floor(store).is_some_and(|own| is_long_enough(recorded, own, now))
     });
     members
 }
