@@ -14,7 +14,8 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::copy::Want;
-use crate::query::{Found, Query};
+use crate::delivery::Delivery;
+use crate::query::Query;
 use crate::refusal::Refusal;
 
 /// The driver's mailbox.
@@ -22,12 +23,12 @@ pub(crate) type Handle = Mailbox<Command>;
 
 pub(crate) enum Command {
     Assign(Assignment, Reply<Nothing>),
-    Read(Query, Reply<Found>),
+    Read(Query, Reply<Delivery>),
     /// Compares a key's committed value with the one that a watcher has seen. Does not wait.
     Compare(RowWatchRequest, Reply<RowWatchAnswer>),
     /// Responds when the key is worth comparing again.
     AwaitKey(KeyWait, Reply<()>),
-    Past(RangeRowsRequest, Reply<Found>),
+    Past(RangeRowsRequest, Reply<Delivery>),
     Changes(ChangesRequest, Reply<RowChanges>),
     ShardConfig(ShardConfigQuery, Reply<ShardConfig>),
     Keep(Box<KeepRequest>, Reply<Nothing>),

@@ -63,6 +63,7 @@ mod config;
 mod conversion;
 pub mod copy;
 pub mod copy_pages;
+mod delivery;
 mod driver;
 mod env;
 mod feed;

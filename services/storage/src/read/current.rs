@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use crate::background::InFlight;
 use crate::command::{refuse, respond};
+use crate::delivery::Delivery;
 use crate::env::Env;
 use crate::prefetch::{Prefetched, View};
 use crate::query::{self, Found, Query};
@@ -36,7 +37,7 @@ pub(crate) struct Reader {
 
 struct Read {
     query: Query,
-    reply: Reply<Found>,
+    reply: Reply<Delivery>,
     /// The end of the wait for the version.
     deadline: Instant,
 }
@@ -62,7 +63,7 @@ impl Reader {
         self.waiters.deadline()
     }
 
-    pub(crate) fn read(&mut self, shards: &mut Shards, query: Query, reply: Reply<Found>) {
+    pub(crate) fn read(&mut self, shards: &mut Shards, query: Query, reply: Reply<Delivery>) {
         let (now, wait) = (Instant::now(), self.env.limits.read_wait);
         let deadline = now + if query.is_patient { wait } else { wait.min(BATCH_WAIT) };
         record_demand(shards, &query, now);
@@ -135,7 +136,7 @@ impl Reader {
             result = Err(Refusal::Waiting(self.waiters.len()));
         }
         env.meters.count_read(result.is_ok());
-        respond(read.reply, result);
+        respond(read.reply, result.map(|found| Delivery::new(found, env.context.scope())));
     }
 
     /// Compares a key's committed value with the one that a watcher has seen.

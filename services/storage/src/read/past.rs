@@ -9,6 +9,7 @@ use plinth_types::{KeyRow, Version};
 
 use crate::background::InFlight;
 use crate::command::{refuse, respond};
+use crate::delivery::Delivery;
 use crate::env::Env;
 use crate::history::reader::ArchiveRead;
 use crate::page::RangePage;
@@ -24,7 +25,7 @@ pub(crate) struct PastReader {
 /// A read of the archive that has finished.
 pub(crate) struct ArchivedRows {
     request: RangeRowsRequest,
-    reply: Reply<Found>,
+    reply: Reply<Delivery>,
     /// The segments that the read consulted.
     plan: ArchiveRead,
     result: Result<RangeRows, StoreError>,
@@ -39,7 +40,7 @@ impl PastReader {
         &mut self,
         shards: &Shards,
         request: RangeRowsRequest,
-        reply: Reply<Found>,
+        reply: Reply<Delivery>,
     ) {
         if self.reads.len() >= self.env.limits.waiting / 2 {
             return refuse(reply, Refusal::Waiting(self.reads.len()));
@@ -72,10 +73,11 @@ impl PastReader {
     }
 
     /// Reserves memory for the response.
-    fn admit(&self, version: Version, part: RangeRows) -> Result<Found, Refusal> {
+    fn admit(&self, version: Version, part: RangeRows) -> Result<Delivery, Refusal> {
         let bytes = part.rows.iter().map(KeyRow::size).sum();
         let memory = self.env.fetcher.try_reserve(bytes).ok_or(Refusal::NoMemory)?;
-        Ok(Found { version, rows: Vec::new(), ranges: vec![part], bytes, memory })
+        let found = Found { version, rows: Vec::new(), ranges: vec![part], bytes, memory };
+        Ok(Delivery::new(found, self.env.context.scope()))
     }
 }
 

@@ -5,7 +5,8 @@ use plinth_api::storage::RangeRead;
 use plinth_service::Failure;
 use plinth_types::{KeyRange, KeyRow, Row, Value};
 
-use crate::command::{Command, Handle};
+use super::rows;
+use crate::command::Handle;
 use crate::query::Query;
 use crate::row;
 
@@ -31,7 +32,7 @@ pub(super) async fn checksum(
         let read =
             RangeRead { range, limit: page_rows.min(limit - size.rows) as u32, reverse: false };
         let query = Query { ranges: vec![read], ..base.clone() };
-        let page = handle.ask(|reply| Command::Read(query, reply)).await?.into_range();
+        let page = rows::read(handle, query).await?.into_range();
         for KeyRow { key, row } in &page.rows {
             let Row { value, changed, .. } = row;
             crc = crc32c::crc32c_append(crc, &changed.unwrap_or_default().0.to_be_bytes());

@@ -12,7 +12,7 @@ use plinth_service::Failure;
 use plinth_types::{Key, KeyRow, Row, Value, Version};
 
 use super::rows;
-use crate::command::{Command, Handle};
+use crate::command::Handle;
 use crate::query::{Found, Query};
 use crate::refusal::Refusal;
 
@@ -54,7 +54,7 @@ pub(super) async fn read(handle: &Handle, request: ReadRequest) -> Result<ReadAn
     let ReadRequest { epoch, version, newest, keys, ranges } = request;
     let mut query = Query { newest, keys, ranges, ..Query::new(epoch, version) };
     let columns = Columns::extract(&mut query);
-    let Found { version, rows, ranges, .. } = handle.ask(|it| Command::Read(query, it)).await?;
+    let Found { version, rows, ranges, .. } = rows::read(handle, query).await?;
     let item = |KeyRow { key, row }| KeyValue { key, value: row.value };
     let ranges = ranges.into_iter().map(|part| RangeAnswer {
         items: part.rows.into_iter().map(item).collect(),

@@ -14,6 +14,14 @@ use crate::command::{Command, Handle};
 use crate::page::COUNTED_ROWS;
 use crate::query::{Found, Query};
 
+pub(super) async fn read(handle: &Handle, query: Query) -> Result<Found, Failure> {
+    Ok(handle.ask(|reply| Command::Read(query, reply)).await?.claim()?)
+}
+
+async fn read_past(handle: &Handle, request: RangeRowsRequest) -> Result<Found, Failure> {
+    Ok(handle.ask(|reply| Command::Past(request, reply)).await?.claim()?)
+}
+
 /// Reads keys for several readers. Each read succeeds or fails on its own.
 pub(super) async fn key_rows(
     handle: &Handle,
@@ -51,9 +59,7 @@ pub(super) async fn read_each(
     mut bytes: usize,
 ) -> Vec<Option<Result<Found, Failure>>> {
     let mut results: Vec<_> = queries.iter().map(|_| None).collect();
-    let ask = async |(index, query): (usize, Query)| {
-        (index, handle.ask(|reply| Command::Read(query, reply)).await)
-    };
+    let ask = async |(index, query): (usize, Query)| (index, read(handle, query).await);
     let mut running: FuturesUnordered<_> = queries.into_iter().enumerate().map(ask).collect();
     while bytes > 0
         && let Some((index, result)) = running.next().await
@@ -72,8 +78,8 @@ pub(super) async fn range_rows(
     handle: &Handle,
     request: RangeRowsRequest,
 ) -> Result<RangeRows, Failure> {
-    let recent = || handle.ask(|reply| Command::Read(Query::from(request.clone()), reply));
-    let archived = || handle.ask(|reply| Command::Past(request.clone(), reply));
+    let recent = || read(handle, Query::from(request.clone()));
+    let archived = || read_past(handle, request.clone());
     if !request.is_past {
         return recent().await.map(Found::into_range);
     }
@@ -97,7 +103,7 @@ pub(super) async fn size(handle: &Handle, request: SizeRequest) -> Result<Size, 
     let ranges = vec![RangeRead { range: request.range, limit: COUNTED_ROWS, reverse: false }];
     let content = RangeContent::Rows { value_limit: 0 };
     let query = Query { newest: true, ranges, content, ..Query::new(request.epoch, Version::ZERO) };
-    let part = handle.ask(|reply| Command::Read(query, reply)).await?.into_range();
+    let part = read(handle, query).await?.into_range();
     let bytes: usize = part.rows.iter().map(|it| it.key.0.len() + it.row.value_bytes()).sum();
     Ok(Size { keys: part.count, bytes: bytes as u64, next: part.rest.map(|rest| rest.from) })
 }
