@@ -34,9 +34,9 @@ use crate::window::Lookup;
 const THREADS: usize = 32;
 /// Further threads for reads that hold memory for their response, so that they free it soon.
 const RESERVED_THREADS: usize = 4;
-/// Once a request has fetched this many bytes, a [`Lookup::Header`] leaves out values above [`HEADER_VALUE_BYTES`].
+/// Once a request has fetched this many bytes, a [`Lookup::Prefix`] cuts values short, though not below [`KEPT_BYTES`].
 const HELD_BYTES: usize = 32 << 20;
-const HEADER_VALUE_BYTES: u32 = 256;
+const KEPT_BYTES: usize = 256;
 /// The work given to one thread at a time. Lookups in the page cache are far quicker than waking a thread, so many go
 /// together; slow ones each get a thread and overlap.
 const TASK_TIME: Duration = Duration::from_millis(1);
@@ -107,7 +107,7 @@ impl Prefetched {
     /// Whether a lookup would add nothing.
     fn has(&self, table: Table, lookup: &Lookup) -> bool {
         match lookup {
-            Lookup::Row(key) | Lookup::Header(key) => {
+            Lookup::Row(key) | Lookup::Prefix(key, _) => {
                 self.rows.contains_key(&(table, key.0.clone()))
             }
             Lookup::Memory { .. } => false,
@@ -136,13 +136,15 @@ impl Prefetched {
 
     /// Reads one lookup from the store, and returns the bytes kept. Blocks.
     fn read(&mut self, store: &dyn Store, table: Table, lookup: Lookup, is_full: bool) -> usize {
-        let is_stripped = is_full && matches!(lookup, Lookup::Header(_));
-        let strip = |stored| Ok(row::encode(&row::decode(stored)?.limited(HEADER_VALUE_BYTES)));
+        let prefix = match lookup {
+            Lookup::Prefix(_, bytes) if is_full => Some(bytes.max(KEPT_BYTES)),
+            _ => None,
+        };
         let bytes = match lookup {
-            Lookup::Row(key) | Lookup::Header(key) => {
+            Lookup::Row(key) | Lookup::Prefix(key, _) => {
                 let mut row = store.get(table, key.as_bytes());
-                if is_stripped {
-                    row = row.and_then(|row| row.map(strip).transpose());
+                if let Some(bytes) = prefix {
+                    row = row.and_then(|row| row.map(|row| row::truncate(row, bytes)).transpose());
                 }
                 let bytes = row.as_ref().ok().and_then(Option::as_ref).map(Bytes::len);
                 self.rows.insert((table, key.0), row);

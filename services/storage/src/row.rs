@@ -19,7 +19,7 @@ const CREATED: u8 = 2;
 const COUNT: u8 = 4;
 const LEASE: u8 = 8;
 const CREATED_UNKNOWN: u8 = 16;
-/// Four bytes with the length of a value that was left out. Only prefetched rows have this; it is never written.
+/// Four bytes with the number of bytes that were cut off the value. Only prefetched rows have this; it is never written.
 const OMITTED: u8 = 128;
 
 fn header_bytes(flags: u8) -> usize {
@@ -74,6 +74,14 @@ pub fn decode(mut bytes: Bytes) -> Result<Row, StoreError> {
     let lease = has(LEASE).then(|| LeaseId(bytes.get_u128()));
     let omitted_bytes = if has(OMITTED) { bytes.get_u32() } else { 0 };
     Ok(Row { value: Value(bytes), changed, created, count, lease, omitted_bytes })
+}
+
+/// Cuts a stored row's value to at most `bytes`, and frees the rest.
+pub(crate) fn truncate(stored: Bytes, bytes: usize) -> Result<Bytes, StoreError> {
+    let mut row = decode(stored)?;
+    row.omitted_bytes = row.value.0.len().saturating_sub(bytes) as u32;
+    row.value.0.truncate(bytes);
+    Ok(encode(&row))
 }
 
 /// Returns the length of the value in a stored row.

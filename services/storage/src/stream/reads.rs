@@ -1,11 +1,11 @@
 //! Reads of one tag at a version, and the rows that reads and entries need from the disk.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use plinth_api::FenceError;
 use plinth_api::log::{Entry, Generation};
 use plinth_store::Reader;
-use plinth_types::{Epoch, Key, KeyRange, Mutation, Row, Version};
+use plinth_types::{AtomicOp, Epoch, Key, KeyRange, Mutation, Row, Tag, VALUE_LIMIT, Version};
 
 use super::{Stream, transactions};
 use crate::mutations::applied;
@@ -44,20 +44,23 @@ impl Stream {
                 mutations.extend(applied(version, own, &self.scope(version), &mut rows));
             }
         }
-        let operands = mutations.iter().filter_map(|mutation| match mutation {
-            Mutation::Atomic { key, .. } => Some(key.clone()),
-            _ => None,
-        });
-        let operands: BTreeSet<Key> = operands.collect();
-        if row_fields && rows.leases {
-            mutations.extend(operands.iter().map(|key| Mutation::Clear { key: key.lease_row() }));
+        // All mutations of a key share the fetched row. An atomic operation treats all values alike that are longer than
+        // its operand and begin with the same bytes, and an append all that are too long to append to.
+        let mut operands = BTreeMap::<Key, usize>::new();
+        for mutation in &mutations {
+            if let Mutation::Atomic { key, op, operand } = mutation {
+                let bytes =
+                    if *op == AtomicOp::AppendIfFits { VALUE_LIMIT } else { operand.0.len() };
+                let most = operands.entry(key.clone()).or_default();
+                *most = (*most).max(bytes + 1);
+            }
         }
-        // All mutations of a key share the fetched row, and an atomic operation needs its value.
-        let needs_header = |key: &Key| row_fields && !key.is_system() && !operands.contains(key);
-        mutations
-            .into_iter()
-            .filter_map(|it| self.window.lookup_to_apply(it, needs_header))
-            .collect()
+        if row_fields && rows.leases {
+            mutations.extend(operands.keys().map(|key| Mutation::Clear { key: key.lease_row() }));
+        }
+        let has_large_rows = row_fields && self.tag != Tag::SYSTEM;
+        let prefix = |key: &Key| has_large_rows.then(|| operands.get(key).copied().unwrap_or(0));
+        mutations.into_iter().filter_map(|it| self.window.lookup_to_apply(it, prefix)).collect()
     }
 
     /// Whether a version can be read now.

@@ -5,7 +5,7 @@
 
 use plinth_api::storage::RowChange;
 use plinth_store::{Direction, StoreError};
-use plinth_types::{Epoch, Key, KeyRange, LeaseId, Mutation, Row, Value, Version};
+use plinth_types::{Epoch, Key, KeyRange, LeaseId, Mutation, Row, VALUE_LIMIT, Value, Version};
 
 use super::chains::{Content, Item};
 use super::{Step, Window, range_bytes};
@@ -103,7 +103,11 @@ impl Applier<'_> {
             Mutation::Atomic { key, op, operand } => {
                 let previous = self.previous(key, true)?;
                 let old = previous.row.as_ref();
-                assert!(!old.is_some_and(Row::is_value_omitted), "an operand was not fetched");
+                // A prefetched value may have been cut short, but never to a length that changes the result.
+                let is_enough = |row: &Row| {
+                    !row.is_value_omitted() || row.value.0.len() > operand.0.len().min(VALUE_LIMIT)
+                };
+                assert!(old.is_none_or(is_enough), "too little of a value was fetched");
                 let value = op.apply(old.map(|row| &row.value), operand);
                 if value.as_ref() == old.map(|row| &row.value) {
                     return Ok(());

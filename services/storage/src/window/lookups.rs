@@ -16,8 +16,8 @@ const CLEARED_BYTES: usize = 2 << 20;
 #[derive(Clone, Debug)]
 pub(crate) enum Lookup {
     Row(Key),
-    /// A row whose value may be left out if memory is short.
-    Header(Key),
+    /// A row whose value may be cut to this many bytes if memory is short.
+    Prefix(Key, usize),
     Scan {
         range: KeyRange,
         direction: Direction,
@@ -39,7 +39,7 @@ impl Lookup {
     /// Whether both lookups begin with the same read from the store.
     pub(crate) fn starts_like(&self, other: &Lookup) -> bool {
         match (self, other) {
-            (Lookup::Row(key) | Lookup::Header(key), Lookup::Row(other)) => key == other,
+            (Lookup::Row(key) | Lookup::Prefix(key, _), Lookup::Row(other)) => key == other,
             (
                 Lookup::Scan { range, direction, first, .. },
                 Lookup::Scan { range: other, direction: way, first: count, .. },
@@ -55,24 +55,24 @@ impl Window {
         self.chains.get(key).is_none().then(|| Lookup::Row(key.clone()))
     }
 
-    /// Returns the lookup that applying a mutation is likely to need. `needs_header` tells of a key that is set whether
-    /// its header alone will do.
+    /// Returns the lookup that applying a mutation is likely to need. `prefix` returns the bytes of a key's value
+    /// that will do, or `None` if the whole row is to be fetched.
     pub(crate) fn lookup_to_apply(
         &self,
         mutation: Mutation,
-        needs_header: impl Fn(&Key) -> bool,
+        prefix: impl Fn(&Key) -> Option<usize>,
     ) -> Option<Lookup> {
         match mutation {
-            Mutation::Set { key, .. } | Mutation::SetLeased { key, .. } if needs_header(&key) => {
-                self.chains.get(&key).is_none().then_some(Lookup::Header(key))
-            }
             Mutation::Set { key, .. }
             | Mutation::SetLeased { key, .. }
             | Mutation::Clear { key }
             | Mutation::Atomic { key, .. }
             | Mutation::Restore { key, .. }
             | Mutation::RestoreRow { key, .. } => {
-                self.chains.get(&key).is_none().then_some(Lookup::Row(key))
+                self.chains.get(&key).is_none().then(|| match prefix(&key) {
+                    Some(bytes) => Lookup::Prefix(key, bytes),
+                    None => Lookup::Row(key),
+                })
             }
             Mutation::ClearRange(range) => (!range.is_empty()).then_some(Lookup::Scan {
                 range,

@@ -13,7 +13,7 @@ use plinth_runtime::{Faults, Runtime};
 use plinth_storage::{Limits, records};
 use plinth_store::SimulatedDisk;
 use plinth_types::{
-    Epoch, Key, KeyRange, LARGE_VALUE_LIMIT, LeaseId, Mutation, Row, Value, Version,
+    AtomicOp, Epoch, Key, KeyRange, LARGE_VALUE_LIMIT, LeaseId, Mutation, Row, Value, Version,
 };
 
 use crate::fixture::{Log, generation};
@@ -161,9 +161,26 @@ async fn large_values_are_read_counted_and_replaced_in_bounded_parts() {
         }
     }
 
-    // One small transaction replaces 60 MiB. Only the headers of the last rows are fetched.
-    let new = commit(&log, &storage, (0..40).flat_map(|it| set(name(it), "small")).collect()).await;
-    for number in [0, 39] {
+    // One small transaction replaces 60 MiB. Only the first bytes of the last rows are kept.
+    let atomic = |number, op, bytes| Mutation::Atomic {
+        key: name(number),
+        op,
+        operand: vec![7; bytes].into(),
+    };
+    let atomics = [
+        atomic(37, AtomicOp::AppendIfFits, 1),
+        atomic(38, AtomicOp::CompareAndClear, 300),
+        atomic(39, AtomicOp::Add, 400),
+    ];
+    let sets = (0..37).flat_map(|it| set(name(it), "small"));
+    let new = commit(&log, &storage, sets.chain(atomics).collect()).await;
+    for (number, byte, length, count) in
+        [(37, 7, LARGE_VALUE_LIMIT, 1), (38, 7, LARGE_VALUE_LIMIT, 1), (39, 14, 400, 2)]
+    {
+        let row = row(&storage, name(number), new).await;
+        assert!(row.value == vec![byte; length].into() && row.count == count, "key {number}");
+    }
+    for number in [0, 36] {
         let expected = Row { created: Some(old), count: 2, ..Row::new("small".into(), Some(new)) };
         assert_eq!(row(&storage, name(number), new).await, expected);
     }
@@ -171,6 +188,6 @@ async fn large_values_are_read_counted_and_replaced_in_bounded_parts() {
     let feed = ChangesRequest { epoch, ranges, after: old, read_version: new, wait_ms: 0 };
     let changes = storage.ask(ROW_CHANGES, &feed).await.unwrap().changes;
     let lost = changes.iter().filter(|change| change.is_previous_lost).count();
-    assert_eq!((changes.len(), lost), (40, 30), "a response holds 16 MiB of replaced values");
+    assert_eq!((changes.len(), lost), (38, 28), "a response holds 16 MiB of replaced values");
     assert_eq!(count(&storage, new, RangeContent::Count, false).await.0, 40);
 }
