@@ -66,10 +66,10 @@ impl KeyWatch {
         let end = Instant::now() + wait;
         loop {
             self.reservation.shrink_to(0);
-            let (presenter, is_first) = (Presenter::of(&self.database), self.last.is_none());
+            let presenter = Presenter::of(&self.database);
             let read = self.read(end.saturating_duration_since(Instant::now())).await;
             self.permit.check()?;
-            let RowRead { version, row } = read?;
+            let (RowRead { version, row }, is_woken) = read?;
             // System keys have no version to compare instead of the value.
             let limit = if self.key().is_system() { u32::MAX } else { VALUE_LIMIT as u32 };
             self.last = Some(RowRead { version, row: row.clone().map(|row| row.limited(limit)) });
@@ -78,24 +78,28 @@ impl KeyWatch {
             let state = digest(value.as_ref());
             let changed = self.seen.replace(state) != Some(state);
             // A large value that is written again wakes the watch, and is no change.
-            if changed || is_first || Instant::now() >= end {
+            if changed || !is_woken || Instant::now() >= end {
                 return Ok(WatchEvent { key: self.key().clone(), value, version, changed, fields });
             }
         }
     }
 
-    /// Returns the key with its whole value, after waiting for a change of the last read if there is one.
-    async fn read(&mut self, wait: Duration) -> Result<RowRead, Failure> {
+    /// Returns the key with its whole value, after waiting for a change of the last read if there is one. Also returns
+    /// whether a change ended the wait.
+    async fn read(&mut self, wait: Duration) -> Result<(RowRead, bool), Failure> {
         let (database, key, within) = (&self.database, &self.permit.range.from, self.deadline);
+        let mut is_woken = false;
         if let Some(last) = self.last.take() {
             let next = database.watch_row(key, &last, UNCOUNTED_BYTES as u32, wait).await;
-            let next = next.map_err(failed)?.unwrap_or(last);
+            let next = next.map_err(failed)?;
+            is_woken = next.is_some();
+            let next = next.unwrap_or(last);
             if !next.row.as_ref().is_some_and(Row::is_value_omitted) {
-                return Ok(next);
+                return Ok((next, is_woken));
             }
         }
         let read = |value_limit| database.get_row(key, Freshness::Strict, value_limit, within);
-        read_one(&mut self.reservation, read).await
+        Ok((read_one(&mut self.reservation, read).await?, is_woken))
     }
 
     /// Waits up to `wait` for a value other than the one seen, or for the next change if the caller has seen none.
