@@ -108,12 +108,13 @@ impl Scoped<'_> {
                     &listing,
                     content,
                     isolation,
+                    presenter,
                     &mut reservation,
                 );
                 StepResult::Page(rows.await?.with_values(presenter), reservation)
             }
             Step::Preview(range) => StepResult::Preview(
-                operations::preview(&transaction, &range, &mut reservation).await?,
+                operations::preview(&transaction, &range, presenter, &mut reservation).await?,
             ),
             Step::Apply(plan) => {
                 let reads = self.apply(number, &transaction, &plan, &mut reservation).await?;

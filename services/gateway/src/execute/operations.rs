@@ -132,7 +132,7 @@ async fn read_range(
     // One row more than requested shows whether there are more.
     let rows = usize::try_from(limit).unwrap_or(usize::MAX);
     let options = RowOptions { limit: rows + 1, limit_bytes, reverse, ..RowOptions::default() };
-    let page = transaction.get_row_range(&range, options).await?;
+    let page = presenter.read_range(&transaction, &range, options).await?;
     let more = page.rows.len() > rows || page.rest.is_some();
     let items = page.rows.into_iter().take(rows).map(|row| presenter.item(row)).collect();
     let KeyRange { from, to } = range;
@@ -201,12 +201,14 @@ pub(super) async fn get(
 pub(super) async fn preview(
     transaction: &Transaction,
     range: &KeyRange,
+    presenter: Presenter,
     reservation: &mut Reservation,
 ) -> Result<DeletePreview, Failure> {
     let listing = Listing::new(Some(range.clone()), Some(MAX_ROWS), false, None)?;
     let (content, isolation) = (Content::KeysOnly, Isolation::Snapshot);
     let page =
-        pages::in_transaction(transaction, &listing, content, isolation, reservation).await?;
+        pages::in_transaction(transaction, &listing, content, isolation, presenter, reservation)
+            .await?;
     let (would_delete, more) = (page.rows.len() as u64, page.cursor.is_some());
     Ok(DeletePreview { would_delete, more, version: page.version })
 }

@@ -47,11 +47,13 @@ pub(super) async fn in_transaction(
     listing: &Listing,
     content: Content,
     isolation: Isolation,
+    presenter: Presenter,
     reservation: &mut Reservation,
 ) -> Result<ListedRows, Failure> {
     let read = |range: KeyRange, options: RowOptions| async move {
         let options = RowOptions { isolation, ..options };
-        transaction.get_row_range(&range, options).await.map_err(|error| explain(listing, error))
+        let page = presenter.read_range(transaction, &range, options).await;
+        page.map_err(|error| explain(listing, error))
     };
     let page = read_page(listing, content, reservation, read).await?;
     Ok(with_cursor(listing, page, transaction.read_version().await.map_err(failed)?))

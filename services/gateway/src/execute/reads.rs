@@ -104,9 +104,15 @@ impl Scoped<'_> {
         if let Some(version) = listing.version {
             transaction.set_read_version(version);
         }
-        let isolation = Isolation::Snapshot;
-        let rows =
-            pages::in_transaction(&transaction, listing, content, isolation, &mut reservation);
+        let (isolation, presenter) = (Isolation::Snapshot, self.presenter());
+        let rows = pages::in_transaction(
+            &transaction,
+            listing,
+            content,
+            isolation,
+            presenter,
+            &mut reservation,
+        );
         Ok((rows.await?, reservation))
     }
 
@@ -132,7 +138,8 @@ impl Scoped<'_> {
     pub(crate) async fn preview(&self, range: &KeyRange) -> Result<DeletePreview, Failure> {
         self.authorize_read(range)?;
         let transaction = self.new_transaction(self.engine.deadline);
-        operations::preview(&transaction, range, &mut self.reserve(0).await?).await
+        operations::preview(&transaction, range, self.presenter(), &mut self.reserve(0).await?)
+            .await
     }
 
     /// Returns the latest committed version, which needs no grant.

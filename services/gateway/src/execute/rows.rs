@@ -8,10 +8,13 @@ use plinth_api::ErrorCode;
 use plinth_api::gateway::{Item, KeyAnswer, KeyFields, ListedKey, WatchedChange};
 use plinth_api::leases::LeaseId;
 use plinth_api::storage::{READ_BATCH_KEYS, RowChange};
-use plinth_client::{ClientError, Database, Isolation, RowRead, Transaction};
+use plinth_client::{
+    ClientError, Database, Isolation, RangeOptions, RangeResult, RowOptions, RowPage, RowRead,
+    Transaction,
+};
 use plinth_service::Failure;
 use plinth_system_config::Feature;
-use plinth_types::{Key, KeyRow, LARGE_VALUE_LIMIT, Row, VALUE_LIMIT};
+use plinth_types::{Key, KeyRange, KeyRow, LARGE_VALUE_LIMIT, Row, VALUE_LIMIT};
 
 use super::budget::{Reservation, UNCOUNTED_BYTES};
 use super::leased_keys::lease_hash;
@@ -28,6 +31,25 @@ pub(super) struct Presenter {
 impl Presenter {
     pub(super) fn of(database: &Database) -> Presenter {
         Presenter { has_fields: database.supports(Feature::RowFields) }
+    }
+
+    /// Reads a range in a transaction. Below format level 13 its headers would cost a second read and not be shown.
+    pub(super) async fn read_range(
+        self,
+        transaction: &Transaction,
+        range: &KeyRange,
+        options: RowOptions,
+    ) -> Result<RowPage, ClientError> {
+        let RowOptions { limit, limit_bytes, reverse, isolation, value_limit } = options;
+        if self.has_fields || value_limit < u32::MAX {
+            return transaction.get_row_range(range, options).await;
+        }
+        let options = RangeOptions { limit, limit_bytes, reverse, isolation };
+        let RangeResult { items, more } = transaction.get_range(range, options).await?;
+        let rest = items.last().filter(|_| more).and_then(|last| range.after(&last.key, reverse));
+        let rows =
+            items.into_iter().map(|it| KeyRow { key: it.key, row: Row::new(it.value, None) });
+        Ok(RowPage { rows: rows.collect(), rest })
     }
 
     pub(super) fn fields(self, row: &Row) -> KeyFields {
