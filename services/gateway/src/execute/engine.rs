@@ -11,6 +11,7 @@ use plinth_types::KeyRange;
 
 use super::budget::{Reservation, ResponseBudget};
 use super::etcd::{Counts, Turns};
+use super::large_keys::LargeKeys;
 use super::sessions::{Bounds, Sessions};
 use super::watch::Watches;
 use crate::access::{Gatekeeper, Principal};
@@ -23,6 +24,7 @@ pub(crate) struct Engine {
     pub(super) database: Database,
     pub(super) deadline: Duration,
     pub(super) expiry: LeaseExpiry,
+    pub(super) large_keys: LargeKeys,
     pub(super) sessions: Sessions,
     pub(super) watches: Watches,
     pub(super) counts: Counts,
@@ -43,6 +45,7 @@ impl Engine {
         Engine {
             deadline: config.deadline,
             expiry: expire_leases(context.scope(), database.clone()),
+            large_keys: LargeKeys::default(),
             sessions: Sessions::new(Bounds {
                 transactions: config.transactions,
                 bytes: config.transaction_bytes,

@@ -9,6 +9,7 @@ mod etcd;
 mod idempotency;
 mod import;
 mod interactive;
+mod large_keys;
 mod leased_keys;
 mod leases;
 mod operations;

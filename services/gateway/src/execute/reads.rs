@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::TryFutureExt as _;
 use plinth_api::ErrorCode;
 use plinth_api::gateway::{
     DeletePreview, KeyAnswer, KeyCount, KeyPage, Page, RangeChanges, WatchedChange,
@@ -9,7 +10,7 @@ use plinth_api::gateway::{
 use plinth_api::storage::RowChange;
 use plinth_client::{Database, Freshness, Isolation, RowOptions, RowRead};
 use plinth_service::Failure;
-use plinth_types::{Key, KeyRange, Value, Version};
+use plinth_types::{Key, KeyRange, Row, Value, Version};
 
 use super::budget::{Reservation, UNCOUNTED_BYTES};
 use super::engine::Scoped;
@@ -32,8 +33,14 @@ impl Scoped<'_> {
         self.authorize_read(&KeyRange::single(&key))?;
         let (database, within) = (&self.engine.database, self.engine.deadline);
         let (presenter, mut reservation) = (self.presenter(), self.reserve(0).await?);
-        let read = |value_limit| database.get_row(&key, freshness, value_limit, within);
-        let found = read_one(&mut reservation, read).await?;
+        let known = self.engine.large_keys.entry(&key);
+        // Recorded at once, because the wait for memory that follows may fail.
+        let read = |value_limit| {
+            database.get_row(&key, freshness, value_limit, within).inspect_ok(|found| {
+                known.record(found.row.as_ref().map_or(0, Row::value_bytes));
+            })
+        };
+        let found = read_one(&mut reservation, known.bytes(), read).await?;
         Ok((presenter.answer(key, found)?, reservation))
     }
 
@@ -52,7 +59,7 @@ impl Scoped<'_> {
             let mut page = database.rows_as_of(range, version, options, within).await?;
             Ok(RowRead { version, row: page.rows.pop().map(|found| found.row) })
         };
-        let found = read_one(&mut reservation, read).await?;
+        let found = read_one(&mut reservation, 0, read).await?;
         Ok((presenter.answer(key, found)?, reservation))
     }
 

@@ -99,17 +99,24 @@ fn hash_text(id: LeaseId) -> String {
 }
 
 /// Reads one key with `read`, which takes the limit on its value. `reservation` must be empty, and afterwards covers the
-/// value.
+/// value. `expected_bytes` is the value's likely length, or 0 if that is unknown or small.
 pub(super) async fn read_one<F>(
     reservation: &mut Reservation,
+    expected_bytes: usize,
     read: impl Fn(u32) -> F,
 ) -> Result<RowRead, Failure>
 where
     F: Future<Output = Result<RowRead, ClientError>>,
 {
-    // While memory is plentiful, values of moderate size take one round trip too.
-    let mut limit =
-        if reservation.grow_if_idle(VALUE_LIMIT) { VALUE_LIMIT } else { UNCOUNTED_BYTES };
+    let mut limit = if expected_bytes > UNCOUNTED_BYTES {
+        reservation.grow_to(expected_bytes).await?;
+        expected_bytes
+    } else if reservation.grow_if_idle(VALUE_LIMIT) {
+        // While memory is plentiful, values of moderate size take one round trip too.
+        VALUE_LIMIT
+    } else {
+        UNCOUNTED_BYTES
+    };
     let mut is_first = true;
     loop {
         let found = read(limit as u32).await.map_err(failed)?;
@@ -196,14 +203,17 @@ mod tests {
             ready(Ok(RowRead { version: Version(1), row: Some(row.limited(limit)) }))
         };
         let mut first = budget.take(0, wait).await.unwrap();
-        let found = read_one(&mut first, read).await.unwrap();
+        let found = read_one(&mut first, 0, read).await.unwrap();
         assert_eq!(found.row.unwrap().value.0.len(), 400_000);
         assert_eq!(limits.take(), [VALUE_LIMIT, 200_000, LARGE_VALUE_LIMIT]);
 
         let _rest = budget.take(LARGE_VALUE_LIMIT - 400_000, wait).await.unwrap();
-        let refused = read_one(&mut budget.take(0, wait).await.unwrap(), read).await.unwrap_err();
+        let refused =
+            read_one(&mut budget.take(0, wait).await.unwrap(), 0, read).await.unwrap_err();
         assert_eq!(refused.0.code, ErrorCode::Overloaded);
         assert_eq!(limits.take(), [UNCOUNTED_BYTES]);
+        read_one(&mut budget.take(0, wait).await.unwrap(), 200_000, read).await.unwrap_err();
+        assert!(limits.take().is_empty(), "a value that is known to be large waits first");
     }
 
     #[test]

@@ -88,7 +88,7 @@ impl KeyWatch {
     /// whether a change ended the wait.
     async fn read(&mut self, wait: Duration) -> Result<(RowRead, bool), Failure> {
         let (database, key, within) = (&self.database, &self.permit.range.from, self.deadline);
-        let mut is_woken = false;
+        let (mut is_woken, mut bytes) = (false, 0);
         if let Some(last) = self.last.take() {
             let next = database.watch_row(key, &last, UNCOUNTED_BYTES as u32, wait).await;
             let next = next.map_err(failed)?;
@@ -97,9 +97,10 @@ impl KeyWatch {
             if !next.row.as_ref().is_some_and(Row::is_value_omitted) {
                 return Ok((next, is_woken));
             }
+            bytes = next.row.as_ref().map_or(0, Row::value_bytes);
         }
         let read = |value_limit| database.get_row(key, Freshness::Strict, value_limit, within);
-        Ok((read_one(&mut self.reservation, read).await?, is_woken))
+        Ok((read_one(&mut self.reservation, bytes, read).await?, is_woken))
     }
 
     /// Waits up to `wait` for a value other than the one seen, or for the next change if the caller has seen none.
