@@ -155,7 +155,7 @@ mod tests {
     #[test]
     fn more_than_a_day_needs_the_level_at_which_all_gateways_understand_it() {
         assert!(Ttl(DAY).check_level(7).is_ok() && Ttl(DAY + 1).check_level(8).is_ok());
-        assert_eq!(Ttl(DAY + 1).check_level(7).unwrap_err().code, ErrorCode::Unsatisfiable);
+        assert_eq!(Ttl(DAY + 1).check_level(7).unwrap_err().code, crate::ErrorCode::Unsatisfiable);
     }
 
     #[test]
