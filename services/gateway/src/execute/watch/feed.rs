@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use plinth_client::{ClientError, Database, Topology};
-use plinth_types::{KeyRange, Version};
+use plinth_types::{KeyRange, VERSIONS_PER_SECOND, Version};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep};
 
@@ -28,6 +28,8 @@ pub(super) const WITHIN: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(200);
 /// How long requests may go on including keys that nobody watches any more.
 const ABANDONED_FOR: Duration = Duration::from_secs(1);
+/// How far a new watcher may be behind a feed and still join it without catching up: 20 ms.
+const NEAR: u64 = VERSIONS_PER_SECOND / 50;
 
 #[derive(Clone, Default)]
 pub(super) struct Feed(Arc<Shared>);
@@ -60,6 +62,11 @@ impl Feed {
 
     pub(super) fn is_empty(&self) -> bool {
         self.lock().is_empty()
+    }
+
+    /// Returns true if a watcher at this version would set the others back by very little.
+    pub(super) fn is_near(&self, version: Version) -> bool {
+        self.lock().settled_position().is_some_and(|at| at <= version.plus(NEAR))
     }
 
     /// Delivers changes until no watcher is left.

@@ -54,6 +54,15 @@ impl Feeds {
         feed.subscribe(range, at)
     }
 
+    /// Subscribes if the feed of `range` is running and has not gone far beyond `at`. A range that spans shards never
+    /// does: one of them may be lost, and would stall the shared feed.
+    pub(super) fn subscribe_if_near(&self, range: &KeyRange, at: Version) -> Option<Subscription> {
+        let shard = self.only_shard(range)?;
+        let running = self.lock();
+        let feed = running.get(&Some(shard)).filter(|feed| feed.is_near(at))?;
+        Some(feed.subscribe(range.clone(), at))
+    }
+
     fn only_shard(&self, range: &KeyRange) -> Option<Tag> {
         let topology = self.database.topology()?;
         let mut shards = topology.live.recorded.shards.within(range);

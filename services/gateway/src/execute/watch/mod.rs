@@ -101,6 +101,7 @@ impl Scoped<'_> {
     ) -> Result<RangeWatch, Failure> {
         let Watches { grouped_permits, feeds, .. } = &self.engine.watches;
         let permit = grouped_permits.issue(&self.principal, range)?;
-        Ok(RangeWatch::new(permit, Arc::clone(feeds), group.clone(), after, true))
+        Ok(RangeWatch::new(permit, Arc::clone(feeds), group.clone(), after, true)
+            .skipping_catch_up())
     }
 }

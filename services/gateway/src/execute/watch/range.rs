@@ -75,6 +75,13 @@ impl RangeWatch {
         }
     }
 
+    /// Joins the feed at once if the watch begins near its position, which saves a request to a storage. The first wait
+    /// then no longer finds out how far the range is unchanged.
+    pub(super) fn skipping_catch_up(mut self) -> RangeWatch {
+        self.subscription = self.feeds.subscribe_if_near(&self.permit.range, self.at);
+        self
+    }
+
     /// Returns a signal for a stream to report that part of the range cannot be read.
     pub(crate) fn contact(&self) -> Contact {
         self.contact.clone()

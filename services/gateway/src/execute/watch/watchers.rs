@@ -53,6 +53,11 @@ impl Watchers {
         self.by_number.is_empty()
     }
 
+    /// Returns the version that the settled watchers have reached, if there are any.
+    pub(super) fn settled_position(&self) -> Option<Version> {
+        (self.joining.len() < self.by_number.len()).then_some(self.at)
+    }
+
     /// Returns true if a watcher has subscribed after `newest` and needs a new request.
     pub(super) fn has_newcomer(&self, newest: u64) -> bool {
         self.joining.last().is_some_and(|last| *last > newest)
