@@ -76,7 +76,9 @@ pub(crate) async fn oversized_and_malformed_messages_are_refused(session: Sessio
     let put = frame(&field(1, session.key("a").as_bytes()));
     // The announced length is refused without waiting for the bytes.
     assert_eq!(status(PUT, b"\0\x7f\xff\xff\xff".to_vec(), false).await?, Code::ResourceExhausted);
-    assert_eq!(status(PUT, frame(b"\x0a\x7fshort"), true).await?, Code::Internal);
+    // etcd passes on its gRPC library's code, and Plinth blames the request.
+    let undecodable = status(PUT, frame(b"\x0a\x7fshort"), true).await?;
+    assert!(matches!(undecodable, Code::Internal | Code::InvalidArgument), "{undecodable:?}");
     assert_ne!(status(PUT, put[..put.len() - 1].to_vec(), true).await?, Code::Ok);
     assert_eq!(status("etcdserverpb.KV/Missing", put.clone(), true).await?, Code::Unimplemented);
     assert!(session.get("a").await?.is_none());
