@@ -43,7 +43,11 @@ async fn stored(
         storage
     };
     let storage = start().await;
-    let version = commit(&log, &storage, mutations).await;
+    let mut version = Version::ZERO;
+    // The faked log returns all new entries at once, and a response has a limit.
+    for part in mutations.chunks(8) {
+        version = commit(&log, &storage, part.to_vec()).await;
+    }
     drop(storage);
     disk.process_crash();
     let storage = start().await;
@@ -180,8 +184,10 @@ async fn large_values_are_read_counted_and_replaced_in_bounded_parts() {
         let row = row(&storage, name(number), new).await;
         assert!(row.value == vec![byte; length].into() && row.count == count, "key {number}");
     }
-    for number in [0, 36] {
-        let expected = Row { created: Some(old), count: 2, ..Row::new("small".into(), Some(new)) };
+    // The keys were created by five batches, ten versions apart.
+    for (number, created) in [(0, old.minus(40)), (36, old)] {
+        let expected =
+            Row { created: Some(created), count: 2, ..Row::new("small".into(), Some(new)) };
         assert_eq!(row(&storage, name(number), new).await, expected);
     }
     let (epoch, ranges) = (Epoch(1), vec![KeyRange::user_keys()]);
