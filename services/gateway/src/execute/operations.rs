@@ -1,12 +1,13 @@
 //! Checks, reads and mutations on a transaction. Callers must have authorized them.
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use plinth_api::ErrorCode;
 use plinth_api::gateway::{Action, DeletePreview, Operand, ReadResult};
 use plinth_api::leases::{KeyLease, LeaseId};
+use plinth_api::{ErrorCode, Problem};
 use plinth_client::{ClientError, Isolation, RowOptions, RowRead, Transaction, TransactionError};
 use plinth_service::Failure;
-use plinth_types::{Key, KeyRange, Row, VALUE_LIMIT, Value};
+use plinth_system_config::Feature;
+use plinth_types::{AtomicOp, Key, KeyRange, LARGE_VALUE_LIMIT, Row, VALUE_LIMIT, Value};
 
 use super::budget::Reservation;
 use super::pages::{self, Content};
@@ -60,7 +61,7 @@ pub(super) fn change(
     actions: &[Action],
     new_lease: impl Fn() -> LeaseId,
 ) -> Result<(), ClientError> {
-    actions.iter().try_for_each(|action| match action {
+    let apply = |action: &Action| match action {
         Action::Set(key, value) => transaction.set(key, value),
         Action::SetLeased(key, value, KeyLease::Granted(lease)) => {
             transaction.set_with_lease(key, value, *lease)
@@ -79,7 +80,26 @@ pub(super) fn change(
         Action::StampedValue(key, value, offset) => {
             transaction.set_versionstamped_value(key, value, *offset)
         }
-    })
+    };
+    actions.iter().try_for_each(|action| apply(action).map_err(|error| with_advice(error, action)))
+}
+
+/// Names the command that raises the format level, if a higher level would accept the refused value.
+fn with_advice(error: ClientError, action: &Action) -> ClientError {
+    let is_append = matches!(action, Action::Atomic(_, AtomicOp::AppendIfFits, _));
+    match error {
+        ClientError::Limit { limit: VALUE_LIMIT, actual: ..=LARGE_VALUE_LIMIT, .. }
+            if !is_append =>
+        {
+            let (mut problem, level) = (Problem::from(error), Feature::LargeValues.level());
+            problem.detail = format!(
+                "{} below format level {level}: run `plinth config raise {level}`",
+                problem.detail
+            );
+            ClientError::Refused(Box::new(problem))
+        }
+        _ => error,
+    }
 }
 
 /// Performs reads concurrently and returns their results in the requested order. Afterwards `reservation` covers the
