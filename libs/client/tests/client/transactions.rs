@@ -286,8 +286,8 @@ async fn limits_are_errors_that_name_them() {
     };
     let long = Key::from(vec![b'k'; 10_001]);
     assert_eq!(limit(transaction.set(&long, &"v".into())), (10_001, 10_000));
-    let large = Value::from(vec![0; 100_001]);
-    assert_eq!(limit(transaction.set(&"k".into(), &large)), (100_001, 100_000));
+    let large = Value::from(vec![0; 1_572_865]);
+    assert_eq!(limit(transaction.set(&"k".into(), &large)), (1_572_865, 1_572_864));
     let most = Value::from(vec![0; 100_000]);
     for _ in 0..99 {
         transaction.set(&"k".into(), &most).unwrap();

@@ -60,13 +60,17 @@ fn old_read_after_merge(control: Option<&'static str>) -> u16 {
             for key in ["m/key", "n/key"] {
                 admin.until(200, &format!("PUT /v1/keys/{key} new")).await;
             }
+            // A copy begins at its source's durable version, which must include these writes.
+            sleep(Duration::from_secs(1)).await;
             // Now both shards are on B and C. Only B has the history of the first, and only C that of the second.
             move_shard(admin, 1, a, c).await;
             move_shard(admin, 2, a, b).await;
             admin.until(200, r#"POST /v1/shards/merge {"keys": ["n"]}"#).await;
             admin.until(200, r#"POST /v1/shards/split {"keys": ["x"]}"#).await;
             shards_when(admin, |shards| shards.iter().any(|it| it["from"] == "x")).await;
-            admin.until(200, "GET /v1/keys/n/key").await;
+            // The parents serve old reads until a commit has confirmed the new shards.
+            admin.until(200, "PUT /v1/keys/m/clock tick").await;
+            sleep(Duration::from_secs(1)).await;
             let version = version.to_string().replace('"', "");
             outcome.set(admin.send(&format!("GET /v1/keys?from=m&to=o&at={version}")).await.status);
 
