@@ -234,9 +234,11 @@ fn fields_begin_when_the_level_is_raised_and_survive_a_split_a_copy_and_a_crash(
     let epoch = cluster.epoch()?;
     eventually("the level", || done(&cluster, &["config", "raise"], "durable"))?;
     cluster.ready_above(epoch)?;
-    eventually("the lease of an old key", || {
-        fields(&cluster, "leased")?.lease_hash.map(drop).context("it has none")
-    })?;
+    for key in ["leased", "owned"] {
+        eventually("the lease of an old key", || {
+            fields(&cluster, key)?.lease_hash.map(drop).context("it has none")
+        })?;
+    }
     ensure!(fields(&cluster, "overwritten")? == life(old, old, 1));
     let changed = put(&cluster, "overwritten", &large(0))?;
     ensure!(fields(&cluster, "overwritten")? == life(old, changed, 2));
