@@ -66,7 +66,7 @@ impl Asker {
 async fn bad_requests_are_told_what_is_wrong() {
     let asker = Asker::new().await;
     let long_key = format!("/v1/keys/{}", "k".repeat(10_001));
-    let large = Bytes::from(vec![b'v'; 100_001]);
+    let large = Bytes::from(vec![b'v'; 1_572_865]);
     let none = Bytes::new;
     for (method, path, body, code) in [
         (Method::GET, "/v1/keys/%ff", none(), ErrorCode::SystemKey),
@@ -103,9 +103,9 @@ async fn bad_requests_are_told_what_is_wrong() {
         let problem = asker.problem(method.clone(), path, body).await;
         assert_eq!(problem.code, code, "{method} {path}: {}", problem.detail);
     }
-    let problem = asker.problem(Method::PUT, "/v1/keys/a", vec![0; 100_001].into()).await;
-    assert_eq!(problem.facts["limit_bytes"], "100000");
-    assert_eq!(problem.facts["actual_bytes"], "100001");
+    let problem = asker.problem(Method::PUT, "/v1/keys/a", vec![0; 1_572_865].into()).await;
+    assert_eq!(problem.facts["limit_bytes"], "1572864");
+    assert_eq!(problem.facts["actual_bytes"], "1572865");
 }
 
 #[tokio::test]
