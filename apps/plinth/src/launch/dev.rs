@@ -112,9 +112,7 @@ async fn run(
     if is_ready {
         up::finish_backup(&cluster).await;
     }
-    for node in &nodes {
-        node.stop();
-    }
+    nodes.iter().for_each(Task::stop);
     let deadline = Instant::now() + STOP;
     if result.is_ok() {
         for node in &mut nodes {

@@ -110,11 +110,8 @@ impl Scoped<'_> {
             if let Some(lookup) = lookup {
                 lookup.record(&transaction, &reads)?;
             }
-            Ok::<_, BodyError>((
-                transaction,
-                TransactionAnswer { version, versionstamp: None, reads },
-                lease,
-            ))
+            let answer = TransactionAnswer { version, versionstamp: None, reads };
+            Ok::<_, BodyError>((transaction, answer, lease))
         });
         let (transaction, mut answer, lease) = committed.await.map_err(|error| {
             let failure = Failure::from(error);
