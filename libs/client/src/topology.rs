@@ -13,7 +13,7 @@ use plinth_system_config::backup::Backups;
 use plinth_system_config::{Feature, Service, SystemConfig};
 use plinth_types::{Epoch, KeyRange, Pid, Tag};
 use tokio::sync::{Notify, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// How long the director may hold a long poll.
 const POLL: Duration = Duration::from_secs(10);
@@ -164,9 +164,21 @@ pub fn follow(scope: &Scope, peers: Peers, coordinators: KnownCoordinators) -> F
         let mut pause = PAUSE;
         loop {
             for coordinator in coordinators.targets_after(named(&sender)) {
-                let Some(director) = director(&peers, &coordinator).await else { continue };
-                if follow_director(&peers, &director, &sender, &doubt).await {
-                    pause = PAUSE;
+                let mut silent = None;
+                while let Some(director) = director(&peers, &coordinator).await
+                    && silent.as_ref() != Some(&director)
+                {
+                    let started = Instant::now();
+                    if follow_director(&peers, &director, &sender, &doubt).await {
+                        pause = PAUSE;
+                        break;
+                    }
+                    if started.elapsed() < ASK {
+                        break;
+                    }
+                    // The director has timed out, and may have been replaced meanwhile. This coordinator is asked
+                    // again, because the next one may be on the director's node and time out too.
+                    silent = Some(director);
                 }
             }
             sleep(pause).await;
