@@ -40,6 +40,11 @@ impl EtcdLaunch {
             authority.is_none() || tls.is_some(),
             "--etcd-client-ca needs TLS; set --tls-dir too"
         );
+        // Without a secret, any token would be the administrator's.
+        ensure!(
+            authority.is_none() || cluster.secret_file.is_some(),
+            "--etcd-client-ca needs a cluster with a secret; set --secret-file too"
+        );
         let acceptor = |tls: &Tls| {
             UserAcceptor::new(tls.credentials.clone(), tls.plaintext, authority).map(Arc::new)
         };

@@ -1,7 +1,9 @@
 //! The Lease service.
 //!
-//! Each owner has its own 64-bit ids. A caller's id names its own lease, or else one without an owner. For a caller
-//! whose grants are not restricted, it may also name the lease of any other owner.
+//! A lease is stored under its owner and its 64-bit id. A caller's id names its own lease, or else one without an owner.
+//! For a caller whose grants are not restricted, it may also name the lease of any other owner.
+//!
+//! No two owners may choose the same id: a lock's key is named by its lease, so both would hold the lock.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,7 +49,7 @@ impl Scoped<'_> {
             self.engine.database.run(self.engine.deadline, async |transaction: Transaction| {
                 // A lease that has ended may still have keys, which a new one with its id would save from removal.
                 if request.id != 0
-                    && (self.find_lease(&transaction, id).await?.is_some()
+                    && (self.is_lease_id_taken(&transaction, id).await?
                         || !transaction.keys_of_lease(stored).await?.0.is_empty())
                 {
                     return Ok(None);
@@ -205,10 +207,28 @@ impl Scoped<'_> {
         Ok(ids.into_iter().zip(leases).find_map(|(stored, lease)| lease.map(|_| stored)))
     }
 
+    /// Returns true if any owner has a lease with this id. The transaction conflicts with every other grant of it.
+    async fn is_lease_id_taken(
+        &self,
+        transaction: &Transaction,
+        id: i64,
+    ) -> Result<bool, ClientError> {
+        transaction.read_version().await?;
+        let mut ids = self.other_owners_ids(id, true);
+        ids.push(stored_lease_id(self.principal.owner(), id));
+        let leases = futures::future::try_join_all(ids.into_iter().map(|id| transaction.lease(id)));
+        Ok(leases.await?.iter().any(Option::is_some))
+    }
+
     /// Returns the stored ids, other than the caller's own, that `id` may name for the caller.
     fn foreign_lease_ids(&self, id: i64) -> Vec<LeaseId> {
+        self.other_owners_ids(id, self.may_use_all_leases())
+    }
+
+    /// Returns the stored id of an unowned lease, and with `of_users` those of all owners, except the caller's own.
+    fn other_owners_ids(&self, id: i64, of_users: bool) -> Vec<LeaseId> {
         let (mut owners, topology) = (vec![None], self.engine.database.topology());
-        if self.may_use_all_leases() {
+        if of_users {
             let users = topology.iter().flat_map(|now| now.live.recorded.config.users.keys());
             owners.extend(
                 users.map(|name| Owner(name.as_str())).chain([Owner::ADMINISTRATOR]).map(Some),
