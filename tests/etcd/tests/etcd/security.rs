@@ -1,8 +1,8 @@
 //! Users and their grants, by password and by certificate.
 
 use etcd_client::{
-    Client, Compare, CompareOp, ConnectOptions, DeleteOptions, GetOptions, LockOptions, Txn, TxnOp,
-    WatchOptions,
+    Client, Compare, CompareOp, ConnectOptions, DeleteOptions, GetOptions, LeaseGrantOptions,
+    LockOptions, Txn, TxnOp, WatchOptions,
 };
 use plinth_test_etcd::{Certificates, Plinth, etcdctl};
 use plinth_test_processes::eventually;
@@ -103,6 +103,13 @@ async fn leases_of_others_are_invisible(ann: &Session, bob: &Session) -> Outcome
     assert_refused(leases.revoke(lease).await, Code::NotFound, "requested lease not found");
     assert_eq!(leases.time_to_live(lease, None).await?.ttl(), -1);
     assert!(leases.leases().await?.leases().iter().all(|it| it.id() != lease));
+    // With the same id, both users would write the same key to take a lock.
+    let same_id = Some(LeaseGrantOptions::new().with_id(lease));
+    assert_refused(
+        leases.grant(600, same_id).await,
+        Code::FailedPrecondition,
+        "lease already exists",
+    );
     assert_eq!(bob.list(GetOptions::new()).await?.0, "leased=1 secret=1");
     Ok(())
 }
