@@ -61,8 +61,8 @@ pub(super) async fn fetch(
                 with_versions: want.with_versions,
                 with_rows: want.with_versions,
             };
-            let response = context.peers().call(target, &PAGE, &request, Some(epoch), time_limit);
-            let page = match response.await {
+            let peers = context.peers();
+            let page = match peers.call(target, &PAGE, &request, Some(epoch), time_limit).await {
                 Ok(page) if page.source == *source && page.newcomer == newcomer => page,
                 Ok(page) => break format!("{} answers instead of {source}", page.source),
                 Err(error) => break error.to_string(),
