@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use futures::future::try_join_all;
 use plinth_api::ErrorCode;
 use plinth_api::import::{BATCH_LIMIT, ImportedKey, ImportedLease, REVISION_LIMIT};
 use plinth_client::{LEASED_KEY_LIMIT, Lease, RawCommit};
@@ -23,6 +24,7 @@ const STATE_KEY: &[u8] = b"\xff/etcd/import";
 const ID_LIMIT: usize = 64;
 /// The revisions that etcd may still reach after the import without meeting the cluster's.
 const REVISION_MARGIN: u64 = 10_000_000;
+const CONCURRENT_REVOCATIONS: usize = 100;
 const VERSION_POLL: Duration = Duration::from_millis(50);
 
 /// The latest import.
@@ -115,6 +117,8 @@ impl Importer<'_> {
 
     /// Begins the import. The cluster's version must be above `revision` already.
     pub(crate) async fn begin(&self, revision: Version) -> Result<Version, Failure> {
+        self.check_empty().await?;
+        self.revoke_leftover_leases().await?;
         let version = self.check_empty().await?;
         // Otherwise a later write could give a key a lower revision than it has.
         debug_assert!(version > revision, "version {version} is not above revision {revision}");
@@ -126,6 +130,33 @@ impl Importer<'_> {
             &State { id: self.id.to_owned(), revision, is_finished: false },
         )
         .await
+    }
+
+    /// Revokes the etcd leases without an owner, which have no keys in an empty cluster. One that an earlier import has
+    /// left could otherwise expire during this one, and remove the keys that were just imported under its id.
+    async fn revoke_leftover_leases(&self) -> Result<(), Failure> {
+        let (database, within) = (&self.engine.database, self.engine.deadline);
+        let unfinished =
+            || Failure::new(ErrorCode::NotReady, "earlier leases are still being revoked; retry");
+        // Ids are ordered as unsigned numbers.
+        let (began, all) = (Instant::now(), stored_lease_id(None, 0)..=stored_lease_id(None, -1));
+        loop {
+            let ids = database.lease_ids(all.clone(), self.version().await?, within).await;
+            let ids = ids.map_err(failed)?;
+            if ids.is_empty() {
+                return Ok(());
+            }
+            for ids in ids.chunks(CONCURRENT_REVOCATIONS) {
+                if began.elapsed() > within {
+                    return Err(unfinished());
+                }
+                let revocations = ids.iter().map(|id| database.revoke_lease(*id, within));
+                try_join_all(revocations).await.map_err(|error| match failed(error) {
+                    failure if failure.0.code == ErrorCode::DeadlineExceeded => unfinished(),
+                    failure => failure,
+                })?;
+            }
+        }
     }
 
     pub(crate) async fn write(

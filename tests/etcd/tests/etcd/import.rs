@@ -98,7 +98,8 @@ fn an_abandoned_import_is_superseded(plinth: &Plinth, import: &[&str]) -> Outcom
         let changed = changed.to_string();
         let key =
             json!({"key": "partial", "value": "1", "created": "2", "changed": changed, "count": 2});
-        json!({"id": "abandoned", "keys": [key]})
+        let lease = json!({"id": 7, "ttl": "600s", "remaining": "600s"});
+        json!({"id": "abandoned", "keys": [key], "leases": [lease]})
     };
     assert_eq!(post("/batch", &batch(REVISION))?["code"], "unsatisfiable");
     let begun = post("", &json!({"id": "abandoned", "revision": REVISION.to_string()}))?;
@@ -111,7 +112,10 @@ fn an_abandoned_import_is_superseded(plinth: &Plinth, import: &[&str]) -> Outcom
 
     plinth.cli.fails(import, "plinth delete --prefix ''")?;
     plinth.cli.run(&["delete", "--prefix", ""])?;
+    let etcdctl = etcdctl(&plinth.url())?;
+    assert!(etcdctl.run(&["lease", "list"])?.starts_with("found 1 leases"));
     plinth.cli.run(import)?;
+    assert_eq!(etcdctl.run(&["lease", "list"])?, "found 0 leases");
     assert_eq!(post("/batch", &batch(REVISION))?["code"], "unsatisfiable");
     Ok(())
 }

@@ -7,7 +7,7 @@
 mod grpc;
 mod source;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_api::import::{
     BATCH_LIMIT, BeginImport, FinishImport, ImportBatch, ImportStep, ImportedKey, ImportedLease,
@@ -69,7 +69,8 @@ fn with_advice(error: Refused, advice: &str) -> Refused {
 struct Survey {
     revision: i64,
     totals: Totals,
-    keys_without_lease: u64,
+    /// The number of keys by lease id, which is 0 for keys without a lease.
+    keys_by_lease: BTreeMap<i64, u64>,
     /// The leases of the keys, and those without keys.
     leases: BTreeSet<i64>,
 }
@@ -78,7 +79,7 @@ impl Survey {
     /// Reads everything, and fails if Plinth cannot hold some of it.
     fn take(source: &mut Source, revision: i64) -> Result<Survey, Refused> {
         let mut leases: BTreeSet<i64> = source.lease_ids()?.into_iter().collect();
-        let (mut totals, mut keys_without_lease) = (Totals::default(), 0);
+        let (mut totals, mut keys_by_lease) = (Totals::default(), BTreeMap::new());
         let (mut listed, mut obstacles) = (Vec::new(), 0);
         let mut note = |obstacle: String| {
             obstacles += 1;
@@ -89,14 +90,12 @@ impl Survey {
         let mut progress = Progress::new(true);
         source.scan(revision, true, |pair, percent| {
             count(&mut totals, &pair);
-            match pair.lease {
-                0 => keys_without_lease += 1,
-                id => drop(leases.insert(id)),
-            }
+            *keys_by_lease.entry(pair.lease).or_default() += 1;
             check_key(&pair).unwrap_or_else(&mut note);
             progress.show(Some(percent), || format!("checked {totals}"));
             Ok(())
         })?;
+        leases.extend(keys_by_lease.keys().filter(|id| **id != 0));
         for id in &leases {
             let (ttl, limit) = (source.lease(*id)?.granted_ttl, Ttl::LONGEST);
             if ttl.unsigned_abs() > limit {
@@ -104,7 +103,7 @@ impl Survey {
             }
         }
         if obstacles == 0 {
-            return Ok(Survey { revision, totals, keys_without_lease, leases });
+            return Ok(Survey { revision, totals, keys_by_lease, leases });
         }
         let (listed, number) = (listed.join("\nerror: "), counted(obstacles, "item"));
         let advice = "change or delete them in etcd, or select other keys with --prefix";
@@ -181,20 +180,29 @@ fn read_lease(source: &mut Source, id: i64) -> Result<ImportedLease, Refused> {
     Ok(ImportedLease { id, ttl: seconds(lease.granted_ttl), remaining: seconds(remaining) })
 }
 
-/// Returns true if a key has been written since the survey, or one without a lease has been deleted. etcd's revision
+/// Returns true if a key has been written since the survey, or deleted other than with its lease. etcd's revision
 /// alone does not show that, because expiry raises it too.
 fn has_changed(source: &mut Source, survey: &Survey) -> Result<bool, Refused> {
     let latest = source.revision()?;
     if latest == survey.revision {
         return Ok(false);
     }
-    let (mut is_written, mut keys_without_lease) = (false, 0);
+    let (mut is_written, mut keys_by_lease) = (false, BTreeMap::<i64, u64>::new());
     source.scan(latest, false, |pair, _| {
         is_written |= pair.mod_revision > survey.revision;
-        keys_without_lease += u64::from(pair.lease == 0);
+        *keys_by_lease.entry(pair.lease).or_default() += 1;
         Ok(())
     })?;
-    Ok(is_written || keys_without_lease != survey.keys_without_lease)
+    if is_written {
+        return Ok(true);
+    }
+    for (id, keys) in &survey.keys_by_lease {
+        // The keys of a lease that has ended expire in the cluster too.
+        if keys_by_lease.get(id) != Some(keys) && (*id == 0 || source.lease(*id)?.granted_ttl > 0) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 fn report(args: &ImportArgs, survey: &Survey, outcome: Option<Outcome>) {
