@@ -172,14 +172,32 @@ struct Withdrawal {
 impl Withdrawal {
     async fn run(self) -> Result<(), Error> {
         let Withdrawal { queue, key, create_revision, mod_revision } = self;
-        // A key at the head that an earlier call wrote may be a lock which the client holds.
-        if create_revision < mod_revision && queue.head(0).await?.0.is_some_and(|it| it.key == key)
-        {
-            return Ok(());
+        let is_unchanged = compare(&key, Operand::ModRevision(mod_revision));
+        let delete_if = |compares: Vec<Compare>| {
+            let (call, key) = (&queue.call, &key);
+            patiently(move || write_if_all(call, compares.clone(), deletion(key)))
+        };
+        if create_revision == mod_revision {
+            return delete_if(vec![is_unchanged]).await.map(drop);
         }
-        let is_unchanged = || Operand::ModRevision(mod_revision);
-        patiently(|| write_if(&queue.call, &key, is_unchanged(), deletion(&key))).await.map(drop)
+        // A key that another call wrote first may be a lock which the client holds, from the moment that it reaches the
+        // head. It is therefore deleted only while an earlier contender exists. Each round sees a later one.
+        let mut tried = 0;
+        while let Some(head) = queue.head(0).await?.0
+            && let Some(is_ahead) = still_ahead(&head, tried, create_revision)
+            && !delete_if(vec![is_unchanged.clone(), is_ahead]).await?.succeeded
+        {
+            tried = head.create_revision;
+        }
+        Ok(())
     }
+}
+
+/// Returns the condition that `head` still precedes the contender created at `own`. Returns `None` if it does not, or if
+/// it is the head created at `tried`: that deletion then failed because the contender's key had changed.
+fn still_ahead(head: &KeyValue, tried: i64, own: i64) -> Option<Compare> {
+    let created = head.create_revision;
+    (tried < created && created < own).then(|| compare(&head.key, Operand::CreateRevision(created)))
 }
 
 /// Go prints a negative id with a sign.
@@ -203,21 +221,42 @@ pub(in crate::etcd) async fn write_if(
     revision: Operand,
     write: Request,
 ) -> Result<TxnResponse, Error> {
+    write_if_all(call, vec![compare(key, revision)], write).await
+}
+
+fn compare(key: &Bytes, revision: Operand) -> Compare {
     let is_create = matches!(revision, Operand::CreateRevision(_));
-    let compare = Compare {
+    Compare {
         key: key.clone(),
         target: if is_create { CompareTarget::Create } else { CompareTarget::Mod }.into(),
         operand: Some(revision),
         ..Compare::default()
-    };
+    }
+}
+
+async fn write_if_all(
+    call: &Call,
+    compare: Vec<Compare>,
+    write: Request,
+) -> Result<TxnResponse, Error> {
     let success = vec![RequestOp { request: Some(write) }];
-    let request = TxnRequest { compare: vec![compare], success, failure: Vec::new() };
+    let request = TxnRequest { compare, success, failure: Vec::new() };
     Ok(call.admit(Effect::Write).await?.etcd_txn(request).await?.0)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_shared_key_is_withdrawn_only_behind_an_earlier_contender() {
+        let head = KeyValue { key: "jobs/1".into(), create_revision: 5, ..KeyValue::default() };
+        let guard = still_ahead(&head, 0, 6).map(|it| (it.key, it.operand));
+        assert_eq!(guard, Some((head.key.clone(), Some(Operand::CreateRevision(5)))));
+        for (tried, own) in [(0, 5), (0, 4), (5, 6)] {
+            assert!(still_ahead(&head, tried, own).is_none(), "tried {tried}, own {own}");
+        }
+    }
 
     #[test]
     fn keys_are_spelt_as_by_gos_concurrency_package() {
