@@ -11,6 +11,9 @@ use super::patience::patiently;
 use crate::etcd::{Call, Effect, Error};
 use crate::execute::{RangeWatch, WatchGroup, etcd_key_range};
 
+const NO_FLOOR: &str =
+    "plinth: cannot read the compacted revision; retry, or watch from the current revision";
+
 /// A request with everything that the machine needs to respond.
 pub(super) enum Command {
     Create(NewWatch, Box<RangeWatch>),
@@ -44,7 +47,7 @@ struct Opener<'a> {
     call: &'a Call,
     group: &'a WatchGroup,
     latest: Option<Version>,
-    floor: Option<Version>,
+    floor: Option<Result<Version, &'static str>>,
 }
 
 impl Opener<'_> {
@@ -57,15 +60,22 @@ impl Opener<'_> {
         Ok(*self.latest.insert(patiently(read).await?))
     }
 
-    /// Returns the oldest revision at which a watch may start.
-    async fn floor(&mut self, latest: Version) -> Result<Version, Error> {
+    /// Returns the oldest revision at which a watch may start, or the reason to refuse a watch that depends on it. The
+    /// feed cannot stand in for it: after an import, it accepts revisions whose events it never had.
+    async fn floor(&mut self, latest: Version) -> Result<Result<Version, &'static str>, Error> {
         if let Some(floor) = self.floor {
             return Ok(floor);
         }
-        let floor =
-            patiently(|| self.call.admit(Effect::Read)).await?.compaction_floor(latest).await;
-        // The floor's shard may be lost. Compact frees nothing, and the feed itself refuses history that is gone.
-        Ok(*self.floor.insert(floor.unwrap_or_default()))
+        let call = self.call;
+        let read =
+            || async move { Ok(call.admit(Effect::Read).await?.compaction_floor(latest).await?) };
+        let floor = patiently(read).await.map_err(|_| NO_FLOOR);
+        if floor.is_err() {
+            // A gateway that is cut off ends the stream. If only the floor's shard is lost, the other watches go on.
+            self.latest = None;
+            self.latest().await?;
+        }
+        Ok(*self.floor.insert(floor))
     }
 
     async fn create(&mut self, request: &WatchCreateRequest) -> Result<Command, Error> {
@@ -76,7 +86,13 @@ impl Opener<'_> {
         };
         let (after, floor) = match u64::try_from(request.start_revision) {
             Ok(0) => (latest, Version(0)),
-            Ok(start) => (Version(start - 1), self.floor(latest).await?),
+            Ok(start) if !may_be_compacted(Version(start), latest) => {
+                (Version(start - 1), Version(0))
+            }
+            Ok(start) => match self.floor(latest).await? {
+                Ok(floor) => (Version(start - 1), floor),
+                Err(reason) => return Ok(Command::Refuse(reason.to_owned(), latest)),
+            },
             Err(_) => return Ok(Command::Refuse(Status::COMPACTED.message.into_owned(), latest)),
         };
         let new = NewWatch { id: request.watch_id, options: Options::of(request), after, latest };
@@ -87,6 +103,11 @@ impl Opener<'_> {
             Err(failure) => Command::Refuse(cancel_reason(self.call, failure), latest),
         })
     }
+}
+
+/// The floor is never above the latest revision, and a watch may start at the floor.
+fn may_be_compacted(start: Version, latest: Version) -> bool {
+    start < latest
 }
 
 /// Returns the text with which a failure cancels one watch, and records a refusal in the audit log.
@@ -111,5 +132,16 @@ fn watched_range(request: &WatchCreateRequest) -> Result<KeyRange, &'static str>
         )
     } else {
         Ok(range)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_watch_of_the_past_needs_the_floor() {
+        let needs = [9, 10, 11].map(|start| may_be_compacted(Version(start), Version(10)));
+        assert_eq!(needs, [true, false, false]);
     }
 }
