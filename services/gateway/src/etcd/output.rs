@@ -10,6 +10,7 @@ use futures::stream::BoxStream;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use http_body::{Frame, SizeHint};
 use plinth_etcd::{Encoding, Message, Status};
+use plinth_service::HeldBytes;
 use serde_json::json;
 
 use super::unsent::UNCOUNTED_BYTES;
@@ -34,16 +35,8 @@ impl Output {
         encode(call, encoding, message, false).await.map(Output::Single)
     }
 
-    pub(super) fn stream<T: Message>(
-        call: Call,
-        encoding: Encoding,
-        mut messages: Responses<T>,
-    ) -> Output {
-        Output::Stream(Box::pin(async_stream::try_stream! {
-            while let Some(message) = messages.next().await {
-                yield encode(&call, encoding, message?, true).await?;
-            }
-        }))
+    pub(super) fn stream(call: Call, encoding: Encoding, messages: impl Streamed) -> Output {
+        Output::Stream(messages.encoded(call, encoding))
     }
 
     pub(super) fn into_response(self, encoding: Encoding) -> Response<Body> {
@@ -57,6 +50,64 @@ impl Output {
     }
 }
 
+/// The result of a handler that sends many messages.
+pub(super) trait Streamed {
+    fn encoded(self, call: Call, encoding: Encoding) -> Responses<Bytes>;
+}
+
+impl<T: Message> Streamed for Responses<T> {
+    fn encoded(mut self, call: Call, encoding: Encoding) -> Responses<Bytes> {
+        Box::pin(async_stream::try_stream! {
+            while let Some(message) = self.next().await {
+                yield encode(&call, encoding, message?, true).await?;
+            }
+        })
+    }
+}
+
+/// Memory for streamed messages that have not been built yet. Nothing limits how long it is held until it is filled, so
+/// fill it at once.
+pub(super) struct Room {
+    /// The size of the messages that fit, before encoding.
+    pub(super) bytes: usize,
+    encoding: Encoding,
+    memory: Option<HeldBytes>,
+}
+
+impl Room {
+    /// Waits for room for at least `bytes`. Small messages never wait.
+    pub(super) async fn reserve(
+        call: &Call,
+        encoding: Encoding,
+        bytes: usize,
+    ) -> Result<Room, Error> {
+        let uncounted = UNCOUNTED_BYTES / expansion(encoding);
+        if bytes <= uncounted {
+            return Ok(Room { bytes: uncounted, encoding, memory: None });
+        }
+        let memory = call.server().unsent.reserve(bytes * expansion(encoding)).await;
+        Ok(Room { bytes, encoding, memory: Some(memory.ok_or(Status::TIMEOUT)?) })
+    }
+
+    /// Encodes the messages, which hold the memory until the last has been written.
+    pub(super) fn fill(self, call: &Call, messages: &[impl Message]) -> Vec<Bytes> {
+        let parts: Vec<_> = messages.iter().map(|it| self.encoding.encode_streamed(it)).collect();
+        let size: usize = parts.iter().map(Vec::len).sum();
+        let Some(memory) = self.memory.filter(|_| size > UNCOUNTED_BYTES) else {
+            return parts.into_iter().map(Bytes::from).collect();
+        };
+        let (peer, unsent) = (call.peer(), &call.server().unsent);
+        let mut all = unsent.track(parts.concat(), memory, peer.address, peer.abort.clone());
+        // Some JSON clients expect one message in each chunk.
+        parts.iter().map(|part| all.split_to(part.len())).collect()
+    }
+}
+
+/// Returns the bytes to reserve for each byte of a message.
+fn expansion(encoding: Encoding) -> usize {
+    if encoding == Encoding::Json { 2 } else { 1 }
+}
+
 async fn encode(
     call: &Call,
     encoding: Encoding,
@@ -64,7 +115,7 @@ async fn encode(
     is_streamed: bool,
 ) -> Result<Bytes, Error> {
     let _reservations = call.take_reservations();
-    let size = message.encoded_len() * if encoding == Encoding::Json { 2 } else { 1 };
+    let size = message.encoded_len() * expansion(encoding);
     let encode =
         || if is_streamed { encoding.encode_streamed(&message) } else { encoding.encode(&message) };
     if size <= UNCOUNTED_BYTES {

@@ -51,7 +51,13 @@ impl Follower {
 
     async fn changes(&mut self) -> Result<Option<Vec<RowChange>>, Error> {
         loop {
-            match self.0.wait(CHECK).await.and_then(|_| self.0.read_versions(None, READ_BYTES)) {
+            match self
+                .0
+                .wait(CHECK)
+                .await
+                .and_then(|_| self.0.read_versions(None, READ_BYTES, usize::MAX))
+                .map(|(changes, _)| changes)
+            {
                 Ok(changes) if changes.is_empty() => {}
                 Ok(changes) => return Ok(Some(changes)),
                 Err(Failure(problem)) if problem.code == ErrorCode::HistoryGone => {

@@ -1,17 +1,18 @@
 //! The task of one watch stream.
 //!
-//! Changes are read from the shared buffers only when the client has taken the previous responses. A client that stops
-//! reading therefore holds one batch of responses here. The feed drops its watches, which catch up when it resumes.
+//! Changes are read from the shared buffers only when the client has taken the previous responses, and memory has been
+//! reserved for the next. They are encoded at once. A client that stops reading therefore holds only bytes that the
+//! budget of unsent responses counts and takes back. The feed drops its watches, which catch up when it resumes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use plinth_api::ErrorCode;
-use plinth_api::storage::RowChange;
-use plinth_etcd::{WatchRequest, WatchResponse};
+use plinth_etcd::{Encoding, WatchRequest, WatchResponse};
 use plinth_service::Failure;
 use plinth_types::Version;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -21,6 +22,7 @@ use super::machine::{Faults, Machine};
 use super::open::{Command, cancel_reason, prepare};
 use super::patience::{PATIENCE, cut_off};
 use super::slot::{Slot, Stop, Woken};
+use crate::etcd::output::Room;
 use crate::etcd::{Call, Error, Requests};
 use crate::execute::WatchGroup;
 
@@ -35,11 +37,12 @@ const BATCH_BYTES: usize = 128 << 10;
 /// The longest that a progress request holds events back.
 const HOLD: Duration = Duration::from_millis(500);
 
-type Batches = mpsc::Sender<Vec<Result<WatchResponse, Error>>>;
+type Batches = mpsc::Sender<Vec<Result<Bytes, Error>>>;
 
 /// Each watch has one [`Slot`], which is in `waiting`, `ready` or `held`.
 pub(super) struct Driver {
     call: Call,
+    encoding: Encoding,
     machine: Machine,
     group: WatchGroup,
     handles: BTreeMap<i64, oneshot::Sender<()>>,
@@ -55,9 +58,10 @@ pub(super) struct Driver {
 }
 
 impl Driver {
-    pub(super) fn new(call: Call) -> Driver {
+    pub(super) fn new(call: Call, encoding: Encoding) -> Driver {
         Driver {
             call,
+            encoding,
             machine: Machine::default(),
             group: WatchGroup::default(),
             handles: BTreeMap::new(),
@@ -85,6 +89,8 @@ impl Driver {
         // The watches outlive the client's half of the stream.
         let mut requests = requests.ready_chunks(REQUESTS).fuse();
         let mut preparing = None::<BoxFuture<'static, Result<Vec<Command>, Error>>>;
+        // Kept across iterations, so that it keeps its place among those that wait for memory.
+        let mut reserving = None::<BoxFuture<'_, _>>;
         loop {
             let takes_requests = preparing.is_none() && self.machine.backlog() < BACKLOG;
             let has_output = self.machine.backlog() > 0 || !self.ready.is_empty();
@@ -101,10 +107,17 @@ impl Driver {
                 Some(requests) = requests.next(), if takes_requests => {
                     preparing = Some(prepare(self.call.clone(), self.group.clone(), requests).boxed());
                 }
-                Ok(permit) = batches.reserve(), if has_output => {
-                    let responses = self.next_batch()?;
+                // Memory is reserved only when the batch can be passed on at once.
+                Ok(permit) = batches.reserve(), if has_output && reserving.is_none() => {
+                    let (call, encoding, bytes) = (self.call.clone(), self.encoding, self.ready_bytes());
+                    reserving = Some(async move { (permit, Room::reserve(&call, encoding, bytes).await) }.boxed());
+                }
+                Some((permit, room)) = OptionFuture::from(reserving.as_mut()) => {
+                    reserving = None;
+                    let room = room?;
+                    let responses = self.next_batch(room.bytes)?;
                     if !responses.is_empty() {
-                        permit.send(responses);
+                        permit.send(room.fill(&self.call, &responses).into_iter().map(Ok).collect());
                     }
                 }
                 // Slots that are ready may have regained contact.
@@ -154,17 +167,32 @@ impl Driver {
         self.waiting.push(slot.wait(self.goals.subscribe()).boxed());
     }
 
-    fn next_batch(&mut self) -> Result<Vec<Result<WatchResponse, Error>>, Error> {
+    /// Returns the room that the next batch needs.
+    fn ready_bytes(&self) -> usize {
+        let mut bytes = 0;
+        for (slot, _) in self.ready.iter().take(BATCH_WATCHES) {
+            bytes += slot.watch.pending_bytes();
+            if bytes >= BATCH_BYTES {
+                break;
+            }
+        }
+        bytes
+    }
+
+    /// Returns responses with at most `room` bytes of changes. A slot that does not fit is first in the next batch.
+    fn next_batch(&mut self, room: usize) -> Result<Vec<WatchResponse>, Error> {
         self.read_faults();
         let mut bytes = 0;
         for _ in 0..BATCH_WATCHES {
-            let next = self.ready.pop_front_if(|_| bytes < BATCH_BYTES);
+            let next = self.ready.pop_front_if(|(slot, _)| {
+                bytes < BATCH_BYTES && bytes + slot.watch.pending_bytes() <= room
+            });
             let Some((mut slot, stop)) = next else { break };
             if slot.has_ended() {
                 continue;
             }
             let id = slot.id;
-            match stop.map_or_else(|| self.deliver(slot), Err) {
+            match stop.map_or_else(|| self.deliver(slot, room - bytes), Err) {
                 Ok(delivered) => bytes += delivered,
                 Err(Stop::Compacted(oldest)) => self.machine.compact(id, oldest),
                 Err(Stop::Failed(failure)) => self.fail(id, failure)?,
@@ -175,16 +203,16 @@ impl Driver {
         }
         let responses = self.machine.take_responses().into_iter().map(|response| {
             let header = response.header.as_ref().and_then(|it| self.call.header(it.revision));
-            Ok(WatchResponse { header, ..response })
+            WatchResponse { header, ..response }
         });
         Ok(responses.collect())
     }
 
     /// Passes what a slot has to the machine, and returns the bytes of its changes.
-    fn deliver(&mut self, mut slot: Slot) -> Result<usize, Stop> {
+    fn deliver(&mut self, mut slot: Slot, room: usize) -> Result<usize, Stop> {
         let horizon = self.machine.horizon();
-        let changes = match slot.watch.read_versions(horizon, BATCH_BYTES) {
-            Ok(changes) => changes,
+        let (changes, bytes) = match slot.watch.read_versions(horizon, BATCH_BYTES, room) {
+            Ok(read) => read,
             // The next wait meets the same error, and finds the revision to report.
             Err(Failure(problem)) if problem.code == ErrorCode::HistoryGone => {
                 self.resume(slot);
@@ -205,7 +233,7 @@ impl Driver {
         } else {
             self.resume(slot);
         }
-        Ok(changes.iter().map(RowChange::size).sum())
+        Ok(bytes)
     }
 
     /// A lost grant ends one watch. Any other failure, such as a revoked token, ends the stream.

@@ -15,10 +15,12 @@ mod open;
 pub(super) mod patience;
 mod slot;
 
+use bytes::Bytes;
 use futures::{StreamExt as _, stream};
-use plinth_etcd::{WatchRequest, WatchResponse};
+use plinth_etcd::{Encoding, WatchRequest};
 use tokio::sync::mpsc;
 
+use super::output::Streamed;
 use super::{Call, Effect, Error, Requests, Responses};
 use driver::Driver;
 use patience::patiently;
@@ -26,12 +28,21 @@ use patience::patiently;
 pub(super) async fn watch(
     call: Call,
     requests: Requests<WatchRequest>,
-) -> Result<Responses<WatchResponse>, Error> {
+) -> Result<WatchStream, Error> {
     drop(patiently(|| call.admit(Effect::Read)).await?);
-    // The responses are polled only while the client reads. A watch that is catching up holds permits which other
-    // clients need, so a task of its own keeps it going.
-    let (sender, mut receiver) = mpsc::channel(1);
-    let driver = Driver::new(call.clone());
-    drop(call.context().scope().spawn("serving an etcd watch", driver.run(requests, sender)));
-    Ok(stream::poll_fn(move |context| receiver.poll_recv(context)).flat_map(stream::iter).boxed())
+    Ok(WatchStream(requests))
+}
+
+/// An admitted stream. Its driver encodes the responses, so that no event waits outside the budget of unsent bytes.
+pub(super) struct WatchStream(Requests<WatchRequest>);
+
+impl Streamed for WatchStream {
+    fn encoded(self, call: Call, encoding: Encoding) -> Responses<Bytes> {
+        // The responses are polled only while the client reads. A watch that is catching up holds permits which other
+        // clients need, so a task of its own keeps it going.
+        let (sender, mut receiver) = mpsc::channel(1);
+        let driver = Driver::new(call.clone(), encoding);
+        drop(call.context().scope().spawn("serving an etcd watch", driver.run(self.0, sender)));
+        stream::poll_fn(move |context| receiver.poll_recv(context)).flat_map(stream::iter).boxed()
+    }
 }

@@ -191,7 +191,8 @@ impl RangeWatch {
         Ok(Some(fragment))
     }
 
-    /// Returns about `limit` bytes of whole versions without waiting, none of them above `through`.
+    /// Returns about `limit` bytes of whole versions without waiting, none of them above `through`, and their size.
+    /// That is at most `room`, which must cover [`RangeWatch::pending_bytes`].
     ///
     /// # Errors
     /// A refusal if the caller has lost access.
@@ -199,12 +200,16 @@ impl RangeWatch {
         &mut self,
         through: Option<Version>,
         limit: usize,
-    ) -> Result<Vec<RowChange>, Failure> {
+        room: usize,
+    ) -> Result<(Vec<RowChange>, usize), Failure> {
         self.check_valid()?;
         let (mut changes, mut bytes) = (Vec::new(), 0);
         while bytes < limit {
             if self.pending.is_none() {
                 self.pending = self.subscription.as_mut().and_then(Subscription::try_next);
+                if bytes + self.pending_bytes() > room {
+                    break;
+                }
             }
             if let Some(next) = self.pending.as_ref().and_then(Delivery::next_version)
                 && let Some(through) = through.filter(|through| *through < next)
@@ -216,7 +221,7 @@ impl RangeWatch {
             bytes += fragment.changes.iter().map(size).sum::<usize>();
             changes.extend(fragment.changes);
         }
-        Ok(changes)
+        Ok((changes, bytes))
     }
 
     /// Fetches one batch of past changes, and subscribes to the feed if it was the last.
