@@ -121,7 +121,9 @@ async fn follow(session: &Session, stream: &mut WatchStream) -> anyhow::Result<B
             if shown == "end=" {
                 return Ok(seen);
             }
-            assert_eq!(shown, format!("a={count} z={count}"));
+            // After the split, the shard that responds first has the first event.
+            let orders = [format!("a={count} z={count}"), format!("z={count} a={count}")];
+            assert!(orders.contains(&shown), "increment {count} arrived as {shown}");
             assert_eq!(events[1].prev_kv().map(|row| row.mod_revision()), seen.last().copied());
             seen.insert(fields(events[0].kv()).1);
         }
