@@ -8,6 +8,7 @@ pub(crate) mod documented;
 mod input;
 mod path;
 mod reads;
+mod returned_items;
 mod sessions;
 #[cfg(test)]
 mod tests;
@@ -17,5 +18,6 @@ pub(crate) use input::{IDEMPOTENCY_KEY, Parsed};
 pub(crate) use reads::{
     AfterKey, Format, GetKey, GetKeys, KeyRead, KeyWatchRequest, RangeWatchRequest,
 };
+pub(crate) use returned_items::TransactionBody;
 pub(crate) use sessions::{Envelope, InSession, SessionRead, SessionWrite};
 pub(crate) use writes::{Atomic, Delete, IdempotencyHeader, Put};

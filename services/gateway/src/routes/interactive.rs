@@ -19,6 +19,7 @@ use crate::execute::{Routed, StepResult};
 use crate::parse::documented::{DeleteQuery, KeyQuery, ListInQuery};
 use crate::parse::{
     Delete, Envelope, Format, IdempotencyHeader, InSession, Parsed, SessionRead, SessionWrite,
+    TransactionBody,
 };
 use crate::request::{IdempotencyKey, Plan, Step, outcome_unknown, undecided};
 use crate::respond;
@@ -213,7 +214,7 @@ async fn delete_keys_in(
 async fn operate(
     admitted: Admitted,
     Parsed(request): Parsed<InSession<()>>,
-    Json(steps): Json<Steps>,
+    TransactionBody(steps): TransactionBody<Steps>,
 ) -> Result<Response, Failure> {
     let step = Step::Apply(Plan::new(Vec::new(), steps.reads.clone(), steps.mutations.clone())?);
     run_step(admitted, request.0, step, Format::default(), StepBody::Operations(steps)).await

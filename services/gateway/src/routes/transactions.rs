@@ -3,13 +3,13 @@
 use axum::response::Response;
 use plinth_api::ErrorCode;
 use plinth_api::gateway::{TransactionAnswer, TransactionRequest};
-use plinth_service::{Fails as _, Failure, Json, Routes};
+use plinth_service::{Fails as _, Failure, Routes};
 use utoipa_axum::routes;
 
 use super::admission::Admitted;
 use super::codes::{COMMIT, ONCE, READ};
 use super::state::Gateway;
-use crate::parse::{IdempotencyHeader, Parsed};
+use crate::parse::{IdempotencyHeader, Parsed, TransactionBody};
 use crate::request::{IdempotencyKey, Plan, outcome_unknown};
 use crate::respond;
 
@@ -30,7 +30,7 @@ pub(crate) fn routes() -> Routes<Gateway> {
 async fn transact(
     admitted: Admitted,
     Parsed(header): Parsed<IdempotencyHeader>,
-    Json(mut request): Json<TransactionRequest>,
+    TransactionBody(mut request): TransactionBody<TransactionRequest>,
 ) -> Result<Response, Failure> {
     let key = IdempotencyKey::of_transaction(&mut request, header.0.as_deref())?;
     let plan = Plan::new(request.checks, request.reads, request.mutations)?;
