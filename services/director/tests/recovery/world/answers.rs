@@ -25,6 +25,10 @@ impl World {
         path: &str,
         body: &[u8],
     ) -> Answer {
+        // The test may have killed the process while this request was being read.
+        if !self.processes.contains_key(who) {
+            return problem(ErrorCode::PeerUnavailable, "the process has been killed");
+        }
         match (who.kind(), method.as_str(), path) {
             (_, "GET", "/v1/info") => Ok(json(&Info {
                 service: who.clone(),
