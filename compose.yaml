@@ -145,13 +145,10 @@ services:
       PLINTH_STATE_READS: anyone
       # Likewise it may do without TLS.
       PLINTH_PLAINTEXT: accepted
-      # etcd's API is off unless PLINTH_ETCD_PORT names the port on this machine.
-      PLINTH_ETCD_BIND: ${PLINTH_ETCD_PORT:+0.0.0.0:2379}
-      PLINTH_ETCD_ADVERTISE: http://127.0.0.1:${PLINTH_ETCD_PORT:-2379}
     command: [gateway, --node=node-3, --advertise=gateway, --foreman=foreman-3:7000]
     volumes: ["cluster:/cluster:ro"]
     networks: [backbone, node-3]
-    ports: ["127.0.0.1:${PLINTH_GATEWAY_PORT:-4000}:7000", "127.0.0.1:${PLINTH_ETCD_PORT:-0}:2379"]
+    ports: ["127.0.0.1:${PLINTH_GATEWAY_PORT:-4000}:7000"]
 
   jaeger:
     image: jaegertracing/jaeger:2.15.1
