@@ -164,7 +164,7 @@ pub fn follow(scope: &Scope, peers: Peers, coordinators: KnownCoordinators) -> F
         let mut pause = PAUSE;
         loop {
             for coordinator in coordinators.targets_after(named(&sender)) {
-                let mut silent = None;
+                let (mut silent, mut patience) = (None, Instant::now());
                 while let Some(director) = director(&peers, &coordinator).await
                     && silent.as_ref() != Some(&director)
                 {
@@ -173,12 +173,16 @@ pub fn follow(scope: &Scope, peers: Peers, coordinators: KnownCoordinators) -> F
                         pause = PAUSE;
                         break;
                     }
-                    if started.elapsed() < ASK {
+                    if started.elapsed() >= ASK {
+                        // The director has timed out, and may have been replaced meanwhile. This coordinator is asked
+                        // again, because the next one may be on the director's node and time out too.
+                        (silent, patience) = (Some(director), Instant::now() + ASK);
+                    } else if Instant::now() < patience {
+                        // The successor has no layout until its recovery is over.
+                        sleep(PAUSE).await;
+                    } else {
                         break;
                     }
-                    // The director has timed out, and may have been replaced meanwhile. This coordinator is asked
-                    // again, because the next one may be on the director's node and time out too.
-                    silent = Some(director);
                 }
             }
             sleep(pause).await;
