@@ -169,16 +169,16 @@ pub fn follow(scope: &Scope, peers: Peers, coordinators: KnownCoordinators) -> F
                     && silent.as_ref() != Some(&director)
                 {
                     let started = Instant::now();
-                    if follow_director(&peers, &director, &sender, &doubt).await {
+                    let has_responded = follow_director(&peers, &director, &sender, &doubt).await;
+                    if has_responded {
                         pause = PAUSE;
-                        break;
                     }
-                    if started.elapsed() >= ASK {
+                    if !has_responded && started.elapsed() >= ASK {
                         // The director has timed out, and may have been replaced meanwhile. This coordinator is asked
                         // again, because the next one may be on the director's node and time out too.
                         (silent, patience) = (Some(director), Instant::now() + ASK);
                     } else if Instant::now() < patience {
-                        // The successor has no layout until its recovery is over.
+                        // The successor has no new layout until its recovery is over, and callers keep doubting.
                         sleep(PAUSE).await;
                     } else {
                         break;
