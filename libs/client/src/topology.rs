@@ -162,27 +162,32 @@ pub fn follow(scope: &Scope, peers: Peers, coordinators: KnownCoordinators) -> F
     let followed = Followed { newest, doubt: Arc::clone(&doubt), is_restorer: false };
     drop(scope.spawn("following the layout", async move {
         let mut pause = PAUSE;
+        // A timeout suggests that a node is cut off, and that a recovery is about to end. Until this time, a coordinator
+        // that responds is asked again: the next one may be on that node, and cost another timeout.
+        let mut patience = Instant::now();
         loop {
             for coordinator in coordinators.targets_after(named(&sender)) {
-                let (mut silent, mut patience) = (None, Instant::now());
-                while let Some(director) = director(&peers, &coordinator).await
-                    && silent.as_ref() != Some(&director)
-                {
-                    let started = Instant::now();
-                    let has_responded = follow_director(&peers, &director, &sender, &doubt).await;
-                    if has_responded {
+                let mut silent = None;
+                loop {
+                    let asked = Instant::now();
+                    let appointed = director(&peers, &coordinator).await;
+                    let Some(director) = appointed.filter(|it| silent.as_ref() != Some(it)) else {
+                        if asked.elapsed() >= ASK {
+                            patience = Instant::now() + ASK;
+                        }
+                        break;
+                    };
+                    let asked = Instant::now();
+                    if follow_director(&peers, &director, &sender, &doubt).await {
                         pause = PAUSE;
-                    }
-                    if !has_responded && started.elapsed() >= ASK {
-                        // The director has timed out, and may have been replaced meanwhile. This coordinator is asked
-                        // again, because the next one may be on the director's node and time out too.
+                    } else if asked.elapsed() >= ASK {
                         (silent, patience) = (Some(director), Instant::now() + ASK);
-                    } else if Instant::now() < patience {
-                        // The successor has no new layout until its recovery is over, and callers keep doubting.
-                        sleep(PAUSE).await;
-                    } else {
+                        continue;
+                    }
+                    if Instant::now() >= patience {
                         break;
                     }
+                    sleep(PAUSE).await;
                 }
             }
             sleep(pause).await;
