@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .DELETE_ON_ERROR:
 .PHONY: help setup setup-test up down test test-compose test-image test-power test-package sim scale soak check deny fix bench profile \
-  cost package release test-rocksdb test-large test-upgrade
+  cost package release test-rocksdb test-large test-upgrade test-kubernetes
 
 help:
 	@echo 'make up      set up, build, start a three-node cluster in data/, print what to curl; make down stops it'
@@ -15,6 +15,7 @@ help:
 	@echo 'make test-rocksdb   run the tests of the store against the RocksDB of releases; part of make test-package'
 	@echo 'make test-large     import KEYS=20000000 with MEMORY_MIB=1024 per node; PHASES=sorted,random,rates,restart,rebuild,backup; needs root'
 	@echo 'make test-upgrade   build the release PREVIOUS=$(PREVIOUS) and upgrade it to this one, node by node and under load'
+	@echo 'make test-kubernetes   run a real control plane from KUBE_BIN=dir on a cluster; TRIALS=names, GIGABYTES=10'
 	@echo 'make sim     simulate the cluster under faults: SEEDS=1000 of them from FIRST=1 on; goes on where it was ended'
 	@echo 'make scale   what clusters of many sizes cost, by simulation: the tables of docs/scale.md'
 	@echo 'make soak    kill, freeze and wipe at random for SECONDS=600, with a ledger of what was acknowledged; SEED=n'
@@ -80,6 +81,15 @@ test-upgrade: setup
 	@tools/build plinth
 	@previous=$$(tools/previous-release $(PREVIOUS)) && PYTHONPATH=tests PYTHONDONTWRITEBYTECODE=1 \
 	  tools/isolate python3 -u -m upgrade "$$previous" target/debug/plinth
+
+# Outside CI: KUBE_BIN is a directory with kube-apiserver and kube-controller-manager.
+GIGABYTES ?= 10
+TRIALS ?= controllers move
+test-kubernetes: setup
+	@tools/etcd
+	@tools/build plinth
+	PYTHONPATH=tests/etcd PYTHONDONTWRITEBYTECODE=1 tools/isolate python3 -u -m kube target/debug/plinth \
+	  $(or $(KUBE_BIN),$(error set KUBE_BIN)) $(TRIALS) --gigabytes $(GIGABYTES)
 
 # What was run is noted in RECORD, by default below target/debug/simulation, a file for each build.
 SEEDS ?= 1000
