@@ -70,7 +70,7 @@ impl Location {
     }
 }
 
-/// A change to [`Backups`]. Each is idempotent.
+/// A change to [`Backups`](crate::backup::Backups). Each is idempotent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum BackupChange {
