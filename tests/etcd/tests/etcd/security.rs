@@ -134,9 +134,10 @@ fn a_client_certificate_names_a_user() -> Outcome {
     let by_password = anonymous.with(&["--user", "kube", "--password", &token]);
     assert_eq!(by_password.run(&["get", "kube/a"])?, "kube/a\n1");
 
-    // The Go client retries a refused handshake until its timeout.
+    // The Go client retries a refused handshake until its timeout. In TLS 1.3 it writes before the server has judged its
+    // certificate, so it reports either the alert or the closed connection.
     let impostor = with(untrusted.issue("kube")?).with(&["--command-timeout=1s"]);
-    impostor.fails(&["put", "kube/a", "2"], "tls: ")?;
+    impostor.fails(&["put", "kube/a", "2"], "connection error")?;
     assert_eq!(plinth.cli.run(&["get", "kube/a"])?, "1");
     Ok(())
 }
