@@ -118,7 +118,7 @@ where
         }
         run(real_world(disk, Resources::of(args.resources, 1)), launch).await
     });
-    // What blocks, such as a flush to disk, must not hold the end up for long. A foreman may run storages as tasks.
+    // Blocking work, such as a flush to disk, must not delay the exit for long. A foreman may run storages as tasks.
     let may_have_stores = matches!(kind, ServiceKind::Storage | ServiceKind::Foreman);
     runtime.shutdown_timeout(if may_have_stores { CLOSE_STORES } else { Duration::ZERO });
     end(&exit, &telemetry)

@@ -28,7 +28,7 @@ const KEYS: usize = 250;
 const BYTES: usize = 1 << 20;
 
 pub(super) async fn run<C: Cluster>(cluster: C, timelines: watch::Receiver<Option<Timeline>>) {
-    // The epoch in which the level is raised goes on writing rows without leases until it ends.
+    // The epoch that raises the level writes rows without leases until it ends.
     let mut old_epoch = None;
     let mut compared_origin = None;
     loop {
