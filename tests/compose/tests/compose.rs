@@ -26,12 +26,13 @@ type Outcome = anyhow::Result<()>;
 type Step = fn(&Stack) -> Outcome;
 
 /// One cluster, step after step: each begins with what the one before it left.
-const STEPS: [(&str, Step); 11] = [
+const STEPS: [(&str, Step); 12] = [
     ("every container comes up healthy", every_container_comes_up_healthy),
     ("containers are confined", containers_are_confined),
     ("the image trusts public authorities", the_image_trusts_public_authorities),
     ("storages stay within their node's memory", storages_stay_within_their_nodes_memory),
     ("the guide's commands", the_guides_commands),
+    ("etcd's port has the same keys", etcds_port_has_the_same_keys),
     ("a recovery is one trace across the containers", a_recovery_is_one_trace),
     ("the active director's container is killed", the_active_director_is_killed),
     ("the sequencer's process is killed", the_sequencer_is_killed),
@@ -220,6 +221,16 @@ fn the_guides_commands(stack: &Stack) -> Outcome {
     ensure!(layout.recorded.config.layout.logs.len() == 3);
     let recoveries: Recoveries = serde_json::from_value(json("/v1/recoveries")?)?;
     ensure!(!recoveries.recoveries.is_empty());
+    Ok(())
+}
+
+fn etcds_port_has_the_same_keys(stack: &Stack) -> Outcome {
+    let etcdctl = repository()?.join("target/tools/bin/etcdctl");
+    let endpoint = stack.published("gateway", 2379)?;
+    let value = eventually("etcdctl reads the guide's key", || {
+        run(Command::new(&etcdctl).args(["--endpoints", &endpoint, "get", "hello"]))
+    })?;
+    ensure!(value.split_whitespace().eq(["hello", "world"]), "{value}");
     Ok(())
 }
 

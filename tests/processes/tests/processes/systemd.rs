@@ -103,6 +103,24 @@ fn a_node_is_restarted_until_its_certificate_is_valid_but_not_after_it_expired()
     Ok(())
 }
 
+#[test]
+fn the_setting_in_node_env_opens_etcds_port() -> Outcome {
+    const SETTINGS: &str = include_str!("../../../../packages/node.env");
+    ensure!(SETTINGS.contains("\n#PLINTH_ETCD_BIND="));
+    let directory = tempfile::tempdir()?;
+    let machines = Machines::new(directory.path(), 1)?;
+    let address = format!("127.0.0.1:{}", free_port()?);
+    let mut command = machines.command(1, &directory.path().join("data"))?;
+    let mut node = command.env("PLINTH_ETCD_BIND", &address).spawn()?;
+    let http = client()?;
+    let version = eventually("etcd's port", || {
+        Ok(http.get(format!("http://{address}/version")).send()?.error_for_status()?.text()?)
+    })?;
+    ensure!(version.contains("etcdserver"), "{version}");
+    ensure!(node.wait()?.success());
+    Ok(())
+}
+
 /// The foreman keeps running in this case, so it must do the restarts itself.
 #[test]
 fn a_gateway_starts_once_its_port_is_free() -> Outcome {
