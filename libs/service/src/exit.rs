@@ -11,6 +11,8 @@ pub struct Exit {
     pub reason: String,
     /// Which other services have not answered it.
     pub suspects: Vec<ServiceRef>,
+    /// True if nothing failed although the status is not 0, as when a split ends an epoch. Selects only the log level.
+    pub is_routine: bool,
 }
 
 impl Exit {
@@ -20,7 +22,7 @@ impl Exit {
     /// An end of this status that nobody else is suspected of.
     #[must_use]
     pub fn new(status: u8, reason: impl Into<String>) -> Exit {
-        Exit { status, reason: reason.into(), suspects: Vec::new() }
+        Exit { status, reason: reason.into(), suspects: Vec::new(), is_routine: false }
     }
 
     /// It was asked to stop, or had nothing left to do.

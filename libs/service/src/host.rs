@@ -213,7 +213,7 @@ impl Host {
             Err(error) => Exit::failure(format!("the routes can't be set up: {error}")),
         };
         drop(guard);
-        if exit.status == 0 {
+        if exit.status == 0 || exit.is_routine {
             tracing::info!(service = %context.service(), reason = exit.reason, "ended");
         } else {
             tracing::error!(

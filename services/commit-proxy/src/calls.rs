@@ -11,7 +11,7 @@ use plinth_api::sequencer::{
     COMMIT_VERSION, COMMITTED, CommitVersion, CommitVersionRequest, CommittedRequest, READ_VERSION,
     ReadVersionQuery,
 };
-use plinth_api::{Endpoint, Target};
+use plinth_api::{Endpoint, ErrorCode, Target};
 use plinth_service::Peers;
 use plinth_types::{Epoch, Version};
 use serde::Serialize;
@@ -82,7 +82,7 @@ pub(crate) async fn push(
         }
         let detail =
             format!("acknowledged {} while only {} is durable", entry.version, answer.durable);
-        Err(PeerFailure { peer: log.peer.service.clone(), detail })
+        Err(PeerFailure { peer: log.peer.service.clone(), detail, is_superseded: false })
     });
     done(batch, try_join_all(pushed).await, |batch, _| Done::Logged(batch))
 }
@@ -158,6 +158,10 @@ impl<'a> Caller<'a> {
                     return Err(PeerFailure {
                         peer: peer.service.clone(),
                         detail: error.to_string(),
+                        is_superseded: matches!(
+                            error.code(),
+                            Some(ErrorCode::StaleEpoch | ErrorCode::Superseded)
+                        ),
                     });
                 }
             }

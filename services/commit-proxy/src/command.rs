@@ -99,4 +99,6 @@ pub struct PeerFailure {
     pub peer: ServiceRef,
     /// What happened.
     pub detail: String,
+    /// True if the peer works, but has moved on to a later epoch.
+    pub is_superseded: bool,
 }

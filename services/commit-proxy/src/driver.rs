@@ -199,6 +199,7 @@ impl Driver {
     }
 
     fn done(&mut self, done: Done) {
+        let is_superseded = matches!(&done, Done::Failed(_, failure) if failure.is_superseded);
         self.machine.set_time(self.started.elapsed());
         let commands = match done {
             Done::Versioned(batch, place) => self.machine.versioned(batch, place),
@@ -220,6 +221,9 @@ impl Driver {
             Done::Failed(work, failure) => self.machine.failed(work, failure),
         };
         self.carry_out(commands);
+        if let Some(exit) = &mut self.exit {
+            exit.is_routine = is_superseded;
+        }
     }
 
     /// A batch's span ends with it, before anybody is answered.

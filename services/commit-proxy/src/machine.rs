@@ -271,7 +271,7 @@ impl CommitProxy {
         let Some(place) = place else {
             let peer = served.members.sequencer.service.clone();
             let detail = format!("answered ({}, {})", answer.prev, answer.version);
-            return self.failed(batch, PeerFailure { peer, detail });
+            return self.failed(batch, PeerFailure { peer, detail, is_superseded: false });
         };
         self.placed(batch, place)
     }
@@ -317,7 +317,8 @@ impl CommitProxy {
             members.resolvers.iter().zip(verdicts).find(|(_, list)| list.len() != expected)
         {
             let detail = format!("answered {} verdicts for {expected} transactions", list.len());
-            return self.failed(batch, PeerFailure { peer: resolver.peer.service.clone(), detail });
+            let peer = resolver.peer.service.clone();
+            return self.failed(batch, PeerFailure { peer, detail, is_superseded: false });
         }
         let least: Vec<Verdict> = (0..expected)
             .map(|index| verdicts.iter().map(|list| list[index]).min().unwrap_or(Verdict::Commit))
@@ -438,7 +439,7 @@ impl CommitProxy {
                 || served.round.as_ref().is_some_and(|(round, _)| *round == work)
         };
         if let Some(served) = self.served.take_if(under_way) {
-            let PeerFailure { peer, detail } = failure;
+            let PeerFailure { peer, detail, .. } = failure;
             let reason = format!("epoch {}: {peer} failed: {detail}", served.members.epoch);
             served.give_up(&reason, &mut commands);
             commands.push(Command::Exit { reason: reason.clone(), suspect: peer });

@@ -129,7 +129,9 @@ fn end(exit: &Exit, telemetry: &Telemetry) -> ExitCode {
         tracing::debug!(%error, "some spans are lost");
     }
     // The log always ends with the reason, however early the service ended.
-    if exit.status != 0 {
+    if exit.is_routine {
+        tracing::info!(status = exit.status, "the process ends: {}", exit.reason);
+    } else if exit.status != 0 {
         tracing::error!(status = exit.status, "the process ends: {}", exit.reason);
     }
     ExitCode::from(exit.status)

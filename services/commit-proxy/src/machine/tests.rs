@@ -225,7 +225,11 @@ fn tickets(command: &Command) -> Vec<u64> {
 }
 
 fn fail(play: &mut Play, work: Work, peer: &str) {
-    let failure = PeerFailure { peer: peer.parse().unwrap(), detail: "silent".to_owned() };
+    let failure = PeerFailure {
+        peer: peer.parse().unwrap(),
+        detail: "silent".to_owned(),
+        is_superseded: false,
+    };
     let commands = play.proxy.failed(work, failure);
     play.take(commands);
 }

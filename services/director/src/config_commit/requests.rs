@@ -43,7 +43,7 @@ pub(crate) async fn carry_out(
     commit_traced(ctx, current, account, next, told, request.traceparent.as_deref()).await?;
     let _ = reply.send(Ok(judged.answer(PatchState::Durable, ctx.epoch)));
     if judged.begins_epoch {
-        return Err(Fatal::new(format!("parameters were changed: {what}")));
+        return Err(Fatal::planned(format!("parameters were changed: {what}")));
     }
     Ok(())
 }

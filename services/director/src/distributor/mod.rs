@@ -173,7 +173,7 @@ async fn resize(
     }
     let what = format!("sizes follow the number of nodes: {}", change.describe());
     commit_config(ctx, current, account, next, what.clone()).await?;
-    if change.begins_epoch() { Err(Fatal::new(what)) } else { Ok(true) }
+    if change.begins_epoch() { Err(Fatal::planned(what)) } else { Ok(true) }
 }
 
 /// Returns the reason to end the epoch, if the next one would have better shards, logs or nodes.
@@ -186,7 +186,7 @@ async fn end_epoch(
 ) -> Option<Fatal> {
     if observed.view().should_reshape() {
         ctx.mark("director.reshapes");
-        return Some(Fatal::new("shard boundaries change"));
+        return Some(Fatal::planned("shard boundaries change"));
     }
     // A new log copies what the logs hold before the next epoch can begin. While that is much, as it is
     // while a storage takes a copy, no epoch is ended for the sake of its place.
@@ -278,7 +278,7 @@ async fn spread(
     }
     ctx.mark("director.spreads_the_logs");
     let reason = format!("the logs can be spread better: {service} stands by in another zone");
-    Some(Fatal::new(reason))
+    Some(Fatal::planned(reason))
 }
 
 /// Whether a worker stands by. Where it does not, its node is left alone for a while.
@@ -328,7 +328,7 @@ async fn leave(
         }
     }
     ctx.mark("director.leaves_draining_nodes");
-    Some(Fatal::new("replacements are ready for the services on draining nodes"))
+    Some(Fatal::planned("replacements are ready for the services on draining nodes"))
 }
 
 /// Orders storages away that no layout names any more, one at a time. Their foreman makes sure of it.

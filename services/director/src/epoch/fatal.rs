@@ -24,6 +24,8 @@ pub(crate) struct Fatal {
     pub(crate) later: Option<Epoch>,
     /// Somebody was asked for something and may still be doing it.
     pub(crate) is_late: bool,
+    /// The director ends the epoch by choice, and nothing has failed.
+    pub(crate) is_planned: bool,
 }
 
 impl Fatal {
@@ -35,7 +37,13 @@ impl Fatal {
             superseded: false,
             later: None,
             is_late: false,
+            is_planned: false,
         }
+    }
+
+    /// Ends a working epoch for a change that takes effect only in the next one, such as a split.
+    pub(crate) fn planned(reason: impl Into<String>) -> Fatal {
+        Fatal { is_planned: true, ..Fatal::new(reason) }
     }
 
     /// A later epoch, or another director of this one, has taken over.
