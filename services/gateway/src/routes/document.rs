@@ -3,6 +3,7 @@
 use plinth_api::gateway::{KeyCount, KeyPage, Page, RangeChanges, WatchEvent};
 use serde::Serialize;
 use utoipa::openapi::path::{Operation, Parameter};
+use utoipa::openapi::tag::Tag;
 use utoipa::openapi::{ContentBuilder, HttpMethod, PathItem, Ref, RefOr, ResponseBuilder};
 use utoipa::{PartialSchema as _, ToSchema as _};
 
@@ -25,6 +26,11 @@ pub(crate) enum Listed {
     Keys(KeyPage),
     /// The number of keys, for `count=true`.
     Count(KeyCount),
+}
+
+/// Lists the tags that `/docs` shows first. The others follow in the order of their paths.
+pub(super) fn order_tags(document: &mut utoipa::openapi::OpenApi) {
+    document.tags = Some(["keys", "transactions", "leases", "cluster"].map(Tag::new).into());
 }
 
 /// Gives `/atomic` and `/watch` their own paths. The router cannot match a suffix after a wildcard.
