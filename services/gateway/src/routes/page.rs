@@ -17,9 +17,18 @@ const POLICY: HeaderValue = HeaderValue::from_static(
 );
 
 const INDEX: &str = include_str!("../../page/index.html");
-const FILES: [(&str, &str, &str); 2] = [
+const SCRIPT: &str = "text/javascript; charset=utf-8";
+const FILES: [(&str, &str, &str); 10] = [
     ("page.css", "text/css; charset=utf-8", include_str!("../../page/page.css")),
-    ("page.js", "text/javascript; charset=utf-8", include_str!("../../page/page.js")),
+    ("api.js", SCRIPT, include_str!("../../page/api.js")),
+    ("bytes.js", SCRIPT, include_str!("../../page/bytes.js")),
+    ("editor.js", SCRIPT, include_str!("../../page/editor.js")),
+    ("keys.js", SCRIPT, include_str!("../../page/keys.js")),
+    ("listing.js", SCRIPT, include_str!("../../page/listing.js")),
+    ("page.js", SCRIPT, include_str!("../../page/page.js")),
+    ("shards.js", SCRIPT, include_str!("../../page/shards.js")),
+    ("users.js", SCRIPT, include_str!("../../page/users.js")),
+    ("view.js", SCRIPT, include_str!("../../page/view.js")),
 ];
 
 pub(crate) fn routes() -> Routes<Gateway> {

@@ -1,0 +1,136 @@
+// Shows keys as folders, or the results of a search, with each key's size, version and TTL.
+
+import { latestOnly } from './api.js';
+import { SYSTEM, escaped, unescaped } from './bytes.js';
+import { open, remove } from './editor.js';
+import { listFolder, listKey, search, withTtls } from './listing.js';
+import { $, button, el, note, number, plural, show, size } from './view.js';
+
+const SYSTEM_FOLDER = `${SYSTEM}/system/`;
+const fields = $('browse').elements;
+const latest = latestOnly();
+
+/** The listing on the screen: its `prefix` and search `text`, where it continues, and the table's row of each key. */
+let listing = { rows: new Map() };
+
+const folderOf = (key) => key.slice(0, key.lastIndexOf('/') + 1);
+const report = (text) => show('browse-note', text);
+
+function openFolder(folder) {
+  fields.prefix.value = escaped(folder);
+  fields.search.value = '';
+  return browse();
+}
+
+/** The button that was pressed is about to be replaced, so the keyboard continues from the path. */
+const folderButton = (content, folder) => button(content, async () => {
+  await openFolder(folder);
+  $('folders').lastChild?.focus();
+});
+
+function drawPath(prefix) {
+  const buttons = [folderButton('All keys', '')];
+  let folder = '';
+  for (const name of prefix.startsWith(SYSTEM_FOLDER) ? [SYSTEM_FOLDER, ...namesIn(prefix.slice(SYSTEM_FOLDER.length))] : namesIn(prefix)) {
+    folder += name;
+    buttons.push(folderButton(el('code', {}, escaped(name)), folder));
+  }
+  show('folders', ...buttons);
+}
+
+const namesIn = (path) => path.match(/[^/]*\//g) ?? [];
+
+/** The API gives a TTL in seconds. Returns it in the largest unit that divides it, such as `10m` for `600s`. */
+function shortTtl(ttl) {
+  const seconds = Number(/^(\d+)s$/.exec(ttl)?.[1]);
+  const [unit, length] = [['d', 86400], ['h', 3600], ['m', 60]].find(([, it]) => seconds % it === 0) ?? [];
+  return unit ? `${seconds / length}${unit}` : ttl;
+}
+
+function row(entry) {
+  const whole = entry.folder ?? entry.key;
+  // A key may be named like the folder that it is in.
+  const name = whole ? el('code', {}, escaped(whole.slice(folderOf(listing.prefix).length) || whole)) : note('(the empty key)');
+  if (entry.folder) return el('tr', {}, el('th', { scope: 'row', colSpan: 5 }, folderButton(name, entry.folder)));
+  const action = (verb, onclick) => button(verb, onclick, `${verb} ${escaped(whole)}`);
+  const actions = whole.startsWith(SYSTEM)
+    ? [action('View', () => open(whole))]
+    : [action('Edit', () => open(whole)), ' ', action('Remove', () => removeKey(entry))];
+  const element = el('tr', {}, el('th', { scope: 'row' }, name), el('td', {}, size(entry.value_bytes)),
+    el('td', { 'data-label': 'version' }, entry.mod_version), el('td', { 'data-label': 'TTL' }, entry.ttl && shortTtl(entry.ttl)), el('td', {}, ...actions));
+  listing.rows.set(whole, element);
+  return element;
+}
+
+/** Redraws the row of one key, so that the rest of a long listing stays. */
+async function refreshRow(key) {
+  const entry = await listKey(key);
+  const old = listing.rows.get(key);
+  listing.rows.delete(key);
+  old?.replaceWith(...(entry ? [row(entry)] : []));
+}
+
+async function removeKey(entry) {
+  try {
+    if (!await remove(entry)) return;
+    report(`Removed ${escaped(entry.key)}.`);
+  } catch (error) {
+    report(error.code === 'check_failed' ? `Not removed: ${escaped(entry.key)} has changed since it was listed.` : error.message);
+    $('browse-note').scrollIntoView({ block: 'nearest' });
+  }
+  // After a failure the row keeps its old version, with which nothing newer can be removed.
+  await refreshRow(entry.key).catch(() => {});
+}
+
+async function readEntries({ prefix, text, next }) {
+  const page = await (text ? search(prefix, next, text) : listFolder(prefix, next));
+  return { ...page, entries: await withTtls(page.entries) };
+}
+
+function append({ entries, next, searched = 0 }) {
+  $('key-list').append(...entries.map(row));
+  listing.next = next;
+  listing.searched += searched;
+  $('more').hidden = next === null;
+  $('more').textContent = listing.text ? 'Search further' : 'More';
+  const count = $('key-list').children.length;
+  if (listing.text) report(`Found ${plural(count, 'key')} among ${next === null ? 'all' : 'the first'} ${number(listing.searched)}.`);
+  else report(count ? '' : 'No keys have this prefix.');
+}
+
+/** Lists what the form asks for, from the beginning. */
+export async function browse() {
+  $('more').hidden = true;
+  report('Listing…');
+  const read = async () => {
+    const prefix = unescaped(fields.prefix.value);
+    const request = { prefix, text: fields.search.value, next: prefix };
+    return [request, await readEntries(request)];
+  };
+  try {
+    const [request, page] = await latest(read());
+    listing = { ...request, searched: 0, rows: new Map() };
+    drawPath(listing.prefix);
+    show('key-list');
+    append(page);
+  } catch (error) {
+    listing = { rows: new Map() };
+    drawPath('');
+    show('key-list');
+    report(error.message);
+  }
+}
+
+$('browse').addEventListener('submit', (event) => {
+  event.preventDefault();
+  browse();
+});
+fields.system.addEventListener('click', () => openFolder(SYSTEM_FOLDER));
+$('more').addEventListener('click', () => {
+  report('Listing…');
+  latest(readEntries(listing)).then(append, (error) => report(error.message));
+});
+$('write').addEventListener('written', ({ detail: key }) => {
+  if (listing.rows.has(key)) refreshRow(key).catch((error) => report(error.message));
+  else openFolder(folderOf(key));
+});

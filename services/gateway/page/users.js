@@ -1,0 +1,56 @@
+// Lists, adds and removes users.
+
+import { json, latestOnly } from './api.js';
+import { escaped, fromJson, toJson, unescaped } from './bytes.js';
+import { $, button, el, number, show } from './view.js';
+
+const latest = latestOnly();
+
+const mayDo = ({ permission, prefix }) => (permission === 'administer' ? permission : `${permission} ${prefix ? `${escaped(fromJson(prefix))}*` : 'all keys'}`);
+
+async function removeUser(name) {
+  try {
+    // The table may be old: others may have removed the remaining users since it was drawn.
+    const { users } = await json('/v1/users');
+    const question = users.every((user) => user.name === name)
+      ? `${name} is the last user. Removing it OPENS THE CLUSTER: anyone who reaches a gateway can then read and write all keys.\n\n`
+        + `${name === 'anonymous' ? '' : 'To keep the cluster closed, first add the user anonymous without grants.\n\n'}Remove ${name} and open the cluster?`
+      : `Remove ${name}? Its tokens will no longer be valid.`;
+    if (!confirm(question)) return;
+    const { warning } = await json(`/v1/users/${encodeURIComponent(name)}`, { method: 'DELETE' });
+    show('new-token', warning ? el('b', { className: 'warn' }, `Warning: ${warning}`) : '');
+    drawUsers();
+  } catch (error) {
+    $('users-note').textContent = error.message;
+  }
+}
+
+export async function drawUsers() {
+  try {
+    const { users } = await latest(json('/v1/users'));
+    $('users-note').textContent = users.length ? '' : 'None: anyone who reaches a gateway may read and write all keys. Once a user exists, requests need a token.';
+    show('user-list', ...users.map((user) => el('tr', {},
+      el('th', { scope: 'row' }, user.name),
+      el('td', {}, user.grants.map(mayDo).join(', ') || 'nothing'),
+      el('td', { 'data-label': 'requests/s:' }, user.requests_per_second ? number(user.requests_per_second) : 'any'),
+      el('td', {}, button('Remove', () => removeUser(user.name), `Remove ${user.name}`)))));
+  } catch (error) {
+    show('user-list');
+    $('users-note').textContent = `Cannot list users: ${error.message}`;
+  }
+}
+
+$('add-user').addEventListener('submit', async (event) => {
+  event.preventDefault();
+  const { name, prefix, read, write, watch } = event.target.elements;
+  try {
+    const scope = prefix.value ? { prefix: toJson(unescaped(prefix.value)) } : {};
+    const grants = [read, write, watch].filter((box) => box.checked).map((box) => ({ permission: box.name, ...scope }));
+    const added = await json('/v1/users', { method: 'POST', body: { name: name.value, grants } });
+    $('new-token').textContent = added.token ? `The token of ${added.user.name}, shown only once: ${added.token}` : `A client without a token may ${added.user.grants.map(mayDo).join(', ') || 'do nothing'}.`;
+    event.target.reset();
+    drawUsers();
+  } catch (error) {
+    $('new-token').textContent = error.message;
+  }
+});

@@ -1,0 +1,46 @@
+// Builds elements and formats figures. Data from the cluster is only ever set as text, never as markup.
+
+export const $ = (id) => document.getElementById(id);
+
+/** An element with properties and children; strings become text. */
+export function el(name, properties = {}, ...children) {
+  const element = document.createElement(name);
+  for (const [key, value] of Object.entries(properties)) {
+    if (key === 'style') Object.assign(element.style, value);
+    else if (key in element) element[key] = value;
+    else element.setAttribute(key, value);
+  }
+  element.append(...children.filter((child) => child !== null && child !== undefined));
+  return element;
+}
+
+/** Replaces an element's content. If a link in it had the keyboard focus, the new link to the same place gets it. */
+export function show(id, ...children) {
+  const href = $(id).contains(document.activeElement) && document.activeElement.href;
+  $(id).replaceChildren(...children);
+  if (href) [...$(id).querySelectorAll('a')].find((link) => link.href === href)?.focus({ preventScroll: true });
+}
+
+export const note = (content) => el('span', { className: 'soft' }, content);
+
+/** A button that does not submit its form. `label` is its name for a screen reader, if the text is not enough. */
+export const button = (content, onclick, label) => el('button', { type: 'button', onclick, ...(label && { 'aria-label': label }) }, content);
+
+export const number = (count) => count.toLocaleString('en');
+export const ms = (count) => (count < 1000 ? `${Math.round(count)} ms` : `${(count / 1000).toFixed(1)} s`);
+export const ago = (unix) => {
+  const seconds = Math.max(0, (Date.now() - unix) / 1000);
+  if (seconds < 90) return `${Math.round(seconds)} s ago`;
+  if (seconds < 5400) return `${Math.round(seconds / 60)} min ago`;
+  if (seconds < 172800) return `${Math.round(seconds / 3600)} h ago`;
+  return new Date(unix).toISOString().slice(0, 16).replace('T', ' ');
+};
+
+export const spaced = (name) => name.replaceAll('_', ' ');
+export const plural = (count, noun) => `${count} ${noun}${count === 1 ? '' : 's'}`;
+
+export function size(bytes) {
+  if (bytes === null) return '–';
+  const power = Math.min(4, Math.floor(Math.log10(Math.max(bytes, 1)) / 3));
+  return `${(bytes / 1000 ** power).toFixed(power ? 1 : 0)} ${['B', 'kB', 'MB', 'GB', 'TB'][power]}`;
+}
