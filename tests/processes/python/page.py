@@ -2,13 +2,18 @@
 
 usage: page.py URL TOKEN DIRECTORY, of the administrator and for pictures
 
-Whatever a user sees or does there is checked by what the page shows, as a user would.
+Whatever a user sees or does there is checked by what the page shows, as a user would. The API stands in for a
+colleague who changes keys meanwhile, and shows which bytes the page has stored.
 """
 
+import json
 import re
 import sys
+import urllib.request
+from base64 import b64decode, b64encode
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 from selenium import webdriver
 from selenium.common.exceptions import StaleElementReferenceException, TimeoutException
@@ -16,9 +21,11 @@ from selenium.webdriver.common.action_chains import ActionChains
 from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.remote.webelement import WebElement
+from selenium.webdriver.support.expected_conditions import alert_is_present
 from selenium.webdriver.support.ui import WebDriverWait
 
 PATIENCE_S = 30
+POLL_S = 0.02
 # Text that would be an element if it were taken for markup.
 MARKUP = "<img src=x onerror=alert(1)>"
 
@@ -37,13 +44,40 @@ def browser() -> webdriver.Chrome:
     return webdriver.Chrome(options=options, service=webdriver.ChromeService("/usr/bin/chromedriver"))
 
 
+def encoded(data: bytes) -> dict[str, str]:
+    return {"b64": b64encode(data).decode()}
+
+
+class Api:
+    def __init__(self, url: str, token: str) -> None:
+        self.url, self.headers = url, {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+        self.opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+    def post(self, path: str, **body: object) -> Any:
+        request = urllib.request.Request(self.url + path, json.dumps(body).encode(), self.headers)
+        with self.opener.open(request, timeout=PATIENCE_S) as response:
+            return json.load(response)
+
+    def put(self, items: dict[bytes, bytes], **lease: str) -> str:
+        """Returns the version of the commit."""
+        mutations = [{"set": {"key": encoded(key), "value": encoded(value), **lease}} for key, value in items.items()]
+        return str(self.post("/v1/transactions", mutations=mutations)["version"])
+
+    def item(self, key: bytes) -> Any:
+        return self.post("/v1/transactions", reads=[{"key": encoded(key)}])["reads"][0]
+
+    def get(self, key: bytes) -> bytes | None:
+        value = self.item(key).get("value")
+        return None if value is None else value.encode() if isinstance(value, str) else b64decode(value["b64"])
+
+
 class Page:
     def __init__(self, driver: webdriver.Chrome, url: str, pictures: Path) -> None:
         self.driver, self.url, self.pictures = driver, url, pictures
         driver.get(url)
 
     def until(self, what: str, holds: Callable[[], bool]) -> None:
-        wait = WebDriverWait(self.driver, PATIENCE_S, ignored_exceptions=[StaleElementReferenceException])
+        wait = WebDriverWait(self.driver, PATIENCE_S, POLL_S, [StaleElementReferenceException])
         try:
             wait.until(lambda _: holds(), what)
         except TimeoutException:
@@ -68,6 +102,42 @@ class Page:
             ActionChains(self.driver).send_keys(Keys.TAB).perform()
         raise AssertionError(f"Tab does not reach {name} of {form}")
 
+    def shows(self, element: str, text: str) -> None:
+        self.until(f"{element} shows {text!r}", lambda: text in self.text(element))
+
+    def find(self, selector: str) -> WebElement:
+        return self.driver.find_element(By.CSS_SELECTOR, selector)
+
+    def press(self, name: str) -> None:
+        """Presses Enter on the button with this label or text, once there is one."""
+        path = f"//button[@aria-label='{name}' or .='{name}']"
+        self.until(f"there is a button {name}", lambda: bool(self.driver.find_elements(By.XPATH, path)))
+        self.driver.find_element(By.XPATH, path).send_keys(Keys.ENTER)
+
+    def confirm(self, *, accept: bool) -> str:
+        """Responds to the page's question, and returns it."""
+        alert = WebDriverWait(self.driver, PATIENCE_S, POLL_S).until(alert_is_present())
+        question = str(alert.text)
+        (alert.accept if accept else alert.dismiss)()
+        return question
+
+    def browse(self, prefix: str, search: str = "") -> None:
+        self.driver.execute_script(
+            "const { prefix, search } = document.forms.browse; [prefix.value, search.value] = arguments", prefix, search
+        )
+        self.press("List")
+        self.until("the listing is complete", lambda: self.text("browse-note") != "Listing…")
+
+    def names(self) -> list[str]:
+        script = "return [...document.querySelectorAll('#key-list th')].map((cell) => cell.textContent)"
+        return list(self.driver.execute_script(script))
+
+    def edit(self, key: str, appended: str) -> None:
+        """Opens a key and types at the end of its value."""
+        self.press(f"Edit {key}")
+        self.until(f"{key} is open", lambda: self.find("#write [name=key]").get_property("value") == key)
+        self.driver.switch_to.active_element.send_keys(appended)
+
     def picture(self, name: str) -> None:
         assert self.driver.save_screenshot(str(self.pictures / f"{name}.png"))
 
@@ -80,6 +150,7 @@ def look(page: Page) -> None:
     page.until("the phases have a legend", lambda: "system transaction" in page.text("phase-legend"))
     page.until("all gateways are charted", lambda: "3 gateways" in page.text("load-note"))
     page.until("spare services are marked", lambda: "standby" in page.text("node-list"))
+    page.shows("shard-details", "from the start")
     for width in [400, 1400]:
         for scheme in ["light", "dark"]:
             page.driver.execute_cdp_cmd(
@@ -90,16 +161,83 @@ def look(page: Page) -> None:
             page.driver.execute_cdp_cmd("Emulation.setEmulatedMedia", media)
             wide = page.driver.execute_script("return document.documentElement.scrollWidth")
             assert wide <= width, f"at {width} pixels the page is {wide} wide"
+            strip = page.driver.execute_script("return document.querySelector('.shard-strip').clientWidth")
+            assert strip > 0.6 * width, f"at {width} pixels the shard map is {strip} wide"
             page.picture(f"{width}-{scheme}")
 
 
 def keys(page: Page) -> None:
     page.tab_to("key", "write").send_keys("page/one")
     page.tab_to("value", "write").send_keys(MARKUP)
-    page.tab_to("Write", "write").send_keys(Keys.ENTER)
+    page.tab_to("write", "write").send_keys(Keys.ENTER)
     page.until("it is written", lambda: "Written" in page.text("write-note"))
-    page.until("it is listed as text", lambda: MARKUP in page.text("key-list"))
-    assert not page.driver.find_elements(By.CSS_SELECTOR, "#key-list img"), "a value is taken for markup"
+    page.shows("folders", "page/")
+    # The same name again is not a new key, and the page shows the value that a write would replace.
+    page.find("#write [name=key]").send_keys("page/one", Keys.ENTER)
+    page.shows("write-note", f"the key exists. Its value is now:\n{MARKUP}")
+    assert not page.driver.find_elements(By.CSS_SELECTOR, "#keys img"), "a value is taken for markup"
+
+
+def edits_keep_every_byte(page: Page, api: Api) -> None:
+    # The key, its name on the page, its value, and the bytes that typing a line break and "z" must add.
+    cases = [
+        (b".", ".", b"one\r\ntwo", b"\r\nz"),
+        (b"..", "..", b"mixed\r\nline\nends\r", b"\nz"),
+        (b"line\nbreak", r"line\x0abreak", "\ufeffmarked é \\x41".encode(), b"\nz"),
+        (b"%41?#+ \\\xfe", r"%41?#+ \\\xfe", bytes(range(256)), b"\nz"),
+        (MARKUP.encode(), MARKUP, b"long " * 1000, b"\nz"),
+    ]
+    api.put({key: value for key, _, value, _ in cases})
+    page.browse("")
+    for key, name, value, added in cases:
+        page.edit(name, "\nz")
+        page.press("Write")
+        page.shows("write-note", "Written")
+        assert api.get(key) == value + added, key
+    assert not page.driver.find_elements(By.CSS_SELECTOR, "#keys img"), "a key is taken for markup"
+
+
+def changes_are_conditional(page: Page, api: Api) -> None:
+    lease = api.post("/v1/leases", ttl="10m")["lease"]
+    version = api.put({b"app/session": b"first", b"app/sibling": b""}, lease=lease)
+    page.browse("app/")
+    assert re.search(f"session 5 B {version} 10m", page.text("key-list")), page.text("key-list")
+
+    page.edit("app/session", "!")
+    api.put({b"app/session": b"from a colleague", b"app/sibling": b"changed"}, lease=lease)
+    page.press("Write")
+    page.shows("write-note", "has changed since you opened it. Its value is now:\nfrom a colleague")
+    assert api.get(b"app/session") == b"from a colleague"
+    page.press("Replace that value")
+    page.shows("write-note", "Written")
+    assert api.get(b"app/session") == b"first!"
+    assert api.item(b"app/session")["lease_hash"] == api.item(b"app/sibling")["lease_hash"], "the lease is lost"
+
+    page.press("Remove app/sibling")
+    page.confirm(accept=True)
+    page.shows("browse-note", "Not removed")
+    assert api.get(b"app/sibling") == b"changed"
+    page.shows("key-list", "sibling 7 B")
+    page.press("Remove app/sibling")
+    page.confirm(accept=True)
+    page.until("the key is removed", lambda: page.names() == ["session"])
+    assert api.get(b"app/sibling") is None
+
+
+def folders_are_skipped_and_searched(page: Page, api: Api) -> None:
+    leaves = [f"key-{number:02}" for number in range(60)]
+    api.put({f"tree/{name}".encode(): b"" for name in ["big0", *leaves, *(f"big/{it}" for it in range(1000))]})
+    page.driver.execute_script("performance.clearResourceTimings()")
+    page.browse("tree/")
+    urls = page.driver.execute_script("return performance.getEntriesByType('resource').map((it) => it.name)")
+    listings = [url for url in urls if "from=tree/" in url]
+    assert 1 <= len(listings) <= 3 and all("keys_only=true" in url for url in listings), listings
+    page.press("More")
+    page.until("every name is listed once", lambda: page.names() == ["big/", "big0", *leaves])
+    page.press("big/")
+    page.until("the folder is open", lambda: page.names()[:3] == ["0", "1", "10"])
+    page.browse("tree/", "G/999")
+    assert page.names() == ["big/999"]
 
 
 def link_keeps_the_focus(page: Page) -> None:
@@ -116,38 +254,49 @@ def late_listing_is_ignored(page: Page) -> None:
     run("""
         const real = window.fetch;
         window.fetch = async (path, options) => {
-          if (!path.includes('prefix=late')) return real(path, options);
+          if (!path.includes('from=late')) return real(path, options);
           window.fetch = real;
           await new Promise((resolve) => { window.release = resolve; });
           // The timer fires once the page has handled the response.
-          const json = async () => { setTimeout(() => { window.handled = true; }); return { items: [] }; };
+          const json = async () => { setTimeout(() => { window.handled = true; }); return { keys: [] }; };
           return { ok: true, json };
         };
     """)
     prefix = page.tab_to("prefix", "browse")
+    prefix.clear()
     prefix.send_keys("late", Keys.ENTER)
     run("document.getElementById('key-list').replaceChildren()")
     prefix.send_keys(Keys.BACKSPACE * len("late"), Keys.ENTER)
-    page.until("the second listing is shown", lambda: MARKUP in page.text("key-list"))
+    page.until("the second listing is shown", lambda: "page/" in page.text("key-list"))
     run("release()")
     page.until("the first response is handled", lambda: run("return window.handled"))
-    assert MARKUP in page.text("key-list"), "an earlier listing has replaced the latest one"
+    assert "page/" in page.text("key-list"), "an earlier listing has replaced the latest one"
 
 
 def users(page: Page, token: str) -> None:
+    name = "Ann+ops@example.com"
     page.tab_to("token", "access").send_keys(token, Keys.ENTER)
     page.until("the users are shown", lambda: "None" in page.text("users-note"))
     page.driver.execute_script("document.activeElement.blur(); window.scrollTo(0, 0)")
     page.tab_to("system", "browse").send_keys(Keys.SPACE)
-    page.until("system keys are listed", lambda: "\\xff/system/parameters/logs" in page.text("key-list"))
-    page.tab_to("name", "add-user").send_keys("reader")
+    page.press("parameters/")
+    page.press(r"View \xff/system/parameters/logs")
+    page.shows("write-title", "read-only")
+    page.tab_to("name", "add-user").send_keys(name)
     page.tab_to("Add", "add-user").send_keys(Keys.ENTER)
     page.until("a token is told", lambda: "plinth-" in page.text("new-token"))
     page.until("the user is listed", lambda: "read all keys" in page.text("user-list"))
     page.picture("users")
-    page.driver.find_element(By.CSS_SELECTOR, "#user-list button").send_keys(Keys.ENTER)
-    page.driver.switch_to.alert.accept()
-    page.until("the user is gone", lambda: "reader" not in page.text("user-list"))
+    for accept in [False, True]:
+        page.press(f"Remove {name}")
+        assert "OPENS THE CLUSTER" in page.confirm(accept=accept)
+    page.until("the user is gone", lambda: name not in page.text("user-list"))
+
+
+def docs_open_with_keys(page: Page) -> None:
+    page.driver.get(f"{page.url}/docs")
+    page.until("the operations are shown", lambda: bool(page.driver.find_elements(By.CSS_SELECTOR, "[data-tag]")))
+    assert page.find("[data-tag]").get_attribute("data-tag") == "keys"
 
 
 def main() -> None:
@@ -158,11 +307,18 @@ def main() -> None:
         link_keeps_the_focus(page)
         keys(page)
         late_listing_is_ignored(page)
+        api = Api(url, token)
+        edits_keep_every_byte(page, api)
+        changes_are_conditional(page, api)
+        folders_are_skipped_and_searched(page, api)
         users(page, token)
         errors = [entry for entry in driver.get_log("browser") if entry["level"] == "SEVERE"]
         # Before there is a token, the page finds out that users are the administrator's.
-        errors = [entry for entry in errors if not re.search("/v1/users .*status of 401", entry["message"])]
+        # The conflicts above are refused on purpose.
+        expected = "/v1/users .*status of 401|/v1/transactions .*status of 409"
+        errors = [entry for entry in errors if not re.search(expected, entry["message"])]
         assert not errors, errors
+        docs_open_with_keys(page)
 
 
 if __name__ == "__main__":
