@@ -1,5 +1,6 @@
 """Single keys, ranges, conditions, batches and watches, by the blocking and asynchronous client."""
 
+import pickle
 import threading
 import time
 import uuid
@@ -8,6 +9,7 @@ from typing import Any
 import plinth
 import pytest
 from conftest import PATIENCE, eventually
+from plinth.tuples import Versionstamp, unpack
 
 
 def test_text_stands_for_its_utf8_and_values_are_read_as_bytes(db: Any) -> None:
@@ -180,6 +182,44 @@ def test_a_batch_is_committed_as_a_whole(db: Any) -> None:
     clearing.delete_range("count", "counu")
     db.commit(clearing)
     assert [key for key, _ in db.list()] == [b"highest", b"owner"]
+
+
+@pytest.mark.parametrize("prefix", ["queue/", ("queue",)])
+def test_appends_all_arrive_in_order(db: Any, database: plinth.Database, prefix: Any) -> None:
+    jobs = [f"job {number}".encode() for number in range(304)]
+    batch = plinth.Batch()
+    batch.append(prefix, jobs[0])
+    batch = pickle.loads(pickle.dumps(batch))
+    for job in jobs[1:300]:
+        batch.append(prefix, job)
+    db.commit(batch)
+
+    def append_around_a_read(tx: plinth.Transaction) -> None:
+        tx.append(prefix, jobs[300])
+        tx.get("other")
+        tx.append(prefix, jobs[301])
+
+    database.run(append_around_a_read)
+    for job in jobs[302:]:
+        database.run(plinth.Transaction.append, prefix, job)
+    assert [value for _, value in db.list(prefix)] == jobs
+
+
+def test_the_first_append_to_each_prefix_has_the_key_of_earlier_releases(database: plinth.Database) -> None:
+    batch = plinth.Batch()
+    for prefix in ("a/", ("t",), "b/", b"a/", ("t",)):
+        batch.append(prefix, "")
+    stamp = database.commit(batch).versionstamp
+    assert [key for key, _ in database.list(start="a")] == [b"a/" + stamp, b"a/" + stamp + b"\0\1", b"b/" + stamp]
+    assert [unpack(key)[1] for key, _ in database.list(("t",))] == [Versionstamp(stamp, 0), Versionstamp(stamp, 1)]
+
+
+def test_an_append_beyond_the_last_order_is_refused() -> None:
+    batch = plinth.Batch()
+    for _ in range(65_536):
+        batch.append("queue/", "")
+    with pytest.raises(ValueError, match="65,536 values"):
+        batch.append("queue/", "")
 
 
 def test_a_request_that_can_never_succeed_is_refused(db: Any) -> None:

@@ -1,8 +1,9 @@
 """Builders for the mutations and checks of a commit."""
 
+import threading
 from abc import ABC, abstractmethod
 from types import EllipsisType
-from typing import Literal, Protocol
+from typing import Any, Final, Literal, Protocol
 
 from plinth._encoding import Data, Json, Key, key_bytes, key_json, prefix_range, to_json
 from plinth.tuples import Versionstamp
@@ -10,6 +11,11 @@ from plinth.tuples import Versionstamp
 Operation = Literal["min", "max", "and", "or", "xor", "append_if_fits", "compare_and_clear"]
 
 Comparison = Literal["<", "<=", "=", "!=", ">=", ">"]
+
+# The bytes of a key that the cluster replaces with the versionstamp.
+_PLACEHOLDER: Final = bytes(10)
+_ORDER_BYTES: Final = 2
+_APPENDS_PER_PREFIX: Final = 256**_ORDER_BYTES
 
 
 class AnyLease(Protocol):
@@ -19,8 +25,31 @@ class AnyLease(Protocol):
     def id(self) -> str: ...
 
 
+class _AppendCounter:
+    """Numbers a transaction's appends to each prefix. They share one versionstamp, so their keys need the number."""
+
+    def __init__(self, counts: dict[bytes, int]) -> None:
+        self._counts = counts
+        self._lock = threading.Lock()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # A batch can be pickled and copied, and a lock cannot.
+        return type(self), (self._counts,)
+
+    def next_order(self, prefix: bytes) -> int:
+        with self._lock:
+            order = self._counts.get(prefix, 0)
+            if order == _APPENDS_PER_PREFIX:
+                raise ValueError(f"a transaction can append {order:,} values to {prefix!r}; use several transactions")
+            self._counts[prefix] = order + 1
+        return order
+
+
 class Writes(ABC):
     """Mutations that are committed together, in the order in which they were made."""
+
+    def __init__(self) -> None:
+        self._appends = _AppendCounter({})
 
     @abstractmethod
     def _mutate(self, name: str, **arguments: object) -> None: ...
@@ -53,24 +82,30 @@ class Writes(ABC):
         self._mutate(operation, key=key_json(key), operand=_operand(operand))
 
     def append(self, prefix: Key, value: Data) -> None:
-        """Sets a new key made of the prefix and the commit's versionstamp. Such keys sort in commit order.
+        """Sets a new key below the prefix. Such keys sort by commit, and within a commit in the order of the calls.
 
-        A tuple prefix is extended by a `tuples.Versionstamp` element. A transaction has one versionstamp, so
-        a second `append` to the same prefix overwrites the first.
+        A tuple prefix is extended by a `tuples.Versionstamp`, whose `order` counts the transaction's appends to
+        that prefix from 0. Any other prefix is followed by the commit's ten-byte versionstamp and, from the second
+        append on, by that number in two big-endian bytes. Raises `ValueError` after 65,536 appends to one prefix.
         """
-        start, placeholder = key_bytes(prefix), bytes(10)
         if isinstance(prefix, tuple):
-            # The element's type code precedes the placeholder.
-            key, offset = key_json((*prefix, Versionstamp(placeholder))), len(start) + 1
+            # The element's type code precedes the versionstamp, and its order follows.
+            head = key_bytes((*prefix, Versionstamp(_PLACEHOLDER)))[: -len(_PLACEHOLDER) - _ORDER_BYTES]
         else:
-            key, offset = key_json(start + placeholder), len(start)
-        self._mutate("set_versionstamped_key", key=key, value=to_json(value), offset=offset)
+            head = key_bytes(prefix)
+        encoded = to_json(value)
+        order = self._appends.next_order(head)
+        # The first key has no suffix, as in earlier releases, whose readers may rely on that. It sorts before the rest.
+        suffix = order.to_bytes(_ORDER_BYTES) if order or isinstance(prefix, tuple) else b""
+        key = to_json(head + _PLACEHOLDER + suffix)
+        self._mutate("set_versionstamped_key", key=key, value=encoded, offset=len(head))
 
 
 class Batch(Writes):
     """Mutations that are committed in one request if all checks hold: `db.commit(batch)`."""
 
     def __init__(self) -> None:
+        super().__init__()
         self._checks: list[Json] = []
         self._mutations: list[Json] = []
 

@@ -200,6 +200,7 @@ class TransactionWrites(Writes):
     """The write methods of both clients' transactions."""
 
     def __init__(self, attempt: Attempt) -> None:
+        super().__init__()
         self._attempt = attempt
 
     def _mutate(self, name: str, **arguments: object) -> None:
