@@ -4,8 +4,10 @@ import pickle
 import threading
 import time
 import uuid
+from datetime import timedelta
 from typing import Any
 
+import httpx
 import plinth
 import pytest
 from conftest import PATIENCE, eventually
@@ -289,6 +291,31 @@ def test_a_key_with_a_ttl_goes_after_its_time(db: Any) -> None:
     eventually("the end of the lease", lambda: db.get("session") is None)
     assert time.monotonic() - began >= 2
     assert db.get("kept") == b"ada"
+
+
+def test_a_ttl_is_rounded_up_to_seconds(db: Any, cluster: Any) -> None:
+    ttls = {"a": 60, "b": 60.0, "c": 60.2, "d": 1.1 * 50, "e": timedelta(days=2, milliseconds=1)}
+    for key, ttl in ttls.items():
+        db.put(f"ttl/{key}", "", ttl=ttl)
+    leases = httpx.get(f"{cluster.url}/v1/keys?prefix=ttl/&leases=true", timeout=PATIENCE).json()["leases"]
+    assert [lease["ttl"] for lease in leases] == ["60s", "60s", "61s", "55s", "172801s"]
+    with db.lease(timedelta(minutes=1)) as lease, db.lock("lock", ttl=59.5) as lock:
+        assert (lease.ttl, lock.held) == (60, True)
+    assert db.lease(0.2, keep_alive=False).ttl == 1
+    for ttl in (0, -0.5, timedelta()):
+        with pytest.raises(plinth.RefusedError, match="from 1s to 366d"):
+            db.put("k", "", ttl=ttl)
+    with pytest.raises(ValueError, match="finite"):
+        db.put("k", "", ttl=float("inf"))
+
+
+def test_a_prefix_or_range_is_deleted_in_one_call(db: Any) -> None:
+    for key in ("a", "a/", "a/1", "a0", "b", "c", ("t", 1), ("t\0",)):
+        db.put(key, "")
+    db.delete_prefix("a/")
+    db.delete_prefix(("t",))
+    db.delete_range("b", "c")
+    assert [key for key, _ in db.list()] == [plinth.tuples.pack(("t\0",)), b"a", b"a0", b"c"]
 
 
 def test_bounds_narrow_a_prefix(db: Any, database: plinth.Database) -> None:

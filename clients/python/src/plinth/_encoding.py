@@ -1,7 +1,9 @@
 """Conversion of keys and values to and from their forms in URLs and JSON."""
 
 import base64
+import math
 from collections.abc import Iterable, Mapping
+from datetime import timedelta
 from typing import Any
 from urllib.parse import quote
 
@@ -13,6 +15,9 @@ Data = str | bytes
 Key = Data | tuple[tuples.Element, ...]
 
 Json = Mapping[str, Any]
+
+Ttl = float | timedelta
+"""A time to live, as a number of seconds or a `timedelta`."""
 
 
 def to_bytes(data: Data) -> bytes:
@@ -72,6 +77,17 @@ def quote_base64(data: bytes) -> str:
 
 def range_query(start: bytes, end: bytes) -> str:
     return f"from={quote_key(start)}&to={quote_key(end)}"
+
+
+def ttl_seconds(ttl: Ttl) -> int:
+    """Rounds up to the whole seconds that the cluster accepts, so that nothing expires early."""
+    seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
+    if not isinstance(seconds, float):
+        return seconds
+    if not math.isfinite(seconds):
+        raise ValueError(f"a TTL must be finite, not {seconds}")
+    # Errors of arithmetic must not add a second: 1.1 * 50 is 55.00000000000001.
+    return math.ceil(round(seconds, 6))
 
 
 def to_int(value: bytes | None) -> int:

@@ -5,7 +5,7 @@ from abc import ABC, abstractmethod
 from types import EllipsisType
 from typing import Any, Final, Literal, Protocol
 
-from plinth._encoding import Data, Json, Key, key_bytes, key_json, prefix_range, to_json
+from plinth._encoding import Data, Json, Key, Ttl, key_bytes, key_json, prefix_range, to_json, ttl_seconds
 from plinth.tuples import Versionstamp
 
 Operation = Literal["min", "max", "and", "or", "xor", "append_if_fits", "compare_and_clear"]
@@ -54,9 +54,9 @@ class Writes(ABC):
     @abstractmethod
     def _mutate(self, name: str, **arguments: object) -> None: ...
 
-    def put(self, key: Key, value: Data, ttl: int | None = None, *, lease: AnyLease | str | None = None) -> None:
-        """Sets a key. It expires after `ttl` seconds or with `lease`, unless it is set again first."""
-        expiry = {} if ttl is None else {"ttl": f"{ttl}s"}
+    def put(self, key: Key, value: Data, ttl: Ttl | None = None, *, lease: AnyLease | str | None = None) -> None:
+        """Sets a key. It expires after `ttl`, rounded up to seconds, or with `lease`, unless it is set again."""
+        expiry = {} if ttl is None else {"ttl": f"{ttl_seconds(ttl)}s"}
         if lease is not None:
             expiry["lease"] = lease if isinstance(lease, str) else lease.id
         self._mutate("set", key=key_json(key), value=to_json(value), **expiry)
@@ -144,7 +144,7 @@ def single_put(
     value: Data,
     expected: Data | EllipsisType | None,
     version: int | None = None,
-    ttl: int | None = None,
+    ttl: Ttl | None = None,
     lease: AnyLease | str | None = None,
 ) -> Batch:
     batch = _checked(key, expected, version)
@@ -155,6 +155,12 @@ def single_put(
 def single_delete(key: Key, expected: Data | EllipsisType | None, version: int | None = None) -> Batch:
     batch = _checked(key, expected, version)
     batch.delete(key)
+    return batch
+
+
+def single_delete_range(start: Key, end: Key) -> Batch:
+    batch = Batch()
+    batch.delete_range(start, end)
     return batch
 
 

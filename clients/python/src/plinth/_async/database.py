@@ -19,12 +19,12 @@ from plinth._core.lock import LockHolder
 from plinth._core.snapshot import read_snapshot
 from plinth._core.transaction import Attempt, run_transaction
 from plinth._core.watch import KeyWatcher, PrefixWatcher
-from plinth._encoding import Data, Key, key_bytes, key_list, to_int
+from plinth._encoding import Data, Key, Ttl, key_bytes, key_list, prefix_range, to_int
 from plinth._io.tasks import AsyncIO
 from plinth._results import Change, Commit, Entry, Item, Values, Versioned
 from plinth._settings import FilePath, Settings
 from plinth._transactional import Transactional, TransactionalMethod, finished, transactional
-from plinth._writes import AnyLease, Batch, single_add, single_delete, single_put
+from plinth._writes import AnyLease, Batch, single_add, single_delete, single_delete_range, single_put
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -137,7 +137,7 @@ class AsyncDatabase:
         *,
         expected: Data | EllipsisType | None = ...,
         version: int | None = None,
-        ttl: int | None = None,
+        ttl: Ttl | None = None,
         lease: AnyLease | str | None = None,
         idempotency_key: str | None = None,
     ) -> Commit:
@@ -157,6 +157,14 @@ class AsyncDatabase:
     ) -> Commit:
         """Deletes a key, if it exists. The other arguments are those of `put`."""
         return await self.commit(single_delete(key, expected, version), idempotency_key)
+
+    async def delete_range(self, start: Key, end: Key, *, idempotency_key: str | None = None) -> Commit:
+        """Deletes the keys from `start` up to, but not including, `end`."""
+        return await self.commit(single_delete_range(start, end), idempotency_key)
+
+    async def delete_prefix(self, prefix: Key, *, idempotency_key: str | None = None) -> Commit:
+        """Deletes the keys that `list(prefix)` would yield. An empty prefix deletes every key."""
+        return await self.delete_range(*prefix_range(prefix), idempotency_key=idempotency_key)
 
     async def add(self, key: Key, number: int, *, idempotency_key: str | None = None) -> Commit:
         """Adds to a counter, which `get_int` reads."""
@@ -219,7 +227,7 @@ class AsyncDatabase:
         items, version = await read_snapshot(self._gateways, prefix)
         return items, self.watch_prefix(prefix, after=version, timeout=timeout)
 
-    def lease(self, ttl: int, *, keep_alive: bool = True) -> Acquisition[AsyncLease]:
+    def lease(self, ttl: Ttl, *, keep_alive: bool = True) -> Acquisition[AsyncLease]:
         """Grants a lease when awaited or entered; see `Database.lease`. A background task renews it."""
 
         async def grant() -> AsyncLease:
@@ -227,7 +235,7 @@ class AsyncDatabase:
 
         return Acquisition(grant())
 
-    def lock(self, key: Key, *, ttl: int = 10, timeout: float | None = None) -> Acquisition[AsyncLock]:
+    def lock(self, key: Key, *, ttl: Ttl = 10, timeout: float | None = None) -> Acquisition[AsyncLock]:
         """Acquires a lock when awaited or entered; see `Database.lock`. A background task renews it."""
 
         async def acquire() -> AsyncLock:

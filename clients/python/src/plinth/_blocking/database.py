@@ -17,12 +17,12 @@ from plinth._core.listing import Listing
 from plinth._core.lock import LockHolder
 from plinth._core.snapshot import read_snapshot
 from plinth._core.watch import KeyWatcher, PrefixWatcher
-from plinth._encoding import Data, Key, key_bytes, key_list, to_int
+from plinth._encoding import Data, Key, Ttl, key_bytes, key_list, prefix_range, to_int
 from plinth._io.threads import BlockingIO, block
 from plinth._results import Change, Commit, Entry, Item, Values, Versioned
 from plinth._settings import FilePath, Settings
 from plinth._transactional import Transactional, TransactionalMethod, transactional
-from plinth._writes import AnyLease, Batch, single_add, single_delete, single_put
+from plinth._writes import AnyLease, Batch, single_add, single_delete, single_delete_range, single_put
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -135,15 +135,16 @@ class Database:
         *,
         expected: Data | EllipsisType | None = ...,
         version: int | None = None,
-        ttl: int | None = None,
+        ttl: Ttl | None = None,
         lease: AnyLease | str | None = None,
         idempotency_key: str | None = None,
     ) -> Commit:
         """Sets a key.
 
         If given, `expected` must be the current value (None for absent) and `version` that of the last change;
-        otherwise `CheckFailedError` is raised. The key expires after `ttl` seconds or with `lease`, unless it is
-        set again first. Calls with the same `idempotency_key` take effect once within 24 hours.
+        otherwise `CheckFailedError` is raised. The key expires after `ttl` or with `lease`, unless it is set again
+        first. A TTL is a number of seconds or a `timedelta`, and is rounded up to whole seconds. Calls with the same
+        `idempotency_key` take effect once within 24 hours.
         """
         return self.commit(single_put(key, value, expected, version, ttl, lease), idempotency_key)
 
@@ -157,6 +158,14 @@ class Database:
     ) -> Commit:
         """Deletes a key, if it exists. The other arguments are those of `put`."""
         return self.commit(single_delete(key, expected, version), idempotency_key)
+
+    def delete_range(self, start: Key, end: Key, *, idempotency_key: str | None = None) -> Commit:
+        """Deletes the keys from `start` up to, but not including, `end`."""
+        return self.commit(single_delete_range(start, end), idempotency_key)
+
+    def delete_prefix(self, prefix: Key, *, idempotency_key: str | None = None) -> Commit:
+        """Deletes the keys that `list(prefix)` would yield. An empty prefix deletes every key."""
+        return self.delete_range(*prefix_range(prefix), idempotency_key=idempotency_key)
 
     def add(self, key: Key, number: int, *, idempotency_key: str | None = None) -> Commit:
         """Adds to a counter, which `get_int` reads."""
@@ -211,12 +220,12 @@ class Database:
         items, version = block(read_snapshot(self._gateways, prefix))
         return items, self.watch_prefix(prefix, after=version, timeout=timeout)
 
-    def lease(self, ttl: int, *, keep_alive: bool = True) -> Lease:
-        """Grants a lease of `ttl` seconds. With `keep_alive`, a background thread renews it until it is revoked."""
+    def lease(self, ttl: Ttl, *, keep_alive: bool = True) -> Lease:
+        """Grants a lease that lasts `ttl`. With `keep_alive`, a background thread renews it until it is revoked."""
         return Lease(block(LeaseHolder.grant(self._gateways, ttl, keep_alive)))
 
-    def lock(self, key: Key, *, ttl: int = 10, timeout: float | None = None) -> Lock:
-        """Acquires a lock, which is renewed in the background and expires `ttl` seconds after its holder dies.
+    def lock(self, key: Key, *, ttl: Ttl = 10, timeout: float | None = None) -> Lock:
+        """Acquires a lock, which is renewed in the background and expires `ttl` after its holder dies.
 
         Raises `LockTimeoutError` if the lock is still taken after `timeout` seconds; 0 tries once.
         """

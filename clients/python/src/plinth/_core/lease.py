@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Final, NoReturn, Self
 
 from plinth._core.gateways import Gateways, sent_at
+from plinth._encoding import Ttl, ttl_seconds
 from plinth.errors import PlinthError, RefusedError
 
 _log: Final = logging.getLogger("plinth")
@@ -44,10 +45,11 @@ class LeaseHolder:
         raise TypeError("a lease or lock cannot be sent to another process; send its id or token instead")
 
     @classmethod
-    async def grant(cls, gateways: Gateways, ttl: int, keep_alive: bool) -> Self:
+    async def grant(cls, gateways: Gateways, ttl: Ttl, keep_alive: bool) -> Self:
+        seconds = ttl_seconds(ttl)
         # A retry may leave a second lease behind, which has no keys and expires.
-        response = await gateways.request("POST", "/v1/leases", json={"ttl": f"{ttl}s"})
-        holder = cls(gateways, response.json()["lease"], ttl, sent_at(response))
+        response = await gateways.request("POST", "/v1/leases", json={"ttl": f"{seconds}s"})
+        holder = cls(gateways, response.json()["lease"], seconds, sent_at(response))
         gateways.io.adopt(holder)
         if keep_alive:
             gateways.io.spawn(holder._keep_alive)

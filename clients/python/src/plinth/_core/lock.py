@@ -15,7 +15,7 @@ from plinth._core.commits import commit_batch
 from plinth._core.gateways import Backoff, Gateways
 from plinth._core.lease import LeaseHolder, is_lease_gone
 from plinth._core.transaction import Attempt
-from plinth._encoding import quote_base64, quote_key
+from plinth._encoding import Ttl, quote_base64, quote_key
 from plinth._writes import single_delete, single_put
 from plinth.errors import CheckFailedError, LockLostError, LockTimeoutError, RefusedError
 
@@ -38,7 +38,7 @@ class LockHolder:
         lease.still_needed = self._owns_key
 
     @classmethod
-    async def acquire(cls, gateways: Gateways, key: bytes, ttl: int, timeout: float | None) -> Self:
+    async def acquire(cls, gateways: Gateways, key: bytes, ttl: Ttl, timeout: float | None) -> Self:
         until = math.inf if timeout is None else time.monotonic() + timeout
         owner = uuid.uuid4().hex.encode()
         waiter = _Waiter(gateways, key, until)
