@@ -214,7 +214,7 @@ def test_a_gateway_that_is_cut_off_is_left_for_another() -> None:
     def answer(request: httpx.Request) -> httpx.Response:
         asked.append(request.url.host)
         if request.url.host == "working":
-            return httpx.Response(200, content=b"1")
+            return httpx.Response(200, content=b"1", headers={"Plinth-Version": "1"})
         problem = {"code": "not_ready", "detail": "no epoch", "retryable": True, "outcome": "not_committed"}
         return httpx.Response(503, json=problem)
 

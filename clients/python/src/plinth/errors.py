@@ -104,8 +104,32 @@ def from_transport(error: httpx.TransportError | ssl.SSLError) -> PlinthError:
     )
 
 
+def is_gateway_success(response: httpx.Response) -> bool:
+    """Returns whether a response is a success that a gateway sent, and not the page of another program.
+
+    Gateways of every release add `Served-By` to all responses, and `Plinth-Version` to those with data. A proxy may
+    replace the former, so its value proves nothing, and a web server may send it too.
+    """
+    headers = response.headers
+    is_page = headers.get("Content-Type", "").startswith("text/html")
+    return response.is_success and ("Plinth-Version" in headers or ("Served-By" in headers and not is_page))
+
+
+def _not_a_gateway(response: httpx.Response, retry_after: float) -> PlinthError:
+    kind = UnavailableError if response.status_code in _PROXY_STATUSES else RefusedError
+    content = response.headers.get("Content-Type", "no content type")
+    detail = (
+        f"the response of {response.url.netloc.decode()} ({response.status_code}, {content}) is not from a Plinth "
+        "gateway; check the URL, and that any proxy reaches the gateway and passes on its response headers"
+    )
+    # A proxy may have forwarded the request.
+    return kind("not_a_gateway", detail, outcome="unknown", retry_after=retry_after)
+
+
 def from_response(response: httpx.Response) -> PlinthError:
-    """Reads a problem document. The response's body must have been read."""
+    """Classifies a response that is not a gateway's success. Unless its status is 2xx, its body must have been read."""
+    if response.is_success:
+        return _not_a_gateway(response, 0)
     retry_after = response.headers.get("Retry-After", "")
     kind: type[PlinthError]
     seconds = float(retry_after) if retry_after.isdecimal() else 0.0
@@ -113,9 +137,9 @@ def from_response(response: httpx.Response) -> PlinthError:
         problem = response.json()
         code, detail = problem["code"], problem["detail"]
     except (ValueError, KeyError, TypeError):
-        kind = UnavailableError if response.status_code in _PROXY_STATUSES else RefusedError
-        detail = f"{response.url.host} answered {response.status_code}, and not as a gateway does"
-        return kind("not_a_gateway", detail, outcome="unknown", retry_after=seconds)
+        return _not_a_gateway(response, seconds)
+    if not isinstance(code, str):
+        return _not_a_gateway(response, seconds)
     if code in _ABORTED:
         kind = AbortedError
     elif code in _CHECKS:

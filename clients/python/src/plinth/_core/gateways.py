@@ -18,6 +18,7 @@ from plinth.errors import (
     UnavailableError,
     from_response,
     from_transport,
+    is_gateway_success,
 )
 
 # A gateway responds within its own deadline of a few seconds. One that takes longer is frozen.
@@ -66,14 +67,19 @@ class Gateways:
     def record_failure(self, reply: Reply, gateway: int, untrusted: set[int]) -> PlinthError:
         """Classifies a failure, and fails over if another gateway may succeed.
 
-        `untrusted` collects the gateways whose certificates this call has rejected. The rejection is final
-        once it covers all of them: one expired certificate must not make the whole cluster unusable.
+        `untrusted` collects the URLs that this call has rejected, for their certificates or because another program
+        serves them. The rejection is final once it covers all of them: one expired certificate or outdated address
+        must not make the whole cluster unusable.
         """
         error = from_response(reply) if isinstance(reply, httpx.Response) else from_transport(reply)
         if isinstance(error, CertificateError):
             untrusted.add(gateway)
             kind = CertificateError if len(untrusted) == len(self.urls) else UnavailableError
             error = kind(error.code, f"{self.urls[gateway]}: {error.detail}")
+        elif error.code == "not_a_gateway" and _is_other_program(reply):
+            untrusted.add(gateway)
+            if len(untrusted) < len(self.urls):
+                error = UnavailableError(error.code, error.detail, outcome=error.outcome)
         if isinstance(error, UnavailableError):
             self.fail_over(gateway)
         return error
@@ -108,7 +114,7 @@ class Gateways:
                 gateway, now = self.current, time.monotonic()
                 timeout = min(RESPONSE_SECONDS, max(backoff.deadline - now, 0.001))
                 reply = await self.io.send(Request(method, self.urls[gateway] + path, accept, timeout, json))
-                if isinstance(reply, httpx.Response) and reply.is_success:
+                if isinstance(reply, httpx.Response) and is_gateway_success(reply):
                     reply.extensions["plinth_sent_at"] = now
                     return reply
                 error = self.record_failure(reply, gateway, untrusted)
@@ -120,6 +126,11 @@ class Gateways:
                 if final or not retry:
                     raise error
                 await self.io.sleep(backoff.pause(error))
+
+
+def _is_other_program(reply: Reply) -> bool:
+    """Distinguishes a server without Plinth's API from a proxy that refuses one request, for example for its size."""
+    return isinstance(reply, httpx.Response) and (not reply.is_error or reply.status_code in {404, 405, 501})
 
 
 def sent_at(response: httpx.Response) -> float:

@@ -13,7 +13,7 @@ import httpx
 from plinth._io.base import IO, NETWORK_ERRORS, Event, Reply, Request, Resource, Stream
 from plinth._io.pool import Pool
 from plinth._settings import Settings
-from plinth.errors import UnavailableError
+from plinth.errors import UnavailableError, is_gateway_success
 
 # Without a limit, gathering thousands of calls would run out of file descriptors.
 REQUESTS_IN_FLIGHT: Final = 64
@@ -160,11 +160,13 @@ async def _chunks(pool: _LoopPool, request: Request) -> AsyncGenerator[bytes | R
         with pool.borrow() as client:
             response = await client.send(client.build_request(**request.arguments()), stream=True)
             try:
-                if response.is_success:
+                if is_gateway_success(response):
                     async for chunk in response.aiter_bytes():
                         yield chunk
                 else:
-                    await response.aread()
+                    # Another program's successful response may never end.
+                    if not response.is_success:
+                        await response.aread()
                     yield response
             finally:
                 await response.aclose()

@@ -14,6 +14,7 @@ import httpx
 from plinth._io.base import IO, NETWORK_ERRORS, Event, Reply, Request, Resource, Stream
 from plinth._io.pool import Pool
 from plinth._settings import Settings
+from plinth.errors import is_gateway_success
 
 T = TypeVar("T")
 
@@ -125,8 +126,10 @@ def _chunks(pool: Pool[httpx.Client], request: Request, interrupter: _Interrupte
         with pool.borrow() as client, client.stream(**request.arguments()) as response:
             interrupter.socket = response.extensions["network_stream"].get_extra_info("socket")
             try:
-                if not response.is_success:
-                    response.read()
+                if not is_gateway_success(response):
+                    # Another program's successful response may never end.
+                    if not response.is_success:
+                        response.read()
                     yield response
                 elif not interrupter.interrupted:
                     yield from response.iter_bytes()

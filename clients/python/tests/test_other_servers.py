@@ -1,0 +1,89 @@
+"""URLs that lead to another program, or to a gateway behind a proxy."""
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any
+
+import httpx
+import plinth
+import pytest
+from conftest import PATIENCE, Cluster
+
+Respond = Callable[[str, str, dict[str, str], bytes], httpx.Response]
+Serve = Callable[[Respond], str]
+
+
+@pytest.fixture
+def serve() -> Iterator[Serve]:
+    """Starts HTTP servers that call `respond(method, path, headers, body)`, and returns their addresses."""
+    with ExitStack() as cleanup:
+
+        def start(respond: Respond) -> str:
+            class Handler(BaseHTTPRequestHandler):
+                def handle_any(self) -> None:
+                    body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+                    response = respond(self.command, self.path, dict(self.headers), body)
+                    self.send_response_only(response.status_code)
+                    for name, value in response.headers.items():
+                        self.send_header(name, value)
+                    self.end_headers()
+                    self.wfile.write(response.content)
+
+                do_GET = do_POST = do_PUT = do_DELETE = handle_any  # noqa: N815
+
+            server = cleanup.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Handler))
+            threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+            cleanup.callback(server.shutdown)
+            return f"127.0.0.1:{server.server_port}"
+
+        yield start
+
+
+@pytest.mark.parametrize(
+    "response",
+    [
+        httpx.Response(200, html="<h1>Welcome</h1>"),
+        httpx.Response(200, html="<h1>Welcome</h1>", headers={"Served-By": "web-1"}),
+        httpx.Response(200, json={"version": "1"}),
+        httpx.Response(302, headers={"Location": "/login"}),
+        httpx.Response(404, json={"code": 404, "detail": "Not Found"}),
+    ],
+)
+def test_another_program_is_an_error(connect: Callable[..., Any], serve: Serve, response: httpx.Response) -> None:
+    address = serve(lambda *_: response)
+    db = connect(address)
+    for call in (
+        lambda: db.get("k"),
+        lambda: db.put("k", "v"),
+        lambda: list(db.list()),
+        lambda: db.lease(10),
+        lambda: next(db.watch("k")),
+        lambda: next(db.watch_prefix("k", after=1)),
+    ):
+        with pytest.raises(plinth.RefusedError, match=f"not_a_gateway: the response of {address} "):
+            call()
+
+
+def test_another_program_among_the_gateways_is_skipped(
+    connect: Callable[..., Any], serve: Serve, database: plinth.Database, cluster: Cluster
+) -> None:
+    database.put("k", "v")
+    db = connect(serve(lambda *_: httpx.Response(200, html="<h1>Welcome</h1>")), cluster.url)
+    db._gateways.current = 0
+    assert db.get("k") == b"v"
+
+
+@pytest.mark.usefixtures("database")
+def test_a_proxy_may_replace_served_by(serve: Serve, cluster: Cluster) -> None:
+    def forward(method: str, path: str, headers: dict[str, str], body: bytes) -> httpx.Response:
+        response = upstream.request(method, cluster.url + path, headers=headers, content=body)
+        response.headers["Served-By"] = "proxy-1"
+        return response
+
+    with httpx.Client(timeout=PATIENCE) as upstream, plinth.Database(serve(forward), timeout=PATIENCE) as db:
+        with db.lease(60) as lease:
+            db.put("page", "<h1>Welcome</h1>", lease=lease)
+            assert db.get("page") == db.run(lambda tx: tx.get("page")) == b"<h1>Welcome</h1>"
+        assert db.get("page") is None
