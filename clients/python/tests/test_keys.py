@@ -45,7 +45,10 @@ def test_a_write_may_expect_a_value(db: Any) -> None:
     db.put("owner", "ada", expected=None)
     with pytest.raises(plinth.CheckFailedError) as refused:
         db.put("owner", "bert", expected=None)
-    assert refused.value.outcome == "not_committed"
+    assert (refused.value.outcome, refused.value.key) == ("not_committed", b"owner")
+    with pytest.raises(plinth.CheckFailedError) as refused:
+        db.put(b"\xfe", "", expected="ada")
+    assert pickle.loads(pickle.dumps(refused.value)).key == b"\xfe"
     db.put("owner", "bert", expected="ada")
     with pytest.raises(plinth.CheckFailedError):
         db.delete("owner", expected="ada")

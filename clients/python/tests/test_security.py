@@ -92,6 +92,13 @@ def test_a_gateway_with_an_untrusted_certificate_is_skipped(
     assert db.get("missing") is None
 
 
+def test_a_snapshot_read_needs_only_the_grant_of_its_keys(secure: SecureCluster) -> None:
+    with plinth.Database(secure.url, ca=secure.ca, token=secure.tokens["writer"]) as db:
+        db.put("app/s/1", "v")
+        assert db.run(lambda tx: tx.get("app/s/1", snapshot=True)) == b"v"
+        assert db.run(lambda tx: next(tx.list("app/", start="app/s/", snapshot=True))) == (b"app/s/1", b"v")
+
+
 def test_each_feature_needs_only_its_own_grants(connect: Any, secure: SecureCluster) -> None:
     writer, watcher = (connect(secure.url, ca=secure.ca, token=secure.tokens[name]) for name in ("writer", "watcher"))
     with watcher.watch_prefix("app/") as changes, watcher.watch("app/lock") as values, writer.lock("app/lock") as lock:

@@ -1,9 +1,12 @@
 """Errors, by what the caller can do about them."""
 
+import json
 import ssl
 from typing import Any, Literal
 
 import httpx
+
+from plinth._encoding import from_json
 
 Outcome = Literal["committed", "not_committed", "unknown"]
 
@@ -25,6 +28,7 @@ class PlinthError(Exception):
         facts: dict[str, str] | None = None,
         request_id: str | None = None,
         retry_after: float = 0,
+        key: bytes | None = None,
     ) -> None:
         super().__init__(f"{code}: {detail}")
         self.code = code
@@ -36,6 +40,8 @@ class PlinthError(Exception):
         """What belongs to the code, such as the limit that was exceeded."""
         self.request_id = request_id
         self.retry_after = retry_after
+        self.key = key
+        """The key of a failed check or a lock, or one that caused a conflict, if that is known."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         # The default passes only the message to the constructor, and that failure breaks a whole process pool.
@@ -153,4 +159,11 @@ def from_response(response: httpx.Response) -> PlinthError:
         facts=problem.get("facts"),
         request_id=problem.get("request_id"),
         retry_after=seconds,
+        key=_checked_key(problem) if code == "check_failed" else None,
     )
+
+
+def _checked_key(problem: dict[str, Any]) -> bytes | None:
+    """Facts are text, so this one holds the key's JSON."""
+    encoded = problem.get("facts", {}).get("key")
+    return from_json(json.loads(encoded)) if encoded else None

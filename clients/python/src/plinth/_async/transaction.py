@@ -10,19 +10,22 @@ from plinth._results import Item, Values
 
 
 class AsyncTransaction(TransactionWrites):
-    """The argument of a function that `AsyncDatabase.run` calls. Reads see its own writes. Tasks may share it."""
+    """The argument of a function that `AsyncDatabase.run` calls. Reads see its own writes. Tasks may share it.
 
-    async def get(self, key: Key) -> bytes | None:
+    See `Transaction` for `snapshot`.
+    """
+
+    async def get(self, key: Key, *, snapshot: bool = False) -> bytes | None:
         """Returns a key's value, or None if the key is absent."""
-        return (await self.get_many([key]))[0]
+        return (await self.get_many([key], snapshot=snapshot))[0]
 
-    async def get_many(self, keys: Iterable[Key]) -> Values:
+    async def get_many(self, keys: Iterable[Key], *, snapshot: bool = False) -> Values:
         """Returns the values of the keys in the same order, with None for absent keys."""
-        return await self._attempt.get_many(key_list(keys))
+        return await self._attempt.get_many(key_list(keys), snapshot)
 
-    async def get_int(self, key: Key) -> int:
+    async def get_int(self, key: Key, *, snapshot: bool = False) -> int:
         """Returns a counter's value, or 0 if the key is absent."""
-        return to_int(await self.get(key))
+        return to_int(await self.get(key, snapshot=snapshot))
 
     async def check_lock(self, lock: LockView) -> None:
         """Lets the transaction commit only while the lock is held. Raises `LockLostError` otherwise."""
@@ -36,11 +39,12 @@ class AsyncTransaction(TransactionWrites):
         end: Key | None = None,
         limit: int | None = None,
         reverse: bool = False,
+        snapshot: bool = False,
     ) -> AsyncGenerator[Item, None]:
         """Yields keys with their values; see `Database.list`."""
-        return self._items(Listing(prefix, start, end, limit, reverse))
+        return self._items(Listing(prefix, start, end, limit, reverse), snapshot)
 
-    async def _items(self, listing: Listing) -> AsyncGenerator[Item, None]:
+    async def _items(self, listing: Listing, snapshot: bool) -> AsyncGenerator[Item, None]:
         while not listing.done:
-            for item in await self._attempt.next_page(listing):
+            for item in await self._attempt.next_page(listing, snapshot):
                 yield item

@@ -16,19 +16,24 @@ T = TypeVar("T")
 
 
 class Transaction(TransactionWrites):
-    """The argument of a function that `Database.run` calls. Reads see its own writes. Threads may share it."""
+    """The argument of a function that `Database.run` calls. Reads see its own writes. Threads may share it.
 
-    def get(self, key: Key) -> bytes | None:
+    A read with `snapshot=True` has the same result, but the transaction commits even if another one changes these
+    keys meanwhile. It takes a request for each key or page. Keys and ranges that this transaction has written to, or
+    whose history the cluster does not keep, are read as usual and can conflict.
+    """
+
+    def get(self, key: Key, *, snapshot: bool = False) -> bytes | None:
         """Returns a key's value, or None if the key is absent."""
-        return self.get_many([key])[0]
+        return self.get_many([key], snapshot=snapshot)[0]
 
-    def get_many(self, keys: Iterable[Key]) -> Values:
+    def get_many(self, keys: Iterable[Key], *, snapshot: bool = False) -> Values:
         """Returns the values of the keys in the same order, with None for absent keys."""
-        return block(self._attempt.get_many(key_list(keys)))
+        return block(self._attempt.get_many(key_list(keys), snapshot))
 
-    def get_int(self, key: Key) -> int:
+    def get_int(self, key: Key, *, snapshot: bool = False) -> int:
         """Returns a counter's value, or 0 if the key is absent."""
-        return to_int(self.get(key))
+        return to_int(self.get(key, snapshot=snapshot))
 
     def check_lock(self, lock: LockView) -> None:
         """Lets the transaction commit only while the lock is held. Raises `LockLostError` otherwise."""
@@ -42,13 +47,14 @@ class Transaction(TransactionWrites):
         end: Key | None = None,
         limit: int | None = None,
         reverse: bool = False,
+        snapshot: bool = False,
     ) -> Iterator[Item]:
         """Yields keys with their values; see `Database.list`."""
-        return self._items(Listing(prefix, start, end, limit, reverse))
+        return self._items(Listing(prefix, start, end, limit, reverse), snapshot)
 
-    def _items(self, listing: Listing) -> Iterator[Item]:
+    def _items(self, listing: Listing, snapshot: bool) -> Iterator[Item]:
         while not listing.done:
-            yield from block(self._attempt.next_page(listing))
+            yield from block(self._attempt.next_page(listing, snapshot))
 
 
 class _StopIterationError(Exception):

@@ -47,6 +47,22 @@ class Listing:
         self.version = 0
         """The read version of the latest page."""
 
+    def bounds(self) -> tuple[bytes, bytes]:
+        """Returns the range that has not been read yet."""
+        return self._start, self._end
+
+    def read_at(self, version: int | None) -> None:
+        """Continues at a version of the history, or with None as an ordinary listing."""
+        at = "" if version is None else f"&at={version}"
+        if at != self._at:
+            self._at, self._cursor = at, None
+
+    def covered(self, before: tuple[bytes, bytes]) -> tuple[bytes, bytes]:
+        """Returns the range that the latest page has covered, given the `bounds` before it."""
+        if self.done and self._remaining != 0:
+            return before
+        return (self._end, before[1]) if self._reverse else (before[0], self._start)
+
     def path(self) -> str:
         """Returns the path of the next page, relative to the API's root or to a transaction."""
         limit = PAGE_KEYS if self._remaining is None else min(self._remaining, PAGE_KEYS)

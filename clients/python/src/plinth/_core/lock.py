@@ -97,7 +97,8 @@ class LockHolder:
         return await reads.get(gateways, self.key) == self.owner
 
     def _lost(self) -> LockLostError:
-        return LockLostError("lock_lost", f"the lock {self.key!r} with token {self.token} is no longer held")
+        detail = f"the lock {self.key!r} with token {self.token} is no longer held"
+        return LockLostError("lock_lost", detail, key=self.key)
 
 
 class _Waiter:
@@ -110,7 +111,8 @@ class _Waiter:
 
     def check_timeout(self) -> None:
         if time.monotonic() >= self._until:
-            raise LockTimeoutError("lock_timeout", f"timed out waiting for the lock {self._key!r}") from None
+            detail = f"timed out waiting for the lock {self._key!r}"
+            raise LockTimeoutError("lock_timeout", detail, key=self._key) from None
 
     def _remaining(self) -> float:
         return max(self._until - time.monotonic(), 0)

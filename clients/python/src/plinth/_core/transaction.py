@@ -8,26 +8,34 @@ commit. Tasks or threads may share a transaction because of three rules:
 2. Once a request has failed, or mutations may have been lost, the attempt cannot commit, even if the caller
    catches the error.
 3. Once the function has returned, new mutations are refused.
+
+The gateway's transactions have no snapshot reads. The client makes them outside the transaction, from the history at
+the transaction's read version. If that cannot give the result of an ordinary read, because the transaction has
+written the keys or the cluster does not keep the version, it makes an ordinary read.
 """
 
+import logging
 import os
 import threading
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final, NoReturn, TypeVar
 
 from plinth._core.commits import commit
+from plinth._core.conflicts import ReadSet, WriteSet
 from plinth._core.gateways import Backoff, Gateways
 from plinth._core.listing import Listing, parse_items
-from plinth._encoding import Json, optional_bytes, to_json
+from plinth._encoding import Json, optional_bytes, quote_base64, range_query, to_json
 from plinth._results import Item, Values
 from plinth._writes import Writes
 from plinth.errors import AbortedError, PlinthError, RefusedError, UnavailableError
 
 T = TypeVar("T")
+
+_log: Final = logging.getLogger("plinth")
 
 # The gateway's limit on reads and mutations in one request.
 REQUEST_OPERATIONS: Final = 10_000
@@ -48,6 +56,16 @@ def is_response_too_large(error: PlinthError) -> bool:
     return error.code == "limit_exceeded" and error.facts.get("field") == "reads"
 
 
+@contextmanager
+def _unless_history_is_missing() -> Iterator[None]:
+    """Suppresses the refusal of `at=`: for an expired version, for system keys, or by a release without history."""
+    try:
+        yield
+    except PlinthError as error:
+        if not isinstance(error, AbortedError) and error.code != "invalid_request":
+            raise
+
+
 @dataclass
 class _Read:
     keys: list[bytes]
@@ -64,10 +82,13 @@ class Attempt:
         self._request_mutex = gateways.io.mutex()
         self._id: str | None = None
         self._failure: PlinthError | None = None
+        self._version: int | None = None
         self.commit_sent = False
         # Guards the fields below, and is never held during I/O.
         self._buffer_lock = threading.Lock()
         self._mutations: list[Json] = []
+        self._written = WriteSet()
+        self.read_set = ReadSet(self._written)
         self._reads: list[_Read] = []
         self._closed = False
 
@@ -79,9 +100,12 @@ class Attempt:
         with self._buffer_lock:
             self._check_open()
             self._mutations.append(mutation)
+            self._written.add(mutation)
 
-    async def get_many(self, keys: list[bytes]) -> Values:
+    async def get_many(self, keys: list[bytes], snapshot: bool = False) -> Values:
         self._check_process()
+        if snapshot:
+            return await self._get_from_snapshot(keys)
         read = _Read(keys)
         with self._buffer_lock:
             self._check_open()
@@ -92,13 +116,24 @@ class Attempt:
         assert read.values is not None
         return read.values
 
-    async def next_page(self, listing: Listing) -> list[Item]:
+    async def next_page(self, listing: Listing, snapshot: bool = False) -> list[Item]:
         self._check_process()
         self._check_open()
         async with self._turn():
             await self._begin()
+            bounds = listing.bounds()
+            with self._buffer_lock:
+                snapshot = snapshot and not self._written.overlaps(*bounds)
+            if snapshot:
+                listing.read_at(await self._read_version(bounds[0]))
+                with _unless_history_is_missing():
+                    return parse_items(listing.advance(await self._read_history(listing.path())))
+            listing.read_at(None)
             await self._flush()
-            return parse_items(listing.advance(await self._request("GET", listing.path())))
+            items = listing.advance(await self._request("GET", listing.path()))
+            with self._buffer_lock:
+                self.read_set.add_range(*listing.covered(bounds), listing.version, items)
+            return parse_items(items)
 
     async def commit(self) -> None:
         self._check_process()
@@ -161,6 +196,40 @@ class Attempt:
         )
         return response.json()
 
+    async def _read_version(self, readable: bytes) -> int:
+        """Reads an empty range, which conflicts with nothing. It lies at a key that the user's grants allow."""
+        if self._version is None:
+            page = await self._request("GET", f"/keys?{range_query(readable, readable)}")
+            self._version = int(page["version"])
+        return self._version
+
+    async def _read_history(self, path: str) -> Any:
+        return (await self._gateways.request("GET", f"/v1{path}", deadline=self._deadline, pinned=True)).json()
+
+    async def _get_from_snapshot(self, keys: list[bytes]) -> Values:
+        self._check_open()
+        values: dict[bytes, bytes | None] = {}
+        async with self._turn():
+            await self._begin()
+            with self._buffer_lock:
+                unwritten = [key for key in dict.fromkeys(keys) if not self._written.contains(key)]
+            if unwritten:
+                version = await self._read_version(unwritten[0])
+                with _unless_history_is_missing():
+                    for key in unwritten:
+                        values[key] = await self._get_at(key, version)
+        if rest := [key for key in keys if key not in values]:
+            values.update(zip(rest, await self.get_many(rest), strict=True))
+        return [values[key] for key in keys]
+
+    async def _get_at(self, key: bytes, version: int) -> bytes | None:
+        try:
+            return optional_bytes(await self._read_history(f"/keys?key_b64={quote_base64(key)}&at={version}"))
+        except RefusedError as error:
+            if error.code == "key_not_found":
+                return None
+            raise
+
     async def _flush(self) -> None:
         # Assume failure until the last response arrives, so that cancellation at any point prevents the commit.
         self._failure = AbortedError("transaction_ended", "a read was cancelled while it was sending earlier writes")
@@ -188,11 +257,16 @@ class Attempt:
         size, smaller = REQUEST_OPERATIONS, list(_SMALLER_REQUESTS)
         while chunk := keys[len(values) : len(values) + size]:
             try:
-                values += read_values(await self._request("POST", "/operations", reads_body(chunk)))
+                result = await self._request("POST", "/operations", reads_body(chunk))
             except RefusedError as error:
                 if not smaller or not is_response_too_large(error):
                     raise
                 size = smaller.pop(0)
+                continue
+            values += read_values(result)
+            with self._buffer_lock:
+                for item in result["reads"]:
+                    self.read_set.add_key(item)
         return values
 
 
@@ -228,7 +302,22 @@ async def run_transaction(gateways: Gateways, body: Callable[[Attempt], Awaitabl
                 raise
         finally:
             attempt.close()
-        await gateways.io.sleep(backoff.pause(error))
+        await gateways.io.sleep(await _pause_after(error, attempt, gateways, backoff))
+
+
+async def _pause_after(error: PlinthError, attempt: Attempt, gateways: Gateways, backoff: Backoff) -> float:
+    """As `Backoff.pause`. Finding the key of a conflict takes a request, so it is done only if someone will see it."""
+    is_conflict = error.code == "conflict"
+    try:
+        pause = backoff.pause(error)
+    except PlinthError:
+        if is_conflict:
+            await attempt.read_set.explain(gateways, error)
+        raise
+    if is_conflict and _log.isEnabledFor(logging.DEBUG):
+        await attempt.read_set.explain(gateways, error)
+        _log.debug("retrying a transaction: %s", error)
+    return pause
 
 
 def _retryable(error: Exception) -> PlinthError | None:

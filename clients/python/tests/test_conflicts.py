@@ -1,0 +1,133 @@
+"""Snapshot reads, which avoid conflicts, and the keys that conflict errors name."""
+
+import logging
+from collections.abc import Callable
+from typing import Any
+
+import httpx
+import plinth
+import pytest
+from conftest import intercept
+
+
+@pytest.fixture
+def filled(database: plinth.Database, monkeypatch: pytest.MonkeyPatch) -> plinth.Database:
+    """The keys `k/1` to `k/5`, which take three pages."""
+    monkeypatch.setattr("plinth._core.listing.PAGE_KEYS", 2)
+    database.run(lambda tx: [tx.put(f"k/{number}", "old") for number in range(1, 6)])
+    return database
+
+
+OLD = [(f"k/{number}".encode(), b"old") for number in range(1, 6)]
+
+
+def test_snapshot_reads_see_the_version_of_the_transaction_and_do_not_conflict(filled: plinth.Database) -> None:
+    def read_while_others_write(tx: plinth.Transaction) -> None:
+        # A retry would see the new values, and fail.
+        assert tx.get("k/1", snapshot=True) == b"old"
+        filled.run(
+            lambda other: [other.put("k/1", "new"), other.delete("k/2"), other.put("k/6", ""), other.add("n", 1)]
+        )
+        tx.put("result", "done")
+        assert tx.get_many(["k/2", "k/6", "k/1", "k/2"], snapshot=True) == [b"old", None, b"old", b"old"]
+        assert tx.get_int("n", snapshot=True) == 0
+        assert list(tx.list("k/", snapshot=True)) == OLD
+        assert list(tx.list("k/", reverse=True, limit=3, snapshot=True)) == OLD[:1:-1]
+
+    filled.run(read_while_others_write)
+    assert filled.get_many(["result", "k/1"]) == [b"done", b"new"]
+
+
+async def test_asynchronous_snapshot_reads_do_not_conflict(adb: plinth.AsyncDatabase) -> None:
+    async def read_while_others_write(tx: plinth.AsyncTransaction) -> None:
+        assert await tx.get("other") is None
+        await adb.add("n", 1)
+        assert await tx.get_int("n", snapshot=True) == 0
+        assert [item async for item in tx.list(snapshot=True)] == []
+        tx.put("result", "done")
+
+    await adb.run(read_while_others_write)
+    assert (await adb.get("result"), await adb.get_int("n")) == (b"done", 1)
+
+
+def test_snapshot_reads_see_the_writes_of_their_transaction(filled: plinth.Database) -> None:
+    def write_and_read(tx: plinth.Transaction) -> None:
+        items = tx.list("k/", snapshot=True)
+        assert next(items) == OLD[0]
+        tx.put("k/3", "own")
+        tx.delete_range("k/4", "k/5")
+        tx.add("n", 2)
+        assert list(items) == [OLD[1], (b"k/3", b"own"), OLD[4]]
+        assert tx.get_many(["k/3", "k/1", "k/4"], snapshot=True) == [b"own", b"old", None]
+        assert tx.get_int("n", snapshot=True) == 2
+
+    filled.run(write_and_read)
+
+
+@pytest.mark.parametrize(("status", "code"), [(410, "history_gone"), (400, "invalid_request")])
+def test_snapshot_reads_work_without_history(filled: plinth.Database, status: int, code: str) -> None:
+    async def refuse_history(send: Any, request: Any) -> Any:
+        if "&at=" in request.url:
+            return httpx.Response(status, json={"code": code, "detail": "no history"})
+        return await send(request)
+
+    intercept(filled, refuse_history)
+    assert filled.run(lambda tx: (tx.get("k/1", snapshot=True), list(tx.list("k/", snapshot=True)))) == (b"old", OLD)
+
+
+@pytest.fixture
+def no_retries(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes the first pause of a transaction pass its deadline."""
+
+    class Expired(plinth._core.gateways.Backoff):
+        def pause(self, error: plinth.PlinthError) -> float:
+            raise error
+
+    monkeypatch.setattr("plinth._core.transaction.Backoff", Expired)
+
+
+@pytest.mark.usefixtures("no_retries")
+@pytest.mark.parametrize(
+    ("read", "write", "key"),
+    [
+        (lambda tx: tx.get_many(["k/1", "k/2", "k/3"]), lambda db: db.put("k/2", "old"), b"k/2"),
+        (lambda tx: tx.get_many(["k/1", b"\xfe"]), lambda db: db.put(b"\xfe", ""), b"\xfe"),
+        (lambda tx: list(tx.list("k/")), lambda db: db.delete("k/4"), b"k/4"),
+        (lambda tx: list(tx.list("k/")), lambda db: db.put("k/9", ""), b"k/9"),
+        (lambda tx: list(tx.list("k/", reverse=True, limit=1)), lambda db: db.delete_prefix("k/"), b"k/5"),
+        (lambda tx: (tx.delete("k/1"), tx.get_many(["k/1", "k/2"])), lambda db: db.delete("k/2"), b"k/2"),
+    ],
+    ids=["rewritten", "created", "deleted-in-range", "created-in-range", "limited-range", "own-deletion"],
+)
+def test_a_conflict_names_its_key(
+    filled: plinth.Database, read: Callable[..., Any], write: Callable[..., Any], key: bytes
+) -> None:
+    with pytest.raises(plinth.AbortedError) as aborted:
+        filled.run(lambda tx: (read(tx), write(filled), tx.put("result", "")))
+    assert aborted.value.key == key
+    assert str(aborted.value) == f"conflict: a concurrent transaction wrote {key!r}, which this one read"
+
+
+@pytest.mark.usefixtures("no_retries")
+async def test_a_conflict_whose_key_is_not_found_names_the_reads(adb: plinth.AsyncDatabase) -> None:
+    async def miss_a_short_lived_key(tx: plinth.AsyncTransaction) -> None:
+        await tx.get_many(["a", "b", "c", "d"])
+        await adb.put("a", "")
+        await adb.delete("a")
+        tx.put("result", "")
+
+    with pytest.raises(plinth.AbortedError, match="read: b'a', b'b', b'c' and 1 more") as aborted:
+        await adb.run(miss_a_short_lived_key)
+    assert aborted.value.key is None
+
+
+def test_a_retried_conflict_is_logged_with_its_key(filled: plinth.Database, caplog: pytest.LogCaptureFixture) -> None:
+    def lose_once(tx: plinth.Transaction) -> None:
+        if tx.get("k/1") == b"old":
+            filled.put("k/1", "new")
+        tx.put("result", "")
+
+    with caplog.at_level(logging.DEBUG, "plinth"):
+        filled.run(lose_once)
+    expected = "retrying a transaction: conflict: a concurrent transaction wrote b'k/1', which this one read"
+    assert caplog.messages == [expected]
