@@ -13,9 +13,10 @@ import plinth
 db = plinth.Database(*sys.argv[1:])
 
 
-def add(job: str) -> None:
+def add(jobs: list[str]) -> None:
     batch = plinth.Batch()
-    batch.append("python-jobs/", job)  # the key ends in the place of the commit
+    for job in jobs:
+        batch.append("python-jobs/", job)  # the keys sort by commit, then in the order of these calls
     db.commit(batch)
 
 
@@ -27,8 +28,8 @@ def take(tx: plinth.Transaction) -> bytes | None:
     return None
 
 
-for number in range(20):
-    add(f"job {number}")
+for first in range(0, 20, 5):
+    add([f"job {number}" for number in range(first, first + 5)])
 with ThreadPoolExecutor(4) as workers:
     done = [job for jobs in workers.map(lambda _: list(iter(take, None)), range(4)) for job in jobs]
 print(f"{len(done)} jobs done, {len(set(done))} different ones")
