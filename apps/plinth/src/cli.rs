@@ -22,6 +22,7 @@ use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use plinth_types::NodeId;
 
 use crate::files::cluster_file::CoordinatorEntry;
+use crate::output::note;
 
 pub use backup::{AccessArgs, BackupAction, BackupArgs, FromArgs, JobArgs, RestoreArgs, WhichArgs};
 pub use bench::{BenchArgs, BenchTarget, FillOrder};
@@ -61,7 +62,7 @@ pub(crate) fn parse() -> Cli {
     let command = help::grouped(Cli::command());
     let variables = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     for warning in environment::misspelt(&command, variables) {
-        eprintln!("plinth: warning: {warning}");
+        note!("plinth: warning: {warning}");
     }
     Cli::from_arg_matches(&command.get_matches()).unwrap_or_else(|error| error.exit())
 }

@@ -7,6 +7,9 @@
 //! It knows no storage engine: the executable brings one, under the feature `rocksdb`. A crate that
 //! needs the roster alone, as the simulation does, builds without it and without a C++ compiler.
 
+// These macros panic if the output is full or closed. Use `output::say` and `output::note!`.
+#![warn(clippy::print_stdout, clippy::print_stderr)]
+
 pub mod cli;
 mod client;
 mod connection;
@@ -37,7 +40,15 @@ pub use launch::{in_process, limits, roster};
 #[must_use]
 pub fn main(disk: MakeDisk) -> ExitCode {
     process::allow_open_files();
-    match &cli::parse().command {
+    let status = run(disk, &cli::parse().command);
+    if status == ExitCode::SUCCESS && output::has_failed() {
+        return ExitCode::from(output::FAILURE);
+    }
+    status
+}
+
+fn run(disk: MakeDisk, command: &Command) -> ExitCode {
+    match command {
         Command::Up(args) => up::up(args),
         Command::Down(args) => up::down(args),
         Command::Dev(args) => dev::dev(disk, args),

@@ -2,6 +2,7 @@
 
 use std::io::{IsTerminal as _, Write as _};
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use comfy_table::{ContentArrangement, Table, presets};
 
@@ -26,18 +27,38 @@ pub(crate) fn with_sources(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// Prints what a command has found out. The reader may close the pipe early, as `head` does.
+/// Prints a line to standard error. Unlike `eprintln!`, it does not panic if that is full or closed.
+macro_rules! note {
+    ($($argument:tt)*) => {
+        $crate::output::write_note(format_args!($($argument)*))
+    };
+}
+pub(crate) use note;
+
+/// Implements [`note!`]. A failure is ignored, because there is nowhere left to report it.
+pub(crate) fn write_note(text: std::fmt::Arguments<'_>) {
+    let _ = writeln!(std::io::stderr(), "{text}");
+}
+
+/// Set once [`say`] has lost output.
+static OUTPUT_FAILED: AtomicBool = AtomicBool::new(false);
+
+/// Prints a line of a command's result. The reader may close the pipe early, as `head` does.
 ///
-/// # Panics
-/// It can't be written for another reason.
+/// Any other failure, such as a full disk, is reported once and makes [`has_failed`] true. The command continues, so
+/// that it does not leave a change half done.
 pub(crate) fn say(text: &dyn std::fmt::Display) {
-    if let Err(error) = writeln!(std::io::stdout(), "{text}") {
-        assert_eq!(
-            error.kind(),
-            std::io::ErrorKind::BrokenPipe,
-            "can't write to standard output: {error}"
-        );
+    if let Err(error) = writeln!(std::io::stdout(), "{text}")
+        && error.kind() != std::io::ErrorKind::BrokenPipe
+        && !OUTPUT_FAILED.swap(true, Ordering::Relaxed)
+    {
+        note!("error: can't write to standard output: {error}");
     }
+}
+
+/// Returns true if [`say`] has lost output, in which case the process must not exit with 0.
+pub(crate) fn has_failed() -> bool {
+    OUTPUT_FAILED.load(Ordering::Relaxed)
 }
 
 /// Says what is wrong with the use of a command.
@@ -51,7 +72,7 @@ pub(crate) fn failure(error: &anyhow::Error) -> ExitCode {
 }
 
 fn complain(error: &anyhow::Error, status: u8) -> ExitCode {
-    eprintln!("error: {error:#}");
+    note!("error: {error:#}");
     ExitCode::from(status)
 }
 

@@ -18,7 +18,7 @@ use crate::cli::{BenchArgs, BenchTarget, FillOrder};
 use crate::connection::endpoints;
 use crate::connection::tls::Tls;
 use crate::files::{certificates, data_dir};
-use crate::output::{self, FAILURE};
+use crate::output::{self, FAILURE, note};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -79,7 +79,7 @@ async fn run(world: &Runtime, load: Load, args: &BenchArgs) -> anyhow::Result<Ex
             Err(error @ LoadError::Import { .. }) if args.fill_only => {
                 return Ok(output::failure(&error.into()));
             }
-            Err(error @ LoadError::Import { .. }) => eprintln!("plinth: {error}"),
+            Err(error @ LoadError::Import { .. }) => note!("plinth: {error}"),
             Err(error) => return Err(error.into()),
         }
     }
@@ -100,12 +100,12 @@ async fn fill(world: &Runtime, load: &Load, args: &BenchArgs) -> Result<(), Load
     loop {
         match timeout(PROGRESS_INTERVAL, &mut writing).await {
             Ok(result) => break result?,
-            Err(_) => eprintln!("plinth: filled {} of {keys} keys", import.written()),
+            Err(_) => note!("plinth: filled {} of {keys} keys", import.written()),
         }
     }
     let (seconds, retries) = (started.elapsed().as_secs_f64(), import.retries());
     if !retries.is_empty() {
-        eprintln!("plinth: writes retried while filling: {retries:?}");
+        note!("plinth: writes retried while filling: {retries:?}");
     }
     if args.fill_only {
         output::say(&if args.json {

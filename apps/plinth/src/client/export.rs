@@ -23,7 +23,7 @@ use super::keys::{Stop, bytes_of, end_of};
 use super::progress::{Progress, Totals};
 use crate::cli::{ExportArgs, ExportFormat};
 use crate::connection::request::{GatewayPool, Refused, Sent};
-use crate::output::{FAILURE, USAGE, say};
+use crate::output::{FAILURE, USAGE, note, say};
 
 /// Keys per request. The gateway also limits a page to 8 MiB.
 const PAGE_KEYS: u32 = 5_000;
@@ -39,7 +39,7 @@ pub(crate) fn export(args: &ExportArgs) -> Result<(), Stop> {
     let (totals, version, warning) = run(args, &pool, &prefix, path)?;
 
     if let Some(warning) = warning {
-        eprintln!("plinth: warning: {warning}");
+        note!("plinth: warning: {warning}");
     }
     let summary = match args.common.ask.json {
         true => json!({"keys": totals.keys, "bytes": totals.bytes, "version": version}).to_string(),
@@ -47,7 +47,7 @@ pub(crate) fn export(args: &ExportArgs) -> Result<(), Stop> {
     };
     match path {
         Some(path) if path.is_file() && !path.starts_with("/dev") => say(&summary),
-        _ => eprintln!("{summary}"),
+        _ => note!("{summary}"),
     }
     Ok(())
 }

@@ -27,7 +27,7 @@ use super::keys::{Stop, bytes_of};
 use super::progress::{Progress, Totals, counted, on_interrupt};
 use crate::cli::{ImportArgs, ImportFormat};
 use crate::connection::request::{GatewayPool, Refused};
-use crate::output::{FAILURE, USAGE, say};
+use crate::output::{FAILURE, USAGE, note, say};
 
 /// The most invalid records that a dry run lists.
 const LISTED_ERRORS: u64 = 20;
@@ -42,7 +42,7 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), Stop> {
         return Err(Refused::new(USAGE, message).into());
     }
     for warning in input.warnings() {
-        eprintln!("plinth: warning: {warning}");
+        note!("plinth: warning: {warning}");
     }
     let skipped = input.position - totals.keys;
     if args.common.ask.json {

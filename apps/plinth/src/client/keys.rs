@@ -24,7 +24,7 @@ use serde_json::json;
 use super::escapes::{escape, unescape};
 use crate::cli::{AddArgs, AskArgs, DeleteArgs, GetArgs, KeyArgs, PutArgs, TransactionArgs};
 use crate::connection::request::{ANSWER, Refused, Sent, exchange, insist};
-use crate::output::{FAILURE, USAGE};
+use crate::output::{FAILURE, USAGE, note};
 
 /// Why a command ends early.
 pub(crate) enum Stop {
@@ -67,7 +67,7 @@ pub(crate) fn end(result: Result<(), Stop>) -> ExitCode {
         ),
         Err(Stop::Refused(refused)) => (refused.status, refused.message),
     };
-    eprintln!("error: {message}");
+    note!("error: {message}");
     ExitCode::from(status)
 }
 

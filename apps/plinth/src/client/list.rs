@@ -13,7 +13,7 @@ use super::escapes::escape;
 use super::keys::{Output, Stop, bytes_of, end_of};
 use crate::cli::{AskArgs, ListArgs};
 use crate::connection::request::{Refused, Sent, insist};
-use crate::output::FAILURE;
+use crate::output::{FAILURE, note};
 
 /// Keys of a page, where more are wanted.
 const PAGE: u64 = 1_000;
@@ -45,7 +45,7 @@ pub(crate) fn list(args: &ListArgs) -> Result<(), Stop> {
                 if args.consistent {
                     return Err(Refused::new(FAILURE, message).into());
                 }
-                eprintln!("plinth: warning: {message}; keys from there on are read at a later one");
+                note!("plinth: warning: {message}; keys from there on are read at a later one");
             }
             items
                 .iter()

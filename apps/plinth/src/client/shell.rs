@@ -16,7 +16,7 @@ use plinth_types::{Key, Value};
 use super::escapes::escape;
 use crate::cli::ShellArgs;
 use crate::connection::request::Refused;
-use crate::output::{FAILURE, say};
+use crate::output::{FAILURE, has_failed, note, say};
 
 use command::{COMMANDS, Command, parse};
 use input::Input;
@@ -28,10 +28,14 @@ pub(crate) fn shell(args: &ShellArgs) -> ExitCode {
     let mut input = Input::new(&args.ask);
     while let Some(line) = input.line(prompt(&session)) {
         match carry_out(&mut session, &line) {
+            Ok(true) if has_failed() => {
+                let _ = session.reset();
+                return ExitCode::from(FAILURE);
+            }
             Ok(true) => {}
             Ok(false) => break,
             Err(message) => {
-                eprintln!("error: {message}");
+                note!("error: {message}");
                 if !input.is_terminal() {
                     return ExitCode::from(FAILURE);
                 }
@@ -40,10 +44,10 @@ pub(crate) fn shell(args: &ShellArgs) -> ExitCode {
     }
     if session.reset().is_ok() {
         if !input.is_terminal() {
-            eprintln!("error: the script ended without commit; its transaction was discarded");
+            note!("error: the script ended without commit; its transaction was discarded");
             return ExitCode::from(FAILURE);
         }
-        eprintln!("plinth: the open transaction was discarded");
+        note!("plinth: the open transaction was discarded");
     }
     ExitCode::SUCCESS
 }

@@ -14,7 +14,7 @@ use super::escapes::escape;
 use super::keys::{Output, Stop, bytes_of, end_of, path_of};
 use crate::cli::{AskArgs, KeyArgs, WatchArgs};
 use crate::connection::request::{Refused, Streamed, events};
-use crate::output::FAILURE;
+use crate::output::{FAILURE, note};
 
 /// The pause before a watch that was cut off is begun again.
 const AGAIN: Duration = Duration::from_millis(500);
@@ -169,7 +169,7 @@ fn print_value(common: &KeyArgs, event: &WatchEvent) -> Result<(), Stop> {
             output.bytes(value.as_bytes())?;
             output.line()?;
         }
-        None => eprintln!("plinth: {} has no value", escape(event.key.as_bytes())),
+        None => note!("plinth: {} has no value", escape(event.key.as_bytes())),
     }
     output.finish()
 }

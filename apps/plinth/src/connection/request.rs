@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::{tls, token};
 use crate::cli::{AskArgs, GATEWAY};
 use crate::files::data_dir;
-use crate::output::{FAILURE, USAGE};
+use crate::output::{FAILURE, USAGE, note};
 
 pub(crate) use pool::GatewayPool;
 
@@ -32,7 +32,7 @@ pub(crate) type Failed = (u8, String);
 
 /// Says why a command has failed.
 pub(crate) fn failed((status, message): Failed) -> std::process::ExitCode {
-    eprintln!("error: {message}");
+    note!("error: {message}");
     std::process::ExitCode::from(status)
 }
 

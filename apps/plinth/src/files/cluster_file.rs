@@ -14,6 +14,8 @@ use plinth_system_config::backup::Restore;
 use plinth_types::{ClusterId, NodeId, ServiceKind, ServiceRef};
 use serde::{Deserialize, Serialize};
 
+use crate::output::note;
+
 /// A coordinator and where it answers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CoordinatorEntry {
@@ -90,9 +92,8 @@ impl ClusterFile {
             // A command may read the file several times.
             static WARNING: Once = Once::new();
             let names = unknown.join(", ");
-            WARNING.call_once(|| {
-                eprintln!("plinth: warning: {shown}: unknown setting ignored: {names}")
-            });
+            WARNING
+                .call_once(|| note!("plinth: warning: {shown}: unknown setting ignored: {names}"));
         }
         file.check().with_context(|| format!("the cluster file {shown} can't be used"))?;
         Ok(file)

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use plinth_runtime::Runtime;
 
 use crate::cli::JaegerArgs;
+use crate::output::note;
 use crate::{output, signals};
 
 pub(crate) fn run(args: &JaegerArgs) -> ExitCode {
@@ -24,7 +25,7 @@ pub(crate) fn run(args: &JaegerArgs) -> ExitCode {
                 return output::usage(&error);
             }
         };
-        eprintln!("plinth: the trace store is listening at {}", jaeger.url());
+        note!("plinth: the trace store is listening at {}", jaeger.url());
         tokio::select! {
             biased;
             _ = stopped.wait_for(|stop| *stop) => ExitCode::SUCCESS,

@@ -21,7 +21,7 @@ pub(crate) use self::restore::restore;
 use crate::cli::{AccessArgs, AskArgs, BackupAction, BackupArgs, JobArgs, WhichArgs};
 use crate::connection::bucket::{location, with_store};
 use crate::connection::request::{Answer, Refused, Sent, exchange, failed, insist};
-use crate::output::{FAILURE, USAGE, progress_line, redraw, say, size};
+use crate::output::{FAILURE, USAGE, note, progress_line, redraw, say, size};
 
 const STATUS: &str = "/v1/backup";
 /// Longer than a gateway's own limit.
@@ -94,7 +94,7 @@ fn start(
     };
     let started: BackupStarted = send(ask, STATUS, &Sent::Put(&json!(request)))?.read()?;
     if let Some(cluster) = started.other_cluster {
-        eprintln!(
+        note!(
             "plinth: warning: cluster {cluster} also backs up to {url}; give each cluster its own prefix"
         );
     }

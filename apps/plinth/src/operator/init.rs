@@ -13,7 +13,7 @@ use crate::connection::bucket::{Source, describe, show_plan};
 use crate::files::cluster_file::ClusterFile;
 use crate::files::data_dir::{make_directory, secret};
 use crate::files::{certificates, data_dir};
-use crate::output;
+use crate::output::{self, note};
 
 /// Makes the files that are missing. What is there is kept: it is the cluster's identity.
 pub(crate) fn init(args: &InitArgs) -> ExitCode {
@@ -25,16 +25,12 @@ pub(crate) fn init(args: &InitArgs) -> ExitCode {
     match make(args, source.as_ref(), &Runtime::real()) {
         Ok(file) => {
             if let Some(source) = source {
-                eprintln!(
+                note!(
                     "plinth: at its first start, the cluster restores {}",
                     describe(&source.plan)
                 );
             }
-            eprintln!(
-                "plinth: {} contains the files of cluster {}",
-                args.dir.display(),
-                file.cluster
-            );
+            note!("plinth: {} contains the files of cluster {}", args.dir.display(), file.cluster);
             ExitCode::SUCCESS
         }
         Err(error) => output::usage(&error),

@@ -15,7 +15,7 @@ use super::change::{CHANGE, send};
 use crate::cli::{AddIssuerArgs, AskArgs, IssuerAction};
 use crate::connection::request::{ANSWER, Refused, Sent, exchange};
 use crate::output::listing;
-use crate::output::{USAGE, say};
+use crate::output::{USAGE, note, say};
 
 /// Shows issuers, or changes one.
 pub(crate) fn issuers(args: &AskArgs, action: Option<&IssuerAction>) -> Result<(), Refused> {
@@ -72,7 +72,7 @@ fn show(args: &AskArgs) -> Result<(), Refused> {
 fn warn_if_open(args: &AskArgs) {
     let answer = exchange(args, "/v1/users", &Sent::Nothing, ANSWER);
     if matches!(answer.and_then(|answer| answer.read()), Ok(Users { users }) if users.is_empty()) {
-        eprintln!(
+        note!(
             "plinth: warning: the cluster has no users, so it stays open to everyone; add one with `plinth users add`"
         );
     }
@@ -80,10 +80,10 @@ fn warn_if_open(args: &AskArgs) {
 
 fn print_notes(issuer: &str, report: &KeyReport) {
     for refused in &report.refused {
-        eprintln!("plinth: {issuer}: not used: {refused}");
+        note!("plinth: {issuer}: not used: {refused}");
     }
     if let Some(error) = &report.fetch_error {
-        eprintln!("plinth: {issuer}: {error}");
+        note!("plinth: {issuer}: {error}");
     }
 }
 
@@ -122,7 +122,7 @@ fn read_keys(file: &Path) -> Result<Vec<String>, String> {
     let checked = if is_json { set.check() } else { set.check_all_usable() };
     checked.map_err(|error| format!("{}: {error}", file.display()))?;
     for refused in &set.refused {
-        eprintln!("plinth: {}: not used: {refused}", file.display());
+        note!("plinth: {}: not used: {refused}", file.display());
     }
     Ok(set.usable.into_iter().map(|key| key.text).collect())
 }

@@ -13,7 +13,7 @@ use super::change::{CHANGE, send};
 use super::issuers;
 use crate::cli::{AskArgs, GrantArgs, UserAction, UsersArgs};
 use crate::connection::request::{ANSWER, Refused, Sent, exchange, failed};
-use crate::output::{USAGE, listing, say};
+use crate::output::{USAGE, listing, note, say};
 
 /// Shows users or changes one, and prints what became of it.
 pub(crate) fn users(args: &UsersArgs) -> ExitCode {
@@ -117,7 +117,7 @@ fn act(args: &AskArgs, action: &UserAction) -> Result<(), Refused> {
         UserAction::Remove { name } => {
             let answer = exchange(args, &format!("/v1/users/{name}"), &Sent::Delete, CHANGE)?;
             if let UserRemoved { warning: Some(warning) } = answer.read()? {
-                eprintln!("plinth: warning: {warning}");
+                note!("plinth: warning: {warning}");
             }
             if !args.json {
                 say(&format_args!("removed {name}; its tokens are no longer valid"));
@@ -137,7 +137,7 @@ fn told(args: &AskArgs, added: &UserToken) -> Result<(), Refused> {
     let user = &added.user;
     match &added.token {
         Some(token) => {
-            eprintln!("plinth: {} may {}; its token is shown only once:", user.name, grants(user));
+            note!("plinth: {} may {}; its token is shown only once:", user.name, grants(user));
             say(token);
         }
         None => say(&format_args!("a client without a token may {}", grants(user))),

@@ -24,7 +24,7 @@ use crate::cli::ImportArgs;
 use crate::client::keys::{Stop, bytes_of, new_name};
 use crate::client::progress::{Progress, Totals, counted, on_interrupt};
 use crate::connection::request::{GatewayPool, Refused, Sent};
-use crate::output::{FAILURE, say};
+use crate::output::{FAILURE, note, say};
 
 const BATCH_BYTES: usize = 1 << 20;
 /// Leases are asked for one by one, and the first one's remaining time grows stale until the batch is committed.
@@ -209,7 +209,7 @@ fn report(args: &ImportArgs, survey: &Survey, outcome: Option<Outcome>) {
     let (Survey { revision, totals, .. }, leases) = (survey, survey.leases.len() as u64);
     let is_outdated = outcome.is_some_and(|it| it.is_outdated);
     if is_outdated {
-        eprintln!(
+        note!(
             "plinth: warning: clients wrote to etcd after revision {revision}, and the cluster lacks those writes; \
              stop the clients before the final import"
         );

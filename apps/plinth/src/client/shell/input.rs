@@ -42,9 +42,8 @@ impl Input<'_> {
             return editor.line(prompt).ok().flatten();
         }
         if self.is_terminal {
-            print!("{prompt}");
             // A terminal that is gone gives no more lines either.
-            let _ = io::stdout().flush();
+            let _ = write!(io::stdout(), "{prompt}").and_then(|()| io::stdout().flush());
         }
         let mut line = String::new();
         let read = io::stdin().read_line(&mut line).ok()?;

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use crate::cli::{DownArgs, UpArgs};
 use crate::files::data_dir::{self, is_free, make_directory, pid_path};
 use crate::launch::process;
-use crate::output::{self, FAILURE};
+use crate::output::{self, FAILURE, note};
 
 use super::last_upload::{self, take_report};
 use super::progress::{ERROR, READY, REDRAW, SAY};
@@ -56,17 +56,17 @@ fn start(args: &UpArgs) -> anyhow::Result<ExitCode> {
         let line = line?;
         if let Some(text) = line.strip_prefix(SAY) {
             if args.start.json {
-                eprintln!("plinth: {text}");
+                note!("plinth: {text}");
             } else {
-                println!("{text}");
+                output::say(&text);
             }
         } else if let Some(text) = line.strip_prefix(REDRAW) {
             output::redraw(text);
         } else if let Some(text) = line.strip_prefix(ERROR) {
-            eprintln!("error: {text}");
+            note!("error: {text}");
         } else if let Some(report) = line.strip_prefix(READY.trim_end()) {
             if args.start.json {
-                println!("{}", report.trim_start());
+                output::say(&report.trim_start());
             }
             return Ok(ExitCode::SUCCESS);
         }
@@ -85,8 +85,8 @@ pub(crate) fn down(args: &DownArgs) -> ExitCode {
     };
     match runtime.block_on(stop(&data_dir::meant(args.data_dir.as_deref()))) {
         Ok((message, report)) => {
-            println!("{message}");
-            report.iter().for_each(|report| eprintln!("{report}"));
+            output::say(&message);
+            report.iter().for_each(|report| note!("{report}"));
             ExitCode::SUCCESS
         }
         Err(error) => output::failure(&error),

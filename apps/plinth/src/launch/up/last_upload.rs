@@ -11,6 +11,8 @@ use plinth_backup::{LAST_SEGMENT, format_point};
 
 use super::cluster::Cluster;
 
+use crate::output::note;
+
 /// How long the gateways may take to respond.
 pub(super) const LIMIT: Duration = LAST_SEGMENT.saturating_add(Duration::from_secs(1));
 
@@ -32,7 +34,7 @@ pub(crate) async fn finish_backup(cluster: &Cluster) {
             format!("warning: if a backup is on, it may lack the last commits: {error:#}")
         }
     };
-    eprintln!("{report}");
+    note!("{report}");
     // The log has the report in any case.
     let _ = std::fs::write(report_path(&cluster.data_dir), report);
 }

@@ -7,7 +7,7 @@ use plinth_api::coordinator::ProcessRow;
 use serde::Serialize;
 
 use super::cluster::Cluster;
-use crate::output::listing;
+use crate::output::{listing, note};
 
 /// What `--json` prints.
 #[derive(Clone, Debug, Serialize)]
@@ -56,7 +56,7 @@ impl Voice {
     pub(crate) fn progress(self, text: &str) {
         use std::io::Write as _;
         match self {
-            Voice::Terminal => eprintln!("plinth: {text}"),
+            Voice::Terminal => note!("plinth: {text}"),
             // The reader may have gone; that is no reason to fail.
             Voice::Lines => {
                 let _ = writeln!(std::io::stdout(), "{SAY}{text}");
@@ -77,9 +77,9 @@ impl Voice {
     pub(crate) fn error(self, error: &anyhow::Error) {
         use std::io::Write as _;
         match self {
-            Voice::Terminal => eprintln!("error: {error:#}"),
+            Voice::Terminal => note!("error: {error:#}"),
             Voice::Lines => {
-                eprintln!("error: {error:#}");
+                note!("error: {error:#}");
                 // As above.
                 let _ = writeln!(std::io::stdout(), "{ERROR}{error:#}");
             }

@@ -14,7 +14,7 @@ use crate::cli::{AskArgs, RestoreArgs};
 use crate::client::escapes::unescape;
 use crate::connection::bucket::describe;
 use crate::connection::request::{Refused, Sent};
-use crate::output::{FAILURE, USAGE};
+use crate::output::{FAILURE, USAGE, note};
 
 const OLDER_GATEWAY: &str = "this gateway runs an earlier release, whose --overwrite deletes the target first and \
     does not restore keys with a TTL; finish the upgrade first to avoid this";
@@ -58,7 +58,7 @@ fn restore_prefix(args: &RestoreArgs) -> Result<(), Refused> {
     if args.overwrite && is_older {
         planned.warnings.push(OLDER_GATEWAY.to_owned());
     }
-    planned.warnings.iter().for_each(|warning| eprintln!("plinth: warning: {warning}"));
+    planned.warnings.iter().for_each(|warning| note!("plinth: warning: {warning}"));
     let (restore, into) = (&planned.plan.restore, request.into.as_ref().unwrap_or(&request.prefix));
     let replacing = if args.overwrite { ", replacing its present keys," } else { "" };
     let (source, target) = match restore.target.as_ref().and_then(|it| it.range.as_ref()) {
@@ -82,7 +82,7 @@ fn restore_prefix(args: &RestoreArgs) -> Result<(), Refused> {
         print(ask, &json!(planned), &format!("restoring {what}"));
         return Ok(());
     }
-    eprintln!("plinth: restoring {what}");
+    note!("plinth: restoring {what}");
     let job = wait(ask, &restore.id, select)?;
     // Only a direct restore can end like this.
     if job.rows == 0 {
@@ -90,10 +90,7 @@ fn restore_prefix(args: &RestoreArgs) -> Result<(), Refused> {
     }
     if job.leased_keys > 0 {
         let advice = "`--ttl-keys restore` includes them";
-        eprintln!(
-            "plinth: warning: keys with a lease were left out: {}; {advice}",
-            job.leased_keys
-        );
+        note!("plinth: warning: keys with a lease were left out: {}; {advice}", job.leased_keys);
     }
     let text = match job.keys {
         Some(keys) => format!("restored {target}: {}", describe_keys(keys)),
