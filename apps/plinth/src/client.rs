@@ -8,4 +8,5 @@ pub(crate) mod keys;
 pub(crate) mod list;
 mod progress;
 pub(crate) mod shell;
+pub(crate) mod transaction;
 pub(crate) mod watch;

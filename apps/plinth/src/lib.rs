@@ -94,7 +94,7 @@ fn run(disk: MakeDisk, command: &Command) -> ExitCode {
         Command::List(args) => keys::end(client::list::list(args)),
         Command::Watch(args) => keys::end(watch::watch(args)),
         Command::Add(args) => keys::end(keys::add(args)),
-        Command::Transaction(args) => keys::end(keys::transaction(args)),
+        Command::Transaction(args) => keys::end(client::transaction::transaction(args)),
         Command::Export(args) => keys::end(export::export(args)),
         Command::Import(args) => keys::end(import::import(args)),
         Command::Shell(args) => shell::shell(args),

@@ -1,5 +1,5 @@
-//! The commands that read and write keys: `put`, `get`, `delete`, `add` and `transaction`. `list` and `watch` have
-//! modules of their own.
+//! The commands that read and write keys: `put`, `get`, `delete` and `add`. `list`, `watch` and
+//! `transaction` have modules of their own.
 //!
 //! Keys and values are any bytes. They go to standard output as they are, or escaped, or as the API's JSON.
 
@@ -15,14 +15,13 @@ use plinth_api::gateway::{
     Change, Checking, Clearing, Comparison, DeletePreview, KeyAnswer, Operand, Operating,
     RangeClearing, ReadResult, Reading, Setting, TransactionAnswer, TransactionRequest,
 };
-use plinth_runtime::Runtime;
-use plinth_service::decode_text;
 use plinth_types::{AtomicOp, Key, KeyRange, Value, Version};
 use serde::Serialize;
 use serde_json::json;
 
 use super::escapes::{escape, unescape};
-use crate::cli::{AddArgs, AskArgs, DeleteArgs, GetArgs, KeyArgs, PutArgs, TransactionArgs};
+use super::transaction::commit;
+use crate::cli::{AddArgs, AskArgs, DeleteArgs, GetArgs, KeyArgs, PutArgs};
 use crate::connection::request::{ANSWER, Refused, Sent, exchange, insist};
 use crate::output::{FAILURE, USAGE, note};
 
@@ -71,7 +70,7 @@ pub(crate) fn end(result: Result<(), Stop>) -> ExitCode {
     ExitCode::from(status)
 }
 
-fn usage(message: String) -> Stop {
+pub(crate) fn usage(message: String) -> Stop {
     Stop::Refused(Refused::new(USAGE, message))
 }
 
@@ -140,7 +139,7 @@ pub(crate) fn end_of(prefix: &Key) -> Key {
 }
 
 /// What a file has, or standard input for `-`.
-fn contents(file: &Path) -> Result<Vec<u8>, Stop> {
+pub(crate) fn contents(file: &Path) -> Result<Vec<u8>, Stop> {
     let mut bytes = Vec::new();
     let read = if file == Path::new("-") {
         io::stdin().lock().read_to_end(&mut bytes).map(drop)
@@ -149,23 +148,6 @@ fn contents(file: &Path) -> Result<Vec<u8>, Stop> {
     };
     read.map_err(|error| usage(format!("{} can't be read: {error}", file.display())))?;
     Ok(bytes)
-}
-
-/// Commits a transaction once, however often it must be sent.
-pub(crate) fn commit(
-    ask: &AskArgs,
-    mut transaction: TransactionRequest,
-) -> Result<TransactionAnswer, Refused> {
-    transaction.idempotency_id = Some(new_name());
-    let body = serde_json::to_value(transaction).map_err(|error| {
-        Refused::new(FAILURE, format!("cannot encode the transaction: {error}"))
-    })?;
-    insist(ask, "/v1/transactions", &Sent::Named(&body))?.read()
-}
-
-/// A name that no other request has.
-pub(crate) fn new_name() -> String {
-    format!("plinth-{:032x}", Runtime::real().random_u128())
 }
 
 /// Writes a key.
@@ -339,25 +321,6 @@ fn preview(args: &DeleteArgs, prefix: &Key) -> Result<(), Stop> {
         writeln!(output.to, "{count}{or_more} keys would be removed; nothing was done")?;
     }
     output.finish()
-}
-
-/// Commits a transaction that is described in JSON, and prints the answer.
-pub(crate) fn transaction(args: &TransactionArgs) -> Result<(), Stop> {
-    let shown = args.file.display();
-    let wrong = |error| usage(format!("{shown} is not a valid transaction: {error}"));
-    let text = contents(&args.file)?;
-    let mut body: serde_json::Value = serde_json::from_str(
-        &decode_text(&text).ok_or_else(|| wrong("it is not text".to_owned()))?,
-    )
-    .map_err(|error| wrong(error.to_string()))?;
-    let Some(fields) = body.as_object_mut() else {
-        return Err(wrong("it must be a JSON object".to_owned()));
-    };
-    // One that has a name of its own was perhaps sent before.
-    fields.entry("idempotency_id").or_insert_with(|| new_name().into());
-    let answer = insist(&args.ask, "/v1/transactions", &Sent::Named(&body))?;
-    writeln!(io::stdout(), "{}", answer.document)?;
-    Ok(())
 }
 
 #[cfg(test)]

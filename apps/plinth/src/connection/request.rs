@@ -53,6 +53,10 @@ pub(crate) enum Sent<'a> {
     Post(&'a Value),
     /// A post that has an idempotency id: however often it is sent, it takes effect once.
     Named(&'a Value),
+    /// A post that only reads.
+    Query(&'a Value),
+    /// A request without a body that may be repeated, such as the renewal of a lease.
+    Idempotent(Method),
     /// A post whose idempotency key goes in the header.
     Keyed {
         key: &'a str,
@@ -71,7 +75,14 @@ pub(crate) enum Sent<'a> {
 impl Sent<'_> {
     /// Whether it does no harm to send it again without knowing what became of it.
     const fn is_repeatable(&self) -> bool {
-        matches!(self, Sent::Nothing | Sent::Named(_) | Sent::Keyed { .. })
+        matches!(
+            self,
+            Sent::Nothing
+                | Sent::Query(_)
+                | Sent::Idempotent(_)
+                | Sent::Named(_)
+                | Sent::Keyed { .. }
+        )
     }
 }
 
@@ -101,6 +112,8 @@ pub(crate) struct Refused {
     answer: Option<(StatusCode, Value)>,
     /// How nobody has answered, where that is why.
     silence: Option<Silence>,
+    /// True if an earlier attempt of the request may have taken effect, or still may.
+    pub(crate) follows_unknown: bool,
 }
 
 /// How a request was not answered.
@@ -120,7 +133,7 @@ impl From<Refused> for Failed {
 
 impl Refused {
     pub(crate) fn new(status: u8, message: String) -> Refused {
-        Refused { status, message, answer: None, silence: None }
+        Refused { status, message, answer: None, silence: None, follows_unknown: false }
     }
 
     /// Whether it is because something has changed meanwhile.
@@ -187,6 +200,10 @@ pub(crate) fn exchange(
                 let silence = if is_cut { before } else { refused.silence };
                 silent = Some(Refused { silence, ..refused });
             }
+            Err(refused) => {
+                let follows_unknown = silent.is_some_and(|before| before.is_unknown());
+                return Err(Refused { follows_unknown, ..refused });
+            }
             answer => return answer,
         }
     }
@@ -197,18 +214,19 @@ pub(crate) fn exchange(
 pub(crate) fn insist(args: &AskArgs, path: &str, sent: &Sent<'_>) -> Result<Answer, Refused> {
     debug_assert!(sent.is_repeatable(), "it would be done twice");
     let deadline = Instant::now() + ANSWER;
-    let mut was_there = false;
+    let (mut was_there, mut follows_unknown) = (false, false);
     loop {
-        match exchange(args, path, sent, ANSWER) {
-            Err(refused) if Instant::now() < deadline => {
-                was_there |= refused.silence != Some(Silence::Unreached);
-                // Don't wait for a service that was never reached.
-                if !refused.may_pass() || !was_there {
-                    return Err(refused);
-                }
-            }
-            answer => return answer,
+        let refused = match exchange(args, path, sent, ANSWER) {
+            Ok(answer) => return Ok(answer),
+            Err(refused) => refused,
+        };
+        was_there |= refused.silence != Some(Silence::Unreached);
+        follows_unknown |= refused.follows_unknown;
+        // Don't wait for a service that was never reached.
+        if !refused.may_pass() || !was_there || Instant::now() >= deadline {
+            return Err(Refused { follows_unknown, ..refused });
         }
+        follows_unknown |= refused.is_unknown();
         std::thread::park_timeout(PAUSE);
     }
 }
@@ -334,7 +352,10 @@ impl Asked<'_> {
     fn request(&self, url: reqwest::Url, sent: &Sent<'_>) -> RequestBuilder {
         let request = match sent {
             Sent::Nothing => self.client.get(url),
-            Sent::Post(body) | Sent::Named(body) => self.client.post(url).json(body),
+            Sent::Post(body) | Sent::Named(body) | Sent::Query(body) => {
+                self.client.post(url).json(body)
+            }
+            Sent::Idempotent(method) => self.client.request(method.clone(), url),
             Sent::Keyed { key, body } => {
                 self.client.post(url).header("Idempotency-Key", *key).json(body)
             }
@@ -356,7 +377,8 @@ impl Asked<'_> {
         path: &str,
         sent: &Sent<'_>,
     ) -> Result<Answer, Refused> {
-        let changes = !matches!(sent, Sent::Nothing) && !path.ends_with("?dry_run=true");
+        let changes =
+            !matches!(sent, Sent::Nothing | Sent::Query(_)) && !path.ends_with("?dry_run=true");
         let unreachable = |error| unreachable(base, changes, error);
         let answer = request.send().map_err(unreachable)?;
         let status = answer.status();

@@ -8,8 +8,8 @@ use plinth_dump::Record;
 use serde_json::json;
 
 use super::leases::{LeaseName, SharedLeases};
-use crate::client::keys::new_name;
 use crate::client::progress::Totals;
+use crate::client::transaction::new_name;
 use crate::connection::request::{GatewayPool, Refused, Sent};
 
 const BATCH_KEYS: u64 = 1_000;

@@ -21,8 +21,9 @@ use serde_json::json;
 
 use self::source::Source;
 use crate::cli::ImportArgs;
-use crate::client::keys::{Stop, bytes_of, new_name};
+use crate::client::keys::{Stop, bytes_of};
 use crate::client::progress::{Progress, Totals, counted, on_interrupt};
+use crate::client::transaction::new_name;
 use crate::connection::request::{GatewayPool, Refused, Sent};
 use crate::output::{FAILURE, note, say};
 

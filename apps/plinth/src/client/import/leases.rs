@@ -9,7 +9,7 @@ use plinth_dump::Record;
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::client::keys::new_name;
+use crate::client::transaction::new_name;
 use crate::connection::request::{GatewayPool, Refused, Sent};
 
 /// The cache is emptied at this size.

@@ -16,7 +16,8 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::cli::AskArgs;
-use crate::client::keys::{commit, commit_addition, new_name, not_a_counter};
+use crate::client::keys::{commit_addition, not_a_counter};
+use crate::client::transaction::{commit, new_name};
 use crate::connection::request::{ANSWER, Refused, Sent, exchange};
 use crate::output::FAILURE;
 
