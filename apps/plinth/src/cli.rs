@@ -37,7 +37,8 @@ pub use connection::{AskArgs, HealthArgs};
 pub use drill::{DrillAction, DrillArgs, FaultArgs, FreezeArgs, LocalClusterArgs};
 pub use dump::{EtcdSourceArgs, ExportArgs, ExportFormat, ImportArgs, ImportFormat};
 pub use keys::{
-    AddArgs, DeleteArgs, GetArgs, KeyArgs, ListArgs, PutArgs, TransactionArgs, WatchArgs,
+    AddArgs, ConditionArgs, DeleteArgs, GetArgs, KeyArgs, ListArgs, PutArgs, TransactionArgs,
+    WatchArgs,
 };
 pub(crate) use launch::ANYWHERE;
 pub use launch::{
@@ -134,7 +135,7 @@ pub enum Command {
     Get(GetArgs),
     /// Deletes a key, or all keys with a prefix
     Delete(DeleteArgs),
-    /// Prints the keys with a prefix, and their values
+    /// Prints the keys with a prefix or in a range, and their values
     List(ListArgs),
     /// Prints the value of a key and each change to it
     Watch(WatchArgs),

@@ -1,6 +1,7 @@
 //! Commands that read and write data.
 
 pub(crate) mod bench;
+mod conditions;
 pub(crate) mod escapes;
 pub(crate) mod export;
 pub(crate) mod import;

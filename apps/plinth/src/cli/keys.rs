@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::Args;
-use plinth_api::leases::Ttl;
+use plinth_api::leases::{LeaseId, Ttl};
 use plinth_types::Version;
 
 use super::connection::AskArgs;
@@ -37,6 +37,26 @@ pub struct PutArgs {
     /// Expire the key after this time, such as 30s, unless it is overwritten first
     #[arg(long, value_name = "TIME")]
     pub ttl: Option<Ttl>,
+    /// Expire the key with this lease, unless it is overwritten first
+    #[arg(long, value_name = "LEASE", conflicts_with = "ttl")]
+    pub lease: Option<LeaseId>,
+    /// Only if the key does not exist
+    #[arg(long, conflicts_with_all = ["if_value", "if_version"])]
+    pub if_absent: bool,
+    /// The other conditions
+    #[command(flatten)]
+    pub conditions: ConditionArgs,
+}
+
+/// The conditions of `plinth put` and `plinth delete`. All that are given must hold.
+#[derive(Args, Clone, Debug)]
+pub struct ConditionArgs {
+    /// Only if the key has this value
+    #[arg(long, value_name = "VALUE", allow_negative_numbers = true)]
+    pub if_value: Option<OsString>,
+    /// Only if the key was last changed at this version, the mod_version of get --json
+    #[arg(long, value_name = "VERSION")]
+    pub if_version: Option<Version>,
 }
 
 /// The flags of `plinth get`.
@@ -64,11 +84,14 @@ pub struct DeleteArgs {
     /// The key, or the prefix with --prefix
     pub key: OsString,
     /// Delete all keys with this prefix
-    #[arg(long)]
+    #[arg(long, conflicts_with_all = ["if_value", "if_version"])]
     pub prefix: bool,
     /// Only print how many keys --prefix would remove
-    #[arg(long, requires = "prefix")]
+    #[arg(long, requires = "prefix", conflicts_with_all = ["if_value", "if_version"])]
     pub dry_run: bool,
+    /// The conditions
+    #[command(flatten)]
+    pub conditions: ConditionArgs,
 }
 
 /// The flags of `plinth list`.
@@ -80,6 +103,12 @@ pub struct ListArgs {
     /// The prefix; by default all keys are listed
     #[arg(default_value = "")]
     pub prefix: OsString,
+    /// Only keys from this one on
+    #[arg(long, value_name = "KEY")]
+    pub from: Option<OsString>,
+    /// Only keys up to, but excluding, this one
+    #[arg(long, value_name = "KEY")]
+    pub to: Option<OsString>,
     /// Maximum number of keys to print
     #[arg(long, value_name = "KEYS")]
     pub limit: Option<u64>,
@@ -111,6 +140,9 @@ pub struct WatchArgs {
     /// Print every future change to the keys with this prefix
     #[arg(long)]
     pub prefix: bool,
+    /// Print every change after this version, including past ones, instead of starting at the present
+    #[arg(long, value_name = "VERSION")]
+    pub after: Option<Version>,
     /// Exit after this many values, including the current one. With 1, wait until the key has a value
     #[arg(long, value_name = "VALUES", value_parser = clap::value_parser!(u64).range(1..))]
     pub count: Option<u64>,

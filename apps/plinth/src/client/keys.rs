@@ -19,6 +19,7 @@ use plinth_types::{AtomicOp, Key, KeyRange, Value, Version};
 use serde::Serialize;
 use serde_json::json;
 
+use super::conditions;
 use super::escapes::{escape, unescape};
 use super::transaction::commit;
 use crate::cli::{AddArgs, AskArgs, DeleteArgs, GetArgs, KeyArgs, PutArgs};
@@ -132,6 +133,14 @@ pub(crate) fn path_of(key: &Key) -> String {
     format!("/v1/keys/{}", percent_encode(key.as_bytes(), NON_ALPHANUMERIC))
 }
 
+/// The path at which one key is watched, ready for further query parameters.
+pub(crate) fn watch_path_of(key: &Key) -> String {
+    match path_of(key).split_once('?') {
+        Some((_, query)) => format!("/v1/keys/watch?{query}&"),
+        None => format!("{}/watch?", path_of(key)),
+    }
+}
+
 /// The first key after all that begin with a prefix; with none, the end of users' keys.
 pub(crate) fn end_of(prefix: &Key) -> Key {
     // No key of the system is above.
@@ -158,9 +167,12 @@ pub(crate) fn put(args: &PutArgs) -> Result<(), Stop> {
         (None, Some(value)) if value == "-" => contents(Path::new("-"))?,
         (None, value) => bytes_of(value.as_deref().unwrap_or_default(), &args.common)?,
     };
-    let set = Setting { ttl: args.ttl, ..Setting::new(key, Value::from(value)) };
-    let set = Change::Set(set);
-    changed(&args.common, TransactionRequest { mutations: vec![set], ..Default::default() })
+    let mut checks = conditions::checks(&key, &args.conditions, &args.common)?;
+    checks.extend(args.if_absent.then(|| conditions::is_absent(&key, true)));
+    let set = Setting { key, value: Value::from(value), ttl: args.ttl, lease: args.lease };
+    let mutations = vec![Change::Set(set)];
+    changed(&args.common, TransactionRequest { checks, mutations, ..Default::default() })
+        .map_err(conditions::explain)
 }
 
 /// Makes a change; nothing is said of it but in JSON.
@@ -282,17 +294,14 @@ pub(crate) fn delete(args: &DeleteArgs) -> Result<(), Stop> {
         let transaction = TransactionRequest { mutations: vec![clear], ..Default::default() };
         return changed(&args.common, transaction);
     }
-    let transaction = TransactionRequest {
-        checks: vec![Checking {
-            key: key.clone(),
-            value: None,
-            mod_version: None,
-            op: None,
-            absent: Some(false),
-        }],
-        mutations: vec![Change::Clear(Clearing { key: key.clone() })],
-        ..TransactionRequest::default()
-    };
+    let mutations = vec![Change::Clear(Clearing { key: key.clone() })];
+    let checks = conditions::checks(&key, &args.conditions, &args.common)?;
+    if !checks.is_empty() {
+        let transaction = TransactionRequest { checks, mutations, ..Default::default() };
+        return changed(&args.common, transaction).map_err(conditions::explain);
+    }
+    let checks = vec![conditions::is_absent(&key, false)];
+    let transaction = TransactionRequest { checks, mutations, ..Default::default() };
     match changed(&args.common, transaction.clone()) {
         // The check needs a read grant. A user who may only write deletes without learning whether the key existed.
         Err(Stop::Refused(refused)) if refused.is(ErrorCode::Forbidden) => {

@@ -1,5 +1,6 @@
-//! `plinth list`: the keys with a prefix, or their number.
+//! `plinth list`: the keys with a prefix or in a range, or their number.
 
+use std::ffi::OsStr;
 use std::io::{self, Write as _};
 use std::sync::mpsc;
 
@@ -10,7 +11,7 @@ use plinth_types::{Key, Version};
 use serde::Deserialize;
 
 use super::escapes::escape;
-use super::keys::{Output, Stop, bytes_of, end_of};
+use super::keys::{Output, Stop, bytes_of, end_of, usage};
 use crate::cli::{AskArgs, ListArgs};
 use crate::connection::request::{Refused, Sent, insist};
 use crate::output::{FAILURE, note};
@@ -20,18 +21,20 @@ const PAGE: u64 = 1_000;
 /// Pages that `list` buffers for a slow consumer.
 const READ_AHEAD: usize = 100;
 
-/// Prints the keys with a prefix.
+/// Prints the keys with a prefix, or in a range.
 ///
 /// History is bounded, so a thread reads ahead of a slow consumer.
 pub(crate) fn list(args: &ListArgs) -> Result<(), Stop> {
-    let prefix = Key::from(bytes_of(&args.prefix, &args.common)?);
+    let (from, to) = bounds(args)?;
     if args.count {
-        return count(args, &prefix);
+        return count(args, &from, &to);
     }
     let listing = Listing {
+        from,
+        to,
         at: args.at,
         keys_only: args.keys_only,
-        ..Listing::new(&args.common.ask, &prefix, args.limit, args.reverse)
+        ..Listing::new(&args.common.ask, &Key::default(), args.limit, args.reverse)
     };
     let (sender, pages) = mpsc::sync_channel(READ_AHEAD);
     std::thread::scope(|scope| {
@@ -55,8 +58,28 @@ pub(crate) fn list(args: &ListArgs) -> Result<(), Stop> {
     })
 }
 
-fn count(args: &ListArgs, prefix: &Key) -> Result<(), Stop> {
-    let (range, at) = (range_query(prefix, &end_of(prefix)), at_query(args.at));
+/// Returns the range of the keys that have the prefix and lie between `--from` and `--to`. It may be empty.
+fn bounds(args: &ListArgs) -> Result<(Key, Key), Stop> {
+    let parse = |argument: &OsStr| bytes_of(argument, &args.common).map(Key::from);
+    let prefix = parse(&args.prefix)?;
+    let from = args.from.as_deref().map(parse).transpose()?.unwrap_or_default();
+    let to = args.to.as_deref().map(parse).transpose()?;
+    if let Some(to) = to.as_ref().filter(|to| **to < from) {
+        let (from, to) = (escape(from.as_bytes()), escape(to.as_bytes()));
+        return Err(usage(format!(
+            "--from {from} is after --to {to}; swap them, also with --reverse"
+        )));
+    }
+    // The empty prefix ends before the system keys, unless the range starts among them.
+    let is_system_range = prefix.as_bytes().is_empty() && from.is_system();
+    let end = end_of(&if is_system_range { Key::from_static(b"\xff") } else { prefix.clone() });
+    let to = to.map_or_else(|| end.clone(), |to| to.min(end.clone()));
+    let from = from.max(prefix);
+    Ok((from.clone(), to.max(from)))
+}
+
+fn count(args: &ListArgs, from: &Key, to: &Key) -> Result<(), Stop> {
+    let (range, at) = (range_query(from, to), at_query(args.at));
     let path = format!("/v1/keys?{range}{at}&count=true");
     let counted: KeyCount = insist(&args.common.ask, &path, &Sent::Nothing)?.read()?;
     let mut output = Output::new(&args.common);

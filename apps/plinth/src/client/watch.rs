@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::escapes::escape;
-use super::keys::{Output, Stop, bytes_of, end_of, path_of};
+use super::keys::{Output, Stop, bytes_of, end_of, watch_path_of};
 use crate::cli::{AskArgs, KeyArgs, WatchArgs};
 use crate::connection::request::{Refused, Streamed, events};
 use crate::output::{FAILURE, note};
@@ -23,16 +23,18 @@ const AGAIN: Duration = Duration::from_millis(500);
 pub(crate) fn watch(args: &WatchArgs) -> Result<(), Stop> {
     let key = Key::from(bytes_of(&args.key, &args.common)?);
     let (common, left) = (&args.common, args.count.unwrap_or(u64::MAX));
-    if args.prefix {
-        let encode = |key: &Key| percent_encode(key.as_bytes(), NON_ALPHANUMERIC).to_string();
-        let range = format!("/v1/keys?watch&from={}&to={}", encode(&key), encode(&end_of(&key)));
-        return follow(&common.ask, Changes { common, range, after: None, left });
+    if !args.prefix && args.after.is_none() {
+        return follow(&common.ask, Values { common, path: watch_path_of(&key), told: None, left });
     }
-    let path = match path_of(&key).split_once('?') {
-        Some((_, query)) => format!("/v1/keys/watch?{query}"),
-        None => format!("{}/watch", path_of(&key)),
-    };
-    follow(&common.ask, Values { common, path, told: None, left })
+    // Only the watch of a range can start in the past, so a single key is watched as one.
+    let end = if args.prefix { end_of(&key) } else { key.successor() };
+    let encode = |key: &Key| percent_encode(key.as_bytes(), NON_ALPHANUMERIC).to_string();
+    let range = format!("/v1/keys?watch&from={}&to={}", encode(&key), encode(&end));
+    let single_key = (!args.prefix).then_some(key);
+    follow(
+        &common.ask,
+        Changes { common, range, single_key, after: args.after, has_begun: false, left },
+    )
 }
 
 /// A stream of events that can be begun again.
@@ -106,8 +108,11 @@ impl Watched for Values<'_> {
 struct Changes<'a> {
     common: &'a KeyArgs,
     range: String,
+    /// Set if the range is one key, whose changes are printed and counted as [`Values`] does.
+    single_key: Option<Key>,
     /// Everything up to here was told.
     after: Option<Version>,
+    has_begun: bool,
     left: u64,
 }
 
@@ -118,7 +123,7 @@ impl Watched for Changes<'_> {
     }
 
     fn has_begun(&self) -> bool {
-        self.after.is_some()
+        self.has_begun
     }
 
     fn take(&mut self, event: &str) -> Result<bool, Stop> {
@@ -126,10 +131,22 @@ impl Watched for Changes<'_> {
             return Err(Refused::new(FAILURE, problem.detail).into());
         }
         let told: RangeChanges = parsed(event)?;
-        self.after = Some(told.version);
-        for change in told.changes.iter().take(usize::try_from(self.left).unwrap_or(usize::MAX)) {
-            self.left -= 1;
-            print_change(self.common, change)?;
+        (self.after, self.has_begun) = (Some(told.version), true);
+        for change in told.changes {
+            if self.left == 0 {
+                break;
+            }
+            if let Some(key) = self.single_key.clone() {
+                let WatchedChange { value, version, fields, .. } = change;
+                self.left -= u64::from(value.is_some());
+                print_value(
+                    self.common,
+                    &WatchEvent { key, value, version, changed: true, fields },
+                )?;
+            } else {
+                self.left -= 1;
+                print_change(self.common, &change)?;
+            }
         }
         Ok(self.left > 0)
     }
