@@ -29,7 +29,8 @@ use cli::Command;
 use client::{bench, export, import, keys, shell, watch};
 use launch::{dev, node, process, trace_store, up};
 use operator::{
-    backup, certs, check, configuration, drill, init, recover, shards, status, summary, users,
+    backup, certs, check, configuration, drill, init, parameters, recover, shards, status, summary,
+    users,
 };
 
 pub use files::cluster_file;
@@ -69,19 +70,19 @@ fn run(disk: MakeDisk, command: &Command) -> ExitCode {
         Command::Status(args) => status::status(args),
         Command::Check(args) => check::check(args),
         Command::Config(args) => match &args.action {
-            None => configuration::ask(&args.ask, "/v1/config", |_| None),
+            None => configuration::ask(&args.ask, "/v1/config", parameters::with_defaults),
+            Some(cli::ConfigAction::Get { name }) => parameters::get(&args.ask, name.as_deref()),
             Some(cli::ConfigAction::Set(set)) => configuration::set(&args.ask, set),
             Some(cli::ConfigAction::Raise(raise)) => configuration::raise(&args.ask, raise),
         },
         Command::Layout(args) => configuration::ask(args, "/v1/layout", summary::layout),
-        Command::Nodes(args) => match &args.action {
-            None => status::nodes(&args.ask),
-            Some(action) => configuration::order(&args.ask, action),
-        },
-        Command::Members(args) => match &args.action {
-            None => configuration::ask(&args.ask, "/v1/members", summary::members),
-            Some(action) => configuration::order_member(&args.ask, action),
-        },
+        Command::Nodes(args) => {
+            configuration::order(&args.ask, args.action.as_ref().unwrap_or(&cli::NodesAction::List))
+        }
+        Command::Members(args) => {
+            let action = args.action.as_ref().unwrap_or(&cli::MembersAction::List);
+            configuration::order_member(&args.ask, action)
+        }
         Command::Shards(args) => shards::shards(args),
         Command::Recover(args) => recover::recover(args),
         Command::Backup(args) => backup::backup(args),

@@ -19,6 +19,11 @@ pub struct ConfigArgs {
 /// What `plinth config` does beside showing.
 #[derive(Clone, Debug, Subcommand)]
 pub enum ConfigAction {
+    /// Prints the value of a parameter, or all parameters with their defaults and bounds
+    Get {
+        /// A parameter such as logs, or another row of `plinth config` such as format_level
+        name: Option<String>,
+    },
     /// Changes parameters atomically
     Set(SetArgs),
     /// Raises the format level after all nodes have been upgraded. This cannot be undone
@@ -64,6 +69,8 @@ pub struct NodesArgs {
 /// What `plinth nodes` does beside showing.
 #[derive(Clone, Debug, Subcommand)]
 pub enum NodesAction {
+    /// Lists the nodes, which is the default
+    List,
     /// Moves all services and data off a node
     Drain(OrderArgs),
     /// Returns a draining or removed node to service
@@ -98,6 +105,8 @@ pub struct MembersArgs {
 /// What `plinth members` does beside showing.
 #[derive(Clone, Debug, Subcommand)]
 pub enum MembersAction {
+    /// Lists the coordinators, which is the default
+    List,
     /// Adds a coordinator, which must already be running
     Add {
         /// The coordinator, such as coordinator-1@node-4

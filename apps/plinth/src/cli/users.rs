@@ -22,6 +22,8 @@ pub struct UsersArgs {
 /// What `plinth users` does beside showing.
 #[derive(Clone, Debug, Subcommand)]
 pub enum UserAction {
+    /// Lists the users with their grants and limits, which is the default
+    List,
     /// Adds a user and prints its token, which cannot be shown again. Once any user exists, clients without a token have
     /// only the grants of the user anonymous
     Add {

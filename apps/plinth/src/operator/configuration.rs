@@ -10,6 +10,7 @@ use plinth_system_config::FORMAT_LEVEL;
 use reqwest::Method;
 use serde_json::Value;
 
+use super::{status, summary};
 use crate::cli::{AskArgs, HealthArgs, MembersAction, NodesAction, OrderArgs, RaiseArgs, SetArgs};
 use crate::connection::request::{ANSWER, Answer, Refused, Sent, exchange, failed, request};
 use crate::connection::tls;
@@ -167,10 +168,11 @@ fn outcome(document: &Value) -> String {
     if changed.is_none_or(Vec::is_empty) { words } else { format!("{}\n{words}", columns(rows)) }
 }
 
-/// Gives an order about a node, and prints what became of it.
+/// Lists the nodes, or gives an order about one and prints what became of it.
 pub(crate) fn order(args: &AskArgs, action: &NodesAction) -> ExitCode {
     let nothing = Value::Null;
     let (OrderArgs { on, dry_run }, drain, sent) = match action {
+        NodesAction::List => return status::nodes(args),
         NodesAction::Drain(order) => (order, "/drain", Sent::Post(&nothing)),
         NodesAction::Undrain(order) => (order, "/drain", Sent::Delete),
         NodesAction::Remove(order) => (order, "", Sent::Delete),
@@ -202,11 +204,12 @@ fn ordered(document: &Value) -> String {
     }
 }
 
-/// Lets a coordinator into the group or takes one out, and prints what became of it.
+/// Lists the coordinators, or adds or removes one and prints what became of it.
 pub(crate) fn order_member(args: &AskArgs, action: &MembersAction) -> ExitCode {
     let query = |dry_run: bool| if dry_run { "?dry_run=true" } else { "" };
     let body;
     let (path, sent) = match action {
+        MembersAction::List => return ask(args, "/v1/members", summary::members),
         MembersAction::Add { service, address, dry_run } => {
             body = serde_json::json!({ "service": service, "address": address });
             (format!("/v1/members{}", query(*dry_run)), Sent::Post(&body))

@@ -17,11 +17,7 @@ use crate::output::{USAGE, listing, note, say};
 
 /// Shows users or changes one, and prints what became of it.
 pub(crate) fn users(args: &UsersArgs) -> ExitCode {
-    let done = match &args.action {
-        None => show(&args.ask),
-        Some(action) => act(&args.ask, action),
-    };
-    match done {
+    match act(&args.ask, args.action.as_ref().unwrap_or(&UserAction::List)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(refused) => failed(refused.into()),
     }
@@ -78,6 +74,7 @@ fn bytes(bytes: u64) -> String {
 
 fn act(args: &AskArgs, action: &UserAction) -> Result<(), Refused> {
     match action {
+        UserAction::List => show(args),
         UserAction::Add { name, grants, expires_in, rate, storage } => {
             let expires = expires_in.map(|time| {
                 let ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);

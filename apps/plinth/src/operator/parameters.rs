@@ -1,0 +1,81 @@
+//! Shows parameters with their defaults: `plinth config` and `plinth config get`.
+//!
+//! The cluster's configuration leaves out some parameters that have their default, so that older releases can read it.
+//! These commands fill them in.
+
+use std::process::ExitCode;
+
+use plinth_system_config::{Applied, Parameter, Parameters};
+use serde::Deserialize as _;
+use serde_json::{Value, json};
+
+use super::configuration::table;
+use crate::cli::AskArgs;
+use crate::connection::request::{ANSWER, Failed, failed, request};
+use crate::output::{FAILURE, USAGE, listing, say};
+
+/// Returns every parameter that this release knows, each with its default in a new cluster.
+fn parameters(config: &Value) -> Option<Vec<(Parameter, u64)>> {
+    let current = Parameters::deserialize(config.get("parameters")?).ok()?;
+    let defaults = Parameters::of_new_cluster().all().map(|default| default.value);
+    Some(current.all().into_iter().zip(defaults).collect())
+}
+
+/// Formats the whole configuration. A parameter's value stays the second word of its row, where scripts read it.
+pub(crate) fn with_defaults(config: &Value) -> Option<String> {
+    let mut shown = config.clone();
+    let rows = shown.get_mut("parameters")?.as_object_mut()?;
+    for (Parameter { name, value, .. }, default) in parameters(config)? {
+        rows.insert(name.to_owned(), format!("{value} (default {default})").into());
+    }
+    Some(table(&shown))
+}
+
+/// Prints one value of the configuration, or all parameters.
+pub(crate) fn get(args: &AskArgs, name: Option<&str>) -> ExitCode {
+    let text = request(args, "/v1/config", None, ANSWER).and_then(|config| {
+        let parameters = parameters(&config)
+            .ok_or_else(|| (FAILURE, "the response has no valid parameters".to_owned()))?;
+        let Some(name) = name else { return Ok(describe(&parameters, args.json)) };
+        Ok(match find(config, &parameters, name)? {
+            Value::String(text) if !args.json => text,
+            nested @ (Value::Object(_) | Value::Array(_)) if !args.json => table(&nested),
+            value => value.to_string(),
+        })
+    });
+    text.map_or_else(failed, |text| {
+        say(&text);
+        ExitCode::SUCCESS
+    })
+}
+
+/// Looks up a parameter, or the dotted path by which `plinth config` names a row.
+fn find(mut config: Value, parameters: &[(Parameter, u64)], name: &str) -> Result<Value, Failed> {
+    for (parameter, _) in parameters {
+        config["parameters"][parameter.name] = parameter.value.into();
+    }
+    let path = format!("/{}", name.replace('.', "/"));
+    let found = config["parameters"].get(name).or_else(|| config.pointer(&path));
+    found.cloned().ok_or_else(|| {
+        (USAGE, format!("the configuration has no {name}; `plinth config` shows all names"))
+    })
+}
+
+fn describe(parameters: &[(Parameter, u64)], as_json: bool) -> String {
+    if as_json {
+        let entry = |&(Parameter { name, value, least, most, applied }, default): &(_, u64)| {
+            let fields = json!({"value": value, "default": default, "min": least, "max": most, "applied": applied});
+            (name.to_owned(), fields)
+        };
+        return Value::Object(parameters.iter().map(entry).collect()).to_string();
+    }
+    let row = |&(Parameter { name, value, least, most, applied }, default): &(_, u64)| {
+        let change = match applied {
+            Applied::Live => "live",
+            Applied::NewEpoch => "new epoch",
+        };
+        let bounds = format!("{least} to {most}");
+        [name.to_owned(), value.to_string(), default.to_string(), bounds, change.to_owned()]
+    };
+    listing(["parameter", "value", "default", "bounds", "applied"], parameters.iter().map(row))
+}
