@@ -12,6 +12,7 @@ mod environment;
 mod help;
 mod keys;
 mod launch;
+mod leading_flags;
 mod shards;
 mod size;
 mod users;
@@ -51,7 +52,7 @@ pub use users::{AddIssuerArgs, GrantArgs, IssuerAction, UserAction, UsersArgs};
 
 /// A strictly serializable, transactional key-value cluster that keeps its own configuration.
 #[derive(Debug, Parser)]
-#[command(name = "plinth", version, propagate_version = true)]
+#[command(name = "plinth", version, propagate_version = true, args = leading_flags::flags())]
 pub struct Cli {
     /// What to do.
     #[command(subcommand)]
@@ -65,7 +66,8 @@ pub(crate) fn parse() -> Cli {
     for warning in environment::misspelt(&command, variables) {
         note!("plinth: warning: {warning}");
     }
-    Cli::from_arg_matches(&command.get_matches()).unwrap_or_else(|error| error.exit())
+    let words = leading_flags::move_behind_command(&command, std::env::args_os().collect());
+    Cli::from_arg_matches(&command.get_matches_from(words)).unwrap_or_else(|error| error.exit())
 }
 
 /// What to do.
