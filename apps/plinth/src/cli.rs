@@ -13,6 +13,7 @@ mod help;
 mod keys;
 mod launch;
 mod leading_flags;
+mod leases;
 mod shards;
 mod size;
 mod users;
@@ -47,6 +48,7 @@ pub use launch::{
     NodeArgs, PlaintextArg, ResourceArgs, ServiceArgs, StartArgs, StateReadsArg, TelemetryArgs,
     UpArgs,
 };
+pub use leases::{LeaseAction, LeaseArgs, LockArgs};
 pub use shards::{BoundaryArgs, ShardsAction, ShardsArgs};
 pub use users::{AddIssuerArgs, GrantArgs, IssuerAction, UserAction, UsersArgs};
 
@@ -145,6 +147,10 @@ pub enum Command {
     Add(AddArgs),
     /// Commits a transaction given as JSON
     Transaction(TransactionArgs),
+    /// Grants, renews, revokes and shows leases
+    Lease(LeaseArgs),
+    /// Runs a command while holding a lock
+    Lock(LockArgs),
     /// Writes the keys with a prefix to a file, all at one version
     Export(ExportArgs),
     /// Reads keys from an export of Plinth, etcd or Consul

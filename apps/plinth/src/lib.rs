@@ -40,8 +40,12 @@ pub use launch::{in_process, limits, roster};
 /// Reads the command line and does what it says.
 #[must_use]
 pub fn main(disk: MakeDisk) -> ExitCode {
-    process::allow_open_files();
-    let status = run(disk, &cli::parse().command);
+    let command = cli::parse().command;
+    // The command that runs under a lock inherits the limit, and should get the one that its user has set.
+    if !matches!(command, Command::Lock(_)) {
+        process::allow_open_files();
+    }
+    let status = run(disk, &command);
     if status == ExitCode::SUCCESS && output::has_failed() {
         return ExitCode::from(output::FAILURE);
     }
@@ -96,6 +100,8 @@ fn run(disk: MakeDisk, command: &Command) -> ExitCode {
         Command::Watch(args) => keys::end(watch::watch(args)),
         Command::Add(args) => keys::end(keys::add(args)),
         Command::Transaction(args) => keys::end(client::transaction::transaction(args)),
+        Command::Lease(args) => keys::end(client::lease::lease(args)),
+        Command::Lock(args) => client::lock::lock(args),
         Command::Export(args) => keys::end(export::export(args)),
         Command::Import(args) => keys::end(import::import(args)),
         Command::Shell(args) => shell::shell(args),

@@ -14,6 +14,8 @@ pub(super) const GROUPS: [(&str, &[&str]); 5] = [
             "watch",
             "add",
             "transaction",
+            "lease",
+            "lock",
             "shell",
             "export",
             "import",

@@ -1,0 +1,154 @@
+//! `plinth lease`, and the requests for leases that `plinth lock` shares.
+
+use std::io::{self, Write as _};
+use std::time::Duration;
+
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+use plinth_api::ErrorCode;
+use plinth_api::leases::{LeaseAnswer, LeaseId, LeaseStatus, Ttl};
+use reqwest::Method;
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::escapes::escape;
+use super::keys::Stop;
+use super::transaction::new_name;
+use crate::cli::{AskArgs, LeaseAction, LeaseArgs};
+use crate::connection::request::{Refused, Sent, exchange, insist};
+
+/// The pause after a renewal that failed.
+const RETRY: Duration = Duration::from_millis(200);
+/// The longest time between two renewals, and that one of them may take.
+const LONGEST_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Carries out an operation on a lease, and prints its result.
+pub(crate) fn lease(args: &LeaseArgs) -> Result<(), Stop> {
+    let (ask, mut stdout) = (&args.ask, io::stdout());
+    match args.action {
+        LeaseAction::Grant { ttl } => {
+            let granted = grant(ask, ttl)?;
+            let text =
+                if ask.json { json!(granted).to_string() } else { granted.lease.to_string() };
+            writeln!(stdout, "{text}")?;
+        }
+        LeaseAction::Renew { lease, keep_alive } => {
+            let sent_at = Instant::now();
+            let renewed = renew(ask, lease)?;
+            if ask.json {
+                writeln!(stdout, "{}", json!(renewed))?;
+            }
+            if keep_alive {
+                return Err(keep_renewing(Renewer::new(ask, &renewed, sent_at)).into());
+            }
+        }
+        LeaseAction::Revoke { lease } => {
+            match insist(ask, &path_of(lease), &Sent::Idempotent(Method::DELETE)) {
+                // The attempt whose response was lost has ended the lease.
+                Err(refused) if refused.is(ErrorCode::NotFound) && refused.follows_unknown => {}
+                result => drop(result?),
+            }
+        }
+        LeaseAction::Show { lease } => {
+            let status = status(ask, lease)?;
+            if ask.json {
+                writeln!(stdout, "{}", json!(status))?;
+                return Ok(());
+            }
+            writeln!(stdout, "ttl\t{}\nrenewed\t{}", status.ttl, status.renewed)?;
+            for key in &status.keys {
+                writeln!(stdout, "key\t{}", escape(key.as_bytes()))?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn path_of(lease: LeaseId) -> String {
+    format!("/v1/leases/{lease}")
+}
+
+pub(super) fn grant(ask: &AskArgs, ttl: Ttl) -> Result<LeaseAnswer, Refused> {
+    let sent = Sent::Keyed { key: &new_name(), body: &json!({ "ttl": ttl }) };
+    insist(ask, "/v1/leases", &sent)?.read()
+}
+
+pub(super) fn renew(ask: &AskArgs, lease: LeaseId) -> Result<LeaseAnswer, Refused> {
+    insist(ask, &path_of(lease), &Sent::Idempotent(Method::PUT))?.read()
+}
+
+/// Makes one brief attempt to revoke a lease. If that fails, the lease expires by itself.
+pub(super) fn discard(ask: &AskArgs, lease: LeaseId) {
+    let sent = Sent::Idempotent(Method::DELETE);
+    let _ = exchange(ask, &path_of(lease), &sent, Duration::from_secs(2));
+}
+
+/// Reads a lease with all pages of its keys.
+fn status(ask: &AskArgs, lease: LeaseId) -> Result<LeaseStatus, Refused> {
+    let mut status: LeaseStatus = insist(ask, &path_of(lease), &Sent::Nothing)?.read()?;
+    while let Some(last) = status.keys.last().filter(|_| status.more) {
+        let after = percent_encode(last.as_bytes(), NON_ALPHANUMERIC);
+        let path = format!("{}?after={after}", path_of(lease));
+        let page: LeaseStatus = insist(ask, &path, &Sent::Nothing)?.read()?;
+        status.keys.extend(page.keys);
+        status.more = page.more;
+    }
+    Ok(status)
+}
+
+/// Renews through any outage, because the cluster extends leases by its duration. Returns the refusal that ends it.
+fn keep_renewing(mut renewer: Renewer) -> Refused {
+    loop {
+        match renewer.renew_when_due() {
+            Err(refused) if !refused.may_pass() => return refused,
+            _ => {}
+        }
+    }
+}
+
+/// Renews one lease periodically, and stays with a gateway until that fails.
+pub(super) struct Renewer {
+    /// One entry for each address of `--url`, the current one first.
+    gateways: Vec<AskArgs>,
+    lease: LeaseId,
+    interval: Duration,
+    /// The time limit of a request, short enough to leave a frozen gateway before the lease expires.
+    pub(super) limit: Duration,
+    due: Instant,
+}
+
+impl Renewer {
+    /// `sent_at` is when the request that returned `lease` was sent.
+    pub(super) fn new(ask: &AskArgs, lease: &LeaseAnswer, sent_at: Instant) -> Renewer {
+        let ttl = Duration::from_secs(lease.ttl.seconds());
+        let gateway = |url: &str| AskArgs { url: url.to_owned(), ..ask.clone() };
+        let interval = LONGEST_INTERVAL.min(ttl / 3);
+        Renewer {
+            gateways: ask.url.split(',').map(gateway).collect(),
+            lease: lease.lease,
+            interval,
+            limit: (ttl / 5).clamp(Duration::from_millis(500), LONGEST_INTERVAL),
+            due: sent_at + interval,
+        }
+    }
+
+    pub(super) fn gateway(&self) -> &AskArgs {
+        &self.gateways[0]
+    }
+
+    /// Waits until a renewal is due and makes one attempt. Returns when it was sent: the lease lasts at least its TTL
+    /// from then on.
+    pub(super) fn renew_when_due(&mut self) -> Result<Instant, Refused> {
+        while Instant::now() < self.due {
+            std::thread::park_timeout(self.due.saturating_duration_since(Instant::now()));
+        }
+        let (sent_at, sent) = (Instant::now(), Sent::Idempotent(Method::PUT));
+        let result = exchange(self.gateway(), &path_of(self.lease), &sent, self.limit);
+        if result.is_ok() {
+            self.due = sent_at + self.interval;
+        } else {
+            self.due = sent_at + RETRY;
+            self.gateways.rotate_left(1);
+        }
+        result.map(|_| sent_at)
+    }
+}
