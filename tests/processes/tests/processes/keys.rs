@@ -1,5 +1,8 @@
 //! Keys from the command line, as a shell's user and a script have them.
 
+mod lock;
+mod scripting;
+
 use std::ffi::{OsStr, OsString};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
@@ -65,6 +68,9 @@ fn keys_are_written_read_listed_and_removed() -> Outcome {
     ensure!(preview.starts_with("2 keys would be removed"), "{preview}");
     ensure!(printed(&["delete", "--prefix", "fruit/"])?.is_empty());
     ensure!(printed(&["list"])?.is_empty());
+    scripting::conditions_guard_writes(&cluster)?;
+    scripting::ranges_are_listed(&cluster)?;
+    scripting::leases_own_keys(&cluster)?;
     cluster.stop()
 }
 
@@ -140,6 +146,7 @@ fn counters_and_transactions() -> Outcome {
     ensure!(again.status.code() == Some(1) && again.stdout.is_empty(), "{again:?}");
     fails(&cluster, &["transaction", "/nowhere"], 2, "/nowhere")?;
     fails(&cluster, &["get", "owner", "--number"], 1, "3 bytes")?;
+    scripting::large_values_are_read(&cluster)?;
     cluster.stop()
 }
 
@@ -159,6 +166,7 @@ fn a_watch_tells_each_value() -> Outcome {
     printed(&cluster, &["put", "leader", "bert"])?;
     ensure!(lines.next().context("no second value")?? == "bert");
     ensure!(lines.next().is_none() && watch.wait()?.success());
+    scripting::watches_start_in_the_past(&cluster)?;
     cluster.stop()
 }
 
@@ -177,6 +185,9 @@ fn the_next_gateway_is_asked_where_one_does_not_answer() -> Outcome {
     let nobody = format!("localhost:{nobody}");
     fails(&cluster, &["get", "hello", "--url", &nobody], 1, "is the cluster up?")?;
     fails(&cluster, &["get", "hello", "--url", "nonsense"], 2, "http://host:port")?;
+    fails(&cluster, &["--url", &nobody, "get", "hello"], 1, "is the cluster up?")?;
+    scripting::the_configuration_is_read(&cluster)?;
+    scripting::lost_output_is_no_panic(&cluster)?;
     cluster.stop()
 }
 
