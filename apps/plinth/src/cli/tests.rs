@@ -38,8 +38,9 @@ fn every_command_in_the_manual_parses() {
         let text = std::fs::read_to_string(&page).unwrap().replace("\\\n", "");
         let code = text.lines().filter(|line| line.starts_with("    ") && !line.contains('…'));
         for line in code.map(str::trim).filter(|line| line.starts_with("plinth ")) {
-            // The manual keeps a version in this variable.
-            let words = shlex::split(&line.replace("$V", "1")).unwrap_or_else(|| panic!("{line}"));
+            // The manual keeps a version and a lease in these variables.
+            let line = line.replace("$V", "1").replace("$LEASE", &"0".repeat(32));
+            let words = shlex::split(&line).unwrap_or_else(|| panic!("{line}"));
             let is_operator = |word: &String| word.starts_with(['|', '>', '&']);
             let result = Cli::try_parse_from(words.into_iter().take_while(|it| !is_operator(it)));
             assert!(result.is_ok(), "{}: {line}: {result:?}", page.display());
