@@ -252,7 +252,7 @@ impl Poll<'_> {
             }
         }
         match (lacking, failure) {
-            (Some(problem), None) => Err(ClientError::Refused(problem)),
+            (Some(problem), None) => Err(self.database.history_gone(self.topology, tag, *problem)),
             (_, failure) => Ok(Attempt::Again(failure.unwrap_or_else(|| no_storage(tag)))),
         }
     }

@@ -197,7 +197,8 @@ impl<'a> RangeReader<'a> {
         }
         match (gone, failure) {
             (Some(detail), None) => {
-                Err(ClientError::Refused(Box::new(Problem::new(ErrorCode::HistoryGone, detail))))
+                let problem = Problem::new(ErrorCode::HistoryGone, detail);
+                Err(self.database.history_gone(topology, tag, problem))
             }
             (_, failure) => Ok(Attempt::Again(failure.unwrap_or_else(|| no_storage(tag)))),
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
-use plinth_api::{CallError, ErrorCode, Target};
+use plinth_api::{CallError, ErrorCode, Problem, Target};
 use plinth_types::{Pid, Tag};
 use tokio::time::{sleep, timeout};
 
@@ -34,6 +34,23 @@ impl Topology {
 }
 
 impl Database {
+    /// Returns the error for a version that every running replica of a shard has refused.
+    ///
+    /// A replica that is down may still have that version. Waiting for it would keep callers whose version has really
+    /// expired from reading their keys again for as long as the outage lasts, so the error only mentions it.
+    pub(crate) fn history_gone(
+        &self,
+        topology: &Topology,
+        tag: Tag,
+        mut problem: Problem,
+    ) -> ClientError {
+        if topology.storages(tag).count() < topology.live.config.layout.team(tag).len() {
+            self.shared.runtime.mark("client.history_of_absent_replica");
+            problem.detail += &format!("; a storage of shard {tag} is down and was not asked");
+        }
+        ClientError::Refused(Box::new(problem))
+    }
+
     /// Selects the replica that a read of a shard goes to first. Shards begin at different replicas, or all reads of a
     /// moment would go to one storage of their team.
     pub(crate) fn turn(&self, tag: Tag) -> usize {

@@ -14,6 +14,8 @@ pub const NAME: &str = "history_is_kept";
 pub(crate) const SAMPLING: Duration = Duration::from_millis(100);
 /// Moves and drains keep this fraction of `history_ms`.
 const PLANNED_SHARE: u32 = 5;
+/// The longest that faults of the network delay a refusal on its way from the gateway to the user.
+const RESPONSE_DELAY: Duration = Duration::from_secs(5);
 
 /// The events of a run that may have destroyed history.
 #[derive(Clone, Debug, Default)]
@@ -32,6 +34,10 @@ pub struct Threats {
     has_new_copies: bool,
     /// The number of repairs that are recorded in `losses`.
     repairs: u64,
+    /// When a client refused a version without asking a replica that was down, after a fault and a move.
+    outages: Vec<Duration>,
+    /// The number of such refusals, with or without a fault.
+    partial_refusals: u64,
 }
 
 impl Threats {
@@ -44,6 +50,12 @@ impl Threats {
         if std::mem::replace(&mut self.repairs, repairs) < repairs && self.has_faults {
             self.losses.push(now);
         }
+        // Only a move leaves history on so few replicas that an outage can hide it.
+        let partial = count("client.history_of_absent_replica");
+        let is_possible = self.has_faults && self.has_new_copies;
+        if std::mem::replace(&mut self.partial_refusals, partial) < partial && is_possible {
+            self.outages.push(now);
+        }
     }
 
     fn explain(&self, refusal: &Refusal, retention: Duration) -> bool {
@@ -53,6 +65,7 @@ impl Threats {
         let lacks_rows = self.drops_old_rows || (self.has_damaged_rows && self.has_new_copies);
         refusal.at.saturating_sub(refusal.latest_until) + self.clock_error(&needed) >= kept
             || self.losses.iter().any(|at| needed.contains(at))
+            || self.outages.iter().any(|at| at.abs_diff(refusal.at) <= RESPONSE_DELAY)
             || (lacks_rows && !refusal.is_watch)
     }
 
@@ -121,6 +134,19 @@ mod tests {
         };
         assert_eq!([9, 12, 16].map(|at| repaired_at(at, true)), [false, true, false]);
         assert!(!repaired_at(12, false));
+    }
+
+    #[test]
+    fn a_replica_that_is_down_explains_a_refusal_only_after_a_fault_and_a_move() {
+        let skipped_at = |at, has_faults, moves| {
+            let mut threats = Threats { has_faults, ..Threats::default() };
+            let marks = [("client.history_of_absent_replica", 1), ("director.teams.join", moves)];
+            threats
+                .sample(seconds(at), &marks.map(|(mark, count)| (mark.to_owned(), count)).into());
+            may_be_gone(&threats, 20, true)
+        };
+        assert!(skipped_at(20, true, 1));
+        assert!(!skipped_at(14, true, 1) && !skipped_at(20, false, 1) && !skipped_at(20, true, 0));
     }
 
     #[test]
