@@ -26,7 +26,7 @@ pub struct EtcdPort {
     pub url: String,
     /// Adds TLS to each connection.
     pub handshake: Option<Handshake>,
-    /// True if clients need a certificate or a token even while the cluster has no users.
+    /// True if clients need a certificate or a token even while the cluster has no users, also at the HTTP API.
     pub requires_credentials: bool,
 }
 

@@ -61,11 +61,11 @@ async fn run(host: Host, mut config: Config, etcd: Option<EtcdPort>) -> Exit {
         context.peers().clone(),
         config.coordinators.clone(),
     );
-    let etcd_url = etcd.as_ref().map(|port| port.url.clone());
-    let gateway = match routes::state::Gateway::start(context.clone(), database, config, etcd_url) {
-        Ok(gateway) => gateway,
-        Err(error) => return Exit::failure(format!("cannot register metrics: {error}")),
-    };
+    let gateway =
+        match routes::state::Gateway::start(context.clone(), database, config, etcd.as_ref()) {
+            Ok(gateway) => gateway,
+            Err(error) => return Exit::failure(format!("cannot register metrics: {error}")),
+        };
     let routes = routes::ROUTES.clone().with_state(gateway.clone());
     let main = |shell| async move {
         let etcd = etcd.map(|port| etcd::serve(&gateway, shell, port));

@@ -46,6 +46,8 @@ pub(crate) struct Gatekeeper {
     users: Arc<Users>,
     usage: Arc<Usage>,
     rates: RateLimiter,
+    /// True if callers need credentials even while the cluster has no users.
+    requires_credentials: bool,
 }
 
 impl Gatekeeper {
@@ -54,6 +56,7 @@ impl Gatekeeper {
         context: &Context,
         database: Database,
         download: DownloadJwks,
+        requires_credentials: bool,
     ) -> Gatekeeper {
         let signed = SignedTokens::start(context.scope(), database.layouts(), download);
         let users = Arc::new(Users::new(signed.clone()));
@@ -70,6 +73,7 @@ impl Gatekeeper {
             users,
             usage,
             rates: RateLimiter::default(),
+            requires_credentials,
         }
     }
 
@@ -108,7 +112,7 @@ impl Gatekeeper {
     }
 
     /// Returns the principal for the common name of a verified client certificate. While the cluster has
-    /// no users, any name is admitted like a caller without a token.
+    /// no users, any name may use all keys.
     ///
     /// # Errors
     /// `forbidden` if no current user has this name, `not_ready` while the users are unknown.
@@ -123,7 +127,7 @@ impl Gatekeeper {
 
     fn certified(&self, topology: &Topology, name: &str) -> Result<Role, Failure> {
         if topology.live.recorded.config.users.is_empty() {
-            return self.anonymous(topology);
+            return fence(topology).map(|_| Role::Open);
         }
         let user = self.users.find_name(topology, name, self.database.unix_ms());
         user.map(Role::User).ok_or_else(|| {
@@ -196,6 +200,11 @@ impl Gatekeeper {
         // A cluster that is being restored has no users yet, but is not open.
         fence(topology)?;
         if topology.live.recorded.config.users.is_empty() {
+            if self.requires_credentials {
+                let detail = "this gateway runs with --etcd-client-ca, so it refuses anonymous callers: send the \
+                              administrator's token as `Authorization: Bearer …`, or add a user with `plinth users add`";
+                return Err(Failure::new(ErrorCode::Unauthenticated, detail));
+            }
             return Ok(Role::Open);
         }
         self.users.by_name(topology, ANONYMOUS).map(Role::User).ok_or_else(|| {

@@ -17,7 +17,7 @@ use crate::cluster::{
     Coordinators, Observer, Readiness, ReleaseCache, TrafficHistory, export_diagnosis,
     start_backups,
 };
-use crate::config::Config;
+use crate::config::{Config, EtcdPort};
 use crate::execute::{Engine, ResponseBudget};
 
 /// How long an administrative request waits for a starting gateway to learn the configuration.
@@ -47,10 +47,17 @@ impl Gateway {
         context: Context,
         database: Database,
         config: Config,
-        etcd_url: Option<String>,
+        etcd: Option<&EtcdPort>,
     ) -> Result<Gateway, MetricError> {
-        let gatekeeper =
-            Arc::new(Gatekeeper::start(&context, database.clone(), config.download_jwks));
+        let etcd_url = etcd.map(|port| port.url.clone());
+        // Both ports serve the same keys, so protecting only one would protect nothing.
+        let is_closed = etcd.is_some_and(|port| port.requires_credentials);
+        let gatekeeper = Arc::new(Gatekeeper::start(
+            &context,
+            database.clone(),
+            config.download_jwks,
+            is_closed,
+        ));
         let engine =
             Engine::start(context.clone(), database.clone(), Arc::clone(&gatekeeper), &config);
         let tokens = Arc::clone(&gatekeeper);
