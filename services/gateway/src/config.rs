@@ -15,6 +15,7 @@ use plinth_system_config::JwksSource;
 pub type DownloadJwks = fn(JwksSource) -> BoxFuture<'static, Result<Vec<u8>, String>>;
 
 /// Performs a TLS handshake. Returns the open connection, and the common name of the client's verified certificate.
+/// A refused certificate is an error of kind `PermissionDenied`, whose text gives the cause and the remedy.
 pub type Handshake =
     Box<dyn Fn(Stream) -> BoxFuture<'static, io::Result<(Stream, Option<String>)>> + Send + Sync>;
 

@@ -86,3 +86,12 @@ fn requires_tls(base: &str) -> anyhow::Result<bool> {
     let client = client.tls_backend_preconfigured(Trust::Nobody.config()?).build()?;
     Ok(client.get(format!("{base}/livez")).send()?.text()?.starts_with(PLAINTEXT_REFUSAL))
 }
+
+/// The cause and the remedy for [`is_old_certificate`], to follow the certificate's name.
+pub(crate) const OLD_CERTIFICATE: &str = "is an X.509 v1 certificate, and only v3 is accepted; issue it again with an \
+    extension, such as extendedKeyUsage=clientAuth in the -extfile of `openssl x509 -req`";
+
+/// Returns true if a certificate was refused for its X.509 version. rustls has no variant for that.
+pub(crate) fn is_old_certificate(error: &rustls::CertificateError) -> bool {
+    format!("{error:?}").contains("UnsupportedCertVersion")
+}

@@ -1,5 +1,6 @@
 //! Opens a gateway's port for etcd's API.
 
+use std::io;
 use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
@@ -7,10 +8,11 @@ use plinth_gateway::{EtcdPort, Handshake};
 use plinth_runtime::Runtime;
 use plinth_service::HostError;
 use plinth_tls::UserAcceptor;
+use rustls::CertificateError;
 
 use super::addresses::{check_bind, host_of};
 use crate::cli::{ClusterArgs, EtcdArgs};
-use crate::connection::tls::Tls;
+use crate::connection::tls::{OLD_CERTIFICATE, Tls, is_old_certificate};
 
 /// The checked settings of the port.
 #[derive(Clone)]
@@ -68,7 +70,7 @@ impl EtcdLaunch {
         let handshake = self.tls.map(|tls| -> Handshake {
             Box::new(move |stream| {
                 let tls = Arc::clone(&tls);
-                Box::pin(async move { tls.accept(stream).await })
+                Box::pin(async move { tls.accept(stream).await.map_err(explain_refusal) })
             })
         });
         Ok(EtcdPort { listener, url, handshake, requires_credentials: self.requires_credentials })
@@ -87,6 +89,27 @@ impl EtcdLaunch {
         };
         format!("{scheme}://{host}:{port}")
     }
+}
+
+/// Gives a refused client certificate the form that [`Handshake`] describes. Other errors are unchanged.
+fn explain_refusal(error: io::Error) -> io::Error {
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
+    let Some(rustls::Error::InvalidCertificate(cause)) = cause else { return error };
+    let text = match cause {
+        _ if is_old_certificate(cause) => format!("it {OLD_CERTIFICATE}"),
+        // An authority with a trusted name and another key shows as a bad signature.
+        CertificateError::UnknownIssuer | CertificateError::BadSignature => {
+            "no authority in --etcd-client-ca has signed it; add its authority to that file, or issue it again".to_owned()
+        }
+        CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
+            "it has expired; renew it".to_owned()
+        }
+        CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
+            "it is not valid yet; check the clocks".to_owned()
+        }
+        other => format!("{other}; issue an X.509 v3 certificate for client authentication"),
+    };
+    io::Error::new(io::ErrorKind::PermissionDenied, text)
 }
 
 #[cfg(test)]

@@ -1,9 +1,10 @@
 //! Accepts connections, and serves HTTP/1 or HTTP/2 on each. Every task belongs to the gateway's scope.
 
 use std::convert::Infallible;
+use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use hyper::service::service_fn;
@@ -12,7 +13,7 @@ use hyper_util::server::conn::auto::Builder;
 use plinth_runtime::{Listener, Scope, Stream};
 use plinth_service::{Context, SharedShell, WriteTimeout};
 use tokio::sync::Semaphore;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::authority::LenientAuthority;
@@ -33,6 +34,29 @@ const PING_AFTER: Duration = Duration::from_secs(60);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// The time for calls in flight to finish when the gateway stops.
 const DRAIN: Duration = Duration::from_millis(500);
+/// The most refused certificates that are logged in each [`REFUSAL_WINDOW`].
+const LOGGED_REFUSALS: u64 = 20;
+const REFUSAL_WINDOW: Duration = Duration::from_secs(60);
+
+/// Logs refused certificates, because their clients often see only a closed connection.
+struct RefusalLog {
+    window_start: Instant,
+    in_window: u64,
+}
+
+impl RefusalLog {
+    fn record(&mut self, from: SocketAddr, error: &io::Error) {
+        let mut left_out = 0;
+        if self.window_start.elapsed() >= REFUSAL_WINDOW {
+            left_out = self.in_window.saturating_sub(LOGGED_REFUSALS);
+            (self.window_start, self.in_window) = (Instant::now(), 0);
+        }
+        self.in_window += 1;
+        if self.in_window <= LOGGED_REFUSALS {
+            tracing::warn!(%from, left_out, "refused an etcd client's certificate: {error}");
+        }
+    }
+}
 
 /// Runs HTTP/2 streams as tasks of the scope.
 #[derive(Clone)]
@@ -51,6 +75,7 @@ pub(crate) struct EtcdService {
     handshake: Option<Handshake>,
     http: Builder<Executor>,
     slots: Arc<Semaphore>,
+    refusals: Mutex<RefusalLog>,
 }
 
 /// Starts serving etcd's API.
@@ -64,6 +89,7 @@ pub(crate) fn serve(gateway: &Gateway, shell: SharedShell, port: EtcdPort) -> Ar
         dispatcher: Dispatcher::new(),
         handshake: port.handshake,
         slots: Arc::new(Semaphore::new(CONNECTIONS as usize)),
+        refusals: Mutex::new(RefusalLog { window_start: Instant::now(), in_window: 0 }),
     });
     let accepting = Arc::clone(&service).accept(port.listener);
     drop(gateway.context().scope().spawn("accepting etcd connections", accepting));
@@ -138,7 +164,16 @@ impl EtcdService {
         address: SocketAddr,
     ) -> Result<(), axum::BoxError> {
         let (stream, certificate_name) = match &self.handshake {
-            Some(handshake) => timeout(PATIENCE, handshake(stream)).await??,
+            Some(handshake) => {
+                timeout(PATIENCE, handshake(stream)).await?.inspect_err(|error| {
+                    if error.kind() == io::ErrorKind::PermissionDenied {
+                        self.refusals
+                            .lock()
+                            .unwrap_or_else(PoisonError::into_inner)
+                            .record(address, error);
+                    }
+                })?
+            }
             None => (stream, None),
         };
         let (server, abort) = (Arc::clone(&self.server), CancellationToken::new());

@@ -23,6 +23,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use crate::cli::EtcdSourceArgs;
+use crate::connection::tls::{OLD_CERTIFICATE, is_old_certificate};
 
 const DEFAULT_PORT: u16 = 2379;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -191,8 +192,16 @@ fn connector(args: &EtcdSourceArgs) -> anyhow::Result<TlsConnector> {
         let chain: Result<_, _> = CertificateDer::pem_slice_iter(&read(certificate)?).collect();
         let key = PrivateKeyDer::from_pem_slice(&read(key)?).context("--etcd-key")?;
         let identity =
-            CertifiedKey::from_der(chain.context("--etcd-cert")?, key, config.crypto_provider())
-                .context("cannot use --etcd-cert with --etcd-key")?;
+            CertifiedKey::from_der(chain.context("--etcd-cert")?, key, config.crypto_provider());
+        let file = certificate.display();
+        let identity = match identity {
+            Err(rustls::Error::InvalidCertificate(cause)) if is_old_certificate(&cause) => {
+                bail!("--etcd-cert {file} {OLD_CERTIFICATE}")
+            }
+            other => {
+                other.with_context(|| format!("cannot use --etcd-cert {file} with --etcd-key"))?
+            }
+        };
         config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(identity));
     }
     config.alpn_protocols = vec![b"h2".to_vec()];
