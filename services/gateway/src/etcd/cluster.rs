@@ -17,6 +17,8 @@ use crate::request::failed;
 /// The release whose behaviour is served. Kubernetes requests progress only from 3.5.13 on.
 const VERSION: &str = "3.5.16";
 const CLUSTER_VERSION: &str = "3.5.0";
+const UNFINISHED_IMPORT: &str = "plinth: an import from etcd has not finished, so keys may be missing; if it was \
+    interrupted, run `plinth delete --prefix ''` and import again";
 
 /// Responds to a path that needs no credentials, or returns `None` for any other.
 pub(super) async fn probe(server: &Server, path: &str) -> Option<(StatusCode, Value)> {
@@ -47,7 +49,7 @@ async fn health(server: &Server) -> Result<(), String> {
 
 /// A gateway that reaches the cluster calls itself the leader, since it accepts writes without forwarding them.
 pub(super) async fn status(call: &Call, _: StatusRequest) -> Result<StatusResponse, Error> {
-    let _admission = call.admit(Effect::Read).await?;
+    let admission = call.admit(Effect::Read).await?;
     let server = call.server();
     let mut status = StatusResponse {
         header: call.header(0),
@@ -65,6 +67,9 @@ pub(super) async fn status(call: &Call, _: StatusRequest) -> Result<StatusRespon
         .read_version(server.gateway.config().deadline)
         .await
         .map_err(failed)?;
+    if admission.has_unfinished_import(version).await {
+        status.errors.push(UNFINISHED_IMPORT.to_owned());
+    }
     let bytes = server.survey().await.data_bytes.cast_signed();
     Ok(StatusResponse {
         header: call.header(version.0.cast_signed()),

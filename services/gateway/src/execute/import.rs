@@ -14,7 +14,7 @@ use plinth_service::Failure;
 use plinth_system_config::{Feature, Permission};
 use plinth_types::{COMPACTED_KEY, Key, KeyRange, Mutation, Row, Value, Version};
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::engine::{Engine, Scoped};
 use super::etcd::stored_lease_id;
@@ -26,6 +26,8 @@ const ID_LIMIT: usize = 64;
 const REVISION_MARGIN: u64 = 10_000_000;
 const CONCURRENT_REVOCATIONS: usize = 100;
 const VERSION_POLL: Duration = Duration::from_millis(50);
+/// How long a status call waits for the state, whose shard may be unavailable.
+const STATE_PATIENCE: Duration = Duration::from_secs(1);
 
 /// The latest import.
 #[derive(Debug, Serialize, Deserialize)]
@@ -52,6 +54,30 @@ fn refused(detail: &str) -> Failure {
 impl Scoped<'_> {
     /// Returns the steps of the import with this name. The routes admit only administrators.
     pub(crate) async fn importer<'a>(&'a self, id: &'a str) -> Result<Importer<'a>, Failure> {
+        let importer = self.unchecked_importer(id).await?;
+        importer.check_backup_is_off()?;
+        Ok(importer)
+    }
+
+    /// Checks that an import could begin, and returns the cluster's version. A refusal has one line for each obstacle.
+    pub(crate) async fn check_import(&self, id: &str) -> Result<Version, Failure> {
+        let importer = self.unchecked_importer(id).await?;
+        match (importer.check_backup_is_off(), importer.check_empty().await) {
+            (Err(backup), Err(keys)) if keys.0.code == ErrorCode::Unsatisfiable => {
+                Err(refused(&format!("{}\n{}", backup.0.detail, keys.0.detail)))
+            }
+            (backup, keys) => backup.and(keys),
+        }
+    }
+
+    /// Returns true if the latest import is known to be unfinished at `version`. A failed read counts as false.
+    pub(crate) async fn has_unfinished_import(&self, version: Version) -> bool {
+        let importer = Importer { engine: self.engine, id: "" };
+        let state = timeout(STATE_PATIENCE, importer.state(version)).await;
+        matches!(state, Ok(Ok(Some(State { is_finished: false, .. }))))
+    }
+
+    async fn unchecked_importer<'a>(&'a self, id: &'a str) -> Result<Importer<'a>, Failure> {
         if !(1..=ID_LIMIT).contains(&id.len()) {
             return Err(invalid("id", format!("must have 1 to {ID_LIMIT} bytes")));
         }
@@ -59,14 +85,7 @@ impl Scoped<'_> {
         let importer = Importer { engine: self.engine, id };
         // A version is returned only once the topology is known.
         importer.version().await?;
-        let database = &self.engine.database;
-        database.require(Feature::RowFields).map_err(failed)?;
-        if database.topology().is_some_and(|now| now.backups().continuous.is_some()) {
-            return Err(refused(
-                "the continuous backup would miss the imported keys; run `plinth backup stop`, and start it again \
-                 after the import",
-            ));
-        }
+        self.engine.database.require(Feature::RowFields).map_err(failed)?;
         Ok(importer)
     }
 }
@@ -95,8 +114,18 @@ impl Importer<'_> {
         Ok(())
     }
 
+    fn check_backup_is_off(&self) -> Result<(), Failure> {
+        if self.engine.database.topology().is_some_and(|now| now.backups().continuous.is_some()) {
+            return Err(refused(
+                "the continuous backup would miss the imported keys; run `plinth backup stop`, and start it again \
+                 after the import",
+            ));
+        }
+        Ok(())
+    }
+
     /// Fails if the cluster has keys.
-    pub(crate) async fn check_empty(&self) -> Result<Version, Failure> {
+    async fn check_empty(&self) -> Result<Version, Failure> {
         let (version, mut rest) = (self.version().await?, Some(KeyRange::user_keys()));
         while let Some(range) = rest {
             let page = self.engine.database.scan(&range, version, 1, self.engine.deadline).await;

@@ -31,9 +31,10 @@ pub(crate) fn routes() -> Routes<Gateway> {
 #[utoipa::path(post, path = "/v1/import", operation_id = "begin_import", tag = "import", request_body = BeginImport, responses((status = 200, body = ImportStep)))]
 async fn begin(admitted: Admitted, Json(request): Json<BeginImport>) -> Answer<ImportStep> {
     let scoped = admitted.authenticate(&()).await?;
-    let (importer, floor) = (scoped.importer(&request.id).await?, version_floor(request.revision)?);
-    let mut version = importer.check_empty().await?;
+    let floor = version_floor(request.revision)?;
+    let mut version = scoped.check_import(&request.id).await?;
     if !request.dry_run {
+        let importer = scoped.importer(&request.id).await?;
         raise_version(admitted.gateway(), &importer, floor).await?;
         version = importer.begin(request.revision).await?;
     }
