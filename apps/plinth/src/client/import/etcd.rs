@@ -9,6 +9,7 @@ mod source;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use plinth_api::ErrorCode;
 use plinth_api::import::{
     BATCH_LIMIT, BeginImport, FinishImport, ImportBatch, ImportStep, ImportedKey, ImportedLease,
 };
@@ -44,22 +45,44 @@ pub(super) fn import(args: &ImportArgs) -> Result<(), Stop> {
     let mut source = Source::new(&args.etcd, &prefix.unwrap_or_default())?;
     let target = Target { pool: GatewayPool::new(&args.common.ask)?, id: new_name() };
     let revision = source.revision()?;
+    if args.dry_run {
+        return Ok(dry_run(args, &mut source, &target, revision)
+            .map_err(|error| with_advice(error, NOTHING_IMPORTED))?);
+    }
     let survey = target
         .begin(revision, true)
         .and_then(|()| Survey::take(&mut source, revision))
-        .and_then(|survey| {
-            if args.dry_run { Ok(survey) } else { target.begin(revision, false).map(|()| survey) }
-        })
+        .and_then(|survey| target.begin(revision, false).map(|()| survey))
         .map_err(|error| with_advice(error, NOTHING_IMPORTED))?;
-    if args.dry_run {
-        report(args, &survey, None);
-        return Ok(());
-    }
     on_interrupt(|| format!("the import was interrupted\n{INCOMPLETE}"));
     let outcome =
         copy(&mut source, &target, &survey).map_err(|error| with_advice(error, INCOMPLETE))?;
     report(args, &survey, Some(outcome));
     Ok(())
+}
+
+/// Checks etcd's data even if the cluster is not ready for it, and then fails with the obstacles of both.
+fn dry_run(
+    args: &ImportArgs,
+    source: &mut Source,
+    target: &Target<'_>,
+    revision: i64,
+) -> Result<(), Refused> {
+    let obstacles = match target.begin(revision, true) {
+        Ok(()) => None,
+        // The gateway gives one line for each obstacle.
+        Err(error) if error.is(ErrorCode::Unsatisfiable) => {
+            Some(error.message.replace('\n', "\nerror: "))
+        }
+        Err(error) => return Err(error),
+    };
+    let surveyed = Survey::take(source, revision).map(|survey| report(args, &survey, None));
+    let Some(obstacles) = obstacles else { return surveyed };
+    let message = match surveyed {
+        Ok(()) => format!("{obstacles}\netcd's data fits, but the cluster is not ready for it"),
+        Err(error) => format!("{obstacles}\nerror: {}", error.message),
+    };
+    Err(Refused::new(FAILURE, message))
 }
 
 fn with_advice(error: Refused, advice: &str) -> Refused {
