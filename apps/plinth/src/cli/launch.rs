@@ -311,9 +311,12 @@ pub struct UpArgs {
     #[arg(long)]
     pub tls: bool,
     /// File with the authorities of etcd clients' certificates, whose common names are users. Clients then need a
-    /// certificate or a token. Needs TLS
-    #[arg(long, value_name = "FILE", requires = "etcd_port")]
+    /// certificate or a token. Needs TLS and --etcd-port
+    #[arg(long, value_name = "FILE")]
     pub etcd_client_ca: Option<PathBuf>,
+    /// Turn etcd's API off, and forget --etcd-port and --etcd-client-ca, which otherwise stay in effect at later starts
+    #[arg(long, conflicts_with = "etcd_client_ca")]
+    pub no_etcd: bool,
     /// Run one process per node instead of one per service, which uses less memory and lowers latency
     #[arg(long)]
     pub one_process: bool,

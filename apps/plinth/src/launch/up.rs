@@ -2,6 +2,7 @@
 
 mod cluster;
 mod detach;
+mod etcd_settings;
 pub(crate) mod exclusive;
 mod foremen;
 mod last_upload;

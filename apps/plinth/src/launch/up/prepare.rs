@@ -5,6 +5,7 @@
 //! | `cluster.json` | the cluster file; coordinators keep their ports |
 //! | `secret`, `admin-token` | only for the owner |
 //! | `tls/` | certificates, where the cluster uses TLS |
+//! | `etcd.json` | the etcd flags of `plinth up`, if that API is on |
 //! | `up.pid` | held by the process that runs the cluster, and its id |
 //! | `node-N/` | a node's directory, with its workers' and their logs |
 
@@ -30,6 +31,7 @@ use crate::files::data_dir::{self, make_directory, pid_path, secret};
 use crate::launch::ports;
 
 use super::cluster::Cluster;
+use super::etcd_settings::EtcdSettings;
 use super::exclusive::{self, ClusterLock};
 
 /// How many nodes a new cluster has unless told otherwise.
@@ -61,17 +63,16 @@ pub(crate) fn for_up(
     let jaeger =
         (args.start.telemetry.otlp.is_none() && !args.no_jaeger).then_some(args.jaeger_port);
     let has_tls = args.tls || data_dir::tls_path(&args.data_dir).exists();
-    if args.etcd_client_ca.is_some() && !has_tls {
-        bail!("--etcd-client-ca needs TLS; add --tls");
+    let etcd = EtcdSettings::resolve(args, has_tls)?;
+    // A running cluster has the port itself, and is reported below.
+    if !data_dir::runs(&args.data_dir) {
+        etcd.check_port()?;
     }
-    let etcd_client_ca = args.etcd_client_ca.as_deref().map(|file| {
-        file.canonicalize()
-            .with_context(|| format!("--etcd-client-ca {} cannot be read", file.display()))
-    });
-    let etcd_client_ca = etcd_client_ca.transpose()?;
-    let mut prepared = prepare(&args.data_dir, &args.start, jaeger, source, runtime)?;
+    let start = StartArgs { etcd_port: etcd.port, ..args.start.clone() };
+    let mut prepared = prepare(&args.data_dir, &start, jaeger, source, runtime)?;
     let cluster = &mut prepared.cluster;
-    cluster.etcd_client_ca = etcd_client_ca;
+    etcd.save(&cluster.data_dir)?;
+    cluster.etcd_client_ca = etcd.client_ca;
     if has_tls {
         let tls = data_dir::tls_path(&cluster.data_dir);
         let file = &cluster.file;

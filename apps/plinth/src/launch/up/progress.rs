@@ -144,7 +144,10 @@ fn table(report: &Report, cluster: &Cluster) -> String {
     if let Some(gateway) = report.gateways.first() {
         let trust = trust(cluster);
         line("try", &format!("curl {trust}{gateway}/v1/status"));
-        line("", &format!("curl {trust}-X PUT {gateway}/v1/keys/hello -d world"));
+        // With a client authority, this anonymous write would be refused.
+        if cluster.etcd_client_ca.is_none() {
+            line("", &format!("curl {trust}-X PUT {gateway}/v1/keys/hello -d world"));
+        }
     }
     // Any coordinator passes it on to the leader.
     if let Some(coordinator) = cluster.file.coordinators.first() {
