@@ -4,6 +4,6 @@ mod certificates;
 mod command;
 mod servers;
 
-pub use certificates::Certificates;
+pub use certificates::{Certificates, Defect};
 pub use command::{Program, etcdctl};
 pub use servers::{Etcd, Plinth};

@@ -18,7 +18,9 @@ pub struct Plinth {
     pub cluster: Cluster,
     /// The `plinth` command, as the cluster's administrator.
     pub cli: Program,
-    _directory: TempDir,
+    /// The `plinth` command, without a token.
+    pub anonymous_cli: Program,
+    directory: TempDir,
 }
 
 impl Plinth {
@@ -35,21 +37,32 @@ impl Plinth {
     /// # Errors
     /// The cluster does not become ready.
     pub fn start(arguments: &[&str]) -> anyhow::Result<Plinth> {
-        let directory = tempfile::tempdir()?;
-        let port = coordinator_ports(1)?[0];
+        let port = coordinator_ports(1)?[0].to_string();
+        Plinth::run(tempfile::tempdir()?, &[arguments, &["--etcd-port", &port]].concat())
+    }
+
+    /// Stops the cluster, and starts it with only these arguments.
+    ///
+    /// # Errors
+    /// The cluster does not stop, or does not become ready.
+    pub fn restart(self, arguments: &[&str]) -> anyhow::Result<Plinth> {
+        self.cluster.stop()?;
+        Plinth::run(self.directory, arguments)
+    }
+
+    fn run(directory: TempDir, arguments: &[&str]) -> anyhow::Result<Plinth> {
         let mut command = Command::new(executable()?);
         command.args(arguments).args(["--json", "--data-dir"]).arg(directory.path());
         command.args(["--gateway-port", &free_port()?.to_string()]);
-        command.args(["--etcd-port", &port.to_string()]);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let cluster = Cluster::run(command, directory.path())?;
         let file = |name| directory.path().join(name).display().to_string();
-        let flags = ["--url", cluster.gateway()?, "--admin-token-file", &file("admin-token")];
-        let mut cli = Program::new(executable()?).with(&flags);
+        let mut anonymous_cli = Program::new(executable()?).with(&["--url", cluster.gateway()?]);
         if cluster.gateway()?.starts_with("https://") {
-            cli = cli.with(&["--ca", &file("tls/ca.pem")]);
+            anonymous_cli = anonymous_cli.with(&["--ca", &file("tls/ca.pem")]);
         }
-        Ok(Plinth { cluster, cli, _directory: directory })
+        let cli = anonymous_cli.with(&["--admin-token-file", &file("admin-token")]);
+        Ok(Plinth { cluster, cli, anonymous_cli, directory })
     }
 
     /// Returns the URL of etcd's API on the first node.

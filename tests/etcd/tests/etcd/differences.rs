@@ -38,6 +38,13 @@ pub(crate) async fn keys_and_leases_have_plinths_limits(session: Session) -> Out
     Ok(())
 }
 
+pub(crate) fn metrics_are_at_the_other_port(plinth: &Plinth) -> Outcome {
+    let response = plinth.cluster.http().get(format!("{}/metrics", plinth.url())).send()?;
+    assert_eq!(response.status(), 404);
+    assert!(response.text()?.contains("HTTP port"));
+    Ok(())
+}
+
 pub(crate) fn both_apis_share_their_keys(plinth: &Plinth) -> Outcome {
     let etcdctl = etcdctl(&plinth.url())?;
     etcdctl.run(&["put", "shared", "from etcdctl"])?;

@@ -1,7 +1,8 @@
 //! `plinth import --from-etcd`.
 
 use etcd_client::{GetOptions, Txn, TxnOp, WatchOptions};
-use plinth_test_etcd::{Certificates, Etcd, Plinth, etcdctl};
+use plinth_test_etcd::{Certificates, Defect, Etcd, Plinth, etcdctl};
+use plinth_test_processes::eventually;
 use serde_json::{Value, json};
 use tonic::Code;
 
@@ -33,7 +34,23 @@ fn an_import_keeps_revisions_and_leases() -> Outcome {
         assert!(rows(&source).await? == rows(&target).await?, "the rows differ");
         revisions_continue(&target, revision).await?;
         leases_continue(&target, kept, brief).await
-    })
+    })?;
+    a_dry_run_lists_all_obstacles(&plinth, &etcd)
+}
+
+/// The cluster must have keys.
+fn a_dry_run_lists_all_obstacles(plinth: &Plinth, etcd: &Etcd) -> Outcome {
+    let backup = tempfile::tempdir()?;
+    plinth.cli.run(&["backup", "start", &format!("file://{}", backup.path().display())])?;
+    let dry_run = ["import", "--from-etcd", &etcd.url, "--dry-run", "--prefix", "k"];
+    eventually("the gateway knows of the backup", || {
+        plinth.cli.fails(&dry_run, "plinth backup stop")
+    })?;
+    plinth.cli.fails(&dry_run, "etcd's data fits")?;
+    etcdctl(&etcd.url)?.run(&["put", &"k".repeat(10_001), "1"])?;
+    let message = plinth.cli.fails(&dry_run, "10001 bytes")?;
+    assert!(message.contains("backup stop") && message.contains("already has keys"), "{message}");
+    Ok(())
 }
 
 fn reads_an_etcd_with_certificates_and_users(plinth: &Plinth) -> Outcome {
@@ -50,6 +67,16 @@ fn reads_an_etcd_with_certificates_and_users(plinth: &Plinth) -> Outcome {
     }
     let import = ["import", "--from-etcd", &etcd.url, "--dry-run"];
     plinth.cli.fails(&import, "--etcd-cacert")?;
+    let (old, old_key) = certificates.issue_with("old", Some(Defect::Version1))?;
+    let with_old = plinth.cli.with(&[
+        "--etcd-cacert",
+        &authority,
+        "--etcd-cert",
+        &old,
+        "--etcd-key",
+        &old_key,
+    ]);
+    with_old.fails(&import, &format!("{old} is an X.509 v1 certificate"))?;
     let cli = plinth.cli.with(&[
         "--etcd-cacert",
         &authority,
@@ -110,12 +137,14 @@ fn an_abandoned_import_is_superseded(plinth: &Plinth, import: &[&str]) -> Outcom
     assert_eq!(post("/batch", &batch(REVISION + 1))?["code"], "invalid_request");
     assert_eq!(post("/batch", &batch(REVISION))?["code"], Value::Null);
 
+    let etcdctl = etcdctl(&plinth.url())?;
+    assert!(etcdctl.run(&["endpoint", "status"])?.contains("has not finished"));
     plinth.cli.fails(import, "plinth delete --prefix ''")?;
     plinth.cli.run(&["delete", "--prefix", ""])?;
-    let etcdctl = etcdctl(&plinth.url())?;
     assert!(etcdctl.run(&["lease", "list"])?.starts_with("found 1 leases"));
     plinth.cli.run(import)?;
     assert_eq!(etcdctl.run(&["lease", "list"])?, "found 0 leases");
+    assert!(!etcdctl.run(&["endpoint", "status"])?.contains("has not finished"));
     assert_eq!(post("/batch", &batch(REVISION))?["code"], "unsatisfiable");
     Ok(())
 }

@@ -1,10 +1,11 @@
 //! Users and their grants, by password and by certificate.
 
+use anyhow::ensure;
 use etcd_client::{
     Client, Compare, CompareOp, ConnectOptions, DeleteOptions, GetOptions, LeaseGrantOptions,
     LockOptions, Txn, TxnOp, WatchOptions,
 };
-use plinth_test_etcd::{Certificates, Plinth, etcdctl};
+use plinth_test_etcd::{Certificates, Defect, Plinth, etcdctl};
 use plinth_test_processes::eventually;
 use tonic::Code;
 
@@ -119,7 +120,10 @@ fn a_client_certificate_names_a_user() -> Outcome {
     let (trusted, untrusted) = (Certificates::new()?, Certificates::new()?);
     let flags = ["--one-process", "--tls", "--etcd-client-ca", &trusted.authority()];
     let plinth = Plinth::start(&[&["up", "--nodes", "1"], &flags[..]].concat())?;
-    let token = add_user(&plinth, "kube")?;
+    // Everything below relies on the flags being remembered.
+    let (url, up) = (plinth.url(), ["up", "--one-process"]);
+    let plinth = plinth.restart(&up)?;
+    assert_eq!(plinth.url(), url);
     let authority = plinth.cluster.directory().join("tls/ca.pem").display().to_string();
     let anonymous = etcdctl(&plinth.url())?.with(&["--cacert", &authority]);
     let with = |(certificate, key): (String, String)| {
@@ -127,8 +131,13 @@ fn a_client_certificate_names_a_user() -> Outcome {
     };
 
     let kube = with(trusted.issue("kube")?);
-    eventually("kube is known", || kube.run(&["put", "kube/a", "1"]))?;
-    kube.fails(&["get", "elsewhere"], DENIED)?;
+    kube.run(&["put", "elsewhere", "0"])?;
+    plinth.anonymous_cli.fails(&["get", "elsewhere"], "--etcd-client-ca")?;
+    assert_eq!(plinth.cli.run(&["get", "elsewhere"])?, "0");
+
+    let token = add_user(&plinth, "kube")?;
+    eventually("kube is known", || kube.fails(&["get", "elsewhere"], DENIED))?;
+    kube.run(&["put", "kube/a", "1"])?;
     with(trusted.issue("stranger")?).fails(&["get", "kube/a"], DENIED)?;
     anonymous.fails(&["get", "kube/a"], NO_USER)?;
     let by_password = anonymous.with(&["--user", "kube", "--password", &token]);
@@ -136,8 +145,32 @@ fn a_client_certificate_names_a_user() -> Outcome {
 
     // The Go client retries a refused handshake until its timeout. In TLS 1.3 it writes before the server has judged its
     // certificate, so it reports either the alert or the closed connection.
-    let impostor = with(untrusted.issue("kube")?).with(&["--command-timeout=1s"]);
-    impostor.fails(&["put", "kube/a", "2"], "connection error")?;
+    for (files, cause) in [
+        (untrusted.issue("kube")?, "no authority in --etcd-client-ca"),
+        (trusted.issue_with("kube", Some(Defect::Expired))?, "has expired"),
+        (trusted.issue_with("old", Some(Defect::Version1))?, "X.509 v1"),
+    ] {
+        let refused = with(files).with(&["--command-timeout=1s"]);
+        refused.fails(&["put", "kube/a", "2"], "connection error")?;
+        eventually("the refusal is logged", || refusal_is_logged(&plinth, cause))?;
+    }
     assert_eq!(plinth.cli.run(&["get", "kube/a"])?, "1");
+
+    let plinth = plinth.restart(&[&up[..], &["--no-etcd"]].concat())?;
+    assert!(plinth.cluster.ready.etcd.is_empty());
+    assert!(!plinth.cluster.directory().join("etcd.json").exists());
+    Ok(())
+}
+
+fn refusal_is_logged(plinth: &Plinth, cause: &str) -> Outcome {
+    let mut logs = String::new();
+    for entry in std::fs::read_dir(plinth.cluster.directory().join("node-1"))? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|it| it == "log") {
+            logs += &std::fs::read_to_string(path)?;
+        }
+    }
+    let is_logged = logs.lines().any(|line| line.contains(cause) && line.contains("127.0.0.1:"));
+    ensure!(is_logged, "no line has {cause:?} and an address: {logs}");
     Ok(())
 }
