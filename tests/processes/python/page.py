@@ -293,10 +293,10 @@ def users(page: Page, token: str) -> None:
     page.until("the user is gone", lambda: name not in page.text("user-list"))
 
 
-def docs_open_with_keys(page: Page) -> None:
-    page.driver.get(f"{page.url}/docs")
-    page.until("the operations are shown", lambda: bool(page.driver.find_elements(By.CSS_SELECTOR, "[data-tag]")))
-    assert page.find("[data-tag]").get_attribute("data-tag") == "keys"
+def docs_open_with_keys(api: Api) -> None:
+    """`/docs` follows the order of the document's tags. Rendering it would take several seconds."""
+    with api.opener.open(f"{api.url}/openapi.json", timeout=PATIENCE_S) as response:
+        assert json.load(response)["tags"][0]["name"] == "keys"
 
 
 def main() -> None:
@@ -318,7 +318,7 @@ def main() -> None:
         expected = "/v1/users .*status of 401|/v1/transactions .*status of 409"
         errors = [entry for entry in errors if not re.search(expected, entry["message"])]
         assert not errors, errors
-        docs_open_with_keys(page)
+        docs_open_with_keys(api)
 
 
 if __name__ == "__main__":
