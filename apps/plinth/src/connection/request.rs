@@ -377,8 +377,8 @@ impl Asked<'_> {
         path: &str,
         sent: &Sent<'_>,
     ) -> Result<Answer, Refused> {
-        let changes =
-            !matches!(sent, Sent::Nothing | Sent::Query(_)) && !path.ends_with("?dry_run=true");
+        let changes = !matches!(sent, Sent::Nothing | Sent::Query(_) | Sent::Idempotent(_))
+            && !path.ends_with("?dry_run=true");
         let unreachable = |error| unreachable(base, changes, error);
         let answer = request.send().map_err(unreachable)?;
         let status = answer.status();
