@@ -55,6 +55,17 @@ pub struct Commit<'a> {
     pub ends_batch: bool,
 }
 
+/// How much a mutation must know of the row that it replaces.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Need {
+    /// Nothing. The row is read for the history while the budget lasts.
+    Nothing,
+    /// Whether there is one. A damaged row counts as one.
+    Existence,
+    /// The row. A damaged one is an error.
+    Row,
+}
+
 /// A key's state before a mutation.
 struct Previous {
     /// `None` if the key is absent, or if its row was not read.
@@ -101,7 +112,7 @@ impl Applier<'_> {
             Mutation::SetLeased { key, value, lease } => self.set(key, value, Some(*lease))?,
             Mutation::Clear { key } => self.clear(key)?,
             Mutation::Atomic { key, op, operand } => {
-                let previous = self.previous(key, true)?;
+                let previous = self.previous(key, Need::Row)?;
                 let old = previous.row.as_ref();
                 // A prefetched value may have been cut short, but never to a length that changes the result.
                 let is_enough = |row: &Row| {
@@ -136,8 +147,7 @@ impl Applier<'_> {
     }
 
     fn set(&mut self, key: &Key, value: &Value, lease: Option<LeaseId>) -> Result<(), StoreError> {
-        let previous =
-            self.previous(key, self.commit.header == Header::Full && !key.is_system())?;
+        let previous = self.previous(key, self.need_for_header(key, Need::Row))?;
         let row = self.row(key, previous.row.as_ref(), value.clone(), lease);
         self.write(key, previous, Some(row));
         Ok(())
@@ -149,14 +159,21 @@ impl Applier<'_> {
             && self.window.chains.get(key).is_none()
             && self.base.get(key.as_bytes()) == Ok(None);
         if !is_absent {
-            self.write(key, self.previous(key, false)?, None);
+            // The removal of an absent key is no change, and etcd's clients must not get an event for it.
+            let previous = self.previous(key, self.need_for_header(key, Need::Existence))?;
+            self.write(key, previous, None);
         }
         Ok(())
     }
 
+    /// Returns `need` if a key's rows have full headers.
+    fn need_for_header(&self, key: &Key, need: Need) -> Need {
+        if self.commit.header == Header::Full && !key.is_system() { need } else { Need::Nothing }
+    }
+
     /// Writes a row as it is, and records no change.
     fn restore(&mut self, key: &Key, row: Option<Row>) -> Result<(), StoreError> {
-        if let Some(stored) = self.previous(key, false)?.stored {
+        if let Some(stored) = self.previous(key, Need::Nothing)?.stored {
             self.keep(key, stored);
         }
         self.window.push(key, self.commit.version, row);
@@ -171,18 +188,19 @@ impl Applier<'_> {
         }
     }
 
-    /// Finds a key's newest row. Unless it `is_needed`, the disk is read only while the budget lasts.
-    fn previous(&self, key: &Key, is_needed: bool) -> Result<Previous, StoreError> {
+    /// Finds a key's newest row.
+    fn previous(&self, key: &Key, need: Need) -> Result<Previous, StoreError> {
         if let Some(chain) = self.window.chains.get(key) {
             return Ok(Previous { row: chain.last().and_then(Item::row).cloned(), stored: None });
         }
         // Under a range clear the key is absent. Its stored row matters only to older reads.
         let is_cleared = self.window.cleared.at(key.as_bytes()).is_some();
-        let is_needed = is_needed && !is_cleared;
-        let read = (is_needed || self.budget.keys > 0).then(|| self.base.get(key.as_bytes()));
+        let need = if is_cleared { Need::Nothing } else { need };
+        let is_read = need != Need::Nothing || self.budget.keys > 0;
+        let read = is_read.then(|| self.base.get(key.as_bytes()));
         let stored = match read {
             None => Content::OnDisk,
-            Some(Err(StoreError::Corrupt { path, detail })) if !is_needed => {
+            Some(Err(StoreError::Corrupt { path, detail })) if need != Need::Row => {
                 tracing::error!(%key, path, detail, "a damaged value is overwritten");
                 Content::OnDisk
             }
@@ -262,7 +280,7 @@ impl Applier<'_> {
         // Watchers get the deletions in key order, whichever keys this replica happens to have in memory.
         keys.sort_unstable();
         for key in keys {
-            self.write(&key, self.previous(&key, false)?, None);
+            self.write(&key, self.previous(&key, Need::Nothing)?, None);
         }
         if is_key_by_key {
             return Ok(());

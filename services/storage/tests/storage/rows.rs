@@ -128,6 +128,21 @@ async fn a_restored_header_is_continued_although_the_old_value_is_not_kept() {
 }
 
 #[tokio::test]
+async fn clearing_an_absent_key_is_no_change_although_memory_is_short() {
+    let limits = Limits { window_bytes: 1_000, ..Limits::default() };
+    let large = Mutation::Set { key: "a".into(), value: vec![0; 5_000].into() };
+    let (_, log, storage, after) = stored([vec![large], set("c", "1")].concat(), limits).await;
+    // The old value of the first key spends the budget.
+    let clears = ["a", "b", "c"].map(|key| Mutation::Clear { key: key.into() });
+    let version = commit(&log, &storage, clears.to_vec()).await;
+    let ranges = vec![KeyRange::user_keys()];
+    let feed = ChangesRequest { epoch: Epoch(1), ranges, after, read_version: version, wait_ms: 0 };
+    let changes = storage.ask(ROW_CHANGES, &feed).await.unwrap().changes;
+    let removed: Vec<_> = changes.into_iter().map(|it| (it.key, it.is_previous_lost)).collect();
+    assert_eq!(removed, [("a".into(), true), ("c".into(), true)]);
+}
+
+#[tokio::test]
 async fn a_damaged_row_can_be_cleared_but_setting_it_stops_the_storage() {
     let (disk, log, storage, _) =
         stored([set("a", "1"), set("b", "1")].concat(), Limits::default()).await;
