@@ -129,7 +129,7 @@ def transactions(client):
     own = is_a(KeyAnswer, get_key_in_transaction.sync(begun, "generated/i", client=client))
     assert own.value == "i", own
     assert get_key.sync_detailed("generated/i", client=client).status_code == 404
-    is_a(TransactionAnswer, commit_transaction.sync(begun, client=client, body=CommitTransaction()))
+    is_a(TransactionAnswer, commit_transaction.sync(begun, client=client))
     assert is_a(KeyAnswer, get_key.sync("generated/i", client=client)).value == "i"
     # It was committed, which nobody may deny.
     refused(ErrorCode.COMMIT_UNKNOWN_RESULT, commit_transaction.sync(begun, client=client, body=CommitTransaction()))

@@ -1,6 +1,6 @@
 //! The parts of the OpenAPI document that cannot be derived from handlers.
 
-use plinth_api::gateway::{KeyCount, KeyPage, Page, RangeChanges, WatchEvent};
+use plinth_api::gateway::{CommitTransaction, KeyCount, KeyPage, Page, RangeChanges, WatchEvent};
 use serde::Serialize;
 use utoipa::openapi::path::{Operation, Parameter};
 use utoipa::openapi::tag::Tag;
@@ -31,6 +31,17 @@ pub(crate) enum Listed {
 /// Lists the tags that `/docs` shows first. The others follow in the order of their paths.
 pub(super) fn order_tags(document: &mut utoipa::openapi::OpenApi) {
     document.tags = Some(["keys", "transactions", "leases", "cluster"].map(Tag::new).into());
+}
+
+/// Describes the optional body of a commit without `null`. The gateway refuses `null`, and clients that are generated
+/// from such a schema cannot leave the body out.
+pub(super) fn with_optional_commit_body(document: &mut utoipa::openapi::OpenApi) {
+    let item = document.paths.paths.get_mut("/v1/transactions/{id}/commit");
+    if let Some(RefOr::T(body)) = item.and_then(|it| it.post.as_mut()?.request_body.as_mut()) {
+        let schema = Ref::from_schema_name(CommitTransaction::name());
+        let content = ContentBuilder::new().schema(Some(schema)).build();
+        body.content.insert("application/json".to_owned(), content.into());
+    }
 }
 
 /// Gives `/atomic` and `/watch` their own paths. The router cannot match a suffix after a wildcard.

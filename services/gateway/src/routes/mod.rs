@@ -35,6 +35,7 @@ fn routes() -> Routes<Gateway> {
         .merge(etcd_endpoint::routes())
         .merge(page::routes())
         .document(document::with_suffixes)
+        .document(document::with_optional_commit_body)
         .document(document::order_tags)
 }
 
