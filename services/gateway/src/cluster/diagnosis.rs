@@ -3,12 +3,18 @@
 //! `/v1/status`, `plinth status`, the status page, metrics and alerts all show these findings. A symptom is left out if an
 //! earlier finding explains it: a node that is down also has missing copies, but only the node is reported.
 
-use plinth_api::coordinator::{self, ClusterHealth};
+use std::sync::Arc;
+
+use plinth_api::config_change::ReportedNodes;
+use plinth_api::coordinator::{self, ClusterHealth, Nodes};
 use plinth_api::diagnosis::{Census, Finding};
 use plinth_api::director;
 use plinth_api::gateway::ClusterStatus;
-use plinth_system_config::RecoveryPhase;
-use plinth_types::{Epoch, NodeId};
+use plinth_client::Topology;
+use plinth_system_config::{NodeState, RecoveryPhase};
+use plinth_types::{Epoch, NodeId, ServiceRef};
+
+use super::remedies::{Inventory, in_order};
 
 /// A recovery is routine for this many milliseconds. After that, status reports what it is waiting for.
 const ROUTINE_MS: u64 = 5_000;
@@ -39,6 +45,10 @@ pub(crate) struct Observation {
     pub(crate) backups: Vec<Finding>,
     /// True while the whole cluster is being restored, and therefore serves no data.
     pub(crate) is_restoring: bool,
+    /// The nodes' reports and drains, which only remedies and notices need. None if they were not fetched.
+    pub(crate) nodes: Option<Nodes>,
+    /// The newest layout and configuration that the gateway has received.
+    pub(crate) topology: Option<Arc<Topology>>,
 }
 
 /// How the director describes a shortcoming of a running epoch.
@@ -78,6 +88,20 @@ impl Observation {
         self.census().is_some_and(|census| !census.has_quorum())
     }
 
+    /// Returns true if a voting coordinator is down. The director does not report that.
+    fn lacks_coordinator(&self) -> bool {
+        let Some(Census { down, stopped, .. }) = self.census() else { return false };
+        let is_down = |it: &ServiceRef| down.contains(&it.node) || stopped.contains(it);
+        self.coordinator.iter().flat_map(|status| &status.members).any(is_down)
+    }
+
+    fn inventory(&self) -> Option<Inventory<'_>> {
+        Some(Inventory {
+            nodes: self.nodes.as_ref()?,
+            members: &self.coordinator.as_ref()?.members,
+        })
+    }
+
     /// Returns true if the director has opened the commit proxies.
     pub(crate) fn is_open(&self) -> bool {
         self.director.as_ref().is_some_and(|director| is_ready_phase(&director.phase))
@@ -93,11 +117,13 @@ impl Observation {
         self.probe == Some(Ok(()))
     }
 
-    /// Returns the status without notices and releases, which need the reports of the nodes.
+    /// Returns the status without the releases and the notice about the format level.
     pub(crate) fn into_status(self) -> ClusterStatus {
         let findings = self.findings();
         let ready = self.is_epoch_ready() && self.serves();
-        let is_degraded = self.director.as_ref().is_some_and(|it| !it.degraded.is_empty());
+        let notices = self.notices();
+        let is_degraded = self.director.as_ref().is_some_and(|it| !it.degraded.is_empty())
+            || self.lacks_coordinator();
         let health = if self.serves() {
             if is_degraded || self.has_lost_quorum() { "degraded" } else { "ready" }
         } else if self.coordinator.is_none()
@@ -115,7 +141,7 @@ impl Observation {
             ready,
             problems: findings.iter().map(ToString::to_string).collect(),
             findings,
-            notices: Vec::new(),
+            notices,
             releases: Vec::new(),
             coordinator: self.coordinator,
             director: self.director,
@@ -163,6 +189,16 @@ impl Observation {
         findings
     }
 
+    /// Returns no notices during an outage, when their commands would fail.
+    fn notices(&self) -> Vec<Finding> {
+        match (self.inventory(), self.census()) {
+            (Some(inventory), Some(census)) if self.is_epoch_ready() && census.has_quorum() => {
+                inventory.notices(&census.down)
+            }
+            _ => Vec::new(),
+        }
+    }
+
     /// Creates a finding about the nodes that `cause` names.
     fn finding(&self, kind: &str, severity: &str, cause: impl Into<String>) -> Finding {
         let cause = cause.into();
@@ -202,12 +238,8 @@ impl Observation {
         }
         let cause = (!causes.is_empty()).then(|| causes.join(", and "))?;
         let action = match census.down.as_slice() {
-            [] => "run `plinth nodes` for the last exit reason".to_owned(),
-            [node] if census.has_quorum() => {
-                format!(
-                    "start {node}; if it is lost, replace it and run `plinth nodes drain {node}`"
-                )
-            }
+            [] => "run `plinth nodes` for the last exit reason, and remove its cause".to_owned(),
+            [node] if census.has_quorum() => format!("start {node}"),
             nodes => format!("start {}, or repair the network", list(nodes)),
         };
         if !census.has_quorum() {
@@ -221,14 +253,32 @@ impl Observation {
                 format!("{action}; if the majority is lost for good, run `plinth recover`");
             return Some(self.finding("no_quorum", CRITICAL, cause).effect(effect).action(action));
         }
+        let action = action + &self.replacement(&census.down).unwrap_or_default();
         let kind = if census.down.is_empty() { "service_down" } else { "node_down" };
         let effect = self.serves().then(|| self.remaining_safety(census));
         Some(Finding { effect, ..self.finding(kind, WARNING, cause).action(action) })
     }
 
+    /// Returns the clause that says how to replace one of the nodes that are down.
+    fn replacement(&self, down: &[NodeId]) -> Option<String> {
+        // The coordinators change only in a ready epoch. Until then, the finding about the recovery has the advice.
+        let inventory = self.inventory().filter(|_| self.is_epoch_ready())?;
+        // Apply the director's own rule, so that status recommends a drain only if it would be accepted.
+        let drain_refusal = |node: &NodeId| {
+            let supply = ReportedNodes::from_iter(&inventory.nodes.nodes).supply;
+            let recorded = &self.topology.as_ref()?.live.recorded;
+            recorded.ordered(node, NodeState::Draining, None, &supply).err()
+        };
+        let (node, steps) = inventory.replace_one(down, drain_refusal)?;
+        (!steps.is_empty()).then(|| format!("; if {node} is lost for good, {}", in_order(&steps)))
+    }
+
     fn remaining_safety(&self, census: &Census) -> String {
-        let Census { write_nodes, replication, .. } = census;
+        let Census { write_nodes, replication, coordinators, coordinators_up, .. } = census;
         let mut effect = "commits continue".to_owned();
+        if self.lacks_coordinator() {
+            effect += &format!(" with {coordinators_up} of {coordinators} coordinators");
+        }
         if write_nodes < replication {
             let noun = if *write_nodes == 1 { "node" } else { "nodes" };
             effect +=
@@ -399,7 +449,7 @@ pub(super) fn list(names: &[impl ToString]) -> String {
 }
 
 /// Formats names as `a is` or `a and b are`.
-fn are(names: &[impl ToString]) -> String {
+pub(super) fn are(names: &[impl ToString]) -> String {
     format!("{} {}", list(names), if names.len() == 1 { "is" } else { "are" })
 }
 

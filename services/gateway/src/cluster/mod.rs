@@ -9,6 +9,7 @@ mod metrics;
 mod observer;
 mod readiness;
 mod releases;
+mod remedies;
 mod traffic;
 
 pub(crate) use backups::start_backups;

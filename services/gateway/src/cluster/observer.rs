@@ -27,21 +27,20 @@ impl Observer {
     /// Returns the response of `/v1/status`.
     pub(crate) async fn status(&self) -> ClusterStatus {
         let inventory = async {
-            let reports = self.coordinators.ask(&coordinator::NODES).await.ok()?.body.nodes;
-            let releases = self.releases.resolve(self.context.peers(), &reports).await;
-            Some((reports, releases))
+            let nodes = self.coordinators.ask(&coordinator::NODES).await.ok()?.body;
+            let releases = self.releases.resolve(self.context.peers(), &nodes.nodes).await;
+            Some((nodes, releases))
         };
         let (seen, inventory) = futures::future::join(self.observe(), inventory).await;
-        let (reports, releases) = inventory.unzip();
-        let notice = self
-            .readiness
-            .topology()
-            .and_then(|topology| format_level::notice(&topology.live.recorded, reports.as_deref()));
-        ClusterStatus {
-            notices: Vec::from_iter(notice),
-            releases: releases.unwrap_or_default(),
-            ..seen.into_status()
-        }
+        let (nodes, releases) = inventory.unzip();
+        let topology = self.readiness.topology();
+        let reports = nodes.as_ref().map(|it| it.nodes.as_slice());
+        let notice =
+            topology.as_ref().and_then(|it| format_level::notice(&it.live.recorded, reports));
+        let mut status = Observation { nodes, topology, ..seen }.into_status();
+        status.notices.extend(notice);
+        status.releases = releases.unwrap_or_default();
+        status
     }
 
     /// Queries the coordinators and the director, and tries a read. Every step has a time limit.
@@ -63,6 +62,8 @@ impl Observer {
                 .readiness
                 .topology()
                 .is_some_and(|it| it.backups().whole_restore().is_some()),
+            nodes: None,
+            topology: None,
         };
         // An open epoch goes on serving without the coordinators.
         if !seen.is_restoring && (seen.is_epoch_ready() || seen.is_open() && seen.has_lost_quorum())

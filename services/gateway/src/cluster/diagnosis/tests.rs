@@ -14,7 +14,8 @@ fn healthy() -> Observation {
     let coordinator = json!({
         "service": "coordinator-1@node-1", "cluster": "0123456789abcdef0123456789abcdef",
         "group": null, "leader": "coordinator-1@node-1", "is_leader": true, "term": 1,
-        "members": [], "epoch": 7, "ready_epoch": 7, "phase": "fully_recovered", "ready": true,
+        "members": ["coordinator-1@node-1", "coordinator-1@node-2", "coordinator-1@node-3"],
+        "epoch": 7, "ready_epoch": 7, "phase": "fully_recovered", "ready": true,
         "director": {"epoch": 7, "service": "director-1@node-2", "pid": pid, "cause": "a test"},
         "config_version": 9,
         "bootstrap": {"source": "raft", "epoch": 1, "config_version": 1, "rejected": []},
@@ -44,6 +45,8 @@ fn healthy() -> Observation {
         issuers: Vec::new(),
         backups: Vec::new(),
         is_restoring: false,
+        nodes: Some(Nodes { nodes: Vec::new(), ordered: Vec::new() }),
+        topology: None,
     }
 }
 
@@ -93,8 +96,22 @@ const SITUATIONS: &[Situation] = &[
         |seen| lose(seen, &[3]),
         "degraded",
         &["warning node_down node-3"],
-        "node-3 is down or unreachable; commits continue, but each is stored on 2 nodes instead of 3, \
-         and another node failure can stop them; start node-3",
+        "node-3 is down or unreachable; commits continue with 2 of 3 coordinators, but each is stored on \
+         2 nodes instead of 3, and another node failure can stop them; start node-3; if node-3 is lost",
+    ),
+    (
+        "coordinator's node down, and its copies replaced",
+        |seen| (census(seen).down, census(seen).coordinators_up) = (nodes(&[3]), 2),
+        "degraded",
+        &["warning node_down node-3"],
+        "run `plinth members remove coordinator-1@node-3`",
+    ),
+    (
+        "spare node down",
+        |seen| (census(seen).nodes, census(seen).down) = (nodes(&[1, 2, 3, 4]), nodes(&[4])),
+        "ready",
+        &["warning node_down node-4"],
+        "commits continue; start node-4; if node-4 is lost for good, run `plinth nodes drain node-4`",
     ),
     (
         "majority down",

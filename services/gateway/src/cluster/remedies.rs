@@ -1,0 +1,160 @@
+//! Works out the steps that remain to take a node out of the cluster, whether it is lost or being drained. No I/O.
+//!
+//! The steps follow from the cluster's current state, so a step disappears from the advice once it is done.
+
+use plinth_api::coordinator::Nodes;
+use plinth_api::diagnosis::Finding;
+use plinth_api::foreman::{NodeReport, WorkerState};
+use plinth_api::nodes::ListedNode;
+use plinth_system_config::{NodeState, NodeStateError};
+use plinth_types::{NodeId, ServiceKind, ServiceRef};
+
+use super::diagnosis::{INFO, are};
+
+/// The smallest group of coordinators that survives a failure.
+const TOLERANT_GROUP: usize = 3;
+
+const NEW_NODE: &str = "start a new node";
+
+/// The nodes and coordinators of a cluster, as the coordinators report them.
+pub(super) struct Inventory<'a> {
+    pub(super) nodes: &'a Nodes,
+    /// The voting coordinators.
+    pub(super) members: &'a [ServiceRef],
+}
+
+impl Inventory<'_> {
+    /// Selects one of the nodes that are `down`, and returns it with the steps that replace it.
+    ///
+    /// `drain_refusal` returns the reason why a node's drain would be refused now.
+    pub(super) fn replace_one<'n>(
+        &self,
+        down: &'n [NodeId],
+        drain_refusal: impl Fn(&NodeId) -> Option<NodeStateError>,
+    ) -> Option<(&'n NodeId, Vec<String>)> {
+        // One drain may wait for another, so a node that needs a command comes before one that needs only time.
+        let needs_command =
+            |node: &&NodeId| self.order(node).is_none() || self.member_on(node).is_some();
+        let node = down.iter().find(needs_command).or(down.first())?;
+        let order = self.order(node);
+        let refusal = if order.is_none() { drain_refusal(node) } else { None };
+        let needs_node =
+            matches!(refusal, Some(NodeStateError::Needed { .. } | NodeStateError::NoOther { .. }));
+
+        let mut steps = self.move_coordinator(node, needs_node);
+        if needs_node && !steps.iter().any(|step| step.starts_with(NEW_NODE)) {
+            steps.push(NEW_NODE.to_owned());
+        }
+        if let Some(refusal) = refusal.filter(|_| !needs_node) {
+            steps.push(format!("make a drain possible ({refusal})"));
+        }
+        match order {
+            None => steps.push(format!("run `plinth nodes drain {node}`")),
+            Some(order) => steps.extend(await_drain(order)),
+        }
+        Some((node, steps))
+    }
+
+    /// Returns the notices about drains and about a group of coordinators that is too small.
+    pub(super) fn notices(&self, down: &[NodeId]) -> Vec<Finding> {
+        let draining = self.nodes.ordered.iter().filter(|it| it.standing == NodeState::Draining);
+        let drains = draining.map(|order| self.drain(order, down.contains(&order.node)));
+        drains.chain(self.few_coordinators()).collect()
+    }
+
+    fn drain(&self, order: &ListedNode, is_down: bool) -> Finding {
+        let node = &order.node;
+        let nodes = vec![node.clone()];
+        if order.drained {
+            let action = format!(
+                "run `plinth nodes remove {node}`; to use it again instead, run `plinth nodes undrain {node}`"
+            );
+            return Finding {
+                nodes,
+                ..notice("drained", format!("{node} is drained"), Some(action))
+            };
+        }
+        let cause = format!("{node} is being drained; {} still on it", are(&order.remaining));
+        let mut steps = self.move_coordinator(node, false);
+        steps.extend(await_drain(order));
+        // The finding about a node that is down has these steps already.
+        let action = (!is_down && !steps.is_empty()).then(|| in_order(&steps));
+        Finding { nodes, ..notice("draining", cause, action) }
+    }
+
+    fn few_coordinators(&self) -> Option<Finding> {
+        let is_small = (1..TOLERANT_GROUP).contains(&self.members.len());
+        (is_small && self.usable().count() >= TOLERANT_GROUP).then(|| {
+            let cause = format!("{} the whole group of coordinators", are(self.members));
+            let effect = "the loss of one coordinator can stop commits".to_owned();
+            let action = Some(in_order(&self.add_coordinator(false)));
+            Finding { effect: Some(effect), ..notice("few_coordinators", cause, action) }
+        })
+    }
+
+    /// Returns the steps that move a node's coordinator elsewhere, which a drain never does.
+    fn move_coordinator(&self, node: &NodeId, needs_node: bool) -> Vec<String> {
+        let Some(member) = self.member_on(node) else { return Vec::new() };
+        // Groups have an odd size, so an even one includes the replacement already.
+        let is_replaced = self.members.len().is_multiple_of(2);
+        let mut steps = if is_replaced { Vec::new() } else { self.add_coordinator(needs_node) };
+        steps.push(format!("run `plinth members remove {member}`"));
+        steps
+    }
+
+    /// Returns the steps that add a coordinator. With `needs_node`, the cluster also lacks a node for its other services.
+    fn add_coordinator(&self, needs_node: bool) -> Vec<String> {
+        if let Some((service, address)) = self.waiting_coordinator() {
+            return vec![format!("run `plinth members add {service} {address}`")];
+        }
+        let has_spare = self.usable().any(|report| self.member_on(&report.node).is_none());
+        let or_spare =
+            if has_spare && !needs_node { ", or restart one that has no coordinator," } else { "" };
+        vec![
+            format!("{NEW_NODE}{or_spare} with `--coordinator HOST:PORT`"),
+            "run `plinth members add coordinator-1@NODE HOST:PORT`".to_owned(),
+        ]
+    }
+
+    /// Returns the name and address of a running coordinator whose node is in use and has no member.
+    fn waiting_coordinator(&self) -> Option<(ServiceRef, &str)> {
+        self.usable().filter(|report| self.member_on(&report.node).is_none()).find_map(|report| {
+            let mut running = report.workers.iter().filter(|it| it.state == WorkerState::Up);
+            let worker = running.find(|it| it.name.kind == ServiceKind::Coordinator)?;
+            let address = worker.pid.as_ref()?.address.as_str();
+            Some((ServiceRef::new(worker.name, report.node.clone()), address))
+        })
+    }
+
+    /// Returns the nodes that report, and are neither drained nor removed.
+    fn usable(&self) -> impl Iterator<Item = &NodeReport> {
+        self.nodes.nodes.iter().filter(move |report| self.order(&report.node).is_none())
+    }
+
+    fn order(&self, node: &NodeId) -> Option<&ListedNode> {
+        self.nodes.ordered.iter().find(|order| order.node == *node)
+    }
+
+    fn member_on(&self, node: &NodeId) -> Option<&ServiceRef> {
+        self.members.iter().find(|member| member.node == *node)
+    }
+}
+
+/// Returns the step of waiting, unless the drain has moved everything that it can.
+fn await_drain(order: &ListedNode) -> Option<String> {
+    let is_moving = order.remaining.iter().any(|it| it.kind() != ServiceKind::Coordinator);
+    is_moving.then(|| "wait for the drain, and add a node if it makes no progress".to_owned())
+}
+
+/// Formats steps as `a, then b, then c`.
+pub(super) fn in_order(steps: &[String]) -> String {
+    steps.join(", then ")
+}
+
+fn notice(kind: &str, cause: String, action: Option<String>) -> Finding {
+    let (kind, severity) = (kind.to_owned(), INFO.to_owned());
+    Finding { kind, severity, nodes: Vec::new(), cause, effect: None, action }
+}
+
+#[cfg(test)]
+mod tests;
