@@ -10,7 +10,7 @@ use plinth_system_config::FORMAT_LEVEL;
 use reqwest::Method;
 use serde_json::Value;
 
-use super::{status, summary};
+use super::status;
 use crate::cli::{AskArgs, HealthArgs, MembersAction, NodesAction, OrderArgs, RaiseArgs, SetArgs};
 use crate::connection::request::{ANSWER, Answer, Refused, Sent, exchange, failed, request};
 use crate::connection::tls;
@@ -209,7 +209,7 @@ pub(crate) fn order_member(args: &AskArgs, action: &MembersAction) -> ExitCode {
     let query = |dry_run: bool| if dry_run { "?dry_run=true" } else { "" };
     let body;
     let (path, sent) = match action {
-        MembersAction::List => return ask(args, "/v1/members", summary::members),
+        MembersAction::List => return status::members(args),
         MembersAction::Add { service, address, dry_run } => {
             body = serde_json::json!({ "service": service, "address": address });
             (format!("/v1/members{}", query(*dry_run)), Sent::Post(&body))

@@ -1,13 +1,17 @@
 //! `plinth recover`: shows what the cluster can't decide by itself, and has it done.
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use plinth_api::coordinator::{CARRY_OUT, CarryOut, Loss, RECOVERY_PLAN, RecoveryPlan};
+use plinth_api::coordinator::{
+    CARRY_OUT, CarryOut, Loss, NODES, Nodes, RECOVERY_PLAN, RecoveryPlan,
+};
 use plinth_types::NodeId;
 use serde_json::{Value, json};
 
 use super::shards::{TTL_KEYS_ADVICE, quoted, restore_command};
+use super::status;
 use crate::cli::RecoverArgs;
 use crate::connection::request::{Failed, failed, request};
 use crate::output::{FAILURE, say};
@@ -25,7 +29,26 @@ pub(crate) fn recover(args: &RecoverArgs) -> ExitCode {
     }
 }
 
+/// Refuses a name in `--without` that the cluster never had. The coordinators would ignore it.
+fn check_nodes_are_known(args: &RecoverArgs) -> Result<(), Failed> {
+    if args.without.is_empty() {
+        return Ok(());
+    }
+    // Coordinators that have lost the configuration know no names, and that must not prevent a recovery.
+    let Some(census) = status::census(&args.ask) else { return Ok(()) };
+    let Some(Nodes { ordered, .. }) = status::ask(&args.ask, NODES.path) else { return Ok(()) };
+    // The census omits the nodes that are drained or removed.
+    let known: BTreeSet<&str> =
+        census.nodes.iter().chain(ordered.iter().map(|it| &it.node)).map(NodeId::as_str).collect();
+    let Some(unknown) = args.without.iter().find(|node| !known.contains(node.as_str())) else {
+        return Ok(());
+    };
+    let known = Vec::from_iter(known).join(", ");
+    Err((FAILURE, format!("--without: no node {unknown} is known; the nodes are {known}")))
+}
+
 fn try_to_recover(args: &RecoverArgs) -> Result<(), Failed> {
+    check_nodes_are_known(args)?;
     let gone: Vec<&str> = args.without.iter().map(NodeId::as_str).collect();
     let without = (!gone.is_empty()).then(|| gone.join(","));
     let option = |name: &str| without.as_ref().map(|it| format!("{name}{it}")).unwrap_or_default();

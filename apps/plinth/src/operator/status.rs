@@ -1,22 +1,24 @@
-//! `plinth status` and `plinth nodes`.
+//! `plinth status`, `plinth nodes` and `plinth members`. All three work during an outage.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
+use plinth_api::ErrorCode;
 use plinth_api::backup::BackupStatus;
 use plinth_api::coordinator::{ClusterHealth, Nodes, Recoveries};
 use plinth_api::diagnosis::{Census, Finding, NodeReleases, Traffic};
-use plinth_api::director::ServiceDisk;
+use plinth_api::director::{LiveLayout, ServiceDisk};
 use plinth_api::gateway::ClusterStatus;
 use plinth_runtime::Runtime;
+use plinth_types::ServiceRef;
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::check::describe_size;
 use super::{configuration, summary};
 use crate::cli::AskArgs;
-use crate::connection::request::{ANSWER, failed, request};
-use crate::output::{columns, say};
+use crate::connection::request::{ANSWER, Answer, Sent, exchange, failed, request};
+use crate::output::{columns, listing, note, say};
 
 /// Prints the cluster's health, its problems and its main figures.
 pub(crate) fn status(args: &AskArgs) -> ExitCode {
@@ -50,13 +52,60 @@ pub(crate) fn status(args: &AskArgs) -> ExitCode {
 /// Prints the nodes, including those that are down.
 pub(crate) fn nodes(args: &AskArgs) -> ExitCode {
     configuration::ask(args, "/v1/nodes", |document| {
-        let census = ask::<ClusterHealth>(args, "/v1/cluster/health").and_then(|it| it.census);
-        summary::nodes(document, &census.unwrap_or_default().down)
+        summary::nodes(document, &census(args).unwrap_or_default().down)
     })
 }
 
+/// Prints the coordinators. Without a majority the list cannot be confirmed, so the last known one is printed.
+pub(crate) fn members(args: &AskArgs) -> ExitCode {
+    if args.json {
+        return configuration::ask(args, "/v1/members", |_| None);
+    }
+    match exchange(args, "/v1/members", &Sent::Nothing, ANSWER) {
+        Ok(Answer { document, .. }) => {
+            say(&summary::members(&document).unwrap_or_else(|| configuration::table(&document)));
+        }
+        Err(refused) => {
+            let known = refused.is(ErrorCode::NoQuorum).then(|| last_known_members(args));
+            let Some(known) = known.flatten() else { return failed(refused.into()) };
+            note!("warning: no majority of the coordinators responds; this list may be outdated");
+            say(&known);
+        }
+    }
+    ExitCode::SUCCESS
+}
+
+/// Lists the coordinators of the gateway's last layout or, if it has started during the outage, of any coordinator's status.
+fn last_known_members(args: &AskArgs) -> Option<String> {
+    let members: Vec<(ServiceRef, Option<String>)> = match ask::<LiveLayout>(args, "/v1/layout") {
+        Some(live) => {
+            let members = live.recorded.config.coordinators.into_iter();
+            members.map(|member| (member.service, member.address)).collect()
+        }
+        None => {
+            let members = ask::<ClusterStatus>(args, "/v1/status")?.coordinator?.members;
+            members.into_iter().map(|service| (service, None)).collect()
+        }
+    };
+    let census = census(args).unwrap_or_default();
+    let rows = members.iter().map(|(service, address)| {
+        let state = if is_down(&census, service) { "down" } else { "member" };
+        [service.to_string(), address.as_deref().unwrap_or("-").to_owned(), state.to_owned()]
+    });
+    (!members.is_empty()).then(|| listing(["coordinator", "address", "state"], rows))
+}
+
+fn is_down(census: &Census, service: &ServiceRef) -> bool {
+    census.down.contains(&service.node) || census.stopped.contains(service)
+}
+
+/// Returns none if no coordinator that has a configuration responds.
+pub(super) fn census(args: &AskArgs) -> Option<Census> {
+    ask::<ClusterHealth>(args, "/v1/cluster/health")?.census
+}
+
 /// Returns none if this part of the status is unavailable.
-fn ask<T: for<'a> Deserialize<'a>>(args: &AskArgs, path: &str) -> Option<T> {
+pub(super) fn ask<T: for<'a> Deserialize<'a>>(args: &AskArgs, path: &str) -> Option<T> {
     let document: Value = request(args, path, None, ANSWER).ok()?;
     T::deserialize(document).ok()
 }
@@ -163,6 +212,9 @@ impl Seen {
             say("configuration", format!("number {version}; source: {source}"));
             let has_quorum = self.census().is_none_or(Census::has_quorum);
             let members = coordinator.members.iter().map(|member| {
+                if self.census().is_some_and(|census| is_down(census, member)) {
+                    return format!("{member} (down)");
+                }
                 let leads = has_quorum && coordinator.leader.as_ref() == Some(member);
                 format!("{member}{}", if leads { " (leads)" } else { "" })
             });
