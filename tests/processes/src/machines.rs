@@ -87,6 +87,12 @@ impl Machines {
         self.start_from(machine, &data)
     }
 
+    /// Returns true if a machine was started and has not been stopped since.
+    #[must_use]
+    pub fn is_running(&self, machine: u32) -> bool {
+        self.running.contains_key(&machine)
+    }
+
     /// Stops a machine in good order.
     ///
     /// # Errors

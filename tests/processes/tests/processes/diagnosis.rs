@@ -1,28 +1,66 @@
-//! What an operator is told when nodes go down.
+//! What an operator is told when nodes go down, and whether doing as told restores the cluster's health.
 
+use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use plinth_api::coordinator::Processes;
 use plinth_api::gateway::ClusterStatus;
+use plinth_test_processes::cluster::coordinator_ports;
 use plinth_test_processes::machines::Machines;
-use plinth_test_processes::{client, eventually, executable};
+use plinth_test_processes::{Added, client, eventually, executable};
 
 use crate::Outcome;
 
-#[test]
-fn status_nodes_and_metrics_name_the_nodes_that_are_down() -> Outcome {
-    let directory = tempfile::tempdir()?;
-    let mut machines = Machines::new(directory.path(), 3)?;
-    (1..=3).try_for_each(|machine| machines.start(machine))?;
-    let gateway = eventually("the gateway of node-1", || {
-        let Processes { processes } = machines.get_json(1, "/v1/processes")?;
-        let mut gateways = processes.into_iter().filter(|row| row.service == "gateway-1");
-        Ok(gateways.find(|row| row.node.as_str() == "node-1").context("not listed")?.url)
-    })?;
-    let http = client()?;
-    let get = |path: &str| http.get(format!("{gateway}{path}")).send();
-    let expect = |health: &str, kinds: &[&str], metric: &str| {
+/// Selects the alternative of a remedy that applies if a node never returns.
+const LOST: &str = " is lost for good, ";
+
+/// An operator of three machines, who knows only what `plinth status` prints.
+struct Operator<'a> {
+    directory: &'a Path,
+    gateway: String,
+    machines: Machines,
+    replacement: Option<Added>,
+}
+
+impl Operator<'_> {
+    fn start(directory: &Path) -> anyhow::Result<Operator<'_>> {
+        let mut machines = Machines::new(directory, 3)?;
+        (1..=3).try_for_each(|machine| machines.start(machine))?;
+        let gateway = eventually("the gateway of node-1", || {
+            let Processes { processes } = machines.get_json(1, "/v1/processes")?;
+            let mut gateways = processes.into_iter().filter(|row| row.service == "gateway-1");
+            Ok(gateways.find(|row| row.node.as_str() == "node-1").context("not listed")?.url)
+        })?;
+        Ok(Operator { directory, gateway, machines, replacement: None })
+    }
+
+    /// Runs `plinth` with these arguments, and returns its output with single spaces between words.
+    fn run(&self, arguments: &str) -> anyhow::Result<String> {
+        let output = Command::new(executable()?)
+            .args(arguments.split(' '))
+            .env("PLINTH_URL", &self.gateway)
+            .env("PLINTH_ADMIN_TOKEN_FILE", self.directory.join("admin-token"))
+            .output()?;
+        ensure!(output.status.success(), "{arguments}: {output:?}");
+        let text = String::from_utf8(output.stdout)?;
+        let lines = text.lines().map(|line| Vec::from_iter(line.split_whitespace()).join(" "));
+        Ok(Vec::from_iter(lines).join("\n"))
+    }
+
+    /// Waits until a command prints all of these phrases, and returns its output.
+    fn sees(&self, arguments: &str, phrases: &[&str]) -> anyhow::Result<String> {
+        eventually(arguments, || {
+            let text = self.run(arguments)?;
+            ensure!(phrases.iter().all(|it| text.contains(it)), "not all of {phrases:?} in {text}");
+            Ok(text)
+        })
+    }
+
+    /// Waits for this health and these findings in `/v1/status`, and for a label in the metrics.
+    fn expect(&self, health: &str, kinds: &[&str], label: &str) -> Outcome {
+        let http = client()?;
+        let get = |path: &str| http.get(format!("{}{path}", self.gateway)).send();
         eventually(health, || {
             let status: ClusterStatus = get("/v1/status")?.json()?;
             let found: Vec<&str> = status.findings.iter().map(|it| it.kind.as_str()).collect();
@@ -30,44 +68,117 @@ fn status_nodes_and_metrics_name_the_nodes_that_are_down() -> Outcome {
             let metrics = get("/metrics")?.text()?;
             let mut findings =
                 metrics.lines().filter(|it| it.starts_with("plinth_cluster_finding"));
-            ensure!(findings.any(|line| line.contains(metric)), "{metrics}");
+            ensure!(findings.any(|line| line.contains(label)), "{metrics}");
             Ok(())
         })
-    };
-    let plinth = |command: &str| -> anyhow::Result<String> {
-        let output = Command::new(executable()?).args([command, "--url", &gateway]).output()?;
-        ensure!(output.status.success(), "{output:?}");
-        Ok(String::from_utf8(output.stdout)?.split_whitespace().collect::<Vec<_>>().join(" "))
-    };
-    expect("ready", &[], r#"kind="none""#)?;
+    }
+
+    /// Carries out the first step of the first remedy until the cluster is healthy.
+    ///
+    /// No step is taken twice, so advice that repeats itself times out. With `is_lost`, stopped nodes cannot be started.
+    fn follow_remedies(&mut self, is_lost: bool) -> Outcome {
+        let mut done: Vec<String> = Vec::new();
+        loop {
+            let step = eventually("a new step that succeeds, or health", || {
+                let status = self.run("status")?;
+                let Some(action) = status.lines().find_map(|it| it.strip_prefix("action ")) else {
+                    let is_healthy = status.contains("health ready")
+                        && status.contains("3 of 3 up; tolerates 1 failure")
+                        && !status.contains("problem");
+                    ensure!(is_healthy, "{status}");
+                    ensure!(!is_lost || self.run("nodes")?.contains("removed"), "{status}");
+                    return Ok(None);
+                };
+                let remedy = action.split_once(LOST).filter(|_| is_lost).map_or(action, |it| it.1);
+                let alternative = remedy.split("; ").next().unwrap_or(remedy);
+                let step = alternative.split(", then ").next().unwrap_or(alternative);
+                ensure!(!done.iter().any(|it| it == step), "after {done:?}: {status}");
+                self.carry_out(step, is_lost).with_context(|| status.clone())?;
+                Ok(Some(step.to_owned()))
+            })?;
+            let Some(step) = step else { return Ok(()) };
+            eprintln!("done: {step}");
+            done.push(step);
+        }
+    }
+
+    /// Fails for a step that only time can complete.
+    fn carry_out(&mut self, step: &str, is_lost: bool) -> Outcome {
+        let quoted = step.split('`').nth(1).unwrap_or_default();
+        if step.starts_with("run `plinth ") {
+            self.run(quoted.trim_start_matches("plinth "))?;
+        } else if step.starts_with("start a new node") && self.replacement.is_none() {
+            let address = format!("127.0.0.1:{}", coordinator_ports(1)?[0]);
+            let flags = quoted.replace("HOST:PORT", &address);
+            let flags = Vec::from_iter(flags.split_whitespace());
+            self.replacement = Some(Added::start(self.directory, "node-4", &flags)?);
+        } else if step.starts_with("start node-") && !is_lost {
+            for word in step.split([' ', ',']).filter_map(|word| word.strip_prefix("node-")) {
+                let machine = word.parse()?;
+                // A node that has just started is still reported as down.
+                if !self.machines.is_running(machine) {
+                    self.machines.start(machine)?;
+                }
+            }
+        } else {
+            bail!("nothing to do for {step:?}");
+        }
+        Ok(())
+    }
+
+    /// Returns the lines at level ERROR in the logs of all workers.
+    fn logged_errors(&self) -> anyhow::Result<Vec<String>> {
+        let mut logs = String::new();
+        for machine in 1..=3 {
+            for entry in std::fs::read_dir(self.directory.join(format!("node-{machine}")))? {
+                let path = entry?.path();
+                if path.to_string_lossy().contains(".log") {
+                    logs += &String::from_utf8_lossy(&std::fs::read(path)?);
+                }
+            }
+        }
+        ensure!(logs.contains("the process ends: shard boundaries change"), "no split is logged");
+        Ok(logs.lines().filter(|line| line.contains("ERROR")).map(str::to_owned).collect())
+    }
+}
+
+#[test]
+fn status_names_the_nodes_that_are_down_and_its_remedies_restore_health() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    let mut operator = Operator::start(directory.path())?;
+    operator.expect("ready", &[], r#"kind="none""#)?;
     let printed = Command::new(executable()?).arg("--version").output()?.stdout;
     let version = String::from_utf8(printed)?.trim().replace("plinth", "version");
-    eventually("the version of every node", || {
-        let status = plinth("status")?;
-        ensure!(status.contains(&format!("{version} on node-1, node-2, node-3")), "{status}");
-        Ok(())
-    })?;
+    operator.sees("status", &[&format!("{version} on node-1, node-2, node-3")])?;
+    operator.run("put kept value")?;
 
-    machines.stop(3)?;
-    expect("degraded", &["node_down"], r#"subject="node-3""#)?;
-    eventually("the command line", || {
-        let (status, nodes) = (plinth("status")?, plinth("nodes")?);
-        ensure!(
-            status.contains("2 of 3 up") && status.contains("2 nodes instead of 3"),
-            "{status}"
-        );
-        ensure!(nodes.contains("node-3 - down"), "{nodes}");
-        Ok(())
-    })?;
+    operator.run("shards split m")?;
+    let errors = eventually("the end of the split's epoch", || operator.logged_errors())?;
+    let is_of_split = |it: &String| it.contains("shard boundaries") || it.contains("stale_epoch");
+    ensure!(!errors.iter().any(is_of_split), "{errors:#?}");
 
-    machines.stop(2)?;
-    expect("unavailable", &["no_quorum"], r#"kind="no_quorum""#)?;
-    eventually("the command line", || {
-        let status = plinth("status")?;
-        for words in ["node-2 and node-3 are down", "commits are not accepted", "1 of 3 up"] {
-            ensure!(status.contains(words), "no {words:?} in {status}");
-        }
-        ensure!(!status.contains("accepting commits") && !status.contains('{'), "{status}");
-        Ok(())
-    })
+    operator.machines.stop(3)?;
+    operator.expect("degraded", &["node_down"], r#"subject="node-3""#)?;
+    operator.sees("status", &["2 of 3 up", "2 nodes instead of 3", "@node-3 (down)"])?;
+    operator.sees("nodes", &["node-3 - down"])?;
+
+    operator.machines.stop(2)?;
+    operator.expect("unavailable", &["no_quorum"], r#"kind="no_quorum""#)?;
+    let phrases = ["node-2 and node-3 are down", "commits are not accepted", "1 of 3 up"];
+    let status = operator.sees("status", &phrases)?;
+    ensure!(!status.contains("accepting commits") && !status.contains('{'), "{status}");
+    // The manual recommends these commands for an outage.
+    let address = operator.machines.coordinator(2)?.replace("http://", "");
+    operator.sees("members", &[&format!("coordinator-1@node-2 {address} down")])?;
+    operator.sees("nodes", &["node-2 - down"])?;
+    let refusal = operator.run("recover --without node-2,node-9").err().context("accepted")?;
+    ensure!(refusal.to_string().contains("no node node-9 is known"), "{refusal}");
+    operator.follow_remedies(false)?;
+
+    operator.machines.stop(3)?;
+    operator.sees("status", &["health degraded", LOST])?;
+    operator.follow_remedies(true)?;
+    let members = operator.sees("members", &["coordinator-1@node-4"])?;
+    ensure!(!members.contains("node-3"), "{members}");
+    operator.sees("get kept", &["value"]).map(drop)
 }
