@@ -96,9 +96,11 @@ impl Observation {
     }
 
     fn inventory(&self) -> Option<Inventory<'_>> {
+        let config = self.topology.as_ref().map(|it| &it.live.recorded.config);
         Some(Inventory {
             nodes: self.nodes.as_ref()?,
             members: &self.coordinator.as_ref()?.members,
+            recorded: config.map(|it| it.coordinators.as_slice()).unwrap_or_default(),
         })
     }
 

@@ -6,7 +6,7 @@ use plinth_api::coordinator::Nodes;
 use plinth_api::diagnosis::Finding;
 use plinth_api::foreman::{NodeReport, WorkerState};
 use plinth_api::nodes::ListedNode;
-use plinth_system_config::{NodeState, NodeStateError};
+use plinth_system_config::{Coordinator, NodeState, NodeStateError};
 use plinth_types::{NodeId, ServiceKind, ServiceRef};
 
 use super::diagnosis::{INFO, are};
@@ -21,6 +21,8 @@ pub(super) struct Inventory<'a> {
     pub(super) nodes: &'a Nodes,
     /// The voting coordinators.
     pub(super) members: &'a [ServiceRef],
+    /// The configuration's coordinators, with their addresses. Empty if the gateway has no configuration.
+    pub(super) recorded: &'a [Coordinator],
 }
 
 impl Inventory<'_> {
@@ -94,11 +96,20 @@ impl Inventory<'_> {
 
     /// Returns the steps that move a node's coordinator elsewhere, which a drain never does.
     fn move_coordinator(&self, node: &NodeId, needs_node: bool) -> Vec<String> {
-        let Some(member) = self.member_on(node) else { return Vec::new() };
-        // Groups have an odd size, so an even one includes the replacement already.
-        let is_replaced = self.members.len().is_multiple_of(2);
-        let mut steps = if is_replaced { Vec::new() } else { self.add_coordinator(needs_node) };
-        steps.push(format!("run `plinth members remove {member}`"));
+        // Groups have an odd size, so an even one is halfway through a move.
+        let is_halfway = self.members.len().is_multiple_of(2);
+        let waiting = self.waiting_coordinator().map(|(_, address)| address);
+        let Some(member) = self.member_on(node) else {
+            let is_addition_next = is_halfway && waiting.is_some();
+            return if is_addition_next { self.add_coordinator(needs_node) } else { Vec::new() };
+        };
+        let mut steps = if is_halfway { Vec::new() } else { self.add_coordinator(needs_node) };
+        // Two members cannot share an address, so a replacement that has taken over the old one joins second.
+        let old = self.recorded.iter().find(|it| it.service == *member);
+        let is_taken_over =
+            waiting.is_some() && waiting == old.and_then(|it| it.address.as_deref());
+        let position = if is_taken_over { 0 } else { steps.len() };
+        steps.insert(position, format!("run `plinth members remove {member}`"));
         steps
     }
 

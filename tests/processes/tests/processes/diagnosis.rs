@@ -6,7 +6,6 @@ use std::process::Command;
 use anyhow::{Context as _, bail, ensure};
 use plinth_api::coordinator::Processes;
 use plinth_api::gateway::ClusterStatus;
-use plinth_test_processes::cluster::coordinator_ports;
 use plinth_test_processes::machines::Machines;
 use plinth_test_processes::{Added, client, eventually, executable};
 
@@ -108,7 +107,8 @@ impl Operator<'_> {
         if step.starts_with("run `plinth ") {
             self.run(quoted.trim_start_matches("plinth "))?;
         } else if step.starts_with("start a new node") && self.replacement.is_none() {
-            let address = format!("127.0.0.1:{}", coordinator_ports(1)?[0]);
+            // The new machine inherits the address of the lost one, so the order of the steps matters.
+            let address = self.machines.coordinator(3)?.replace("http://", "");
             let flags = quoted.replace("HOST:PORT", &address);
             let flags = Vec::from_iter(flags.split_whitespace());
             self.replacement = Some(Added::start(self.directory, "node-4", &flags)?);

@@ -12,6 +12,7 @@ const WAIT: &str = "wait for the drain, and add a node if it makes no progress";
 struct Cluster {
     nodes: Nodes,
     members: Vec<ServiceRef>,
+    recorded: Vec<Coordinator>,
 }
 
 impl Cluster {
@@ -31,6 +32,7 @@ impl Cluster {
         Cluster {
             nodes: serde_json::from_value(json!({"nodes": reports})).unwrap(),
             members: members.chars().map(member).collect(),
+            recorded: Vec::new(),
         }
     }
 
@@ -45,7 +47,7 @@ impl Cluster {
     }
 
     fn inventory(&self) -> Inventory<'_> {
-        Inventory { nodes: &self.nodes, members: &self.members }
+        Inventory { nodes: &self.nodes, members: &self.members, recorded: &self.recorded }
     }
 
     /// Returns the steps for the nodes that are down. A drain needs three other nodes.
@@ -84,6 +86,16 @@ fn a_lost_node_that_was_drained_first_still_needs_its_coordinator_moved() {
         "start a new node, or restart one that has no coordinator, with `--coordinator HOST:PORT`";
     assert_eq!(cluster.steps("c"), [start, ADD, REMOVE]);
     assert_eq!(cluster.notices("c"), ["c is being drained; coordinator-1@c is still on it"]);
+}
+
+#[test]
+fn a_replacement_at_the_lost_address_joins_after_the_removal() {
+    let add = "run `plinth members add coordinator-1@d d:4400`";
+    let mut cluster = Cluster::new("abd", "abd", "abc");
+    let (service, address) = (cluster.members[2].clone(), Some("d:4400".to_owned()));
+    cluster.recorded.push(Coordinator { service, raft_id: 3, address });
+    assert_eq!(cluster.steps("c"), [REMOVE, add, DRAIN]);
+    assert_eq!(Cluster::new("abd", "abd", "ab").steps("c"), [add, DRAIN]);
 }
 
 #[test]
