@@ -120,7 +120,7 @@ async fn serves(scene: &Scene, workloads: &Workloads) -> Result<Marks, (&'static
 
 /// Looks at what services hold.
 async fn inspect_inside(scene: &Scene, peers: &Client<Transport>) {
-    if let Err(error) = eventually(async || complete(scene).await).await {
+    if let Err(error) = await_completion(scene).await {
         scene.findings.report("convergence", format!("{error:#}"));
     }
     if let Err(error) = eventually(async || unhindered(scene, peers).await).await {
@@ -168,10 +168,34 @@ async fn serve(scene: &Scene, gateway: &Gateway, number: usize) -> anyhow::Resul
     Ok(())
 }
 
+/// Waits until the cluster is [`complete`].
+///
+/// Each move waits for history, so balancing many shards takes longer than [`CONVERGENCE`]. The time starts again
+/// whenever a shard begins to move to a node for the first time. A move that is stuck or repeated still fails the seed.
+async fn await_completion(scene: &Scene) -> anyhow::Result<()> {
+    let (mut deadline, mut seen) = (Instant::now() + CONVERGENCE, BTreeSet::new());
+    loop {
+        let outcome = match scene.any_gateway().ask(&LAYOUT).await {
+            Ok(live) => {
+                for order in &live.recorded.config.sharding.moves {
+                    if seen.insert((order.tag, order.to.clone())) {
+                        deadline = Instant::now() + CONVERGENCE;
+                    }
+                }
+                complete(scene, &live)
+            }
+            Err(error) => Err(error),
+        };
+        if outcome.is_ok() || Instant::now() >= deadline {
+            return outcome;
+        }
+        sleep(PAUSE).await;
+    }
+}
+
 /// There are as many copies and logs of everything as there should be, each on a node of its own, all
 /// run, and nobody is joining.
-async fn complete(scene: &Scene) -> anyhow::Result<()> {
-    let live = scene.any_gateway().ask(&LAYOUT).await?;
+fn complete(scene: &Scene, live: &LiveLayout) -> anyhow::Result<()> {
     let layout = &live.recorded.config.layout;
     // Those in force, which a workload may have changed.
     let parameters = &live.recorded.config.parameters;
@@ -180,7 +204,7 @@ async fn complete(scene: &Scene) -> anyhow::Result<()> {
     ensure!(orders == 0 && sharding.retired.is_empty(), "shards are still changing: {sharding:?}");
     for team in &layout.storage_teams {
         let tag = team.tag;
-        up(scene, &live, tag)?;
+        up(scene, live, tag)?;
         let copies = live.recorded.shards.copies(tag, parameters);
         let on = team.members.iter().map(|member| &member.service.node);
         let nodes: BTreeSet<&NodeId> = on.collect();
