@@ -6,7 +6,6 @@ large        an API server without a cache stores --gigabytes, and lists them in
 """
 
 import argparse
-import base64
 import json
 import os
 import signal
@@ -18,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from .control_plane import METADATA, ControlPlane
+from .control_plane import ControlPlane
 from .processes import Plinth, TrialError, check, etcd, eventually
 
 NAMESPACE = "/api/v1/namespaces/trial"
@@ -100,16 +99,14 @@ def move(plinth: Plinth, kube: ControlPlane, arguments: argparse.Namespace) -> N
 
 
 def store(kube: ControlPlane, numbers: range) -> None:
-    def create(number: int) -> None:
-        data = {"random": base64.b64encode(os.urandom(OBJECT_BYTES)).decode()}
-        config_map = {"metadata": {"name": f"object-{number:08}"}, "binaryData": data}
-        kube.call("POST", f"{NAMESPACE}/configmaps", config_map, accept=METADATA.replace("List", ""))
+    def create(part: range) -> None:
+        kube.create_config_maps(NAMESPACE, ((f"object-{number:08}", os.urandom(OBJECT_BYTES)) for number in part))
 
     began = time.monotonic()
     with ThreadPoolExecutor(WRITERS) as pool:
         # In slices, so that a failure ends the trial soon.
-        for first in range(0, len(numbers), 500):
-            list(pool.map(create, numbers[first : first + 500]))
+        for first in range(0, len(numbers), 2000):
+            list(pool.map(create, (numbers[first + at : first + 2000 : WRITERS] for at in range(WRITERS))))
     print(f"stored {len(numbers)} objects at {len(numbers) * OBJECT_BYTES / (time.monotonic() - began) / 1e6:.1f} MB/s")
 
 

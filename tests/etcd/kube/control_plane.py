@@ -6,7 +6,7 @@ import json
 import secrets
 import ssl
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
@@ -16,6 +16,15 @@ from .processes import check, eventually, running
 PORT = 6443
 # Objects without their contents. The API server still reads them whole.
 METADATA = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"
+
+
+def field(number: int, content: bytes) -> bytes:
+    """Encodes a protobuf field that has a length."""
+    head, length = bytearray([number << 3 | 2]), len(content)
+    while length >= 0x80:
+        head.append(length & 0x7F | 0x80)
+        length >>= 7
+    return bytes([*head, length]) + content
 
 
 class ControlPlane:
@@ -69,11 +78,27 @@ class ControlPlane:
         with running(command, self.work / "kube-controller-manager.log"):
             yield
 
+    def connect(self) -> http.client.HTTPSConnection:
+        trust = ssl.create_default_context(cafile=self.certificate)
+        return http.client.HTTPSConnection("127.0.0.1", PORT, timeout=120, context=trust)
+
+    def create_config_maps(self, namespace: str, contents: Iterable[tuple[str, bytes]]) -> None:
+        """Creates a ConfigMap for each name. JSON and a connection for each would cost more than the store does."""
+        headers = {"Authorization": f"Bearer {self.token}", "Content-Type": "application/vnd.kubernetes.protobuf"}
+        headers["Accept"] = METADATA.replace("List", "")
+        kind = field(1, field(1, b"v1") + field(2, b"ConfigMap"))
+        with contextlib.closing(self.connect()) as connection:
+            for name, data in contents:
+                config_map = field(1, field(1, name.encode())) + field(3, field(1, b"random") + field(2, data))
+                connection.request("POST", f"{namespace}/configmaps", b"k8s\0" + kind + field(2, config_map), headers)
+                response = connection.getresponse()
+                text = response.read()
+                check(response.status == 201, f"{name} is created", (response.status, text))
+
     def open(
         self, method: str, path: str, body: Any = None, accept: str = "application/json", **query: Any
     ) -> http.client.HTTPResponse:
-        trust = ssl.create_default_context(cafile=self.certificate)
-        connection = http.client.HTTPSConnection("127.0.0.1", PORT, timeout=120, context=trust)
+        connection = self.connect()
         kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
         headers = {"Authorization": f"Bearer {self.token}", "Content-Type": kind, "Accept": accept}
         connection.request(method, f"{path}?{urlencode(query)}", body and json.dumps(body), headers)
