@@ -120,6 +120,7 @@ check: setup-test
 	@tools/build xtask
 	target/debug/xtask deps
 	target/debug/xtask openapi --check
+	target/debug/xtask docs --check
 	target/debug/xtask tidy
 
 # Apart from `check`, for what it takes to build. Advisories need a network that CI may lack.

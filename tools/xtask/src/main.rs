@@ -4,12 +4,15 @@
 //!   ARCHITECTURE.md says.
 //! - `cargo xtask openapi` writes each service's OpenAPI document into `openapi/`;
 //!   `cargo xtask openapi --check` only compares.
+//! - `cargo xtask docs` writes the tables of `docs/parameters.md` and `docs/metrics.md`;
+//!   `cargo xtask docs --check` only compares.
 //! - `cargo xtask tidy` checks the house rules that no compiler checks.
 //! - `cargo xtask sim [--seeds N] [--first N] [--variant NAME] [--record FILE]` simulates the whole cluster under faults.
 //! - `cargo xtask scale` prints what clusters of many sizes cost, by simulation.
 
 mod failures;
 mod links;
+mod reference;
 mod tidy;
 
 use std::collections::BTreeMap;
@@ -21,17 +24,18 @@ use cargo_metadata::{DependencyKind, MetadataCommand};
 
 fn main() -> ExitCode {
     let task = std::env::args().nth(1).unwrap_or_default();
+    let check = std::env::args().any(|argument| argument == "--check");
     let result = match task.as_str() {
         "deps" => dependencies(),
-        "openapi" if std::env::args().any(|argument| argument == "--check") => openapi(true),
-        "openapi" => openapi(false),
+        "openapi" => openapi(check),
+        "docs" => reference::generate(check),
         "tidy" => tidy::tidy(),
         "sim" => campaign(),
         "scale" => simulate(|simulate| _ = simulate.arg("scale")),
         _ => {
             eprintln!(
-                "usage: cargo xtask deps | openapi [--check] | tidy | scale | sim [--seeds N] \
-                 [--first N] [--variant NAME] [--record FILE]"
+                "usage: cargo xtask deps | openapi [--check] | docs [--check] | tidy | scale | \
+                 sim [--seeds N] [--first N] [--variant NAME] [--record FILE]"
             );
             return ExitCode::from(2);
         }
