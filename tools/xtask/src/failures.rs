@@ -1,4 +1,4 @@
-//! `docs/failures.md` against the code: every test, fault point and control that it names is there.
+//! `tests/failures.md` against the code: every test, fault point and control that it names is there.
 
 use std::path::{Path, PathBuf};
 
@@ -99,13 +99,13 @@ fn check_row(root: &Path, row: &Row, controls: &str) -> anyhow::Result<Vec<Strin
 
 /// Checks the table.
 pub(crate) fn check(root: &Path) -> anyhow::Result<Vec<String>> {
-    let path = root.join("docs/failures.md");
+    let path = root.join("tests/failures.md");
     let text = std::fs::read_to_string(&path).with_context(|| path.display().to_string())?;
     let controls = std::fs::read_to_string(root.join("tests/simulation/tests/controls.rs"))?;
     let rows = rows(&text);
     let mut wrong = Vec::new();
     if !rows.iter().map(|row| row.number).eq(1..=FAILURES) {
-        wrong.push(format!("docs/failures.md: not the failures 1 to {FAILURES}, each once"));
+        wrong.push(format!("tests/failures.md: not the failures 1 to {FAILURES}, each once"));
     }
     for row in &rows {
         wrong.extend(check_row(root, row, &controls)?);

@@ -17,8 +17,8 @@ use crate::request::failed;
 /// The release whose behaviour is served. Kubernetes requests progress only from 3.5.13 on.
 const VERSION: &str = "3.5.16";
 const CLUSTER_VERSION: &str = "3.5.0";
-const UNFINISHED_IMPORT: &str = "plinth: an import from etcd has not finished, so keys may be missing; if it was \
-    interrupted, run `plinth delete --prefix ''` and import again";
+const UNFINISHED_IMPORT: &str = "plinth: an import from etcd has not finished, so keys may be missing; see `Moving \
+    from etcd` in docs/etcd.md";
 
 /// Responds to a path that needs no credentials, or returns `None` for any other.
 pub(super) async fn probe(server: &Server, path: &str) -> Option<(StatusCode, Value)> {

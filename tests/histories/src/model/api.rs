@@ -395,10 +395,11 @@ impl Model {
     }
 
     fn note_gone(&self, failure: Failure, requested: Option<Version>, is_watch: bool) -> Failure {
-        if let (Failure::Expected(_), Some(version)) = (&failure, requested) {
+        if let (Failure::Expected(problem), Some(version)) = (&failure, requested) {
             let mut log = self.log();
             let (latest_until, at) = (latest_until(&log.calls, version), log.now());
-            log.refusals.push(Refusal { version, is_watch, latest_until, at });
+            let asked_all = !problem.detail.contains("is down and was not asked");
+            log.refusals.push(Refusal { version, is_watch, asked_all, latest_until, at });
             log.count("history_gone");
         }
         failure

@@ -62,6 +62,8 @@ pub struct Refusal {
     pub version: Version,
     /// True for a watch, false for a read.
     pub is_watch: bool,
+    /// True if the response shows that no replica was down. etcd's errors do not show this.
+    pub asked_all: bool,
     /// A time until which no later version existed, so that the request needed no history.
     pub latest_until: Duration,
     /// The time of the response.

@@ -63,9 +63,10 @@ impl Threats {
         let kept = if self.has_new_copies { retention / PLANNED_SHARE } else { retention };
         // Only one node's disk is ever damaged, so its rows matter only if the other copies are new.
         let lacks_rows = self.drops_old_rows || (self.has_damaged_rows && self.has_new_copies);
+        let is_simultaneous = |at: &Duration| at.abs_diff(refusal.at) <= RESPONSE_DELAY;
         refusal.at.saturating_sub(refusal.latest_until) + self.clock_error(&needed) >= kept
             || self.losses.iter().any(|at| needed.contains(at))
-            || self.outages.iter().any(|at| at.abs_diff(refusal.at) <= RESPONSE_DELAY)
+            || (!refusal.asked_all && self.outages.iter().any(is_simultaneous))
             || (lacks_rows && !refusal.is_watch)
     }
 
@@ -110,9 +111,12 @@ mod tests {
 
     /// Returns true if a version that was the latest at 10 s may be refused at `at` seconds.
     fn may_be_gone(threats: &Threats, at: u64, is_watch: bool) -> bool {
-        let refusal =
-            Refusal { version: Version(1), is_watch, latest_until: seconds(10), at: seconds(at) };
-        check([refusal], seconds(60), threats).is_none()
+        check([refusal(at, is_watch)], seconds(60), threats).is_none()
+    }
+
+    fn refusal(at: u64, is_watch: bool) -> Refusal {
+        let (latest_until, at) = (seconds(10), seconds(at));
+        Refusal { version: Version(1), is_watch, asked_all: false, latest_until, at }
     }
 
     #[test]
@@ -143,6 +147,9 @@ mod tests {
             let marks = [("client.history_of_absent_replica", 1), ("director.teams.join", moves)];
             threats
                 .sample(seconds(at), &marks.map(|(mark, count)| (mark.to_owned(), count)).into());
+            assert!(
+                !threats.explain(&Refusal { asked_all: true, ..refusal(20, true) }, seconds(60))
+            );
             may_be_gone(&threats, 20, true)
         };
         assert!(skipped_at(20, true, 1));

@@ -66,7 +66,7 @@ impl EtcdModel {
     fn note_compacted(&self, revision: i64) {
         let (mut log, version) = (self.model.log(), Version(revision as u64));
         let (latest_until, at) = (latest_until(&log.calls, version), log.now());
-        log.refusals.push(Refusal { version, is_watch: false, latest_until, at });
+        log.refusals.push(Refusal { version, is_watch: false, asked_all: false, latest_until, at });
     }
 
     async fn post(
