@@ -57,6 +57,34 @@ async fn a_lookup_reads_a_few_blocks_and_the_cache_reads_none() {
 }
 
 #[tokio::test]
+async fn a_scan_of_the_cache_skips_no_table_file() {
+    const ROWS: u64 = 4_000;
+    let (_, path, _scratch) = fresh();
+    // Ascending keys and a small write buffer make a level of many files that do not overlap.
+    let disk = RocksDisk::new(RocksOptions { write_buffer: 1 << 20, ..RocksOptions::default() });
+    let store = open(&disk, &path).await;
+    for first in (0..ROWS).step_by(20) {
+        let mut batch = Batch::new();
+        for number in first..first + 20 {
+            batch.put("t", key(number), vec![7; 4_096]);
+        }
+        store.write(batch, Durability::Buffered).await.expect("the write succeeds");
+    }
+    // Each round caches one more row, so at the end of each file the next one is not cached yet.
+    for number in 0..ROWS - 1 {
+        let from = key(number);
+        store.scan("t", from.as_bytes(), None, Direction::Forward, 1).expect("the scan succeeds");
+        match store.cache().scan("t", from.as_bytes(), None, Direction::Forward, 2) {
+            Ok(rows) => {
+                let keys: Vec<_> = rows.into_iter().map(|(key, _)| key).collect();
+                assert_eq!(keys, [from, key(number + 1)]);
+            }
+            Err(error) => assert_eq!(error, StoreError::NotCached),
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_reopened_store_warms_its_cache() {
     let (disk, path, _scratch) = fresh();
     let store = open(&*disk, &path).await;
@@ -69,12 +97,14 @@ async fn a_reopened_store_warms_its_cache() {
 
     let disk = RocksDisk::new(RocksOptions { warm_table: Some("t"), ..RocksOptions::default() });
     let store = open(&disk, &path).await;
-    let cached = || store.cache().scan("t", b"", None, Direction::Forward, usize::MAX);
+    let cached = || -> Result<Vec<_>, StoreError> {
+        (0..10_000).map(|number| store.cache().get("t", key(number).as_bytes())).collect()
+    };
     let warm = async {
         while cached() == Err(StoreError::NotCached) {
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
     };
     tokio::time::timeout(std::time::Duration::from_secs(30), warm).await.expect("a warm cache");
-    assert_eq!(cached().map(|rows| rows.len()), Ok(10_000));
+    assert_eq!(cached().map(|rows| rows.iter().flatten().count()), Ok(10_000));
 }
