@@ -8,10 +8,20 @@ use rocksdb::{ErrorKind, ReadOptions};
 use serde::Deserialize;
 use serde::de::value::{Error, StrDeserializer};
 
+use crate::ROCKSDB_VERSION;
 use crate::engine::Engine;
 
 /// A scan of the cache gives up after stepping over this many deleted rows, since that can take as long as a disk read.
 const SKIPPED_ROWS: u64 = 1_000;
+
+/// Returns true if this version of RocksDB reports that a scan could not read the first block of a table file.
+///
+/// Before 8.6, a scan that crosses into such a file skips the rest of that level and reports success. A block that is
+/// merely not cached counts as unreadable, so a scan of the cache would omit rows. An unknown version is not trusted.
+fn reports_skipped_files(version: &str) -> bool {
+    let mut numbers = version.split('.').map(|number| number.parse().unwrap_or(0_u32));
+    (numbers.next(), numbers.next()) >= (Some(8), Some(6))
+}
 
 /// How far a read may go.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -26,12 +36,14 @@ pub(crate) struct RocksReader {
     tier: Tier,
     /// Shared by all point lookups.
     lookups: ReadOptions,
+    can_scan: bool,
 }
 
 impl RocksReader {
     pub(crate) fn new(engine: Arc<Engine>, tier: Tier) -> Result<RocksReader, StoreError> {
         let lookups = options(&engine, tier)?;
-        Ok(RocksReader { engine, tier, lookups })
+        let can_scan = tier == Tier::Disk || reports_skipped_files(ROCKSDB_VERSION);
+        Ok(RocksReader { engine, tier, lookups, can_scan })
     }
 
     fn error(&self, error: rocksdb::Error) -> StoreError {
@@ -77,6 +89,9 @@ impl Reader for RocksReader {
         if to.is_some_and(|to| from >= to) {
             return Ok(limit.take([]));
         }
+        if !self.can_scan {
+            return Err(StoreError::NotCached);
+        }
         let mut options = options(&self.engine, self.tier)?;
         options.set_iterate_lower_bound(from);
         if let Some(to) = to {
@@ -100,5 +115,16 @@ impl Reader for RocksReader {
         }));
         cursor.status().map_err(|error| self.error(error))?;
         Ok(scanned)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_recent_versions_scan_the_cache() {
+        let versions = ["unknown", "7.8.3", "8.5.0", "8.6.7", "9.10.0", "11.8.1"];
+        assert_eq!(versions.map(reports_skipped_files), [false, false, false, true, true, true]);
     }
 }
