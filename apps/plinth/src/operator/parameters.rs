@@ -1,8 +1,9 @@
 //! Shows parameters with their defaults: `plinth config` and `plinth config get`.
 //!
 //! The cluster's configuration leaves out some parameters that have their default, so that older releases can read it.
-//! These commands fill them in.
+//! `config get` fills them in, and so does `config` on a terminal.
 
+use std::io::IsTerminal as _;
 use std::process::ExitCode;
 
 use plinth_system_config::{Applied, Parameter, Parameters};
@@ -21,8 +22,16 @@ fn parameters(config: &Value) -> Option<Vec<(Parameter, u64)>> {
     Some(current.all().into_iter().zip(defaults).collect())
 }
 
-/// Formats the whole configuration. A parameter's value stays the second word of its row, where scripts read it.
+/// Formats the whole configuration for a terminal. Returns `None` for any other output, which gets the stored rows:
+/// scripts read a value as the last word of its row.
 pub(crate) fn with_defaults(config: &Value) -> Option<String> {
+    annotate(config, std::io::stdout().is_terminal())
+}
+
+fn annotate(config: &Value, is_terminal: bool) -> Option<String> {
+    if !is_terminal {
+        return None;
+    }
     let mut shown = config.clone();
     let rows = shown.get_mut("parameters")?.as_object_mut()?;
     for (Parameter { name, value, .. }, default) in parameters(config)? {
@@ -78,4 +87,17 @@ fn describe(parameters: &[(Parameter, u64)], as_json: bool) -> String {
         [name.to_owned(), value.to_string(), default.to_string(), bounds, change.to_owned()]
     };
     listing(["parameter", "value", "default", "bounds", "applied"], parameters.iter().map(row))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn defaults_are_shown_only_on_a_terminal() {
+        let config = json!({"parameters": {"storage_lost_ms": 45_000}});
+        assert_eq!(annotate(&config, false), None);
+        let shown = annotate(&config, true).unwrap();
+        assert!(shown.contains("(default 30000)"), "{shown}");
+    }
 }

@@ -110,10 +110,10 @@ pub(super) fn the_configuration_is_read(cluster: &Cluster) -> Outcome {
     plinth_test_processes::added::operate(cluster, &["config", "set", "storage_lost_ms=45000"])?;
     let (all, table) = (printed(cluster, &["config"])?, printed(cluster, &["config", "get"])?);
     for parameter in Parameters::default().all() {
-        ensure!(all.contains(&format!("parameters.{} ", parameter.name)), "{all}");
         ensure!(table.contains(&format!(" {} ", parameter.name)), "{table}");
     }
-    ensure!(all.contains(" 45000 (default 30000)"), "{all}");
+    let row = all.lines().find(|row| row.contains("parameters.storage_lost_ms "));
+    ensure!(row.and_then(|row| row.split_whitespace().last()) == Some("45000"), "{all}");
     ensure!(printed(cluster, &["config", "get", "storage_lost_ms"])? == "45000\n");
     ensure!(printed(cluster, &["config", "get", "history_ms"])? == "300000\n");
     ensure!(printed(cluster, &["config", "get", "policies.spread"])? == "zone\n");
