@@ -6,7 +6,6 @@ use std::io::{BufRead as _, BufReader};
 use std::time::Duration;
 
 use plinth_api::{ErrorCode, HEADER_TRACE};
-use plinth_service::decode_text;
 use reqwest::blocking::{Client, RequestBuilder};
 use reqwest::{Method, StatusCode};
 use serde::de::DeserializeOwned;
@@ -300,17 +299,9 @@ impl Asked<'_> {
             .tls_backend_preconfigured(trusted)
             .build()
             .map_err(|error| Refused::new(FAILURE, crate::output::with_sources(&error)))?;
-        let read = |file: &std::path::PathBuf| {
-            let cannot = |error: &dyn std::fmt::Display| {
-                let shown = file.display();
-                Refused::new(USAGE, format!("cannot read the token file {shown}: {error}"))
-            };
-            let bytes = std::fs::read(file).map_err(|error| cannot(&error))?;
-            let text = decode_text(&bytes).ok_or_else(|| cannot(&"it is not text"))?;
-            Ok::<_, Refused>(text.trim().to_owned())
-        };
         let token = args.token_file.as_ref().or(args.admin_token_file.as_ref());
-        let token = token.map(read).transpose()?;
+        let token = token.map(|file| token::read(file)).transpose();
+        let token = token.map_err(|message| Refused::new(USAGE, message))?;
         Ok(Asked { args, bases, client, token })
     }
 

@@ -1,13 +1,49 @@
-//! Finds the administrator's token of a cluster on this machine.
+//! Reads token files, and finds the administrator's token of a cluster on this machine.
 
-use std::path::PathBuf;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
 use plinth_api::HEADER_CLUSTER;
+use plinth_service::decode_text;
 use reqwest::blocking::Client;
 
 use super::endpoints;
 use crate::files::cluster_file::ClusterFile;
 use crate::files::data_dir::{DEFAULTS, file_path, has_cluster, token_path};
+
+/// The last non-empty token that was read from each file.
+static LAST_TOKENS: Mutex<BTreeMap<PathBuf, String>> = Mutex::new(BTreeMap::new());
+
+/// Reads a token file. A long-running command calls this for each request, so it follows a rotation. If the file has
+/// become empty or unreadable, the previous token is returned.
+pub(super) fn read(file: &Path) -> Result<String, String> {
+    let mut last_tokens = LAST_TOKENS.lock().unwrap_or_else(PoisonError::into_inner);
+    let Some(last) = last_tokens.get_mut(file) else {
+        let token = read_file(file)?;
+        if !token.is_empty() {
+            last_tokens.insert(file.to_owned(), token.clone());
+        }
+        return Ok(token);
+    };
+    // A pipe yields its token once, and opening a named one again would block.
+    if file.is_file()
+        && let Ok(token) = read_file(file)
+        && !token.is_empty()
+    {
+        *last = token;
+    }
+    Ok(last.clone())
+}
+
+fn read_file(file: &Path) -> Result<String, String> {
+    let cannot = |error: &dyn std::fmt::Display| {
+        format!("cannot read the token file {}: {error}", file.display())
+    };
+    let bytes = std::fs::read(file).map_err(|error| cannot(&error))?;
+    let text = decode_text(&bytes).ok_or_else(|| cannot(&"it is not text"))?;
+    Ok(text.trim().to_owned())
+}
 
 /// The administrator's token of the cluster that answers at a URL, where that is one of a default directory on this
 /// machine. Nobody else is told a token.
@@ -25,4 +61,34 @@ pub(crate) fn admin_token(base: &str, client: &Client) -> Option<String> {
         let token = std::fs::read_to_string(token_path(&data_dir)).ok()?;
         answer.status().is_success().then(|| token.trim().to_owned())
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+    use std::os::fd::AsRawFd as _;
+
+    use super::*;
+
+    #[test]
+    fn the_last_token_outlasts_its_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("token");
+        assert!(read(&file).unwrap_err().contains("cannot read the token file"));
+        for (written, expected) in [("first\n", "first"), ("second", "second"), ("\n", "second")] {
+            std::fs::write(&file, written).unwrap();
+            assert_eq!(read(&file).unwrap(), expected);
+        }
+        std::fs::remove_file(&file).unwrap();
+        assert_eq!(read(&file).unwrap(), "second");
+    }
+
+    #[test]
+    fn a_token_from_a_pipe_serves_every_request() {
+        let (reader, mut writer) = std::io::pipe().unwrap();
+        writer.write_all(b"piped\n").unwrap();
+        drop(writer);
+        let file = PathBuf::from(format!("/dev/fd/{}", reader.as_raw_fd()));
+        assert_eq!([read(&file).unwrap(), read(&file).unwrap()], ["piped", "piped"]);
+    }
 }
