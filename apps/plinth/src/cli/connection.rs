@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use tokio::time::Instant;
 
 /// Where the commands ask that are not told where.
 pub(crate) const GATEWAY: &str = "http://127.0.0.1:4000";
@@ -49,4 +50,7 @@ pub struct AskArgs {
     /// Print JSON
     #[arg(long, global = true)]
     pub json: bool,
+    /// Not a flag: when requests and their retries are abandoned, for a command with a time limit of its own.
+    #[arg(skip)]
+    pub cutoff: Option<Instant>,
 }

@@ -212,7 +212,7 @@ pub(crate) fn exchange(
 /// Sends a read, or a write with an idempotency key, and retries transient failures such as a recovery.
 pub(crate) fn insist(args: &AskArgs, path: &str, sent: &Sent<'_>) -> Result<Answer, Refused> {
     debug_assert!(sent.is_repeatable(), "it would be done twice");
-    let deadline = Instant::now() + ANSWER;
+    let deadline = Instant::now() + limit_before_cutoff(args, ANSWER);
     let (mut was_there, mut follows_unknown) = (false, false);
     loop {
         let refused = match exchange(args, path, sent, ANSWER) {
@@ -228,6 +228,11 @@ pub(crate) fn insist(args: &AskArgs, path: &str, sent: &Sent<'_>) -> Result<Answ
         follows_unknown |= refused.is_unknown();
         std::thread::park_timeout(PAUSE);
     }
+}
+
+/// Shortens `limit` so that it ends no later than [`AskArgs::cutoff`].
+fn limit_before_cutoff(args: &AskArgs, limit: Duration) -> Duration {
+    args.cutoff.map_or(limit, |cutoff| limit.min(cutoff.saturating_duration_since(Instant::now())))
 }
 
 /// Takes the events of a stream, each the text of a `data:` line, until `each` says that it is enough or the stream
@@ -280,6 +285,8 @@ struct Asked<'a> {
     args: &'a AskArgs,
     bases: Vec<String>,
     client: Client,
+    /// How long one service may take to respond.
+    limit: Duration,
     token: Option<String>,
 }
 
@@ -302,7 +309,7 @@ impl Asked<'_> {
         let token = args.token_file.as_ref().or(args.admin_token_file.as_ref());
         let token = token.map(|file| token::read(file)).transpose();
         let token = token.map_err(|message| Refused::new(USAGE, message))?;
-        Ok(Asked { args, bases, client, token })
+        Ok(Asked { args, bases, client, limit, token })
     }
 
     fn url(&self, base: &str, path: &str) -> Result<reqwest::Url, Refused> {
@@ -356,6 +363,10 @@ impl Asked<'_> {
                 let request = self.client.request(Method::clone(method), url);
                 request.header("If-Match", *tag).json(body)
             }
+        };
+        let request = match self.args.cutoff {
+            Some(_) => request.timeout(limit_before_cutoff(self.args, self.limit)),
+            None => request,
         };
         // Gateways answer a value as it is unless they are asked for JSON.
         request.header("accept", "application/json")

@@ -19,11 +19,15 @@ use crate::client::escapes::escape;
 use crate::client::keys::{path_of, watch_path_of};
 use crate::client::transaction::commit;
 use crate::client::{conditions, lease};
-use crate::connection::request::{ANSWER, Answer, Refused, Sent, exchange, insist};
+use crate::connection::request::{ANSWER, Answer, Refused, Sent, exchange};
 use crate::output::{FAILURE, redraw};
 
 /// How long a gateway may take to respond before the next one is preferred.
 const PROBE: Duration = Duration::from_secs(2);
+/// Replaces [`PROBE`] when the timeout is near or has passed.
+const SHORTEST_PROBE: Duration = Duration::from_millis(500);
+/// How long an attempt may continue after the timeout. Without this, `--timeout 0` could not try once.
+const OVERTIME: Duration = Duration::from_secs(3);
 const LONG_POLL: Duration = Duration::from_secs(4);
 /// The polling interval of a user without the watch grant, and the longest pause after a lost race.
 const POLL: Duration = Duration::from_millis(200);
@@ -43,7 +47,8 @@ pub(super) struct Holder {
 }
 
 impl Holder {
-    /// Waits for the lock. Returns `None` if it is still taken after `timeout`.
+    /// Waits for the lock. Returns `None` if it is still taken after `timeout`. No attempt begins after that,
+    /// except the first, and one in flight fails [`OVERTIME`] later.
     pub(super) fn acquire(
         ask: &AskArgs,
         key: &Key,
@@ -52,15 +57,19 @@ impl Holder {
     ) -> Result<Option<Holder>, Refused> {
         let started = Instant::now();
         let remaining = || timeout.unwrap_or(Duration::MAX).saturating_sub(started.elapsed());
+        let cutoff =
+            timeout.and_then(|timeout| started.checked_add(timeout.saturating_add(OVERTIME)));
+        let mut ask = AskArgs { cutoff, ..ask.clone() };
+        prefer_responsive(&mut ask, key, remaining());
         loop {
-            if let Some(holder) = Holder::try_acquire(&responsive_first(ask, key), key, ttl)? {
+            if let Some(holder) = Holder::try_acquire(&ask, key, ttl)? {
                 return Ok(Some(holder));
             }
             // Every release wakes all waiters. A random pause keeps the losers from flooding the cluster.
             let pause = POLL.mul_f64((Runtime::real().random_u128() % 100) as f64 / 100.0);
             std::thread::park_timeout(pause.min(remaining()));
             redraw(&format!("waiting for the lock {}", escape(key.as_bytes())));
-            let is_free = wait_until_free(ask, key, remaining);
+            let is_free = wait_until_free(&mut ask, key, remaining);
             redraw("");
             if !is_free? {
                 return Ok(None);
@@ -92,18 +101,15 @@ impl Holder {
             }
             Ok(answer.version)
         });
+        // The timeout applies neither to the holder's requests nor to cleaning up.
+        let ask = AskArgs { cutoff: None, ..ask.clone() };
         match committed {
-            Ok(token) => Ok(Some(Holder {
-                ask: ask.clone(),
-                key: key.clone(),
-                owner,
-                token,
-                lease,
-                renewed_at,
-            })),
+            Ok(token) => {
+                Ok(Some(Holder { ask, key: key.clone(), owner, token, lease, renewed_at }))
+            }
             Err(refused) => {
                 // A write that timed out may still commit. Revoking its lease undoes or prevents that.
-                lease::discard(ask, lease.lease);
+                lease::discard(&ask, lease.lease);
                 let may_retry =
                     refused.is(ErrorCode::CheckFailed) || refused.is(ErrorCode::NotFound);
                 if may_retry { Ok(None) } else { Err(refused) }
@@ -132,18 +138,19 @@ impl Holder {
 
 /// Puts the first gateway that can read the key at the front of `--url`. A frozen one would delay each request of the
 /// acquisition by longer than the lease lasts.
-fn responsive_first(ask: &AskArgs, key: &Key) -> AskArgs {
+fn prefer_responsive(ask: &mut AskArgs, key: &Key, remaining: Duration) {
+    let limit = remaining.clamp(SHORTEST_PROBE, PROBE);
     let mut urls: Vec<&str> = ask.url.split(',').collect();
     let responds = |url: &&str| {
         let gateway = AskArgs { url: (*url).to_owned(), ..ask.clone() };
-        value_in(exchange(&gateway, &path_of(key), &Sent::Nothing, PROBE)).is_ok()
+        value_in(exchange(&gateway, &path_of(key), &Sent::Nothing, limit)).is_ok()
     };
     if urls.len() > 1
         && let Some(index) = urls.iter().position(responds)
     {
         urls.rotate_left(index);
     }
-    AskArgs { url: urls.join(","), ..ask.clone() }
+    ask.url = urls.join(",");
 }
 
 /// Returns the value in the response to the read of a key.
@@ -154,16 +161,18 @@ fn value_in(response: Result<Answer, Refused>) -> Result<Option<Value>, Refused>
     }
 }
 
-/// Returns true when the key is absent, or false when no time remains. Waits through an outage of the cluster.
+/// Returns true when the key is absent, or false when no time remains. Waits through an outage of the cluster, and
+/// keeps a responsive gateway first in `ask`.
 fn wait_until_free(
-    ask: &AskArgs,
+    ask: &mut AskArgs,
     key: &Key,
     remaining: impl Fn() -> Duration,
 ) -> Result<bool, Refused> {
     let mut may_watch = true;
     while !remaining().is_zero() {
-        let owner = match value_in(insist(ask, &path_of(key), &Sent::Nothing)) {
-            Ok(None) => return Ok(true),
+        prefer_responsive(ask, key, remaining());
+        let owner = match value_in(exchange(ask, &path_of(key), &Sent::Nothing, ANSWER)) {
+            Ok(None) => return Ok(!remaining().is_zero()),
             Ok(owner) => owner,
             Err(refused) if refused.may_pass() && !remaining().is_zero() => None,
             Err(refused) => return Err(refused),
@@ -171,9 +180,10 @@ fn wait_until_free(
         if let Some(owner) = owner.filter(|_| may_watch) {
             // The gateway compares values, so a release between the read and this request is not missed.
             let value = percent_encode(owner.as_bytes(), NON_ALPHANUMERIC);
-            let wait = remaining().min(LONG_POLL).as_millis() + 1;
-            let path = format!("{}value={value}&wait={wait}ms", watch_path_of(key));
-            match exchange(ask, &path, &Sent::Nothing, ANSWER) {
+            let wait = remaining().min(LONG_POLL);
+            let path =
+                format!("{}value={value}&wait={}ms", watch_path_of(key), wait.as_millis() + 1);
+            match exchange(ask, &path, &Sent::Nothing, wait + PROBE) {
                 Ok(_) => continue,
                 Err(refused) => may_watch = refused.may_pass(),
             }
@@ -181,4 +191,43 @@ fn wait_until_free(
         std::thread::park_timeout(POLL.min(remaining()));
     }
     Ok(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv4Addr, TcpListener};
+
+    use serde_json::json;
+
+    use super::*;
+    use crate::connection::request::tests::serve;
+
+    /// Returns a listener and its address. Until it is served, it acts as a frozen gateway.
+    fn gateway() -> (TcpListener, String) {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        (listener, address)
+    }
+
+    #[test]
+    fn a_waiter_leaves_a_frozen_gateway() {
+        let ((_frozen, first), (healthy, second)) = (gateway(), gateway());
+        let mut ask = AskArgs { url: format!("{first},{second}"), ..AskArgs::default() };
+        let absent = Some((404, json!({"code": ErrorCode::KeyNotFound.as_str()})));
+        std::thread::spawn(move || serve(&healthy, &[absent.clone(), absent]));
+        let started = Instant::now();
+        assert!(wait_until_free(&mut ask, &Key::from("job"), || PROBE).unwrap());
+        assert!(started.elapsed() < ANSWER, "{:?}", started.elapsed());
+        assert_eq!(ask.url, format!("{second},{first}"));
+    }
+
+    #[test]
+    fn the_timeout_holds_if_every_gateway_is_frozen() {
+        let ((_one, first), (_other, second)) = (gateway(), gateway());
+        let ask = AskArgs { url: format!("{first},{second}"), ..AskArgs::default() };
+        let started = Instant::now();
+        let result = Holder::acquire(&ask, &Key::from("job"), Ttl::SHORTEST, Some(Duration::ZERO));
+        assert!(result.is_err_and(|refused| refused.message.contains("no response")));
+        assert!((OVERTIME..ANSWER).contains(&started.elapsed()), "{:?}", started.elapsed());
+    }
 }
