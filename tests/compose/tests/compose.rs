@@ -263,8 +263,11 @@ fn a_recovery_is_one_trace(stack: &Stack) -> Outcome {
         found.root()?;
         found.check_calls()?;
         let instances = found.instances();
+        // Counts nodes, because a recovery that replaces a log has spans of two logs on that node.
         let of = |kind: &str| {
-            instances.iter().filter(|instance| instance.starts_with(&format!("{kind}-"))).count()
+            let services = instances.iter().filter_map(|instance| instance.split_once('@'));
+            let of_kind = services.filter(|(service, _)| service.starts_with(&format!("{kind}-")));
+            of_kind.map(|(_, node)| node).collect::<BTreeSet<_>>().len()
         };
         let missing: Vec<&String> = expected.iter().filter(|kind| of(kind) == 0).collect();
         ensure!(missing.is_empty(), "no spans of {missing:?}");
