@@ -1,6 +1,6 @@
 //! The director: recovery, the system transaction, monitoring.
 
-use plinth_system_config::{Recorded, Service, SystemConfig};
+use plinth_system_config::{Feature, Recorded, Service, SystemConfig, Unsupported};
 use plinth_types::{Epoch, Incarnation, NodeId, Pid, ServiceRef, StoreId, Tag};
 use serde::{Deserialize, Serialize};
 
@@ -190,6 +190,23 @@ pub struct LiveLayout {
     pub recorded: Recorded,
     /// The service behind every Pid in `config`.
     pub directory: Vec<Placed>,
+    /// The format level at which the epoch began. Releases before 0.2.0 omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub epoch_format_level: Option<u32>,
+}
+
+impl LiveLayout {
+    /// Checks that a feature is in effect.
+    ///
+    /// A raised level is recorded while the old epoch still commits. Its proxies and storages keep their format, so a
+    /// feature that is fixed for an epoch takes effect only with the next one.
+    ///
+    /// # Errors
+    /// The error names the command that raises the level.
+    pub fn require(&self, feature: Feature) -> Result<(), Unsupported> {
+        let fixed = self.epoch_format_level.filter(|_| feature.begins_epoch());
+        feature.require(fixed.unwrap_or(self.recorded.config.format_level))
+    }
 }
 
 /// Asks for the live layout.

@@ -64,6 +64,9 @@ pub struct LayoutChange {
     /// The configuration, whole or as a delta.
     #[schema(value_type = Object)]
     pub config: ConfigUpdate,
+    /// The format level at which the epoch began.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub epoch_format_level: Option<u32>,
 }
 
 /// A configuration in the form that its receiver can use.
@@ -80,7 +83,7 @@ impl LayoutChange {
     /// Returns the current layout, or `None` if `known` is not the layout that the query named.
     #[must_use]
     pub fn apply(self, known: Option<&LiveLayout>) -> Option<LiveLayout> {
-        let LayoutChange { index, accepting_commits, directory, config } = self;
+        let LayoutChange { index, accepting_commits, directory, config, epoch_format_level } = self;
         let recorded = match config {
             ConfigUpdate::Whole(recorded) => *recorded,
             ConfigUpdate::Delta(delta) => delta.apply(&known?.recorded)?,
@@ -88,7 +91,14 @@ impl LayoutChange {
         let processes: Directory =
             directory.iter().map(|it| (it.service.clone(), it.pid.clone())).collect();
         let config = recorded.config.to_memory(&processes);
-        Some(LiveLayout { index, accepting_commits, config, recorded, directory })
+        Some(LiveLayout {
+            index,
+            accepting_commits,
+            config,
+            recorded,
+            directory,
+            epoch_format_level,
+        })
     }
 }
 

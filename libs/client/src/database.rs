@@ -12,7 +12,7 @@ use plinth_api::{CallError, ErrorCode};
 use plinth_runtime::{Runtime, Scope, ScopeGuard};
 use plinth_service::{KnownCoordinators, Peers};
 use plinth_system_config::Feature;
-use plinth_types::{Key, KeyRange, LARGE_VALUE_LIMIT, Mutation, Value, Version};
+use plinth_types::{Key, KeyRange, LARGE_VALUE_LIMIT, Mutation, VALUE_LIMIT, Value, Version};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -167,7 +167,7 @@ impl Database {
     /// # Errors
     /// [`ClientError::Refused`] with `unsatisfiable`, which names the command that raises the format level.
     pub fn require(&self, feature: Feature) -> Result<(), ClientError> {
-        let verdict = self.shared.followed.look(|it| it.live.recorded.config.require(feature));
+        let verdict = self.shared.followed.look(|it| it.live.require(feature));
         verdict.unwrap_or(Ok(())).map_err(|error| ClientError::Refused(Box::new(error.into())))
     }
 
@@ -175,10 +175,8 @@ impl Database {
     /// the newest format level, and the commit is refused if the cluster has a lower one.
     #[must_use]
     pub fn value_limit(&self) -> usize {
-        self.shared
-            .followed
-            .look(|it| it.live.recorded.config.value_limit())
-            .unwrap_or(LARGE_VALUE_LIMIT)
+        let is_large = self.shared.followed.look(|it| it.supports(Feature::LargeValues));
+        if is_large.unwrap_or(true) { LARGE_VALUE_LIMIT } else { VALUE_LIMIT }
     }
 
     /// A view of the topology that changes with each newer layout.

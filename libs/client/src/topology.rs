@@ -78,10 +78,10 @@ impl Topology {
         self.live.recorded.shards.tag_of(key)
     }
 
-    /// Returns true if the cluster's format level has a feature.
+    /// Returns true if a feature of the cluster's format level is in effect.
     #[must_use]
     pub fn supports(&self, feature: Feature) -> bool {
-        self.live.recorded.config.supports(feature)
+        self.live.require(feature).is_ok()
     }
 
     /// Returns true if every storage has the operations that return whole rows.

@@ -6,7 +6,6 @@ use plinth_api::storage::{
     RowWatchAnswer, RowWatchRequest, WATCH, WATCH_ROW, WatchAnswer, WatchRequest,
 };
 use plinth_api::{CallError, ErrorCode, Target};
-use plinth_system_config::Feature;
 use plinth_types::{Key, Pid, Row};
 
 use crate::attempts::{Attempts, Deadline};
@@ -93,7 +92,7 @@ impl Database {
                 value_limit,
             };
             let target = Target::from(*replica);
-            let has_rows = topology.live.recorded.config.supports(Feature::RowFields);
+            let has_rows = topology.serves_rows();
             let call = self.ask_to_watch(&target, request, has_rows, wait + GRACE);
             let mut news = self.shared.followed.watch();
             let over = news.wait_for(|newest| {

@@ -362,6 +362,7 @@ impl World {
             config,
             recorded: Recorded::new(written, shards),
             directory: vec![],
+            epoch_format_level: None,
         };
         [&self.first, &self.second][who].script(|script| script.layout = Some(live));
         let status = status_of(epoch, pid);

@@ -28,21 +28,15 @@ const KEYS: usize = 250;
 const BYTES: usize = 1 << 20;
 
 pub(super) async fn run<C: Cluster>(cluster: C, timelines: watch::Receiver<Option<Timeline>>) {
-    // The epoch that raises the level writes rows without leases until it ends.
-    let mut old_epoch = None;
     let mut compared_origin = None;
     loop {
         sleep(POLL).await;
-        let state = cluster.with_config(|Recorded { config, .. }| {
-            let origin = config.backups.origin.as_ref().map(|origin| origin.completed);
-            (config.supports(Feature::RowFields), config.layout.epoch, origin)
+        let origin = cluster.with_config(|Recorded { config, .. }| {
+            config.backups.origin.as_ref().map(|origin| origin.completed)
         });
-        let Some((has_fields, epoch, origin)) = state else { continue };
-        if !has_fields {
-            old_epoch = Some(epoch);
-        }
+        let Some(origin) = origin else { continue };
         let is_leader = timelines.borrow().is_some();
-        if is_leader && old_epoch != Some(epoch) && compared_origin != Some(origin) {
+        if is_leader && cluster.supports(Feature::RowFields) && compared_origin != Some(origin) {
             pass(&cluster).await;
             compared_origin = Some(origin);
         }

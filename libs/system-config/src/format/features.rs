@@ -2,8 +2,6 @@
 //!
 //! Code names a [`Feature`], and only this table and the migrations know the numbers.
 
-use plinth_types::{LARGE_VALUE_LIMIT, VALUE_LIMIT};
-
 use crate::SystemConfig;
 
 macro_rules! features {
@@ -152,12 +150,6 @@ impl<S> SystemConfig<S> {
     #[must_use]
     pub const fn has_unique_versions(&self) -> bool {
         self.supports(Feature::UniqueVersions)
-    }
-
-    /// Returns the longest value that a user may write, in bytes.
-    #[must_use]
-    pub const fn value_limit(&self) -> usize {
-        if self.supports(Feature::LargeValues) { LARGE_VALUE_LIMIT } else { VALUE_LIMIT }
     }
 }
 

@@ -51,9 +51,14 @@ impl LayoutUpdates {
             Some(base) => ConfigUpdate::Delta(ConfigDelta::between(base, &live.recorded).into()),
             None => ConfigUpdate::Whole(live.recorded.clone().into()),
         };
-        let LiveLayout { index, accepting_commits, .. } = *live;
-        let change =
-            LayoutChange { index, accepting_commits, directory: live.directory.clone(), config };
+        let LiveLayout { index, accepting_commits, epoch_format_level, .. } = *live;
+        let change = LayoutChange {
+            index,
+            accepting_commits,
+            directory: live.directory.clone(),
+            config,
+            epoch_format_level,
+        };
         let json = to_raw_value(&LayoutUpdate { change: Some(change) })?;
         self.encoded = Some((key, json.clone()));
         Ok(json)

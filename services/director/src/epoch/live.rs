@@ -49,6 +49,7 @@ impl Live {
             config: recorded.config.to_memory(directory),
             recorded: recorded.clone(),
             directory: placed(directory),
+            epoch_format_level: Some(recorded.config.format_level),
         }));
     }
 

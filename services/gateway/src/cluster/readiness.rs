@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{select_ok, try_join};
-use plinth_client::{ClientError, Database, Topology};
+use plinth_client::{ClientError, Database, Feature, Topology};
 use plinth_service::Context;
 use plinth_types::{Key, KeyRange, Tag, Version};
 
@@ -55,6 +55,14 @@ impl Readiness {
     /// Returns the newest topology that the gateway has received.
     pub(crate) fn topology(&self) -> Option<Arc<Topology>> {
         self.database.topology()
+    }
+
+    /// Waits until the layout shows every feature of a format level in effect.
+    pub(crate) async fn until_level(&self, level: u32) {
+        let features = || Feature::ALL.iter().filter(|feature| feature.is_in(level));
+        let has_all = |topology: &Topology| features().all(|feature| topology.supports(*feature));
+        // An error means that the gateway is stopping.
+        let _ = self.database.layouts().wait_for(|now| now.as_deref().is_some_and(has_all)).await;
     }
 
     /// Returns the latest version, which shows that the gateway reaches a current epoch.

@@ -111,7 +111,7 @@ impl Server {
     /// Refuses a cluster whose rows lack etcd's fields. Before the first layout has arrived, no data can be reached.
     pub(super) fn check_format_level(&self) -> Result<(), Status> {
         let Some(topology) = self.gateway.readiness().topology() else { return Ok(()) };
-        let checked = topology.live.recorded.config.require(Feature::RowFields);
+        let checked = topology.live.require(Feature::RowFields);
         checked.map_err(|error| Status::new(Code::FailedPrecondition, format!("plinth: {error}")))
     }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use plinth_client::{
     AtomicOp, ClientError, Database, Feature, Freshness, Isolation, Key, KeyRange, LeaseId, Row,
-    RowOptions, Transaction, Ttl, Value, Version,
+    RowOptions, Topology, Transaction, Ttl, Value, Version,
 };
 use plinth_system_config::ShardMap;
 use plinth_test_simulation::Shape;
@@ -127,6 +127,36 @@ fn headers_follow_writes_and_agree_with_the_lease_rows() {
         let events = database.row_changes(&watched, changed, WITHIN, WITHIN).await?.changes;
         assert_eq!((events.len(), &events[0].row, &events[0].previous), (1, &None, &Some(added)));
         assert_eq!(database.count_at(&KeyRange::user_keys(), events[0].version, WITHIN).await?, 2);
+        Ok(())
+    });
+}
+
+#[test]
+fn row_fields_take_effect_with_the_epoch_after_the_raise() {
+    at_level(Feature::RowFields.level() - 1, async |bed, database| {
+        let key = Key::from("a");
+        let put = async || commit(database, |it| it.set(&key, &"1".into())).await;
+        put().await?;
+        let order = format!(r#"PUT /v1/format_level {{"level": {}}}"#, Feature::RowFields.level());
+        let raise = async { bed.service.with("if-match", "*").until(200, &order).await };
+        let write = async {
+            let mut layouts = database.layouts();
+            let old_epoch = database.topology().expect("a commit needs a layout").epoch();
+            let mut first = async |holds: fn(&Topology) -> bool| {
+                let found = layouts.wait_for(|now| now.as_deref().is_some_and(holds)).await;
+                found.expect("the client runs").clone().expect("it was tested")
+            };
+            let raised = first(|it| it.live.recorded.config.supports(Feature::RowFields)).await;
+            assert_eq!(raised.epoch(), old_epoch, "the test must see the end of the old epoch");
+            assert!(!raised.supports(Feature::RowFields) && !raised.supports(Feature::LargeValues));
+            assert!(first(|it| it.supports(Feature::RowFields)).await.epoch() > old_epoch);
+        };
+        tokio::join!(raise, write);
+        put().await?;
+        let before = row(database, "a").await?;
+        put().await?;
+        let after = row(database, "a").await?;
+        assert_eq!((after.created, after.count), (before.created, before.count + 1));
         Ok(())
     });
 }

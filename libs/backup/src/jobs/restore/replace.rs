@@ -128,7 +128,7 @@ fn check_size(env: &Env, Row { key, value, .. }: &Row) -> Result<(), Error> {
     if bytes <= VALUE_LIMIT {
         return Ok(());
     }
-    let supported = env.topology()?.live.recorded.config.require(Feature::LargeValues);
+    let supported = env.topology()?.live.require(Feature::LargeValues);
     supported.map_err(|why| Error::Refused(format!("the value of {key} has {bytes} bytes: {why}")))
 }
 

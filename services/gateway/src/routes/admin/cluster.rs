@@ -7,7 +7,8 @@ use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use http::HeaderMap;
 use plinth_api::config::{
-    ConfigPatch, ConfigPatched, LevelRaised, PATCH_CONFIG, PatchQuery, RAISE_LEVEL, RaiseLevel,
+    ConfigPatch, ConfigPatched, LevelRaised, PATCH_CONFIG, PatchQuery, PatchState, RAISE_LEVEL,
+    RaiseLevel,
 };
 use plinth_api::coordinator::{
     BeginRecovery, Begun, CarriedOut, CarryOut, ClusterHealth, PlanQuery, Processes, Recoveries,
@@ -22,6 +23,7 @@ use plinth_service::{
 };
 use plinth_system_config::SystemConfig;
 use plinth_types::ServiceRef;
+use tokio::time::timeout;
 use utoipa_axum::routes;
 
 use crate::cluster::ASK;
@@ -30,6 +32,8 @@ use crate::routes::state::Gateway;
 
 /// How long the coordinators may take for an order.
 const ORDER: Duration = Duration::from_secs(2);
+/// How long the response to a raised format level waits for it to take effect.
+const RECOVERY: Duration = Duration::from_secs(5);
 /// How long a coordinator may take to draw a recovery plan up: it asks everybody, and waits for those
 /// who do not answer.
 const PLANNING: Duration = Duration::from_secs(5);
@@ -163,6 +167,11 @@ async fn raise_format_level(
         .coordinators()
         .change(&RAISE_LEVEL, query, &Condition::of(&headers)?, &order)
         .await?;
+    if answer.body.state == PatchState::Durable {
+        // Some levels cause a recovery, and the caller's next request expects their features. The level is durable
+        // in any case, so a recovery that takes longer is no error.
+        let _ = timeout(RECOVERY, gateway.readiness().until_level(answer.body.level)).await;
+    }
     Ok(changed(answer.served_by, answer.body))
 }
 
