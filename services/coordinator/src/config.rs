@@ -63,6 +63,8 @@ pub(crate) const BOOTSTRAP_ROUND: Duration = Duration::from_millis(100);
 pub(crate) const BALLOT_TURN: Duration = Duration::from_millis(400);
 /// How much longer than the one before it a founded member waits with Raft's `initialize`.
 pub(crate) const INITIALIZE_TURN: Duration = Duration::from_millis(1_500);
+/// The time in which every running foreman reports at least once.
+pub(crate) const REPORT_ROUND: Duration = Duration::from_millis(600);
 /// How long a node's report counts.
 pub(crate) const REPORT_LIFE: Duration = Duration::from_secs(3);
 /// How long a process may take to show that it lives, where another one claims its name.

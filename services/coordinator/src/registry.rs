@@ -11,7 +11,7 @@ use plinth_types::{
 };
 use tokio::time::Instant;
 
-use crate::config::REPORT_LIFE;
+use crate::config::{REPORT_LIFE, REPORT_ROUND};
 
 /// A director that stands by.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,14 +28,25 @@ pub(crate) struct Registry {
     reports: BTreeMap<NodeId, (Instant, NodeReport)>,
     /// The foreman that was last refused a node's name.
     refused: BTreeMap<NodeId, Incarnation>,
+    /// When the first report arrived after a time without any: after a start, a freeze or a partition.
+    listening_since: Option<Instant>,
 }
 
 impl Registry {
     /// Takes up a report. Answers whether it says something new.
     pub(crate) fn report(&mut self, now: Instant, report: NodeReport) -> bool {
         self.expire(now);
+        if self.reports.is_empty() {
+            self.listening_since = Some(now);
+        }
         let before = self.reports.insert(report.node.clone(), (now, report.clone()));
         before.is_none_or(|(_, before)| before != report)
+    }
+
+    /// Returns true if every running node has had the time to report. Before that, a missing report says nothing.
+    pub(crate) fn has_listened(&self, now: Instant) -> bool {
+        self.nodes(now).next().is_some()
+            && self.listening_since.is_some_and(|since| now >= since + REPORT_ROUND)
     }
 
     /// The last report of the node's name that counts now, where another foreman has sent it.
@@ -263,6 +274,20 @@ mod tests {
         assert!(registry.report(start + Duration::from_secs(2), report("a", &[2], None)));
         assert_eq!(registry.nodes(start + Duration::from_millis(4_999)).count(), 1);
         assert_eq!(registry.nodes(start + Duration::from_secs(5)).count(), 0);
+    }
+
+    #[test]
+    fn silence_means_nothing_until_a_round_after_the_first_report() {
+        let mut registry = Registry::default();
+        let start = Instant::now();
+        // The second time follows a freeze, in which every report expired.
+        for first in [start, start + 2 * REPORT_LIFE] {
+            assert!(!registry.has_listened(first));
+            registry.report(first, report("a", &[], None));
+            registry.report(first + REPORT_ROUND / 2, report("b", &[], None));
+            assert!(!registry.has_listened(first + REPORT_ROUND / 2));
+            assert!(registry.has_listened(first + REPORT_ROUND));
+        }
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The registry of nodes.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::State;
 use plinth_api::Nothing;
@@ -10,9 +11,10 @@ use plinth_api::nodes::ListedNode;
 use plinth_service::{Answer, Json};
 use plinth_system_config::Recorded;
 use plinth_types::{NodeId, Pid, ServiceKind, ServiceRef};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::{PassedOn, Shared};
+use crate::config::REPORT_ROUND;
 use crate::node::{Node, Place};
 use crate::registration::{Registration, register};
 use crate::state::ClusterState;
@@ -38,6 +40,27 @@ fn contacts(recorded: &Recorded) -> Vec<CoordinatorContact> {
     known.map(|(service, address)| CoordinatorContact { service, address }).collect()
 }
 
+/// Waits for one round of reports if the registry has just begun to fill. Its callers would otherwise take running
+/// nodes for dead: a gateway, for example, would end the transactions that another gateway holds.
+async fn until_informed(node: &Node) {
+    const POLL: Duration = Duration::from_millis(20);
+    let deadline = Instant::now() + REPORT_ROUND;
+    while !is_informed(node) && Instant::now() < deadline {
+        sleep(POLL).await;
+    }
+}
+
+fn is_informed(node: &Node) -> bool {
+    let state = node.active().map(|group| group.state());
+    let (registry, now) = (node.registry(), Instant::now());
+    // A coordinator without a state, for example after the loss of its disk, does not know whom to expect.
+    let has_all = state.is_some_and(|state| {
+        let mut services = state.recorded.iter().flat_map(|it| it.config.layout.services());
+        services.all(|(_, service)| registry.has_reported(now, &service.node))
+    });
+    registry.has_listened(now) || (has_all && registry.nodes(now).next().is_some())
+}
+
 /// `GET /v1/nodes`.
 #[utoipa::path(
     get,
@@ -55,6 +78,7 @@ pub(super) async fn nodes(
     {
         return Json(nodes);
     }
+    until_informed(&node).await;
     let nodes = node.registry().nodes(Instant::now()).cloned().collect();
     let state = node.active().map(|group| group.state());
     Json(Nodes { nodes, ordered: state.map(|state| ordered(&state)).unwrap_or_default() })
@@ -124,6 +148,7 @@ pub(super) async fn processes(
     {
         return Json(processes);
     }
+    until_informed(&node).await;
     let group = node.active();
     let director = group
         .as_ref()

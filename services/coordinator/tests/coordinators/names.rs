@@ -1,8 +1,9 @@
-//! Two foremen that claim the name of one node.
+//! The registry of nodes: two foremen that claim one name, and a registry that is still filling.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use plinth_api::coordinator::{NODES, Nodes, REPORT};
+use plinth_api::common::INFO;
+use plinth_api::coordinator::{NODES, Nodes, PROCESSES, REPORT};
 use plinth_api::foreman::{NodeOrders, NodeReport, Worker, WorkerState};
 use plinth_api::{CallError, ErrorCode, Nothing, Target};
 use plinth_service::Routes;
@@ -98,6 +99,29 @@ async fn the_node_whose_directories_the_layout_names_has_the_name() {
             tell(&world, on, &own).await.unwrap();
         }
         assert_eq!(holder(&world, &node(2)).await, rightful.pid());
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_coordinator_that_has_just_started_waits_for_reports_before_it_lists_processes() {
+    within_limit(async {
+        let world = World::start_silent().await;
+        let foreman = foreman(2).await;
+        // Without the wait, the response would be an empty list, long before this report.
+        let late_report = async {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            tell(&world, 1, &report(&foreman, None)).await.unwrap();
+        };
+        world.ask(1, &INFO, &Nothing {}).await.unwrap();
+        let list = async {
+            let asked = Instant::now();
+            (world.ask(1, &PROCESSES, &Nothing {}).await.unwrap().processes, asked.elapsed())
+        };
+        let ((rows, waited), ()) = tokio::join!(list, late_report);
+        // On a busy machine, the report can miss the whole round.
+        let has_node = rows.iter().any(|row| row.node == node(2));
+        assert!(has_node || waited >= Duration::from_millis(600), "{rows:?} after {waited:?}");
     })
     .await;
 }
