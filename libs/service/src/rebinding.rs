@@ -52,8 +52,8 @@ fn is_proxied<B>(request: &Request<B>) -> bool {
         && ["forwarded", "x-forwarded-for", "x-real-ip"]
             .iter()
             .any(|name| headers.contains_key(*name));
-    // Browsers send this header to a foreign name only over HTTPS, where the certificate proves the name.
-    let used_https = headers.contains_key("sec-fetch-mode");
+    // With a foreign name, browsers use this header and HTTP/2 only over HTTPS, where the certificate proves the name.
+    let used_https = headers.contains_key("sec-fetch-mode") || request.version() == Version::HTTP_2;
     is_forwarded
         || used_https
         || headers.contains_key(header::VIA)

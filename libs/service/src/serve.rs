@@ -1,33 +1,23 @@
 //! Connections: accepted from the runtime's network, bounded, each a task of the scope.
 
-use std::net::SocketAddr;
+mod protocols;
+mod streams;
+#[cfg(test)]
+mod tests;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use http::Request;
-use hyper::body::Incoming;
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
-use plinth_runtime::{Listener, Stream};
-use tokio::sync::OwnedSemaphorePermit;
+use plinth_runtime::Listener;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
-use tower::Service as _;
 
+use self::protocols::Protocols;
+pub use self::protocols::StreamExecutor;
 use crate::Context;
 use crate::connections::{CONNECTIONS, Connections};
-use crate::shell::PeerAddress;
-use crate::write_timeout::WriteTimeout;
 
-/// The time that the head of a request may take, and that a connection may be idle between two.
-const HEAD_TIME: Duration = Duration::from_secs(30);
-/// The time that a caller may take to read what is written to it.
-const STALL_LIMIT: Duration = Duration::from_secs(30);
-/// The largest head of a request, in bytes: a key of 10 kB, percent-encoded, fits.
-const HEAD_LIMIT: usize = 64 << 10;
 /// The pause after an error of accepting, such as too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
@@ -69,6 +59,7 @@ async fn accept(
 ) {
     let mut failing = false;
     let scope = context.scope().clone();
+    let protocols = Arc::new(Protocols::new(scope.clone(), router, context.runtime().is_real()));
     loop {
         let accepted = async {
             let slot = Arc::clone(&slots).acquire_owned().await;
@@ -82,9 +73,14 @@ async fn accept(
         match accepted {
             (Ok(slot), Ok((stream, from))) => {
                 failing = false;
-                let (context, router) = (context.clone(), router.clone());
-                let task = connection(context, (stream, from), router, closing.clone(), slot);
-                drop(scope.spawn("connection", task));
+                let (protocols, closing) = (Arc::clone(&protocols), closing.clone());
+                drop(scope.spawn("connection", async move {
+                    if let Err(error) = protocols.serve(stream, from, &closing).await {
+                        // A caller that goes away, or is slow, is no event here.
+                        tracing::debug!(%error, "a connection ended with an error");
+                    }
+                    drop(slot);
+                }));
             }
             (Err(_), _) => return,
             (Ok(_), Err(error)) => {
@@ -94,39 +90,5 @@ async fn accept(
                 sleep(ACCEPT_PAUSE).await;
             }
         }
-    }
-}
-
-async fn connection(
-    context: Context,
-    (stream, from): (Stream, SocketAddr),
-    router: Router,
-    closing: CancellationToken,
-    _slot: OwnedSemaphorePermit,
-) {
-    let service = service_fn(|mut request: Request<Incoming>| {
-        request.extensions_mut().insert(PeerAddress(from));
-        router.clone().call(request)
-    });
-    let connection = http1::Builder::new()
-        .timer(TokioTimer::new())
-        .header_read_timeout(HEAD_TIME)
-        .max_buf_size(HEAD_LIMIT)
-        // Simulations want the same bytes each time.
-        .auto_date_header(context.runtime().is_real())
-        .serve_connection(TokioIo::new(WriteTimeout::new(stream, STALL_LIMIT)), service)
-        .with_upgrades();
-    let mut connection = std::pin::pin!(connection);
-    let result = tokio::select! {
-        biased;
-        result = connection.as_mut() => result,
-        () = closing.cancelled() => {
-            connection.as_mut().graceful_shutdown();
-            connection.await
-        }
-    };
-    if let Err(error) = result {
-        // A caller that goes away, or is slow, is no event here.
-        tracing::debug!(%error, "a connection ended with an error");
     }
 }

@@ -68,10 +68,12 @@ impl Identity {
         let anyone =
             clients.allow_unauthenticated().build().map_err(|error| authorities(&error))?;
         let server = |verifier| {
-            let config = ServerConfig::builder_with_provider(provider())
+            let mut config = ServerConfig::builder_with_provider(provider())
                 .with_safe_default_protocol_versions()?
                 .with_client_cert_verifier(verifier)
                 .with_cert_resolver(resolver.clone());
+            // A client that offers only protocols outside this list is refused, so it includes the oldest.
+            config.alpn_protocols = ["h2", "http/1.1", "http/1.0"].map(Vec::from).into();
             Ok::<_, Error>(Arc::new(config))
         };
 

@@ -10,8 +10,8 @@ use std::time::Duration;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
-use plinth_runtime::{Listener, Scope, Stream};
-use plinth_service::{Context, SharedShell, WriteTimeout};
+use plinth_runtime::{Listener, Stream};
+use plinth_service::{Context, SharedShell, StreamExecutor, WriteTimeout};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -58,22 +58,12 @@ impl RefusalLog {
     }
 }
 
-/// Runs HTTP/2 streams as tasks of the scope.
-#[derive(Clone)]
-struct Executor(Scope);
-
-impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executor {
-    fn execute(&self, stream: F) {
-        drop(self.0.spawn("etcd call", stream));
-    }
-}
-
 /// The running port.
 pub(crate) struct EtcdService {
     server: Arc<Server>,
     dispatcher: Dispatcher,
     handshake: Option<Handshake>,
-    http: Builder<Executor>,
+    http: Builder<StreamExecutor>,
     slots: Arc<Semaphore>,
     refusals: Mutex<RefusalLog>,
 }
@@ -96,8 +86,8 @@ pub(crate) fn serve(gateway: &Gateway, shell: SharedShell, port: EtcdPort) -> Ar
     service
 }
 
-fn http_settings(context: &Context, streams: u32) -> Builder<Executor> {
-    let mut http = Builder::new(Executor(context.scope().clone()));
+fn http_settings(context: &Context, streams: u32) -> Builder<StreamExecutor> {
+    let mut http = Builder::new(StreamExecutor(context.scope().clone()));
     http.http1()
         .timer(TokioTimer::new())
         .header_read_timeout(PATIENCE)

@@ -22,6 +22,7 @@ mod failures;
 mod fields;
 mod golden;
 mod histories;
+mod http2;
 mod interactive;
 mod issuers;
 mod keys;

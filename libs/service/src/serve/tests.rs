@@ -1,0 +1,139 @@
+//! HTTP/2 connections, over pipes in memory and with a paused clock.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::routing::get;
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use h2::client::{ResponseFuture, SendRequest};
+use http::{Method, Request};
+use plinth_runtime::{Scope, ScopeGuard};
+use tokio::io::{DuplexStream, duplex};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::protocols::{Protocols, STREAMS};
+use super::streams::PERIOD;
+
+const LARGE: usize = 1 << 20;
+
+struct Server {
+    protocols: Arc<Protocols>,
+    _guard: ScopeGuard,
+}
+
+impl Server {
+    fn new() -> Server {
+        let events = || stream::iter([Ok::<_, Infallible>("first")]).chain(stream::pending());
+        let pieces = || stream::iter((0..16).map(|_| Ok::<_, Infallible>(vec![0; LARGE / 16])));
+        let router = Router::new()
+            .route("/small", get(async || "hello"))
+            .route("/large", get(async move || Body::from_stream(pieces())))
+            .route("/events", get(async move || Body::from_stream(events())))
+            .route("/never", get(pending::<()>));
+        let (scope, guard) = Scope::new();
+        Server { protocols: Arc::new(Protocols::new(scope, router, false)), _guard: guard }
+    }
+
+    /// Returns the client's end of a connection, and the task that serves it.
+    fn accept(&self) -> (DuplexStream, JoinHandle<()>) {
+        let (near, far) = duplex(1 << 16);
+        let protocols = Arc::clone(&self.protocols);
+        let serving = tokio::spawn(async move {
+            let from = ([127, 0, 0, 1], 1).into();
+            drop(protocols.serve(Box::new(far), from, &CancellationToken::new()).await);
+        });
+        (near, serving)
+    }
+
+    async fn connect(&self, stream_window: u32) -> (SendRequest<Bytes>, JoinHandle<()>) {
+        let (stream, serving) = self.accept();
+        let mut builder = h2::client::Builder::new();
+        let (client, connection) =
+            builder.initial_window_size(stream_window).handshake(stream).await.unwrap();
+        drop(tokio::spawn(connection));
+        (client, serving)
+    }
+}
+
+async fn send(client: &SendRequest<Bytes>, method: Method, path: &str) -> ResponseFuture {
+    let request = Request::builder().method(method).uri(format!("http://localhost{path}"));
+    let mut client = client.clone().ready().await.unwrap();
+    client.send_request(request.body(()).unwrap(), true).unwrap().0
+}
+
+/// Reads a body, pausing before each frame. Returns its length.
+async fn read(response: ResponseFuture, pause: Duration) -> usize {
+    let (mut body, mut bytes) = (response.await.unwrap().into_body(), 0);
+    while let Some(data) = body.data().await {
+        let data = data.unwrap();
+        sleep(pause).await;
+        body.flow_control().release_capacity(data.len()).unwrap();
+        bytes += data.len();
+    }
+    bytes
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stalled_stream_closes_its_connection() {
+    // With a window of one byte, the connection takes the whole small body and drops it.
+    for (path, window) in [("/large", 1 << 14), ("/small", 0), ("/small", 1)] {
+        let (server, began) = (Server::new(), Instant::now());
+        let (client, serving) = server.connect(window).await;
+        let _unread = send(&client, Method::GET, path).await.await.unwrap();
+        serving.await.unwrap();
+        assert!((PERIOD..=2 * PERIOD).contains(&began.elapsed()), "{path} with {window}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_readers_and_quiet_watches_keep_their_connection() {
+    let server = Server::new();
+    let (client, serving) = server.connect(1 << 14).await;
+    let mut events = send(&client, Method::GET, "/events").await.await.unwrap().into_body();
+    assert_eq!(events.data().await.unwrap().unwrap(), "first");
+    assert_eq!(read(send(&client, Method::GET, "/large").await, PERIOD / 10).await, LARGE);
+    sleep(10 * PERIOD).await;
+    assert!(!serving.is_finished());
+    assert_eq!(read(send(&client, Method::GET, "/small").await, Duration::ZERO).await, 5);
+    assert_eq!(read(send(&client, Method::HEAD, "/small").await, Duration::ZERO).await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_and_silent_connections_are_closed() {
+    let (server, began) = (Server::new(), Instant::now());
+    let (_silent, serving) = server.accept();
+    serving.await.unwrap();
+    assert_eq!(began.elapsed(), PERIOD);
+
+    let (client, serving) = server.connect(1 << 14).await;
+    read(send(&client, Method::GET, "/small").await, Duration::ZERO).await;
+    serving.await.unwrap();
+    assert_eq!(began.elapsed(), 3 * PERIOD);
+}
+
+#[tokio::test(start_paused = true)]
+async fn streams_are_limited_across_connections() {
+    let server = Server::new();
+    let ((first, _), (second, _)) = (server.connect(1 << 14).await, server.connect(1 << 14).await);
+    let mut waiting = Vec::new();
+    for _ in 0..STREAMS {
+        waiting.push(send(&first, Method::GET, "/never").await);
+    }
+    sleep(Duration::from_secs(1)).await;
+    let refused = send(&second, Method::GET, "/small").await.await.unwrap_err();
+    assert_eq!(refused.reason(), Some(h2::Reason::REFUSED_STREAM));
+
+    // Cancelling all at once costs neither the connection nor any permit.
+    drop(waiting);
+    sleep(Duration::from_secs(1)).await;
+    for client in [first, second] {
+        assert_eq!(read(send(&client, Method::GET, "/small").await, Duration::ZERO).await, 5);
+    }
+}
