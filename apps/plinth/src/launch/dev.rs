@@ -44,10 +44,8 @@ pub(crate) fn dev(disk: MakeDisk, args: &DevArgs) -> ExitCode {
     );
     let result = runtime.block_on(run(world, args, prepared, started));
     runtime.shutdown_timeout(process::CLOSE_STORES);
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => output::failure(&error),
-    }
+    let code = result.map_or_else(|error| output::failure(&error), |()| ExitCode::SUCCESS);
+    process::exit_with_open_stores(if code == ExitCode::SUCCESS { 0 } else { output::FAILURE })
 }
 
 async fn run(

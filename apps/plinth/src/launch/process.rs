@@ -27,9 +27,16 @@ pub type MakeDisk = fn(usize) -> Arc<dyn Disk>;
 /// How long an ending process tries to send the spans it still has.
 const FLUSH: Duration = Duration::from_millis(300);
 
-/// How long an ending process waits for its threads to close their stores. RocksDB aborts the process if it is still
-/// in use when its static objects are destroyed.
+/// How long an ending process waits for its threads to close their stores.
 pub(super) const CLOSE_STORES: Duration = Duration::from_secs(1);
+
+/// Exits without running the destructors of static objects. A store that did not close in time is still in use, and
+/// RocksDB would then abort the process. The store recovers at the next start, as after `kill -9`.
+pub(super) fn exit_with_open_stores(status: u8) -> ! {
+    // A closed output has nobody to read it.
+    let _ = std::io::Write::flush(&mut std::io::stdout());
+    signal_hook::low_level::exit(status.into())
+}
 
 /// Takes as many open files as the system allows: each connection is one, and the usual limit of 1,024 is meant
 /// for programs that use `select`. Whatever this process starts has them as well.
@@ -121,10 +128,14 @@ where
     // Blocking work, such as a flush to disk, must not delay the exit for long. A foreman may run storages as tasks.
     let may_have_stores = matches!(kind, ServiceKind::Storage | ServiceKind::Foreman);
     runtime.shutdown_timeout(if may_have_stores { CLOSE_STORES } else { Duration::ZERO });
-    end(&exit, &telemetry)
+    end(&exit, &telemetry);
+    if may_have_stores {
+        exit_with_open_stores(exit.status);
+    }
+    ExitCode::from(exit.status)
 }
 
-fn end(exit: &Exit, telemetry: &Telemetry) -> ExitCode {
+fn end(exit: &Exit, telemetry: &Telemetry) {
     if let Err(error) = telemetry.shutdown(FLUSH) {
         tracing::debug!(%error, "some spans are lost");
     }
@@ -134,7 +145,6 @@ fn end(exit: &Exit, telemetry: &Telemetry) -> ExitCode {
     } else if exit.status != 0 {
         tracing::error!(status = exit.status, "the process ends: {}", exit.reason);
     }
-    ExitCode::from(exit.status)
 }
 
 fn start_telemetry(
