@@ -148,6 +148,9 @@ pub struct GrantArgs {
     /// Grant all rights of the administrator
     #[arg(long)]
     pub administer: bool,
+    /// Interpret \xNN in the prefixes as a byte
+    #[arg(long, short)]
+    pub escaped: bool,
 }
 
 /// A time such as `12h` or `90d`.

@@ -193,7 +193,7 @@ fn describe(shards: &Shards) -> String {
             format!("balancing is on; the target size of a shard is {}", size(target))
         }
         (false, None) => {
-            "balancing needs more nodes than copies, and format level 11 or higher".to_owned()
+            "balancing is off: it needs more nodes than copies of a shard (after an upgrade, also see `plinth status`)".to_owned()
         }
     });
     lines.join("\n")

@@ -12,6 +12,7 @@ use reqwest::Method;
 use super::change::{CHANGE, send};
 use super::issuers;
 use crate::cli::{AskArgs, GrantArgs, UserAction, UsersArgs};
+use crate::client::escapes::unescape;
 use crate::connection::request::{ANSWER, Refused, Sent, exchange, failed};
 use crate::output::{USAGE, listing, note, say};
 
@@ -82,7 +83,7 @@ fn act(args: &AskArgs, action: &UserAction) -> Result<(), Refused> {
             });
             let new = NewUser {
                 name: name.clone(),
-                grants: granted(grants),
+                grants: granted(grants)?,
                 expires_unix_ms: expires,
                 requests_per_second: *rate,
                 storage_bytes: storage.filter(|bytes| *bytes > 0),
@@ -152,24 +153,35 @@ fn amend(args: &AskArgs, name: &UserName, amendment: &Amendment) -> Result<(), R
     Ok(())
 }
 
-fn granted(args: &GrantArgs) -> BTreeSet<Grant> {
-    let with = |permission, prefixes: &[String]| -> Vec<Grant> {
-        let grant = |prefix: &String| Grant { permission, prefix: Key::from(prefix.as_str()) };
-        prefixes.iter().map(grant).collect()
-    };
-    let administer = args
-        .administer
-        .then(|| Grant { permission: Permission::Administer, prefix: Key::default() });
-    let keys = [
-        with(Permission::Read, &args.read),
-        with(Permission::Write, &args.write),
-        with(Permission::Watch, &args.watch),
-    ];
-    keys.into_iter().flatten().chain(administer).collect()
+fn granted(args: &GrantArgs) -> Result<BTreeSet<Grant>, Refused> {
+    let mut grants = BTreeSet::new();
+    for (permission, prefixes) in [
+        (Permission::Read, &args.read),
+        (Permission::Write, &args.write),
+        (Permission::Watch, &args.watch),
+    ] {
+        for text in prefixes {
+            let prefix = if args.escaped {
+                Key::from(unescape(text.as_bytes()).map_err(|why| Refused::new(USAGE, why))?)
+            } else {
+                if text.contains("\\x") {
+                    note!(
+                        "plinth: warning: {text} is taken literally; add --escaped if \\xNN means a byte"
+                    );
+                }
+                Key::from(text.as_str())
+            };
+            grants.insert(Grant { permission, prefix });
+        }
+    }
+    if args.administer {
+        grants.insert(Grant { permission: Permission::Administer, prefix: Key::default() });
+    }
+    Ok(grants)
 }
 
 fn wanted(args: &GrantArgs) -> Result<BTreeSet<Grant>, Refused> {
-    let grants = granted(args);
+    let grants = granted(args)?;
     if grants.is_empty() {
         let words = "specify --read, --write or --watch, optionally with =PREFIX, or --administer";
         return Err(Refused::new(USAGE, words.to_owned()));

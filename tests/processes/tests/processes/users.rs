@@ -91,6 +91,19 @@ fn is_in(directory: &Path, bytes: &[u8]) -> anyhow::Result<bool> {
 }
 
 #[test]
+fn an_escaped_prefix_grants_its_bytes() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    let cluster = Cluster::start(directory.path())?;
+    let token = users(&cluster, &["add", "worker", "-e", r"--read=\x02job\x00", "--read=a"])?;
+    everywhere(&cluster, Some(&token), "/v1/keys/%02job%001", 404)?;
+    everywhere(&cluster, Some(&token), "/v1/keys/%02jobs", 403)?;
+    users(&cluster, &["grant", "worker", r"--read=\x03"])?;
+    everywhere(&cluster, Some(&token), "/v1/keys/%5Cx03", 404)?;
+    everywhere(&cluster, Some(&token), "/v1/keys/%03", 403)?;
+    cluster.stop()
+}
+
+#[test]
 fn a_user_may_do_what_it_was_granted_and_nobody_else_anything() -> Outcome {
     let directory = tempfile::tempdir()?;
     let cluster = Cluster::start(directory.path())?;
