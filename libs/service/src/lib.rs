@@ -74,7 +74,7 @@ pub use request_info::RequestId;
 pub use request_metrics::SuccessSeries;
 pub use routes::{Routes, SharedRoutes};
 pub use secrets::{SECRET_MAX, SECRET_MIN, Secret, SecretError, Secrets};
-pub use serve::StreamExecutor;
+pub use serve::{LATE_FRAMES, StreamExecutor};
 pub use shared_shell::SharedShell;
 pub use tagged::tagged;
 pub use text::decode_text;

@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use self::protocols::Protocols;
-pub use self::protocols::StreamExecutor;
+pub use self::protocols::{LATE_FRAMES, StreamExecutor};
 use crate::Context;
 use crate::connections::{CONNECTIONS, Connections};
 

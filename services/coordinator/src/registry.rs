@@ -36,7 +36,7 @@ impl Registry {
     /// Takes up a report. Answers whether it says something new.
     pub(crate) fn report(&mut self, now: Instant, report: NodeReport) -> bool {
         self.expire(now);
-        if self.reports.is_empty() {
+        if !self.is_listening(now) {
             self.listening_since = Some(now);
         }
         let before = self.reports.insert(report.node.clone(), (now, report.clone()));
@@ -45,8 +45,13 @@ impl Registry {
 
     /// Returns true if every running node has had the time to report. Before that, a missing report says nothing.
     pub(crate) fn has_listened(&self, now: Instant) -> bool {
-        self.nodes(now).next().is_some()
+        self.is_listening(now)
             && self.listening_since.is_some_and(|since| now >= since + REPORT_ROUND)
+    }
+
+    /// Returns false if no node at all has reported for two rounds, which points to this coordinator.
+    fn is_listening(&self, now: Instant) -> bool {
+        self.reports.values().any(|(at, _)| now < *at + 2 * REPORT_ROUND)
     }
 
     /// The last report of the node's name that counts now, where another foreman has sent it.
@@ -280,8 +285,8 @@ mod tests {
     fn silence_means_nothing_until_a_round_after_the_first_report() {
         let mut registry = Registry::default();
         let start = Instant::now();
-        // The second time follows a freeze, in which every report expired.
-        for first in [start, start + 2 * REPORT_LIFE] {
+        // The second time follows a freeze, in which only the older report expired.
+        for first in [start, start + REPORT_LIFE] {
             assert!(!registry.has_listened(first));
             registry.report(first, report("a", &[], None));
             registry.report(first + REPORT_ROUND / 2, report("b", &[], None));

@@ -34,6 +34,11 @@ const STALL_LIMIT: Duration = Duration::from_secs(30);
 const HEAD_LIMIT: u32 = 64 << 10;
 /// The HTTP/2 streams of a service. A gateway's own limits, which return an error that explains them, are lower.
 pub(super) const STREAMS: u32 = 8_192;
+/// Those of one connection. With more, a burst of small bodies would exceed h2's limit on unread small frames.
+pub(super) const CONNECTION_STREAMS: u32 = 1_024;
+/// The frames for closed streams after which h2 ends a connection. It counts them for the connection's whole life, and
+/// any request that is refused before its body has arrived can cause one.
+pub const LATE_FRAMES: usize = 65_536;
 /// The silence after which an HTTP/2 client is pinged. Without this, a vanished client's watches would stay open.
 const PING_AFTER: Duration = Duration::from_secs(60);
 
@@ -68,7 +73,8 @@ impl Protocols {
             .keep_alive_interval(PING_AFTER)
             .keep_alive_timeout(STALL_LIMIT)
             .max_header_list_size(HEAD_LIMIT)
-            .max_concurrent_streams(STREAMS)
+            .max_concurrent_streams(CONNECTION_STREAMS)
+            .max_local_error_reset_streams(LATE_FRAMES)
             // A client that gives up cancels all its requests at once.
             .max_pending_accept_reset_streams(STREAMS as usize)
             // A stream whose handler is not reading must leave most of the connection's window to the others.

@@ -18,7 +18,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::protocols::{Protocols, STREAMS};
+use super::protocols::{CONNECTION_STREAMS, Protocols, STREAMS};
 use super::streams::PERIOD;
 
 const LARGE: usize = 1 << 20;
@@ -121,19 +121,23 @@ async fn idle_and_silent_connections_are_closed() {
 #[tokio::test(start_paused = true)]
 async fn streams_are_limited_across_connections() {
     let server = Server::new();
-    let ((first, _), (second, _)) = (server.connect(1 << 14).await, server.connect(1 << 14).await);
-    let mut waiting = Vec::new();
-    for _ in 0..STREAMS {
-        waiting.push(send(&first, Method::GET, "/never").await);
+    let (mut clients, mut waiting) = (Vec::new(), Vec::new());
+    for _ in 0..STREAMS / CONNECTION_STREAMS {
+        let (client, _) = server.connect(1 << 14).await;
+        for _ in 0..CONNECTION_STREAMS {
+            waiting.push(send(&client, Method::GET, "/never").await);
+        }
+        clients.push(client);
     }
+    let (late, _) = server.connect(1 << 14).await;
     sleep(Duration::from_secs(1)).await;
-    let refused = send(&second, Method::GET, "/small").await.await.unwrap_err();
+    let refused = send(&late, Method::GET, "/small").await.await.unwrap_err();
     assert_eq!(refused.reason(), Some(h2::Reason::REFUSED_STREAM));
 
     // Cancelling all at once costs neither the connection nor any permit.
     drop(waiting);
     sleep(Duration::from_secs(1)).await;
-    for client in [first, second] {
+    for client in clients.into_iter().chain([late]) {
         assert_eq!(read(send(&client, Method::GET, "/small").await, Duration::ZERO).await, 5);
     }
 }

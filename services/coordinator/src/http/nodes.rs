@@ -42,15 +42,16 @@ fn contacts(recorded: &Recorded) -> Vec<CoordinatorContact> {
 
 /// Waits for one round of reports if the registry has just begun to fill. Its callers would otherwise take running
 /// nodes for dead: a gateway, for example, would end the transactions that another gateway holds.
-async fn until_informed(node: &Node) {
+async fn until_informed(node: &Node, has_enough: fn(&Node) -> bool) {
     const POLL: Duration = Duration::from_millis(20);
     let deadline = Instant::now() + REPORT_ROUND;
-    while !is_informed(node) && Instant::now() < deadline {
+    let has_listened = || node.registry().has_listened(Instant::now());
+    while !has_listened() && !has_enough(node) && Instant::now() < deadline {
         sleep(POLL).await;
     }
 }
 
-fn is_informed(node: &Node) -> bool {
+fn has_all_of_layout(node: &Node) -> bool {
     let state = node.active().map(|group| group.state());
     let (registry, now) = (node.registry(), Instant::now());
     // A coordinator without a state, for example after the loss of its disk, does not know whom to expect.
@@ -58,7 +59,7 @@ fn is_informed(node: &Node) -> bool {
         let mut services = state.recorded.iter().flat_map(|it| it.config.layout.services());
         services.all(|(_, service)| registry.has_reported(now, &service.node))
     });
-    registry.has_listened(now) || (has_all && registry.nodes(now).next().is_some())
+    has_all && registry.nodes(now).next().is_some()
 }
 
 /// `GET /v1/nodes`.
@@ -78,7 +79,8 @@ pub(super) async fn nodes(
     {
         return Json(nodes);
     }
-    until_informed(&node).await;
+    // A recovery waits for this list, and needs only the nodes of the layout.
+    until_informed(&node, has_all_of_layout).await;
     let nodes = node.registry().nodes(Instant::now()).cloned().collect();
     let state = node.active().map(|group| group.state());
     Json(Nodes { nodes, ordered: state.map(|state| ordered(&state)).unwrap_or_default() })
@@ -148,7 +150,8 @@ pub(super) async fn processes(
     {
         return Json(processes);
     }
-    until_informed(&node).await;
+    // A node with only a gateway is in no layout, so nothing shows early that this list is complete.
+    until_informed(&node, |_| false).await;
     let group = node.active();
     let director = group
         .as_ref()

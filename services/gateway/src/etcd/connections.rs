@@ -11,7 +11,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use plinth_runtime::{Listener, Stream};
-use plinth_service::{Context, SharedShell, StreamExecutor, WriteTimeout};
+use plinth_service::{Context, LATE_FRAMES, SharedShell, StreamExecutor, WriteTimeout};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -100,6 +100,7 @@ fn http_settings(context: &Context, streams: u32) -> Builder<StreamExecutor> {
         .max_header_list_size(HEAD_LIMIT)
         // A client waits silently at this limit, so the gateway's own limits, which return an error, come first.
         .max_concurrent_streams(streams)
+        .max_local_error_reset_streams(LATE_FRAMES)
         // A client that gives up cancels all its calls at once, and that is no attack.
         .max_pending_accept_reset_streams(4_096)
         // A stream whose handler is not reading must leave most of the connection's window to the others.
