@@ -84,6 +84,26 @@ def test_a_certificate_error_is_not_retried(connect: Any, secure: SecureCluster,
                 next(watch)
 
 
+def test_plain_http_to_a_tls_port_shows_the_hint(connect: Any, secure: SecureCluster) -> None:
+    url = secure.url.replace("https:", "http:")
+    db = connect(url)
+    for call in (
+        lambda: db.get("app/k"),
+        lambda: db.put("app/k", "v"),
+        lambda: next(db.watch("app/k")),
+        lambda: next(db.watch_prefix("app/", after=1)),
+    ):
+        with pytest.raises(plinth.CertificateError, match=f"{url}: this port takes TLS: begin with https://") as failed:
+            call()
+        assert failed.value.outcome == "not_committed"
+
+
+def test_a_tls_port_with_a_plain_url_is_skipped(connect: Any, secure: SecureCluster, cluster: Cluster) -> None:
+    db = connect(secure.url.replace("https:", "http:"), cluster.url)
+    db._gateways.current = 0
+    assert db.get("missing") is None
+
+
 def test_a_gateway_with_an_untrusted_certificate_is_skipped(
     connect: Any, secure: SecureCluster, cluster: Cluster
 ) -> None:

@@ -14,6 +14,9 @@ _ABORTED = frozenset({"conflict", "transaction_too_old", "transaction_ended", "h
 _CHECKS = frozenset({"check_failed", "precondition_failed"})
 # What a proxy between client and gateway answers where the gateway does not.
 _PROXY_STATUSES = frozenset({502, 503, 504})
+# The start of the body with which a TLS port responds to plain HTTP; `PLAINTEXT_REFUSAL` in the server.
+_PLAINTEXT_REFUSAL = b"this port takes TLS"
+_CA_ADVICE = "pass the cluster's ca.pem as ca= or PLINTH_CA"
 
 
 class PlinthError(Exception):
@@ -77,14 +80,14 @@ class LockTimeoutError(CheckFailedError):
 
 
 class CertificateError(RefusedError):
-    """The gateway's certificate is not trusted, or the gateway does not use TLS. Correct the CA file or the URL."""
+    """The gateway's certificate is not trusted, or the URL has the wrong scheme. Correct the CA file or the URL."""
 
 
 def _certificate_error(error: BaseException | None) -> CertificateError | None:
     """Searches the causes of an error. Other TLS errors, such as an interrupted handshake, are transient."""
     while error is not None:
         if isinstance(error, ssl.SSLCertVerificationError):
-            advice = "check the host name, and pass the cluster's ca.pem as ca= or PLINTH_CA"
+            advice = f"check the host name, and {_CA_ADVICE}"
             return CertificateError("invalid_certificate", f"{error.verify_message}; {advice}")
         if isinstance(error, ssl.SSLError):
             plaintext = getattr(error, "reason", None) == "WRONG_VERSION_NUMBER"
@@ -136,6 +139,9 @@ def from_response(response: httpx.Response) -> PlinthError:
     """Classifies a response that is not a gateway's success. Unless its status is 2xx, its body must have been read."""
     if response.is_success:
         return _not_a_gateway(response, 0)
+    if response.status_code == 400 and response.content.startswith(_PLAINTEXT_REFUSAL):
+        # The port refuses the connection before it parses the request, so the request had no effect.
+        return CertificateError("invalid_certificate", f"{response.text.strip()} and {_CA_ADVICE}")
     retry_after = response.headers.get("Retry-After", "")
     kind: type[PlinthError]
     seconds = float(retry_after) if retry_after.isdecimal() else 0.0
