@@ -169,16 +169,17 @@ function drawRecoveries() {
     const phases = recovery.phases.filter(isTimed);
     const trace = recovery.trace_id && (traces
       ? el('a', { href: `${traces}/trace/${encodeURIComponent(recovery.trace_id)}` }, 'trace')
-      : `trace ${recovery.trace_id}`);
+      : el('span', {}, 'trace ', el('code', {}, recovery.trace_id)));
     const longest = [...phases].sort((a, b) => b.duration_ms - a.duration_ms).slice(0, 3);
     return el('li', {},
-      el('b', {}, `Epoch ${recovery.epoch}`), ` · ${ms(recovery.duration_ms)} · ${ago(recovery.started_unix_ms)} · ${recovery.cause} `, trace,
+      el('b', {}, `Epoch ${recovery.epoch}`), ` · ${ms(recovery.duration_ms)} · ${ago(recovery.started_unix_ms)} · ${recovery.cause}`,
       el('div', { className: 'phases', role: 'img', 'aria-label': phases.map((phase) => `${spaced(phase.name)} ${ms(phase.duration_ms)}`).join(', ') },
         ...phases.map((phase) => el('span', {
           title: `${spaced(phase.name)}: ${ms(phase.duration_ms)}`,
           style: { flexGrow: Math.max(phase.duration_ms, 1), background: colour(phase.name) },
         }))),
-      el('span', { className: 'soft' }, 'Longest: ', longest.map((phase) => `${spaced(phase.name)} ${ms(phase.duration_ms)}`).join(', ')));
+      el('div', { className: 'recovery-notes soft' },
+        el('span', {}, 'Longest: ', longest.map((phase) => `${spaced(phase.name)} ${ms(phase.duration_ms)}`).join(', ')), trace));
   }));
   const changes = recoveries.flatMap((recovery) => recovery.changes).sort((a, b) => b.unix_ms - a.unix_ms);
   show('changes', ...(changes.length ? changes.slice(0, 20).map((change) => el('li', {}, el('b', {}, `${change.config_version}`), ` · ${change.what} · `, el('span', { className: 'soft' }, ago(change.unix_ms)))) : [el('li', {}, 'none')]));

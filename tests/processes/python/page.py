@@ -11,7 +11,8 @@ import re
 import sys
 import urllib.request
 from base64 import b64decode, b64encode
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -104,6 +105,32 @@ class Page:
 
     def shows(self, element: str, text: str) -> None:
         self.until(f"{element} shows {text!r}", lambda: text in self.text(element))
+
+    def shows_line(self, element: str, pattern: str) -> None:
+        line = re.compile(f"^{pattern}$", re.MULTILINE)
+        self.until(f"{element} has the line {pattern!r}", lambda: bool(line.search(self.text(element))))
+
+    @contextmanager
+    def rewriting(self, expression: str) -> Iterator[None]:
+        """Reloads the page with each response replaced by a JavaScript expression of its `path` and JSON `body`.
+
+        The expression yields another body, or a whole `Response`.
+        """
+        source = f"""{{
+            const real = window.fetch;
+            window.fetch = async (path, options) => {{
+              const response = await real(path, options);
+              if (!response.ok) return response;
+              const body = await response.json();
+              const result = {expression};
+              return result instanceof Response ? result : Response.json(result);
+            }};
+        }}"""
+        script = self.driver.execute_cdp_cmd("Page.addScriptToEvaluateOnNewDocument", {"source": source})
+        self.driver.get(self.url)
+        yield
+        self.driver.execute_cdp_cmd("Page.removeScriptToEvaluateOnNewDocument", script)
+        self.driver.get(self.url)
 
     def find(self, selector: str) -> WebElement:
         return self.driver.find_element(By.CSS_SELECTOR, selector)
@@ -240,6 +267,13 @@ def folders_are_skipped_and_searched(page: Page, api: Api) -> None:
     assert page.names() == ["big/999"]
 
 
+def trace_is_apart_from_the_cause(page: Page) -> None:
+    """The trace is a link if the gateway knows a trace UI, and otherwise an id."""
+    for settings, trace in [("{}", "trace [0-9a-f]{32}"), ("{ traces: '/jaeger' }", "trace")]:
+        with page.rewriting(f"path === '/page/settings.json' ? {settings} : body"):
+            page.shows_line("recovery-list", trace)
+
+
 def link_keeps_the_focus(page: Page) -> None:
     """The list of recoveries is redrawn every two seconds, also while a keyboard user is on one of its links."""
     run = page.driver.execute_script
@@ -312,6 +346,7 @@ def main() -> None:
         changes_are_conditional(page, api)
         folders_are_skipped_and_searched(page, api)
         users(page, token)
+        trace_is_apart_from_the_cause(page)
         errors = [entry for entry in driver.get_log("browser") if entry["level"] == "SEVERE"]
         # Before there is a token, the page finds out that users are the administrator's.
         # The conflicts above are refused on purpose.
