@@ -51,7 +51,7 @@ function row(entry) {
   const whole = entry.folder ?? entry.key;
   // A key may be named like the folder that it is in.
   const name = whole ? el('code', {}, escaped(whole.slice(folderOf(listing.prefix).length) || whole)) : note('(the empty key)');
-  if (entry.folder) return el('tr', {}, el('th', { scope: 'row', colSpan: 5 }, folderButton(name, entry.folder)));
+  if (entry.folder) return el('tr', { className: 'folder' }, el('th', { scope: 'row', colSpan: 5 }, folderButton(name, entry.folder)));
   const action = (verb, onclick) => button(verb, onclick, `${verb} ${escaped(whole)}`);
   const actions = whole.startsWith(SYSTEM)
     ? [action('View', () => open(whole))]
@@ -83,18 +83,23 @@ async function removeKey(entry) {
 }
 
 async function readEntries({ prefix, text, next }) {
-  const page = await (text ? search(prefix, next, text) : listFolder(prefix, next));
+  const page = await (text ? search(prefix, text, next) : listFolder(prefix, next));
   return { ...page, entries: await withTtls(page.entries) };
 }
 
 function append({ entries, next, searched = 0 }) {
-  $('key-list').append(...entries.map(row));
+  // Folders stay above the keys, even those that only a later page finds.
+  const folders = entries.filter((entry) => entry.folder);
+  const firstKey = $('key-list').querySelector('tr:not(.folder)');
+  for (const folder of folders) $('key-list').insertBefore(row(folder), firstKey);
+  $('key-list').append(...entries.filter((entry) => !entry.folder).map(row));
   listing.next = next;
   listing.searched += searched;
   $('more').hidden = next === null;
   $('more').textContent = listing.text ? 'Search further' : 'More';
   const count = $('key-list').children.length;
   if (listing.text) report(`Found ${plural(count, 'key')} among ${next === null ? 'all' : 'the first'} ${number(listing.searched)}.`);
+  else if (firstKey && folders.length) report(`Added ${plural(folders.length, 'folder')} above the keys.`);
   else report(count ? '' : 'No keys have this prefix.');
 }
 
@@ -104,7 +109,7 @@ export async function browse() {
   report('Listing…');
   const read = async () => {
     const prefix = unescaped(fields.prefix.value);
-    const request = { prefix, text: fields.search.value, next: prefix };
+    const request = { prefix, text: fields.search.value };
     return [request, await readEntries(request)];
   };
   try {

@@ -1,7 +1,8 @@
 // Lists keys without their values. Each call does a bounded amount of work, however many keys the cluster has.
 //
-// A listing returns `entries` and `next`, the key to continue from, which is null at the end. An entry is `{ folder }`,
-// or `{ key }` with the key's fields. Unlike a cursor, `next` does not expire while the page stays open.
+// A listing returns `entries` and `next`, which the following call takes to continue, and which is null at the end.
+// An entry is `{ folder }`, or `{ key }` with the key's fields. Unlike a cursor, `next` does not expire while the page
+// stays open.
 
 import { json } from './api.js';
 import { escaped, fromJson, prefixEnd, toQuery } from './bytes.js';
@@ -22,30 +23,44 @@ async function readRange(kind, from, to, limit) {
   return { items, hasMore: Boolean(page.cursor) };
 }
 
-/** Lists the keys with a prefix. All keys that have a further slash are represented by their folder. */
-export async function listFolder(prefix, from) {
-  const end = prefixEnd(prefix);
+/**
+ * Lists the keys with a prefix. All keys that have a further slash are represented by their folder.
+ *
+ * Names that begin with a control byte, as most tuples do, are listed last. In the cluster they precede all text, so
+ * any number of them could otherwise come before the first folder. `postponed` is the first of them, once it is known.
+ */
+export async function listFolder(prefix, position = { from: prefix, to: prefixEnd(prefix), postponed: null }) {
+  const firstText = `${prefix} `;
   const entries = [];
-  let [next, limit] = [from, FOLDER_BATCH];
+  let { from, to, postponed } = position;
+  let limit = FOLDER_BATCH;
+  const pause = () => ({ entries, next: { from, to, postponed } });
   while (entries.length < ENTRIES) {
-    const { items, hasMore } = await readRange('keys_only', next, end, limit);
+    const { items, hasMore } = await readRange('keys_only', from, to, limit);
     const before = entries.length;
     for (const item of items) {
-      if (item.key < next) continue;
-      if (entries.length === ENTRIES) return { entries, next };
+      if (item.key < from) continue;
+      if (entries.length === ENTRIES) return pause();
+      if (to > firstText && item.key > prefix && item.key < firstText) {
+        [postponed, from] = [item.key, firstText];
+        continue;
+      }
       const folder = item.key.slice(0, item.key.indexOf('/', prefix.length) + 1);
       entries.push(folder ? { folder } : item);
       // The next request begins after the folder, so a folder of millions of keys costs one request.
-      next = folder ? prefixEnd(folder) : successor(item.key);
+      from = folder ? prefixEnd(folder) : successor(item.key);
     }
-    if (!hasMore || next >= end) return { entries, next: null };
+    if (!hasMore || from >= to) {
+      if (postponed === null) return { entries, next: null };
+      [from, to, postponed] = [postponed, firstText, null];
+    }
     limit = entries.length - before > 1 ? FOLDER_BATCH : PROBE_BATCH;
   }
-  return { entries, next };
+  return pause();
 }
 
 /** Finds the keys whose part after the prefix contains a text, in any case. Also returns how many were `searched`. */
-export async function search(prefix, from, text) {
+export async function search(prefix, text, from = prefix) {
   const needle = text.toLowerCase();
   const entries = [];
   let [next, searched] = [from, 0];
@@ -72,7 +87,7 @@ export async function listKey(key) {
 export async function withTtls(entries) {
   const ttls = new Map();
   // Below format level 13 a listing has no fields, so any key may have a lease.
-  let pending = entries.filter((entry) => entry.key !== undefined && (entry.lease_hash || !entry.change_count)).map((entry) => entry.key);
+  let pending = entries.filter((entry) => entry.key !== undefined && (entry.lease_hash || !entry.change_count)).map((entry) => entry.key).sort();
   try {
     while (pending.length) {
       const { items, hasMore } = await readRange('leases', pending[0], successor(pending.at(-1)), FOLDER_BATCH);

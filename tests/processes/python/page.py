@@ -267,6 +267,23 @@ def folders_are_skipped_and_searched(page: Page, api: Api) -> None:
     assert page.names() == ["big/999"]
 
 
+def folders_come_first(page: Page, api: Api) -> None:
+    """Tuples sort before all text, and here they fill more than a page."""
+    tuples = [b"\x02row\x00\x15" + bytes([number]) for number in range(ord("a"), ord("z") + 1)]
+    tuples += [b"\x16\x01" + bytes([number]) for number in range(0x80, 0xA8)]
+    names = ["".join(chr(byte) if 0x20 <= byte < 0x7F else f"\\x{byte:02x}" for byte in key) for key in tuples]
+    # The integer 47 is encoded with a slash, which makes a folder.
+    api.put({b"mixed/" + name: b"" for name in [*tuples, b"\x16\x02/", b"", b"b/1", b"z/1"]})
+    api.put({b"mixed/a": b"", b"mixed/" + tuples[0]: b""}, lease=api.post("/v1/leases", ttl="10m")["lease"])
+    page.browse("mixed/")
+    assert page.names() == ["b/", "z/", "mixed/", "a", *names[:46]], page.names()
+    assert page.text("key-list").count("10m") == 2, page.text("key-list")
+    page.press("More")
+    page.shows("browse-note", "Added 1 folder above the keys.")
+    assert page.names() == ["b/", "z/", r"\x16\x02/", "mixed/", "a", *names], page.names()
+    assert not page.find("#more").is_displayed()
+
+
 def trace_is_apart_from_the_cause(page: Page) -> None:
     """The trace is a link if the gateway knows a trace UI, and otherwise an id."""
     for settings, trace in [("{}", "trace [0-9a-f]{32}"), ("{ traces: '/jaeger' }", "trace")]:
@@ -345,6 +362,7 @@ def main() -> None:
         edits_keep_every_byte(page, api)
         changes_are_conditional(page, api)
         folders_are_skipped_and_searched(page, api)
+        folders_come_first(page, api)
         users(page, token)
         trace_is_apart_from_the_cause(page)
         errors = [entry for entry in driver.get_log("browser") if entry["level"] == "SEVERE"]
