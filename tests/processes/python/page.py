@@ -165,6 +165,18 @@ class Page:
         self.until(f"{key} is open", lambda: self.find("#write [name=key]").get_property("value") == key)
         self.driver.switch_to.active_element.send_keys(appended)
 
+    def fits(self, width: int) -> None:
+        """Resizes the window, and checks that nothing sticks out of the page or out of a card."""
+        metrics = {"width": width, "height": 1000, "deviceScaleFactor": 1, "mobile": width < 1000}
+        self.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", metrics)
+        wide = self.driver.execute_script("return document.documentElement.scrollWidth")
+        assert wide <= width, f"at {width} pixels the page is {wide} wide"
+        overflowing = self.driver.execute_script("""
+            return [...document.querySelectorAll('.figure, .node, .finding')]
+              .filter((card) => card.scrollWidth > card.clientWidth).map((card) => card.textContent)
+        """)
+        assert not overflowing, f"at {width} pixels text sticks out of {overflowing}"
+
     def picture(self, name: str) -> None:
         assert self.driver.save_screenshot(str(self.pictures / f"{name}.png"))
 
@@ -180,14 +192,9 @@ def look(page: Page) -> None:
     page.shows("shard-details", "from the start")
     for width in [400, 1400]:
         for scheme in ["light", "dark"]:
-            page.driver.execute_cdp_cmd(
-                "Emulation.setDeviceMetricsOverride",
-                {"width": width, "height": 1000, "deviceScaleFactor": 1, "mobile": width < 1000},
-            )
             media = {"features": [{"name": "prefers-color-scheme", "value": scheme}]}
             page.driver.execute_cdp_cmd("Emulation.setEmulatedMedia", media)
-            wide = page.driver.execute_script("return document.documentElement.scrollWidth")
-            assert wide <= width, f"at {width} pixels the page is {wide} wide"
+            page.fits(width)
             strip = page.driver.execute_script("return document.querySelector('.shard-strip').clientWidth")
             assert strip > 0.6 * width, f"at {width} pixels the shard map is {strip} wide"
             page.picture(f"{width}-{scheme}")
@@ -291,6 +298,33 @@ def trace_is_apart_from_the_cause(page: Page) -> None:
             page.shows_line("recovery-list", trace)
 
 
+def long_texts_wrap(page: Page, api: Api) -> None:
+    """Each text is one word that is wider than the window. Only the keys are real; the rest is put into responses."""
+    word = "w" * 120
+    api.put({f"{word}/{word}".encode(): b"", f"{word}/{word}/1".encode(): b""})
+    recovery = {"epoch": 1, "duration_ms": 1, "started_unix_ms": 0, "phases": [], "cause": word}
+    location = {"url": f"s3://bucket/{word}"}
+    replaced = {
+        "/v1/status": {"findings": [{"severity": "warning", "cause": word, "effect": word, "action": f"`{word}`"}]},
+        "/v1/recoveries": {
+            "recoveries": [{**recovery, "changes": [{"config_version": 1, "unix_ms": 0, "what": word}]}]
+        },
+        "/v1/backup": {
+            "continuous": {"settings": {"location": location}, "uploaded_bytes": 0, "snapshot_rows": None},
+            "create": {"state": "done", "problems": [], "rows": 1, **location},
+        },
+        "/v1/users": {"users": [{"name": word, "grants": [{"permission": "read", "prefix": word}]}]},
+    }
+    renamed = f"JSON.parse(JSON.stringify(body).replaceAll('node-', '{word}'))"
+    with page.rewriting(f"{{ ...{renamed}, ...{json.dumps(replaced)}[path] }}"):
+        page.browse(f"{word}/")
+        for element in ["problems", "nodes", "shards", "recoveries", "backup", "changes", "key-list", "users"]:
+            page.shows(element, word)
+        page.shows("source", word)
+        for width in [400, 700, 1400]:
+            page.fits(width)
+
+
 def link_keeps_the_focus(page: Page) -> None:
     """The list of recoveries is redrawn every two seconds, also while a keyboard user is on one of its links."""
     run = page.driver.execute_script
@@ -365,6 +399,7 @@ def main() -> None:
         folders_come_first(page, api)
         users(page, token)
         trace_is_apart_from_the_cause(page)
+        long_texts_wrap(page, api)
         errors = [entry for entry in driver.get_log("browser") if entry["level"] == "SEVERE"]
         # Before there is a token, the page finds out that users are the administrator's.
         # The conflicts above are refused on purpose.
