@@ -12,6 +12,9 @@ export async function json(path, { method = 'GET', body } = {}) {
   throw Object.assign(new Error(problem.detail ?? problem.title), { code: problem.code });
 }
 
+/** Returns true if another token could make a refused request succeed. */
+export const needsToken = (error) => error?.code === 'unauthenticated' || error?.code === 'forbidden';
+
 /** Returns a wrapper for the promises of a view that shows only its latest request. A superseded one never settles. */
 export function latestOnly() {
   let latest = 0;

@@ -4,7 +4,7 @@
 
 import { json, latestOnly } from './api.js';
 import { SYSTEM, escaped, fromField, fromJson, toField, toJson, unescaped } from './bytes.js';
-import { $, button, el, number, show } from './view.js';
+import { $, button, el, failure, number, show } from './view.js';
 
 const PREVIEW_CHARACTERS = 400;
 const form = $('write');
@@ -76,7 +76,7 @@ export async function open(key) {
     fill(item);
     fields.value.focus();
   } catch (error) {
-    show('write-note', error.message);
+    show('write-note', ...failure(error));
   }
   form.scrollIntoView({ block: 'nearest' });
 }
@@ -115,7 +115,7 @@ async function write(seen) {
     else if (error.code === 'forbidden' && !opened && !seen.isUnreadable) {
       // The check that the key is absent needs a read grant, which a user who may write can lack.
       show('write-note', el('p', {}, error.message), button('Write without checking whether the key exists', () => write({ ...seen, isUnreadable: true })));
-    } else show('write-note', error.message);
+    } else show('write-note', ...failure(error));
   } finally {
     isWriting = false;
   }

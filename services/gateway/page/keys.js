@@ -4,7 +4,7 @@ import { latestOnly } from './api.js';
 import { SYSTEM, escaped, unescaped } from './bytes.js';
 import { open, remove } from './editor.js';
 import { listFolder, listKey, search, withTtls } from './listing.js';
-import { $, button, el, note, number, plural, show, size } from './view.js';
+import { $, button, el, failure, note, number, plural, show, size } from './view.js';
 
 const SYSTEM_FOLDER = `${SYSTEM}/system/`;
 const fields = $('browse').elements;
@@ -14,7 +14,9 @@ const latest = latestOnly();
 let listing = { rows: new Map() };
 
 const folderOf = (key) => key.slice(0, key.lastIndexOf('/') + 1);
-const report = (text) => show('browse-note', text);
+const report = (...content) => show('browse-note', ...content);
+/** Announces the end of a listing, with its error or null, so that the page can ask for a token. */
+const announce = (error) => $('browse').dispatchEvent(new CustomEvent('listed', { detail: error }));
 
 function openFolder(folder) {
   fields.prefix.value = escaped(folder);
@@ -75,7 +77,8 @@ async function removeKey(entry) {
     if (!await remove(entry)) return;
     report(`Removed ${escaped(entry.key)}.`);
   } catch (error) {
-    report(error.code === 'check_failed' ? `Not removed: ${escaped(entry.key)} has changed since it was listed.` : error.message);
+    if (error.code === 'check_failed') report(`Not removed: ${escaped(entry.key)} has changed since it was listed.`);
+    else report(...failure(error));
     $('browse-note').scrollIntoView({ block: 'nearest' });
   }
   // After a failure the row keeps its old version, with which nothing newer can be removed.
@@ -118,11 +121,13 @@ export async function browse() {
     drawPath(listing.prefix);
     show('key-list');
     append(page);
+    announce(null);
   } catch (error) {
     listing = { rows: new Map() };
     drawPath('');
     show('key-list');
-    report(error.message);
+    report(...failure(error));
+    announce(error);
   }
 }
 
@@ -133,7 +138,7 @@ $('browse').addEventListener('submit', (event) => {
 fields.system.addEventListener('click', () => openFolder(SYSTEM_FOLDER));
 $('more').addEventListener('click', () => {
   report('Listing…');
-  latest(readEntries(listing)).then(append, (error) => report(error.message));
+  latest(readEntries(listing)).then(append, (error) => report(...failure(error)));
 });
 $('write').addEventListener('written', ({ detail: key }) => {
   if (listing.rows.has(key)) refreshRow(key).catch((error) => report(error.message));

@@ -1,6 +1,6 @@
 // The status page's entry point. Polls the cluster's state and draws it; shards, keys and users have their own modules.
 
-import { json } from './api.js';
+import { json, needsToken } from './api.js';
 import { browse } from './keys.js';
 import { drawShards } from './shards.js';
 import { drawUsers } from './users.js';
@@ -16,8 +16,9 @@ async function hear(name, path, draw) {
     heard[name] = { value: await json(path), at: Date.now() };
     draw();
   } catch (error) {
-    if (heard[name]) heard[name].error = error.message;
-    else heard[name] = { error: error.message };
+    // The token prompt explains a refusal once, so the sections need not repeat the gateway's advice.
+    const refusal = needsToken(error) ? error : null;
+    heard[name] = { ...heard[name], error: refusal ? 'needs a token' : error.message, refusal };
     draw();
   }
 }
@@ -32,16 +33,56 @@ const findingCard = ({ severity, cause, effect, action }) => el('div',
   effect && el('p', {}, el('span', { className: 'soft' }, 'Effect: '), effect),
   action && el('p', {}, el('span', { className: 'soft' }, 'Action: '), ...withCode(action)));
 
+/** The error of the latest listing of keys, or null if it succeeded. */
+let listingError = null;
+
+/** Returns why the page needs a token, as a title, advice and the gateway's own words, or null if it needs none. */
+function tokenReason() {
+  // A user may lack the grant for one folder and still have the right token, so `forbidden` keys are no reason.
+  const refusal = heard.status?.refusal ?? (listingError?.code === 'unauthenticated' ? listingError : null);
+  if (!refusal) return null;
+  const advice = heard.status?.refusal
+    ? "Enter the administrator's token to see the cluster's state. It is in the file `admin-token` of the data directory."
+    : "Enter a user's token or the administrator's to see the keys.";
+  const title = !sessionStorage.getItem('token') ? 'This cluster needs a token'
+    : refusal.code === 'forbidden' ? "This token may not read the cluster's state" : 'The token was not accepted';
+  return [title, advice, refusal.message];
+}
+
+/** Moves the token field from the footer to the top of the page while a token is needed, and says why. */
+function drawTokenPrompt() {
+  const reason = tokenReason();
+  const [form, prompt] = [$('access'), $('token-prompt')];
+  if (!reason) {
+    if (!prompt.hidden) $('source').before(form);
+    prompt.hidden = true;
+    show('token-reason');
+    return;
+  }
+  const [title, advice, detail] = reason;
+  const content = el('div', {}, el('b', {}, title), el('p', {}, ...withCode(advice)), el('p', {}, el('span', { className: 'soft' }, 'Gateway: ', ...withCode(detail))));
+  // A screen reader would announce the alert again at every refresh.
+  if ($('token-reason').textContent !== content.textContent) show('token-reason', content);
+  if (!prompt.hidden) return;
+  const hadFocus = form.contains(document.activeElement);
+  prompt.hidden = false;
+  prompt.append(form);
+  // A token may expire at any time. That must neither interrupt typing elsewhere nor scroll the page.
+  if (hadFocus || document.activeElement === document.body) $('token').focus({ preventScroll: !hadFocus });
+}
+
 function drawStatus() {
+  drawTokenPrompt();
   const status = value('status');
   const lost = heard.status?.error;
   if (!status && !lost) return;
-  const health = lost ? 'status unavailable' : status.health;
-  const tone = { ready: 'good', degraded: 'warn', recovering: 'warn' }[health] ?? 'bad';
+  const { refusal } = heard.status;
+  const health = refusal ? 'needs a token' : lost ? 'status unavailable' : status.health;
+  const tone = { ready: 'good', degraded: 'warn', recovering: 'warn', 'needs a token': 'warn' }[health] ?? 'bad';
   $('health').textContent = health;
   $('health').className = `pill ${tone}`;
   document.title = `${health} · Plinth`;
-  const findings = lost ? [{ severity: 'critical', cause: `This gateway did not return the status: ${lost}` }] : status.findings;
+  const findings = refusal ? [] : lost ? [{ severity: 'critical', cause: `This gateway did not return the status: ${lost}` }] : status.findings;
   $('problems').hidden = findings.length === 0;
   show('problem-list', ...findings.map(findingCard));
   const notices = current('status')?.notices ?? [];
@@ -213,9 +254,11 @@ $('access').addEventListener('submit', (event) => {
   event.preventDefault();
   sessionStorage.setItem('token', event.target.elements.token.value);
   event.target.reset();
-  refresh();
-  browse();
-  drawUsers();
+  load();
+});
+$('browse').addEventListener('listed', ({ detail: error }) => {
+  listingError = error;
+  drawTokenPrompt();
 });
 
 function refresh() {
@@ -229,12 +272,20 @@ function refresh() {
   hear('traffic', '/v1/traffic', drawCharts);
 }
 
-hear('settings', '/page/settings.json', drawRecoveries);
-json('/v1/info').then((info) => {
-  $('source').textContent = `Served by ${info.service}. Every gateway serves this page.`;
-});
-refresh();
-browse();
-drawUsers();
+function drawSource() {
+  const info = value('info');
+  if (info) $('source').textContent = `Served by ${info.service}. Every gateway serves this page.`;
+}
+
+/** Reads everything, including the parts that are not polled, because another token may see more of them. */
+function load() {
+  hear('settings', '/page/settings.json', drawRecoveries);
+  hear('info', '/v1/info', drawSource);
+  refresh();
+  browse();
+  drawUsers();
+}
+
+load();
 // A hidden tab needs no refresh.
 setInterval(() => document.hidden || refresh(), 2000);

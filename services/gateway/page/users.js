@@ -2,7 +2,7 @@
 
 import { json, latestOnly } from './api.js';
 import { escaped, fromJson, toJson, unescaped } from './bytes.js';
-import { $, button, el, number, show } from './view.js';
+import { $, button, el, failure, number, show } from './view.js';
 
 const latest = latestOnly();
 
@@ -21,7 +21,7 @@ async function removeUser(name) {
     show('new-token', warning ? el('b', { className: 'warn' }, `Warning: ${warning}`) : '');
     drawUsers();
   } catch (error) {
-    $('users-note').textContent = error.message;
+    show('users-note', ...failure(error));
   }
 }
 
@@ -36,7 +36,7 @@ export async function drawUsers() {
       el('td', {}, button('Remove', () => removeUser(user.name), `Remove ${user.name}`)))));
   } catch (error) {
     show('user-list');
-    $('users-note').textContent = `Cannot list users: ${error.message}`;
+    show('users-note', 'Cannot list users: ', ...failure(error));
   }
 }
 
@@ -51,6 +51,6 @@ $('add-user').addEventListener('submit', async (event) => {
     event.target.reset();
     drawUsers();
   } catch (error) {
-    $('new-token').textContent = error.message;
+    show('new-token', ...failure(error));
   }
 });

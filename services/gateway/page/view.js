@@ -1,5 +1,7 @@
 // Builds elements and formats figures. Data from the cluster is only ever set as text, never as markup.
 
+import { needsToken } from './api.js';
+
 export const $ = (id) => document.getElementById(id);
 
 /** An element with properties and children; strings become text. */
@@ -25,6 +27,9 @@ export const note = (content) => el('span', { className: 'soft' }, content);
 
 /** A button that does not submit its form. `label` is its name for a screen reader, if the text is not enough. */
 export const button = (content, onclick, label) => el('button', { type: 'button', onclick, ...(label && { 'aria-label': label }) }, content);
+
+/** Returns the content that reports a failed request, with a way to the token field if a token could help. */
+export const failure = (error) => (needsToken(error) ? [error.message, ' ', button('Enter a token', () => $('token').focus())] : [error.message]);
 
 export const number = (count) => count.toLocaleString('en');
 export const ms = (count) => (count < 1000 ? `${Math.round(count)} ms` : `${(count / 1000).toFixed(1)} s`);

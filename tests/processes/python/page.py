@@ -378,6 +378,50 @@ def users(page: Page, token: str) -> None:
     page.until("the user is gone", lambda: name not in page.text("user-list"))
 
 
+def missing_token_is_asked_for(page: Page, api: Api, token: str) -> None:
+    """Closes the cluster by adding a user."""
+
+    def has_focus() -> bool:
+        return bool(page.driver.switch_to.active_element == page.find("#token"))
+
+    def enter(text: str) -> None:
+        assert has_focus(), "the token field lacks the focus"
+        page.driver.switch_to.active_element.send_keys(text, Keys.ENTER)
+
+    def is_refused() -> bool:
+        page.browse("")
+        return "has users" in page.text("browse-note")
+
+    page.driver.execute_script("sessionStorage.clear()")
+    page.driver.get(page.url)
+    # An open cluster needs a token only for its users.
+    page.press("Enter a token")
+    assert has_focus() and not page.text("token-prompt")
+
+    user_token = api.post("/v1/users", name="reader", grants=[{"permission": "read"}])["token"]
+    page.until("the gateway knows that there are users", is_refused)
+    assert not has_focus(), "the prompt has taken the focus from a button"
+    page.driver.get(page.url)
+    page.shows("token-prompt", "This cluster needs a token")
+    assert page.find("#token").location["y"] < 400, "the token field is not on the first screen"
+    page.picture("token")
+    enter("wrong")
+    page.shows("token-prompt", "The token was not accepted")
+    enter(user_token)
+    page.shows("key-list", "page/")
+    page.until("the prompt is gone", lambda: not page.text("token-prompt"))
+
+    # A gateway that does not listen on loopback also refuses its state to a user.
+    refusal = "Response.json({ code: 'forbidden', detail: 'refused' }, { status: 403 })"
+    is_administrator = f"options.headers.get('authorization') === 'Bearer {token}'"
+    with page.rewriting(f"path === '/v1/status' && !({is_administrator}) ? {refusal} : body"):
+        page.shows("token-prompt", "Enter the administrator's token")
+        assert (page.text("health"), page.text("problems")) == ("needs a token", "")
+        enter(token)
+        page.shows("health", "ready")
+        assert not page.text("token-prompt") and page.find("footer #token").is_displayed()
+
+
 def docs_open_with_keys(api: Api) -> None:
     """`/docs` follows the order of the document's tags. Rendering it would take several seconds."""
     with api.opener.open(f"{api.url}/openapi.json", timeout=PATIENCE_S) as response:
@@ -407,6 +451,8 @@ def main() -> None:
         errors = [entry for entry in errors if not re.search(expected, entry["message"])]
         assert not errors, errors
         docs_open_with_keys(api)
+        # This comes last, because it fills the browser's log with refusals.
+        missing_token_is_asked_for(page, api, token)
 
 
 if __name__ == "__main__":
