@@ -93,9 +93,12 @@ def test_plain_http_to_a_tls_port_shows_the_hint(connect: Any, secure: SecureClu
         lambda: next(db.watch("app/k")),
         lambda: next(db.watch_prefix("app/", after=1)),
     ):
-        with pytest.raises(plinth.CertificateError, match=f"{url}: this port takes TLS: begin with https://") as failed:
+        with pytest.raises(plinth.CertificateError, match=f"{url}: this port takes TLS: begin with https://"):
             call()
-        assert failed.value.outcome == "not_committed"
+    # Only a request without a body has a certain outcome: the port may reset the connection while a body is sent.
+    with pytest.raises(plinth.CertificateError) as failed:
+        db.get("app/k")
+    assert failed.value.outcome == "not_committed"
 
 
 def test_a_tls_port_with_a_plain_url_is_skipped(connect: Any, secure: SecureCluster, cluster: Cluster) -> None:
