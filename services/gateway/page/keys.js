@@ -4,7 +4,7 @@ import { latestOnly } from './api.js';
 import { SYSTEM, escaped, unescaped } from './bytes.js';
 import { open, remove } from './editor.js';
 import { listFolder, listKey, search, withTtls } from './listing.js';
-import { $, button, el, note, number, plural, show, size } from './view.js';
+import { $, button, el, failure, note, number, plural, show, size } from './view.js';
 
 const SYSTEM_FOLDER = `${SYSTEM}/system/`;
 const fields = $('browse').elements;
@@ -14,7 +14,9 @@ const latest = latestOnly();
 let listing = { rows: new Map() };
 
 const folderOf = (key) => key.slice(0, key.lastIndexOf('/') + 1);
-const report = (text) => show('browse-note', text);
+const report = (...content) => show('browse-note', ...content);
+/** Announces the end of a listing, with its error or null, so that the page can ask for a token. */
+const announce = (error) => $('browse').dispatchEvent(new CustomEvent('listed', { detail: error }));
 
 function openFolder(folder) {
   fields.prefix.value = escaped(folder);
@@ -51,7 +53,7 @@ function row(entry) {
   const whole = entry.folder ?? entry.key;
   // A key may be named like the folder that it is in.
   const name = whole ? el('code', {}, escaped(whole.slice(folderOf(listing.prefix).length) || whole)) : note('(the empty key)');
-  if (entry.folder) return el('tr', {}, el('th', { scope: 'row', colSpan: 5 }, folderButton(name, entry.folder)));
+  if (entry.folder) return el('tr', { className: 'folder' }, el('th', { scope: 'row', colSpan: 5 }, folderButton(name, entry.folder)));
   const action = (verb, onclick) => button(verb, onclick, `${verb} ${escaped(whole)}`);
   const actions = whole.startsWith(SYSTEM)
     ? [action('View', () => open(whole))]
@@ -75,7 +77,8 @@ async function removeKey(entry) {
     if (!await remove(entry)) return;
     report(`Removed ${escaped(entry.key)}.`);
   } catch (error) {
-    report(error.code === 'check_failed' ? `Not removed: ${escaped(entry.key)} has changed since it was listed.` : error.message);
+    if (error.code === 'check_failed') report(`Not removed: ${escaped(entry.key)} has changed since it was listed.`);
+    else report(...failure(error));
     $('browse-note').scrollIntoView({ block: 'nearest' });
   }
   // After a failure the row keeps its old version, with which nothing newer can be removed.
@@ -83,18 +86,23 @@ async function removeKey(entry) {
 }
 
 async function readEntries({ prefix, text, next }) {
-  const page = await (text ? search(prefix, next, text) : listFolder(prefix, next));
+  const page = await (text ? search(prefix, text, next) : listFolder(prefix, next));
   return { ...page, entries: await withTtls(page.entries) };
 }
 
 function append({ entries, next, searched = 0 }) {
-  $('key-list').append(...entries.map(row));
+  // Folders stay above the keys, even those that only a later page finds.
+  const folders = entries.filter((entry) => entry.folder);
+  const firstKey = $('key-list').querySelector('tr:not(.folder)');
+  for (const folder of folders) $('key-list').insertBefore(row(folder), firstKey);
+  $('key-list').append(...entries.filter((entry) => !entry.folder).map(row));
   listing.next = next;
   listing.searched += searched;
   $('more').hidden = next === null;
   $('more').textContent = listing.text ? 'Search further' : 'More';
   const count = $('key-list').children.length;
   if (listing.text) report(`Found ${plural(count, 'key')} among ${next === null ? 'all' : 'the first'} ${number(listing.searched)}.`);
+  else if (firstKey && folders.length) report(`Added ${plural(folders.length, 'folder')} above the keys.`);
   else report(count ? '' : 'No keys have this prefix.');
 }
 
@@ -104,7 +112,7 @@ export async function browse() {
   report('Listing…');
   const read = async () => {
     const prefix = unescaped(fields.prefix.value);
-    const request = { prefix, text: fields.search.value, next: prefix };
+    const request = { prefix, text: fields.search.value };
     return [request, await readEntries(request)];
   };
   try {
@@ -113,11 +121,13 @@ export async function browse() {
     drawPath(listing.prefix);
     show('key-list');
     append(page);
+    announce(null);
   } catch (error) {
     listing = { rows: new Map() };
     drawPath('');
     show('key-list');
-    report(error.message);
+    report(...failure(error));
+    announce(error);
   }
 }
 
@@ -128,7 +138,7 @@ $('browse').addEventListener('submit', (event) => {
 fields.system.addEventListener('click', () => openFolder(SYSTEM_FOLDER));
 $('more').addEventListener('click', () => {
   report('Listing…');
-  latest(readEntries(listing)).then(append, (error) => report(error.message));
+  latest(readEntries(listing)).then(append, (error) => report(...failure(error)));
 });
 $('write').addEventListener('written', ({ detail: key }) => {
   if (listing.rows.has(key)) refreshRow(key).catch((error) => report(error.message));

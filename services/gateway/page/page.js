@@ -1,6 +1,6 @@
 // The status page's entry point. Polls the cluster's state and draws it; shards, keys and users have their own modules.
 
-import { json } from './api.js';
+import { json, needsToken } from './api.js';
 import { browse } from './keys.js';
 import { drawShards } from './shards.js';
 import { drawUsers } from './users.js';
@@ -16,8 +16,9 @@ async function hear(name, path, draw) {
     heard[name] = { value: await json(path), at: Date.now() };
     draw();
   } catch (error) {
-    if (heard[name]) heard[name].error = error.message;
-    else heard[name] = { error: error.message };
+    // The token prompt explains a refusal once, so the sections need not repeat the gateway's advice.
+    const refusal = needsToken(error) ? error : null;
+    heard[name] = { ...heard[name], error: refusal ? 'needs a token' : error.message, refusal };
     draw();
   }
 }
@@ -32,16 +33,56 @@ const findingCard = ({ severity, cause, effect, action }) => el('div',
   effect && el('p', {}, el('span', { className: 'soft' }, 'Effect: '), effect),
   action && el('p', {}, el('span', { className: 'soft' }, 'Action: '), ...withCode(action)));
 
+/** The error of the latest listing of keys, or null if it succeeded. */
+let listingError = null;
+
+/** Returns why the page needs a token, as a title, advice and the gateway's own words, or null if it needs none. */
+function tokenReason() {
+  // A user may lack the grant for one folder and still have the right token, so `forbidden` keys are no reason.
+  const refusal = heard.status?.refusal ?? (listingError?.code === 'unauthenticated' ? listingError : null);
+  if (!refusal) return null;
+  const advice = heard.status?.refusal
+    ? "Enter the administrator's token to see the cluster's state. It is in the file `admin-token` of the data directory."
+    : "Enter a user's token or the administrator's to see the keys.";
+  const title = !sessionStorage.getItem('token') ? 'This cluster needs a token'
+    : refusal.code === 'forbidden' ? "This token may not read the cluster's state" : 'The token was not accepted';
+  return [title, advice, refusal.message];
+}
+
+/** Moves the token field from the footer to the top of the page while a token is needed, and says why. */
+function drawTokenPrompt() {
+  const reason = tokenReason();
+  const [form, prompt] = [$('access'), $('token-prompt')];
+  if (!reason) {
+    if (!prompt.hidden) $('source').before(form);
+    prompt.hidden = true;
+    show('token-reason');
+    return;
+  }
+  const [title, advice, detail] = reason;
+  const content = el('div', {}, el('b', {}, title), el('p', {}, ...withCode(advice)), el('p', {}, el('span', { className: 'soft' }, 'Gateway: ', ...withCode(detail))));
+  // A screen reader would announce the alert again at every refresh.
+  if ($('token-reason').textContent !== content.textContent) show('token-reason', content);
+  if (!prompt.hidden) return;
+  const hadFocus = form.contains(document.activeElement);
+  prompt.hidden = false;
+  prompt.append(form);
+  // A token may expire at any time. That must neither interrupt typing elsewhere nor scroll the page.
+  if (hadFocus || document.activeElement === document.body) $('token').focus({ preventScroll: !hadFocus });
+}
+
 function drawStatus() {
+  drawTokenPrompt();
   const status = value('status');
   const lost = heard.status?.error;
   if (!status && !lost) return;
-  const health = lost ? 'status unavailable' : status.health;
-  const tone = { ready: 'good', degraded: 'warn', recovering: 'warn' }[health] ?? 'bad';
+  const { refusal } = heard.status;
+  const health = refusal ? 'needs a token' : lost ? 'status unavailable' : status.health;
+  const tone = { ready: 'good', degraded: 'warn', recovering: 'warn', 'needs a token': 'warn' }[health] ?? 'bad';
   $('health').textContent = health;
   $('health').className = `pill ${tone}`;
   document.title = `${health} · Plinth`;
-  const findings = lost ? [{ severity: 'critical', cause: `This gateway did not return the status: ${lost}` }] : status.findings;
+  const findings = refusal ? [] : lost ? [{ severity: 'critical', cause: `This gateway did not return the status: ${lost}` }] : status.findings;
   $('problems').hidden = findings.length === 0;
   show('problem-list', ...findings.map(findingCard));
   const notices = current('status')?.notices ?? [];
@@ -169,16 +210,17 @@ function drawRecoveries() {
     const phases = recovery.phases.filter(isTimed);
     const trace = recovery.trace_id && (traces
       ? el('a', { href: `${traces}/trace/${encodeURIComponent(recovery.trace_id)}` }, 'trace')
-      : `trace ${recovery.trace_id}`);
+      : el('span', {}, 'trace ', el('code', {}, recovery.trace_id)));
     const longest = [...phases].sort((a, b) => b.duration_ms - a.duration_ms).slice(0, 3);
     return el('li', {},
-      el('b', {}, `Epoch ${recovery.epoch}`), ` · ${ms(recovery.duration_ms)} · ${ago(recovery.started_unix_ms)} · ${recovery.cause} `, trace,
+      el('b', {}, `Epoch ${recovery.epoch}`), ` · ${ms(recovery.duration_ms)} · ${ago(recovery.started_unix_ms)} · ${recovery.cause}`,
       el('div', { className: 'phases', role: 'img', 'aria-label': phases.map((phase) => `${spaced(phase.name)} ${ms(phase.duration_ms)}`).join(', ') },
         ...phases.map((phase) => el('span', {
           title: `${spaced(phase.name)}: ${ms(phase.duration_ms)}`,
           style: { flexGrow: Math.max(phase.duration_ms, 1), background: colour(phase.name) },
         }))),
-      el('span', { className: 'soft' }, 'Longest: ', longest.map((phase) => `${spaced(phase.name)} ${ms(phase.duration_ms)}`).join(', ')));
+      el('div', { className: 'recovery-notes soft' },
+        el('span', {}, 'Longest: ', longest.map((phase) => `${spaced(phase.name)} ${ms(phase.duration_ms)}`).join(', ')), trace));
   }));
   const changes = recoveries.flatMap((recovery) => recovery.changes).sort((a, b) => b.unix_ms - a.unix_ms);
   show('changes', ...(changes.length ? changes.slice(0, 20).map((change) => el('li', {}, el('b', {}, `${change.config_version}`), ` · ${change.what} · `, el('span', { className: 'soft' }, ago(change.unix_ms)))) : [el('li', {}, 'none')]));
@@ -212,9 +254,11 @@ $('access').addEventListener('submit', (event) => {
   event.preventDefault();
   sessionStorage.setItem('token', event.target.elements.token.value);
   event.target.reset();
-  refresh();
-  browse();
-  drawUsers();
+  load();
+});
+$('browse').addEventListener('listed', ({ detail: error }) => {
+  listingError = error;
+  drawTokenPrompt();
 });
 
 function refresh() {
@@ -228,12 +272,20 @@ function refresh() {
   hear('traffic', '/v1/traffic', drawCharts);
 }
 
-hear('settings', '/page/settings.json', drawRecoveries);
-json('/v1/info').then((info) => {
-  $('source').textContent = `Served by ${info.service}. Every gateway serves this page.`;
-});
-refresh();
-browse();
-drawUsers();
+function drawSource() {
+  const info = value('info');
+  if (info) $('source').textContent = `Served by ${info.service}. Every gateway serves this page.`;
+}
+
+/** Reads everything, including the parts that are not polled, because another token may see more of them. */
+function load() {
+  hear('settings', '/page/settings.json', drawRecoveries);
+  hear('info', '/v1/info', drawSource);
+  refresh();
+  browse();
+  drawUsers();
+}
+
+load();
 // A hidden tab needs no refresh.
 setInterval(() => document.hidden || refresh(), 2000);

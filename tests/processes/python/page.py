@@ -11,7 +11,8 @@ import re
 import sys
 import urllib.request
 from base64 import b64decode, b64encode
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -105,6 +106,32 @@ class Page:
     def shows(self, element: str, text: str) -> None:
         self.until(f"{element} shows {text!r}", lambda: text in self.text(element))
 
+    def shows_line(self, element: str, pattern: str) -> None:
+        line = re.compile(f"^{pattern}$", re.MULTILINE)
+        self.until(f"{element} has the line {pattern!r}", lambda: bool(line.search(self.text(element))))
+
+    @contextmanager
+    def rewriting(self, expression: str) -> Iterator[None]:
+        """Reloads the page with each response replaced by a JavaScript expression of its `path` and JSON `body`.
+
+        The expression yields another body, or a whole `Response`.
+        """
+        source = f"""{{
+            const real = window.fetch;
+            window.fetch = async (path, options) => {{
+              const response = await real(path, options);
+              if (!response.ok) return response;
+              const body = await response.json();
+              const result = {expression};
+              return result instanceof Response ? result : Response.json(result);
+            }};
+        }}"""
+        script = self.driver.execute_cdp_cmd("Page.addScriptToEvaluateOnNewDocument", {"source": source})
+        self.driver.get(self.url)
+        yield
+        self.driver.execute_cdp_cmd("Page.removeScriptToEvaluateOnNewDocument", script)
+        self.driver.get(self.url)
+
     def find(self, selector: str) -> WebElement:
         return self.driver.find_element(By.CSS_SELECTOR, selector)
 
@@ -138,6 +165,18 @@ class Page:
         self.until(f"{key} is open", lambda: self.find("#write [name=key]").get_property("value") == key)
         self.driver.switch_to.active_element.send_keys(appended)
 
+    def fits(self, width: int) -> None:
+        """Resizes the window, and checks that nothing sticks out of the page or out of a card."""
+        metrics = {"width": width, "height": 1000, "deviceScaleFactor": 1, "mobile": width < 1000}
+        self.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", metrics)
+        wide = self.driver.execute_script("return document.documentElement.scrollWidth")
+        assert wide <= width, f"at {width} pixels the page is {wide} wide"
+        overflowing = self.driver.execute_script("""
+            return [...document.querySelectorAll('.figure, .node, .finding')]
+              .filter((card) => card.scrollWidth > card.clientWidth).map((card) => card.textContent)
+        """)
+        assert not overflowing, f"at {width} pixels text sticks out of {overflowing}"
+
     def picture(self, name: str) -> None:
         assert self.driver.save_screenshot(str(self.pictures / f"{name}.png"))
 
@@ -153,14 +192,9 @@ def look(page: Page) -> None:
     page.shows("shard-details", "from the start")
     for width in [400, 1400]:
         for scheme in ["light", "dark"]:
-            page.driver.execute_cdp_cmd(
-                "Emulation.setDeviceMetricsOverride",
-                {"width": width, "height": 1000, "deviceScaleFactor": 1, "mobile": width < 1000},
-            )
             media = {"features": [{"name": "prefers-color-scheme", "value": scheme}]}
             page.driver.execute_cdp_cmd("Emulation.setEmulatedMedia", media)
-            wide = page.driver.execute_script("return document.documentElement.scrollWidth")
-            assert wide <= width, f"at {width} pixels the page is {wide} wide"
+            page.fits(width)
             strip = page.driver.execute_script("return document.querySelector('.shard-strip').clientWidth")
             assert strip > 0.6 * width, f"at {width} pixels the shard map is {strip} wide"
             page.picture(f"{width}-{scheme}")
@@ -240,6 +274,57 @@ def folders_are_skipped_and_searched(page: Page, api: Api) -> None:
     assert page.names() == ["big/999"]
 
 
+def folders_come_first(page: Page, api: Api) -> None:
+    """Tuples sort before all text, and here they fill more than a page."""
+    tuples = [b"\x02row\x00\x15" + bytes([number]) for number in range(ord("a"), ord("z") + 1)]
+    tuples += [b"\x16\x01" + bytes([number]) for number in range(0x80, 0xA8)]
+    names = ["".join(chr(byte) if 0x20 <= byte < 0x7F else f"\\x{byte:02x}" for byte in key) for key in tuples]
+    # The integer 47 is encoded with a slash, which makes a folder.
+    api.put({b"mixed/" + name: b"" for name in [*tuples, b"\x16\x02/", b"", b"b/1", b"z/1"]})
+    api.put({b"mixed/a": b"", b"mixed/" + tuples[0]: b""}, lease=api.post("/v1/leases", ttl="10m")["lease"])
+    page.browse("mixed/")
+    assert page.names() == ["b/", "z/", "mixed/", "a", *names[:46]], page.names()
+    assert page.text("key-list").count("10m") == 2, page.text("key-list")
+    page.press("More")
+    page.shows("browse-note", "Added 1 folder above the keys.")
+    assert page.names() == ["b/", "z/", r"\x16\x02/", "mixed/", "a", *names], page.names()
+    assert not page.find("#more").is_displayed()
+
+
+def trace_is_apart_from_the_cause(page: Page) -> None:
+    """The trace is a link if the gateway knows a trace UI, and otherwise an id."""
+    for settings, trace in [("{}", "trace [0-9a-f]{32}"), ("{ traces: '/jaeger' }", "trace")]:
+        with page.rewriting(f"path === '/page/settings.json' ? {settings} : body"):
+            page.shows_line("recovery-list", trace)
+
+
+def long_texts_wrap(page: Page, api: Api) -> None:
+    """Each text is one word that is wider than the window. Only the keys are real; the rest is put into responses."""
+    word = "w" * 120
+    api.put({f"{word}/{word}".encode(): b"", f"{word}/{word}/1".encode(): b""})
+    recovery = {"epoch": 1, "duration_ms": 1, "started_unix_ms": 0, "phases": [], "cause": word}
+    location = {"url": f"s3://bucket/{word}"}
+    replaced = {
+        "/v1/status": {"findings": [{"severity": "warning", "cause": word, "effect": word, "action": f"`{word}`"}]},
+        "/v1/recoveries": {
+            "recoveries": [{**recovery, "changes": [{"config_version": 1, "unix_ms": 0, "what": word}]}]
+        },
+        "/v1/backup": {
+            "continuous": {"settings": {"location": location}, "uploaded_bytes": 0, "snapshot_rows": None},
+            "create": {"state": "done", "problems": [], "rows": 1, **location},
+        },
+        "/v1/users": {"users": [{"name": word, "grants": [{"permission": "read", "prefix": word}]}]},
+    }
+    renamed = f"JSON.parse(JSON.stringify(body).replaceAll('node-', '{word}'))"
+    with page.rewriting(f"{{ ...{renamed}, ...{json.dumps(replaced)}[path] }}"):
+        page.browse(f"{word}/")
+        for element in ["problems", "nodes", "shards", "recoveries", "backup", "changes", "key-list", "users"]:
+            page.shows(element, word)
+        page.shows("source", word)
+        for width in [400, 700, 1400]:
+            page.fits(width)
+
+
 def link_keeps_the_focus(page: Page) -> None:
     """The list of recoveries is redrawn every two seconds, also while a keyboard user is on one of its links."""
     run = page.driver.execute_script
@@ -293,6 +378,50 @@ def users(page: Page, token: str) -> None:
     page.until("the user is gone", lambda: name not in page.text("user-list"))
 
 
+def missing_token_is_asked_for(page: Page, api: Api, token: str) -> None:
+    """Closes the cluster by adding a user."""
+
+    def has_focus() -> bool:
+        return bool(page.driver.switch_to.active_element == page.find("#token"))
+
+    def enter(text: str) -> None:
+        assert has_focus(), "the token field lacks the focus"
+        page.driver.switch_to.active_element.send_keys(text, Keys.ENTER)
+
+    def is_refused() -> bool:
+        page.browse("")
+        return "has users" in page.text("browse-note")
+
+    page.driver.execute_script("sessionStorage.clear()")
+    page.driver.get(page.url)
+    # An open cluster needs a token only for its users.
+    page.press("Enter a token")
+    assert has_focus() and not page.text("token-prompt")
+
+    user_token = api.post("/v1/users", name="reader", grants=[{"permission": "read"}])["token"]
+    page.until("the gateway knows that there are users", is_refused)
+    assert not has_focus(), "the prompt has taken the focus from a button"
+    page.driver.get(page.url)
+    page.shows("token-prompt", "This cluster needs a token")
+    assert page.find("#token").location["y"] < 400, "the token field is not on the first screen"
+    page.picture("token")
+    enter("wrong")
+    page.shows("token-prompt", "The token was not accepted")
+    enter(user_token)
+    page.shows("key-list", "page/")
+    page.until("the prompt is gone", lambda: not page.text("token-prompt"))
+
+    # A gateway that does not listen on loopback also refuses its state to a user.
+    refusal = "Response.json({ code: 'forbidden', detail: 'refused' }, { status: 403 })"
+    is_administrator = f"options.headers.get('authorization') === 'Bearer {token}'"
+    with page.rewriting(f"path === '/v1/status' && !({is_administrator}) ? {refusal} : body"):
+        page.shows("token-prompt", "Enter the administrator's token")
+        assert (page.text("health"), page.text("problems")) == ("needs a token", "")
+        enter(token)
+        page.shows("health", "ready")
+        assert not page.text("token-prompt") and page.find("footer #token").is_displayed()
+
+
 def docs_open_with_keys(api: Api) -> None:
     """`/docs` follows the order of the document's tags. Rendering it would take several seconds."""
     with api.opener.open(f"{api.url}/openapi.json", timeout=PATIENCE_S) as response:
@@ -311,7 +440,10 @@ def main() -> None:
         edits_keep_every_byte(page, api)
         changes_are_conditional(page, api)
         folders_are_skipped_and_searched(page, api)
+        folders_come_first(page, api)
         users(page, token)
+        trace_is_apart_from_the_cause(page)
+        long_texts_wrap(page, api)
         errors = [entry for entry in driver.get_log("browser") if entry["level"] == "SEVERE"]
         # Before there is a token, the page finds out that users are the administrator's.
         # The conflicts above are refused on purpose.
@@ -319,6 +451,8 @@ def main() -> None:
         errors = [entry for entry in errors if not re.search(expected, entry["message"])]
         assert not errors, errors
         docs_open_with_keys(api)
+        # This comes last, because it fills the browser's log with refusals.
+        missing_token_is_asked_for(page, api, token)
 
 
 if __name__ == "__main__":
