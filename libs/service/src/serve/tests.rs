@@ -25,6 +25,7 @@ const LARGE: usize = 1 << 20;
 
 struct Server {
     protocols: Arc<Protocols>,
+    scope: Scope,
     _guard: ScopeGuard,
 }
 
@@ -38,26 +39,27 @@ impl Server {
             .route("/events", get(async move || Body::from_stream(events())))
             .route("/never", get(pending::<()>));
         let (scope, guard) = Scope::new();
-        Server { protocols: Arc::new(Protocols::new(scope, router, false)), _guard: guard }
+        let protocols = Arc::new(Protocols::new(scope.clone(), router, false));
+        Server { protocols, scope, _guard: guard }
     }
 
     /// Returns the client's end of a connection, and the task that serves it.
-    fn accept(&self) -> (DuplexStream, JoinHandle<()>) {
+    fn accept(&self) -> (DuplexStream, JoinHandle<Option<()>>) {
         let (near, far) = duplex(1 << 16);
         let protocols = Arc::clone(&self.protocols);
-        let serving = tokio::spawn(async move {
+        let serving = self.scope.spawn("server", async move {
             let from = ([127, 0, 0, 1], 1).into();
             drop(protocols.serve(Box::new(far), from, &CancellationToken::new()).await);
         });
         (near, serving)
     }
 
-    async fn connect(&self, stream_window: u32) -> (SendRequest<Bytes>, JoinHandle<()>) {
+    async fn connect(&self, stream_window: u32) -> (SendRequest<Bytes>, JoinHandle<Option<()>>) {
         let (stream, serving) = self.accept();
         let mut builder = h2::client::Builder::new();
         let (client, connection) =
             builder.initial_window_size(stream_window).handshake(stream).await.unwrap();
-        drop(tokio::spawn(connection));
+        drop(self.scope.spawn("client", connection));
         (client, serving)
     }
 }
@@ -87,7 +89,7 @@ async fn a_stalled_stream_closes_its_connection() {
         let (server, began) = (Server::new(), Instant::now());
         let (client, serving) = server.connect(window).await;
         let _unread = send(&client, Method::GET, path).await.await.unwrap();
-        serving.await.unwrap();
+        assert_eq!(serving.await.unwrap(), Some(()));
         assert!((PERIOD..=2 * PERIOD).contains(&began.elapsed()), "{path} with {window}");
     }
 }
@@ -109,12 +111,12 @@ async fn slow_readers_and_quiet_watches_keep_their_connection() {
 async fn idle_and_silent_connections_are_closed() {
     let (server, began) = (Server::new(), Instant::now());
     let (_silent, serving) = server.accept();
-    serving.await.unwrap();
+    assert_eq!(serving.await.unwrap(), Some(()));
     assert_eq!(began.elapsed(), PERIOD);
 
     let (client, serving) = server.connect(1 << 14).await;
     read(send(&client, Method::GET, "/small").await, Duration::ZERO).await;
-    serving.await.unwrap();
+    assert_eq!(serving.await.unwrap(), Some(()));
     assert_eq!(began.elapsed(), 3 * PERIOD);
 }
 

@@ -1,6 +1,6 @@
 //! The registry of nodes: two foremen that claim one name, and a registry that is still filling.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use plinth_api::common::INFO;
 use plinth_api::coordinator::{NODES, Nodes, PROCESSES, REPORT};
@@ -9,6 +9,7 @@ use plinth_api::{CallError, ErrorCode, Nothing, Target};
 use plinth_service::Routes;
 use plinth_system_config::FORMAT_LEVEL;
 use plinth_types::{NodeId, Pid, ServiceKind, ServiceName, StoreId, Zone};
+use tokio::time::Instant;
 
 use crate::played::Played;
 use crate::scenarios::{ready_world, within_limit};
