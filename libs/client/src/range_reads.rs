@@ -1,9 +1,9 @@
-//! Reads and counts the rows of a range at a version, one shard at a time.
+//! Reads and counts the rows of a range at a version.
 
 use std::time::Duration;
 
-use futures::FutureExt as _;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, ready};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use plinth_api::storage::{READ_RANGE_ROWS, RangeContent, RangeRead, RangeRows, RangeRowsRequest};
 use plinth_api::{CallError, ErrorCode, Problem, Target};
 use plinth_types::{Key, KeyRange, Row, Tag, Version};
@@ -17,6 +17,8 @@ use crate::{ClientError, Database, RowOptions, RowPage, Topology, compat};
 
 /// Rows that are requested at a time.
 const CHUNK: usize = 1_000;
+/// Shards that are counted at a time.
+const COUNTED_SHARDS: usize = 8;
 /// The time after which a read from the history returns what it has. Any number of keys may be younger than the version.
 const SEARCH: Duration = Duration::from_secs(1);
 
@@ -94,8 +96,22 @@ impl<'a> RangeReader<'a> {
         Ok(page)
     }
 
+    /// Counts several shards at once, because a storage reads every row that it counts.
     pub(crate) async fn count(self, range: &KeyRange) -> Result<u64, ClientError> {
-        let (mut count, mut rest) = (0, Some(range.clone()).filter(|it| !it.is_empty()));
+        // The layout may be stale. That costs only parallelism, since each part is routed again.
+        let topology = self.database.topology().filter(|_| !range.is_empty());
+        let shards = topology.iter().flat_map(|it| it.live.recorded.shards.within(range));
+        let parts = divide(range, shards.skip(1).map(|(shard, _)| shard.from));
+        stream::iter(parts)
+            .map(|part| self.count_in_order(part))
+            .buffer_unordered(COUNTED_SHARDS)
+            .try_fold(0, |sum, count| ready(Ok(sum + count)))
+            .boxed()
+            .await
+    }
+
+    async fn count_in_order(self, range: KeyRange) -> Result<u64, ClientError> {
+        let (mut count, mut rest) = (0, Some(range).filter(|it| !it.is_empty()));
         while let Some(range) = rest {
             let read = RangeRead { range, limit: u32::MAX, reverse: false };
             let (part, _) = self.first_part(read, u32::MAX, RangeContent::Count).await?;
@@ -218,6 +234,17 @@ impl<'a> RangeReader<'a> {
             compat::read_range(peers, &storage, request, limit).await
         }
     }
+}
+
+/// Divides a range at ascending keys inside it.
+fn divide(range: &KeyRange, boundaries: impl Iterator<Item = Key>) -> Vec<KeyRange> {
+    let (mut parts, mut from) = (Vec::new(), range.from.clone());
+    for boundary in boundaries {
+        assert!(from < boundary && range.contains(boundary.as_bytes()));
+        parts.push(KeyRange::new(std::mem::replace(&mut from, boundary.clone()), boundary));
+    }
+    parts.push(KeyRange { from, to: range.to.clone() });
+    parts
 }
 
 /// Returns what is left of a read after its first shard has been read except for `rest`.
