@@ -167,6 +167,18 @@ impl Cluster {
         self.get_json("/v1/status")
     }
 
+    /// Waits until status is `ready` and has no findings.
+    ///
+    /// # Errors
+    /// That does not happen in time.
+    pub fn until_healthy(&self) -> anyhow::Result<()> {
+        eventually("health", || {
+            let ClusterStatus { health, findings, .. } = self.status()?;
+            ensure!(health == "ready" && findings.is_empty(), "{health}: {findings:#?}");
+            Ok(())
+        })
+    }
+
     /// The latest epoch.
     ///
     /// # Errors

@@ -75,7 +75,7 @@ fn restoring(job: &JobStatus) -> Finding {
                 "warning",
                 cause,
                 effect,
-                "repair the cause, and the restore continues by itself",
+                "repair the cause, and the restore continues by itself; or run `plinth restore --cancel`",
             )
         }
         None => {
@@ -107,7 +107,13 @@ fn behind(backup: &ContinuousStatus) -> Option<Finding> {
             format!("the backup to {url} is {} s behind", backup.behind_ms / 1_000),
         ),
     };
-    Some(finding(kind, severity, cause, &effect, "see `plinth backup status`"))
+    let action = match kind {
+        "backup_failing" => "repair the cause, and the backup continues by itself",
+        _ => {
+            "follow it with `plinth backup status`; if it does not catch up, write less or use a faster destination"
+        }
+    };
+    Some(finding(kind, severity, cause, &effect, action))
 }
 
 fn gap(backup: &ContinuousStatus, now_ms: u64) -> Option<Finding> {

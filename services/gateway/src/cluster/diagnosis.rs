@@ -186,7 +186,10 @@ impl Observation {
         }
         let certificates = self.coordinator.iter().flat_map(|status| &status.warnings);
         findings.extend(certificates.map(|it| self.finding("certificate", WARNING, it)));
-        findings.extend(self.issuers.iter().map(|it| self.finding("issuer", WARNING, it)));
+        let repair =
+            "repair the identity provider, or replace its keys with `plinth users issuer add`";
+        let issuers = self.issuers.iter();
+        findings.extend(issuers.map(|it| self.finding("issuer", WARNING, it).action(repair)));
         findings.extend(self.backups.iter().cloned());
         findings
     }
@@ -304,20 +307,25 @@ impl Observation {
             stalled.chain(&coordinator.problem).map(String::as_str).collect();
         if !is_routine && !obstacles.is_empty() {
             let finding = self.finding("recovery_stalled", CRITICAL, obstacles.join("; "));
-            return Some(finding.effect(STOPPED));
+            let action = "start or repair what the recovery waits for";
+            return Some(finding.effect(STOPPED).action(action));
         }
+        let mut action = None;
         let cause = match &coordinator.director {
             Some(director) if coordinator.ready_epoch == coordinator.epoch => {
                 if self.director.is_some() {
                     format!("epoch {} is about to accept commits", director.epoch)
                 } else {
+                    // The coordinators replace a dead director within seconds, but not one that only this node misses.
+                    action = Some(format!("if this lasts, {}", self.cut_off_advice()));
                     format!("{} does not respond", director.service)
                 }
             }
             Some(director) => format!("epoch {} is starting ({})", director.epoch, director.cause),
             None => "the coordinators are appointing a director".to_owned(),
         };
-        Some(self.finding("recovering", INFO, cause).effect("commits wait for the recovery"))
+        let finding = self.finding("recovering", INFO, cause);
+        Some(Finding { action, ..finding.effect("commits wait for the recovery") })
     }
 
     fn cut_off(&self) -> Option<Finding> {
@@ -325,8 +333,11 @@ impl Observation {
         let node = &self.node;
         let cause = format!("the gateway on {node} cannot read from the cluster ({error})");
         let finding = self.finding("gateway_cut_off", CRITICAL, cause);
-        let action = format!("use another gateway, and check the network of {node}");
-        Some(finding.effect("requests to this gateway fail").action(action))
+        Some(finding.effect("requests to this gateway fail").action(self.cut_off_advice()))
+    }
+
+    fn cut_off_advice(&self) -> String {
+        format!("use another gateway, and check the network of {}", self.node)
     }
 
     fn unavailable_shards(&self) -> Option<Finding> {

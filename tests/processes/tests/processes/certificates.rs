@@ -119,7 +119,7 @@ fn add_node_and_renew(cluster: &Cluster, written: &AtomicUsize) -> anyhow::Resul
     for line in documented(SECURITY, "Renew certificates")? {
         run(cluster, &line)?;
     }
-    expect_problems(cluster, "certificate", 0)?;
+    cluster.until_healthy()?;
     expect_current_certificates(cluster)?;
     ensure!(certificate(cluster, "node-4")?.names == names);
     ensure!(!certificate(cluster, "prometheus")?.is_for_servers);

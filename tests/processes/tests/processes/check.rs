@@ -116,5 +116,6 @@ fn a_replica_with_a_wrong_value_is_found_and_rebuilt_without_a_spare_node() -> O
     })?;
     three_replicas_agree(&cluster)?;
     ensure!(cluster.get(cluster.gateway()?, "00/500")?.as_deref() == Some("good"));
+    cluster.until_healthy()?;
     cluster.stop()
 }

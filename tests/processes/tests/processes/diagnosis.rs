@@ -7,7 +7,8 @@ use anyhow::{Context as _, bail, ensure};
 use plinth_api::coordinator::Processes;
 use plinth_api::gateway::ClusterStatus;
 use plinth_test_processes::machines::Machines;
-use plinth_test_processes::{Added, client, eventually, executable};
+use plinth_test_processes::{Added, client, eventually, executable, signal, stores};
+use rustix::process::Signal;
 
 use crate::Outcome;
 
@@ -180,5 +181,31 @@ fn status_names_the_nodes_that_are_down_and_its_remedies_restore_health() -> Out
     operator.follow_remedies(true)?;
     let members = operator.sees("members", &["coordinator-1@node-4"])?;
     ensure!(!members.contains("node-3"), "{members}");
+    operator.sees("get kept", &["value"]).map(drop)
+}
+
+#[test]
+fn a_service_that_cannot_start_is_reported_with_its_reason() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    let operator = Operator::start(directory.path())?;
+    operator.expect("ready", &[], r#"kind="none""#)?;
+    operator.run("put kept value")?;
+    let Processes { processes } = operator.machines.get_json(1, "/v1/processes")?;
+    let mut storages = processes.iter().filter(|row| row.service == "storage-1");
+    let storage = storages.find(|row| row.node.as_str() == "node-3").context("not listed")?;
+
+    let (data, away) =
+        (stores::directory(directory.path(), "storage-1", "node-3"), directory.path().join("away"));
+    signal(storage.os_pid, Signal::STOP)?;
+    std::fs::rename(&data, &away)?;
+    std::fs::write(&data, "")?;
+    signal(storage.os_pid, Signal::KILL)?;
+    operator.expect("degraded", &["service_down"], r#"kind="service_down""#)?;
+    operator.sees("status", &["storage-1@node-3 is not running", "run `plinth nodes`"])?;
+    operator.sees("nodes", &[&data.display().to_string()])?;
+
+    std::fs::remove_file(&data)?;
+    std::fs::rename(&away, &data)?;
+    operator.expect("ready", &[], r#"kind="none""#)?;
     operator.sees("get kept", &["value"]).map(drop)
 }

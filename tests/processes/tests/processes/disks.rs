@@ -246,6 +246,7 @@ fn a_disk_that_is_nearly_full_takes_deletions_and_has_room_again() -> Outcome {
     }
     eprintln!("there is room again after {:?}", began.elapsed());
     has(&cluster, &["before".to_owned(), "after".to_owned()])?;
+    cluster.until_healthy()?;
     cluster.kill_all()
 }
 

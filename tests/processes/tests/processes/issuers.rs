@@ -153,5 +153,6 @@ fn keys_rotate_at_a_jwks_url_without_ending_valid_watches() -> Outcome {
     expect(&cluster, &third, 200, "")?;
     expect(&cluster, &first, 401, "matches no key")?;
     ensure!(!is_delivered("after-the-withdrawal")?);
+    cluster.until_healthy()?;
     cluster.stop()
 }

@@ -111,6 +111,23 @@ impl Client {
         }
     }
 
+    /// Repeats a request until its response, of any status, meets the condition.
+    pub(crate) async fn until_json(
+        &self,
+        request: &str,
+        condition: impl Fn(&Value) -> bool,
+    ) -> Value {
+        let deadline = Instant::now() + Duration::from_secs(90);
+        loop {
+            let reply = self.send(request).await;
+            if let Some(body) = serde_json::from_str(&reply.body).ok().filter(&condition) {
+                return body;
+            }
+            assert!(Instant::now() < deadline, "{request}: {reply:?}");
+            sleep(Duration::from_millis(500)).await;
+        }
+    }
+
     /// Waits until every gateway serves this caller.
     pub(crate) async fn until_served(&self) {
         for gateway in 0..self.gateways.len() {
@@ -150,6 +167,10 @@ impl Testbed {
         (self.connect)()
     }
 
+    pub(crate) fn disk(&self, node: &str) -> &SimulatedDisk {
+        &self.disks[&node.parse::<NodeId>().expect("a node")]
+    }
+
     /// Returns a new disk with what is durable in a directory of a node.
     pub(crate) fn copy_of_disk(&self, node: &NodeId, directory: &Path) -> SimulatedDisk {
         let copy = SimulatedDisk::new("copy", Arc::clone(&self.random), DiskDelays::none(), None);
@@ -159,7 +180,7 @@ impl Testbed {
 
     /// Deletes the files and directories of a node without power whose names begin with `prefix`.
     pub(crate) fn wipe(&self, node: &str, prefix: &str) {
-        let disk = &self.disks[&node.parse::<NodeId>().expect("a node")];
+        let disk = self.disk(node);
         let directory = Path::new("/data").join(node);
         for name in disk.list(&directory).expect("a directory") {
             if name.starts_with(prefix) {
@@ -247,10 +268,11 @@ pub(crate) fn simulate_on(
     });
     while !sim.step().map_err(|error| format!("seed {seed}: {error}"))? {
         for (index, node) in nodes.iter().enumerate() {
-            if powered.get() & (1 << index) != 0 {
-                cluster.power_back(&mut sim, node);
-            } else {
+            if powered.get() & (1 << index) == 0 {
                 cluster.power_loss(&mut sim, node, false);
+            } else if !cluster.nodes()[index].is_on() {
+                // This also repairs the node's links, so a test's partition would not last if it ran at every step.
+                cluster.power_back(&mut sim, node);
             }
         }
     }

@@ -11,6 +11,7 @@ mod lost_shard;
 mod merges;
 mod ownership;
 mod recover;
+mod remedies;
 mod restores;
 mod shapes;
 mod versionstamps;

@@ -8,7 +8,7 @@ use plinth_system_config::{FORMAT_LEVEL, Parameters, SHARDS_LEVEL, ShardMap};
 use plinth_test_simulation::Shape;
 use plinth_types::Tag;
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::harness::{Client, Testbed, simulate_on};
 
@@ -34,19 +34,6 @@ fn with_shards(
         Ok(())
     });
     result.expect("the test's own checks");
-}
-
-/// Repeats a request until its response, of any status, meets the condition.
-async fn until_json(client: &Client, request: &str, condition: impl Fn(&Value) -> bool) -> Value {
-    let deadline = Instant::now() + 90 * SECOND;
-    loop {
-        let reply = client.send(request).await;
-        if let Some(body) = serde_json::from_str(&reply.body).ok().filter(&condition) {
-            return body;
-        }
-        assert!(Instant::now() < deadline, "{request}: {reply:?}");
-        sleep(SECOND / 2).await;
-    }
 }
 
 /// Applies the first plan that stays the same for long enough, and returns its losses.
@@ -81,7 +68,7 @@ async fn put(client: &Client, key: &str) -> u64 {
 /// Waits until the continuous backup reaches a version, and returns its timeline.
 async fn backed_up(admin: &Client, version: u64) -> Value {
     let reaches = |it: &Value| number(&it["continuous"]["latest"]["version"]) >= version;
-    until_json(admin, "GET /v1/backup", reaches).await["continuous"]["timeline"].clone()
+    admin.until_json("GET /v1/backup", reaches).await["continuous"]["timeline"].clone()
 }
 
 /// Returns the statuses of a read, a listing and a watch at a version.
@@ -177,7 +164,7 @@ fn the_other_shards_survive_the_loss_of_all_founding_nodes() {
             // Nodes that are merely silent may come back, so the operator must name each of them.
             for query in ["", "?without=node-2"] {
                 let names_both = |it: &Value| it.to_string().contains("--without node-2,node-3`");
-                until_json(admin, &format!("GET /v1/recovery_plan{query}"), names_both).await;
+                admin.until_json(&format!("GET /v1/recovery_plan{query}"), names_both).await;
             }
             let losses = recover(admin, Some("node-2,node-3")).await;
             assert_eq!(ranges(&losses), json!([["", "m", true], ["m", null, false]]));
@@ -205,7 +192,7 @@ fn a_shard_survives_on_the_destination_of_an_unfinished_move() {
         let order = json!({"shard": shard["shard"], "from": source, "to": destination});
         admin.until(200, &format!("POST /v1/shards/move {order}")).await;
         let is_whole = |it: &Value| it["shards"][1]["moves"][0]["state"] == "collecting_history";
-        until_json(admin, "GET /v1/shards", is_whole).await;
+        admin.until_json("GET /v1/shards", is_whole).await;
         bed.power(0).await;
         bed.wipe(source, "storage-");
         ["node-1", "node-2", "node-3"].iter().for_each(|node| bed.wipe(node, "log-"));
@@ -240,10 +227,10 @@ fn data_is_at_risk_from_the_loss_of_a_second_copy_until_the_repair() {
         };
         bed.power(5).await;
         sleep(6 * SECOND).await;
-        let status = until_json(&bed.service, "GET /v1/status", |it| has(it, "node_down")).await;
+        let status = bed.service.until_json("GET /v1/status", |it| has(it, "node_down")).await;
         assert!(!has(&status, "data_at_risk"), "{status}");
         bed.power(4).await;
-        until_json(&bed.service, "GET /v1/status", |it| has(it, "data_at_risk")).await;
+        bed.service.until_json("GET /v1/status", |it| has(it, "data_at_risk")).await;
         let is_repaired = |it: &Value| it["ready"] == true && !has(it, "data_at_risk");
         sleep(40 * SECOND).await;
         let status = bed.service.send("GET /v1/status").await.json();

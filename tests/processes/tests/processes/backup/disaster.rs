@@ -76,7 +76,8 @@ fn expire_credentials(cluster: &Cluster, s3: &S3, credentials: &Path) -> Outcome
     write_credentials(credentials, "wrong")?;
     s3.inject(&[]);
     fails_with("SignatureDoesNotMatch")?;
-    write_credentials(credentials, SECRET_KEY)
+    write_credentials(credentials, SECRET_KEY)?;
+    cluster.until_healthy()
 }
 
 fn put_once(cluster: &Cluster, token: &str) -> anyhow::Result<Value> {

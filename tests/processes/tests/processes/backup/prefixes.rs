@@ -62,6 +62,11 @@ fn a_prefix_is_restored_to_a_time_and_never_served_in_part() -> Outcome {
     plinth(&cluster, &["restore", "--cancel"])?;
     ensure!(listed(&cluster, "s/")?.is_empty());
     std::fs::rename(&away, &backup)?;
+    eventually("the end of the finding", || {
+        let findings = cluster.status()?.findings;
+        ensure!(findings.iter().all(|it| !it.kind.starts_with("restor")), "{findings:?}");
+        Ok(())
+    })?;
 
     plinth(&cluster, &["put", "orders/4", "just before the stop"])?;
     backup_until(&cluster, |it| it.error.is_none())?;

@@ -1,0 +1,179 @@
+//! Doing what a finding says leads to a healthy cluster. `tests/processes` covers the remedies that are commands or
+//! need real files.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use plinth_simulation::When;
+use plinth_store::DiskDelays;
+use plinth_system_config::{Parameters, ShardMap};
+use plinth_test_simulation::Shape;
+use plinth_types::Tag;
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use crate::harness::{Client, Testbed, simulate_on};
+
+/// Runs a test on a cluster with two shards. The first nodes get the coordinators, the logs and the first shard.
+fn on_cluster(nodes: u32, replication: u32, test: impl AsyncFnOnce(&Testbed) + 'static) {
+    // A move waits for a part of the history.
+    let parameters = Parameters { replication, history_ms: 10_000, ..Parameters::default() };
+    let mut shape = Shape { nodes, parameters, ..Shape::default() };
+    shape.tuning.first_shards = ShardMap::of_users(vec![("".into(), Tag(1)), ("m".into(), Tag(2))]);
+    let result = simulate_on(&shape, 1, None, async move |bed| {
+        bed.service.until(200, "PUT /v1/shards/pause").await;
+        bed.anonymous.until(200, "PUT /v1/keys/a kept").await;
+        bed.anonymous.until(200, "PUT /v1/keys/z kept").await;
+        expect_health(&bed.service).await;
+        test(bed).await;
+        Ok(())
+    });
+    result.expect("the test's own checks");
+}
+
+fn findings(status: &Value) -> &[Value] {
+    status["findings"].as_array().map_or(&[], Vec::as_slice)
+}
+
+/// Waits for a finding of this kind whose action contains `remedy`.
+async fn expect_advice(client: &Client, kind: &str, remedy: &str) {
+    let is_it = |finding: &Value| {
+        finding["kind"] == kind && finding["action"].as_str().is_some_and(|it| it.contains(remedy))
+    };
+    client.until_json("GET /v1/status", |status| findings(status).iter().any(is_it)).await;
+}
+
+async fn expect_health(client: &Client) {
+    let is_healthy = |status: &Value| status["health"] == "ready" && findings(status).is_empty();
+    client.until_json("GET /v1/status", is_healthy).await;
+    for key in ["a", "z"] {
+        assert_eq!(client.until(200, &format!("GET /v1/keys/{key}")).await.body, "kept");
+    }
+}
+
+/// Writes with ten callers until it is dropped.
+async fn write(client: &Client) {
+    let writer = async |writer| {
+        for number in 0.. {
+            client.send(&format!("PUT /v1/keys/b/{writer}/{number} {}", "v".repeat(200))).await;
+            sleep(Duration::from_millis(40)).await;
+        }
+    };
+    join_all((0..10).map(writer)).await;
+}
+
+async fn expect_advice_under_load(bed: &Testbed, kind: &str, remedy: &str) {
+    tokio::select! {
+        biased;
+        () = expect_advice(&bed.service, kind, remedy) => {}
+        () = write(&bed.anonymous) => unreachable!("the writers never end"),
+    }
+}
+
+#[test]
+fn unreachable_coordinators_are_started() {
+    on_cluster(4, 3, async |bed| {
+        let client = bed.service.at(3);
+        bed.switch(0b1000).await;
+        expect_advice(&client, "coordinators_unreachable", "start the coordinators").await;
+        bed.power(4).await;
+        expect_health(&client).await;
+    });
+}
+
+#[test]
+fn a_stalled_recovery_gets_the_node_that_it_waits_for() {
+    on_cluster(3, 1, async |bed| {
+        let client = bed.service.at(1);
+        bed.power_off(0).await;
+        expect_advice(&client, "recovery_stalled", "start or repair").await;
+        expect_advice(&client, "node_down", "start node-1").await;
+        bed.power(3).await;
+        expect_health(&client).await;
+    });
+}
+
+#[test]
+fn one_storage_makes_an_unavailable_shard_readable() {
+    on_cluster(6, 3, async |bed| {
+        bed.power(3).await;
+        expect_advice(&bed.service, "shard_unavailable", "start one of these storages").await;
+        bed.power(4).await;
+        bed.anonymous.until(200, "GET /v1/keys/z").await;
+        expect_advice(&bed.service, "data_at_risk", "start the missing storages").await;
+        bed.power(6).await;
+        expect_health(&bed.service).await;
+    });
+}
+
+/// Cuts the last of seven nodes off from others, and repairs its network as the finding says.
+async fn cut_off(bed: &Testbed, others: &[&str], kind: &str) {
+    let client = bed.service.at(6);
+    others.iter().for_each(|other| turmoil::partition("node-7", *other));
+    expect_advice(&client, kind, "use another gateway, and check the network of node-7").await;
+    bed.anonymous.until(200, "GET /v1/keys/a").await;
+    others.iter().for_each(|other| turmoil::repair("node-7", *other));
+    expect_health(&client).await;
+}
+
+#[test]
+fn a_gateway_that_misses_the_director_gets_its_network_back() {
+    on_cluster(7, 3, async |bed| cut_off(bed, &["node-1"], "recovering").await);
+}
+
+#[test]
+fn a_gateway_that_misses_the_storages_gets_its_network_back() {
+    on_cluster(7, 1, async |bed| {
+        let order = r#"POST /v1/shards/move {"shard":1,"from":"node-1","to":"node-2"}"#;
+        bed.service.until(200, order).await;
+        let has_moved = |it: &Value| it["shards"][0]["nodes"] == json!(["node-2"]);
+        bed.service.until_json("GET /v1/shards", has_moved).await;
+        cut_off(bed, &["node-2"], "gateway_cut_off").await;
+    });
+}
+
+#[test]
+fn an_impaired_node_gets_a_working_disk() {
+    on_cluster(3, 3, async |bed| {
+        let sync = Duration::from_millis(1_500);
+        bed.disk("node-3").set_delays(DiskDelays { sync: sync..=sync, ..DiskDelays::default() });
+        expect_advice_under_load(bed, "node_impaired", "check the node's disk").await;
+        bed.disk("node-3").set_delays(DiskDelays::default());
+        expect_health(&bed.service).await;
+    });
+}
+
+#[test]
+fn an_overloaded_cluster_gets_less_load() {
+    on_cluster(3, 3, async |bed| {
+        bed.world.faults().switch_on("storage.slow_flush", When::Always);
+        expect_advice_under_load(bed, "overloaded", "reduce the load").await;
+        expect_health(&bed.service).await;
+    });
+}
+
+#[test]
+fn a_service_that_ended_on_a_full_disk_gets_space() {
+    on_cluster(3, 3, async |bed| {
+        bed.disk("node-3").set_full(true);
+        expect_advice_under_load(bed, "service_down", "the last exit reason").await;
+        let nodes = bed.service.send("GET /v1/nodes").await.body;
+        assert!(nodes.contains("is full"), "{nodes}");
+        bed.disk("node-3").set_full(false);
+        expect_health(&bed.service).await;
+    });
+}
+
+#[test]
+fn missing_copies_are_waited_for() {
+    on_cluster(3, 2, async |bed| {
+        // The copy takes some seconds.
+        bed.anonymous.until(200, &format!("PUT /v1/keys/b {}", "v".repeat(90_000))).await;
+        sleep(Duration::from_secs(10)).await;
+        bed.world.faults().switch_on("storage.slow_flush", When::Always);
+        let change = r#"PATCH /v1/config {"parameters":{"replication":3}}"#;
+        bed.service.with("if-match", "*").until(200, change).await;
+        expect_advice(&bed.service, "under_replicated", "wait for the copy").await;
+        expect_health(&bed.service).await;
+    });
+}
