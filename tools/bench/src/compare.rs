@@ -22,12 +22,10 @@ const SYSTEMS: [Protocol; 4] =
     [Protocol::Plinth, Protocol::EtcdGrpc, Protocol::RustClient, Protocol::Zookeeper];
 /// How long ZooKeeper is loaded before a figure, so that the JVM compiles its hot paths.
 const JAVA_WARM_UP: Duration = Duration::from_secs(10);
-/// The data size at which the goals apply.
-pub(crate) const HEADLINE_KEYS: u64 = 2_000_000;
 
 #[derive(Debug, Args)]
 pub(crate) struct CompareArgs {
-    /// The systems for `headline`, `sizes` and `compare`
+    /// The systems for `sizes` and `compare`
     #[arg(long, env = "BENCH_SYSTEMS", value_delimiter = ',',
           value_parser = SYSTEMS.map(Protocol::as_str), default_values = SYSTEMS.map(Protocol::as_str))]
     systems: Vec<String>,
@@ -77,9 +75,6 @@ fn plan(bench: &Bench, args: &CompareArgs, parts: &[Part], kind: Protocol) -> BT
     };
     let (extent, single_key) = (bench.extent, [Case::Get, Case::CompareAndPut, Case::Put]);
     let is_primary = matches!(kind, Protocol::Plinth | Protocol::EtcdGrpc);
-    if is_primary && parts.contains(&Part::Headline) {
-        add(extent.headline_keys, &single_key, &[1, 64]);
-    }
     if is_primary && parts.contains(&Part::Sizes) {
         let default = [5_000, 200_000, extent.headline_keys];
         for keys in if args.sizes.is_empty() { &default[..] } else { &args.sizes } {
@@ -96,7 +91,7 @@ fn plan(bench: &Bench, args: &CompareArgs, parts: &[Part], kind: Protocol) -> BT
     plan
 }
 
-/// Runs whichever of `headline`, `sizes` and `compare` are among the parts.
+/// Runs whichever of `sizes` and `compare` are among the parts.
 pub(crate) async fn run(
     bench: &Bench,
     args: &CompareArgs,
@@ -113,7 +108,7 @@ pub(crate) async fn run(
             clusters.extend(plan.map(|(keys, cases)| (keys, kind, cases)));
         }
     }
-    // The headline comes first, and figures that are compared are measured close together.
+    // The largest size comes first, and figures that are compared are measured close together.
     clusters.sort_by_key(|(keys, ..)| std::cmp::Reverse(*keys));
     for (keys, kind, cases) in clusters {
         let measured = measure(bench, kind, keys, cases, &mut figures).await;
@@ -181,16 +176,6 @@ async fn load(kind: Protocol, system: &System, keys: u64, case: Case) -> anyhow:
     })
 }
 
-/// The ratio to etcd that Plinth should reach.
-fn goal(row: (u64, &str, usize)) -> Option<f64> {
-    match row {
-        (HEADLINE_KEYS, _, 1) => Some(1.0),
-        (HEADLINE_KEYS, "get", 64) => Some(3.0),
-        (HEADLINE_KEYS, "put" | "compare-and-put", 64) => Some(1.5),
-        _ => None,
-    }
-}
-
 fn show(figures: &[Figure]) -> String {
     let mut table = Table::new([
         "keys",
@@ -199,7 +184,6 @@ fn show(figures: &[Figure]) -> String {
         "etcd",
         "Plinth",
         "Plinth / etcd",
-        "goal",
         "storage lag",
         "etcd, µs CPU",
         "Plinth, µs CPU",
@@ -214,10 +198,6 @@ fn show(figures: &[Figure]) -> String {
             )
         });
         let ratio = plinth.zip(etcd).map(|(plinth, etcd)| plinth.per_second / etcd.per_second);
-        let is_valid = plinth.into_iter().chain(etcd).all(Figure::is_valid);
-        let verdict = goal(row).zip(ratio).map(|(goal, ratio)| {
-            format!("{goal}: {}", if is_valid && ratio >= goal { "met" } else { "**missed**" })
-        });
         table.row([
             row.0.to_string(),
             row.1.to_owned(),
@@ -225,7 +205,6 @@ fn show(figures: &[Figure]) -> String {
             cell(etcd.map(Figure::rate)),
             cell(plinth.map(Figure::rate)),
             cell(ratio.map(|ratio| format!("{ratio:.2}"))),
-            cell(verdict),
             cell(plinth.and_then(|plinth| plinth.lag).map(|lag| lag.to_string())),
             cell(etcd.map(Figure::cpu)),
             cell(plinth.map(Figure::cpu)),
@@ -233,10 +212,5 @@ fn show(figures: &[Figure]) -> String {
             cell(zookeeper.map(Figure::rate)),
         ]);
     }
-    let invalid = figures.iter().filter(|figure| !figure.is_valid());
-    format!(
-        "{table}\nRequests per second (p50 / p99 in ms) in a closed loop; etcd over gRPC. CPU time is \
-         per request: all servers + the load generator.\n{}",
-        invalid.map(|figure| format!("\n- Not valid: {figure}\n")).collect::<String>()
-    )
+    format!("{table}\n{}", figure::legend(figures))
 }

@@ -70,13 +70,23 @@ impl Figure {
     ) -> anyhow::Result<Figure> {
         let is_plinth = matches!(load.protocol, Protocol::Plinth | Protocol::RustClient);
         let status = is_plinth.then(|| StatusClient::new(&load.urls[0])).transpose()?;
-        if let Some(status) = &status {
+        Figure::measure_with_lag(bench, operation, load, status.as_ref()).await
+    }
+
+    /// Like [`Figure::measure`], but reads the storage lag from `status`, whatever the load's protocol is.
+    pub(crate) async fn measure_with_lag(
+        bench: &Bench,
+        operation: &str,
+        load: Load,
+        status: Option<&StatusClient>,
+    ) -> anyhow::Result<Figure> {
+        if let Some(status) = status {
             status.wait_for_storages().await?;
         }
         // The load goes on while a reading is retried.
         let lag_ms = async || {
             for _ in 0..LAG_READINGS {
-                match status.as_ref()?.lag_ms().await {
+                match status?.lag_ms().await {
                     Ok(lag_ms) => return Some(lag_ms),
                     Err(error) => eprintln!("bench: cannot read the storage lag: {error:#}"),
                 }
@@ -106,7 +116,7 @@ impl Figure {
             server_cpu_us: report.server_cpu_us,
             generator_cpu_us: report.generator_cpu_us,
             errors: report.errors(),
-            lag: is_plinth.then_some(Lag { start_ms, end_ms }),
+            lag: status.is_some().then_some(Lag { start_ms, end_ms }),
             memory_mib: None,
         };
         eprintln!("bench: {figure}");
@@ -151,6 +161,16 @@ impl fmt::Display for Figure {
 
 fn number(value: Option<f64>, decimals: usize) -> String {
     value.map_or("–".to_owned(), |value| format!("{value:.decimals$}"))
+}
+
+/// Returns the text below a table of figures: its units, and the figures that are not valid.
+pub(crate) fn legend(figures: &[Figure]) -> String {
+    let invalid = figures.iter().filter(|figure| !figure.is_valid());
+    format!(
+        "Requests per second (p50 / p99 in ms) in a closed loop; etcd over gRPC. CPU time is \
+         per request: all servers + the load generator.\n{}",
+        invalid.map(|figure| format!("\n- Not valid: {figure}\n")).collect::<String>()
+    )
 }
 
 /// The repetition with the median rate; the slower one of the middle two.

@@ -31,7 +31,7 @@ pub(crate) fn describe(bench: &Bench) -> anyhow::Result<String> {
          - {syncs:.0} appends of 4 KiB with fdatasync a second, one after the other\n\
          - load average at the start: {load}; figures count on a quiet machine only\n\
          - {plinth}; {etcd}; three nodes each on loopback, data on disk, the load generator beside\n\
-         - distinct random values of 100 bytes; {seconds} s per figure; runs per figure: {runs}\n",
+         - distinct random values of 100 bytes; {seconds} s per figure\n",
         date = first_line(Command::new("date").args(["-u", "+%Y-%m-%d %H:%M UTC"])),
         cpus = std::thread::available_parallelism().map_or(0, usize::from),
         cpu = field("/proc/cpuinfo", "model name").unwrap_or_else(|| "processor".to_owned()),
@@ -42,7 +42,6 @@ pub(crate) fn describe(bench: &Bench) -> anyhow::Result<String> {
         load = load_average(),
         plinth = plinth_version(&bench.plinth)?,
         seconds = extent.measure.as_secs_f64(),
-        runs = extent.runs,
     ))
 }
 

@@ -1,6 +1,7 @@
 //! `make bench`: three nodes of Plinth, of etcd and of ZooKeeper on loopback, taking turns in one
 //! run, under the same load, and what comes of it as Markdown tables.
 //!
+//! - [`headline`]: Plinth beside etcd, both over gRPC.
 //! - [`compare`]: throughput, latency and processor time by data size, operation and clients.
 //! - [`costs`]: what TLS, users or another build cost.
 //! - [`starts`]: from empty directories, and from `kill -9` of everything, to the first commit.
@@ -17,6 +18,7 @@ mod etcd;
 mod failures;
 mod figure;
 mod fill;
+mod headline;
 mod history;
 mod large;
 mod leases;
@@ -77,12 +79,12 @@ struct Cli {
     /// The number of keys for `headline` [default: 2000000]
     #[arg(long, env = "BENCH_KEYS", value_parser = positive())]
     keys: Option<u64>,
-    /// How long each figure is measured [default: 30]
+    /// How long each figure is measured [default: 20]
     #[arg(long, env = "BENCH_SECONDS", value_parser = positive())]
     seconds: Option<u64>,
-    /// How often each figure is measured; the median is reported
-    #[arg(long, env = "BENCH_RUNS", default_value_t = 1, value_parser = positive())]
-    runs: u64,
+    /// How often each figure is measured; the median is reported [default: 3 for `headline`, otherwise 1]
+    #[arg(long, env = "BENCH_RUNS", value_parser = positive())]
+    runs: Option<u64>,
     #[command(flatten)]
     compare: compare::CompareArgs,
     #[command(flatten)]
@@ -96,9 +98,9 @@ fn positive() -> clap::builder::RangedU64ValueParser {
 /// A part of the benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Part {
-    /// GET, PUT and compare-and-put beside etcd, with 1 and 64 clients
+    /// Reads and writes beside etcd, both over gRPC, with 1 to 4,096 clients
     Headline,
-    /// GET and PUT beside etcd at several data sizes
+    /// GET and PUT of the HTTP API beside etcd at several data sizes
     Sizes,
     /// More operations and client counts, also on the Rust client and ZooKeeper
     Compare,
@@ -138,9 +140,9 @@ struct Extent {
 
 impl Extent {
     const FULL: Extent = Extent {
-        headline_keys: compare::HEADLINE_KEYS,
+        headline_keys: headline::KEYS,
         keys: 200_000,
-        measure: Duration::from_secs(30),
+        measure: Duration::from_secs(20),
         warm_up: Duration::from_secs(2),
         runs: 1,
         starts: 10,
@@ -216,7 +218,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         extent: Extent {
             headline_keys: cli.keys.unwrap_or(preset.headline_keys),
             measure: cli.seconds.map_or(preset.measure, Duration::from_secs),
-            runs: cli.runs,
+            runs: cli.runs.unwrap_or(preset.runs),
             ..preset
         },
     };
@@ -227,11 +229,15 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     let mut missed = 0;
     for part in &cli.parts {
         let (name, figures) = match part {
-            // These three run together, at the position of the first.
-            Part::Headline | Part::Sizes | Part::Compare if found.contains_key("compare") => {
+            Part::Headline => {
+                let runs = cli.runs.unwrap_or(if cli.quick { 1 } else { headline::RUNS });
+                ("headline", headline::run(&bench, runs).await?)
+            }
+            // These two run together, at the position of the first.
+            Part::Sizes | Part::Compare if found.contains_key("compare") => {
                 continue;
             }
-            Part::Headline | Part::Sizes | Part::Compare => {
+            Part::Sizes | Part::Compare => {
                 ("compare", compare::run(&bench, &cli.compare, &cli.parts).await?)
             }
             Part::Chart => continue,

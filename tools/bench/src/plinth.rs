@@ -22,9 +22,18 @@ const LOOK: Duration = Duration::from_millis(20);
 /// Where three ports in a row are looked for: below what the system gives to outgoing connections.
 const PORTS: std::ops::Range<u16> = 12_000..20_000;
 
+/// How a node's services are divided among processes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Deployment {
+    ProcessPerNode,
+    ProcessPerService,
+}
+
 pub(crate) struct Plinth {
     up: Owned,
     urls: Vec<String>,
+    /// Where the first node serves etcd's API, if it does.
+    etcd_url: Option<String>,
     log: PathBuf,
     directory: PathBuf,
     client: reqwest::Client,
@@ -38,11 +47,36 @@ impl Plinth {
         executable: &Path,
         directory: &Path,
     ) -> anyhow::Result<Plinth> {
-        let first = three_ports(world)?;
+        Plinth::spawn(executable, directory, three_ports(world)?, &[])
+    }
+
+    pub(crate) fn start_with_etcd_port(
+        world: &Runtime,
+        executable: &Path,
+        directory: &Path,
+        deployment: Deployment,
+    ) -> anyhow::Result<Plinth> {
+        let first = adjacent_ports(world, 6)?;
+        let etcd_port = (first + 3).to_string();
+        let mut options = vec!["--etcd-port", &etcd_port];
+        if deployment == Deployment::ProcessPerNode {
+            options.push("--one-process");
+        }
+        let plinth = Plinth::spawn(executable, directory, first, &options)?;
+        Ok(Plinth { etcd_url: Some(format!("http://127.0.0.1:{etcd_port}")), ..plinth })
+    }
+
+    fn spawn(
+        executable: &Path,
+        directory: &Path,
+        first: u16,
+        options: &[&str],
+    ) -> anyhow::Result<Plinth> {
         let log = directory.with_extension("log");
         let mut command = Command::new(executable);
         command
             .args(["up", "--nodes", "3", "--json", "--no-jaeger"])
+            .args(options)
             // Less than the headline's data needs to be cached. Earlier releases ignore the variable.
             .env("PLINTH_MEMORY", "1GiB")
             .arg("--data-dir")
@@ -52,11 +86,23 @@ impl Plinth {
         let up = Owned::spawn(&mut command, &log)?;
         let urls = (first..first + 3).map(|port| format!("http://127.0.0.1:{port}")).collect();
         let client = crate::system::client(Duration::from_secs(5))?;
-        Ok(Plinth { up, urls, log, directory: directory.to_owned(), client, complete: None })
+        Ok(Plinth {
+            up,
+            urls,
+            etcd_url: None,
+            log,
+            directory: directory.to_owned(),
+            client,
+            complete: None,
+        })
     }
 
     pub(crate) fn urls(&self) -> &[String] {
         &self.urls
+    }
+
+    pub(crate) fn etcd_url(&self) -> Option<&str> {
+        self.etcd_url.as_deref()
     }
 
     pub(crate) fn secret(&self) -> anyhow::Result<Secret> {
@@ -138,16 +184,20 @@ impl Plinth {
 
 /// The first of three free ports in a row.
 pub(crate) fn three_ports(world: &Runtime) -> anyhow::Result<u16> {
+    adjacent_ports(world, 3)
+}
+
+fn adjacent_ports(world: &Runtime, count: u16) -> anyhow::Result<u16> {
     // Asked for a free port and let go: nothing is served.
     let is_free = |port: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
     for _ in 0..1_000 {
         let offset = world.random_u64() % u64::from(PORTS.end - PORTS.start);
         let first = PORTS.start + u16::try_from(offset)?;
-        if (first..first + 3).all(is_free) {
+        if (first..first + count).all(is_free) {
             return Ok(first);
         }
     }
-    bail!("no three free ports in a row were found")
+    bail!("no {count} free ports in a row were found")
 }
 
 /// The end of a log, for a message.

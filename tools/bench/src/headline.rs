@@ -1,0 +1,187 @@
+//! Plinth beside etcd on etcd's own protocol, with one generator and in alternating runs.
+//!
+//! Each system is filled once. In every run the systems take turns: one is started, measured and stopped before the
+//! next one starts, so a slow minute of the machine cannot favour the same system in all runs.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use plinth_load::{Import, Load, Mix, Operation, Order, Protocol};
+use serde_json::{Value, json};
+
+use crate::Bench;
+use crate::figure::{self, Figure};
+use crate::fill::fill;
+use crate::plinth::{Deployment, Plinth};
+use crate::status::StatusClient;
+use crate::system::System;
+use crate::table::Table;
+
+/// The data size at which the goals apply.
+pub(crate) const KEYS: u64 = 2_000_000;
+/// The runs of each figure, unless the command line says otherwise.
+pub(crate) const RUNS: u64 = 3;
+
+/// An operation's name, its numbers of clients, and the ratios to etcd that Plinth should reach with the first of them.
+type Case = (&'static str, Operation, &'static [usize], [f64; 3]);
+
+/// Reads come first, because etcd's reads get slower after writes.
+const CASES: [Case; 4] = [
+    ("get", Operation::Get, &[1, 64, 512, 4_096], [1.3, 2.5, 2.5]),
+    ("range of 100 keys", Operation::Range, &[1, 64, 512], [1.2, 1.5, 1.5]),
+    ("compare-and-put", Operation::Transaction, &[1, 64, 512], [1.2, 2.0, 2.0]),
+    ("put", Operation::Put, &[1, 64, 512, 4_096], [1.3, 2.0, 2.0]),
+];
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Contender {
+    Etcd,
+    Plinth(Deployment),
+}
+
+const CONTENDERS: [Contender; 3] = [
+    Contender::Etcd,
+    Contender::Plinth(Deployment::ProcessPerNode),
+    Contender::Plinth(Deployment::ProcessPerService),
+];
+
+impl Contender {
+    fn name(self) -> &'static str {
+        match self {
+            Contender::Etcd => "etcd",
+            Contender::Plinth(Deployment::ProcessPerNode) => "plinth-per-node",
+            Contender::Plinth(Deployment::ProcessPerService) => "plinth-per-service",
+        }
+    }
+
+    async fn start(self, bench: &Bench, directory: &Path) -> anyhow::Result<System> {
+        let mut system = match self {
+            Contender::Etcd => System::start(bench, Protocol::EtcdGrpc, directory)?,
+            Contender::Plinth(deployment) => System::Plinth(Plinth::start_with_etcd_port(
+                &bench.world,
+                &bench.plinth,
+                directory,
+                deployment,
+            )?),
+        };
+        system.settled().await?;
+        Ok(system)
+    }
+}
+
+pub(crate) async fn run(bench: &Bench, runs: u64) -> anyhow::Result<Value> {
+    let mut clusters: Vec<(Contender, PathBuf)> = Vec::new();
+    for contender in CONTENDERS {
+        if contender != Contender::Etcd || bench.etcd.is_some() {
+            let directory = bench.fresh(&format!("headline-{}", contender.name()))?;
+            prepare(bench, contender, &directory).await.context(contender.name())?;
+            clusters.push((contender, directory));
+        }
+    }
+    let mut figures = Vec::new();
+    for _ in 0..runs {
+        for (contender, directory) in &clusters {
+            figures.extend(measure(bench, *contender, directory).await.context(contender.name())?);
+        }
+    }
+    for (_, directory) in clusters {
+        std::fs::remove_dir_all(directory)?;
+    }
+    println!("## Beside etcd, over gRPC\n\nMedians of {runs} runs.\n\n{}", show(&figures));
+    Ok(json!({ "figures": figures }))
+}
+
+async fn prepare(bench: &Bench, contender: Contender, directory: &Path) -> anyhow::Result<()> {
+    let (system, keys) = (contender.start(bench, directory).await?, bench.extent.headline_keys);
+    let load = load(bench, &system, Operation::Put).await?;
+    fill(bench, &Import::new(keys, Order::Sorted), &load, keys).await?;
+    stop(system).await
+}
+
+async fn measure(
+    bench: &Bench,
+    contender: Contender,
+    directory: &Path,
+) -> anyhow::Result<Vec<Figure>> {
+    let system = contender.start(bench, directory).await?;
+    let (status, mut figures) = (status(&system)?, Vec::new());
+    eprintln!("bench: measuring {}", contender.name());
+    for (name, operation, client_counts, _) in CASES {
+        for &connections in client_counts {
+            let load = Load { connections, ..load(bench, &system, operation).await? };
+            let figure = Figure::measure_with_lag(bench, name, load, status.as_ref()).await?;
+            figures.push(Figure { system: contender.name().to_owned(), ..figure });
+        }
+    }
+    stop(system).await?;
+    Ok(figures)
+}
+
+/// Stops a system once it has applied its writes, so that its next run does not begin with that work.
+async fn stop(mut system: System) -> anyhow::Result<()> {
+    if let Some(status) = status(&system)? {
+        status.wait_after_writes().await?;
+    }
+    system.stop().await
+}
+
+fn status(system: &System) -> anyhow::Result<Option<StatusClient>> {
+    matches!(system, System::Plinth(_)).then(|| StatusClient::new(&system.urls()[0])).transpose()
+}
+
+async fn load(bench: &Bench, system: &System, operation: Operation) -> anyhow::Result<Load> {
+    let url = match system {
+        System::Plinth(plinth) => plinth.etcd_url().context("no etcd port")?.to_owned(),
+        System::Etcd(_) | System::Zookeeper(_) => system.best_url().await?,
+    };
+    Ok(Load {
+        keys: bench.extent.headline_keys,
+        value_size: 100,
+        server_processes: system.processes()?,
+        ..Load::new(Protocol::EtcdGrpc, vec![url], Mix::only(operation))
+    })
+}
+
+fn show(figures: &[Figure]) -> String {
+    let mut table = Table::new([
+        "operation",
+        "clients",
+        "etcd",
+        "Plinth, a process per node",
+        "ratio",
+        "goal",
+        "Plinth, a process per service",
+        "ratio",
+        "µs CPU: etcd, per node, per service",
+    ]);
+    let cell = |text: Option<String>| text.unwrap_or_else(|| "–".to_owned());
+    for (name, _, client_counts, goals) in CASES {
+        for (index, &clients) in client_counts.iter().enumerate() {
+            let medians = CONTENDERS.map(|contender| {
+                figure::median(figures.iter().filter(|it| {
+                    it.system == contender.name()
+                        && it.operation == name
+                        && it.connections == clients
+                }))
+            });
+            let [etcd, per_node, per_service] = medians;
+            let ratio = |plinth: Option<&Figure>| Some(plinth?.per_second / etcd?.per_second);
+            let is_valid = per_node.into_iter().chain(etcd).all(Figure::is_valid);
+            let verdict = goals.get(index).zip(ratio(per_node)).map(|(goal, ratio)| {
+                format!("{goal}: {}", if is_valid && ratio >= *goal { "met" } else { "**missed**" })
+            });
+            table.row([
+                name.to_owned(),
+                clients.to_string(),
+                cell(etcd.map(Figure::rate)),
+                cell(per_node.map(Figure::rate)),
+                cell(ratio(per_node).map(|ratio| format!("{ratio:.2}"))),
+                cell(verdict),
+                cell(per_service.map(Figure::rate)),
+                cell(ratio(per_service).map(|ratio| format!("{ratio:.2}"))),
+                medians.map(|median| cell(median.map(Figure::cpu))).join(", "),
+            ]);
+        }
+    }
+    format!("{table}\n{}", figure::legend(figures))
+}
