@@ -37,7 +37,8 @@ async fn check(scene: &Scene, backup: &Backup) -> anyhow::Result<()> {
     let attempt = backup.recorded().attempt.take();
     attempt.map_or(Ok(()), |attempt| attempt.check(scene, status.restore.as_ref(), &last))?;
     let mut restorable = Vec::new();
-    for timeline in list(&store).await? {
+    let timelines = list(&store).await?;
+    for timeline in &timelines {
         let Some((first, latest)) = timeline.earliest.zip(timeline.latest) else { continue };
         for state in states
             .iter()
@@ -55,10 +56,10 @@ async fn check(scene: &Scene, backup: &Backup) -> anyhow::Result<()> {
             restorable.push((restore, state.clone()));
         }
     }
-    let (newest, _) = restorable
-        .iter()
-        .find(|(_, state)| state.version == last.version)
-        .context("the last state is not restorable")?;
+    let (newest, _) =
+        restorable.iter().find(|(_, state)| state.version == last.version).with_context(|| {
+            format!("the last state, {}, is not in {timelines:?}; {status:?}", last.version)
+        })?;
     if backup.recorded().has_wrong_clocks {
         let reads = std::mem::take(&mut backup.recorded().reads);
         clocks::check(&store, &reads, restorable[0].1.version).await?;
@@ -84,6 +85,7 @@ async fn converge(
 ) -> anyhow::Result<(State, BackupStatus)> {
     let (deadline, mut state, mut status) =
         (Instant::now() + CONVERGENCE, None::<State>, BackupStatus::default());
+    let mut read_at = Instant::now();
     while Instant::now() < deadline {
         sleep(PAUSE).await;
         let Ok(now) = scene.any_gateway().ask(&STATUS).await else { continue };
@@ -91,6 +93,8 @@ async fn converge(
         let restore =
             |it: &BackupStatus| it.restore.as_ref().map(|job| (job.state.clone(), job.id.clone()));
         state.take_if(|_| restore(&now) != restore(&status));
+        // A state older than the retention period may expire at any moment, before status shows it.
+        state.take_if(|_| read_at.elapsed() >= backup.retention);
         status = now;
         let Some(continuous) = &status.continuous else {
             let _ = workload::start(scene, backup).await;
@@ -102,6 +106,7 @@ async fn converge(
             Some(state) if state.version <= latest.version => return Ok((state, status)),
             Some(waiting) => state = Some(waiting),
             None => {
+                read_at = Instant::now();
                 state = states::read(database, None).await.ok();
                 // An idle cluster would upload its next segment only after a minute.
                 scene.any_gateway().put("~backup", "a later change").await;
