@@ -38,6 +38,9 @@ pub struct Limits {
     pub flush_delay: Duration,
     /// Bytes made durable at a time, about.
     pub flush_bytes: usize,
+    /// Longer values are stored apart from their keys. If this is raised, replacing a value of a length in between leaves
+    /// the old one on disk.
+    pub inline_bytes: usize,
     /// Bytes of versions in memory, about. Above them durable ones are dropped before their time, and
     /// nothing more is pulled until the disk has taken what is committed.
     pub window_bytes: usize,
@@ -74,6 +77,7 @@ impl Default for Limits {
             response_bytes: 32 << 20,
             flush_delay: Duration::from_millis(250),
             flush_bytes: 16 << 20,
+            inline_bytes: 2 << 10,
             window_bytes: 512 << 20,
             clear_bytes: 1 << 20,
             pull_wait: Duration::from_secs(1),

@@ -51,7 +51,7 @@ impl Converter {
     /// Begins the next page, unless users' keys are being written.
     pub(crate) fn start(&mut self, shards: &Shards) {
         if !shards.orders().row_headers()
-            || self.env.store.is_converted()
+            || self.env.store.rows().is_converted()
             || self.paused_until.is_some()
             || self.page.len() > 0
             || shards.streams().any(|it| it.tag() != Tag::SYSTEM && it.is_writing())
@@ -60,8 +60,8 @@ impl Converter {
         }
         let is_small = self.env.fault("storage.small_pages");
         let bytes = if is_small { SMALL_PAGE } else { self.env.limits.page_bytes };
-        let (started, store) = (Instant::now(), Arc::clone(&self.env.store));
-        let read = self.env.read_disk(move |store| store.read_page(bytes));
+        let (started, store) = (Instant::now(), Arc::clone(self.env.store.rows()));
+        let read = self.env.read_disk(move |store| store.rows().read_page(bytes));
         let convert = async move { store.write_page(read.await?).await };
         self.page.push(async move { ConvertedPage(started, convert.await) });
     }
@@ -85,7 +85,7 @@ impl Converter {
             Err(error) => return Err(disk_failed(&error)),
         };
         self.paused_until = Some(Instant::now() + pause);
-        let is_converted = self.env.store.is_converted();
+        let is_converted = self.env.store.rows().is_converted();
         self.env.meters.show_conversion(!is_converted);
         if is_converted {
             tracing::info!("all rows have the format of level 9");

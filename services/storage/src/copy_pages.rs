@@ -4,10 +4,10 @@ use plinth_api::storage::{KeyValue, Page, PageRequest};
 use plinth_store::{Direction, Scanned, StoreError};
 use plinth_types::{Key, KeyRange, KeyRow, Row, StoreId, Value, Version};
 
-use crate::compat::row_store::RowStore;
 use crate::config::Limits;
 use crate::copy::checksum;
 use crate::history::reader::ArchiveRead;
+use crate::large_values::ValueStore;
 use crate::refusal::Refusal;
 use crate::stream::Stream;
 use crate::tables::{self, Base as _, OnDisk, SCAN};
@@ -44,7 +44,7 @@ impl LastChange {
     }
 
     /// Blocks. An empty shard that was split off a busy one is recognised, unless there is too much history for one read.
-    fn find(self, store: &RowStore, durable: Version) -> Version {
+    fn find(self, store: &ValueStore, durable: Version) -> Version {
         let untouched = self.inherited.filter(|(read, ranges)| {
             read.changes(store, ranges, durable).is_ok_and(|it| it.changes.is_empty() && !it.more)
         });
@@ -57,7 +57,7 @@ impl PageRead {
     ///
     /// # Errors
     /// The disk fails, or rows in the old format were requested and have been converted.
-    pub fn read(self, store: &RowStore) -> Result<Page, Refusal> {
+    pub fn read(self, store: &ValueStore) -> Result<Page, Refusal> {
         let PageRead { mut page, limit, with_rows, last_change } = self;
         let (table, is_raw) = (tables::table(page.tag), page.versions.is_none());
         let scan = |range: &KeyRange| {
@@ -65,13 +65,13 @@ impl PageRead {
                 return OnDisk { store, table }.scan(range, Direction::Forward, SCAN);
             }
             let Scanned { rows, is_cut } =
-                tables::scan(store.stored(), table, range, Direction::Forward, SCAN)?;
+                tables::scan(store.rows().stored(), table, range, Direction::Forward, SCAN)?;
             let row = |value| Row::new(Value(value), None);
             let rows = rows.into_iter().map(|(key, value)| (Key(key), row(value))).collect();
             Ok(Scanned { rows, is_cut })
         };
         let (rows, end) = rows(scan, &page.range, limit)?;
-        if is_raw && table == tables::USER && !store.is_unconverted() {
+        if is_raw && table == tables::USER && !store.rows().is_unconverted() {
             return Err(Refusal::NoCopy(page.tag));
         }
         let last_change = last_change.filter(|_| end == page.range.to);

@@ -11,8 +11,8 @@ use plinth_types::{StoreId, Tag};
 use tokio::sync::{Semaphore, mpsc};
 
 use crate::command::Command;
-use crate::compat::row_store::RowStore;
 use crate::config::{Config, Limits};
+use crate::large_values::ValueStore;
 use crate::meters::Meters;
 use crate::prefetch::Fetcher;
 
@@ -27,7 +27,7 @@ pub(crate) struct Env {
     pub(crate) context: Context,
     pub(crate) limits: Limits,
     pub(crate) id: StoreId,
-    pub(crate) store: Arc<RowStore>,
+    pub(crate) store: Arc<ValueStore>,
     pub(crate) fetcher: Fetcher,
     /// The driver's mailbox, for background tasks.
     pub(crate) commands: mpsc::Sender<Command>,
@@ -41,7 +41,7 @@ impl Env {
         context: Context,
         Config { limits, directory, .. }: Config,
         id: StoreId,
-        store: Arc<RowStore>,
+        store: Arc<ValueStore>,
         commands: mpsc::Sender<Command>,
     ) -> Arc<Env> {
         let fetcher = Fetcher::new(context.runtime().clone(), store.clone(), limits.response_bytes);
@@ -72,7 +72,7 @@ impl Env {
     }
 
     /// Runs a blocking read on another thread. The read begins when the future is first polled.
-    pub(crate) fn read_disk<T: Send + 'static, F: FnOnce(&RowStore) -> T + Send + 'static>(
+    pub(crate) fn read_disk<T: Send + 'static, F: FnOnce(&ValueStore) -> T + Send + 'static>(
         &self,
         read: F,
     ) -> impl Future<Output = T> + Send + use<T, F> {
@@ -81,7 +81,7 @@ impl Env {
     }
 
     /// Runs a blocking read on one of the few threads for the archive.
-    pub(crate) fn read_archive<T: Send + 'static, F: FnOnce(&RowStore) -> T + Send + 'static>(
+    pub(crate) fn read_archive<T: Send + 'static, F: FnOnce(&ValueStore) -> T + Send + 'static>(
         &self,
         read: F,
     ) -> impl Future<Output = T> + Send + use<T, F> {

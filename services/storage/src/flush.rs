@@ -121,12 +121,13 @@ impl Flusher {
         let is_slow = self.env.fault("storage.slow_flush");
         let limit = if is_slow { SLOW_BYTES } else { self.env.limits.flush_bytes };
         let (mut batch, mut flushed) = (Batch::new(), Vec::new());
+        let inline_bytes = self.env.limits.inline_bytes;
         let history_bytes = retention::history_bytes(&self.env, shards);
         for &tag in tags {
             let retention = retention::limits(&self.env, shards, tag, history_bytes);
             let Some(shard) = shards.get_mut(tag) else { continue };
             shard.flush_due = None;
-            let flush = shard.stream.flush(limit.div_ceil(tags.len()), &retention);
+            let flush = shard.stream.flush(limit.div_ceil(tags.len()), inline_bytes, &retention);
             if let Some(Flush { batch: own, is_partial, .. }) =
                 flush.map_err(|error| Exit::failure(error.to_string()))?
             {

@@ -7,7 +7,7 @@ use plinth_api::Nothing;
 use plinth_api::log::{KeepRequest, Kept};
 use plinth_service::{Exit, Reply};
 use plinth_store::{Batch, Durability, Store as _, StoreError};
-use plinth_system_config::{Recorded, encode_stored};
+use plinth_system_config::{Feature, Recorded, encode_stored};
 
 use crate::background::InFlight;
 use crate::command::{refuse, respond};
@@ -38,7 +38,17 @@ impl KeptConfig {
         env.meters.show_damage(damage.is_some());
         let (durable, initial_level) = (found.kept.clone().unwrap_or_default(), found.format_level);
         let newest = durable.clone();
-        KeptConfig { env, durable, newest, damage, initial_level, writes: InFlight::new() }
+        let kept =
+            KeptConfig { env, durable, newest, damage, initial_level, writes: InFlight::new() };
+        kept.apply_level();
+        kept
+    }
+
+    /// Lets the store use the formats of the durable level.
+    fn apply_level(&self) {
+        if self.format_level().is_some_and(|level| Feature::SeparateValues.is_in(level)) {
+            self.env.store.separate_above(self.env.limits.inline_bytes);
+        }
     }
 
     pub(crate) fn durable(&self) -> Option<&Recorded> {
@@ -119,6 +129,7 @@ impl KeptConfig {
                 if stamp(&self.durable) <= written {
                     self.durable = Some(*recorded);
                 }
+                self.apply_level();
                 self.damage = None;
                 self.env.meters.show_damage(false);
             }

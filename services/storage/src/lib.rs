@@ -31,7 +31,7 @@
 //! | `ingest`, `flush`, `read`, `feed`, `retention`, `movement`, `conversion`, `statistics`, `kept_config` | their waiting requests, tasks and disk operations |
 //! | `shards` | the assignment, and one `Shard` with all state of each tag |
 //! | [`stream`], [`window`], [`history`], [`copy`] | one tag's data, without tasks or timers |
-//! | [`records`], [`tables`], [`row`] | the formats on disk |
+//! | [`records`], [`large_values`], [`tables`], [`row`] | the formats on disk |
 //!
 //! # Invariants
 //!
@@ -71,6 +71,7 @@ mod flush;
 pub mod history;
 mod ingest;
 mod kept_config;
+pub mod large_values;
 mod meters;
 mod movement;
 mod mutations;

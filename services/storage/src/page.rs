@@ -1,14 +1,14 @@
 //! Collects the first rows of a range within a request's limits, for reads of the window and of the archive alike.
 
 use plinth_api::storage::{ROW_RESPONSE_BYTES, RangeContent, RangeRead, RangeRows};
-use plinth_store::Direction;
-use plinth_types::{Key, KeyRange, KeyRow, Row};
+use plinth_store::{Direction, Table};
+use plinth_types::{Key, KeyRange, KeyRow, Row, Tag};
 
-use crate::tables::split_after;
+use crate::tables::{self, HEADERS, USER, split_after};
 
 /// The most rows that one request counts or returns, about. Other requests wait meanwhile.
 pub(crate) const COUNTED_ROWS: u32 = 10_000;
-/// A page ends once it has left out this many bytes of values, because they are read all the same.
+/// A page ends once it has read this many bytes that it does not return.
 pub(crate) const OMITTED_BYTES: usize = 1 << 20;
 
 /// A response under construction.
@@ -60,6 +60,14 @@ impl RangePage {
         self.direction
     }
 
+    /// Returns the table from which to read a tag's rows for this page.
+    pub(crate) fn table(&self, tag: Tag) -> Table {
+        match (tables::table(tag), self.content) {
+            (USER, RangeContent::Count | RangeContent::Rows { value_limit: 0 }) => HEADERS,
+            (table, _) => table,
+        }
+    }
+
     /// Returns the bytes of the keys and values in the response.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
@@ -83,9 +91,10 @@ impl RangePage {
         self.count += 1;
         match self.content {
             RangeContent::Rows { value_limit } => {
+                let read_bytes = row.value.0.len();
                 let row = KeyRow { key, row: row.limited(value_limit) };
                 self.bytes += row.size();
-                self.omitted += row.row.omitted_bytes as usize;
+                self.omitted += read_bytes - row.row.value.0.len();
                 self.rows.push(row);
             }
             RangeContent::Count => {

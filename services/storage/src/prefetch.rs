@@ -520,8 +520,10 @@ mod tests {
 
             let (mut prefetched, _pin) = (Prefetched::default(), is_pinned.then(|| stream.pin()));
             prefetched.read(&*store, USER, scan(KeyRange::all(), Direction::Forward, 100), false);
-            let flush =
-                stream.flush(usize::MAX, &Retention::new(Default::default(), 0)).unwrap().unwrap();
+            let flush = stream
+                .flush(usize::MAX, usize::MAX, &Retention::new(Default::default(), 0))
+                .unwrap()
+                .unwrap();
             store.write(flush.batch, Durability::Synced).await.unwrap();
             stream.flushed(0);
 

@@ -7,6 +7,7 @@
 //! | 4 | `count` | 8 | 1 | 13 |
 //! | 8 | `lease` | 16 | none | 13 |
 //! | 16 | `created` is unknown, although `changed` is known | 0 | | 13 |
+//! | 32 | the length of the value, which is [stored separately](crate::large_values) | 4 | the value follows | 14 |
 //!
 //! Defaults are omitted, so a row that is written below level 13 has the form that earlier releases read.
 
@@ -19,11 +20,12 @@ const CREATED: u8 = 2;
 const COUNT: u8 = 4;
 const LEASE: u8 = 8;
 const CREATED_UNKNOWN: u8 = 16;
+const SEPARATE: u8 = 32;
 /// Four bytes with the number of bytes that were cut off the value. Only prefetched rows have this; it is never written.
 const OMITTED: u8 = 128;
 
 fn header_bytes(flags: u8) -> usize {
-    let fields = [(CHANGED, 8), (CREATED, 8), (COUNT, 8), (LEASE, 16), (OMITTED, 4)];
+    let fields = [(CHANGED, 8), (CREATED, 8), (COUNT, 8), (LEASE, 16), (SEPARATE | OMITTED, 4)];
     1 + fields.iter().filter(|(flag, _)| flags & flag != 0).map(|(_, bytes)| bytes).sum::<usize>()
 }
 
@@ -57,7 +59,7 @@ pub fn encode(row: &Row) -> Bytes {
 /// # Errors
 /// [`StoreError::Corrupt`] if the header is invalid.
 pub fn decode(mut bytes: Bytes) -> Result<Row, StoreError> {
-    let known = CHANGED | CREATED | COUNT | LEASE | CREATED_UNKNOWN | OMITTED;
+    let known = CHANGED | CREATED | COUNT | LEASE | CREATED_UNKNOWN | SEPARATE | OMITTED;
     if !bytes
         .first()
         .is_some_and(|flags| flags & !known == 0 && header_bytes(*flags) <= bytes.len())
@@ -72,7 +74,7 @@ pub fn decode(mut bytes: Bytes) -> Result<Row, StoreError> {
     let created = created.or(changed).filter(|_| !has(CREATED_UNKNOWN));
     let count = if has(COUNT) { bytes.get_u64() } else { 1 };
     let lease = has(LEASE).then(|| LeaseId(bytes.get_u128()));
-    let omitted_bytes = if has(OMITTED) { bytes.get_u32() } else { 0 };
+    let omitted_bytes = if has(SEPARATE | OMITTED) { bytes.get_u32() } else { 0 };
     Ok(Row { value: Value(bytes), changed, created, count, lease, omitted_bytes })
 }
 
@@ -84,9 +86,24 @@ pub(crate) fn truncate(stored: Bytes, bytes: usize) -> Result<Bytes, StoreError>
     Ok(encode(&row))
 }
 
-/// Returns the length of the value in a stored row.
+/// Returns the stub of a stored row, which has the length of the value instead of the value.
+pub(crate) fn stub(stored: Bytes) -> Result<Bytes, StoreError> {
+    let mut stub = Vec::from(encode(&decode(stored)?.limited(0)));
+    assert!(stub[0] & OMITTED != 0, "an empty value would be separated");
+    stub[0] ^= OMITTED | SEPARATE;
+    Ok(stub.into())
+}
+
+pub(crate) fn is_stub(stored: &[u8]) -> bool {
+    stored.first().is_some_and(|flags| flags & SEPARATE != 0)
+}
+
+/// Returns the length of the value of a stored row or stub.
 pub(crate) fn value_bytes(stored: &[u8]) -> usize {
-    stored.len().saturating_sub(stored.first().map_or(0, |flags| header_bytes(*flags)))
+    match stored.last_chunk() {
+        Some(length) if is_stub(stored) => u32::from_be_bytes(*length) as usize,
+        _ => stored.len().saturating_sub(stored.first().map_or(0, |flags| header_bytes(*flags))),
+    }
 }
 
 #[cfg(test)]
@@ -108,9 +125,13 @@ mod tests {
             assert_eq!(encode(&row), [header.concat(), b"v".to_vec()].concat());
             assert_eq!(value_bytes(&encode(&row)), 1);
             assert_eq!(decode(encode(&row.clone().limited(0))), Ok(row.clone().limited(0)));
+            let stub = stub(encode(&row)).unwrap();
+            assert_eq!(stub[0], header[0][0] | 32);
+            assert_eq!(stub[1..], [&header.concat()[1..], &[0, 0, 0, 1]].concat());
+            assert_eq!((value_bytes(&stub), decode(stub)), (1, Ok(row.clone().limited(0))));
             assert_eq!(decode(encode(&row)), Ok(row));
         }
-        for invalid in [&b""[..], b"\x01short", b"\x02", b"\x20"] {
+        for invalid in [&b""[..], b"\x01short", b"\x02", b"\x20", b"\x40"] {
             assert!(decode(Bytes::from_static(invalid)).is_err());
         }
     }

@@ -148,7 +148,7 @@ impl Shards {
 
     /// Returns true unless this storage takes copies as rows of the old format.
     pub(crate) fn copies_with_versions(&self) -> bool {
-        self.orders.row_headers() || !self.env.store.is_unconverted()
+        self.orders.row_headers() || !self.env.store.rows().is_unconverted()
     }
 
     /// Keeps a tag pulling until it has reached a version.
@@ -208,7 +208,7 @@ impl Shards {
         assignment: Assignment,
         is_reshaping: bool,
     ) -> Result<Result<Vec<Tag>, Refusal>, Exit> {
-        let with_versions = assignment.row_headers || !self.env.store.is_unconverted();
+        let with_versions = assignment.row_headers || !self.env.store.rows().is_unconverted();
         let fence = match self.admit(&assignment, with_versions, is_reshaping) {
             Ok(fence) => fence,
             Err(refusal) => return Ok(Err(refusal)),

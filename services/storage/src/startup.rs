@@ -24,6 +24,7 @@ use crate::compat::row_store::RowStore;
 use crate::config::Config;
 use crate::driver::Driver;
 use crate::env::Env;
+use crate::large_values::ValueStore;
 use crate::records::{self, Found, ReadError, TABLES};
 
 /// The check of `/readyz` that says whether the store is open.
@@ -96,7 +97,7 @@ async fn open(
     disk: &dyn Disk,
     directory: &WorkerDirectory,
     commands: &mut mpsc::Receiver<Command>,
-) -> Result<(Arc<RowStore>, Found), Unusable> {
+) -> Result<(Arc<ValueStore>, Found), Unusable> {
     const REASON: &str = "the storage is opening its store";
     let path = directory.path().display().to_string();
     let (mut lost, deadline) = (None, Instant::now() + RELEASE_LIMIT);
@@ -118,7 +119,7 @@ async fn open(
         }
     };
     let read = || {
-        let store = Arc::new(RowStore::open(store)?);
+        let store = Arc::new(ValueStore::new(Arc::new(RowStore::open(store)?)));
         Ok((Arc::clone(&store), records::read(&*store)?))
     };
     let (store, mut found) = read().map_err(|error| {

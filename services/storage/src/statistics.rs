@@ -21,7 +21,7 @@ use crate::env::Env;
 use crate::refusal::Refusal;
 use crate::shards::Shards;
 use crate::stream::Stream;
-use crate::tables::{self, SCAN, USER};
+use crate::tables::{self, HEADERS, SCAN};
 
 /// Bytes that the scan reads at a time, about.
 const PAGE_BYTES: usize = 256 << 10;
@@ -81,7 +81,7 @@ impl Statistics {
     ) -> Result<Measurement, Refusal> {
         shards.orders().serves(request.epoch)?;
         // Rows in the old format cannot be divided among shards, so they are not offered for splitting.
-        let is_converted = self.env.store.is_converted();
+        let is_converted = self.env.store.rows().is_converted();
         if is_converted {
             self.ensure_sample();
         }
@@ -120,7 +120,7 @@ impl Statistics {
             let (mut rows, mut bytes) = (Rows::new(), 0);
             let mut rest = Some(KeyRange { from, ..KeyRange::user_keys() });
             while let Some(range) = rest.take_if(|_| bytes < PAGE_BYTES) {
-                let chunk = tables::scan(store, USER, &range, Direction::Forward, SCAN)?;
+                let chunk = tables::scan(store, HEADERS, &range, Direction::Forward, SCAN)?;
                 rest = tables::split(&range, &chunk, Direction::Forward).1;
                 bytes += tables::stored_bytes(&chunk.rows);
                 // Filtering here spares the driver all but a few rows.

@@ -11,8 +11,13 @@ pub const SYSTEM: Table = "system";
 pub const USER: Table = "user";
 /// Each tag's position and history, and the kept configuration.
 pub const META: Table = "meta";
+/// Large values. Earlier releases refuse a store with an unknown table, so this is the one that RocksDB always creates.
+/// The engine keeps a few rows of its own there.
+pub const VALUES: Table = "default";
 /// Every table.
-pub const TABLES: [Table; 3] = [SYSTEM, USER, META];
+pub const TABLES: [Table; 4] = [SYSTEM, USER, META, VALUES];
+/// A read-only view of [`USER`] whose rows may lack their values. Only a `ValueStore` has it.
+pub const HEADERS: Table = "user headers";
 
 /// Rows that one scan of the disk asks for.
 pub(crate) const SCAN: usize = 128;
@@ -62,7 +67,7 @@ pub trait Base {
     ) -> Result<Scanned<(Key, Row)>, StoreError>;
 }
 
-/// A table's rows. The store must present [`USER`] in the current format, as a `RowStore` does.
+/// A table's rows. The store must present [`USER`] in the current format, as a `ValueStore` does.
 #[derive(Clone, Copy)]
 pub struct OnDisk<'a> {
     /// The store.
@@ -74,7 +79,7 @@ pub struct OnDisk<'a> {
 impl OnDisk<'_> {
     fn row(&self, bytes: bytes::Bytes) -> Result<Row, StoreError> {
         match self.table {
-            USER => row::decode(bytes),
+            USER | HEADERS => row::decode(bytes),
             _ => Ok(Row::new(Value(bytes), None)),
         }
     }

@@ -138,6 +138,12 @@ impl Window {
         Changes { rows: keys.into_iter().map(|key| (key.clone(), row(key))).collect(), ..changes }
     }
 
+    /// Returns false only if a key that has changed after `version` then had no value of more than `bytes`.
+    pub(crate) fn may_have_exceeded(&self, key: &Key, version: Version, bytes: usize) -> bool {
+        let known = self.chains.get(key).and_then(|chain| chains::at(chain, version));
+        known.is_none_or(|row| row.is_some_and(|row| row.value_bytes() > bytes))
+    }
+
     /// Whether anything changed after `from`, up to `to`.
     #[must_use]
     pub fn changed(&self, from: Version, to: Version) -> bool {

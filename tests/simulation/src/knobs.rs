@@ -104,6 +104,7 @@ fn limits(draw: &mut Draw<'_>, shape: &mut Shape) {
     draw.knob("storage pull_bytes", &mut storage.pull_bytes, &[1, 2_000]);
     draw.knob("retry_delay", &mut storage.retry_delay, &[ms(5), ms(200)]);
     draw.knob("clear_bytes", &mut storage.clear_bytes, &[0, 1_000]);
+    draw.knob("inline_bytes", &mut storage.inline_bytes, &[0, 4, 12]);
 }
 
 #[cfg(test)]

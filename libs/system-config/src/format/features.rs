@@ -81,6 +81,8 @@ features! {
     RowFields = 13, "create versions, change counts and leases in rows";
     /// Values may have 1.5 MiB.
     LargeValues = 13, "values of more than 100,000 bytes";
+    /// Storages keep large values apart from their keys.
+    SeparateValues = 14, "counts and key listings that skip large values";
 }
 
 /// The cluster's format level is too low for a feature.

@@ -18,7 +18,7 @@
 use std::collections::BTreeMap;
 
 use plinth_api::storage::{RangeRows, RowChange, RowChanges};
-use plinth_store::{Direction, Reader, Scanned, StoreError};
+use plinth_store::{Direction, Reader, Scanned, StoreError, Table};
 use plinth_types::{Key, KeyRange, Row, Tag, Version};
 
 use super::feed_page::FeedPage;
@@ -116,7 +116,8 @@ impl ArchiveRead {
     /// The disk fails, or the archive is damaged.
     pub fn range(&self, store: &dyn Reader, mut page: RangePage) -> Result<RangeRows, StoreError> {
         let direction = page.direction();
-        let mut scan = PastScan { read: self, store, direction, work: 0, chunk: None };
+        let table = page.table(self.tag);
+        let mut scan = PastScan { read: self, store, table, direction, work: 0, chunk: None };
         let mut rest = Some(page.range().clone()).filter(|range| !range.is_empty());
         while let Some(range) = rest.take_if(|_| scan.work < WORK_BYTES) {
             let (candidates, next) = scan.candidates(&range)?;
@@ -155,6 +156,8 @@ type Candidates = (Vec<(Key, Candidate)>, Option<KeyRange>);
 struct PastScan<'a> {
     read: &'a ArchiveRead,
     store: &'a dyn Reader,
+    /// The table of the current rows.
+    table: Table,
     direction: Direction,
     work: usize,
     /// The chunk that was read last. Neighbouring keys are often changed together.
@@ -164,7 +167,7 @@ struct PastScan<'a> {
 impl PastScan<'_> {
     /// Returns the candidates for the first part of a range.
     fn candidates(&mut self, range: &KeyRange) -> Result<Candidates, StoreError> {
-        let base = OnDisk { store: self.store, table: tables::table(self.read.tag) };
+        let base = OnDisk { store: self.store, table: self.table };
         let current = match range.as_single() {
             Some(key) => {
                 let row = base.get(key.as_bytes())?.map(|row| (key.clone(), row));

@@ -87,7 +87,7 @@ impl CopyReceiver {
             return Ok(());
         };
         // The first page deletes the tag's keys. In the old format, other shards keep their versions among them.
-        let awaits_conversion = stream.is_partial() && !env.store.is_converted();
+        let awaits_conversion = stream.is_partial() && !env.store.rows().is_converted();
         if stream.is_writing() || converter.blocks(tag) || awaits_conversion || awaits_parent {
             // Something else still writes these keys: an earlier assignment, the conversion or a retired tag.
             let _ = next.send(NextPage::Retry(want));
@@ -111,7 +111,7 @@ impl CopyReceiver {
         stream.begin_page();
         statistics.observe(&batch);
         // A page in the old format holds the rows as they are stored.
-        let store = if want.with_versions { &*env.store } else { env.store.stored() };
+        let store = if want.with_versions { &*env.store } else { env.store.rows().stored() };
         let write = store.write(batch, Durability::Synced);
         self.writes.push(async move {
             Box::new(PageWrite { tag, want, progress, unchanged_since, next, result: write.await })

@@ -6,6 +6,7 @@ use plinth_types::{Epoch, Tag, Version};
 
 use super::{Stream, Term};
 use crate::history::archive::{Flushed, Retention};
+use crate::large_values;
 use crate::records::{self, Position};
 use crate::tables;
 
@@ -76,13 +77,15 @@ impl Stream {
     }
 
     /// Begins the next step of the durable state, of about `limit` bytes; one at a time.
-    /// [`Stream::flushed`] or [`Stream::unflushed`] follows.
+    /// [`Stream::flushed`] or [`Stream::unflushed`] follows. Stored values of up to `inline_bytes` are known not to be
+    /// [separate](large_values).
     ///
     /// # Errors
     /// The record can't be written, which is a bug.
     pub fn flush(
         &mut self,
         limit: usize,
+        inline_bytes: usize,
         retention: &Retention,
     ) -> Result<Option<Flush>, RecordError> {
         if self.urgency() == Urgency::None {
@@ -100,6 +103,11 @@ impl Stream {
             tables::delete_keys(&mut batch, self.tag, range);
         }
         for (key, row) in changes.rows {
+            if self.tag != Tag::SYSTEM
+                && self.window.may_have_exceeded(&key, self.durable.version, inline_bytes)
+            {
+                large_values::delete_value(&mut batch, &key);
+            }
             match row {
                 Some(row) => tables::put_row(&mut batch, self.tag, key, row),
                 None => drop(batch.delete(tables::table(self.tag), key.0)),

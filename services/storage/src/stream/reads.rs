@@ -116,7 +116,7 @@ impl Stream {
         if self.archive.refuses(range, version) {
             return Err(Refusal::RangeGone(version));
         }
-        let base = OnDisk { store, table: tables::table(self.tag) };
+        let base = OnDisk { store, table: page.table(self.tag) };
         Ok(self.window.range(&base, range, version, page)?)
     }
 }

@@ -104,6 +104,7 @@ impl Newcomer {
     fn check_disk(&self, truth: &Truth) {
         let found = records::read(&*self.replica.store).unwrap();
         assert!(found.tags.is_empty() || found.copies.is_empty());
+        self.replica.check_values();
         if let Some(position) = found.tags.get(&TAG) {
             assert_eq!(
                 self.on_disk(),
@@ -126,8 +127,11 @@ impl Newcomer {
         let next = copy.with(&page)?;
         let batch: Batch = copy.batch(TAG, page, &next).unwrap();
         self.replica.stream.begin_page();
-        let store: &dyn Store =
-            if self.with_versions { &*self.replica.store } else { self.replica.store.stored() };
+        let store: &dyn Store = if self.with_versions {
+            &*self.replica.store
+        } else {
+            self.replica.store.rows().stored()
+        };
         self.page = Some((next, store.write(batch, Durability::Synced)));
         Ok(())
     }

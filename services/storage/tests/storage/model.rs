@@ -16,9 +16,12 @@ use plinth_storage::Refusal;
 use plinth_storage::compat::row_store::RowStore;
 use plinth_storage::copy::Copying;
 use plinth_storage::history::archive::Retention;
+use plinth_storage::large_values::{PREFIX, ValueStore};
 use plinth_storage::page::RangePage;
 use plinth_storage::records::{self, Position, TABLES};
+use plinth_storage::row;
 use plinth_storage::stream::{Stream, Unusable, Urgency};
+use plinth_storage::tables::{HEADERS, VALUES};
 use plinth_storage::window::ValueBudget;
 use plinth_store::{
     Change, Direction, Disk, DiskDelays, Durability, Reader, ScanLimit, Scanned, SimulatedDisk,
@@ -33,6 +36,8 @@ use proptest::prelude::*;
 pub(crate) const TAG: Tag = Tag(1);
 const WINDOW: u64 = 40;
 const KEYS: u8 = 8;
+/// Values have up to a few bytes, so rows often change between the two ways of storing them.
+const INLINE_BYTES: usize = 1;
 /// What is kept of what a version replaces, from one to the next: nothing, two keys, everything.
 const ROOMS: [usize; 3] = [0, 300, usize::MAX];
 
@@ -133,7 +138,7 @@ fn key() -> impl Strategy<Value = Key> {
 
 pub(crate) fn mutation() -> impl Strategy<Value = Mutation> {
     prop_oneof![
-        4 => (key(), any::<u8>()).prop_map(|(key, value)| Mutation::Set { key, value: vec![value].into() }),
+        4 => (key(), any::<u8>(), 1..3_usize).prop_map(|(key, byte, length)| Mutation::Set { key, value: vec![byte; length].into() }),
         1 => (key(), 1..3_u128).prop_map(|(key, id)| Mutation::SetLeased { key, value: "l".into(), lease: LeaseId(id) }),
         1 => key().prop_map(|key| Mutation::Set { key: key.lease_row(), value: "l".into() }),
         1 => key().prop_map(|key| Mutation::Clear { key }),
@@ -318,7 +323,7 @@ fn generation(epoch: u64, recovery_version: Version, previous_first: Version) ->
 /// The storage.
 pub(crate) struct Replica {
     pub(crate) disk: SimulatedDisk,
-    pub(crate) store: Arc<RowStore>,
+    pub(crate) store: Arc<ValueStore>,
     now_ms: u64,
     /// The end of the last range of history that has expired.
     expired_to: Bytes,
@@ -331,7 +336,8 @@ pub(crate) struct Replica {
 impl Replica {
     pub(crate) async fn open(disk: SimulatedDisk) -> Replica {
         let store = disk.open(Path::new("/data"), &TABLES).await.unwrap();
-        let store = Arc::new(RowStore::open(store).unwrap());
+        let store = Arc::new(ValueStore::new(Arc::new(RowStore::open(store).unwrap())));
+        store.separate_above(INLINE_BYTES);
         let mut found = records::read(&*store).unwrap();
         let durable = found.tags.get(&TAG).copied().unwrap_or_default();
         let stream = match found.copies.get(&TAG) {
@@ -387,7 +393,7 @@ impl Replica {
             return;
         }
         self.stream.check_retention(&retention);
-        if let Some(flush) = self.stream.flush(limit, &retention).unwrap() {
+        if let Some(flush) = self.stream.flush(limit, INLINE_BYTES, &retention).unwrap() {
             for change in &flush.batch.0 {
                 // Except for the removal of all history, no expiry covers an earlier one.
                 if let Change::DeleteRange(records::META, from, to) = change
@@ -403,8 +409,9 @@ impl Replica {
 
     /// Begins to convert a few rows, unless a write is in flight.
     pub(crate) async fn convert(&mut self) {
-        if self.writing.is_none() && !self.store.is_converted() {
-            let (store, page) = (Arc::clone(&self.store), self.store.read_page(2).unwrap());
+        if self.writing.is_none() && !self.store.rows().is_converted() {
+            let (store, page) =
+                (Arc::clone(self.store.rows()), self.store.rows().read_page(2).unwrap());
             let mut write = async move { store.write_page(page).await }.boxed();
             if futures::poll!(&mut write).is_pending() {
                 (self.writing, self.is_converting) = (Some(write), true);
@@ -421,7 +428,19 @@ impl Replica {
         }
     }
 
+    /// Checks that the disk has a separate value for each stub, and no other.
+    pub(crate) fn check_values(&self) {
+        let all =
+            |table| self.store.scan(table, b"", None, Direction::Forward, usize::MAX).unwrap();
+        let stubs = all(HEADERS).into_iter().filter_map(|(key, stored)| {
+            row::decode(stored).unwrap().is_value_omitted().then(|| [PREFIX, &key].concat())
+        });
+        let values: Vec<_> = all(VALUES).into_iter().map(|(key, _)| key).collect();
+        assert_eq!(values, stubs.collect::<Vec<_>>());
+    }
+
     fn check(&self, truth: &Truth) {
+        self.check_values();
         let status = self.stream.status();
         assert!(status.durable <= status.version && status.durable <= status.known_committed);
         assert!(status.known_committed <= truth.known_committed);
@@ -479,6 +498,11 @@ async fn run(ops: Vec<Op>, seed: u64, row_fields_from: u64) {
     let mut truth = Truth { row_fields_from, ..Truth::new() };
     let mut replica = Replica::open(disk).await;
     replica.assign(truth.generation);
+    if seed.is_multiple_of(2) {
+        // Values are separated only after the conversion, which most runs would not finish.
+        replica.convert().await;
+        replica.flushed().await;
+    }
     for op in ops {
         match op {
             Op::Log(mutations) => truth.append(mutations),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use plinth_api::ErrorCode;
+use plinth_api::log::{KEEP, KeepRequest};
 use plinth_api::storage::{
     ASSIGN, ChangesRequest, KeyRowsRead, KeyRowsRequest, READ_KEY_ROWS, READ_RANGE_ROWS,
     ROW_CHANGES, RangeContent, RangeRead, RangeRowsRequest,
@@ -12,12 +13,13 @@ use plinth_api::storage::{
 use plinth_runtime::{Faults, Runtime};
 use plinth_storage::{Limits, records};
 use plinth_store::SimulatedDisk;
+use plinth_system_config::Feature;
 use plinth_types::{
     AtomicOp, Epoch, Key, KeyRange, LARGE_VALUE_LIMIT, LeaseId, Mutation, Row, Value, Version,
 };
 
 use crate::fixture::{Log, generation};
-use crate::service::{PATIENCE, Running, USER, assignment, new_disk, set, start_in};
+use crate::service::{PATIENCE, Running, USER, assignment, new_disk, recorded, set, start_in};
 
 /// Makes every read wait for the disk.
 struct NoCache;
@@ -156,6 +158,38 @@ async fn a_damaged_row_can_be_cleared_but_setting_it_stops_the_storage() {
     log.push(USER, set("b", "2"));
     let exit = tokio::time::timeout(PATIENCE, storage.exit).await.unwrap().unwrap();
     assert!(format!("{exit:?}").contains("damaged"), "{exit:?}");
+}
+
+#[tokio::test]
+async fn counts_and_key_listings_skip_large_values_from_level_14_on() {
+    let level = Feature::SeparateValues.level();
+    for (level, expected) in [(level - 1, 8..=9), (level, 1..=1)] {
+        let (disk, log, storage, _) = stored(set("a", "small"), Limits::default()).await;
+        let mut assigned = assignment(generation(1, Version::ZERO), &[&log]);
+        assigned.row_headers = true;
+        storage.ask(ASSIGN, &assigned).await.unwrap();
+        let mut recorded = recorded(1, 1);
+        recorded.config.format_level = level;
+        let request = KeepRequest { epoch: Epoch(1), director: assigned.director, recorded };
+        storage.ask(KEEP, &request).await.unwrap();
+        commit(&log, &storage, set("a", "the rows are converted meanwhile")).await;
+        let version = commit(&log, &storage, large(8)).await;
+        drop(storage);
+        disk.process_crash();
+
+        let storage = start_in(Runtime::real(), "storage-1@node-1", &disk, Limits::default()).await;
+        storage.ask(ASSIGN, &assigned).await.unwrap();
+        assert_eq!(row(&storage, name(7), version).await.value.0.len(), LARGE_VALUE_LIMIT);
+        for is_past in [false, true] {
+            for content in [RangeContent::Count, RangeContent::Rows { value_limit: 0 }] {
+                let (rows, requests) = count(&storage, version, content, is_past).await;
+                assert!(
+                    rows == 9 && expected.contains(&requests),
+                    "{rows} rows, {requests} requests"
+                );
+            }
+        }
+    }
 }
 
 #[tokio::test]

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use plinth_runtime::Random;
-use plinth_storage::records::USER;
+use plinth_storage::tables::{USER, VALUES};
 use plinth_store::DiskDelays;
 use plinth_types::{NodeId, ServiceKind, ServiceRef};
 use turmoil::Sim;
@@ -125,7 +125,7 @@ impl Nemesis {
         for _ in 0..DRAWS {
             cluster.put_back(storage, &intact);
             let random = InValues { random: &*self.random, draws: AtomicU32::new(0) };
-            if node.disk.corrupt_block(&store, &random, noticed)?.0 == USER {
+            if matches!(node.disk.corrupt_block(&store, &random, noticed)?.0, USER | VALUES) {
                 return Some(());
             }
         }
