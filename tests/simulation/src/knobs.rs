@@ -130,7 +130,7 @@ mod tests {
                 turn(&*Simulation::new(seed, Options::default()).random("knobs"), &mut shape);
             assert_eq!(turned, again);
         }
-        assert_eq!(names.len(), 35, "{names:?}");
+        assert_eq!(names.len(), 36, "{names:?}");
         assert!((100..250).contains(&untouched), "{untouched}");
     }
 }
