@@ -17,7 +17,7 @@ use plinth_simulation::Simulation;
 use plinth_storage::records::{CONFIG, META, SYSTEM};
 use plinth_store::{Disk as _, DiskDelays, Image, SimulatedDisk};
 use plinth_system_config::{Parameters, keys};
-use plinth_types::{ClusterId, NodeId, ServiceKind, ServiceName, ServiceRef};
+use plinth_types::{ClusterId, NodeId, ServiceKind, ServiceName, ServiceRef, Zone};
 
 /// Where the coordinators listen, each on its node.
 pub(crate) const COORDINATOR_PORT: u16 = 4500;
@@ -39,6 +39,10 @@ pub struct Shape {
     pub coordinators: u32,
     /// How many more have one that the cluster file does not name, and that waits to be let in.
     pub waiting: u32,
+    /// How many of the last nodes the cluster file does not name, so that the cluster starts without them.
+    pub joining: u32,
+    /// The zones of the first nodes. Every other node is its own zone.
+    pub zones: &'static [&'static str],
     /// How slow the disks are.
     pub disks: DiskDelays,
     /// What the cluster begins with.
@@ -56,6 +60,8 @@ impl Default for Shape {
             nodes: 3,
             coordinators: 3,
             waiting: 0,
+            joining: 0,
+            zones: &[],
             disks: DiskDelays::default(),
             parameters: Parameters::default(),
             tuning: Tuning::default(),
@@ -105,6 +111,7 @@ pub struct Cluster {
     file: Arc<ClusterFile>,
     /// The coordinators that wait to be let in.
     waiting: Vec<CoordinatorEntry>,
+    zones: BTreeMap<NodeId, Zone>,
     secrets: Secrets,
     tuning: Tuning,
 }
@@ -128,7 +135,7 @@ impl Cluster {
         let file = ClusterFile {
             cluster: ClusterId(setup.random_u128()),
             coordinators: ids.iter().take(coordinators).map(coordinator).collect(),
-            initial_nodes: ids.clone(),
+            initial_nodes: ids[..usize::try_from(shape.nodes - shape.joining)?].to_vec(),
             parameters: shape.parameters.clone(),
             from: shape.from.clone(),
         };
@@ -144,9 +151,11 @@ impl Cluster {
             on: false,
             lost: false,
         };
+        let zones = ids.iter().zip(shape.zones).map(|(id, zone)| Ok((id.clone(), zone.parse()?)));
+        let zones = zones.collect::<anyhow::Result<_>>()?;
         let nodes = ids.into_iter().map(node).collect();
         let (world, tuning) = (world.clone(), shape.tuning.clone());
-        Ok(Cluster { world, nodes, file: Arc::new(file), waiting, secrets, tuning })
+        Ok(Cluster { world, nodes, file: Arc::new(file), waiting, zones, secrets, tuning })
     }
 
     /// The machines.
@@ -178,7 +187,7 @@ impl Cluster {
     pub fn power_on(&mut self, sim: &mut turmoil::Sim<'_>) {
         for node in &mut self.nodes {
             let (world, disk) = (self.world.clone(), node.disk.clone());
-            let tuning = self.tuning.clone();
+            let (tuning, zones) = (self.tuning.clone(), self.zones.clone());
             let (file, secrets) = (Arc::clone(&self.file), self.secrets.clone());
             let (id, running, views) =
                 (node.id.clone(), node.running.clone(), Arc::clone(&node.views));
@@ -200,6 +209,7 @@ impl Cluster {
                     bind: format!("{id}:0"),
                     binds: binds.clone(),
                     etcd_binds: [(id.clone(), format!("{id}:{ETCD_PORT}"))].into(),
+                    zones: zones.clone(),
                     running: running.clone(),
                 };
                 run_node(cluster, id.clone())

@@ -78,6 +78,7 @@ async fn run(
         bind: ANYWHERE.to_owned(),
         binds: cluster.nodes.iter().map(gateway).collect(),
         etcd_binds: cluster.etcd_binds.clone(),
+        zones: [].into(),
         running: Running::default(),
     };
     let mut nodes: Vec<Task> = cluster

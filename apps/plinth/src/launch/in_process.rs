@@ -41,6 +41,8 @@ pub struct InProcess {
     pub binds: BTreeMap<ServiceRef, String>,
     /// Where the gateways of certain nodes serve etcd's API.
     pub etcd_binds: BTreeMap<NodeId, String>,
+    /// The zones of certain nodes. Every other node is its own zone.
+    pub zones: BTreeMap<NodeId, Zone>,
     /// The services that run.
     pub running: Running,
 }
@@ -131,8 +133,9 @@ impl InProcess {
         let (stop, stopped) = watch::channel(false);
         let coordinator = self.cluster.address_of(&service);
         let named = self.binds.get(&service).cloned().or(coordinator);
+        let zone = self.zones.get(&service.node).cloned();
         let launch = Launch {
-            zone: Zone::of_node(&service.node),
+            zone: zone.unwrap_or_else(|| Zone::of_node(&service.node)),
             bind: named.unwrap_or_else(|| self.bind.clone()),
             service: service.clone(),
             advertise: None,

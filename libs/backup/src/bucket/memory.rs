@@ -3,9 +3,10 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
-use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -21,6 +22,7 @@ pub struct MemoryBucket {
     objects: Arc<Mutex<BTreeMap<String, Bytes>>>,
     /// The number of uploads that will conflict.
     conflicts: Arc<AtomicU32>,
+    upload_ms: Arc<AtomicU64>,
 }
 
 impl MemoryBucket {
@@ -32,6 +34,11 @@ impl MemoryBucket {
     /// Makes the next `uploads` uploads end in [`Upload::Conflict`].
     pub fn conflict(&self, uploads: u32) {
         self.conflicts.store(uploads, Relaxed);
+    }
+
+    /// Delays the response to every further upload.
+    pub fn set_upload_ms(&self, milliseconds: u64) {
+        self.upload_ms.store(milliseconds, Relaxed);
     }
 }
 
@@ -49,7 +56,10 @@ impl Bucket for MemoryBucket {
                 Upload::Created
             }
         };
-        ready(Ok(upload)).boxed()
+        match self.upload_ms.load(Relaxed) {
+            0 => ready(Ok(upload)).boxed(),
+            ms => tokio::time::sleep(Duration::from_millis(ms)).map(move |()| Ok(upload)).boxed(),
+        }
     }
 
     fn get(&self, name: String) -> BoxFuture<'_, Result<Option<Bytes>, Error>> {

@@ -127,6 +127,6 @@ fn gap(backup: &ContinuousStatus, now_ms: u64) -> Option<Finding> {
         "warning",
         cause,
         effect,
-        "check for a gap with `plinth backup list`",
+        "check for a gap with `plinth backup list`; this warning ends after an hour",
     ))
 }

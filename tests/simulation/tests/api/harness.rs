@@ -246,7 +246,8 @@ pub(crate) fn simulate_on(
     let service =
         Sender { service: "gateway-99@user".parse().ok(), secrets: cluster.secrets().clone() };
     let (runtime, random) = (world.runtime("user"), world.random("requests"));
-    let powered = Rc::new(Cell::new(usize::MAX));
+    let initial_nodes = (shape.nodes - shape.joining) as usize;
+    let powered = Rc::new(Cell::new(!(usize::MAX << initial_nodes)));
     let coordinators: Vec<_> = cluster.coordinators().into_iter().map(|(_, at)| at).collect();
     let switch = Rc::clone(&powered);
     sim.client("user", async move {
@@ -258,7 +259,9 @@ pub(crate) fn simulate_on(
             headers: Vec::new(),
             body_time: BODY_TIME,
         });
-        anonymous.until_served().await;
+        for gateway in 0..initial_nodes {
+            anonymous.at(gateway).until(200, "GET /v1/read_version").await;
+        }
         let peers = Peers::new(service.transport.clone());
         let connect =
             Box::new(move || Database::new(&runtime, &scope, peers.clone(), coordinators.clone()));

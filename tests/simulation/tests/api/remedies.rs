@@ -1,9 +1,11 @@
 //! Doing what a finding says leads to a healthy cluster. `tests/processes` covers the remedies that are commands or
 //! need real files.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use plinth_backup::MemoryBucket;
 use plinth_simulation::When;
 use plinth_store::DiskDelays;
 use plinth_system_config::{Parameters, ShardMap};
@@ -18,13 +20,18 @@ use crate::harness::{Client, Testbed, simulate_on};
 fn on_cluster(nodes: u32, replication: u32, test: impl AsyncFnOnce(&Testbed) + 'static) {
     // A move waits for a part of the history.
     let parameters = Parameters { replication, history_ms: 10_000, ..Parameters::default() };
-    let mut shape = Shape { nodes, parameters, ..Shape::default() };
+    on_shape(Shape { nodes, parameters, ..Shape::default() }, async move |bed| {
+        expect_health(&bed.service).await;
+        test(bed).await;
+    });
+}
+
+fn on_shape(mut shape: Shape, test: impl AsyncFnOnce(&Testbed) + 'static) {
     shape.tuning.first_shards = ShardMap::of_users(vec![("".into(), Tag(1)), ("m".into(), Tag(2))]);
     let result = simulate_on(&shape, 1, None, async move |bed| {
         bed.service.until(200, "PUT /v1/shards/pause").await;
         bed.anonymous.until(200, "PUT /v1/keys/a kept").await;
         bed.anonymous.until(200, "PUT /v1/keys/z kept").await;
-        expect_health(&bed.service).await;
         test(bed).await;
         Ok(())
     });
@@ -175,5 +182,82 @@ fn missing_copies_are_waited_for() {
         bed.service.with("if-match", "*").until(200, change).await;
         expect_advice(&bed.service, "under_replicated", "wait for the copy").await;
         expect_health(&bed.service).await;
+    });
+}
+
+#[test]
+fn copies_that_share_a_zone_get_a_node_in_another_zone() {
+    let parameters = Parameters { history_ms: 10_000, ..Parameters::default() };
+    let zones = &["east", "east", "west", "north"];
+    on_shape(Shape { nodes: 4, joining: 1, zones, parameters, ..Shape::default() }, async |bed| {
+        expect_advice(&bed.service, "under_replicated", "start a node in another zone").await;
+        bed.power(4).await;
+        expect_health(&bed.service).await;
+        let shards = bed.service.until(200, "GET /v1/shards").await.json();
+        for shard in shards["shards"].as_array().expect("shards") {
+            let holds =
+                |node: &str| shard["nodes"].as_array().expect("nodes").contains(&json!(node));
+            assert!(holds("node-3") && holds("node-4"), "{shard}");
+        }
+    });
+}
+
+/// Runs a test on one node with a restorable backup.
+fn with_backup(test: impl AsyncFnOnce(&Testbed, MemoryBucket) + 'static) {
+    let bucket = MemoryBucket::default();
+    let parameters =
+        Parameters { replication: 1, config_team: 1, logs: 1, ..Parameters::default() };
+    let mut shape = Shape { nodes: 1, coordinators: 1, parameters, ..Shape::default() };
+    shape.tuning.destinations = Arc::new(bucket.clone());
+    on_shape(shape, async move |bed| {
+        bed.service.until(200, r#"PUT /v1/backup {"location":{"url":"s3://backup"}}"#).await;
+        expect_backup_of_a_write(bed).await;
+        expect_health(&bed.service).await;
+        test(bed, bucket).await;
+    });
+}
+
+/// Writes a key and waits until the backup can restore it. Returns the timeline.
+async fn expect_backup_of_a_write(bed: &Testbed) -> Value {
+    let version = |version: &Value| version.to_string().trim_matches('"').parse::<u64>().ok();
+    let written = version(&bed.anonymous.until(200, "PUT /v1/keys/b new").await.json()["version"]);
+    assert!(written.is_some());
+    let has_it = |status: &Value| version(&status["continuous"]["latest"]["version"]) >= written;
+    bed.service.until_json("GET /v1/backup", has_it).await["continuous"]["timeline"].clone()
+}
+
+#[test]
+fn a_backup_that_is_behind_gets_a_faster_destination() {
+    with_backup(async |bed, bucket| {
+        let timeline = expect_backup_of_a_write(bed).await;
+        bucket.set_upload_ms(75_000);
+        bed.anonymous.until(200, "PUT /v1/keys/b slow").await;
+        expect_advice(&bed.service, "backup_behind", "use a faster destination").await;
+        bucket.set_upload_ms(0);
+        expect_health(&bed.service).await;
+        assert_eq!(expect_backup_of_a_write(bed).await, timeline);
+    });
+}
+
+#[test]
+fn an_interrupted_backup_is_listed_and_its_warning_ends() {
+    with_backup(async |bed, bucket| {
+        let ended = expect_backup_of_a_write(bed).await;
+        let newest = bucket.objects().keys().rfind(|name| name.contains("/log/")).cloned();
+        bucket.objects().remove(&newest.expect("a segment"));
+        bed.anonymous.until(200, "PUT /v1/keys/b later").await;
+        expect_advice(&bed.service, "backup_interrupted", "`plinth backup list`").await;
+
+        let begun = expect_backup_of_a_write(bed).await;
+        assert_ne!(begun, ended);
+        let listed = bed.service.until(200, "POST /v1/backup/list {}").await.body;
+        for timeline in [ended, begun] {
+            assert!(listed.contains(&timeline.to_string()), "{timeline} is not in {listed}");
+        }
+        // An hour passes. The backup gives no times until it has seen the new clock for two minutes.
+        bed.world.set_clock("node-1", 3_600_000);
+        sleep(Duration::from_secs(120)).await;
+        expect_health(&bed.service).await;
+        expect_backup_of_a_write(bed).await;
     });
 }
