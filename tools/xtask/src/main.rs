@@ -112,6 +112,7 @@ fn allowed(krate: &str) -> Option<&'static [&'static str]> {
             "plinth-api",
             "plinth-runtime",
             "plinth-client",
+            "plinth-etcd",
             "plinth-load",
             "plinth-tls",
         ],

@@ -2,6 +2,7 @@
 
 #![expect(clippy::expect_used, reason = "a failed expectation fails the test")]
 
+mod allocations;
 mod backup_writer;
 mod client_rows;
 mod harness;
