@@ -12,8 +12,6 @@ RUN apt-get update \
  && groupadd --gid 10001 plinth \
  && useradd --uid 10001 --gid 10001 --no-create-home --shell /usr/sbin/nologin plinth \
  && install --directory --owner plinth --group plinth --mode 0700 /data /cluster
-# An idle process gives its free memory back, in milliseconds.
-ENV MIMALLOC_PURGE_DELAY=10
 USER 10001:10001
 ENTRYPOINT ["/usr/local/bin/plinth"]
 

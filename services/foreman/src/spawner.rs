@@ -67,10 +67,6 @@ pub trait Spawner: Send + Sync {
     fn adopt(&self, process: ProcessId, log: &Path) -> Option<Box<dyn Process>>;
 }
 
-/// After so many milliseconds the allocator gives free memory back. Its own default is a second, and a process that has
-/// nothing to do by then keeps all of it.
-const PURGE_DELAY: &str = "MIMALLOC_PURGE_DELAY";
-
 /// Gives a worker's command line, without the executable.
 pub type Arguments = Box<dyn Fn(&WorkerOrder) -> Vec<OsString> + Send + Sync>;
 
@@ -98,7 +94,6 @@ impl Spawner for ChildProcesses {
         let child = tokio::process::Command::new(&self.executable)
             .args((self.arguments)(order))
             .env(LOG_FILE, &order.log)
-            .env(PURGE_DELAY, std::env::var_os(PURGE_DELAY).unwrap_or_else(|| "10".into()))
             .stdin(Stdio::null())
             .stdout(output.try_clone()?)
             .stderr(output)
