@@ -23,12 +23,17 @@ pub(crate) async fn collect<T>(
             yield_now().await;
         }
     }
+    drain(queue, waiting, limit);
+    true
+}
+
+/// Adds what is queued to `waiting`, up to `limit` in all, without waiting.
+pub(crate) fn drain<T>(queue: &mut mpsc::Receiver<T>, waiting: &mut Vec<T>, limit: usize) {
     while waiting.len() < limit
         && let Ok(request) = queue.try_recv()
     {
         waiting.push(request);
     }
-    true
 }
 
 #[cfg(test)]

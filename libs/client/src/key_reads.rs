@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use futures::future::join;
 use plinth_api::storage::{KeyRows, KeyRowsRead, KeyRowsRequest, READ_BATCH_KEYS, READ_KEY_ROWS};
 use plinth_api::{CallError, ErrorCode, Problem, Target, TransportError};
 use plinth_runtime::Scope;
@@ -19,7 +20,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 use tracing::{Instrument as _, Span};
 
-use crate::batching::collect;
+use crate::batching::{collect, drain};
 use crate::compat;
 
 /// How long the same replica is asked first. What is read within that time goes together, and over a longer one each
@@ -27,6 +28,10 @@ use crate::compat;
 const TURN: Duration = Duration::from_millis(20);
 /// Reads that may wait for one storage. Further reads go to another replica.
 const QUEUE: usize = 4_096;
+/// This many reads for an idle storage are worth two requests.
+const BURST: usize = 24;
+/// If a request takes longer than this for each read, it mostly waits for the network or the disk.
+const BUSY_TIME_PER_READ: Duration = Duration::from_micros(40);
 
 /// What is read for one reader: at most [`READ_BATCH_KEYS`] keys.
 #[derive(Clone, Debug)]
@@ -132,23 +137,61 @@ impl KeyReads {
 }
 
 async fn serve(peers: Peers, storage: Target, mut queue: mpsc::Receiver<Request>) {
-    let mut waiting = Vec::new();
+    let (mut waiting, mut replies) = (Vec::new(), Replies::default());
     let (mut most_keys, mut is_patient) = (READ_BATCH_KEYS, false);
-    while collect(&mut queue, &mut waiting, QUEUE).await {
+    let mut time_per_read = Duration::MAX;
+    loop {
+        drain(&mut queue, &mut waiting, QUEUE);
+        let mut limit = most_keys;
+        if waiting.is_empty() {
+            std::mem::take(&mut replies).deliver();
+            if !collect(&mut queue, &mut waiting, QUEUE).await {
+                return;
+            }
+            limit = limit.min(first_part(&waiting, time_per_read));
+        }
         // Drop reads that another replica has already served.
         waiting.retain(|request: &Request| !request.answer.is_closed());
-        if let Some(batch) = Batch::take(&mut waiting, most_keys) {
-            let asked = batch.groups.values().flatten().count();
-            let postponed = batch.ask(&peers, &storage, is_patient).await;
-            // A storage may fetch every requested row from its disk before it finds that they do not fit. So batches
-            // shrink to what a response has held, and grow again while everything fits.
-            most_keys = match postponed.len() {
-                0 => (most_keys * 2).min(READ_BATCH_KEYS),
-                postponed => (asked - postponed).max(1),
-            };
-            // If the storage was short of memory, one request waits there on behalf of all readers.
-            is_patient = !postponed.is_empty();
-            waiting.splice(..0, postponed);
+        let Some(batch) = Batch::take(&mut waiting, limit) else { continue };
+        let (asked, sent) = (batch.groups.values().flatten().count(), Instant::now());
+        // The request goes first, or it would wait for all the tasks that the previous replies wake.
+        let deliver = async { std::mem::take(&mut replies).deliver() };
+        let ((new_replies, postponed), ()) =
+            join(batch.ask(&peers, &storage, is_patient), deliver).await;
+        (replies, time_per_read) = (new_replies, sent.elapsed() / asked as u32);
+        // A storage may fetch every requested row from its disk before it finds that they do not fit. So batches
+        // shrink to what a response has held, and grow again while everything fits.
+        most_keys = match postponed.len() {
+            0 => (most_keys * 2).min(READ_BATCH_KEYS),
+            postponed => (asked - postponed).max(1),
+        };
+        // If the storage was short of memory, one request waits there on behalf of all readers.
+        is_patient = !postponed.is_empty();
+        waiting.splice(..0, postponed);
+    }
+}
+
+/// Returns the most keys to send of the reads that have arrived for an idle storage.
+///
+/// Readers that are served together come back together, so the storage and this process would take turns at being idle.
+/// With two halves, each works while the other does. That costs a second round trip, so it is done only if the last one
+/// was quick.
+fn first_part(burst: &[Request], time_per_read: Duration) -> usize {
+    if burst.len() < BURST || time_per_read > BUSY_TIME_PER_READ {
+        return usize::MAX;
+    }
+    burst.iter().map(|request| request.read.keys.len()).sum::<usize>() / 2
+}
+
+/// Results that their readers have yet to get.
+#[derive(Default)]
+struct Replies(Vec<(oneshot::Sender<Answer>, Answer)>);
+
+impl Replies {
+    fn deliver(self) {
+        for (reader, answer) in self.0 {
+            // The reader may have stopped waiting.
+            let _ = reader.send(answer);
         }
     }
 }
@@ -226,8 +269,13 @@ impl Batch {
         groups.collect()
     }
 
-    /// Sends the request. Returns the reads that did not fit into the response.
-    async fn ask(self, peers: &Peers, storage: &Target, is_patient: bool) -> Vec<Request> {
+    /// Sends the request. Returns the results, and the reads that did not fit into the response.
+    async fn ask(
+        self,
+        peers: &Peers,
+        storage: &Target,
+        is_patient: bool,
+    ) -> (Replies, Vec<Request>) {
         let requests = || self.groups.values().flatten();
         let until = requests().map(|request| request.until).max().unwrap_or_else(Instant::now);
         let span = requests().next().map_or_else(Span::none, |request| request.span.clone());
@@ -240,10 +288,8 @@ impl Batch {
             Ok(_) => incomplete(storage),
             Err(error) => error,
         };
-        for request in self.groups.into_values().flatten() {
-            let _ = request.answer.send(Err(error.clone()));
-        }
-        Vec::new()
+        let failed = self.groups.into_values().flatten().map(|it| (it.answer, Err(error.clone())));
+        (Replies(failed.collect()), Vec::new())
     }
 
     /// Returns true if a response settles at least one read. Otherwise the same request would be sent without end.
@@ -252,9 +298,9 @@ impl Batch {
             && reads.iter().any(|read| read.problem.is_some() || !read.rows.is_empty())
     }
 
-    /// Gives each reader its rows, and returns the readers for which the response has none.
-    fn distribute(self, reads: Vec<KeyRows>, is_patient: bool) -> Vec<Request> {
-        let mut postponed = Vec::new();
+    /// Returns each reader's rows, and the readers for which the response has none.
+    fn distribute(self, reads: Vec<KeyRows>, is_patient: bool) -> (Replies, Vec<Request>) {
+        let (mut replies, mut postponed) = (Vec::new(), Vec::new());
         for (requests, KeyRows { version, rows, problem }) in self.groups.into_values().zip(reads) {
             let mut rows = rows.into_iter();
             let problem = problem.filter(|it| is_patient || it.code != ErrorCode::Overloaded);
@@ -267,11 +313,10 @@ impl Batch {
                     }
                     None => Ok((version, rows.by_ref().take(request.read.keys.len()).collect())),
                 };
-                // The caller may have stopped waiting.
-                let _ = request.answer.send(answer);
+                replies.push((request.answer, answer));
             }
         }
-        postponed
+        (Replies(replies), postponed)
     }
 }
 
@@ -313,7 +358,8 @@ mod tests {
         let mut reads = vec![KeyRows { version: Version(20), rows: vec![], problem: None }; 2];
         assert!(!batch.is_served_by(&reads), "an empty response is an error");
         (reads[0].problem, reads[1].rows) = (Some(problem), rows(&["1"]));
-        let postponed = batch.distribute(reads, false);
+        let (replies, postponed) = batch.distribute(reads, false);
+        replies.deliver();
         assert_eq!(first_answer.await.unwrap(), Ok((Version(20), rows(&["1"]))));
         let code = second_answer.await.unwrap().unwrap_err().code();
         assert_eq!(code, Some(ErrorCode::TransactionTooOld));
@@ -328,9 +374,19 @@ mod tests {
         let mut waiting = vec![request];
         for is_patient in [false, true] {
             let batch = Batch::take(&mut waiting, 1).expect("the read waits");
-            waiting = batch.distribute(reads.clone(), is_patient);
+            let replies;
+            (replies, waiting) = batch.distribute(reads.clone(), is_patient);
+            replies.deliver();
         }
         assert_eq!(answered.await.unwrap().unwrap_err().code(), Some(ErrorCode::Overloaded));
+    }
+
+    #[tokio::test]
+    async fn a_burst_is_halved_only_for_a_quick_storage() {
+        let burst: Vec<_> = (0..BURST).map(|_| request(3, 1, &["a", "b"]).0).collect();
+        assert_eq!(first_part(&burst, BUSY_TIME_PER_READ), BURST);
+        assert_eq!(first_part(&burst[1..], BUSY_TIME_PER_READ), usize::MAX);
+        assert_eq!(first_part(&burst, 2 * BUSY_TIME_PER_READ), usize::MAX);
     }
 
     #[tokio::test]

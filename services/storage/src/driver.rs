@@ -4,12 +4,14 @@
 //! wait for its effect. The parts share only [`Shards`] and [`Env`].
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use plinth_api::Nothing;
 use plinth_api::storage::Assignment;
 use plinth_service::{Exit, Reply};
 use plinth_types::Tag;
 use tokio::sync::mpsc;
+use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until};
 
 use crate::command::{Command, refuse, respond};
@@ -26,6 +28,10 @@ use crate::retention::HistoryExpiry;
 use crate::shards::Shards;
 use crate::statistics::Statistics;
 use crate::stream::Stream;
+
+/// After this much work on commands, the driver lets the connections on its thread send the responses. They would otherwise
+/// wait for every queued command, while their callers are idle.
+const TIME_SLICE: Duration = Duration::from_millis(1);
 
 pub(crate) struct Driver {
     env: Arc<Env>,
@@ -68,16 +74,25 @@ impl Driver {
 
     /// Runs until the mailbox closes, the disk fails, or an invariant is found broken.
     pub(crate) async fn run(mut self, commands: &mut mpsc::Receiver<Command>) -> Exit {
+        let mut busy = Duration::ZERO;
         loop {
-            if let Err(exit) = self.step(commands).await {
+            if let Err(exit) = self.step(commands, &mut busy).await {
                 return exit;
+            }
+            if busy >= TIME_SLICE {
+                busy = Duration::ZERO;
+                yield_now().await;
             }
         }
     }
 
     /// Handles one event. Finished writes come first and new commands last, so that a busy storage completes its work
-    /// before it accepts more.
-    async fn step(&mut self, commands: &mut mpsc::Receiver<Command>) -> Result<(), Exit> {
+    /// before it accepts more. The time that a command takes is added to `busy`.
+    async fn step(
+        &mut self,
+        commands: &mut mpsc::Receiver<Command>,
+        busy: &mut Duration,
+    ) -> Result<(), Exit> {
         let deadline = self.resume_pulls().into_iter().chain(self.deadline()).min();
         let timer = sleep_until(deadline.unwrap_or_else(Instant::now));
         let shards = &mut self.shards;
@@ -129,7 +144,11 @@ impl Driver {
                 self.on_timer(Instant::now());
                 self.start_writes()?;
             }
-            command = commands.recv() => self.dispatch(command.ok_or_else(Exit::clean)?)?,
+            command = commands.recv() => {
+                let started = Instant::now();
+                self.dispatch(command.ok_or_else(Exit::clean)?)?;
+                *busy += started.elapsed();
+            }
         }
         Ok(())
     }
