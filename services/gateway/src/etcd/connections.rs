@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::authority::LenientAuthority;
+use super::cork::Cork;
 use super::dispatch::Dispatcher;
 use super::server::{Peer, Server};
 use crate::config::{EtcdPort, Handshake};
@@ -178,8 +179,8 @@ impl EtcdService {
                 async move { Ok::<_, Infallible>(service.dispatcher.respond(peer, request).await) },
             )
         });
-        let stream =
-            TokioIo::new(LenientAuthority::new(Box::new(WriteTimeout::new(stream, PATIENCE))));
+        let socket = Cork::new(Box::new(WriteTimeout::new(stream, PATIENCE)));
+        let stream = TokioIo::new(LenientAuthority::new(Box::new(socket.clone())));
         let mut connection = std::pin::pin!(self.http.serve_connection(stream, respond));
         // hyper waits forever for the first bytes, by which it recognizes the protocol.
         let stays_unused = || async {
@@ -190,7 +191,7 @@ impl EtcdService {
         };
         tokio::select! {
             biased;
-            result = connection.as_mut() => return result,
+            result = socket.drive(connection.as_mut()) => return result,
             () = peer.abort.cancelled() => return Ok(()),
             () = self.server.stopping.cancelled() => {}
             () = stays_unused() => {}
@@ -198,7 +199,7 @@ impl EtcdService {
         connection.as_mut().graceful_shutdown();
         tokio::select! {
             biased;
-            result = connection => result,
+            result = socket.drive(connection) => result,
             () = peer.abort.cancelled() => Ok(()),
             () = stays_unused() => Ok(()),
         }

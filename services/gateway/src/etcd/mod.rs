@@ -2,7 +2,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `connections`, `authority` | accept connections, and speak HTTP/1 or HTTP/2 on each |
+//! | `connections`, `authority`, `cork` | accept connections, and speak HTTP/1 or HTTP/2 on each |
 //! | `dispatch` | finds a request's method, and runs it with its limits, metrics and trace |
 //! | `methods` | the table of methods |
 //! | `input`, `output` | turn bodies into messages and back; nothing else depends on gRPC or JSON |
@@ -15,6 +15,7 @@ mod authority;
 mod call;
 mod cluster;
 mod connections;
+mod cork;
 mod dispatch;
 mod election;
 mod input;
