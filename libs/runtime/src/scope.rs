@@ -4,6 +4,7 @@
 use std::any::Any;
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -26,7 +27,11 @@ pub struct TaskFailure {
 
 /// Where a service spawns its tasks. Cheap to clone; the [`ScopeGuard`] decides its end.
 #[derive(Clone, Debug)]
-pub struct Scope {
+pub struct Scope(Arc<Shared>);
+
+/// Behind one pointer, because every task clones its scope, and cloning a token takes a lock.
+#[derive(Debug)]
+struct Shared {
     end: CancellationToken,
     failure: watch::Sender<Option<TaskFailure>>,
 }
@@ -39,7 +44,8 @@ impl Scope {
     /// A new scope and what ends it.
     #[must_use]
     pub fn new() -> (Scope, ScopeGuard) {
-        let scope = Scope { end: CancellationToken::new(), failure: watch::Sender::new(None) };
+        let shared = Shared { end: CancellationToken::new(), failure: watch::Sender::new(None) };
+        let scope = Scope(Arc::new(shared));
         (scope.clone(), ScopeGuard(scope))
     }
 
@@ -73,7 +79,7 @@ impl Scope {
         tokio::spawn(CURRENT.scope(self.clone(), async move {
             tokio::select! {
                 biased;
-                () = scope.end.cancelled() => None,
+                () = scope.0.end.cancelled() => None,
                 result = AssertUnwindSafe(task).catch_unwind() => match result {
                     Ok(output) => Some(output),
                     Err(panic) => {
@@ -96,7 +102,7 @@ impl Scope {
             .map(|text| (*text).to_owned())
             .or_else(|| panic.downcast_ref::<String>().cloned())
             .unwrap_or_else(|| "no message".to_owned());
-        self.failure.send_if_modified(|first| {
+        self.0.failure.send_if_modified(|first| {
             let is_first = first.is_none();
             if is_first {
                 *first = Some(TaskFailure { task, message });
@@ -107,7 +113,7 @@ impl Scope {
 
     /// Waits for the first panic among the scope's tasks.
     pub async fn failed(&self) -> TaskFailure {
-        let mut failure = self.failure.subscribe();
+        let mut failure = self.0.failure.subscribe();
         loop {
             if let Some(first) = failure.borrow_and_update().clone() {
                 return first;
@@ -120,20 +126,20 @@ impl Scope {
 
     /// Waits for the scope's end.
     pub async fn ended(&self) {
-        self.end.cancelled().await;
+        self.0.end.cancelled().await;
     }
 }
 
 impl Drop for ScopeGuard {
     fn drop(&mut self) {
-        self.0.end.cancel();
+        let ScopeGuard(Scope(shared)) = self;
+        shared.end.cancel();
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::sync::Arc;
 
     #[tokio::test]
     async fn a_panic_is_reported_and_the_end_drops_every_task() {

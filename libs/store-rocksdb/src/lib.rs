@@ -14,6 +14,7 @@ mod log_file;
 mod mark;
 mod options;
 mod reader;
+mod row_buffer;
 mod row_cache;
 mod store;
 mod warm_up;

@@ -10,6 +10,7 @@ use serde::de::value::{Error, StrDeserializer};
 
 use crate::ROCKSDB_VERSION;
 use crate::engine::Engine;
+use crate::row_buffer::RowBuffer;
 
 /// A scan of the cache gives up after stepping over this many deleted rows, since that can take as long as a disk read.
 const SKIPPED_ROWS: u64 = 1_000;
@@ -102,19 +103,23 @@ impl Reader for RocksReader {
             Direction::Forward => cursor.seek_to_first(),
             Direction::Reverse => cursor.seek_to_last(),
         }
-        let mut is_first = true;
-        // The cursor moves only when another row is wanted, because a step may have to read the disk.
-        let scanned = limit.take(std::iter::from_fn(|| {
+        let (mut rows, mut bytes) = (RowBuffer::new(limit), 0);
+        let is_cut = loop {
+            if limit.is_reached(rows.len(), bytes) {
+                break true;
+            }
+            // The cursor moves only when another row is wanted, because a step may have to read the disk.
             match direction {
-                _ if std::mem::take(&mut is_first) => {}
+                _ if rows.len() == 0 => {}
                 Direction::Forward => cursor.next(),
                 Direction::Reverse => cursor.prev(),
             }
-            let (key, value) = cursor.item()?;
-            Some((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)))
-        }));
+            let Some((key, value)) = cursor.item() else { break false };
+            bytes += key.len() + value.len();
+            rows.push(key, value);
+        };
         cursor.status().map_err(|error| self.error(error))?;
-        Ok(scanned)
+        Ok(Scanned { rows: rows.finish(), is_cut })
     }
 }
 

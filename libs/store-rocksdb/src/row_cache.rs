@@ -4,11 +4,16 @@
 //! The cache never differs from the store. A write removes its rows before it begins, and a read that overlaps a write
 //! adds nothing. Finding the rows of a deleted range would take a pass over the whole cache, so such a write makes all
 //! cached rows of its table unreachable instead.
+//!
+//! A row is cached when it is read for the second time within a while. Most rows of a large store are read once, for
+//! example just before they are overwritten, and to insert and evict them costs more than the cache saves.
 
 use std::collections::BTreeMap;
+use std::hash::BuildHasher as _;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use foldhash::quality::RandomState;
 use plinth_store::{Batch, Change, StoreError, Table};
 use quick_cache::unsync::Cache;
 use quick_cache::{Equivalent, Weighter};
@@ -41,7 +46,10 @@ impl Weighter<RowKey, Bytes> for Size {
 }
 
 struct State {
-    rows: Cache<RowKey, Bytes, Size>,
+    rows: Cache<RowKey, Bytes, Size, RandomState>,
+    /// A part of the hash of each row that missed lately, at an index that the rest of the hash selects.
+    missed: Vec<u16>,
+    hasher: RandomState,
     /// The number of ranges that were deleted in each table.
     generations: BTreeMap<Table, u64>,
     writes_begun: u64,
@@ -51,6 +59,14 @@ struct State {
 impl State {
     fn lookup<'a>(&self, table: Table, key: &'a [u8]) -> Lookup<'a> {
         Lookup(table, self.generations.get(table).copied().unwrap_or(0), key)
+    }
+
+    /// Records a miss. Returns true if the same row has probably missed before.
+    fn is_repeated_miss(&mut self, lookup: &Lookup<'_>) -> bool {
+        let hash = self.hasher.hash_one(lookup);
+        // An unused slot holds 0.
+        let (index, mark) = ((hash >> 16) as usize % self.missed.len(), hash as u16 | 1);
+        std::mem::replace(&mut self.missed[index], mark) == mark
     }
 }
 
@@ -62,9 +78,12 @@ pub(crate) struct RowCache {
 
 impl RowCache {
     pub(crate) fn new(bytes: u64, only: Option<Table>) -> RowCache {
-        let rows = Cache::with_weighter(bytes, Size);
+        // About as many as the cache holds rows of a few hundred bytes.
+        let slots = (bytes as usize / (4 * OVERHEAD)).max(1);
         let state = Mutex::new(State {
-            rows,
+            rows: Cache::with(bytes, Size, RandomState::default(), Default::default()),
+            missed: vec![0; slots],
+            hasher: RandomState::default(),
             generations: BTreeMap::new(),
             writes_begun: 0,
             writes_ended: 0,
@@ -100,7 +119,7 @@ impl RowCache {
         let found = read()?;
         if let Some(value) = found.as_ref().filter(|value| value.len() <= VALUE_LIMIT) {
             let mut state = self.lock();
-            if state.writes_begun == ended_before {
+            if state.is_repeated_miss(&lookup) && state.writes_begun == ended_before {
                 state.rows.insert((table, lookup.1, key.into()), value.clone());
             }
         }
@@ -132,9 +151,22 @@ impl RowCache {
 mod tests {
     use super::*;
 
-    /// What the cache answers if the store has `stored`.
-    fn get(cache: &RowCache, table: Table, key: &str, stored: &'static str) -> Bytes {
+    /// Returns what the cache answers if the store has `stored`.
+    fn get_once(cache: &RowCache, table: Table, key: &str, stored: &'static str) -> Bytes {
         cache.get(table, key.as_bytes(), || Ok(Some(stored.into()))).unwrap().unwrap()
+    }
+
+    /// Reads a row often enough for the cache to admit it.
+    fn get(cache: &RowCache, table: Table, key: &str, stored: &'static str) -> Bytes {
+        get_once(cache, table, key, stored);
+        get_once(cache, table, key, stored)
+    }
+
+    #[test]
+    fn a_row_is_cached_by_its_second_read() {
+        let cache = RowCache::new(1 << 20, None);
+        let reads = ["first", "second", "third"].map(|stored| get_once(&cache, "t", "a", stored));
+        assert_eq!(reads, ["first", "second", "second"]);
     }
 
     #[test]
@@ -159,6 +191,7 @@ mod tests {
         batch.put("t", "a", "new").put("t", "b", "new");
         cache.write(&[&batch], || get(&cache, "t", "a", "old"));
         assert_eq!(get(&cache, "t", "a", "new"), "new");
+        get_once(&cache, "t", "b", "old");
         cache.get("t", b"b", || cache.write(&[&batch], || Ok(Some("old".into())))).unwrap();
         assert_eq!(get(&cache, "t", "b", "new"), "new");
     }

@@ -241,12 +241,7 @@ fn recent_changes(
     let is_applied = answer.version < *read_version && *read_version <= stream.version();
     if catch_up && is_applied && answer.changes.is_empty() {
         let rest = stream.newly_committed(answer.version, *read_version, *read_version);
-        let is_changed = |range: &KeyRange| {
-            !range.is_empty()
-                && (rest.rows.range::<Key, _>(range.bounds()).next().is_some()
-                    || rest.cleared.iter().any(|cleared| cleared.intersection(range).is_some()))
-        };
-        if !ranges.iter().any(is_changed) {
+        if !ranges.iter().any(|range| !range.is_empty() && rest.touches(range)) {
             answer.version = *read_version;
         }
     }

@@ -79,6 +79,13 @@ impl RangePage {
         if is_full { 0 } else { self.limit - self.count }
     }
 
+    /// Makes room for up to `rows` more rows.
+    pub(crate) fn reserve(&mut self, rows: usize) {
+        if self.content != RangeContent::Count {
+            self.rows.reserve(rows.min(self.free_rows()));
+        }
+    }
+
     /// Adds the range's next row. If the page is full, ends it instead and returns false.
     pub(crate) fn add(&mut self, key: Key, row: Row) -> bool {
         debug_assert!(self.rest.is_none() && self.range.contains(key.as_bytes()));

@@ -9,12 +9,13 @@
 //! row is not consulted.
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use foldhash::HashMap;
 use futures::future::{BoxFuture, join_all};
 use plinth_runtime::Runtime;
 use plinth_store::{Direction, Reader, Rows, ScanLimit, Scanned, Store, StoreError, Table};
@@ -58,8 +59,8 @@ struct Span {
 /// The rows fetched for one request.
 #[derive(Default)]
 pub(crate) struct Prefetched {
-    /// Never iterated in an order that matters.
-    rows: HashMap<(Table, Bytes), Row>,
+    /// A table's rows are never iterated in an order that matters.
+    rows: BTreeMap<Table, HashMap<Bytes, Row>>,
     spans: Vec<Span>,
     failed_scans: Vec<(Table, KeyRange, StoreError)>,
     /// The size of `rows` and `spans`.
@@ -104,12 +105,27 @@ impl Prefetched {
         self.spans.iter().map(|span| span.rows.len()).sum()
     }
 
+    fn row(&self, table: Table, key: &[u8]) -> Option<&Row> {
+        self.rows.get(table)?.get(key)
+    }
+
+    /// Adds what another thread has read.
+    fn merge(&mut self, part: Prefetched) {
+        for (table, rows) in part.rows {
+            match self.rows.get_mut(table) {
+                Some(own) => own.extend(rows),
+                None => drop(self.rows.insert(table, rows)),
+            }
+        }
+        self.bytes += part.bytes;
+        self.spans.extend(part.spans);
+        self.failed_scans.extend(part.failed_scans);
+    }
+
     /// Whether a lookup would add nothing.
     fn has(&self, table: Table, lookup: &Lookup) -> bool {
         match lookup {
-            Lookup::Row(key) | Lookup::Prefix(key, _) => {
-                self.rows.contains_key(&(table, key.0.clone()))
-            }
+            Lookup::Row(key) | Lookup::Prefix(key, _) => self.row(table, key.as_bytes()).is_some(),
             Lookup::Memory { .. } => false,
             Lookup::Scan { range, direction, first, .. } => {
                 let limit = ScanLimit { rows: *first, bytes: SCAN_BYTES };
@@ -147,7 +163,7 @@ impl Prefetched {
                     row = row.and_then(|row| row.map(|row| row::truncate(row, bytes)).transpose());
                 }
                 let bytes = row.as_ref().ok().and_then(Option::as_ref).map(Bytes::len);
-                self.rows.insert((table, key.0), row);
+                self.rows.entry(table).or_default().insert(key.0, row);
                 bytes.unwrap_or(0)
             }
             Lookup::Scan { range, direction, first, rows, bytes } => {
@@ -271,14 +287,10 @@ impl View<'_> {
 
 impl Reader for View<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        let owned = || Bytes::copy_from_slice(key);
-        let rows = &self.prefetched.rows;
-        if !rows.is_empty()
-            && let Some(row) = rows.get(&(table, owned()))
-        {
+        if let Some(row) = self.prefetched.row(table, key) {
             return row.clone();
         }
-        let miss = || (table, Lookup::Row(Key(owned())));
+        let miss = || (table, Lookup::Row(Key::from(key)));
         self.cached(|cache| cache.get(table, key), miss)
     }
 
@@ -381,12 +393,7 @@ impl Fetcher {
             let part = lookups.by_ref().take(per_task).collect();
             tasks.push(self.run(threads, part, Arc::clone(&bytes), tasks.is_empty(), is_full));
         }
-        for part in join_all(tasks).await {
-            prefetched.rows.extend(part.rows);
-            prefetched.bytes += part.bytes;
-            prefetched.spans.extend(part.spans);
-            prefetched.failed_scans.extend(part.failed_scans);
-        }
+        join_all(tasks).await.into_iter().for_each(|part| prefetched.merge(part));
     }
 
     async fn run(

@@ -97,8 +97,12 @@ impl Base for OnDisk<'_> {
         limit: usize,
     ) -> Result<Scanned<(Key, Row)>, StoreError> {
         let Scanned { rows, is_cut } = scan(self.store, self.table, range, direction, limit)?;
-        let rows = rows.into_iter().map(|(key, bytes)| Ok((Key(key), self.row(bytes)?)));
-        Ok(Scanned { rows: rows.collect::<Result<_, StoreError>>()?, is_cut })
+        // Collecting into a `Result` would lose the length, and grow the vector step by step.
+        let mut decoded = Vec::with_capacity(rows.len());
+        for (key, bytes) in rows {
+            decoded.push((Key(key), self.row(bytes)?));
+        }
+        Ok(Scanned { rows: decoded, is_cut })
     }
 }
 

@@ -15,7 +15,7 @@ mod chains;
 mod lookups;
 mod reads;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use plinth_api::storage::RowChange;
 use plinth_types::{Epoch, Key, KeyRange, Row, Version};
@@ -52,8 +52,28 @@ pub struct Changes {
     pub cleared: Vec<KeyRange>,
     /// Ranges whose previous rows were left on disk. Once these changes are written, each is unreadable below its version.
     pub floors: Vec<(KeyRange, Version)>,
-    /// The new row of each changed key, or `None` if it was removed.
-    pub rows: BTreeMap<Key, Option<Row>>,
+    /// Each changed key once, in order.
+    pub rows: Vec<ChangedRow>,
+}
+
+/// The net change of one key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ChangedRow {
+    /// The key.
+    pub key: Key,
+    /// The new row, or `None` if the key was removed.
+    pub row: Option<Row>,
+    /// The length of the value at the earlier version: 0 if there was none, and `None` if it was left on disk.
+    pub replaced_bytes: Option<usize>,
+}
+
+impl Changes {
+    /// Returns true if any key of a range has changed.
+    pub(crate) fn touches(&self, range: &KeyRange) -> bool {
+        let first = self.rows.get(self.rows.partition_point(|it| it.key < range.from));
+        first.is_some_and(|it| range.contains(it.key.as_bytes()))
+            || self.cleared.iter().any(|cleared| cleared.intersection(range).is_some())
+    }
 }
 
 /// The window of one tag.
@@ -93,7 +113,11 @@ impl Window {
         let pushed = self.chains.update(key, |chain| {
             match chain.pop_if(|last| last.version == version) {
                 Some(replaced) => self.bytes -= replaced.content.bytes(),
-                None => step.keys.push(key.clone()),
+                None => {
+                    // Most transactions change one key, and a vector's first growth would be to four.
+                    step.keys.reserve_exact(usize::from(step.keys.is_empty()));
+                    step.keys.push(key.clone());
+                }
             }
             let content = Content::Row(row);
             self.bytes += content.bytes();
@@ -133,15 +157,16 @@ impl Window {
         // A key that changed many times is looked up and written once.
         keys.sort_unstable();
         keys.dedup();
-        let row =
-            |key| self.chains.get(key).and_then(|it| chains::at(it, changes.version)).flatten();
-        Changes { rows: keys.into_iter().map(|key| (key.clone(), row(key))).collect(), ..changes }
-    }
-
-    /// Returns false only if a key that has changed after `version` then had no value of more than `bytes`.
-    pub(crate) fn may_have_exceeded(&self, key: &Key, version: Version, bytes: usize) -> bool {
-        let known = self.chains.get(key).and_then(|chain| chains::at(chain, version));
-        known.is_none_or(|row| row.is_some_and(|row| row.value_bytes() > bytes))
+        let changed = |key: &Key| {
+            let chain = self.chains.get(key).unwrap_or_default();
+            let replaced = chains::at(chain, from).filter(|_| !chain.is_empty());
+            ChangedRow {
+                key: key.clone(),
+                row: chains::at(chain, changes.version).flatten().cloned(),
+                replaced_bytes: replaced.map(|row| row.map_or(0, Row::value_bytes)),
+            }
+        };
+        Changes { rows: keys.into_iter().map(changed).collect(), ..changes }
     }
 
     /// Whether anything changed after `from`, up to `to`.

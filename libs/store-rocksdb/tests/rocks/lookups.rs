@@ -49,7 +49,10 @@ async fn a_lookup_reads_a_few_blocks_and_the_cache_reads_none() {
     let before = bytes_read();
     for number in sample() {
         let value = Ok(Some(number.to_string().into()));
-        assert_eq!(store.get("t", key(number).as_bytes()), value);
+        // The second read admits the row to the row cache.
+        for _ in 0..2 {
+            assert_eq!(store.get("t", key(number).as_bytes()), value);
+        }
         assert_eq!(store.cache().get("t", key(number).as_bytes()), value);
     }
     let per_lookup = (bytes_read() - before) / 500;

@@ -9,6 +9,7 @@ use crate::history::archive::{Flushed, Retention};
 use crate::large_values;
 use crate::records::{self, Position};
 use crate::tables;
+use crate::window::ChangedRow;
 
 /// A step of the durable state.
 #[derive(Clone, Debug)]
@@ -102,10 +103,8 @@ impl Stream {
         for range in &changes.cleared {
             tables::delete_keys(&mut batch, self.tag, range);
         }
-        for (key, row) in changes.rows {
-            if self.tag != Tag::SYSTEM
-                && self.window.may_have_exceeded(&key, self.durable.version, inline_bytes)
-            {
+        for ChangedRow { key, row, replaced_bytes } in changes.rows {
+            if self.tag != Tag::SYSTEM && replaced_bytes.is_none_or(|bytes| bytes > inline_bytes) {
                 large_values::delete_value(&mut batch, &key);
             }
             match row {

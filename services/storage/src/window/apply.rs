@@ -273,6 +273,9 @@ impl Applier<'_> {
         let is_key_by_key = rows.is_some();
         for (key, row) in rows.into_iter().flatten() {
             if self.window.chains.get(&key).is_none() {
+                // Scanned rows share their buffers, of which the window would count only these bytes.
+                let key = Key::from(key.as_bytes());
+                let row = Row { value: Value::from(row.value.as_bytes()), ..row };
                 self.window.begin_chain(&key, Content::Row(Some(row)));
                 keys.push(key);
             }

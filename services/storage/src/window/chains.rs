@@ -3,8 +3,9 @@
 //! A write looks its key up several times, so keys are hashed. The ordered sets that ranges need change only when a key
 //! gains or loses its chain or its value.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 
+use foldhash::HashMap;
 use plinth_store::Direction;
 use plinth_types::{Key, KeyRange, Row, Version};
 
@@ -44,11 +45,11 @@ impl Item {
 }
 
 /// Returns a key's row or absence at a version, or `None` if only the disk has it.
-pub(super) fn at(chain: &[Item], version: Version) -> Option<Option<Row>> {
+pub(super) fn at(chain: &[Item], version: Version) -> Option<Option<&Row>> {
     let item = chain[..chain.partition_point(|item| item.version <= version)].last();
     match item.map(|item| &item.content) {
         Some(Content::OnDisk) => None,
-        content => Some(content.and_then(Content::row).cloned()),
+        content => Some(content.and_then(Content::row)),
     }
 }
 

@@ -20,7 +20,7 @@ impl Window {
         version: Version,
     ) -> Result<Option<Row>, StoreError> {
         match self.chains.get(key).and_then(|chain| at(chain, version)) {
-            Some(row) => Ok(row),
+            Some(row) => Ok(row.cloned()),
             None => self.cleared.over(base, version).get(key.as_bytes()),
         }
     }
@@ -44,11 +44,12 @@ impl Window {
             let limit = page.free_rows().saturating_add(1).max(least).min(SCAN);
             least = 2 * limit;
             let scanned = base.scan(&range, direction, limit)?;
+            page.reserve(scanned.rows.len());
             let part;
             (part, rest) = split(&range, &scanned, direction);
             let chains = self.chains.within(&part, direction);
             let changed =
-                chains.filter_map(|(key, chain)| Some((key.clone(), at(chain, version)?)));
+                chains.filter_map(|(key, chain)| Some((key.clone(), at(chain, version)?.cloned())));
             let stored = scanned.rows.into_iter().map(|(key, row)| (key, Some(row)));
             for (key, row) in merge(changed, stored, direction, |(key, _)| key) {
                 if row.is_some_and(|row| !page.add(key, row)) {
