@@ -4,14 +4,17 @@
 //! next one starts, so a slow minute of the machine cannot favour the same system in all runs.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::Context as _;
-use plinth_load::{Import, Load, Mix, Operation, Order, Protocol};
+use plinth_load::{CpuMeter, Import, Load, Mix, Operation, Order, Protocol};
 use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
 
 use crate::Bench;
 use crate::figure::{self, Figure};
 use crate::fill::fill;
+use crate::kubernetes::{self, MixResult};
 use crate::plinth::{Deployment, Plinth};
 use crate::status::StatusClient;
 use crate::system::System;
@@ -21,6 +24,9 @@ use crate::table::Table;
 pub(crate) const KEYS: u64 = 2_000_000;
 /// The runs of each figure, unless the command line says otherwise.
 pub(crate) const RUNS: u64 = 3;
+/// A system is idle once it has used less than an eighth of a processor for this long.
+const IDLE_SAMPLE: Duration = Duration::from_secs(3);
+const IDLE_LIMIT: Duration = Duration::from_secs(60);
 
 /// An operation's name, its numbers of clients, and the ratios to etcd that Plinth should reach with the first of them.
 type Case = (&'static str, Operation, &'static [usize], [f64; 3]);
@@ -78,17 +84,21 @@ pub(crate) async fn run(bench: &Bench, runs: u64) -> anyhow::Result<Value> {
             clusters.push((contender, directory));
         }
     }
-    let mut figures = Vec::new();
+    let (mut figures, mut mixes) = (Vec::new(), Vec::new());
     for _ in 0..runs {
         for (contender, directory) in &clusters {
-            figures.extend(measure(bench, *contender, directory).await.context(contender.name())?);
+            let (own, mix) =
+                measure(bench, *contender, directory).await.context(contender.name())?;
+            figures.extend(own);
+            mixes.push((contender.name(), mix));
         }
     }
     for (_, directory) in clusters {
         std::fs::remove_dir_all(directory)?;
     }
     println!("## Beside etcd, over gRPC\n\nMedians of {runs} runs.\n\n{}", show(&figures));
-    Ok(json!({ "figures": figures }))
+    println!("### Like Kubernetes\n\nThe run with the median rate.\n\n{}", show_mixes(&mixes));
+    Ok(json!({ "figures": figures, "kubernetes": mixes }))
 }
 
 async fn prepare(bench: &Bench, contender: Contender, directory: &Path) -> anyhow::Result<()> {
@@ -102,9 +112,10 @@ async fn measure(
     bench: &Bench,
     contender: Contender,
     directory: &Path,
-) -> anyhow::Result<Vec<Figure>> {
+) -> anyhow::Result<(Vec<Figure>, MixResult)> {
     let system = contender.start(bench, directory).await?;
     let (status, mut figures) = (status(&system)?, Vec::new());
+    wait_until_idle(&system).await?;
     eprintln!("bench: measuring {}", contender.name());
     for (name, operation, client_counts, _) in CASES {
         for &connections in client_counts {
@@ -113,8 +124,30 @@ async fn measure(
             figures.push(Figure { system: contender.name().to_owned(), ..figure });
         }
     }
+    if let Some(status) = &status {
+        status.wait_after_writes().await?;
+    }
+    let mix = kubernetes::measure(bench, &grpc_url(&system).await?).await?;
+    eprintln!("bench: {mix:.1?}");
     stop(system).await?;
-    Ok(figures)
+    Ok((figures, mix))
+}
+
+/// Waits for the work that follows a start, such as warming caches, which would otherwise count against the first figures.
+async fn wait_until_idle(system: &System) -> anyhow::Result<()> {
+    let (processes, started) = (system.processes()?, Instant::now());
+    loop {
+        let mut meter = CpuMeter::start(&processes);
+        sleep(IDLE_SAMPLE).await;
+        if meter.read().is_none_or(|used| used < IDLE_SAMPLE / 8) {
+            eprintln!("bench: idle after {} s", started.elapsed().as_secs());
+            return Ok(());
+        }
+        if started.elapsed() > IDLE_LIMIT {
+            eprintln!("bench: still busy after {} s; measuring anyway", IDLE_LIMIT.as_secs());
+            return Ok(());
+        }
+    }
 }
 
 /// Stops a system once it has applied its writes, so that its next run does not begin with that work.
@@ -129,11 +162,15 @@ fn status(system: &System) -> anyhow::Result<Option<StatusClient>> {
     matches!(system, System::Plinth(_)).then(|| StatusClient::new(&system.urls()[0])).transpose()
 }
 
+async fn grpc_url(system: &System) -> anyhow::Result<String> {
+    match system {
+        System::Plinth(plinth) => Ok(plinth.etcd_url().context("no etcd port")?.to_owned()),
+        System::Etcd(_) | System::Zookeeper(_) => system.best_url().await,
+    }
+}
+
 async fn load(bench: &Bench, system: &System, operation: Operation) -> anyhow::Result<Load> {
-    let url = match system {
-        System::Plinth(plinth) => plinth.etcd_url().context("no etcd port")?.to_owned(),
-        System::Etcd(_) | System::Zookeeper(_) => system.best_url().await?,
-    };
+    let url = grpc_url(system).await?;
     Ok(Load {
         keys: bench.extent.headline_keys,
         value_size: 100,
@@ -184,4 +221,26 @@ fn show(figures: &[Figure]) -> String {
         }
     }
     format!("{table}\n{}", figure::legend(figures))
+}
+
+fn show_mixes(mixes: &[(&str, MixResult)]) -> Table {
+    let mut table = Table::new([
+        "system",
+        "updates/s",
+        "update, ms: p50, p99",
+        "event, ms: p50, p99",
+        "list, ms",
+    ]);
+    let pair = |[median, p99]: [f64; 2]| format!("{median:.1}, {p99:.1}");
+    for name in CONTENDERS.map(Contender::name) {
+        let mut runs: Vec<_> =
+            mixes.iter().filter(|(of, _)| *of == name).map(|(_, mix)| mix).collect();
+        runs.sort_by(|a, b| a.updates_per_second.total_cmp(&b.updates_per_second));
+        if let Some(mix) = runs.get(runs.len() / 2) {
+            let (rate, list) =
+                (format!("{:.0}", mix.updates_per_second), format!("{:.0}", mix.list_ms));
+            table.row([name.to_owned(), rate, pair(mix.update_ms), pair(mix.event_ms), list]);
+        }
+    }
+    table
 }

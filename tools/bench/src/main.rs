@@ -18,8 +18,10 @@ mod etcd;
 mod failures;
 mod figure;
 mod fill;
+mod grpc;
 mod headline;
 mod history;
+mod kubernetes;
 mod large;
 mod leases;
 mod machine;
@@ -98,7 +100,7 @@ fn positive() -> clap::builder::RangedU64ValueParser {
 /// A part of the benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Part {
-    /// Reads and writes beside etcd, both over gRPC, with 1 to 4,096 clients
+    /// Reads and writes beside etcd, both over gRPC, with 1 to 4,096 clients, and a load like that of Kubernetes
     Headline,
     /// GET and PUT of the HTTP API beside etcd at several data sizes
     Sizes,
