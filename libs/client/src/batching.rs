@@ -1,5 +1,7 @@
 //! Collects the requests that go out in one message.
 
+use std::time::Duration;
+
 use tokio::sync::mpsc;
 use tokio::task::yield_now;
 
@@ -36,6 +38,40 @@ pub(crate) fn drain<T>(queue: &mut mpsc::Receiver<T>, waiting: &mut Vec<T>, limi
     }
 }
 
+/// Decides whether a peer's callers are served in two groups, so that this process and the peer each work on one.
+///
+/// Callers that are served together come back together, and the two sides would take turns at being idle. But only one
+/// message is in flight, so with two groups each caller waits for two round trips. That pays only if they are short.
+#[derive(Default)]
+pub(crate) struct Overlap {
+    /// True once any round trip has been short. Longer ones may be due to load, and the distance does not change.
+    is_near: bool,
+    /// True if the last message did not seem to wait for the peer's disk.
+    was_quick: bool,
+}
+
+impl Overlap {
+    const NEAR: Duration = Duration::from_micros(500);
+    const QUICK_PER_REQUEST: Duration = Duration::from_micros(40);
+    /// Fewer requests are not worth two messages.
+    const BURST: usize = 24;
+
+    pub(crate) fn record(&mut self, requests: usize, round_trip: Duration) {
+        self.is_near |= round_trip <= Self::NEAR;
+        self.was_quick = round_trip <= Self::QUICK_PER_REQUEST * requests as u32;
+    }
+
+    /// Returns true if waiting requests should be sent before the last group's callers can join them.
+    pub(crate) fn is_worthwhile(&self) -> bool {
+        self.is_near
+    }
+
+    /// Returns true if so many requests for an idle peer should be divided.
+    pub(crate) fn halves(&self, requests: usize) -> bool {
+        self.is_near && self.was_quick && requests >= Self::BURST
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::pin::pin;
@@ -43,6 +79,18 @@ mod tests {
     use futures::FutureExt as _;
 
     use super::*;
+
+    #[test]
+    fn a_burst_is_halved_only_for_a_near_and_quick_peer() {
+        let (mut overlap, millisecond) = (Overlap::default(), Duration::from_millis(1));
+        overlap.record(64, 2 * millisecond);
+        assert!(!overlap.is_worthwhile() && !overlap.halves(64), "the peer may be distant");
+        overlap.record(1, millisecond / 5);
+        overlap.record(64, 2 * millisecond);
+        assert!(overlap.is_worthwhile() && overlap.halves(64) && !overlap.halves(8));
+        overlap.record(64, 10 * millisecond);
+        assert!(!overlap.halves(64), "the peer waits for its disk");
+    }
 
     #[tokio::test]
     async fn a_lone_request_goes_at_once_and_many_wait_for_more() {

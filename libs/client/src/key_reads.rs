@@ -20,7 +20,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 use tracing::{Instrument as _, Span};
 
-use crate::batching::{collect, drain};
+use crate::batching::{Overlap, collect, drain};
 use crate::compat;
 
 /// How long the same replica is asked first. What is read within that time goes together, and over a longer one each
@@ -28,10 +28,6 @@ use crate::compat;
 const TURN: Duration = Duration::from_millis(20);
 /// Reads that may wait for one storage. Further reads go to another replica.
 const QUEUE: usize = 4_096;
-/// This many reads for an idle storage are worth two requests.
-const BURST: usize = 24;
-/// If a request takes longer than this for each read, it mostly waits for the network or the disk.
-const BUSY_TIME_PER_READ: Duration = Duration::from_micros(40);
 
 /// What is read for one reader: at most [`READ_BATCH_KEYS`] keys.
 #[derive(Clone, Debug)]
@@ -139,16 +135,18 @@ impl KeyReads {
 async fn serve(peers: Peers, storage: Target, mut queue: mpsc::Receiver<Request>) {
     let (mut waiting, mut replies) = (Vec::new(), Replies::default());
     let (mut most_keys, mut is_patient) = (READ_BATCH_KEYS, false);
-    let mut time_per_read = Duration::MAX;
+    let mut overlap = Overlap::default();
     loop {
         drain(&mut queue, &mut waiting, QUEUE);
         let mut limit = most_keys;
-        if waiting.is_empty() {
+        if waiting.is_empty() || !overlap.is_worthwhile() {
             std::mem::take(&mut replies).deliver();
             if !collect(&mut queue, &mut waiting, QUEUE).await {
                 return;
             }
-            limit = limit.min(first_part(&waiting, time_per_read));
+            if overlap.halves(waiting.len()) {
+                limit = limit.min(waiting.iter().map(|it| it.read.keys.len()).sum::<usize>() / 2);
+            }
         }
         // Drop reads that another replica has already served.
         waiting.retain(|request: &Request| !request.answer.is_closed());
@@ -158,7 +156,8 @@ async fn serve(peers: Peers, storage: Target, mut queue: mpsc::Receiver<Request>
         let deliver = async { std::mem::take(&mut replies).deliver() };
         let ((new_replies, postponed), ()) =
             join(batch.ask(&peers, &storage, is_patient), deliver).await;
-        (replies, time_per_read) = (new_replies, sent.elapsed() / asked as u32);
+        replies = new_replies;
+        overlap.record(asked, sent.elapsed());
         // A storage may fetch every requested row from its disk before it finds that they do not fit. So batches
         // shrink to what a response has held, and grow again while everything fits.
         most_keys = match postponed.len() {
@@ -169,18 +168,6 @@ async fn serve(peers: Peers, storage: Target, mut queue: mpsc::Receiver<Request>
         is_patient = !postponed.is_empty();
         waiting.splice(..0, postponed);
     }
-}
-
-/// Returns the most keys to send of the reads that have arrived for an idle storage.
-///
-/// Readers that are served together come back together, so the storage and this process would take turns at being idle.
-/// With two halves, each works while the other does. That costs a second round trip, so it is done only if the last one
-/// was quick.
-fn first_part(burst: &[Request], time_per_read: Duration) -> usize {
-    if burst.len() < BURST || time_per_read > BUSY_TIME_PER_READ {
-        return usize::MAX;
-    }
-    burst.iter().map(|request| request.read.keys.len()).sum::<usize>() / 2
 }
 
 /// Results that their readers have yet to get.
@@ -379,14 +366,6 @@ mod tests {
             replies.deliver();
         }
         assert_eq!(answered.await.unwrap().unwrap_err().code(), Some(ErrorCode::Overloaded));
-    }
-
-    #[tokio::test]
-    async fn a_burst_is_halved_only_for_a_quick_storage() {
-        let burst: Vec<_> = (0..BURST).map(|_| request(3, 1, &["a", "b"]).0).collect();
-        assert_eq!(first_part(&burst, BUSY_TIME_PER_READ), BURST);
-        assert_eq!(first_part(&burst[1..], BUSY_TIME_PER_READ), usize::MAX);
-        assert_eq!(first_part(&burst, 2 * BUSY_TIME_PER_READ), usize::MAX);
     }
 
     #[tokio::test]

@@ -1,9 +1,10 @@
 //! Plinth beside etcd on etcd's own protocol, with one generator and in alternating runs.
 //!
-//! Each system is filled once. In every run the systems take turns: one is started, measured and stopped before the
-//! next one starts, so a slow minute of the machine cannot favour the same system in all runs.
+//! Each system is filled once, and every run begins with that data. The systems take turns: one is started, measured and
+//! stopped before the next one starts, so a slow minute of the machine cannot favour the same system in all runs.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -81,12 +82,14 @@ pub(crate) async fn run(bench: &Bench, runs: u64) -> anyhow::Result<Value> {
         if contender != Contender::Etcd || bench.etcd.is_some() {
             let directory = bench.fresh(&format!("headline-{}", contender.name()))?;
             prepare(bench, contender, &directory).await.context(contender.name())?;
+            copy(&directory, &filled(&directory))?;
             clusters.push((contender, directory));
         }
     }
     let (mut figures, mut mixes) = (Vec::new(), Vec::new());
     for _ in 0..runs {
         for (contender, directory) in &clusters {
+            copy(&filled(directory), directory)?;
             let (own, mix) =
                 measure(bench, *contender, directory).await.context(contender.name())?;
             figures.extend(own);
@@ -94,11 +97,28 @@ pub(crate) async fn run(bench: &Bench, runs: u64) -> anyhow::Result<Value> {
         }
     }
     for (_, directory) in clusters {
+        std::fs::remove_dir_all(filled(&directory))?;
         std::fs::remove_dir_all(directory)?;
     }
     println!("## Beside etcd, over gRPC\n\nMedians of {runs} runs.\n\n{}", show(&figures));
     println!("### Like Kubernetes\n\nThe run with the median rate.\n\n{}", show_mixes(&mixes));
     Ok(json!({ "figures": figures, "kubernetes": mixes }))
+}
+
+/// Returns where a system's data is kept as it was after filling.
+fn filled(directory: &Path) -> PathBuf {
+    directory.with_extension("filled")
+}
+
+fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
+    if to.exists() {
+        std::fs::remove_dir_all(to)?;
+    }
+    let status = Command::new("cp").arg("--archive").arg(from).arg(to).status()?;
+    anyhow::ensure!(status.success(), "cannot copy {}", from.display());
+    // The copy would otherwise reach the disk during a measurement.
+    rustix::fs::syncfs(std::fs::File::open(to)?)?;
+    Ok(())
 }
 
 async fn prepare(bench: &Bench, contender: Contender, directory: &Path) -> anyhow::Result<()> {
@@ -127,13 +147,14 @@ async fn measure(
     if let Some(status) = &status {
         status.wait_after_writes().await?;
     }
+    wait_until_idle(&system).await?;
     let mix = kubernetes::measure(bench, &grpc_url(&system).await?).await?;
     eprintln!("bench: {mix:.1?}");
     stop(system).await?;
     Ok((figures, mix))
 }
 
-/// Waits for the work that follows a start, such as warming caches, which would otherwise count against the first figures.
+/// Waits for background work, such as warming caches after a start, which would otherwise count against the next figures.
 async fn wait_until_idle(system: &System) -> anyhow::Result<()> {
     let (processes, started) = (system.processes()?, Instant::now());
     loop {
@@ -236,7 +257,7 @@ fn show_mixes(mixes: &[(&str, MixResult)]) -> Table {
         let mut runs: Vec<_> =
             mixes.iter().filter(|(of, _)| *of == name).map(|(_, mix)| mix).collect();
         runs.sort_by(|a, b| a.updates_per_second.total_cmp(&b.updates_per_second));
-        if let Some(mix) = runs.get(runs.len() / 2) {
+        if let Some(mix) = runs.get(runs.len().saturating_sub(1) / 2) {
             let (rate, list) =
                 (format!("{:.0}", mix.updates_per_second), format!("{:.0}", mix.list_ms));
             table.row([name.to_owned(), rate, pair(mix.update_ms), pair(mix.event_ms), list]);

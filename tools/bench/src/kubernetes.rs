@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use bytes::{Buf as _, Bytes};
-use futures::future::try_join_all;
+use futures::TryStreamExt as _;
+use futures::stream::FuturesUnordered;
 use plinth_etcd::{
     Compare, CompareTarget, Operand, PutRequest, PutResponse, RangeRequest, RangeResponse, Request,
     RequestOp, TxnRequest, TxnResponse, WatchAction, WatchCreateRequest, WatchRequest,
@@ -60,6 +61,13 @@ fn namespace(index: usize) -> String {
 /// Returns the bounds of the keys below a prefix that ends with a slash.
 fn below(prefix: &str) -> (Bytes, Bytes) {
     (prefix.to_owned().into(), format!("{}0", prefix.trim_end_matches('/')).into())
+}
+
+/// Unlike the function of `futures`, this returns an error without waiting for the tasks before the one that failed.
+async fn try_join_all<T>(
+    tasks: impl Iterator<Item = impl Future<Output = anyhow::Result<T>>>,
+) -> anyhow::Result<Vec<T>> {
+    tasks.collect::<FuturesUnordered<_>>().try_collect().await
 }
 
 fn percentiles(mut times: Vec<Duration>) -> anyhow::Result<[f64; 2]> {

@@ -18,14 +18,41 @@ const BUFFER_BYTES: usize = 36 << 10;
 
 /// A socket whose flushes are left to [`Cork::drive`]. A clone is the same socket.
 #[derive(Clone)]
-pub(super) struct Cork(Arc<Mutex<BufWriter<Stream>>>);
+pub(super) struct Cork(Arc<Mutex<Socket>>);
+
+struct Socket {
+    stream: BufWriter<Stream>,
+    /// True if the last write is waiting for the client to read.
+    is_blocked: bool,
+}
+
+impl Socket {
+    fn poll_write(
+        &mut self,
+        write: impl FnOnce(Pin<&mut BufWriter<Stream>>) -> Poll<io::Result<usize>>,
+    ) -> Poll<io::Result<usize>> {
+        let written = write(Pin::new(&mut self.stream));
+        self.is_blocked = written.is_pending();
+        written
+    }
+
+    fn poll_flush(&mut self, task: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // The connection repeats that write when it is woken. If the write has bypassed the buffer, a flush would succeed
+        // meanwhile, and reset the stream's write timeout.
+        if self.is_blocked {
+            return Poll::Pending;
+        }
+        Pin::new(&mut self.stream).poll_flush(task)
+    }
+}
 
 impl Cork {
     pub(super) fn new(stream: Stream) -> Cork {
-        Cork(Arc::new(Mutex::new(BufWriter::with_capacity(BUFFER_BYTES, stream))))
+        let stream = BufWriter::with_capacity(BUFFER_BYTES, stream);
+        Cork(Arc::new(Mutex::new(Socket { stream, is_blocked: false })))
     }
 
-    fn lock(&self) -> MutexGuard<'_, BufWriter<Stream>> {
+    fn lock(&self) -> MutexGuard<'_, Socket> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -38,7 +65,7 @@ impl Cork {
             let polled = connection.as_mut().poll(task);
             // A connection that ends normally has shut the socket down, which waits for the buffer. After an error,
             // this one attempt sends what the client is to be told.
-            match Pin::new(&mut *self.lock()).poll_flush(task) {
+            match self.lock().poll_flush(task) {
                 Poll::Ready(Err(error)) if polled.is_pending() => Poll::Ready(Err(error.into())),
                 _ => polled,
             }
@@ -53,7 +80,7 @@ impl AsyncRead for Cork {
         task: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut *self.lock()).poll_read(task, buffer)
+        Pin::new(&mut self.lock().stream).poll_read(task, buffer)
     }
 }
 
@@ -63,7 +90,7 @@ impl AsyncWrite for Cork {
         task: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut *self.lock()).poll_write(task, bytes)
+        self.lock().poll_write(|stream| stream.poll_write(task, bytes))
     }
 
     fn poll_write_vectored(
@@ -71,7 +98,7 @@ impl AsyncWrite for Cork {
         task: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut *self.lock()).poll_write_vectored(task, slices)
+        self.lock().poll_write(|stream| stream.poll_write_vectored(task, slices))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -83,15 +110,17 @@ impl AsyncWrite for Cork {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut *self.lock()).poll_shutdown(task)
+        Pin::new(&mut self.lock().stream).poll_shutdown(task)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::pin::pin;
+    use std::time::Duration;
 
     use futures::FutureExt as _;
+    use plinth_service::WriteTimeout;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 
     use super::*;
@@ -120,5 +149,21 @@ mod tests {
         drop(far);
         socket.write_all(b"late").await.unwrap();
         assert_eq!(driven.await.unwrap_err().kind(), io::ErrorKind::BrokenPipe);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_never_reads_times_out() {
+        let limit = Duration::from_secs(30);
+        for bytes in [100, 3 * BUFFER_BYTES] {
+            let (near, _far) = duplex(4);
+            let cork = Cork::new(Box::new(WriteTimeout::new(Box::new(near), limit)));
+            let mut socket = cork.clone();
+            let connection = pin!(async {
+                socket.write_all(&vec![0; bytes]).await?;
+                std::future::pending::<io::Result<()>>().await
+            });
+            let result = tokio::time::timeout(2 * limit, cork.drive(connection)).await;
+            assert_eq!(result.unwrap().unwrap_err().kind(), io::ErrorKind::TimedOut);
+        }
     }
 }

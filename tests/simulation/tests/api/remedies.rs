@@ -254,9 +254,14 @@ fn an_interrupted_backup_is_listed_and_its_warning_ends() {
         for timeline in [ended, begun] {
             assert!(listed.contains(&timeline.to_string()), "{timeline} is not in {listed}");
         }
-        // An hour passes. The backup gives no times until it has seen the new clock for two minutes.
-        bed.world.set_clock("node-1", 3_600_000);
-        sleep(Duration::from_secs(120)).await;
+        // The backup gives no times until it has seen a new clock for two minutes.
+        let pass = async |minutes: i64| {
+            bed.world.set_clock("node-1", minutes * 60_000);
+            sleep(Duration::from_secs(120)).await;
+        };
+        pass(50).await;
+        expect_advice(&bed.service, "backup_interrupted", "ends after an hour").await;
+        pass(60).await;
         expect_health(&bed.service).await;
         expect_backup_of_a_write(bed).await;
     });
