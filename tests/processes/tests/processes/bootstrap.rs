@@ -9,8 +9,9 @@ use plinth_api::coordinator::{Members, Recoveries, Status};
 use plinth_system_config::{SystemConfig, decode_stored};
 use plinth_test_processes::cluster::{Cluster, Starting, free_port, reference, up};
 use plinth_test_processes::machines::Machines;
-use plinth_test_processes::{eventually, rounds, stores};
+use plinth_test_processes::{eventually, rounds, signal, stores};
 use plinth_types::ServiceRef;
+use rustix::process::Signal;
 
 use crate::Outcome;
 
@@ -184,6 +185,11 @@ fn configurations_that_cannot_be_read_on_any_storage_are_rebuilt_from_the_logs()
     epoch = cluster.ready_above(epoch)?;
     let config: SystemConfig<ServiceRef> = cluster.get_json("/v1/config")?;
     let workers = cluster.stores()?;
+    // If one node stops before the others, they begin a recovery. Logs that it has locked cannot show that their
+    // configuration is the newest, and the next start rightly waits for an operator.
+    for coordinator in cluster.of_kind("coordinator")? {
+        signal(coordinator.os_pid, Signal::STOP)?;
+    }
     cluster.stop()?;
     for node in NODES {
         stores::spoil_configuration(directory.path(), "storage-1", node)?;
