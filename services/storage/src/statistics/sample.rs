@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use foldhash::HashMap;
 use plinth_api::check::DataSize;
 use plinth_store::{Batch, Change};
 use plinth_system_config::BOUNDARY_BYTES;
@@ -13,9 +14,9 @@ use plinth_types::{Key, KeyRange, SYSTEM_KEYSPACE};
 use crate::row;
 use crate::tables::USER;
 
-/// Room for about 40,000 short keys, which measures an eighth of the data to within 2 %.
+/// Room for about 37,000 short keys, which measures an eighth of the data to within 2 %.
 const MEMORY_BYTES: usize = 4 << 20;
-const ENTRY_OVERHEAD: usize = 80;
+const ENTRY_OVERHEAD: usize = 96;
 /// A coarse sample with fewer entries is left over from data that has been deleted.
 const FEW_ENTRIES: usize = 256;
 
@@ -27,9 +28,26 @@ pub(super) struct Sample {
     unit: u64,
     /// The size of each sampled row.
     sizes: BTreeMap<Name, u64>,
+    hashes: Hashes,
     memory: usize,
     /// The first key that the initial scan has not read; `None` once it has finished.
     pub(super) unscanned: Option<Key>,
+}
+
+/// The number of entries with each hash. This spares most writes a search of the entries.
+#[derive(Debug, Default)]
+struct Hashes(HashMap<u32, u32>);
+
+impl Hashes {
+    fn add(&mut self, hash: u32) {
+        *self.0.entry(hash).or_default() += 1;
+    }
+
+    fn remove(&mut self, hash: u32) {
+        if let Some(count @ 2..) = self.0.remove(&hash) {
+            self.0.insert(hash, count - 1);
+        }
+    }
 }
 
 fn hash(key: &[u8]) -> u32 {
@@ -51,7 +69,8 @@ fn memory((key, _): &Name) -> usize {
 
 impl Sample {
     pub(super) fn new() -> Sample {
-        Sample { unit: 1, sizes: BTreeMap::new(), memory: 0, unscanned: Some(Key::default()) }
+        let (sizes, hashes) = Default::default();
+        Sample { unit: 1, sizes, hashes, memory: 0, unscanned: Some(Key::default()) }
     }
 
     /// Returns true if a new sample would be much more precise.
@@ -79,7 +98,10 @@ impl Sample {
                 Change::DeleteRange(USER, from, to) if from < to => {
                     let names = (Key(from.clone()), 0)..(Key(to.clone()), 0);
                     let removed = self.sizes.extract_if(names, |_, _| true);
-                    self.memory -= removed.map(|(name, _)| memory(&name)).sum::<usize>();
+                    for (name, _) in removed {
+                        self.memory -= memory(&name);
+                        self.hashes.remove(name.1);
+                    }
                 }
                 _ => {}
             }
@@ -91,23 +113,30 @@ impl Sample {
         if key.starts_with(SYSTEM_KEYSPACE) {
             return;
         }
-        let (hash, prefix) = (hash(key), key.slice(..key.len().min(BOUNDARY_BYTES)));
+        let (hash, prefix) = (hash(key), ..key.len().min(BOUNDARY_BYTES));
         let size = row.map_or(0, |row| size(key, row));
         if !is_sampled(hash, size, self.unit) {
-            let name = (Key(prefix), hash);
-            self.memory -= self.sizes.remove(&name).map_or(0, |_| memory(&name));
+            if self.hashes.0.contains_key(&hash)
+                && let Some((name, _)) = self.sizes.remove_entry(&(Key(key.slice(prefix)), hash))
+            {
+                self.memory -= memory(&name);
+                self.hashes.remove(hash);
+            }
             return;
         }
         // Copy the key, which shares its buffer with a whole log entry.
-        let name = (Key::from(&prefix[..]), hash);
+        let name = (Key::from(&key[prefix]), hash);
         let added = memory(&name);
         if self.sizes.insert(name, size).is_none() {
             self.memory += added;
+            self.hashes.add(hash);
         }
         while self.memory > MEMORY_BYTES {
             self.unit *= 2;
             self.sizes.retain(|(_, hash), size| is_sampled(*hash, *size, self.unit));
             self.memory = self.sizes.keys().map(memory).sum();
+            self.hashes.0.clear();
+            self.sizes.keys().for_each(|(_, hash)| self.hashes.add(*hash));
         }
     }
 
