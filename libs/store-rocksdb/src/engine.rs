@@ -3,14 +3,16 @@
 use std::sync::OnceLock;
 
 use plinth_store::{StoreError, Table};
+use rocksdb::properties::LIVE_SST_FILES_SIZE;
 use rocksdb::{ColumnFamily, DB, ErrorKind};
 
-use crate::row_cache::RowCache;
+use crate::memory::FileSizes;
+use crate::range_cache::RangeCache;
 
 /// RocksDB and whether it can still be trusted. Shared by the store and its writer.
 pub(crate) struct Engine {
     pub(crate) db: DB,
-    pub(crate) rows: RowCache,
+    pub(crate) ranges: Option<RangeCache>,
     pub(crate) tables: Vec<Table>,
     pub(crate) directory: String,
     /// Bytes that must be free for a write.
@@ -32,6 +34,15 @@ impl Engine {
         self.db.cf_handle(table).ok_or_else(|| {
             self.io(format!("table {table} was not declared when the store was opened"))
         })
+    }
+
+    /// Returns the range cache if it is for this table.
+    pub(crate) fn cache_of(&self, table: Table) -> Option<&RangeCache> {
+        self.ranges.as_ref().filter(|cache| cache.table() == table)
+    }
+
+    pub(crate) fn file_sizes(&self, cached: Table) -> FileSizes {
+        file_sizes(&self.db, &self.tables, cached)
     }
 
     /// Refuses everything after a write or a sync has failed: what the operating system still
@@ -85,6 +96,16 @@ impl Engine {
     pub(crate) fn error(&self, error: rocksdb::Error) -> StoreError {
         classify(&self.directory, error)
     }
+}
+
+/// Measures a store's table files. A size that RocksDB does not report counts as 0.
+pub(crate) fn file_sizes(db: &DB, tables: &[Table], cached: Table) -> FileSizes {
+    let size = |table: &Table| {
+        let size = db.cf_handle(table).map(|it| db.property_int_value_cf(it, LIVE_SST_FILES_SIZE));
+        size.and_then(Result::ok).flatten().unwrap_or(0)
+    };
+    let others = tables.iter().filter(|table| **table != cached).map(size).sum();
+    FileSizes { cached: size(&cached), others }
 }
 
 /// RocksDB's C interface gives a kind and a text; where the kind is not enough, the text has to do.

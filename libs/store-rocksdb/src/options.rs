@@ -5,14 +5,16 @@
 //! anything else.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use plinth_store::{StoreError, Table};
-use rocksdb::{Cache, ColumnFamilyDescriptor, DEFAULT_COLUMN_FAMILY_NAME, Env, Options};
+use rocksdb::{ColumnFamilyDescriptor, DB, DEFAULT_COLUMN_FAMILY_NAME, Env, Options};
 use rustix::process::{Resource, getrlimit};
 
-use crate::engine::classify;
+use crate::engine::{classify, file_sizes};
 use crate::files;
-use crate::row_cache::RowCache;
+use crate::memory::{Memory, Share};
+use crate::range_cache::RangeCache;
 
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
@@ -25,10 +27,8 @@ const FILE: &str = "OPTIONS-000001";
 /// Limits that all stores of a [`RocksDisk`](crate::RocksDisk) keep to.
 #[derive(Clone, Debug)]
 pub struct RocksOptions {
-    /// Bytes of blocks that all stores together keep in memory.
-    pub block_cache: usize,
-    /// Bytes of recently read rows that each store keeps in memory.
-    pub row_cache: u64,
+    /// Bytes of rows and blocks that all stores together cache.
+    pub cache: usize,
     /// Bytes of a table's newest rows that are kept in memory before they are written out.
     pub write_buffer: usize,
     /// Bytes of write-ahead log that a store keeps at most, and so has to read when it is opened.
@@ -37,16 +37,15 @@ pub struct RocksOptions {
     pub open_files: i32,
     /// Bytes of a journal's segment.
     pub segment_size: u32,
-    /// The table that most reads are for. It has the row cache to itself, and is read into the block cache after a store
-    /// is opened, if most of it fits.
+    /// The table that most reads are for. Its rows are cached in key order, and are read after a store is opened if
+    /// most of them fit. Of the other tables, only blocks are cached.
     pub warm_table: Option<Table>,
 }
 
 impl Default for RocksOptions {
     fn default() -> Self {
         RocksOptions {
-            block_cache: 32 * MIB,
-            row_cache: 32 * MIB as u64,
+            cache: 32 * MIB,
             write_buffer: 16 * MIB,
             log_limit: 64 * MIB as u64,
             open_files: 256,
@@ -61,13 +60,11 @@ impl RocksOptions {
     #[must_use]
     pub fn with_memory(bytes: usize) -> RocksOptions {
         let least = RocksOptions::default();
-        let row_cache = (bytes / 8).max(8 * MIB);
         // Table files stay open, because opening one costs several reads. Half of the descriptors are left for sockets.
         let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let open_files = i32::try_from(descriptors / 2).unwrap_or(i32::MAX);
         RocksOptions {
-            block_cache: bytes.saturating_sub(row_cache + 3 * least.write_buffer).max(16 * MIB),
-            row_cache: row_cache as u64,
+            cache: bytes.saturating_sub(3 * least.write_buffer).max(24 * MIB),
             open_files: open_files.clamp(least.open_files, MOST_OPEN_FILES),
             ..least
         }
@@ -78,13 +75,12 @@ impl RocksOptions {
 pub(crate) struct Tuning {
     options: RocksOptions,
     /// If the cache could not be created, opening a store reports the error.
-    cache: Result<Cache, rocksdb::Error>,
+    memory: Result<Arc<Memory>, rocksdb::Error>,
 }
 
 impl Tuning {
     pub(crate) fn new(options: RocksOptions) -> Self {
-        let cache = Cache::new_lru_cache(options.block_cache);
-        Tuning { options, cache }
+        Tuning { memory: Memory::new(options.cache), options }
     }
 
     /// Bytes that must be free for a write: what RocksDB may be writing out at the time.
@@ -92,13 +88,13 @@ impl Tuning {
         2 * self.options.write_buffer as u64
     }
 
-    /// Returns the table to warm, and the size of the block cache.
-    pub(crate) fn warm_table(&self) -> Option<(Table, usize)> {
-        Some((self.options.warm_table?, self.options.block_cache))
-    }
-
-    pub(crate) fn row_cache(&self) -> RowCache {
-        RowCache::new(self.options.row_cache, self.options.warm_table)
+    /// Creates the range cache of a store, if that has the table for it.
+    pub(crate) fn range_cache(&self, db: &DB, tables: &[Table]) -> Option<RangeCache> {
+        let table = self.options.warm_table.filter(|table| tables.contains(table))?;
+        Some(RangeCache::new(
+            table,
+            Share::new(self.memory.as_ref().ok()?, file_sizes(db, tables, table)),
+        ))
     }
 
     pub(crate) fn segment_size(&self) -> u32 {
@@ -121,7 +117,7 @@ impl Tuning {
         }
         let failed = |error| classify(&own.display().to_string(), error);
         let env = Env::new().map_err(failed)?;
-        let cache = self.cache.clone().map_err(failed)?;
+        let cache = self.memory.clone().map_err(failed)?.block_cache();
         let (mut options, families) =
             Options::load_latest(&own, env, false, cache).map_err(failed)?;
         options.create_if_missing(true);
@@ -202,12 +198,15 @@ impl Tuning {
   hard_pending_compaction_bytes_limit={COMPACTION_STOP}
   # Level sizes follow from the last level, which bounds dead rows to about a tenth of the data at any size.
   level_compaction_dynamic_level_bytes=true
-  # As large as the four files at which level 0 is compacted. With the default of 256 MiB, each such compaction
-  # rewrites up to four times as much as it adds.
+  # Each compaction of level 0 rewrites the whole next level, so twice the default halves that work. The range cache
+  # spares most reads the additional files.
+  level0_file_num_compaction_trigger={LEVEL_0_FILES}
+  # As large as level 0, so that this compaction rewrites no more than it adds.
   max_bytes_for_level_base={}
   # Most lookups are for keys that were not written lately. The filter saves them the search of the memtable.
   memtable_prefix_bloom_size_ratio=0.02
   memtable_whole_key_filtering=true
+  # No memtable_insert_with_hint_prefix_extractor: in 7.8.3 it corrupts a memtable that has deleted ranges.
   # The newest levels are rewritten soon; compressing them is wasted work.
   compression_per_level=kNoCompression:kNoCompression:kLZ4Compression:kLZ4Compression:kLZ4Compression:\
 kLZ4Compression:kLZ4Compression
@@ -217,11 +216,13 @@ deletion_ratio=0.5;}}}}
   table_factory=BlockBasedTable
 ",
             256 * KIB,
-            4 * write_buffer
+            LEVEL_0_FILES * write_buffer
         )
     }
 }
 
+/// The files at which level 0 is compacted.
+const LEVEL_0_FILES: usize = 8;
 /// Bytes that wait to be compacted at which writes stop.
 const COMPACTION_STOP: usize = 64 << 30;
 

@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use plinth_store::{Direction, Reader, ScanLimit, Scanned, StoreError, Table};
-use rocksdb::{ErrorKind, ReadOptions};
+use rocksdb::{ColumnFamily, DB, ErrorKind, ReadOptions};
 use serde::Deserialize;
 use serde::de::value::{Error, StrDeserializer};
 
 use crate::ROCKSDB_VERSION;
 use crate::engine::Engine;
+use crate::range_cache::Bounds;
 use crate::row_buffer::RowBuffer;
 
 /// A scan of the cache gives up after stepping over this many deleted rows, since that can take as long as a disk read.
@@ -27,8 +28,9 @@ fn reports_skipped_files(version: &str) -> bool {
 /// How far a read may go.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tier {
-    /// The row cache, the memtables and the block cache.
+    /// The range cache, the memtables and the block cache.
     Cache,
+    /// Also the disk. Scans bypass the range cache, which would hide damage to the files for as long as it has their rows.
     Disk,
 }
 
@@ -70,11 +72,21 @@ impl Reader for RocksReader {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let engine = &self.engine;
         engine.check()?;
-        engine.rows.get(table, key, || {
+        let read = || {
             let value = engine.db().get_pinned_cf_opt(engine.table(table)?, key, &self.lookups);
             let value = value.map_err(|error| self.error(error))?;
-            Ok(value.map(|value| Bytes::copy_from_slice(&value)))
-        })
+            match value {
+                // RocksDB 7.8.3 returns an empty value from the cache if it would have to open a table file.
+                Some(value) if value.is_empty() && self.tier == Tier::Cache => {
+                    Err(StoreError::NotCached)
+                }
+                value => Ok(value.map(|value| Bytes::copy_from_slice(&value))),
+            }
+        };
+        match engine.cache_of(table) {
+            Some(cache) => cache.get(key, read),
+            None => read(),
+        }
     }
 
     fn scan_part(
@@ -90,37 +102,61 @@ impl Reader for RocksReader {
         if to.is_some_and(|to| from >= to) {
             return Ok(limit.take([]));
         }
+        let (cache, range) = (self.engine.cache_of(table), (from, to));
+        if self.tier == Tier::Cache
+            && let Some(scanned) = cache.and_then(|cache| cache.scan(range, direction, limit))
+        {
+            return Ok(scanned);
+        }
         if !self.can_scan {
             return Err(StoreError::NotCached);
         }
-        let mut options = options(&self.engine, self.tier)?;
-        options.set_iterate_lower_bound(from);
-        if let Some(to) = to {
-            options.set_iterate_upper_bound(to);
+        let offer = cache.map(|cache| (cache, cache.ticket()));
+        let options = options(&self.engine, self.tier)?;
+        let scanned = scan(self.engine.db(), family, options, range, direction, limit);
+        let scanned = scanned.map_err(|error| self.error(error))?;
+        if let Some((cache, ticket)) = offer {
+            cache.offer(ticket, range, direction, &scanned);
         }
-        let mut cursor = self.engine.db().raw_iterator_cf_opt(family, options);
-        match direction {
-            Direction::Forward => cursor.seek_to_first(),
-            Direction::Reverse => cursor.seek_to_last(),
-        }
-        let (mut rows, mut bytes) = (RowBuffer::new(limit), 0);
-        let is_cut = loop {
-            if limit.is_reached(rows.len(), bytes) {
-                break true;
-            }
-            // The cursor moves only when another row is wanted, because a step may have to read the disk.
-            match direction {
-                _ if rows.len() == 0 => {}
-                Direction::Forward => cursor.next(),
-                Direction::Reverse => cursor.prev(),
-            }
-            let Some((key, value)) = cursor.item() else { break false };
-            bytes += key.len() + value.len();
-            rows.push(key, value);
-        };
-        cursor.status().map_err(|error| self.error(error))?;
-        Ok(Scanned { rows: rows.finish(), is_cut })
+        Ok(scanned)
     }
+}
+
+/// Scans a table in RocksDB.
+pub(crate) fn scan(
+    db: &DB,
+    family: &ColumnFamily,
+    mut options: ReadOptions,
+    (from, to): Bounds<'_>,
+    direction: Direction,
+    limit: ScanLimit,
+) -> Result<Scanned, rocksdb::Error> {
+    options.set_iterate_lower_bound(from);
+    if let Some(to) = to {
+        options.set_iterate_upper_bound(to);
+    }
+    let mut cursor = db.raw_iterator_cf_opt(family, options);
+    match direction {
+        Direction::Forward => cursor.seek_to_first(),
+        Direction::Reverse => cursor.seek_to_last(),
+    }
+    let (mut rows, mut bytes) = (RowBuffer::new(limit), 0);
+    let is_cut = loop {
+        if limit.is_reached(rows.len(), bytes) {
+            break true;
+        }
+        // The cursor moves only when another row is wanted, because a step may have to read the disk.
+        match direction {
+            _ if rows.len() == 0 => {}
+            Direction::Forward => cursor.next(),
+            Direction::Reverse => cursor.prev(),
+        }
+        let Some((key, value)) = cursor.item() else { break false };
+        bytes += key.len() + value.len();
+        rows.push([key, &[]], value);
+    };
+    cursor.status()?;
+    Ok(Scanned { rows: rows.finish(), is_cut })
 }
 
 #[cfg(test)]

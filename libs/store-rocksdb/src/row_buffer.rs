@@ -24,20 +24,22 @@ impl RowBuffer {
         self.rows.len()
     }
 
-    pub(crate) fn push(&mut self, key: &[u8], value: &[u8]) {
-        let row = (self.copy(key), self.copy(value));
+    /// Adds a row whose key is given in two parts.
+    pub(crate) fn push(&mut self, key: [&[u8]; 2], value: &[u8]) {
+        let row = (self.copy(key), self.copy([value]));
         self.rows.push(row);
     }
 
-    fn copy(&mut self, bytes: &[u8]) -> Bytes {
+    fn copy<const PARTS: usize>(&mut self, parts: [&[u8]; PARTS]) -> Bytes {
+        let length = parts.iter().map(|part| part.len()).sum();
         // A short scan would leave most of its block unused.
-        if bytes.len() > SHARED_BYTES || self.rows.len() < 4 {
-            return Bytes::copy_from_slice(bytes);
+        if length > SHARED_BYTES || self.rows.len() < 4 {
+            return parts.concat().into();
         }
-        if self.block.capacity() < bytes.len() {
+        if self.block.capacity() < length {
             self.block = BytesMut::with_capacity(BLOCK_BYTES);
         }
-        self.block.extend_from_slice(bytes);
+        parts.iter().for_each(|part| self.block.extend_from_slice(part));
         self.block.split().freeze()
     }
 
@@ -55,7 +57,7 @@ mod tests {
         let row = |length: usize| (vec![1; length % 40].into(), vec![length as u8; length].into());
         let rows: Rows = (0..2 * SHARED_BYTES).rev().map(row).collect();
         let mut buffer = RowBuffer::new(ScanLimit { rows: usize::MAX, bytes: usize::MAX });
-        rows.iter().for_each(|(key, value)| buffer.push(key, value));
+        rows.iter().for_each(|(key, value)| buffer.push(key.split_at(key.len() / 2).into(), value));
         assert_eq!(buffer.finish(), rows);
     }
 }

@@ -70,8 +70,8 @@ impl RocksStore {
         })?;
         let (mark, lost) = Mark::open(directory, &db)?;
         let engine = Arc::new(Engine {
+            ranges: tuning.range_cache(&db, &tables),
             db,
-            rows: tuning.row_cache(),
             tables,
             directory: path,
             reserve: tuning.reserve(),
@@ -83,8 +83,7 @@ impl RocksStore {
         let writer = GroupCommit::start(Arc::new(writer))?;
         let disk = RocksReader::new(Arc::clone(&engine), Tier::Disk)?;
         let cache = RocksReader::new(Arc::clone(&engine), Tier::Cache)?;
-        let warm_up =
-            tuning.warm_table().and_then(|(table, bytes)| WarmUp::start(&engine, table, bytes));
+        let warm_up = WarmUp::start(&engine);
         Ok((
             RocksStore {
                 writer,

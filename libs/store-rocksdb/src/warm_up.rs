@@ -1,23 +1,29 @@
-//! Fills the block cache after a store is opened.
+//! Fills the range cache after a store is opened.
 //!
-//! A cold cache otherwise fills by one random read of 4 KiB per request, each on another thread, which takes minutes. A
-//! sequential scan takes a second or two. It is skipped if most of the table would not fit, because the first keys are no
-//! more likely to be read than any others.
+//! A cold cache otherwise fills by one random read per request, each on another thread, which takes minutes. A sequential
+//! scan takes a second or two. It is skipped if most of the table would not fit, because the first keys are no more likely
+//! to be read than any others. An empty table is scanned too: the cache then follows its writes from the start.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use plinth_store::Table;
+use plinth_store::{Direction, ScanLimit};
 use rocksdb::ReadOptions;
-use rocksdb::properties::TOTAL_SST_FILES_SIZE;
 
 use crate::engine::Engine;
+use crate::range_cache::{RangeCache, successor};
+use crate::reader;
 
 /// The scan waits this long, so that it does not slow down the recovery that follows a start.
 const DELAY: Duration = Duration::from_secs(1);
-const READ_AHEAD: usize = 2 << 20;
+/// One step of the scan. It must fit between two writes.
+const STEP: ScanLimit = ScanLimit { rows: 4_096, bytes: 256 << 10 };
+/// A step that overlaps so many writes is left out. One across many deleted rows might never fit.
+const ATTEMPTS: usize = 4;
+/// How often the scan looks whether a write has ended.
+const POLL: Duration = Duration::from_millis(5);
 
 /// The scanning thread. Dropping this stops it.
 pub(crate) struct WarmUp {
@@ -27,36 +33,41 @@ pub(crate) struct WarmUp {
 
 impl WarmUp {
     /// Starts the scan if it is worthwhile. A failure only leaves the cache cold.
-    pub(crate) fn start(engine: &Arc<Engine>, table: Table, cache_bytes: usize) -> Option<WarmUp> {
-        let size = engine
-            .db()
-            .property_int_value_cf(engine.table(table).ok()?, TOTAL_SST_FILES_SIZE)
-            .ok()??;
-        if size == 0 || size > 2 * cache_bytes as u64 {
+    pub(crate) fn start(engine: &Arc<Engine>) -> Option<WarmUp> {
+        let cache = engine.ranges.as_ref()?;
+        if engine.file_sizes(cache.table()).cached > 2 * cache.capacity() as u64 {
             return None;
         }
         let (engine, is_stopped) = (Arc::clone(engine), Arc::new(AtomicBool::new(false)));
         let stop = Arc::clone(&is_stopped);
         let thread = thread::Builder::new().name("store-warm-up".to_owned()).spawn(move || {
             thread::park_timeout(DELAY);
-            scan(&engine, table, cache_bytes, &stop);
+            engine.ranges.iter().for_each(|cache| fill(&engine, cache, &stop));
         });
         Some(WarmUp { is_stopped, thread: Some(thread.ok()?) })
     }
 }
 
-fn scan(engine: &Engine, table: Table, cache_bytes: usize, is_stopped: &AtomicBool) {
-    let Ok(family) = engine.table(table) else { return };
-    let mut options = ReadOptions::default();
-    options.set_readahead_size(READ_AHEAD);
-    let (mut cursor, mut bytes) = (engine.db().raw_iterator_cf_opt(family, options), 0);
-    cursor.seek_to_first();
-    while bytes < cache_bytes
-        && !is_stopped.load(Ordering::Relaxed)
-        && let Some((key, value)) = cursor.item()
-    {
-        bytes += key.len() + value.len();
-        cursor.next();
+fn fill(engine: &Engine, cache: &RangeCache, is_stopped: &AtomicBool) {
+    let Ok(family) = engine.table(cache.table()) else { return };
+    let (mut from, mut attempts) = (Vec::new(), 0);
+    while !cache.is_full() && !is_stopped.load(Ordering::Relaxed) {
+        let (ticket, range) = (cache.ticket(), (&from[..], None));
+        if !cache.is_current(ticket) {
+            thread::park_timeout(POLL);
+            continue;
+        }
+        let mut options = ReadOptions::default();
+        options.set_readahead_size(STEP.bytes);
+        options.fill_cache(false);
+        let scanned = reader::scan(engine.db(), family, options, range, Direction::Forward, STEP);
+        let Ok(scanned) = scanned else { return };
+        attempts += 1;
+        if !cache.offer(ticket, range, Direction::Forward, &scanned) && attempts < ATTEMPTS {
+            continue;
+        }
+        let Some((last, _)) = scanned.rows.last().filter(|_| scanned.is_cut) else { return };
+        (from, attempts) = (successor(last), 0);
     }
 }
 

@@ -23,7 +23,9 @@ pub(crate) struct Writer {
 
 impl plinth_store::Engine for Writer {
     fn write(&self, batches: &[&Batch], is_synced: bool) -> Result<(), StoreError> {
-        self.engine.rows.write(batches, || write(self, batches, is_synced))
+        let Some(cache) = &self.engine.ranges else { return write(self, batches, is_synced) };
+        cache.resize(self.engine.file_sizes(cache.table()));
+        cache.write(batches, || write(self, batches, is_synced))
     }
 
     fn directory(&self) -> &str {

@@ -246,6 +246,11 @@ pub(crate) struct View<'a> {
 }
 
 impl View<'_> {
+    /// Makes every row miss that has not been fetched.
+    pub(crate) fn without_cache(self) -> Self {
+        View { cache: None, ..self }
+    }
+
     /// The lookup that failed with [`StoreError::NotCached`], if any did.
     pub(crate) fn into_miss(self) -> Option<(Table, Lookup)> {
         self.miss.into_inner()

@@ -40,6 +40,8 @@ pub(crate) struct Query {
     pub(crate) range_bytes: usize,
     /// False for a read of a batch, which would hold up the others if it waited.
     pub(crate) is_patient: bool,
+    /// Ranges are read from the store's files, so that damage to them is noticed.
+    pub(crate) bypasses_cache: bool,
 }
 
 /// The result of a [`Query`].
@@ -73,6 +75,7 @@ impl Query {
             key_bytes: ROW_RESPONSE_BYTES,
             range_bytes: ROW_RESPONSE_BYTES,
             is_patient: true,
+            bypasses_cache: false,
         }
     }
 

@@ -3,7 +3,7 @@
 use plinth_store::{Batch, Direction, Durability, StoreError};
 use plinth_store_rocksdb::{RocksDisk, RocksOptions};
 
-use super::{fresh, open};
+use super::{files, fresh, open};
 
 const KEYS: u64 = 600_000;
 
@@ -22,8 +22,8 @@ fn bytes_read() -> u64 {
 async fn a_lookup_reads_a_few_blocks_and_the_cache_reads_none() {
     let (_, path, _scratch) = fresh();
     let disk = RocksDisk::new(RocksOptions {
-        block_cache: 256 << 10,
-        row_cache: 64 << 10,
+        cache: 320 << 10,
+        warm_table: Some("t"),
         write_buffer: 8 << 20,
         ..RocksOptions::default()
     });
@@ -49,7 +49,7 @@ async fn a_lookup_reads_a_few_blocks_and_the_cache_reads_none() {
     let before = bytes_read();
     for number in sample() {
         let value = Ok(Some(number.to_string().into()));
-        // The second read admits the row to the row cache.
+        // The second read admits the row to the range cache.
         for _ in 0..2 {
             assert_eq!(store.get("t", key(number).as_bytes()), value);
         }
@@ -88,26 +88,22 @@ async fn a_scan_of_the_cache_skips_no_table_file() {
 }
 
 #[tokio::test]
-async fn a_reopened_store_warms_its_cache() {
-    let (disk, path, _scratch) = fresh();
-    let store = open(&*disk, &path).await;
-    let mut batch = Batch::new();
-    for number in 0..10_000 {
-        batch.put("t", key(number), number.to_string());
+async fn a_lookup_in_the_cache_misses_if_its_table_file_is_not_open() {
+    const ROWS: u64 = 4_000;
+    let (_, path, _scratch) = fresh();
+    let options =
+        RocksOptions { write_buffer: 256 << 10, open_files: 20, ..RocksOptions::default() };
+    let store = open(&RocksDisk::new(options.clone()), &path).await;
+    for first in (0..ROWS).step_by(20) {
+        let mut batch = Batch::new();
+        (first..first + 20).for_each(|number| drop(batch.put("t", key(number), vec![7; 4_096])));
+        store.write(batch, Durability::Buffered).await.expect("the write succeeds");
     }
-    store.write(batch, Durability::Synced).await.expect("the write succeeds");
     drop(store);
-
-    let disk = RocksDisk::new(RocksOptions { warm_table: Some("t"), ..RocksOptions::default() });
-    let store = open(&disk, &path).await;
-    let cached = || -> Result<Vec<_>, StoreError> {
-        (0..10_000).map(|number| store.cache().get("t", key(number).as_bytes())).collect()
-    };
-    let warm = async {
-        while cached() == Err(StoreError::NotCached) {
-            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(std::time::Duration::from_secs(30), warm).await.expect("a warm cache");
-    assert_eq!(cached().map(|rows| rows.iter().flatten().count()), Ok(10_000));
+    assert!(files(&path, ".sst").len() > 20);
+    let store = open(&RocksDisk::new(options), &path).await;
+    for number in 0..ROWS {
+        let length = store.cache().get("t", key(number).as_bytes()).map(|it| it.map(|it| it.len()));
+        assert!(matches!(length, Ok(Some(4_096)) | Err(StoreError::NotCached)), "{length:?}");
+    }
 }

@@ -2,6 +2,7 @@
 
 #![expect(clippy::expect_used, reason = "a failed expectation fails the test")]
 
+mod cache;
 mod damage;
 mod full;
 mod lookups;
@@ -14,14 +15,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use plinth_store::{Batch, Disk, Durability, Store};
-use plinth_store_rocksdb::RocksDisk;
+use plinth_store_rocksdb::{RocksDisk, RocksOptions};
 
 fn fresh() -> (Arc<dyn Disk>, PathBuf, tempfile::TempDir) {
     let scratch = tempfile::tempdir().expect("a temporary directory");
     // Without symbolic links, so that names in errors can be compared.
     let path = scratch.path().canonicalize().expect("it exists").join("disk");
     std::fs::create_dir(&path).expect("it is writable");
-    (Arc::new(RocksDisk::default()), path, scratch)
+    // One of the conformance suite's two tables has the range cache.
+    let options = RocksOptions { warm_table: Some("left"), ..RocksOptions::default() };
+    (Arc::new(RocksDisk::new(options)), path, scratch)
 }
 
 mod conformance {

@@ -101,6 +101,7 @@ impl Reader {
     fn attempt(&mut self, shards: &mut Shards, read: Read, prefetched: Prefetched) {
         let (env, query) = (&self.env, &read.query);
         let view = prefetched.over(&env.fetcher);
+        let view = if query.bypasses_cache { view.without_cache() } else { view };
         let result = shards.orders().serves(query.epoch);
         let result = result.and_then(|()| query::run(shards.streams(), &view, query, env.limits));
         if let Some(mut miss) = view.into_miss() {

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use plinth_api::storage::{RangeRows, RangeRowsRequest};
 use plinth_service::Reply;
-use plinth_store::StoreError;
+use plinth_store::{Direction, Reader, ScanLimit, Scanned, Store, StoreError, Table};
 use plinth_types::{KeyRow, Version};
 
 use crate::background::InFlight;
@@ -16,6 +17,7 @@ use crate::page::RangePage;
 use crate::query::Found;
 use crate::refusal::Refusal;
 use crate::shards::Shards;
+use crate::tables::META;
 
 pub(crate) struct PastReader {
     env: Arc<Env>,
@@ -53,7 +55,8 @@ impl PastReader {
         self.env.mark("storage.past_read");
         self.reads.push(self.env.read_archive(move |store| {
             let page = RangePage::new(&request.read, request.content, request.limit_bytes as usize);
-            let result = ArchiveRead { is_unchecked, ..plan.clone() }.range(store, page);
+            let result =
+                ArchiveRead { is_unchecked, ..plan.clone() }.range(&CacheFirst(store), page);
             Box::new(ArchivedRows { request, reply, plan, result })
         }));
     }
@@ -78,6 +81,30 @@ impl PastReader {
         let memory = self.env.fetcher.try_reserve(bytes).ok_or(Refusal::NoMemory)?;
         let found = Found { version, rows: Vec::new(), ranges: vec![part], bytes, memory };
         Ok(Delivery::new(found, self.env.context.scope()))
+    }
+}
+
+/// Scans current rows in the store's cache if it has them.
+struct CacheFirst<'a>(&'a dyn Store);
+
+impl Reader for CacheFirst<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        self.0.get(table, key)
+    }
+
+    fn scan_part(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: Option<&[u8]>,
+        direction: Direction,
+        limit: ScanLimit,
+    ) -> Result<Scanned, StoreError> {
+        let scan = |reader: &dyn Reader| reader.scan_part(table, from, to, direction, limit);
+        match (table != META).then(|| scan(self.0.cache())) {
+            None | Some(Err(StoreError::NotCached)) => scan(self.0),
+            Some(scanned) => scanned,
+        }
     }
 }
 

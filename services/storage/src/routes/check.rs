@@ -1,7 +1,7 @@
 //! The storage's part of the replica check: checksums, size estimates, and the director's checkpoint.
 //!
-//! Rows are fetched from the driver as ordinary reads of small pages, so a check sees exactly what clients see and
-//! never holds up the driver for long.
+//! Rows are fetched from the driver as ordinary reads of small pages, so a check never holds up the driver for long. It
+//! bypasses the cache of rows, which would hide damage to the files.
 
 use std::time::Duration;
 
@@ -29,7 +29,8 @@ pub(super) async fn checksum(
     Json(request): Json<ChecksumRequest>,
 ) -> Answer<Checksum> {
     let ChecksumRequest { epoch, version, range, limit } = request;
-    super::checksum::checksum(&handle, &Query::new(epoch, version), range, limit).await.map(Json)
+    let query = Query { bypasses_cache: true, ..Query::new(epoch, version) };
+    super::checksum::checksum(&handle, &query, range, limit).await.map(Json)
 }
 
 /// Counts users' keys if they are few, and otherwise estimates their number and size from a sample. Fails with
