@@ -128,7 +128,7 @@ impl RangeCache {
         self.trim();
     }
 
-    /// Evicts pages down to the capacity, and leaves the unused memory to the block cache.
+    /// Evicts pages down to the capacity, which the last admission may have exceeded, and leaves the unused memory to the block cache.
     fn trim(&self) {
         let capacity = self.capacity();
         while self.pages().bytes() > capacity {
@@ -212,9 +212,16 @@ impl RangeCache {
 
     /// Caches a range with all its rows, except for those that are too large. Returns false if the ticket is not current.
     fn admit(&self, ticket: Ticket, (from, to): Bounds<'_>, mut rows: &[(&[u8], &[u8])]) -> bool {
-        // Tested again with the lock: a write that begins after that waits for the lock, and then finds the new pages.
-        let pages = self.is_current(ticket).then(|| self.pages_mut());
-        let Some(mut pages) = pages.filter(|_| self.is_current(ticket)) else { return false };
+        if !self.is_current(ticket) {
+            return false;
+        }
+        // Room is made first, or the new pages would be the likeliest victims.
+        self.trim();
+        // A write that begins after the next test waits for the lock, and then finds the new pages.
+        let mut pages = self.pages_mut();
+        if !self.is_current(ticket) {
+            return false;
+        }
         let mut from = from.to_vec();
         while let Some(large) = rows.iter().position(|(key, value)| !is_cacheable(key, value)) {
             if large > 0 {
@@ -225,8 +232,6 @@ impl RangeCache {
         if to.is_none_or(|to| *from < *to) {
             pages.replace((&from, to), rows, 0);
         }
-        drop(pages);
-        self.trim();
         true
     }
 

@@ -8,13 +8,18 @@
 //!
 //! The keys lie together, so a search touches few cache lines. The prefix is not stored: the methods that need it take
 //! the page's first bound, `start`.
+//!
+//! Allocations have few sizes. With exact ones, pages that grow together would leave one size class of the allocator half
+//! empty and fill the next, which the cache could not count.
 
 use std::ops::Range;
 
 const SLOT: usize = 4;
+/// Up to this length, which suits single rows, nothing is allocated in reserve.
+const EXACT_BYTES: usize = 256;
 
 pub(super) struct PackedRows {
-    bytes: Box<[u8]>,
+    bytes: Vec<u8>,
     rows: u16,
     /// The length of the prefix that all keys between the bounds have.
     prefix: u16,
@@ -22,7 +27,7 @@ pub(super) struct PackedRows {
     pub(super) written: u64,
 }
 
-/// Returns what a row adds to [`PackedRows::size`].
+/// Returns the size of a row in a page without a prefix.
 pub(super) fn row_size(key: &[u8], value: &[u8]) -> usize {
     SLOT + key.len() + value.len()
 }
@@ -36,40 +41,63 @@ fn narrow(offset: usize) -> u16 {
     offset as u16
 }
 
-fn push_slot(bytes: &mut Vec<u8>, key_end: usize, value_end: usize) {
+/// Returns the length of the prefix of a page with these bounds.
+pub(super) fn prefix_length(start: &[u8], end: Option<&[u8]>) -> usize {
+    end.map_or(0, |end| common_prefix(start, end)).min(u16::MAX.into())
+}
+
+fn capacity(length: usize) -> usize {
+    if length <= EXACT_BYTES { length } else { length.next_power_of_two() }
+}
+
+fn slot(key_end: usize, value_end: usize) -> [u8; SLOT] {
     let ([a, b], [c, d]) = (narrow(key_end).to_le_bytes(), narrow(value_end).to_le_bytes());
-    bytes.extend_from_slice(&[a, b, c, d]);
+    [a, b, c, d]
+}
+
+/// Replaces some bytes in place. [`Vec::splice`] would copy the new ones one by one.
+fn replace(bytes: &mut Vec<u8>, old: Range<usize>, new: &[u8]) {
+    let (length, end) = (bytes.len(), old.start + new.len());
+    if end != old.end {
+        let new_length = end + (length - old.end);
+        if new_length > length {
+            bytes.reserve_exact(capacity(new_length) - length);
+            bytes.resize(new_length, 0);
+        }
+        bytes.copy_within(old.end..length, end);
+        bytes.truncate(new_length);
+    }
+    bytes[old.start..end].copy_from_slice(new);
 }
 
 impl PackedRows {
     /// Packs ascending rows that lie between the bounds.
     pub(super) fn new(start: &[u8], end: Option<&[u8]>, rows: &[(&[u8], &[u8])]) -> PackedRows {
-        let prefix = end.map_or(0, |end| common_prefix(start, end)).min(u16::MAX.into());
+        let prefix = prefix_length(start, end);
         let length = rows.iter().map(|(key, value)| row_size(&key[prefix..], value)).sum();
-        let (mut bytes, mut key_end, mut value_end) = (Vec::with_capacity(length), 0, 0);
+        let (mut bytes, mut key_end, mut value_end) = (Vec::with_capacity(capacity(length)), 0, 0);
         for (key, value) in rows {
             debug_assert!(start <= *key && end.is_none_or(|end| *key < end));
             key_end += key.len() - prefix;
             value_end += value.len();
-            push_slot(&mut bytes, key_end, value_end);
+            bytes.extend_from_slice(&slot(key_end, value_end));
         }
         rows.iter().for_each(|(key, _)| bytes.extend_from_slice(&key[prefix..]));
         rows.iter().for_each(|(_, value)| bytes.extend_from_slice(value));
         let (rows, prefix) = (narrow(rows.len()), narrow(prefix));
-        PackedRows { bytes: bytes.into(), rows, prefix, written: 0 }
+        PackedRows { bytes, rows, prefix, written: 0 }
     }
 
     pub(super) fn len(&self) -> usize {
         self.rows.into()
     }
 
-    /// Returns the size of the rows with their whole keys, which does not depend on the bounds.
     pub(super) fn size(&self) -> usize {
-        self.bytes.len() + self.len() * usize::from(self.prefix)
+        self.bytes.len()
     }
 
     pub(super) fn allocated(&self) -> usize {
-        self.bytes.len()
+        self.bytes.capacity()
     }
 
     pub(super) fn prefix<'a>(&self, start: &'a [u8]) -> &'a [u8] {
@@ -136,31 +164,25 @@ impl PackedRows {
     pub(super) fn splice(&mut self, removed: Range<usize>, row: Option<(&[u8], &[u8])>) {
         let (key, value) = row.map_or((&[][..], &[][..]), |it| (&it.0[self.prefix.into()..], it.1));
         let (from, to) = (self.offsets(removed.start), self.offsets(removed.end));
-        let (keys, values) = self.parts();
-        if row.is_some()
-            && removed.len() == 1
-            && *key == keys[from.0..to.0]
-            && value.len() == to.1 - from.1
-        {
-            let at = self.bytes.len() - values.len() + from.1;
-            return self.bytes[at..at + value.len()].copy_from_slice(value);
-        }
-        let rows = self.len() - removed.len() + usize::from(row.is_some());
+        let keys_at = self.len() * SLOT;
+        let values_at = keys_at + self.offsets(self.len()).0;
         let ends = (from.0 + key.len(), from.1 + value.len());
-        let length = rows * SLOT + ends.0 + (keys.len() - to.0) + ends.1 + (values.len() - to.1);
-        let mut bytes = Vec::with_capacity(length);
-        bytes.extend_from_slice(&self.bytes[..removed.start * SLOT]);
-        if row.is_some() {
-            push_slot(&mut bytes, ends.0, ends.1);
+        if ends != to {
+            for index in removed.end..self.len() {
+                let old = self.offsets(index + 1);
+                let moved = slot(old.0 - to.0 + ends.0, old.1 - to.1 + ends.1);
+                self.bytes[index * SLOT..][..SLOT].copy_from_slice(&moved);
+            }
         }
-        for index in removed.end..self.len() {
-            let old = self.offsets(index + 1);
-            push_slot(&mut bytes, old.0 - to.0 + ends.0, old.1 - to.1 + ends.1);
-        }
-        for part in [&keys[..from.0], key, &keys[to.0..], &values[..from.1], value, &values[to.1..]]
-        {
-            bytes.extend_from_slice(part);
-        }
-        (self.bytes, self.rows) = (bytes.into(), narrow(rows));
+        let added = row.map(|_| slot(ends.0, ends.1));
+        // The last part first, so that the others stay where they are.
+        replace(&mut self.bytes, values_at + from.1..values_at + to.1, value);
+        replace(&mut self.bytes, keys_at + from.0..keys_at + to.0, key);
+        replace(
+            &mut self.bytes,
+            removed.start * SLOT..removed.end * SLOT,
+            added.as_slice().as_flattened(),
+        );
+        self.rows = narrow(self.len() - removed.len() + usize::from(row.is_some()));
     }
 }

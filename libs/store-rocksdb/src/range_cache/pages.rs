@@ -13,13 +13,14 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use plinth_store::{Direction, ScanLimit, Scanned};
 
-use super::packed::{PackedRows, common_prefix, row_size};
+use super::packed::{PackedRows, common_prefix, prefix_length, row_size};
 use super::start::Start;
 use crate::row_buffer::RowBuffer;
 
-/// The size to which pages are filled. A write copies its page, and each page costs [`OVERHEAD`].
-const PAGE_BYTES: usize = 4 << 10;
-const SPLIT_BYTES: usize = PAGE_BYTES * 3 / 2;
+/// A page that outgrows this size is divided.
+const PAGE_BYTES: usize = 8 << 10;
+/// New pages are filled to this size, which leaves their rows room to grow.
+const FILL_BYTES: usize = PAGE_BYTES * 7 / 8;
 const MERGE_BYTES: usize = PAGE_BYTES / 4;
 /// The bytes that a page takes in the map.
 const OVERHEAD: usize = 176;
@@ -59,18 +60,13 @@ impl Page {
     }
 
     fn memory(&self, start: &[u8]) -> usize {
-        OVERHEAD + start.len() + self.end().map_or(0, <[u8]>::len) + memory(&self.rows())
+        OVERHEAD + start.len() + self.end().map_or(0, <[u8]>::len) + self.rows().allocated()
     }
 }
 
-fn memory(rows: &PackedRows) -> usize {
-    // The allocator rounds sizes up, by a sixteenth on average.
-    rows.allocated() * 17 / 16
-}
-
-/// Returns false for a row that is larger than a page. The lookup is a small part of what it costs.
+/// Returns false for a large row. The lookup is a small part of what it costs.
 pub(super) fn is_cacheable(key: &[u8], value: &[u8]) -> bool {
-    row_size(key, value) <= PAGE_BYTES
+    row_size(key, value) <= PAGE_BYTES / 2
 }
 
 fn borrow<'a>(rows: &'a [(Vec<u8>, &[u8])]) -> impl Iterator<Item = Row<'a>> {
@@ -80,7 +76,7 @@ fn borrow<'a>(rows: &'a [(Vec<u8>, &[u8])]) -> impl Iterator<Item = Row<'a>> {
 /// What a write has left to do with the page that has this start.
 #[must_use]
 pub(super) enum Repair {
-    /// Split it, or merge it with its neighbours.
+    /// Divide its rows and those of its neighbours anew.
     Repack(Start),
     /// It lacks a row that is too large.
     Remove(Start),
@@ -193,12 +189,12 @@ impl Pages {
         if value.is_some_and(|value| !is_cacheable(key, value)) {
             return Some(Repair::Remove(start.into()));
         }
-        let (size_before, memory_before) = (rows.size(), memory(&rows));
+        let (size_before, memory_before) = (rows.size(), rows.allocated());
         rows.splice(replaced, value.map(|value| (key, value)));
-        self.bytes.fetch_add(memory(&rows).wrapping_sub(memory_before), Relaxed);
+        self.bytes.fetch_add(rows.allocated() - memory_before, Relaxed);
         // A small page is not merged at every write, since its neighbours may stay too large.
         let has_shrunk = rows.len() == 0 || (rows.size()..size_before).contains(&MERGE_BYTES);
-        (has_shrunk || rows.size() > SPLIT_BYTES).then(|| Repair::Repack(start.into()))
+        (has_shrunk || rows.size() > PAGE_BYTES).then(|| Repair::Repack(start.into()))
     }
 
     pub(super) fn repair(&mut self, repair: &Repair) {
@@ -207,18 +203,30 @@ impl Pages {
             let packed = page.rows();
             let rows = packed.unpack(start, start, None);
             let rows: Vec<_> = borrow(&rows).collect();
-            self.pack((start, page.end()), &rows, packed.written, page.is_referenced.load(Relaxed));
+            let (range, is_referenced) = ((&**start, page.end()), page.is_referenced.load(Relaxed));
+            let old = self.take_around(range, usize::MAX);
+            self.pack(old, range, &rows, packed.written, is_referenced);
         }
     }
 
     /// Makes `rows` the content of a range that is not empty. They must ascend and be cacheable.
     pub(super) fn replace(&mut self, range: Bounds<'_>, rows: &[Row<'_>], written: u64) {
-        self.pack(range, rows, written, false);
+        let size: usize = rows.iter().map(|(key, value)| row_size(key, value)).sum();
+        // An empty page always joins its neighbours.
+        let room = if size == 0 { usize::MAX } else { FILL_BYTES.saturating_sub(size) };
+        let old = self.take_around(range, room);
+        self.pack(old, range, rows, written, false);
     }
 
-    fn pack(&mut self, range: Bounds<'_>, rows: &[Row<'_>], written: u64, is_referenced: bool) {
-        let old =
-            self.take_around(range, rows.iter().map(|(key, value)| row_size(key, value)).sum());
+    /// Creates pages for a range, and for what lay outside it in the `old` ones.
+    fn pack(
+        &mut self,
+        old: Vec<(Start, Page)>,
+        range: Bounds<'_>,
+        rows: &[Row<'_>],
+        written: u64,
+        is_referenced: bool,
+    ) {
         let is_referenced =
             is_referenced || old.iter().any(|(_, it)| it.is_referenced.load(Relaxed));
         let old: Vec<_> = old.iter().map(|(start, page)| (&**start, page, page.rows())).collect();
@@ -245,12 +253,9 @@ impl Pages {
         }
     }
 
-    /// Removes the pages that overlap a range, and those that touch it and fit into one page with its rows of `size`.
-    fn take_around(&mut self, (from, to): Bounds<'_>, size: usize) -> Vec<(Start, Page)> {
-        let fits = |page: &Page| {
-            let other = page.rows().size();
-            size == 0 || other == 0 || size + other <= PAGE_BYTES
-        };
+    /// Removes the pages that overlap a range, and those that touch it and have at most `room` bytes.
+    fn take_around(&mut self, (from, to): Bounds<'_>, room: usize) -> Vec<(Start, Page)> {
+        let fits = |page: &Page| page.rows().size() <= room;
         let before = self.map.range::<[u8], _>((Unbounded, Excluded(from))).next_back();
         let first = before
             .filter(|(_, page)| page.ends_after(from) || (page.end() == Some(from) && fits(page)))
@@ -302,7 +307,7 @@ impl Pages {
             assert!(!page.ends_after(next), "pages overlap");
         }
         for (start, page) in &self.map {
-            assert!(page.ends_after(start) && page.rows().size() <= SPLIT_BYTES);
+            assert!(page.ends_after(start) && page.rows().allocated() <= PAGE_BYTES);
         }
         assert_eq!(
             self.bytes(),
@@ -319,20 +324,23 @@ fn paginate<'a>(
 ) -> Vec<(Bounds<'a>, &'a [Row<'a>])> {
     let mut pages = Vec::new();
     loop {
-        let mut size = 0;
-        let overflows = |(key, value): &Row<'_>| {
-            size += row_size(key, value);
-            size > PAGE_BYTES
+        // A page ends with the shortest key that separates it from the next.
+        let end_after = |count: usize| match rows.get(count) {
+            Some((next, _)) => Some(&next[..=common_prefix(rows[count - 1].0, next)]),
+            None => end,
         };
-        let Some(count) = rows.iter().position(overflows) else {
+        let mut size = 0;
+        let overflows = |((key, value), count): (&Row<'_>, usize)| {
+            size += row_size(key, value);
+            size > FILL_BYTES && size - count * prefix_length(start, end_after(count)) > FILL_BYTES
+        };
+        let count = rows.iter().zip(1..).position(overflows);
+        assert_ne!(count, Some(0), "a row is larger than a page");
+        let Some((count, next)) = count.and_then(|count| Some((count, end_after(count)?))) else {
             pages.push(((start, end), rows));
             return pages;
         };
-        assert!(count > 0, "a row is larger than a page");
-        let (own, later) = rows.split_at(count);
-        // The shortest key that separates the two pages.
-        let next = &later[0].0[..=common_prefix(own[count - 1].0, later[0].0)];
-        pages.push(((start, Some(next)), own));
-        (start, rows) = (next, later);
+        pages.push(((start, Some(next)), &rows[..count]));
+        (start, rows) = (next, &rows[count..]);
     }
 }

@@ -80,6 +80,7 @@ impl Cached {
     }
 
     fn pages(&self) -> usize {
+        self.cache.trim();
         assert!(self.cache.pages().bytes() <= self.cache.capacity());
         self.cache.pages().assert_invariants()
     }
@@ -157,7 +158,7 @@ proptest! {
 fn a_table_that_fits_stays_cached_and_its_pages_merge_as_it_empties() {
     let mut cached = Cached::complete(4 << 20);
     cached.fill(0..10_000);
-    assert!((250..350).contains(&cached.pages()));
+    assert!((140..170).contains(&cached.pages()), "{}", cached.pages());
     assert!(cached.get(&key(17)) && cached.get(b"absent"));
     assert!(cached.scan((b"", None), Direction::Reverse, ALL));
 
@@ -167,6 +168,20 @@ fn a_table_that_fits_stays_cached_and_its_pages_merge_as_it_empties() {
     cached.write(vec![Change::DeleteRange(TABLE, key(0), key(10_000))], true, |_| ());
     assert_eq!(cached.pages(), 1);
     assert!(cached.scan((b"", None), Direction::Forward, ALL));
+}
+
+#[test]
+fn pages_stay_well_filled_while_their_rows_grow() {
+    let mut cached = Cached::complete(16 << 20);
+    cached.fill(0..10_000);
+    for length in [115, 130, 200] {
+        let put =
+            |step: u32| Change::Put(TABLE, key(step * 7_919 % 10_000), vec![7; length].into());
+        cached.write((0..10_000).map(put).collect(), true, |_| ());
+        cached.pages();
+        let per_row = cached.cache.pages().bytes() / 10_000;
+        assert!(per_row < length * 4 / 3, "{per_row} bytes for a value of {length}");
+    }
 }
 
 #[test]

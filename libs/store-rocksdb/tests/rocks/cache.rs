@@ -28,8 +28,10 @@ async fn write_round(store: &dyn Store, round: u64, tables: &[&'static str]) {
         batch.delete_range("t", key(100), key(1_500));
     }
     let value = Bytes::from(format!("{round:0width$}", width = 10 + round as usize % 3 * 100));
-    (0..KEYS).for_each(|number| drop(batch.put("t", key(number), value.clone())));
-    tables.iter().for_each(|table| drop(batch.put(table, key(0), value.clone())));
+    let others = tables.iter().map(|table| (*table, 0));
+    for (table, number) in (0..KEYS).map(|number| ("t", number)).chain(others) {
+        batch.put(table, key(number), value.clone());
+    }
     store.write(batch, Durability::Buffered).await.expect("the write succeeds");
 }
 

@@ -96,7 +96,9 @@ async fn a_lookup_in_the_cache_misses_if_its_table_file_is_not_open() {
     let store = open(&RocksDisk::new(options.clone()), &path).await;
     for first in (0..ROWS).step_by(20) {
         let mut batch = Batch::new();
-        (first..first + 20).for_each(|number| drop(batch.put("t", key(number), vec![7; 4_096])));
+        for number in first..first + 20 {
+            batch.put("t", key(number), vec![7; 4_096]);
+        }
         store.write(batch, Durability::Buffered).await.expect("the write succeeds");
     }
     drop(store);
