@@ -198,8 +198,8 @@ impl RangeCache {
             }
             (true, Some((last, _)), Direction::Reverse) => (&last[..], to),
         };
-        let (is_full, is_covered) = (self.is_full(), self.pages().covers(range));
-        if is_covered || !lock(&self.admission).admits_scan(is_full) {
+        let is_full = self.is_full();
+        if !lock(&self.admission).admits_scan(is_full) {
             return true;
         }
         let mut rows: Vec<_> =
@@ -212,6 +212,22 @@ impl RangeCache {
 
     /// Caches a range with all its rows, except for those that are too large. Returns false if the ticket is not current.
     fn admit(&self, ticket: Ticket, (from, to): Bounds<'_>, mut rows: &[(&[u8], &[u8])]) -> bool {
+        let mut from = from.to_vec();
+        while let Some(large) = rows.iter().position(|(key, value)| !is_cacheable(key, value)) {
+            if large > 0 && !self.insert(ticket, (&from, Some(rows[large].0)), &rows[..large]) {
+                return false;
+            }
+            (from, rows) = (successor(rows[large].0), &rows[large + 1..]);
+        }
+        to.is_some_and(|to| *to <= *from) || self.insert(ticket, (&from, to), rows)
+    }
+
+    fn insert(&self, ticket: Ticket, range: Bounds<'_>, rows: &[(&[u8], &[u8])]) -> bool {
+        if self.pages().covers(range) {
+            return true;
+        }
+        // A range with few rows can have any number of pages for absent keys.
+        while self.is_current(ticket) && !self.remove_some(range, Overlap::Whole) {}
         if !self.is_current(ticket) {
             return false;
         }
@@ -222,16 +238,7 @@ impl RangeCache {
         if !self.is_current(ticket) {
             return false;
         }
-        let mut from = from.to_vec();
-        while let Some(large) = rows.iter().position(|(key, value)| !is_cacheable(key, value)) {
-            if large > 0 {
-                pages.replace((&from, Some(rows[large].0)), &rows[..large], 0);
-            }
-            (from, rows) = (successor(rows[large].0), &rows[large + 1..]);
-        }
-        if to.is_none_or(|to| *from < *to) {
-            pages.replace((&from, to), rows, 0);
-        }
+        pages.replace(range, rows, 0);
         true
     }
 

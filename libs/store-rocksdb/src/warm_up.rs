@@ -1,8 +1,10 @@
 //! Fills the range cache after a store is opened.
 //!
 //! A cold cache otherwise fills by one random read per request, each on another thread, which takes minutes. A sequential
-//! scan takes a second or two. It is skipped if most of the table would not fit, because the first keys are no more likely
-//! to be read than any others. An empty table is scanned too: the cache then follows its writes from the start.
+//! scan takes a second or two. It is skipped if the table's files are over twice the capacity, because the first keys are
+//! no more likely to be read than any others.
+//!
+//! An empty table is scanned too: the cache then follows its writes from the start.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -69,6 +69,12 @@ pub(super) fn is_cacheable(key: &[u8], value: &[u8]) -> bool {
     row_size(key, value) <= PAGE_BYTES / 2
 }
 
+/// Returns the size of the largest neighbour with which rows of `size` are packed. Unless the rows are none, or need
+/// several pages anyway, the neighbour must fit into their page.
+fn room(size: usize) -> usize {
+    if size == 0 || size > PAGE_BYTES { usize::MAX } else { FILL_BYTES.saturating_sub(size) }
+}
+
 fn borrow<'a>(rows: &'a [(Vec<u8>, &[u8])]) -> impl Iterator<Item = Row<'a>> {
     rows.iter().map(|(key, value)| (key.as_slice(), *value))
 }
@@ -204,7 +210,7 @@ impl Pages {
             let rows = packed.unpack(start, start, None);
             let rows: Vec<_> = borrow(&rows).collect();
             let (range, is_referenced) = ((&**start, page.end()), page.is_referenced.load(Relaxed));
-            let old = self.take_around(range, usize::MAX);
+            let old = self.take_around(range, room(packed.size()));
             self.pack(old, range, &rows, packed.written, is_referenced);
         }
     }
@@ -212,9 +218,7 @@ impl Pages {
     /// Makes `rows` the content of a range that is not empty. They must ascend and be cacheable.
     pub(super) fn replace(&mut self, range: Bounds<'_>, rows: &[Row<'_>], written: u64) {
         let size: usize = rows.iter().map(|(key, value)| row_size(key, value)).sum();
-        // An empty page always joins its neighbours.
-        let room = if size == 0 { usize::MAX } else { FILL_BYTES.saturating_sub(size) };
-        let old = self.take_around(range, room);
+        let old = self.take_around(range, room(size));
         self.pack(old, range, rows, written, false);
     }
 
