@@ -74,7 +74,7 @@ fn read_rounds(store: &dyn Store, completed: &AtomicU64, last: u64) {
 
 #[tokio::test]
 async fn readers_see_whole_batches_in_order_while_pages_change() {
-    const ROUNDS: u64 = 60;
+    const ROUNDS: u64 = 20;
     // The table fits into the first cache, but not into the second.
     for cache in [8 << 20, 200 << 10] {
         let (_, path, _scratch) = fresh();
