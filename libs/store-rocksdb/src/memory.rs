@@ -11,7 +11,7 @@ use rocksdb::Cache;
 /// The block cache keeps this fraction of the size of the cached table's files: about three times their indexes and
 /// filters, if rows are small.
 const CACHED_FRACTION: u64 = 16;
-/// The same for the other tables, whose rows are large or seldom read.
+/// The block cache also keeps this fraction of the other tables' size. Their rows are large or seldom read.
 const OTHERS_FRACTION: u64 = 128;
 /// The block cache keeps this much, or half of a smaller share, for the pinned indexes and filters of level 0.
 const LEAST_BLOCK_BYTES: usize = 16 << 20;
@@ -23,7 +23,7 @@ const STEP_BYTES: usize = 1 << 20;
 /// The bytes of a store's table files.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct FileSizes {
-    /// Those of the table that has the range cache.
+    /// The size of the table that has the range cache.
     pub(crate) cached: u64,
     pub(crate) others: u64,
 }
@@ -52,7 +52,7 @@ impl Memory {
 pub(crate) struct Share {
     memory: Arc<Memory>,
     files: FileSizes,
-    /// What this share has added to [`Memory::used`].
+    /// The bytes that this share has added to [`Memory::used`].
     reported: usize,
 }
 

@@ -79,12 +79,12 @@ fn borrow<'a>(rows: &'a [(Vec<u8>, &[u8])]) -> impl Iterator<Item = Row<'a>> {
     rows.iter().map(|(key, value)| (key.as_slice(), *value))
 }
 
-/// What a write has left to do with the page that has this start.
+/// A change to a page, named by its start, that a write needs the exclusive lock for.
 #[must_use]
 pub(super) enum Repair {
-    /// Divide its rows and those of its neighbours anew.
+    /// Split the page, or merge it with its neighbours.
     Repack(Start),
-    /// It lacks a row that is too large.
+    /// Remove the page, because it cannot hold a large row.
     Remove(Start),
 }
 
