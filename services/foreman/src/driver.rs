@@ -22,8 +22,11 @@ use crate::removal;
 use crate::spawner::{Ending, Process, Spawner, WorkerOrder};
 use crate::workers::{Command, Refusal, WorkerRecord, Workers};
 
-/// Bytes that must be free on the disk for a worker that keeps data.
+/// Bytes that are written to find out whether the disk accepts a new worker's data.
 const ROOM: usize = 1 << 20;
+/// The free space that a new log or storage needs. A log allocates 16 MiB at once. On a fuller disk, each recovery would add
+/// a log that soon fills up too, and take the space that the storages need to empty the logs.
+const LEAST_FREE_BYTES: u64 = 64 << 20;
 
 /// What the driver is asked and told.
 pub(crate) enum Message {
@@ -388,6 +391,11 @@ impl Driver {
         if !name.kind.is_durable() || self.machine.knows(name) {
             return Ok(true);
         }
+        let space = self.context.runtime().disk_space(&self.config.directory);
+        if space.is_some_and(|space| space.free < LEAST_FREE_BYTES) {
+            return Ok(false);
+        }
+        // A quota does not show in the free space.
         let probe = self.config.directory.join("room");
         let has_room = unless_full(disk.write_file(&probe, &vec![0; ROOM]).map_err(Into::into))?;
         if has_room {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use plinth_api::ErrorCode;
 use plinth_api::foreman::{CREATE, CreateWorker, HEALTH, HealthQuery, WorkerState};
-use plinth_runtime::Runtime;
+use plinth_runtime::{DiskSpace, DiskSpaces, Runtime};
 use plinth_store::Disk as _;
 use plinth_types::StoreId;
 use tokio::time::{sleep, timeout};
@@ -81,6 +81,24 @@ async fn a_full_disk_does_not_end_a_foreman_that_starts_workers() {
     world.restart(|_, _| {}).await;
     assert_eq!(world.left("storage-1").await.0, Some(WorkerState::Starting));
     assert_eq!(world.left("storage-1").await.0, Some(WorkerState::Starting), "it is still there");
+}
+
+/// A disk with this many MiB free.
+struct Free(u64);
+
+impl DiskSpaces for Free {
+    fn of(&self, _: &std::path::Path) -> Option<DiskSpace> {
+        Some(DiskSpace { free: self.0 << 20, total: 1 << 30 })
+    }
+}
+
+#[tokio::test]
+async fn a_new_log_does_not_take_the_last_space_of_a_disk() {
+    let start =
+        |free| World::start(Runtime::real().with_disks(std::sync::Arc::new(Free(free))), true);
+    let request = CreateWorker { name: "log-1".parse().unwrap(), epoch: LATEST, wait_ms: 0 };
+    assert_eq!(start(63).await.ask(CREATE, &request).await, Err(ErrorCode::DiskFull));
+    start(64).await.make("log-1", STORE).await;
 }
 
 /// The next foreman would look for coordinators that are gone.
