@@ -6,10 +6,9 @@ use std::io::Write as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, bail, ensure};
+use anyhow::{Context as _, bail, ensure};
 use plinth_api::coordinator::ProcessRow;
 use plinth_system_config::SystemConfig;
 use plinth_test_processes::cluster::{Cluster, free_port, up};
@@ -28,12 +27,10 @@ const SMALL: &str = "256m";
 /// Values that are written to a full disk, and how large each is: more than a store has laid claim to for
 /// its next writes.
 const LARGE: (usize, usize) = (400, 80_000);
-/// How large the disk is that three nodes share.
-const SHARED: &str = "600m";
-/// The free space below which a storage stops writing: two write buffers and a flush. The reserve is 64 MiB.
-const STORES_STOP: u64 = 48 << 20;
-/// How long commits may still fail once there is space again.
-const RESUMING: Duration = Duration::from_secs(3);
+/// The smallest disk that three nodes should share, and what other files take of it. Its reserve is 205 MiB.
+const SHARED: (&str, &str) = ("2g", "1400m");
+/// The proxies and status learn of a change at different times, so they may disagree for a few refusals.
+const UNREPORTED: usize = 10;
 /// How long it may take until what was deleted gives its room back.
 const ROOM_COMES_BACK: Duration = Duration::from_secs(120);
 /// What fills a disk is written in pieces of this size, and then of single bytes.
@@ -217,24 +214,24 @@ fn a_disk_that_is_nearly_full_takes_deletions_and_has_room_again() -> Outcome {
     let nodes = ["node-1", "node-2", "node-3"];
     let binds =
         nodes.map(|node| format!("mkdir -p disk/{node} {node}; mount --bind disk/{node} {node}"));
-    let mounts =
-        format!("mkdir -p disk; mount -t tmpfs -o size={SHARED} none disk; {}", binds.join("; "));
+    let ((size, taken), binds) = (SHARED, binds.join("; "));
+    let mounts = format!(
+        "mkdir -p disk; mount -t tmpfs -o size={size} none disk; fallocate -l {taken} disk/other; {binds}"
+    );
     let Some(command) = mounted(directory.path(), &mounts)? else { return Ok(()) };
     let cluster = Cluster::run(command, directory.path())?;
     let gateway = cluster.gateway()?;
     takes_writes(&cluster, gateway, "before")?;
-    // The mount exists only in the cluster's namespace.
-    let disk = format!("/proc/{}/root{}/disk", cluster.os_pid(), directory.path().display());
-    let free_bytes = || Ok(rustix::fs::statvfs(&disk).map(|it| it.f_bavail * it.f_frsize)?);
-    write_until_refused(free_bytes, |number| {
+    let put = |number| {
         let url = format!("{gateway}/v1/keys/bulk/{number:05}");
         // Random, so that nothing compresses it.
         let response = cluster.http().put(url).body(random(number, LARGE.1)).send()?;
         Ok((response.status().as_u16(), response.text()?))
+    };
+    write_until_full(put, || {
+        has(&cluster, &["before".to_owned(), "bulk/00000".to_owned()])?;
+        Ok(cluster.status()?.problems)
     })?;
-    has(&cluster, &["before".to_owned(), "bulk/00000".to_owned()])?;
-    let problems = cluster.status()?.problems;
-    ensure!(problems.iter().any(|problem| problem.contains("MiB left")), "{problems:?}");
     cluster.delete(gateway, "bulk/00000")?;
     let range = format!("{gateway}/v1/keys?from=bulk/&to=bulk0");
     let deleted = cluster.http().delete(range).send()?;
@@ -250,51 +247,39 @@ fn a_disk_that_is_nearly_full_takes_deletions_and_has_room_again() -> Outcome {
     cluster.kill_all()
 }
 
-/// Writes until a write is refused as `disk_full`.
+/// Writes until a write is refused as `disk_full`, and `problems` then names the disk. Any other failure is an error.
 ///
-/// Three stores that compact at once can use up the reserve of their shared disk faster than the director notices. They
-/// then stop writing, and commits fail. Any other failure is an error.
-fn write_until_refused(
-    free_bytes: impl Fn() -> anyhow::Result<u64> + Sync,
-    put: impl Fn(usize) -> anyhow::Result<(u16, String)> + Sync,
+/// A flush or a compaction keeps its input until its output is complete. A shortage may therefore be over when status
+/// is read, and writing goes on.
+fn write_until_full(
+    put: impl Fn(usize) -> anyhow::Result<(u16, String)>,
+    problems: impl Fn() -> anyhow::Result<Vec<String>>,
 ) -> Outcome {
-    let is_exhausted = || anyhow::Ok(free_bytes()? < STORES_STOP);
-    let exhausted_at = Mutex::new(is_exhausted()?.then(Instant::now));
-    let exhausted_at = || exhausted_at.lock().unwrap_or_else(PoisonError::into_inner);
-    let write = || {
-        for number in 0..10_000 {
-            let began = Instant::now();
-            let is_explained = || exhausted_at().is_some_and(|at| at + RESUMING > began);
-            match put(number)? {
-                (200, _) => {}
-                (507, body) if body.contains("disk_full") => return Ok(()),
-                (409 | 503, body) if is_explained() => eprintln!("the reserve was used up: {body}"),
-                (status, body) => {
-                    bail!("write {number}, {} bytes free: {status}: {body}", free_bytes()?)
+    let mut unreported = 0;
+    for number in 0..10_000 {
+        match put(number)? {
+            (200, _) => unreported = 0,
+            (507, body) if body.contains("disk_full") => {
+                let problems = problems()?;
+                if problems.iter().any(|problem| problem.contains("MiB left")) {
+                    return Ok(());
                 }
+                unreported += 1;
+                ensure!(unreported < UNREPORTED, "writes are refused, and status has {problems:?}");
+                std::thread::park_timeout(Duration::from_millis(200));
             }
+            (status, body) => bail!("write {number}: {status}: {body}"),
         }
-        bail!("the disk never fills")
-    };
-    std::thread::scope(|scope| {
-        let writer = scope.spawn(write);
-        while !writer.is_finished() {
-            if is_exhausted()? {
-                *exhausted_at() = Some(Instant::now());
-            }
-            std::thread::park_timeout(Duration::from_millis(5));
-        }
-        writer.join().map_err(|_| anyhow!("the writer panicked"))?
-    })
+    }
+    bail!("the disk never fills")
 }
 
-/// The negative control of the exemption in [`write_until_refused`].
+/// The negative control of [`write_until_full`].
 #[test]
-fn a_failed_write_is_tolerated_only_on_an_exhausted_disk() {
-    let put =
-        |number| Ok(if number == 0 { (503, String::new()) } else { (507, "disk_full".into()) });
-    assert!(write_until_refused(|| Ok(STORES_STOP - 1), put).is_ok());
-    assert!(write_until_refused(|| Ok(STORES_STOP), put).is_err());
+fn a_lasting_refusal_must_be_reported() {
+    let put = |_| Ok((507, "disk_full".to_owned()));
+    assert!(write_until_full(put, || Ok(vec!["1 MiB left".to_owned()])).is_ok());
+    assert!(write_until_full(put, || Ok(Vec::new())).is_err());
 }
 
 fn random(seed: usize, size: usize) -> Vec<u8> {
