@@ -185,10 +185,13 @@ impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Json<T> {
         if body.trim_ascii_start().first() == Some(&b'[') {
             return Err(invalid("the body must be a JSON object"));
         }
-        let (parsed, unknown) = parse(&body);
-        match unknown.filter(|_| parsed.is_some() && !is_service) {
+        let mut unknown = None;
+        let parsed = parse(&body, &mut |path| {
+            unknown.get_or_insert_with(|| path.to_string());
+        })?;
+        match unknown.filter(|_| !is_service) {
             Some(field) => Err(unknown_field(&field)),
-            None => parsed.map(Json).ok_or_else(|| json_failure::<T>(&body)),
+            None => Ok(Json(parsed)),
         }
     }
 }
@@ -214,31 +217,31 @@ fn unmarked(body: Bytes) -> Result<Bytes, Failure> {
     text.ok_or_else(|| invalid("the body is not text: send JSON in UTF-8"))
 }
 
-/// Parses a body. None where it is no `T`. Says which is the first field that `T` does not have.
-fn parse<T: DeserializeOwned>(body: &[u8]) -> (Option<T>, Option<String>) {
-    let mut unknown = None;
-    let mut deserializer = serde_json::Deserializer::from_slice(body);
-    let parsed = serde_ignored::deserialize(&mut deserializer, |path| {
-        unknown.get_or_insert_with(|| path.to_string());
-    });
-    let parsed = parsed.and_then(|value| deserializer.end().map(|()| value)).ok();
-    (parsed, unknown)
+/// Parses a body, and calls `unknown` for each field that `T` does not have.
+///
+/// All bodies use one type of deserializer, hence the `dyn`. Every further type compiles the deserialization of `T` and
+/// of all its fields again, and that code is the largest part of most services.
+fn parse<T: DeserializeOwned>(
+    body: &[u8],
+    mut unknown: &mut dyn FnMut(serde_ignored::Path<'_>),
+) -> Result<T, Failure> {
+    let mut json = serde_json::Deserializer::from_slice(body);
+    let noting = serde_ignored::Deserializer::new(&mut json, &mut unknown);
+    let parsed = serde_path_to_error::deserialize(noting).map_err(|error| json_failure(&error))?;
+    json.end().map_err(|_| invalid("the body has trailing characters after its JSON value"))?;
+    Ok(parsed)
 }
 
 fn unknown_field(field: &str) -> Failure {
     invalid(format!("field {field} is unknown: see /openapi.json")).with("field", field)
 }
 
-/// Parses once more, keeping account of the path: only who sends bad input pays for that.
-fn json_failure<T: DeserializeOwned>(body: &[u8]) -> Failure {
-    let mut deserializer = serde_json::Deserializer::from_slice(body);
-    match serde_path_to_error::deserialize::<_, T>(&mut deserializer) {
-        Ok(_) => invalid("the body has trailing characters after its JSON value"),
-        Err(error) if error.inner().is_data() && error.path().iter().next().is_some() => {
-            let field = error.path().to_string();
-            invalid(format!("field {field}: {}", error.inner())).with("field", field)
-        }
-        Err(error) => invalid(format!("the body is not valid: {}", error.inner())),
+fn json_failure(error: &serde_path_to_error::Error<serde_json::Error>) -> Failure {
+    if error.inner().is_data() && error.path().iter().next().is_some() {
+        let field = error.path().to_string();
+        invalid(format!("field {field}: {}", error.inner())).with("field", field)
+    } else {
+        invalid(format!("the body is not valid: {}", error.inner()))
     }
 }
 
