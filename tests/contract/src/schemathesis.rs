@@ -1,6 +1,7 @@
 //! Runs schemathesis, which makes requests out of an OpenAPI document, right and wrong ones, and
 //! holds the answers against it.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -10,11 +11,9 @@ use serde_json::Value;
 
 use crate::{ADMIN_TOKEN, CLUSTER_SECRET};
 
-/// The caller that makes the requests.
+/// The caller that makes the requests. `hooks.py` repeats each of them without this caller's credentials.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Caller {
-    /// Nobody in particular.
-    Anonymous,
     /// A service of the cluster.
     Service,
     /// The administrator, by this token.
@@ -28,11 +27,10 @@ impl Caller {
         Caller::Administrator(ADMIN_TOKEN.to_owned())
     }
 
-    fn header(&self) -> Option<String> {
+    fn header(&self) -> String {
         match self {
-            Caller::Anonymous => None,
-            Caller::Service => Some(format!("plinth-secret: {CLUSTER_SECRET}")),
-            Caller::Administrator(token) => Some(format!("Authorization: Bearer {token}")),
+            Caller::Service => format!("plinth-secret: {CLUSTER_SECRET}"),
+            Caller::Administrator(token) => format!("Authorization: Bearer {token}"),
         }
     }
 }
@@ -83,15 +81,13 @@ impl Schemathesis {
             .args(["--url", &self.url, "--max-examples", &examples()?.to_string()])
             .arg("--report-json-path")
             .arg(&report)
+            .args(["--header", &self.caller.header()])
             .args(&self.arguments)
             .env("SCHEMATHESIS_HOOKS", "hooks")
             .env("PYTHONPATH", &files)
             .env("PYTHONDONTWRITEBYTECODE", "1")
             .current_dir(work.path())
             .stdin(Stdio::null());
-        if let Some(header) = self.caller.header() {
-            command.args(["--header", &header]);
-        }
         let output = command.output()?;
         let said =
             String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
@@ -101,6 +97,12 @@ impl Schemathesis {
         let operations = &report["operations"];
         let reached = operations["tested"] == operations["selected"] && operations["tested"] != 0;
         ensure!(is_whole && reached, "not all were reached: {operations}");
+        let repeated = std::fs::read_to_string(work.path().join("anonymous"))?;
+        let repeated = repeated.lines().collect::<BTreeSet<_>>().len();
+        ensure!(
+            operations["tested"] == repeated,
+            "{repeated} were called anonymously: {operations}"
+        );
         Ok(())
     }
 }

@@ -16,14 +16,12 @@ use plinth_types::ServiceKind;
 
 async fn holds(kind: ServiceKind) {
     let service = Alone::start(kind).await.expect("a service");
-    for caller in [Caller::Anonymous, Caller::Service] {
-        let url = service.url().to_owned();
-        // Services take more of each other than they promise, so that two releases get on.
-        let arguments = ["--exclude-checks", "negative_data_rejection"].map(str::to_owned).to_vec();
-        let run = Schemathesis { kind, url, caller, arguments };
-        let result = tokio::task::spawn_blocking(move || run.run()).await.expect("no panic");
-        result.unwrap_or_else(|report| panic!("{report}"));
-    }
+    let url = service.url().to_owned();
+    // Services take more of each other than they promise, so that two releases get on.
+    let arguments = ["--exclude-checks", "negative_data_rejection"].map(str::to_owned).to_vec();
+    let run = Schemathesis { kind, url, caller: Caller::Service, arguments };
+    let result = tokio::task::spawn_blocking(move || run.run()).await.expect("no panic");
+    result.unwrap_or_else(|report| panic!("{report}"));
     for end in service.ends() {
         assert_ne!(end.status, Exit::PANIC, "{}", end.reason);
     }
@@ -83,29 +81,19 @@ fn gateway() {
     dev.arg(directory.path()).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let cluster = Cluster::run(dev, directory.path()).expect("a cluster");
     let token = std::fs::read_to_string(directory.path().join("admin-token")).expect("a token");
-    let administrator = Caller::Administrator(token.trim().to_owned());
-    for caller in [Caller::Anonymous, administrator.clone()] {
+    let run = |arguments| {
         let run = Schemathesis {
             kind: ServiceKind::Gateway,
             url: cluster.gateway().expect("a gateway").to_owned(),
-            caller,
-            arguments: ENDING
-                .iter()
-                .flat_map(|id| ["--exclude-operation-id".to_owned(), (*id).to_owned()])
-                .collect(),
+            caller: Caller::Administrator(token.trim().to_owned()),
+            arguments,
         };
         run.run().unwrap_or_else(|report| panic!("{report}"));
-    }
+    };
+    let exclude = |id: &&str| ["--exclude-operation-id".to_owned(), (*id).to_owned()];
+    run(ENDING.iter().flat_map(exclude).collect());
     for operation in ENDING {
-        for caller in [Caller::Anonymous, administrator.clone()] {
-            let run = Schemathesis {
-                kind: ServiceKind::Gateway,
-                url: cluster.gateway().expect("a gateway").to_owned(),
-                caller,
-                arguments: vec!["--include-operation-id".to_owned(), operation.to_owned()],
-            };
-            run.run().unwrap_or_else(|report| panic!("{report}"));
-        }
+        run(vec!["--include-operation-id".to_owned(), operation.to_owned()]);
     }
     // Whatever it was asked, it serves.
     cluster.ready_above(0).expect("ready");
