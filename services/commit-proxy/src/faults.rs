@@ -1,4 +1,4 @@
-//! Deliberate faults, which the real runtime never has: what tests of the whole cluster must notice.
+//! Deliberate faults, which the real runtime never has. Most are bugs that simulations must notice.
 
 use std::time::Duration;
 
@@ -62,11 +62,14 @@ pub(crate) fn on_verdicts(runtime: &Runtime, verdicts: &mut [Vec<Verdict>]) {
     }
 }
 
-/// What nobody knows is told as a conflict.
+/// Reports an unknown outcome as a conflict, which is a bug, or a commit as unknown, which clients must tolerate.
 pub(crate) fn on_answer<T>(runtime: &Runtime, result: Result<T, Refusal>) -> Result<T, Refusal> {
     match result {
         Err(Refusal::Unknown { .. }) if runtime.fault("commit_proxy.conflict_for_unknown") => {
             Err(Refusal::Conflict)
+        }
+        Ok(_) if runtime.fault("commit_proxy.unknown_for_committed") => {
+            Err(Refusal::Unknown { reason: "the response was withheld".to_owned() })
         }
         result => result,
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use plinth_system_config::Parameters;
 use plinth_test_simulation::Shape;
+use plinth_test_simulation::campaign::control_seeds;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -38,13 +39,13 @@ async fn move_shard(admin: &Client, index: usize, from: &Value, to: &Value) {
 }
 
 /// Returns the status of an old read just after a merge was ordered, and a recovery took place.
-fn old_read_after_merge(control: Option<&'static str>) -> u16 {
+fn old_read_after_merge(seed: u64, control: Option<&'static str>) -> u16 {
     // Planned work keeps a fifth of this.
     let parameters = Parameters { replication: 2, history_ms: 40_000, ..Parameters::default() };
     let status = Rc::new(Cell::new(0));
     let outcome = Rc::clone(&status);
     let result =
-        simulate_on(&Shape { parameters, ..Shape::default() }, 1, control, async move |bed| {
+        simulate_on(&Shape { parameters, ..Shape::default() }, seed, control, async move |bed| {
             let admin = &bed.service;
             admin.until(200, "PUT /v1/shards/pause").await;
             admin.until(200, r#"POST /v1/shards/split {"keys": ["m", "n", "o"]}"#).await;
@@ -83,11 +84,15 @@ fn old_read_after_merge(control: Option<&'static str>) -> u16 {
 
 #[test]
 fn a_merge_waits_until_one_storage_has_the_history_of_both_shards() {
-    assert_eq!(old_read_after_merge(None), 200);
+    for seed in control_seeds() {
+        assert_eq!(old_read_after_merge(seed, None), 200, "seed {seed}");
+    }
 }
 
 /// The negative control.
 #[test]
 fn a_merge_that_does_not_wait_loses_history() {
-    assert_eq!(old_read_after_merge(Some("director.merges_early")), 410);
+    for seed in control_seeds() {
+        assert_eq!(old_read_after_merge(seed, Some("director.merges_early")), 410, "seed {seed}");
+    }
 }
