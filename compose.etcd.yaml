@@ -3,5 +3,5 @@ services:
   gateway:
     environment:
       PLINTH_ETCD_BIND: 0.0.0.0:2379
-      PLINTH_ETCD_ADVERTISE: http://127.0.0.1:${PLINTH_ETCD_PORT:-2379}
+      PLINTH_ETCD_ADVERTISE: http://${PLINTH_ETCD_HOST:-127.0.0.1}:${PLINTH_ETCD_PORT:-2379}
     ports: ["127.0.0.1:${PLINTH_ETCD_PORT:-2379}:2379"]

@@ -14,6 +14,12 @@ x-plinth: &plinth
   pull_policy: never
   restart: unless-stopped
   read_only: true
+  # `plinth export` needs a temporary file if many keys have a TTL.
+  tmpfs: ["/tmp:mode=1777,size=256m"]
+  # Docker's default keeps every line.
+  logging:
+    driver: json-file
+    options: {max-size: 10m, max-file: "3"}
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   # The name of a container that is down is asked about again soon, not in five seconds.

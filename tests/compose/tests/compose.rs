@@ -135,6 +135,7 @@ fn containers_are_confined(stack: &Stack) -> Outcome {
         let owner = docker(["exec", &id, "stat", "--format=%u:%g %a", path])?;
         ensure!(owner.starts_with(expected), "{path} of {service} is {owner}");
     }
+    docker(["exec", &stack.container("gateway")?.id, "mktemp"])?;
     // What announces itself from a container of its own is not made by the foremen.
     eventually("every process is listed", || {
         let processes = stack.processes()?;
