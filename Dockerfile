@@ -29,7 +29,7 @@ RUN apt-get update \
  && mkdir /rocksdb \
  && for library in rocksdb snappy bz2 lz4 z zstd; do ln -s /usr/lib/*/lib$library.a /rocksdb; done
 # These override the settings for development builds in .cargo/config.toml.
-ENV ROCKSDB_LIB_DIR=/rocksdb CC=gcc RUSTC_WORKSPACE_WRAPPER=
+ENV ROCKSDB_LIB_DIR=/rocksdb CC=gcc RUSTC_WRAPPER=
 WORKDIR /plinth
 
 FROM toolchain AS outline

@@ -108,6 +108,9 @@ soak: setup-test
 	PLINTH_SOAK_SECONDS=$(SECONDS) $(if $(SEED),PLINTH_SOAK_SEED=$(SEED)) cargo nextest run --workspace --no-capture \
 	  --profile soak --filterset 'package(plinth-test-processes) and test(nothing_acknowledged_is_lost_whatever_is_killed)'
 
+# What `cargo clippy` sets. With the same values, `cargo doc` does not check the workspace's crates a second time.
+AS_CLIPPY = RUSTC_WORKSPACE_WRAPPER="$$(rustc --print sysroot)/bin/clippy-driver" \
+  CLIPPY_ARGS=-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__
 check: setup-test
 	cargo fmt --all --check
 	.venv/bin/ruff check --quiet
@@ -116,7 +119,7 @@ check: setup-test
 	tools/promtool check rules monitoring/alerts.yml
 	tools/promtool test rules monitoring/alerts.test.yml
 	cargo clippy --workspace --all-targets -- -D warnings
-	RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps --quiet
+	$(AS_CLIPPY) RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps --quiet
 	@tools/build xtask
 	target/debug/xtask deps
 	target/debug/xtask openapi --check

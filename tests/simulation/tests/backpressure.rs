@@ -15,6 +15,9 @@ use plinth_types::NodeId;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// A disk takes 10 kB a second, and a write of a user makes some 200 bytes.
 const SLOW_FLUSH: &str = "storage.slow_flush";
 

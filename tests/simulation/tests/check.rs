@@ -143,3 +143,16 @@ fn damage_is_found_across_recoveries_and_repaired() {
         assert!(outcome.status.success(), "{}", outcome.output);
     }
 }
+
+/// `tools/rustc-wrapper` turns the compiler's flag off and the assertions on again, which a later compiler might ignore.
+#[test]
+#[should_panic = "an invariant"]
+fn simulations_check_debug_assertions() {
+    debug_assert!(std::hint::black_box(false), "an invariant");
+}
+
+#[test]
+#[should_panic = "overflow"]
+fn simulations_check_for_overflow() {
+    std::hint::black_box(std::hint::black_box(u64::MAX) + 1);
+}

@@ -17,6 +17,9 @@ use plinth_test_simulation::{Cluster, Fate, Shape, User, log_if_asked};
 use plinth_types::GroupId;
 use tokio::time::{Instant, sleep};
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// The longest that anything may take in simulated time.
 const PATIENCE: Duration = Duration::from_secs(30);
 const ASK: Duration = Duration::from_secs(1);

@@ -9,6 +9,9 @@ use plinth_test_simulation::scale::{
 };
 use serde::de::DeserializeOwned;
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 const SMALL: Size = Size {
     nodes: 5,
     coordinators: 3,

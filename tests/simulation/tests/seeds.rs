@@ -8,6 +8,9 @@ use plinth_simulation::When;
 use plinth_test_simulation::campaign::{Campaign, Outcome, Summary};
 use plinth_test_simulation::{Report, Setup, Variant, run};
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Seeds of every kind, from 1 on.
 const SEEDS: u64 = 8;
 /// Those of one kind each. Every campaign has them among its others.

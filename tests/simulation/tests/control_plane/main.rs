@@ -6,3 +6,6 @@ mod deltas;
 mod elections;
 mod sizes;
 mod testbed;
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
