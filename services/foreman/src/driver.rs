@@ -11,7 +11,7 @@ use plinth_api::foreman::{
 use plinth_service::Context;
 use plinth_store::{Disk, StoreError};
 use plinth_system_config::{FORMAT_LEVEL, NodeState, Stamp};
-use plinth_types::{ClusterId, Epoch, NodeId, ServiceName, ServiceRef, StoreId};
+use plinth_types::{ClusterId, Epoch, NodeId, ServiceKind, ServiceName, ServiceRef, StoreId};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
@@ -24,8 +24,9 @@ use crate::workers::{Command, Refusal, WorkerRecord, Workers};
 
 /// Bytes that are written to find out whether the disk accepts a new worker's data.
 const ROOM: usize = 1 << 20;
-/// The free space that a new log or storage needs. A log allocates 16 MiB at once. On a fuller disk, each recovery would add
-/// a log that soon fills up too, and take the space that the storages need to empty the logs.
+/// The free space that a node needs for a third log. A log allocates 16 MiB at once. On a fuller disk, each recovery would
+/// add a log that soon fills up too, and take the space that the storages need to empty the logs. A second log is always
+/// allowed, because the cluster needs one to outlast the loss of a node.
 const LEAST_FREE_BYTES: u64 = 64 << 20;
 
 /// What the driver is asked and told.
@@ -392,7 +393,8 @@ impl Driver {
             return Ok(true);
         }
         let space = self.context.runtime().disk_space(&self.config.directory);
-        if space.is_some_and(|space| space.free < LEAST_FREE_BYTES) {
+        let is_short = space.is_some_and(|space| space.free < LEAST_FREE_BYTES);
+        if is_short && name.kind == ServiceKind::Log && self.machine.count(ServiceKind::Log) >= 2 {
             return Ok(false);
         }
         // A quota does not show in the free space.

@@ -175,6 +175,12 @@ impl Workers {
         self.entries.contains_key(&name)
     }
 
+    /// Returns the number of workers of a kind, running or not.
+    #[must_use]
+    pub fn count(&self, kind: ServiceKind) -> usize {
+        self.entries.keys().filter(|name| name.kind == kind).count()
+    }
+
     /// Ends a stateless worker for good.
     ///
     /// # Errors

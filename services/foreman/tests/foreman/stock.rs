@@ -93,12 +93,15 @@ impl DiskSpaces for Free {
 }
 
 #[tokio::test]
-async fn a_new_log_does_not_take_the_last_space_of_a_disk() {
-    let start =
-        |free| World::start(Runtime::real().with_disks(std::sync::Arc::new(Free(free))), true);
-    let request = CreateWorker { name: "log-1".parse().unwrap(), epoch: LATEST, wait_ms: 0 };
-    assert_eq!(start(63).await.ask(CREATE, &request).await, Err(ErrorCode::DiskFull));
-    start(64).await.make("log-1", STORE).await;
+async fn a_third_log_does_not_take_the_last_space_of_a_disk() {
+    for (free, expected) in [(63, Some(ErrorCode::DiskFull)), (64, None)] {
+        let runtime = Runtime::real().with_disks(std::sync::Arc::new(Free(free)));
+        let world = World::start(runtime, true).await;
+        world.make("log-1", STORE).await;
+        world.make("log-2", StoreId(0x78)).await;
+        let request = CreateWorker { name: "log-3".parse().unwrap(), epoch: LATEST, wait_ms: 0 };
+        assert_eq!(world.ask(CREATE, &request).await.err(), expected, "{free} MiB");
+    }
 }
 
 /// The next foreman would look for coordinators that are gone.
