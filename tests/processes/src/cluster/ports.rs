@@ -7,7 +7,8 @@ use std::net::{Ipv4Addr, TcpListener};
 
 use anyhow::{Context as _, ensure};
 
-const FIRST: u16 = 10_000;
+/// Above 10080, the highest port to which browsers refuse to connect.
+const FIRST: u16 = 10_120;
 /// Tests' processes spread over so many blocks. A block begins with gateways' ports, and ends with coordinators'.
 const BLOCKS: u32 = 150;
 const BLOCK: u16 = 40;

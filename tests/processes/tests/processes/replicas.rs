@@ -162,9 +162,19 @@ fn is_removed(cluster: &Cluster, node: &Path) -> Outcome {
         ensure!(names.iter().any(is_it), "{names:?}");
         Ok(())
     })?;
-    let running = cluster.of_kind("storage")?;
-    ensure!(running.iter().all(|row| row.node.as_str() != LOST), "{running:?}");
-    Ok(())
+    // The list shows the foreman's last report, so it may still name the process, which must have ended.
+    let listed = || {
+        let storages = cluster.of_kind("storage")?;
+        anyhow::Ok(storages.into_iter().find(|row| row.node.as_str() == LOST))
+    };
+    if let Some(row) = listed()? {
+        ensure!(!Path::new(&format!("/proc/{}", row.os_pid)).exists(), "it still runs: {row:?}");
+    }
+    eventually("the old storage is no longer listed", || {
+        let row = listed()?;
+        ensure!(row.is_none(), "{row:?}");
+        Ok(())
+    })
 }
 
 #[test]
