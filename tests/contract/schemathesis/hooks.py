@@ -83,7 +83,7 @@ def without_credentials(context, response, case):
             print(operation.label, file=operations)
     is_protected = is_declared and operation.definition.raw["x-plinth-caller"] in ("administrator", "service")
     # A path that no route matches is refused before the caller is looked at.
-    refusals = {401, 403} | {response.status_code} & {404, 405}
+    refusals = {401, 403} | ({response.status_code} & {404, 405})
     for credentials in variants:
         request = response.request.copy()
         for name in CREDENTIALS:

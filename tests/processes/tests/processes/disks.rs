@@ -249,8 +249,8 @@ fn a_disk_that_is_nearly_full_takes_deletions_and_has_room_again() -> Outcome {
 
 /// Writes until a write is refused as `disk_full`, and `problems` then names the disk. Any other failure is an error.
 ///
-/// A flush or a compaction keeps its input until its output is complete. A shortage may therefore be over when status
-/// is read, and writing goes on.
+/// Flushes and compactions need temporary space, so the disk may have room again by the time that status is read. In that
+/// case this function keeps writing.
 fn write_until_full(
     put: impl Fn(usize) -> anyhow::Result<(u16, String)>,
     problems: impl Fn() -> anyhow::Result<Vec<String>>,
