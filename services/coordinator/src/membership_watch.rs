@@ -51,12 +51,14 @@ fn place(group: &Group) -> (Place, bool) {
 }
 
 /// What the others tell of this coordinator.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 enum Told {
     /// Nothing that it did not know.
     Nothing,
     /// The group goes on without it.
     Removed,
+    /// The group has an old address for it, according to the coordinator at this target.
+    OldAddress(Target),
     /// Another group has taken the place of its own.
     Replaced,
 }
@@ -118,6 +120,10 @@ async fn watch_over(node: Arc<Node>, group: Group) {
                 match ask(&node, &group).await {
                     Told::Nothing => {}
                     Told::Removed => return leave(&node, &group).await,
+                    // The leader calls the old address, so this coordinator would never hear from it.
+                    Told::OldAddress(peer) => {
+                        send_address(&node, &group, &peer).await;
+                    }
                     Told::Replaced => {
                         ballots::doubt(&node, &group, "another group lives").await;
                     }
@@ -171,9 +177,14 @@ async fn ask(node: &Node, group: &Group) -> Told {
             }
             // During a change, what Raft has need not be agreed upon yet.
             let me = (node.context.service(), group.raft_id);
-            let is_named = members.iter().any(|member| (&member.service, member.raft_id) == me);
-            let is_removed = next_members.is_empty() && !is_named;
-            return if is_removed { Told::Removed } else { Told::Nothing };
+            let own = members.iter().find(|member| (&member.service, member.raft_id) == me);
+            return match own {
+                None if next_members.is_empty() => Told::Removed,
+                Some(own) if own.address != node.as_member(group.raft_id).address => {
+                    Told::OldAddress(target)
+                }
+                _ => Told::Nothing,
+            };
         }
     }
     told_last
@@ -188,8 +199,8 @@ async fn tell_address(node: &Arc<Node>, group: &Group) -> bool {
     if known.is_none_or(|known| known.address == member.address) {
         return true;
     }
-    let request = JoinRequest { group: group.id, member };
     if group.is_leading() {
+        let request = JoinRequest { group: group.id, member };
         return admit(Arc::clone(node), group.clone(), request).await.is_ok();
     }
     let leader = group.leader();
@@ -202,13 +213,17 @@ async fn tell_address(node: &Arc<Node>, group: &Group) -> bool {
         addresses.push(leader.address);
     }
     for address in addresses {
-        let peers = node.context.peers();
-        let target = Target::address(&address);
-        if peers.call(&target, &JOIN, &request, None, FORWARD_LIMIT).await.is_ok() {
+        if send_address(node, group, &Target::address(&address)).await {
             return true;
         }
     }
     false
+}
+
+/// Sends this coordinator's address to a peer, which passes it on to the leader. Returns true once it is recorded.
+async fn send_address(node: &Node, group: &Group, peer: &Target) -> bool {
+    let request = JoinRequest { group: group.id, member: node.as_member(group.raft_id) };
+    node.context.peers().call(peer, &JOIN, &request, None, FORWARD_LIMIT).await.is_ok()
 }
 
 #[cfg(test)]

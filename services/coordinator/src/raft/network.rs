@@ -167,8 +167,8 @@ pub(crate) struct Connection {
 
 impl Connection {
     /// Where it may answer, the likeliest first: where it has answered before, and where Raft's membership
-    /// says. A coordinator that has moved tells the group itself, once it hears of a leader; where all have
-    /// moved at once, nobody would hear of one. A message for another identity is refused wherever it
+    /// says. A coordinator that has moved tells the group itself, once that has a leader; where all have
+    /// moved at once, it would never have one. A message for another identity is refused wherever it
     /// comes to.
     fn addresses(&self) -> Vec<String> {
         let mut all = self.network.contacts.of(self.member.service.as_ref());

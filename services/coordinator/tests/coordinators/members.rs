@@ -229,6 +229,22 @@ impl Scene {
         unreachable!()
     }
 
+    /// Waits until Raft and the configuration have the current address of one of the three coordinators.
+    async fn until_address_is_known(&self, moved: usize) {
+        let (asked, address) = (others(moved, &[1, 2, 3]), self.world.address(moved));
+        for turn in 0.. {
+            let told = self.members(&asked).await;
+            let holding = self.secretary.ask(&COORDINATED_STATE, &Nothing {}).await.unwrap();
+            let named = holding.recorded.unwrap().config.coordinator_addresses();
+            let in_raft = told.members.iter().any(|member| member.address == address);
+            if in_raft && named.get(&name(moved)).is_some_and(|named| named == address) {
+                return;
+            }
+            assert!(turn < 200, "{told:?} {named:?}");
+            sleep(Duration::from_millis(50)).await;
+        }
+    }
+
     /// Waits until Raft and the configuration have these members, and no others are to come.
     async fn until_are(&self, asked: &[usize], of: &[usize]) {
         let expected: Vec<ServiceRef> = of.iter().copied().map(name).collect();
@@ -401,21 +417,34 @@ async fn one_that_answers_elsewhere_says_so_itself() {
         for moves in [others(leader, &[1, 2, 3])[0], leader] {
             scene.world.kill(moves).await;
             scene.world.restart_elsewhere(moves).await;
-            let left = others(moves, &[1, 2, 3]);
-            let address = scene.world.address(moves).to_owned();
-            for turn in 0.. {
-                let told = scene.members(&left).await;
-                let holding = scene.secretary.ask(&COORDINATED_STATE, &Nothing {}).await.unwrap();
-                let config = holding.recorded.unwrap().config;
-                let in_raft = told.members.iter().any(|member| member.address == address);
-                let named = config.coordinator_addresses();
-                if in_raft && named.get(&name(moves)) == Some(&address) {
-                    break;
-                }
-                assert!(turn < 200, "{told:?} {named:?}");
-                sleep(Duration::from_millis(50)).await;
-            }
+            scene.until_address_is_known(moves).await;
         }
+        scene.until_are(&[1, 2, 3], &[1, 2, 3]).await;
+    };
+    timeout(LIMIT, test).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_moved_coordinator_reports_its_address_without_hearing_from_a_leader() {
+    let test = async {
+        let mut scene = Scene::set().await;
+        let leader = scene.leader(1).await;
+        let [moved, other] = others(leader, &[1, 2, 3])[..] else { panic!("two others") };
+        scene.world.kill(moved).await;
+        // Its log falls behind, so it cannot win an election and then record its address as the leader.
+        let next = |holding: &CoordinatedState| {
+            let mut recorded = holding.recorded.clone().unwrap();
+            recorded.config.config_version = recorded.config.config_version.next();
+            recorded
+        };
+        scene.secretary.record(next).await.unwrap();
+
+        // There is no quorum for as long as it believes in the leader that it remembers.
+        scene.world.kill(other).await;
+        scene.world.restart_elsewhere(moved).await;
+        sleep(Duration::from_secs(4)).await;
+        scene.world.restart(other).await;
+        scene.until_address_is_known(moved).await;
         scene.until_are(&[1, 2, 3], &[1, 2, 3]).await;
     };
     timeout(LIMIT, test).await.unwrap();
