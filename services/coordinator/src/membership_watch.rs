@@ -13,7 +13,7 @@ use std::sync::Arc;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use plinth_api::coordinator::{JOIN, JoinRequest, MEMBERS, Members};
-use plinth_api::{Nothing, Target};
+use plinth_api::{ErrorCode, Nothing, Target};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::ballots;
@@ -223,7 +223,13 @@ async fn tell_address(node: &Arc<Node>, group: &Group) -> bool {
 /// Sends this coordinator's address to a peer, which passes it on to the leader. Returns true once it is recorded.
 async fn send_address(node: &Node, group: &Group, peer: &Target) -> bool {
     let request = JoinRequest { group: group.id, member: node.as_member(group.raft_id) };
-    node.context.peers().call(peer, &JOIN, &request, None, FORWARD_LIMIT).await.is_ok()
+    let sent = node.context.peers().call(peer, &JOIN, &request, None, FORWARD_LIMIT).await;
+    if let Err(error) = &sent
+        && error.code() == Some(ErrorCode::DuplicateName)
+    {
+        tracing::error!(%error, "the group refuses this coordinator's new address");
+    }
+    sent.is_ok()
 }
 
 #[cfg(test)]
