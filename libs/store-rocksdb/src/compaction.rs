@@ -7,6 +7,10 @@
 //! of them is compacted by RocksDB itself (see `options`). Nor is anything left then in the write-ahead log
 //! that could be damaged, or had to be read when the store is opened.
 //!
+//! A store that is never quiet does this once a minute. It leaves out the table with the range cache, whose compactions
+//! cost most: that is written out for a large range, and otherwise has its [runs of deletions](crate::deleted_runs)
+//! compacted every tenth time.
+//!
 //! Deleted ranges that are still in memory slow down their table, however small they are: after each new one RocksDB sorts
 //! them all again. So a table with many of them is written out at once, even if the store is busy.
 //!
@@ -14,17 +18,21 @@
 //! nothing is written costs nothing.
 
 use std::collections::BTreeMap;
+use std::mem::take;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use bytes::Bytes;
 use plinth_store::{Batch, Change, StoreError, Table, record};
 use rocksdb::properties::NUM_DELETES_ACTIVE_MEM_TABLE;
 use rocksdb::{
     DEFAULT_COLUMN_FAMILY_NAME, Direction, IteratorMode, ReadOptions, WriteBatch, WriteOptions,
 };
 
+use crate::deleted_runs::{DeletedKeys, compact_if_in_run};
 use crate::engine::Engine;
+use crate::range_cache::RangeCache;
 
 /// A range of fewer bytes is left to RocksDB.
 const LARGE: usize = 1 << 20;
@@ -39,6 +47,8 @@ const LOOK: Duration = Duration::from_secs(5);
 /// For so long deletions wait for that, and so long it is until memory is written out again without any: a
 /// write now and then must not make for many small files.
 const PAUSE: Duration = Duration::from_secs(60);
+/// A busy store compacts runs of deletions after this many pauses.
+const RUN_PAUSES: u32 = 10;
 /// What the rows of ranges begin with, in the table that is this crate's own.
 const ROWS: &[u8] = b"deleted/";
 const FORMAT: u8 = 1;
@@ -51,6 +61,10 @@ struct Pending {
     /// With the keys of their rows.
     ranges: Vec<(Vec<u8>, Deleted)>,
     singles: usize,
+    /// The single deletions in the table with the range cache.
+    deleted_keys: DeletedKeys,
+    /// The consecutive rounds that have left `deleted_keys` for later.
+    postponed: u32,
     /// The deletions of ranges in each table since this thread last wrote it out.
     range_counts: BTreeMap<Table, usize>,
     /// Writes so far.
@@ -68,8 +82,37 @@ impl Pending {
 
     /// Whether much room is to be won.
     fn is_worth_it(&self) -> bool {
-        !self.ranges.is_empty() || self.singles >= MANY
+        !self.ranges.is_empty() || self.singles.max(self.deleted_keys.count()) >= MANY
     }
+
+    /// Takes the work that is due. Unless `is_urgent`, that may exclude the `cached` table.
+    fn take(&mut self, cached: Option<Table>, is_urgent: bool) -> Round {
+        let has_range = self.ranges.iter().any(|(_, (table, ..))| Some(table.as_str()) == cached);
+        let is_complete = is_urgent || has_range || self.postponed + 1 >= RUN_PAUSES;
+        let skipped = cached.filter(|_| !is_complete);
+        self.postponed = if skipped.is_some() { self.postponed + 1 } else { 0 };
+        self.unwritten = skipped.is_some();
+        self.range_counts.retain(|table, _| Some(*table) == skipped);
+        Round {
+            skipped,
+            ranges: take(&mut self.ranges),
+            singles: take(&mut self.singles),
+            deleted_keys: if is_complete {
+                take(&mut self.deleted_keys)
+            } else {
+                DeletedKeys::default()
+            },
+        }
+    }
+}
+
+/// The work of one round of the thread.
+struct Round {
+    /// A table that stays in memory.
+    skipped: Option<Table>,
+    ranges: Vec<(Vec<u8>, Deleted)>,
+    singles: usize,
+    deleted_keys: DeletedKeys,
 }
 
 #[derive(Default)]
@@ -113,7 +156,10 @@ impl Deletions {
         for change in batches.iter().flat_map(|batch| &batch.0) {
             match change {
                 Change::Put(..) => {}
-                Change::Delete(..) => noted.singles += 1,
+                Change::Delete(table, key) => {
+                    noted.singles += 1;
+                    noted.cached_keys.extend(engine.cache_of(table).map(|_| key.clone()));
+                }
                 Change::DeleteRange(table, from, to) => {
                     noted.tables.push(table);
                     if from >= to || !is_large(engine, table, from, to) {
@@ -139,6 +185,7 @@ impl Deletions {
         let mut pending = self.0.lock();
         pending.writes += 1;
         pending.singles += noted.singles;
+        noted.cached_keys.iter().for_each(|key| pending.deleted_keys.add(key));
         pending.ranges.extend(noted.ranges);
         pending.ranges.truncate(RANGES);
         for table in noted.tables {
@@ -155,6 +202,8 @@ impl Deletions {
 pub(crate) struct Noted {
     ranges: Vec<(Vec<u8>, Deleted)>,
     singles: usize,
+    /// The deleted keys of the table with the range cache.
+    cached_keys: Vec<Bytes>,
     /// The table of each deleted range, large or small.
     tables: Vec<Table>,
 }
@@ -213,7 +262,7 @@ impl Drop for Compactor {
         self.shared.changed.notify_one();
         // Nothing more is written by now, and what was is in the log where there is no room.
         if self.engine.check().is_ok()
-            && let Err(error) = write_out(&self.engine)
+            && let Err(error) = write_out(&self.engine, None)
         {
             tracing::warn!(%error, "memory is not written out: the next opening reads the log");
         }
@@ -245,7 +294,7 @@ fn singles(engine: &Engine) -> usize {
 }
 
 /// Waits until the store is quiet, or deletions have waited for that for long. None once it is closed.
-fn next(shared: &Shared, engine: &Engine, mut pause: Duration) -> Option<Pending> {
+fn next(shared: &Shared, engine: &Engine, mut pause: Duration) -> Option<Round> {
     let mut pending = shared.lock();
     while !pending.unwritten && !pending.closed {
         pending = shared.changed.wait(pending).unwrap_or_else(PoisonError::into_inner);
@@ -263,16 +312,12 @@ fn next(shared: &Shared, engine: &Engine, mut pause: Duration) -> Option<Pending
             pending = shared.lock();
         }
         (waited, pause) = (waited + LOOK, pause.saturating_sub(LOOK));
-        let is_due = match pending.is_worth_it() {
-            true => is_quiet || waited >= PAUSE || engine.is_short_of_space(),
-            false => is_quiet && pause.is_zero(),
+        let (is_urgent, is_overdue) = match pending.is_worth_it() {
+            true => (is_quiet || engine.is_short_of_space(), waited >= PAUSE),
+            false => (is_quiet && pause.is_zero(), false),
         };
-        if is_due && !pending.closed {
-            let writes = pending.writes;
-            return Some(std::mem::replace(
-                &mut *pending,
-                Pending { writes, ..Pending::default() },
-            ));
+        if (is_urgent || is_overdue) && !pending.closed {
+            return Some(pending.take(engine.ranges.as_ref().map(RangeCache::table), is_urgent));
         }
     }
     None
@@ -280,18 +325,21 @@ fn next(shared: &Shared, engine: &Engine, mut pause: Duration) -> Option<Pending
 
 fn run(shared: &Shared, engine: &Engine) {
     let mut pause = Duration::ZERO;
-    while let Some(pending) = next(shared, engine, pause) {
+    while let Some(round) = next(shared, engine, pause) {
         pause = PAUSE;
-        if let Err(error) = write_out(engine) {
+        if let Err(error) = write_out(engine, round.skipped) {
             // There is no room now, or the store has failed. It is tried again.
             tracing::warn!(%error, "memory can't be written out now, so what was deleted keeps its room");
             let mut since = shared.lock();
             since.unwritten = true;
-            since.singles += pending.singles;
-            since.ranges.extend(pending.ranges);
+            since.singles += round.singles;
+            since.ranges.extend(round.ranges);
+            if round.deleted_keys.count() > since.deleted_keys.count() {
+                since.deleted_keys = round.deleted_keys;
+            }
             continue;
         }
-        for (row, (table, from, to)) in pending.ranges {
+        for (row, (table, from, to)) in round.ranges {
             if shared.lock().closed {
                 return;
             }
@@ -300,12 +348,18 @@ fn run(shared: &Shared, engine: &Engine) {
             }
             forget(engine, &row);
         }
+        let cached = engine.ranges.as_ref().and_then(|it| engine.db().cf_handle(it.table()));
+        let Some(family) = cached.filter(|_| round.deleted_keys.count() >= MANY) else { continue };
+        for key in round.deleted_keys.keys().iter().take_while(|_| !shared.lock().closed) {
+            compact_if_in_run(engine.db(), family, key);
+        }
     }
 }
 
-/// Every table, since each keeps the logs that it has rows in.
-fn write_out(engine: &Engine) -> Result<(), rocksdb::Error> {
-    let families = engine.tables().iter().filter_map(|table| engine.db().cf_handle(table));
+/// Writes out all tables but `skipped`. A write-ahead log is kept until every table with rows in it has been written out.
+fn write_out(engine: &Engine, skipped: Option<Table>) -> Result<(), rocksdb::Error> {
+    let tables = engine.tables().iter().filter(|table| Some(**table) != skipped);
+    let families = tables.filter_map(|table| engine.db().cf_handle(table));
     families.into_iter().try_for_each(|family| engine.db().flush_cf(family))
 }
 
@@ -319,5 +373,30 @@ fn forget(engine: &Engine, row: &[u8]) {
     options.set_no_slowdown(true);
     if let Some(own) = engine.db().cf_handle(DEFAULT_COLUMN_FAMILY_NAME) {
         let _ = engine.db().delete_cf_opt(own, row, &options);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_busy_store_postpones_the_cached_table_for_a_bounded_time() {
+        let mut pending = Pending::default();
+        (0..MANY).for_each(|_| pending.deleted_keys.add(b"key"));
+        pending.range_counts.extend([("cached", 3), ("other", 4)]);
+        for _ in 1..RUN_PAUSES {
+            let round = pending.take(Some("cached"), false);
+            assert_eq!((round.skipped, round.deleted_keys.count()), (Some("cached"), 0));
+            assert!(pending.is_worth_it() && pending.unwritten);
+            assert_eq!(pending.range_counts, [("cached", 3)].into());
+        }
+        let round = pending.take(Some("cached"), false);
+        assert_eq!((round.skipped, round.deleted_keys.count()), (None, MANY));
+        assert!(!pending.is_worth_it() && !pending.unwritten);
+
+        assert_eq!(pending.take(Some("cached"), true).skipped, None);
+        pending.ranges.push((Vec::new(), ("cached".to_owned(), Vec::new(), Vec::new())));
+        assert_eq!(pending.take(Some("cached"), false).skipped, None);
     }
 }

@@ -133,7 +133,7 @@ impl Tuning {
         // RocksDB wants its own family first.
         let others = tables.iter().filter(|table| **table != DEFAULT_COLUMN_FAMILY_NAME);
         for table in [DEFAULT_COLUMN_FAMILY_NAME].iter().chain(others) {
-            let (family, blocks) = (self.family(), BLOCKS);
+            let (family, blocks) = (self.family(table), BLOCKS);
             text += &format!(
                 "[CFOptions \"{table}\"]\n{family}[TableOptions/BlockBasedTable \"{table}\"]\n{blocks}"
             );
@@ -183,8 +183,10 @@ impl Tuning {
         )
     }
 
-    fn family(&self) -> String {
+    fn family(&self, table: Table) -> String {
         let write_buffer = self.options.write_buffer;
+        let deletions =
+            if self.options.warm_table == Some(table) { WARM_DELETIONS } else { DELETIONS };
         format!(
             "\
   write_buffer_size={write_buffer}
@@ -210,19 +212,24 @@ impl Tuning {
   # The newest levels are rewritten soon; compressing them is wasted work.
   compression_per_level=kNoCompression:kNoCompression:kLZ4Compression:kLZ4Compression:kLZ4Compression:\
 kLZ4Compression:kLZ4Compression
-  # A table file of which half is deletions is compacted soon, and so is one with this many among so many rows.
-  table_properties_collectors={{{{id=CompactOnDeletionCollector;window_size=2000;deletion_trigger=1000;\
+  # A table file of which half is deletions is compacted soon, and so is one with many of them close together.
+  table_properties_collectors={{{{id=CompactOnDeletionCollector;window_size={};deletion_trigger={deletions};\
 deletion_ratio=0.5;}}}}
   table_factory=BlockBasedTable
 ",
             256 * KIB,
-            LEVEL_0_FILES * write_buffer
+            LEVEL_0_FILES * write_buffer,
+            2 * deletions
         )
     }
 }
 
 /// The files at which level 0 is compacted.
 const LEVEL_0_FILES: usize = 8;
+/// A table file is compacted if it has this many deletions among twice as many entries.
+const DELETIONS: usize = 1_000;
+/// The same for the table with the range cache. `deleted_runs` takes care of its shorter runs.
+const WARM_DELETIONS: usize = 100_000;
 /// Bytes that wait to be compacted at which writes stop.
 const COMPACTION_STOP: usize = 64 << 30;
 

@@ -17,6 +17,9 @@ use std::ops::Range;
 const SLOT: usize = 4;
 /// Up to this length, which suits single rows, nothing is allocated in reserve.
 const EXACT_BYTES: usize = 256;
+const CACHE_LINE: usize = 64;
+/// The lines that the slots and keys of a typical page take.
+const SEARCHED_LINES: usize = 8;
 
 pub(super) struct PackedRows {
     bytes: Vec<u8>,
@@ -131,6 +134,9 @@ impl PackedRows {
         let Some(suffix) = key.strip_prefix(self.prefix(start)) else {
             return Err(if key < start { 0 } else { self.len() });
         };
+        // Each step of the search would wait for another line of memory. Loaded together, they arrive together.
+        let lines = self.bytes.iter().step_by(CACHE_LINE).take(SEARCHED_LINES);
+        std::hint::black_box(lines.fold(0, |all, byte| all | byte));
         let (keys, mut low, mut high) = (self.parts().0, 0, self.len());
         while low < high {
             let middle = low.midpoint(high);

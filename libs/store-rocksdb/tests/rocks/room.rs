@@ -1,9 +1,10 @@
 //! What is deleted gives its room back, without anything else being written.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use plinth_store::{Batch, Durability, Store};
+use plinth_store::{Batch, Durability, Store, Table};
 use plinth_store_rocksdb::{RocksDisk, RocksOptions};
 use tokio::time::{Instant, sleep};
 
@@ -92,4 +93,56 @@ async fn a_busy_store_writes_out_many_small_deleted_ranges() {
         }
         sleep(Duration::from_millis(5)).await;
     }
+}
+
+/// Writes three table files with many puts and a run of 1,500 deletions each. Returns true if all three then remain.
+async fn keeps_files_with_deletions(warm_table: Option<Table>, patience: Duration) -> bool {
+    let (_, directory, _guard) = fresh();
+    let disk = RocksDisk::new(RocksOptions { warm_table, ..RocksOptions::default() });
+    let mut written = BTreeSet::new();
+    for round in 0_u32..3 {
+        let (store, mut batch) = (open(&disk, &directory).await, Batch::new());
+        for number in 0..5_000 {
+            batch.put("t", format!("key/{number:04}"), "value");
+            if number < 1_500 {
+                batch.delete("t", format!("queue/{round}/{number:04}"));
+            }
+        }
+        store.write(batch, Durability::Synced).await.expect("the write succeeds");
+        // Closing writes the table out.
+        drop(store);
+        written.extend(files(&directory, ".sst"));
+    }
+    let (_store, deadline) = (open(&disk, &directory).await, Instant::now() + patience);
+    while Instant::now() < deadline && written.iter().all(|file| file.exists()) {
+        sleep(Duration::from_millis(20)).await;
+    }
+    assert!(written.len() >= 3, "{written:?}");
+    written.iter().all(|file| file.exists())
+}
+
+/// Every busy cluster deletes such runs of expired records. To compact each file for them would rewrite a whole level.
+#[tokio::test]
+async fn short_runs_of_deletions_do_not_compact_the_cached_table() {
+    assert!(keeps_files_with_deletions(Some("t"), Duration::from_secs(1)).await);
+    assert!(!keeps_files_with_deletions(None, Duration::from_secs(60)).await);
+}
+
+/// A cluster writes a marker for each deletion that is sent alone, so less than half of the new file is deletions.
+#[tokio::test]
+async fn a_run_of_deletions_among_more_puts_is_reclaimed_in_the_cached_table() {
+    let (_, directory, _guard) = fresh();
+    let options =
+        RocksOptions { write_buffer: 4 << 20, warm_table: Some("t"), ..RocksOptions::default() };
+    let disk = RocksDisk::new(options);
+    let store = open(&disk, &directory).await;
+    fill(&*store).await;
+    let full = size(&directory);
+    for number in 1..ROWS {
+        let mut batch = Batch::new();
+        batch.delete("t", number.to_be_bytes().to_vec());
+        batch.put("t", format!("marker/{number}"), "m").put("t", format!("other/{number}"), "o");
+        store.write(batch, Durability::Buffered).await.expect("the write succeeds");
+    }
+    shrinks(&directory, full).await;
 }
