@@ -37,6 +37,10 @@ impl Cleared {
         parts
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Forgets one of the parts that [`Cleared::add`] has answered.
     pub(crate) fn remove(&mut self, part: &KeyRange) {
         self.0.remove(&part.from);

@@ -1,6 +1,8 @@
 //! An entry's mutations as a storage applies them: those of its tag, as far as they are about its keys, and what
 //! they mean for the rows that it keeps beside users' keys.
 
+use std::borrow::Cow;
+
 use plinth_store::{Direction, StoreError};
 use plinth_types::{
     BACKUP_KEYS, Key, KeyRange, LEASE_KEYS_END, LEASED_KEYS, Mutation, VERSIONS_SINCE, Version,
@@ -60,12 +62,16 @@ impl KeptRows {
 }
 
 /// The mutations of a version to apply, in order.
-pub(crate) fn applied(
+pub(crate) fn applied<'a>(
     version: Version,
-    mutations: &[Mutation],
+    mutations: &'a [Mutation],
     scope: &Scope<'_>,
     rows: &mut KeptRows,
-) -> Vec<Mutation> {
+) -> Cow<'a, [Mutation]> {
+    let is_plain = |it: &Mutation| matches!(it, Mutation::Set { key, .. } if !key.is_system());
+    if !rows.leases && scope.settled.is_none() && mutations.iter().all(is_plain) {
+        return Cow::Borrowed(mutations);
+    }
     let mut applied = Vec::with_capacity(mutations.len());
     for mut mutation in mutations.iter().cloned() {
         if let Mutation::Set { key, .. }
@@ -90,7 +96,7 @@ pub(crate) fn applied(
             push_within(scope, mutation, &mut applied);
         }
     }
-    applied
+    Cow::Owned(applied)
 }
 
 /// What drops the leases of the keys that a mutation writes or removes. An atomic operation leaves them: a counter
@@ -133,7 +139,7 @@ mod tests {
     fn apply(mutations: Vec<Mutation>, rows: &mut KeptRows) -> Vec<Mutation> {
         let ranges = [KeyRange::all()];
         let scope = Scope { ranges: &ranges, settled: None };
-        applied(Version(7), &mutations, &scope, rows)
+        applied(Version(7), &mutations, &scope, rows).into_owned()
     }
 
     fn set(key: Key) -> Mutation {

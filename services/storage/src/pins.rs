@@ -27,9 +27,14 @@ impl Pins {
         self.0.iter().any(|own| Arc::ptr_eq(&own.0, &pin.0))
     }
 
+    /// Returns a version that no pin is below, without looking for dropped ones.
+    pub(crate) fn lower_bound(&self) -> Option<Version> {
+        self.0.front().map(|oldest| *oldest.0)
+    }
+
     /// Returns the lowest version that is still pinned.
     pub(crate) fn lowest(&mut self) -> Option<Version> {
         while self.0.pop_front_if(|oldest| Arc::strong_count(&oldest.0) == 1).is_some() {}
-        self.0.front().map(|oldest| *oldest.0)
+        self.lower_bound()
     }
 }

@@ -14,6 +14,7 @@ mod apply;
 mod chains;
 mod lookups;
 mod reads;
+mod runs;
 
 use std::collections::VecDeque;
 
@@ -94,7 +95,7 @@ impl Window {
 
     /// Gives a key a chain that begins with the disk's content. Returns true if a range clear has removed the key since.
     fn begin_chain(&mut self, key: &Key, stored: Content) -> bool {
-        self.bytes += stored.bytes() + key.0.len();
+        self.bytes += stored.bytes() + chains::key_bytes(key);
         self.chains.begin(key, stored);
         // Reads of a key with a chain ignore the cleared ranges, so the clear must be in the chain.
         let cleared = self.cleared.at(key.as_bytes());
@@ -110,20 +111,21 @@ impl Window {
         let step = &mut self.steps[step];
         assert_eq!(step.version, version, "a change has no step");
         step.flush_bytes += key.0.len() + row.as_ref().map_or(0, |row| row.value.0.len());
-        let pushed = self.chains.update(key, |chain| {
-            match chain.pop_if(|last| last.version == version) {
-                Some(replaced) => self.bytes -= replaced.content.bytes(),
-                None => {
-                    // Most transactions change one key, and a vector's first growth would be to four.
-                    step.keys.reserve_exact(usize::from(step.keys.is_empty()));
-                    step.keys.push(key.clone());
-                }
+        let content = Content::Row(row);
+        self.bytes += content.bytes();
+        match self.chains.push(key, Item { version, content }) {
+            Some(replaced) => self.bytes -= replaced,
+            None => {
+                // Most transactions change one key, and a vector's first growth would be to four.
+                step.keys.reserve_exact(usize::from(step.keys.is_empty()));
+                step.keys.push(key.clone());
             }
-            let content = Content::Row(row);
-            self.bytes += content.bytes();
-            chain.push(Item { version, content });
-        });
-        assert!(pushed.is_some(), "a changed key has no chain");
+        }
+    }
+
+    /// Notes the end of a flush. Range reads can skip the changes so far once all of them are durable.
+    pub(crate) fn flushed(&mut self) {
+        self.chains.close_run();
     }
 
     /// Takes what has changed after `from`, up to `to`, in order.
@@ -193,10 +195,7 @@ impl Window {
         while let Some(step) = self.steps.pop_back_if(|step| step.version > version) {
             self.unhide(&step.cleared);
             for key in step.keys {
-                self.trim(&key, |chain| {
-                    let keep = chain.partition_point(|item| item.version <= version);
-                    chain.drain(keep..).map(|item| item.content.bytes()).sum()
-                });
+                self.bytes = self.bytes.saturating_sub(self.chains.drop_above(&key, version));
             }
         }
     }
@@ -207,13 +206,10 @@ impl Window {
         while let Some(step) = self.steps.pop_front_if(|step| step.version <= oldest) {
             self.unhide(&step.cleared);
             for key in step.keys {
-                self.trim(&key, |chain| {
-                    let replaced =
-                        chain.partition_point(|item| item.version <= oldest).saturating_sub(1);
-                    chain.drain(..replaced).map(|item| item.content.bytes()).sum()
-                });
+                self.bytes = self.bytes.saturating_sub(self.chains.evict(&key, oldest));
             }
         }
+        self.chains.end_eviction(oldest);
     }
 
     /// Evicts the oldest versions, up to `ceiling` at most, until the window holds no more than `bytes`. Returns the
@@ -236,18 +232,6 @@ impl Window {
             self.cleared.remove(part);
             self.bytes = self.bytes.saturating_sub(range_bytes(part));
         }
-    }
-
-    /// Shortens a chain by what `shorten` drops from it. A chain of one value is what the disk has.
-    fn trim(&mut self, key: &Key, shorten: impl FnOnce(&mut Vec<Item>) -> usize) {
-        self.chains.update(key, |chain| {
-            let mut freed = shorten(chain);
-            if let [only] = chain.as_slice() {
-                freed += only.content.bytes() + key.0.len();
-                chain.clear();
-            }
-            self.bytes = self.bytes.saturating_sub(freed);
-        });
     }
 }
 

@@ -164,6 +164,7 @@ impl Stream {
         if let Some(position) = self.writing.take() {
             self.durable = position;
             self.archive.end_flush(true);
+            self.window.flushed();
             self.copy.take_if(|copy| copy.is_whole_at(position.version));
             self.evict(window_bytes);
         }

@@ -37,17 +37,17 @@ impl Stream {
         entries: impl Iterator<Item = &'a Entry>,
     ) -> Vec<Lookup> {
         let Some(mut rows) = self.rows else { return Vec::new() };
-        let (mut mutations, mut row_fields) = (Vec::new(), true);
+        let (mut parts, mut row_fields) = (Vec::new(), true);
         for entry in entries {
             row_fields &= entry.row_fields;
             for (version, own) in transactions(entry, self.tag) {
-                mutations.extend(applied(version, own, &self.scope(version), &mut rows));
+                parts.push(applied(version, own, &self.scope(version), &mut rows));
             }
         }
         // All mutations of a key share the fetched row. An atomic operation treats all values alike that are longer than
         // its operand and begin with the same bytes, and an append all that are too long to append to.
         let mut operands = BTreeMap::<Key, usize>::new();
-        for mutation in &mutations {
+        for mutation in parts.iter().flat_map(|part| part.iter()) {
             if let Mutation::Atomic { key, op, operand } = mutation {
                 let bytes =
                     if *op == AtomicOp::AppendIfFits { VALUE_LIMIT } else { operand.0.len() };
@@ -56,11 +56,14 @@ impl Stream {
             }
         }
         if row_fields && rows.leases {
-            mutations.extend(operands.keys().map(|key| Mutation::Clear { key: key.lease_row() }));
+            parts.push(
+                operands.keys().map(|key| Mutation::Clear { key: key.lease_row() }).collect(),
+            );
         }
         let has_large_rows = row_fields && self.tag != Tag::SYSTEM;
         let prefix = |key: &Key| has_large_rows.then(|| operands.get(key).copied().unwrap_or(0));
-        mutations.into_iter().filter_map(|it| self.window.lookup_to_apply(it, prefix)).collect()
+        let mutations = parts.iter().flat_map(|part| part.iter());
+        mutations.filter_map(|it| self.window.lookup_to_apply(it, prefix)).collect()
     }
 
     /// Whether a version can be read now.
@@ -117,6 +120,8 @@ impl Stream {
             return Err(Refusal::RangeGone(version));
         }
         let base = OnDisk { store, table: page.table(self.tag) };
-        Ok(self.window.range(&base, range, version, page)?)
+        // Prefetched rows lack the flushes since their pin was taken.
+        let durable = self.pins.lower_bound().unwrap_or(self.durable.version);
+        Ok(self.window.range(&base, range, version, durable, page)?)
     }
 }

@@ -1,13 +1,12 @@
 //! The chains of the keys that changed within the window.
 //!
-//! A write looks its key up several times, so keys are hashed. The ordered sets that ranges need change only when a key
-//! gains or loses its chain or its value.
-
-use std::collections::BTreeSet;
+//! A write looks its key up several times, so keys are hashed. [`Runs`] has them in order.
 
 use foldhash::HashMap;
 use plinth_store::Direction;
 use plinth_types::{Key, KeyRange, Row, Version};
+
+use super::runs::{Runs, Slot};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Content {
@@ -75,81 +74,116 @@ pub(super) fn merge<T>(
     })
 }
 
-/// The chains by key. In each, versions ascend, and the first item is older than every readable version.
+/// Versions ascend, and the first item is older than every readable version.
+#[derive(Clone, Debug)]
+struct Chain {
+    items: Vec<Item>,
+    /// `None` until the first change, which follows in the transaction that begins the chain.
+    slot: Option<Slot>,
+}
+
+/// The chains by key. Each method that changes one returns the memory of the items that it has dropped.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Chains {
     /// Never iterated: its order differs from run to run.
-    by_key: HashMap<Key, Vec<Item>>,
-    /// Keys whose newest item is a value: all that a clear has to look at.
-    present: BTreeSet<Key>,
-    /// The other keys.
-    absent: BTreeSet<Key>,
+    by_key: HashMap<Key, Chain>,
+    runs: Runs,
 }
 
 /// A map with room for fewer keys is not worth shrinking.
 const SMALL: usize = 1 << 12;
 
-fn is_present(chain: &[Item]) -> bool {
-    chain.last().and_then(Item::row).is_some()
+/// Returns the memory that the key of a chain takes, with its copy in a run.
+pub(super) fn key_bytes(key: &Key) -> usize {
+    2 * key.0.len()
+}
+
+fn bytes(items: impl Iterator<Item = Item>) -> usize {
+    items.map(|item| item.content.bytes()).sum()
 }
 
 impl Chains {
     pub(super) fn get(&self, key: &Key) -> Option<&[Item]> {
-        self.by_key.get(key).map(Vec::as_slice)
+        self.by_key.get(key).map(|chain| chain.items.as_slice())
     }
 
     /// Gives a chain to a key that has none.
     pub(super) fn begin(&mut self, key: &Key, first: Content) {
-        self.ordered(first.row().is_some()).insert(key.clone());
         // The first change follows at once.
-        let mut chain = Vec::with_capacity(2);
-        chain.push(Item { version: Version::ZERO, content: first });
-        self.by_key.insert(key.clone(), chain);
+        let mut items = Vec::with_capacity(2);
+        items.push(Item { version: Version::ZERO, content: first });
+        self.by_key.insert(key.clone(), Chain { items, slot: None });
     }
 
-    /// Changes a key's chain, if it has one. A chain that is left empty is removed.
-    pub(super) fn update<T>(
-        &mut self,
-        key: &Key,
-        change: impl FnOnce(&mut Vec<Item>) -> T,
-    ) -> Option<T> {
-        let chain = self.by_key.get_mut(key)?;
-        let was_present = is_present(chain);
-        let result = change(chain);
-        if chain.is_empty() {
-            self.by_key.remove(key);
-            self.ordered(was_present).remove(key);
-            if self.by_key.capacity() > SMALL.max(8 * self.by_key.len()) {
-                self.by_key.shrink_to(2 * self.by_key.len());
-            }
-        } else if is_present(chain) != was_present {
-            self.ordered(was_present).remove(key);
-            self.ordered(!was_present).insert(key.clone());
+    /// Appends an item to a key's chain, in place of one with the same version. Returns `None` if there was none.
+    pub(super) fn push(&mut self, key: &Key, item: Item) -> Option<usize> {
+        let Some(Chain { items, slot }) = self.by_key.get_mut(key) else {
+            unreachable!("a changed key has no chain");
+        };
+        *slot = Some(self.runs.record(key.as_bytes(), *slot, item.row().is_some(), item.version));
+        let replaced = items.pop_if(|last| last.version == item.version);
+        items.push(item);
+        replaced.map(|item| item.content.bytes())
+    }
+
+    /// Drops a key's items above a version.
+    pub(super) fn drop_above(&mut self, key: &Key, version: Version) -> usize {
+        let Some(Chain { items, slot }) = self.by_key.get_mut(key) else { return 0 };
+        let freed = bytes(items.drain(items.partition_point(|item| item.version <= version)..));
+        if let [_, .., last] = items.as_slice() {
+            let is_present = last.row().is_some();
+            *slot = Some(self.runs.record(key.as_bytes(), *slot, is_present, last.version));
+            return freed;
         }
-        Some(result)
+        slot.iter().for_each(|slot| self.runs.remove(key.as_bytes(), *slot));
+        freed + self.remove(key)
     }
 
-    /// The keys of a range whose newest item is a value, in order.
+    /// Drops a key's items that no read at `oldest` or later needs.
+    pub(super) fn evict(&mut self, key: &Key, oldest: Version) -> usize {
+        let Some(Chain { items, .. }) = self.by_key.get_mut(key) else { return 0 };
+        let replaced = items.partition_point(|item| item.version <= oldest).saturating_sub(1);
+        // The disk has the only row that would be left.
+        if replaced + 1 == items.len() { self.remove(key) } else { bytes(items.drain(..replaced)) }
+    }
+
+    fn remove(&mut self, key: &Key) -> usize {
+        let items = self.by_key.remove(key).into_iter().flat_map(|chain| chain.items);
+        let freed = bytes(items) + key_bytes(key);
+        if self.by_key.capacity() > SMALL.max(8 * self.by_key.len()) {
+            self.by_key.shrink_to(2 * self.by_key.len());
+        }
+        freed
+    }
+
+    /// Must follow the eviction of every key that has changed up to `oldest`.
+    pub(super) fn end_eviction(&mut self, oldest: Version) {
+        self.runs.evict(oldest);
+    }
+
+    pub(super) fn close_run(&mut self) {
+        self.runs.close();
+    }
+
+    /// Returns the keys of a range whose newest item is a value, in order.
     pub(super) fn present(&self, range: &KeyRange) -> impl Iterator<Item = &Key> {
-        self.present.range::<Key, _>(range.bounds())
+        let listed = self.runs.within(range, Direction::Forward, Version::ZERO, true);
+        listed.filter_map(|listed| Some(self.resolve(listed)?.0))
     }
 
-    /// Returns the chains of a range in order.
+    /// Returns the chains of a range in order. Those without a change after `since` may be left out.
     pub(super) fn within(
         &self,
         range: &KeyRange,
         direction: Direction,
+        since: Version,
     ) -> impl Iterator<Item = (&Key, &[Item])> {
-        let [present, absent] = [&self.present, &self.absent].map(|keys| {
-            let mut keys = keys.range::<Key, _>(range.bounds());
-            let is_forward = direction == Direction::Forward;
-            std::iter::from_fn(move || if is_forward { keys.next() } else { keys.next_back() })
-        });
-        let keys = merge(present, absent, direction, |key| *key);
-        keys.filter_map(|key| Some((key, self.get(key)?)))
+        self.runs.within(range, direction, since, false).filter_map(|listed| self.resolve(listed))
     }
 
-    fn ordered(&mut self, is_present: bool) -> &mut BTreeSet<Key> {
-        if is_present { &mut self.present } else { &mut self.absent }
+    /// Returns the chain of a listed key, unless the listing is left over from an evicted one.
+    fn resolve(&self, (key, slot): (&[u8], Slot)) -> Option<(&Key, &[Item])> {
+        let (key, chain) = self.by_key.get_key_value(key)?;
+        (chain.slot == Some(slot)).then_some((key, chain.items.as_slice()))
     }
 }

@@ -59,7 +59,7 @@ impl Window {
     /// that will do, or `None` if the whole row is to be fetched.
     pub(crate) fn lookup_to_apply(
         &self,
-        mutation: Mutation,
+        mutation: &Mutation,
         prefix: impl Fn(&Key) -> Option<usize>,
     ) -> Option<Lookup> {
         match mutation {
@@ -69,13 +69,13 @@ impl Window {
             | Mutation::Atomic { key, .. }
             | Mutation::Restore { key, .. }
             | Mutation::RestoreRow { key, .. } => {
-                self.chains.get(&key).is_none().then(|| match prefix(&key) {
-                    Some(bytes) => Lookup::Prefix(key, bytes),
-                    None => Lookup::Row(key),
+                self.chains.get(key).is_none().then(|| match prefix(key) {
+                    Some(bytes) => Lookup::Prefix(key.clone(), bytes),
+                    None => Lookup::Row(key.clone()),
                 })
             }
-            Mutation::ClearRange(range) => (!range.is_empty()).then_some(Lookup::Scan {
-                range,
+            Mutation::ClearRange(range) => (!range.is_empty()).then(|| Lookup::Scan {
+                range: range.clone(),
                 direction: Direction::Forward,
                 first: SCAN,
                 rows: CLEARED_ROWS,

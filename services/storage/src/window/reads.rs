@@ -25,7 +25,8 @@ impl Window {
         }
     }
 
-    /// Adds the rows of a range at a version of the window to a page, until that ends.
+    /// Adds the rows of a range at a version of the window to a page, until that ends. `base` must have every change
+    /// up to `durable`.
     ///
     /// # Errors
     /// The disk fails.
@@ -34,9 +35,12 @@ impl Window {
         base: &dyn Base,
         range: &KeyRange,
         version: Version,
+        durable: Version,
         page: &mut RangePage,
     ) -> Result<(), StoreError> {
         let (base, direction) = (self.cleared.over(base, version), page.direction());
+        // Keys without a later change are read from the disk, unless a clear still hides those written after it.
+        let since = if self.cleared.is_empty() { version.min(durable) } else { Version::ZERO };
         let (mut rest, mut least) = (Some(range.clone()), 1);
         while let Some(range) = rest.filter(|rest| !rest.is_empty()) {
             // One row beyond the page shows whether the range goes on. Recent deletions can hide any number of stored
@@ -47,7 +51,7 @@ impl Window {
             page.reserve(scanned.rows.len());
             let part;
             (part, rest) = split(&range, &scanned, direction);
-            let chains = self.chains.within(&part, direction);
+            let chains = self.chains.within(&part, direction, since);
             let changed =
                 chains.filter_map(|(key, chain)| Some((key.clone(), at(chain, version)?.cloned())));
             let stored = scanned.rows.into_iter().map(|(key, row)| (key, Some(row)));

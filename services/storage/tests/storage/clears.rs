@@ -90,7 +90,7 @@ fn a_clear_costs_no_more_than_its_limit_whatever_the_range_holds() {
     assert_eq!((get(6, after), get(7, after)), (None, Some("new".into())));
     let all = RangeRead { range: KeyRange::all(), limit: 100, reverse: false };
     let mut page = RangePage::new(&all, RangeContent::Rows { value_limit: 9 }, usize::MAX);
-    window.range(&disk, &all.range, after, &mut page).unwrap();
+    window.range(&disk, &all.range, after, Version::ZERO, &mut page).unwrap();
     let found: Vec<Key> = page.finish().rows.into_iter().map(|it| it.key).collect();
     assert_eq!(found, [key(0), key(1), key(2), key(3), key(4), key(7)]);
 
