@@ -41,6 +41,8 @@ pub struct Limits {
     /// Longer values are stored apart from their keys. If this is raised, replacing a value of a length in between leaves
     /// the old one on disk.
     pub inline_bytes: usize,
+    /// The history indexes one of this many overwrites of a key. An old read of the key needs up to as many chunks.
+    pub index_interval: u64,
     /// Bytes of versions in memory, about. Above them durable ones are dropped before their time, and
     /// nothing more is pulled until the disk has taken what is committed.
     pub window_bytes: usize,
@@ -78,6 +80,7 @@ impl Default for Limits {
             flush_delay: Duration::from_millis(250),
             flush_bytes: 16 << 20,
             inline_bytes: 2 << 10,
+            index_interval: 8,
             window_bytes: 512 << 20,
             clear_bytes: 1 << 20,
             pull_wait: Duration::from_secs(1),

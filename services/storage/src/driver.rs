@@ -273,6 +273,7 @@ impl Driver {
             converter.start(shards);
             self.reshaper.start_handover(shards, statistics, self.kept_config.durable())?;
         }
+        self.flusher.set_format_level(self.kept_config.format_level());
         self.flusher.start(shards, statistics, converter, self.copy_source.has_waiters())?;
         self.expiry.schedule(shards);
         Ok(())

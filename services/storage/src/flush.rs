@@ -13,12 +13,15 @@ use std::time::Duration;
 
 use plinth_service::Exit;
 use plinth_store::{Batch, Durability, Store as _, StoreError};
+use plinth_system_config::Feature;
 use plinth_types::Tag;
 use tokio::time::{Instant, sleep};
 
 use crate::background::InFlight;
+use crate::config::Limits;
 use crate::conversion::Converter;
 use crate::env::{Env, FULL_PAUSE};
+use crate::history::archive::Retention;
 use crate::retention;
 use crate::shards::{Shard, Shards};
 use crate::statistics::Statistics;
@@ -32,6 +35,8 @@ const SLOW_FLUSH: Duration = Duration::from_millis(200);
 
 pub(crate) struct Flusher {
     env: Arc<Env>,
+    /// The format level that is durable in this store.
+    format_level: u32,
     writes: InFlight<FlushWrite>,
 }
 
@@ -44,7 +49,12 @@ pub(crate) struct FlushWrite {
 
 impl Flusher {
     pub(crate) fn new(env: Arc<Env>) -> Flusher {
-        Flusher { env, writes: InFlight::new() }
+        Flusher { env, format_level: 0, writes: InFlight::new() }
+    }
+
+    /// Lets later flushes use the formats of a level. It must be durable here, so that earlier releases refuse the store.
+    pub(crate) fn set_format_level(&mut self, level: Option<u32>) {
+        self.format_level = level.unwrap_or(0);
     }
 
     /// Returns the time of the next flush. A shard that must wait is reconsidered when the obstacle's operation finishes.
@@ -121,10 +131,13 @@ impl Flusher {
         let is_slow = self.env.fault("storage.slow_flush");
         let limit = if is_slow { SLOW_BYTES } else { self.env.limits.flush_bytes };
         let (mut batch, mut flushed) = (Batch::new(), Vec::new());
-        let inline_bytes = self.env.limits.inline_bytes;
+        let Limits { inline_bytes, index_interval, .. } = self.env.limits;
+        let index_interval =
+            if Feature::SparseHistoryIndex.is_in(self.format_level) { index_interval } else { 1 };
         let history_bytes = retention::history_bytes(&self.env, shards);
         for &tag in tags {
             let retention = retention::limits(&self.env, shards, tag, history_bytes);
+            let retention = Retention { index_interval, ..retention };
             let Some(shard) = shards.get_mut(tag) else { continue };
             shard.flush_due = None;
             let flush = shard.stream.flush(limit.div_ceil(tags.len()), inline_bytes, &retention);

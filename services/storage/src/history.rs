@@ -6,7 +6,7 @@
 //! | `recent` | the newest changes in memory, which serve connected watchers and feed the archive |
 //! | [`archive`] | which changes are on disk; adds to them and expires them with each flush |
 //! | `segment`, `chunk` | the rows of the archive |
-//! | [`reader`] | the change feed and old reads from those rows |
+//! | [`reader`], `replaced_rows` | the change feed and old reads from those rows |
 //! | `range_versions` | a bounded map from key ranges to versions |
 //!
 //! Invariants:
@@ -21,6 +21,7 @@ mod feed_page;
 mod range_versions;
 pub mod reader;
 mod recent;
+mod replaced_rows;
 mod segment;
 
 pub(crate) use recent::Recent;

@@ -105,6 +105,7 @@ fn limits(draw: &mut Draw<'_>, shape: &mut Shape) {
     draw.knob("retry_delay", &mut storage.retry_delay, &[ms(5), ms(200)]);
     draw.knob("clear_bytes", &mut storage.clear_bytes, &[0, 1_000]);
     draw.knob("inline_bytes", &mut storage.inline_bytes, &[0, 4, 12]);
+    draw.knob("index_interval", &mut storage.index_interval, &[1, 2, 1_000]);
 }
 
 #[cfg(test)]
@@ -130,7 +131,7 @@ mod tests {
                 turn(&*Simulation::new(seed, Options::default()).random("knobs"), &mut shape);
             assert_eq!(turned, again);
         }
-        assert_eq!(names.len(), 36, "{names:?}");
+        assert_eq!(names.len(), 37, "{names:?}");
         assert!((100..250).contains(&untouched), "{untouched}");
     }
 }

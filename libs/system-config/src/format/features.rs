@@ -83,6 +83,8 @@ features! {
     LargeValues = 13, "values of more than 100,000 bytes";
     /// Storages keep large values apart from their keys.
     SeparateValues = 14, "counts and key listings that skip large values";
+    /// Storages index only some of a key's overwrites in their history.
+    SparseHistoryIndex = 15, "cheaper overwrites";
 }
 
 /// The cluster's format level is too low for a feature.

@@ -38,13 +38,16 @@ pub struct Retention {
     pub segment_bytes: u64,
     /// The size of a chunk.
     pub chunk_bytes: usize,
+    /// One of this many overwrites of a key gets an index entry. Must be 1 below format level 15.
+    pub index_interval: u64,
 }
 
 impl Retention {
     /// Returns the usual sizes of segments and chunks for these limits.
     #[must_use]
     pub fn new(limits: HistoryLimits, now_ms: u64) -> Retention {
-        Retention { now_ms, limits, segment_bytes: limits.bytes / SEGMENTS, chunk_bytes: 8 << 10 }
+        let segment_bytes = limits.bytes / SEGMENTS;
+        Retention { now_ms, limits, segment_bytes, chunk_bytes: 8 << 10, index_interval: 1 }
     }
 }
 
@@ -237,7 +240,8 @@ impl Archive {
             if is_kept {
                 let segment = extent.open_segment(first.version, retention);
                 let keys = SegmentKeys::new(tag, segment.first);
-                segment.bytes += keys.write(&mut rows, changes, retention.chunk_bytes)?;
+                let Retention { chunk_bytes, index_interval, .. } = *retention;
+                segment.bytes += keys.write(&mut rows, changes, chunk_bytes, index_interval)?;
                 (segment.last, segment.last_ms) = (last.version, retention.now_ms);
             } else {
                 extent.floor = extent.floor.max(last.version);

@@ -4,25 +4,29 @@
 //! needed has expired and no segment was added.
 //!
 //! To read a key at version v, find its first indexed change after v. If there is one, the candidate is the row that it
-//! replaced; otherwise it is the current row. The key existed at v unless the candidate was written after v. For
-//! example, if `a` is created at 10, overwritten at 20 and deleted at 30, the index has 20 and 30:
+//! replaced; otherwise it is the current row. A candidate that was created after v shows that the key did not exist. One
+//! that was only changed after v gives way to the row before it, which is in the chunk of that change's version. For
+//! example, if `a` is created at 10, overwritten at 20 and deleted at 30, the index may have only 30:
 //!
-//! | v | candidate | result |
+//! | v | candidates | result |
 //! |---|---|---|
-//! | 5 | the row of 10, replaced at 20 | none, since 10 is after 5 |
-//! | 25 | the row of 20, replaced at 30 | that row |
+//! | 5 | the row of 20, replaced at 30 | none, since it was created at 10 |
+//! | 15 | the row of 20, and then that of 10 | the row of 10 |
+//! | 25 | the row of 20 | that row |
 //! | 35 | no current row | none |
 //!
-//! Current rows are read before the index. If a flush replaces a row in between, the index has it by then.
+//! Current rows are read before the index. If a flush replaces a row in between, the candidate is still a row that the
+//! key had at v or later.
 
 use std::collections::BTreeMap;
 
-use plinth_api::storage::{RangeRows, RowChange, RowChanges};
+use plinth_api::storage::{RangeRows, RowChanges};
 use plinth_store::{Direction, Reader, Scanned, StoreError, Table};
 use plinth_types::{Key, KeyRange, Row, Tag, Version};
 
 use super::feed_page::FeedPage;
-use super::segment::{SegmentKeys, damaged, open_chunk};
+use super::replaced_rows::{ReplacedRows, SCAN_COST};
+use super::segment::{SegmentKeys, open_chunk};
 use crate::page::RangePage;
 use crate::tables::{self, Base as _, META, OnDisk, SCAN};
 
@@ -30,8 +34,7 @@ use crate::tables::{self, Base as _, META, OnDisk, SCAN};
 const RESPONSE_BYTES: usize = 1 << 20;
 /// Bytes that one request reads from the disk, about.
 const WORK_BYTES: usize = 8 << 20;
-/// A scan counts as reading this many bytes beside its rows, and a row as this many beside its key and value.
-const SCAN_COST: usize = 8 << 10;
+/// A row counts as this many bytes beside its key and value.
 const ROW_COST: usize = 128;
 /// Chunks that the feed reads at a time.
 const CHUNKS: usize = 16;
@@ -44,7 +47,7 @@ pub struct ArchiveRead {
     pub(crate) version: Version,
     /// Each segment with the tag that wrote it, which may be an ancestor.
     pub(crate) segments: Vec<(Tag, Version)>,
-    /// A deliberate fault: rows that were created after the version are returned.
+    /// A deliberate fault: rows that were written after the version are returned.
     pub(crate) is_unchecked: bool,
 }
 
@@ -117,23 +120,22 @@ impl ArchiveRead {
     pub fn range(&self, store: &dyn Reader, mut page: RangePage) -> Result<RangeRows, StoreError> {
         let direction = page.direction();
         let table = page.table(self.tag);
-        let mut scan = PastScan { read: self, store, table, direction, work: 0, chunk: None };
+        let mut scan = PastScan { read: self, store, table, direction, work: 0 };
+        let mut replaced = ReplacedRows::new(store, &self.segments, self.version);
         let mut rest = Some(page.range().clone()).filter(|range| !range.is_empty());
-        while let Some(range) = rest.take_if(|_| scan.work < WORK_BYTES) {
+        while let Some(range) = rest.take_if(|_| scan.work + replaced.work() < WORK_BYTES) {
             let (candidates, next) = scan.candidates(&range)?;
             rest = next.filter(|rest| !rest.is_empty());
             for (key, candidate) in candidates {
                 let row = match candidate {
                     Candidate::Current(row) => Some(row),
-                    Candidate::Replaced(chunk) => scan.replaced_row(&key, chunk)?,
+                    Candidate::Replaced(chunk) => replaced.indexed(&key, chunk)?,
                 };
-                let existed = |row: &Row| {
-                    self.is_unchecked || row.changed.is_none_or(|it| it <= self.version)
-                };
-                if row.filter(existed).is_some_and(|row| !page.add(key.clone(), row)) {
+                let row = if self.is_unchecked { row } else { replaced.rewind(&key, row)? };
+                if row.is_some_and(|row| !page.add(key.clone(), row)) {
                     return Ok(page.finish());
                 }
-                if page.free_rows() == 0 || scan.work >= WORK_BYTES {
+                if page.free_rows() == 0 || scan.work + replaced.work() >= WORK_BYTES {
                     page.stop_before(tables::split_after(&range, &key, direction).1);
                     return Ok(page.finish());
                 }
@@ -160,8 +162,6 @@ struct PastScan<'a> {
     table: Table,
     direction: Direction,
     work: usize,
-    /// The chunk that was read last. Neighbouring keys are often changed together.
-    chunk: Option<(Key, Vec<RowChange>)>,
 }
 
 impl PastScan<'_> {
@@ -235,20 +235,5 @@ impl PastScan<'_> {
             }
         }
         Ok(last)
-    }
-
-    fn replaced_row(&mut self, key: &Key, chunk: Key) -> Result<Option<Row>, StoreError> {
-        if self.chunk.as_ref().is_none_or(|(read, _)| *read != chunk) {
-            let bytes = self
-                .store
-                .get(META, chunk.as_bytes())?
-                .ok_or_else(|| damaged("a chunk is missing"))?;
-            self.work += bytes.len();
-            self.chunk = Some((chunk, open_chunk(&bytes)?));
-        }
-        let mut changes = self.chunk.iter().flat_map(|(_, changes)| changes);
-        let change =
-            changes.find(|it| it.version > self.read.version && it.key == *key && it.to.is_none());
-        Ok(change.ok_or_else(|| damaged("a chunk lacks an indexed change"))?.previous.clone())
     }
 }

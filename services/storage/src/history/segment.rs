@@ -10,12 +10,15 @@
 //! Chunks make the change feed cost one write for dozens of changes. Segments make expiry one range deletion, and keep
 //! the index's random writes within the newest segment, so that compaction leaves older ones alone. For the same reason
 //! the rows that every flush rewrites (`retained/`, `tag/`) sort after `history/`.
+//!
+//! An index entry costs as much as the write of the row itself, so most changes have none. A row names the version that
+//! wrote it, and that leads to the chunk with the row before. `is_indexed` lists the changes that need an entry.
 
 use bytes::Bytes;
 use plinth_api::storage::RowChange;
 use plinth_store::record::RecordError;
 use plinth_store::{Batch, StoreError};
-use plinth_types::{Key, KeyRange, Tag, Version};
+use plinth_types::{Key, KeyRange, Row, Tag, Version};
 
 use super::chunk;
 use crate::tables::META;
@@ -90,16 +93,15 @@ impl SegmentKeys {
     }
 
     /// Adds the rows for the changes of one flush, and returns their size.
-    ///
-    /// A key's creation needs no index entry if the new row has a version, because that shows the key to be younger than
-    /// a read.
     pub(super) fn write(
         &self,
         batch: &mut Batch,
         changes: &[&RowChange],
         chunk_bytes: usize,
+        index_interval: u64,
     ) -> Result<u64, RecordError> {
         let (first_row, mut index, mut rest) = (batch.0.len(), Vec::new(), changes);
+        let mut previous_last = None;
         for number in 0_u32.. {
             let mut bytes = 0;
             let is_full = |change: &&RowChange| {
@@ -112,13 +114,12 @@ impl SegmentKeys {
             let name =
                 Bytes::from([&last.version.0.to_be_bytes()[..], &number.to_be_bytes()].concat());
             batch.put(META, self.chunk(&name).0, chunk::seal(chunk)?);
-            let is_indexed = |change: &&&RowChange| {
-                let lacks_version = change.row.as_ref().is_some_and(|row| row.changed.is_none());
-                !change.key.is_system() && (change.previous.is_some() || lacks_version)
-            };
-            index.extend(
-                chunk.iter().filter(is_indexed).map(|it| (&it.key, it.version, name.clone())),
-            );
+            // A search by version finds only the first chunk of a transaction.
+            let interval =
+                |version| if Some(version) == previous_last { 1 } else { index_interval.max(1) };
+            let indexed = chunk.iter().filter(|it| is_indexed(it, interval(it.version)));
+            index.extend(indexed.map(|it| (&it.key, it.version, name.clone())));
+            previous_last = Some(last.version);
             rest = later;
         }
         // The sort is stable. Of a key's changes at one version the first counts, since it has the row before. Of those
@@ -136,6 +137,27 @@ impl SegmentKeys {
             batch.put(META, self.entry(key, version).0, name);
         }
         Ok(batch.0[first_row..].iter().map(|row| row.size() as u64).sum())
+    }
+}
+
+/// Returns true if a change needs an index entry. Of a key's overwrites, one in `interval` gets one.
+fn is_indexed(change: &RowChange, interval: u64) -> bool {
+    match (&change.previous, &change.row) {
+        _ if change.key.is_system() => false,
+        // Below format level 7, nothing in a row shows its age.
+        (_, Some(Row { changed: None, .. })) => true,
+        // A creation shows in the new row's header, and a range floor covers a lost row.
+        (None, _) => false,
+        // Nothing leads to a deletion, or to an overwrite whose row looks newly created.
+        (Some(_), None | Some(Row { count: ..=1, .. })) => true,
+        // A restored header may name versions from the future, which would mislead a reader.
+        (Some(previous), _) if previous.changed.max(previous.created) > Some(change.version) => {
+            true
+        }
+        // The create version staggers keys that are overwritten in step, so that all flushes cost about the same.
+        (Some(_), Some(Row { count, created, .. })) => {
+            (count % interval + created.map_or(0, |it| it.0) % interval).is_multiple_of(interval)
+        }
     }
 }
 

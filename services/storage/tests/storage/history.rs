@@ -1,17 +1,27 @@
 //! The history on disk: checks for the model in `model.rs`, and the service across a restart.
 
+use std::cell::Cell;
+
+use bytes::Bytes;
 use plinth_api::ErrorCode;
 use plinth_api::storage::{
-    ASSIGN, CHANGES, ChangesRequest, PAST_READ, PastRead, PastRow, RangeRead,
+    ASSIGN, CHANGES, ChangesRequest, HistoryLimits, PAST_READ, PastRead, PastRow, RangeContent,
+    RangeRead,
 };
 use plinth_runtime::Runtime;
 use plinth_storage::Refusal;
+use plinth_storage::history::archive::Retention;
+use plinth_storage::page::RangePage;
 use plinth_storage::stream::Stream;
-use plinth_store::Reader;
+use plinth_storage::tables::META;
+use plinth_storage::window::ValueBudget;
+use plinth_store::{
+    Direction, Durability, Reader, ScanLimit, Scanned, Store as _, StoreError, Table,
+};
 use plinth_types::{Epoch, Key, KeyRange, Mutation, Row, VERSIONS_SINCE, Version};
 
 use crate::fixture::{Log, generation};
-use crate::model::{Truth, check_pages, keys};
+use crate::model::{Replica, Truth, check_pages, keys, rows};
 use crate::service::{Running, USER, assignment, new_disk, set, start};
 
 /// Checks every read and feed that the archive accepts against the truth.
@@ -156,4 +166,90 @@ async fn range_deletion_is_reported_in_key_order_wherever_the_keys_are() {
     let page = storage.ask(CHANGES, &feed).await.unwrap();
     let keys: Vec<Key> = page.changes.into_iter().map(|change| change.key).collect();
     assert_eq!(keys, ["a", "b", "c"].map(Key::from));
+}
+
+#[tokio::test]
+async fn an_imported_row_is_absent_before_its_import() {
+    let (disk, first) = (new_disk(), generation(1, Version::ZERO));
+    let log = Log::start("log-1@node-1", first).await;
+    let storage = start(&disk).await;
+    storage.ask(ASSIGN, &assignment(first, &[&log])).await.unwrap();
+    let before = log.push(USER, set("own", "1"));
+    // Its header claims that it existed at that version, and names a change that this cluster never had.
+    let row = Row::new("2".into(), Some(before.plus(1_000_000)));
+    let row = Row { created: Some(Version(1)), count: 2, ..row };
+    let last = log.push(USER, vec![Mutation::restore("imported".into(), row)]);
+    log.commit();
+    storage.status_when(|status| status.tags[1].durable == last).await;
+    let own = PastRow { key: "own".into(), value: "1".into(), mod_version: None };
+    assert_eq!(list(&storage, before, false).await, Ok(vec![own]));
+}
+
+/// Returns the index entries of 100 keys that are overwritten 40 times together, and the reads of the disk that listing
+/// them at their first version takes.
+async fn index_entries_and_reads(index_interval: u64) -> (usize, usize) {
+    let mut truth = Truth { row_fields_from: 0, ..Truth::new() };
+    let mut replica = Replica::open(new_disk()).await;
+    replica.assign(truth.generation);
+    let limits = HistoryLimits { ms: 1_000, bytes: 1 << 30 };
+    let retention = Retention { index_interval, ..Retention::new(limits, 0) };
+    let mut first = None;
+    for round in 0..=40 {
+        for number in 0..100 {
+            truth.append(set(format!("key {number:02}").as_str(), &format!("{round:050}")));
+        }
+        truth.known_committed = truth.end;
+        first.get_or_insert(truth.end);
+        let budget = ValueBudget { clears: usize::MAX, keys: usize::MAX };
+        for entry in std::mem::take(&mut truth.log) {
+            replica.stream.apply(&entry, &*replica.store, budget).unwrap();
+        }
+        replica.stream.advance(truth.end, truth.end, usize::MAX);
+        let flush = replica.stream.flush(usize::MAX, usize::MAX, &retention).unwrap().unwrap();
+        replica.store.write(flush.batch, Durability::Synced).await.unwrap();
+        replica.stream.flushed(usize::MAX);
+    }
+    let (first, range) = (first.unwrap(), KeyRange::user_keys());
+    let (plan, store) = (replica.stream.archived_range(&range, first).unwrap(), &*replica.store);
+    let counted = CountedReads(store, Cell::new(0));
+    let (mut found, mut rest) = (Vec::new(), Some(range));
+    while let Some(range) = rest {
+        let request = RangeRead { range, limit: 100, reverse: false };
+        let page = RangePage::new(&request, RangeContent::Rows { value_limit: 50 }, usize::MAX);
+        let part = plan.range(&counted, page).unwrap();
+        found.extend(part.rows);
+        rest = part.rest;
+    }
+    assert_eq!(found, rows(truth.at(first), &KeyRange::user_keys()));
+    let history = store.scan(META, b"history/", Some(b"history0"), Direction::Forward, usize::MAX);
+    // An entry's value is the name of a chunk.
+    (history.unwrap().iter().filter(|(_, value)| value.len() == 12).count(), counted.1.get())
+}
+
+struct CountedReads<'a>(&'a dyn Reader, Cell<usize>);
+
+impl Reader for CountedReads<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        self.1.update(|reads| reads + 1);
+        self.0.get(table, key)
+    }
+
+    fn scan_part(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: Option<&[u8]>,
+        direction: Direction,
+        limit: ScanLimit,
+    ) -> Result<Scanned, StoreError> {
+        self.1.update(|reads| reads + 1);
+        self.0.scan_part(table, from, to, direction, limit)
+    }
+}
+
+#[tokio::test]
+async fn a_sparse_index_is_small_and_a_listing_of_hot_keys_shares_its_chunks() {
+    let (dense, sparse) = (index_entries_and_reads(1).await, index_entries_and_reads(8).await);
+    assert_eq!((dense.0, sparse.0), (4_000, 500));
+    assert!(sparse.1 <= 2 * dense.1 && sparse.1 < 100, "{sparse:?}, and {dense:?} if dense");
 }

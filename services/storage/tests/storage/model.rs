@@ -387,8 +387,15 @@ impl Replica {
 
     pub(crate) fn flush(&mut self, limit: usize) {
         let limits = HistoryLimits { ms: 1_000, bytes: 4_000 };
-        let retention =
-            Retention { now_ms: self.now_ms, limits, segment_bytes: 300, chunk_bytes: 60 };
+        // A key's changes then lie in chunks of several sizes, with and without index entries.
+        let turn = usize::try_from(self.stream.durable().version.0 / 10).unwrap();
+        let retention = Retention {
+            now_ms: self.now_ms,
+            limits,
+            segment_bytes: 300,
+            chunk_bytes: [60, 1, 200][turn % 3],
+            index_interval: [8, 2, 8, 1][turn % 4],
+        };
         if self.is_converting {
             return;
         }
