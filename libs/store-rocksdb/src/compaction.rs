@@ -7,9 +7,9 @@
 //! of them is compacted by RocksDB itself (see `options`). Nor is anything left then in the write-ahead log
 //! that could be damaged, or had to be read when the store is opened.
 //!
-//! A store that is never quiet does this once a minute. It leaves out the table with the range cache, whose compactions
-//! cost most: that is written out for a large range, and otherwise has its [runs of deletions](crate::deleted_runs)
-//! compacted every tenth time.
+//! A busy store with pending deletions does this once a minute, but skips the table with the range cache, whose
+//! compactions cost most. That table is included if a large range was deleted from it, and in every tenth round. Its
+//! [runs of deletions](crate::deleted_runs) are compacted whenever it is included.
 //!
 //! Deleted ranges that are still in memory slow down their table, however small they are: after each new one RocksDB sorts
 //! them all again. So a table with many of them is written out at once, even if the store is busy.

@@ -43,7 +43,7 @@ impl DeletedKeys {
     }
 }
 
-/// Compacts the files that have a key on each level, if a run of deletions still begins there.
+/// Compacts the file that spans `key` on each level, if the key still lies in a run of deletions.
 pub(crate) fn compact_if_in_run(db: &DB, family: &ColumnFamily, key: &[u8]) {
     let mut options = ReadOptions::default();
     options.set_max_skippable_internal_keys(RUN_ENTRIES);

@@ -228,7 +228,8 @@ deletion_ratio=0.5;}}}}
 const LEVEL_0_FILES: usize = 8;
 /// A table file is compacted if it has this many deletions among twice as many entries.
 const DELETIONS: usize = 1_000;
-/// The same for the table with the range cache. `deleted_runs` takes care of its shorter runs.
+/// The number of deletions that triggers this compaction in the table with the range cache. The compactor finds shorter
+/// runs there itself: see `deleted_runs`.
 const WARM_DELETIONS: usize = 100_000;
 /// Bytes that wait to be compacted at which writes stop.
 const COMPACTION_STOP: usize = 64 << 30;
