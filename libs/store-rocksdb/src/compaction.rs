@@ -1,234 +1,116 @@
-//! Writes memory out while the store is quiet, and gives the room of what was deleted back to the disk.
+//! The compactor: a thread that flushes memtables while the store is quiet, and frees the space of deleted rows.
 //!
-//! RocksDB writes memory out once it is full, and drops deleted rows when it rewrites the files that they are
-//! in, which it does for the sake of new ones. Where none come, the disk would stay as full as it was. So a
-//! thread waits until the store has been quiet for a moment, writes out what is in memory, and has the
-//! ranges compacted that were deleted. Single deletions need no more than the writing out: a file with many
-//! of them is compacted by RocksDB itself (see `options`). Nor is anything left then in the write-ahead log
-//! that could be damaged, or had to be read when the store is opened.
+//! RocksDB flushes a memtable when it is full, and drops deleted rows only when new files make it rewrite theirs. Without
+//! further writes, the disk would stay as full as it was. The compactor therefore works in [rounds](schedule). Each
+//! flushes the memtables, and then compacts the [large deleted ranges](crate::deleted_ranges). A flush is enough for single
+//! deletions, because RocksDB compacts a file that has many (see `options`). It also empties the write-ahead log, which
+//! then cannot be damaged and need not be replayed.
 //!
-//! A busy store with pending deletions does this once a minute, but skips the table with the range cache, whose
-//! compactions cost most. That table is included if a large range was deleted from it, and in every tenth round. Its
-//! [runs of deletions](crate::deleted_runs) are compacted whenever it is included.
+//! A busy store skips the table with the range cache, whose compactions cost most. That table is included if a large range
+//! was deleted from it, and in every tenth round. Its [runs of deletions](crate::deleted_runs) are compacted then.
 //!
-//! Deleted ranges that are still in memory slow down their table, however small they are: after each new one RocksDB sorts
-//! them all again. So a table with many of them is written out at once, even if the store is busy.
+//! Deleted ranges in a memtable slow down their table, however small they are: RocksDB sorts them all again after each
+//! new one. A table with many of them is flushed at once, even if the store is busy.
 //!
-//! Large ranges are noted on disk with their deletion, for the next life of the process. A store to which
-//! nothing is written costs nothing.
+//! The thread sleeps while nothing is written.
 
-use std::collections::BTreeMap;
-use std::mem::take;
+mod schedule;
+
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use plinth_store::{Batch, Change, StoreError, Table, record};
+use plinth_store::{Batch, Change, StoreError, Table};
+use rocksdb::WriteBatch;
 use rocksdb::properties::NUM_DELETES_ACTIVE_MEM_TABLE;
-use rocksdb::{
-    DEFAULT_COLUMN_FAMILY_NAME, Direction, IteratorMode, ReadOptions, WriteBatch, WriteOptions,
-};
 
-use crate::deleted_runs::{DeletedKeys, compact_if_in_run};
+use self::schedule::{Conditions, Outcome, Pending, Scope};
+use crate::deleted_ranges::DeletedRange;
+use crate::deleted_runs::compact_if_in_run;
 use crate::engine::Engine;
 use crate::range_cache::RangeCache;
 
-/// A range of fewer bytes is left to RocksDB.
-const LARGE: usize = 1 << 20;
-/// So many single deletions are worth to be written out.
-const MANY: usize = 1_000;
-/// A table is written out after this many deletions of ranges.
-const MANY_RANGES: usize = 128;
-/// Ranges that wait at most. Beyond them RocksDB goes its own pace.
-const RANGES: usize = 1_000;
-/// How often it is looked whether the store is quiet.
-const LOOK: Duration = Duration::from_secs(5);
-/// For so long deletions wait for that, and so long it is until memory is written out again without any: a
-/// write now and then must not make for many small files.
-const PAUSE: Duration = Duration::from_secs(60);
-/// A busy store compacts runs of deletions after this many pauses.
-const RUN_PAUSES: u32 = 10;
-/// What the rows of ranges begin with, in the table that is this crate's own.
-const ROWS: &[u8] = b"deleted/";
-const FORMAT: u8 = 1;
+/// A store is quiet after this long without a write.
+const QUIET: Duration = Duration::from_secs(5);
+const RANGES_PER_ROUND: usize = 1_000;
 
-/// A range that was deleted: its table, and its bounds.
-type Deleted = (String, Vec<u8>, Vec<u8>);
-
-#[derive(Default)]
-struct Pending {
-    /// With the keys of their rows.
-    ranges: Vec<(Vec<u8>, Deleted)>,
-    singles: usize,
-    /// The single deletions in the table with the range cache.
-    deleted_keys: DeletedKeys,
-    /// The consecutive rounds that have left `deleted_keys` for later.
-    postponed: u32,
-    /// The deletions of ranges in each table since this thread last wrote it out.
-    range_counts: BTreeMap<Table, usize>,
-    /// Writes so far.
-    writes: u64,
-    /// Whether memory holds anything.
-    unwritten: bool,
-    closed: bool,
-}
-
-impl Pending {
-    /// Returns a table that has too many deleted ranges in memory.
-    fn crowded_table(&self) -> Option<Table> {
-        self.range_counts.iter().find(|(_, count)| **count >= MANY_RANGES).map(|(table, _)| *table)
-    }
-
-    /// Whether much room is to be won.
-    fn is_worth_it(&self) -> bool {
-        !self.ranges.is_empty() || self.singles.max(self.deleted_keys.count()) >= MANY
-    }
-
-    /// Takes the work that is due. Unless `is_urgent`, that may exclude the `cached` table.
-    fn take(&mut self, cached: Option<Table>, is_urgent: bool) -> Round {
-        let has_range = self.ranges.iter().any(|(_, (table, ..))| Some(table.as_str()) == cached);
-        let is_complete = is_urgent || has_range || self.postponed + 1 >= RUN_PAUSES;
-        let skipped = cached.filter(|_| !is_complete);
-        self.postponed = if skipped.is_some() { self.postponed + 1 } else { 0 };
-        self.unwritten = skipped.is_some();
-        self.range_counts.retain(|table, _| Some(*table) == skipped);
-        Round {
-            skipped,
-            ranges: take(&mut self.ranges),
-            singles: take(&mut self.singles),
-            deleted_keys: if is_complete {
-                take(&mut self.deleted_keys)
-            } else {
-                DeletedKeys::default()
-            },
-        }
-    }
-}
-
-/// The work of one round of the thread.
-struct Round {
-    /// A table that stays in memory.
-    skipped: Option<Table>,
-    ranges: Vec<(Vec<u8>, Deleted)>,
-    singles: usize,
-    deleted_keys: DeletedKeys,
-}
-
-#[derive(Default)]
 struct Shared {
     pending: Mutex<Pending>,
     changed: Condvar,
 }
 
 impl Shared {
-    /// Nothing that holds it can panic half-way through a change of it.
+    /// No holder of the lock can panic halfway through a change.
     fn lock(&self) -> MutexGuard<'_, Pending> {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for as long as something holds, and at most for so long.
-    fn wait<'a>(
-        &self,
-        pending: MutexGuard<'a, Pending>,
-        most: Duration,
-        holds: impl FnMut(&mut Pending) -> bool,
-    ) -> MutexGuard<'a, Pending> {
-        let waited = self.changed.wait_timeout_while(pending, most, holds);
-        waited.unwrap_or_else(PoisonError::into_inner).0
+    fn is_closed(&self) -> bool {
+        self.lock().is_closed
     }
 }
 
-/// What the writer tells of deletions.
-#[derive(Clone)]
-pub(crate) struct Deletions(Arc<Shared>);
+/// The deletions in one write.
+#[derive(Default)]
+pub(crate) struct Deletions {
+    large_ranges: Vec<DeletedRange>,
+    singles: usize,
+    /// The deleted keys of the table with the range cache.
+    cached_keys: Vec<Bytes>,
+    /// The table of each deleted range, large or small.
+    range_tables: Vec<Table>,
+}
 
 impl Deletions {
-    /// Adds the rows of large ranges to a group that is about to be written. `number` is its own.
-    pub(crate) fn note(
-        &self,
-        engine: &Engine,
-        batches: &[&Batch],
-        number: u64,
-        together: &mut WriteBatch,
-    ) -> Noted {
-        let mut noted = Noted::default();
+    /// Examines the batches of the write with this `number`, before it is made.
+    pub(crate) fn of(engine: &Engine, batches: &[&Batch], number: u64) -> Deletions {
+        let mut found = Deletions::default();
         for change in batches.iter().flat_map(|batch| &batch.0) {
             match change {
                 Change::Put(..) => {}
                 Change::Delete(table, key) => {
-                    noted.singles += 1;
-                    noted.cached_keys.extend(engine.cache_of(table).map(|_| key.clone()));
+                    found.singles += 1;
+                    found.cached_keys.extend(engine.cache_of(table).map(|_| key.clone()));
                 }
                 Change::DeleteRange(table, from, to) => {
-                    noted.tables.push(table);
-                    if from >= to || !is_large(engine, table, from, to) {
-                        continue;
-                    }
-                    let deleted = ((*table).to_owned(), from.to_vec(), to.to_vec());
-                    let index = noted.ranges.len() as u64;
-                    let row = [ROWS, &number.to_be_bytes(), &index.to_be_bytes()].concat();
-                    if let Ok(value) = record::seal(FORMAT, &deleted)
-                        && let Some(own) = engine.db().cf_handle(DEFAULT_COLUMN_FAMILY_NAME)
-                    {
-                        together.put_cf(own, &row, value);
-                        noted.ranges.push((row, deleted));
-                    }
+                    found.range_tables.push(table);
+                    let id = (number, found.large_ranges.len() as u64);
+                    let range = DeletedRange::if_large(engine, table, (from, to), id);
+                    found.large_ranges.extend(range);
                 }
             }
         }
-        noted
+        found
     }
 
-    /// The group is written.
-    pub(crate) fn written(&self, noted: Noted) {
+    /// Adds the rows of the large ranges to the write.
+    pub(crate) fn record(&self, write: &mut WriteBatch) {
+        self.large_ranges.iter().for_each(|range| range.record(write));
+    }
+}
+
+/// The writer's connection to the compactor.
+pub(crate) struct Notifier(Arc<Shared>);
+
+impl Notifier {
+    pub(crate) fn written(&self, deletions: Deletions) {
         let mut pending = self.0.lock();
         pending.writes += 1;
-        pending.singles += noted.singles;
-        noted.cached_keys.iter().for_each(|key| pending.deleted_keys.add(key));
-        pending.ranges.extend(noted.ranges);
-        pending.ranges.truncate(RANGES);
-        for table in noted.tables {
+        pending.singles += deletions.singles;
+        deletions.cached_keys.iter().for_each(|key| pending.deleted_keys.add(key));
+        pending.has_ranges |= !deletions.large_ranges.is_empty();
+        for table in deletions.range_tables {
             *pending.range_counts.entry(table).or_default() += 1;
         }
-        if !std::mem::replace(&mut pending.unwritten, true) || pending.crowded_table().is_some() {
+        let was_unflushed = std::mem::replace(&mut pending.is_unflushed, true);
+        if !was_unflushed || pending.crowded_table().is_some() {
             self.0.changed.notify_one();
         }
     }
 }
 
-/// What a group deletes.
-#[derive(Default)]
-pub(crate) struct Noted {
-    ranges: Vec<(Vec<u8>, Deleted)>,
-    singles: usize,
-    /// The deleted keys of the table with the range cache.
-    cached_keys: Vec<Bytes>,
-    /// The table of each deleted range, large or small.
-    tables: Vec<Table>,
-}
-
-/// Reads as much of a range as it takes to know.
-fn is_large(engine: &Engine, table: &str, from: &[u8], to: &[u8]) -> bool {
-    let Some(family) = engine.db().cf_handle(table) else { return false };
-    let mut options = ReadOptions::default();
-    options.set_iterate_lower_bound(from);
-    options.set_iterate_upper_bound(to);
-    options.fill_cache(false);
-    let mut cursor = engine.db().raw_iterator_cf_opt(family, options);
-    cursor.seek_to_first();
-    let mut size = 0;
-    while let Some((key, value)) = cursor.item() {
-        size += key.len() + value.len();
-        if size >= LARGE {
-            return true;
-        }
-        cursor.next();
-    }
-    false
-}
-
-/// The thread. Dropping this ends it, and whatever it is doing.
+/// Dropping this stops the thread, and cancels its compaction.
 pub(crate) struct Compactor {
     shared: Arc<Shared>,
     engine: Arc<Engine>,
@@ -236,12 +118,15 @@ pub(crate) struct Compactor {
 }
 
 impl Compactor {
-    /// Starts with what the process before has left to be done.
+    /// Starts with the work that the previous process has left.
     pub(crate) fn start(engine: Arc<Engine>) -> Result<Self, StoreError> {
-        let (ranges, singles) = (read(&engine), singles(&engine));
-        // What the log has brought back is in memory.
-        let pending = Pending { ranges, singles, unwritten: true, ..Pending::default() };
-        let shared = Arc::new(Shared { pending: Mutex::new(pending), ..Shared::default() });
+        let pending = Pending {
+            has_ranges: !DeletedRange::read(&engine, 1).is_empty(),
+            singles: replayed_deletions(&engine),
+            is_unflushed: true,
+            ..Pending::default()
+        };
+        let shared = Arc::new(Shared { pending: Mutex::new(pending), changed: Condvar::new() });
         let (its, engines) = (Arc::clone(&shared), Arc::clone(&engine));
         let thread = thread::Builder::new()
             .name("store-compactor".to_owned())
@@ -251,22 +136,21 @@ impl Compactor {
         Ok(Compactor { shared, engine, thread: Some(thread) })
     }
 
-    pub(crate) fn deletions(&self) -> Deletions {
-        Deletions(Arc::clone(&self.shared))
+    pub(crate) fn notifier(&self) -> Notifier {
+        Notifier(Arc::clone(&self.shared))
     }
 }
 
 impl Drop for Compactor {
     fn drop(&mut self) {
-        self.shared.lock().closed = true;
+        self.shared.lock().is_closed = true;
         self.shared.changed.notify_one();
-        // Nothing more is written by now, and what was is in the log where there is no room.
+        // The writer has stopped. If this flush fails, its rows are still in the write-ahead log.
         if self.engine.check().is_ok()
-            && let Err(error) = write_out(&self.engine, None)
+            && let Err(error) = flush(&self.engine, None)
         {
             tracing::warn!(%error, "memory is not written out: the next opening reads the log");
         }
-        // A compaction that is under way may last for long.
         self.engine.db().cancel_all_background_work(true);
         if let Some(thread) = self.thread.take() {
             // A panic there has been reported by the hook.
@@ -275,17 +159,8 @@ impl Drop for Compactor {
     }
 }
 
-/// Ranges whose rows are there.
-fn read(engine: &Engine) -> Vec<(Vec<u8>, Deleted)> {
-    let rows = engine.db().iterator(IteratorMode::From(ROWS, Direction::Forward));
-    let rows = rows.map_while(Result::ok).take_while(|(row, _)| row.starts_with(ROWS));
-    let ranges =
-        rows.filter_map(|(row, value)| Some((row.into(), record::open(FORMAT, &value).ok()?)));
-    ranges.take(RANGES).collect()
-}
-
-/// Deletions in memory, where the log has brought them back.
-fn singles(engine: &Engine) -> usize {
+/// Counts the deletions that the write-ahead log has put back into the memtables.
+fn replayed_deletions(engine: &Engine) -> usize {
     let families = engine.tables().iter().filter_map(|table| engine.db().cf_handle(table));
     let counts = families.filter_map(|family| {
         engine.db().property_int_value_cf(family, NUM_DELETES_ACTIVE_MEM_TABLE).ok().flatten()
@@ -293,110 +168,99 @@ fn singles(engine: &Engine) -> usize {
     usize::try_from(counts.sum::<u64>()).unwrap_or(usize::MAX)
 }
 
-/// Waits until the store is quiet, or deletions have waited for that for long. None once it is closed.
-fn next(shared: &Shared, engine: &Engine, mut pause: Duration) -> Option<Round> {
-    let mut pending = shared.lock();
-    while !pending.unwritten && !pending.closed {
-        pending = shared.changed.wait(pending).unwrap_or_else(PoisonError::into_inner);
+fn run(shared: &Shared, engine: &Engine) {
+    let mut previous = None;
+    while let Some(scope) = await_round(shared, engine, previous) {
+        let started = Instant::now();
+        let has_failed_compaction = run_round(shared, engine, scope);
+        let outcome = Outcome { duration: started.elapsed(), has_failed_compaction };
+        previous = Some((outcome, Instant::now()));
     }
-    let mut waited = Duration::ZERO;
-    while !pending.closed {
-        let writes = pending.writes;
-        pending = shared.wait(pending, LOOK, |it| !it.closed && it.crowded_table().is_none());
-        let is_quiet = pending.writes == writes && pending.crowded_table().is_none();
-        if let Some(table) = pending.crowded_table() {
-            pending.range_counts.remove(table);
-            drop(pending);
-            // A failure, as on a full disk, only leaves the table slow until the next attempt.
-            let _ = engine.table(table).map(|family| engine.db().flush_cf(family));
-            pending = shared.lock();
-        }
-        (waited, pause) = (waited + LOOK, pause.saturating_sub(LOOK));
-        let (is_urgent, is_overdue) = match pending.is_worth_it() {
-            true => (is_quiet || engine.is_short_of_space(), waited >= PAUSE),
-            false => (is_quiet && pause.is_zero(), false),
-        };
-        if (is_urgent || is_overdue) && !pending.closed {
-            return Some(pending.take(engine.ranges.as_ref().map(RangeCache::table), is_urgent));
-        }
-    }
-    None
 }
 
-fn run(shared: &Shared, engine: &Engine) {
-    let mut pause = Duration::ZERO;
-    while let Some(round) = next(shared, engine, pause) {
-        pause = PAUSE;
-        if let Err(error) = write_out(engine, round.skipped) {
-            // There is no room now, or the store has failed. It is tried again.
-            tracing::warn!(%error, "memory can't be written out now, so what was deleted keeps its room");
-            let mut since = shared.lock();
-            since.unwritten = true;
-            since.singles += round.singles;
-            since.ranges.extend(round.ranges);
-            if round.deleted_keys.count() > since.deleted_keys.count() {
-                since.deleted_keys = round.deleted_keys;
-            }
-            continue;
+/// Waits until a round is due. Returns `None` once the store is closed.
+fn await_round(
+    shared: &Shared,
+    engine: &Engine,
+    previous: Option<(Outcome, Instant)>,
+) -> Option<Scope> {
+    drop(shared.changed.wait_while(shared.lock(), |it| !it.is_unflushed && !it.is_closed));
+    let started = Instant::now();
+    loop {
+        let pending = shared.lock();
+        let writes = pending.writes;
+        let is_calm = |it: &mut Pending| !it.is_closed && it.crowded_table().is_none();
+        let waited = shared.changed.wait_timeout_while(pending, QUIET, is_calm);
+        let (pending, wait) = waited.unwrap_or_else(PoisonError::into_inner);
+        if pending.is_closed {
+            return None;
         }
-        for (row, (table, from, to)) in round.ranges {
-            if shared.lock().closed {
-                return;
-            }
-            if let Some(family) = engine.db().cf_handle(&table) {
-                engine.db().compact_range_cf(family, Some(from), Some(to));
-            }
-            forget(engine, &row);
+        let is_quiet = wait.timed_out() && pending.writes == writes;
+        drop(pending);
+        flush_crowded_table(shared, engine);
+        let conditions = Conditions {
+            is_quiet,
+            is_short_of_space: engine.is_short_of_space(),
+            waited: started.elapsed(),
+            previous: previous.map(|(outcome, ended)| (outcome, ended.elapsed())),
+        };
+        if let Some(scope) = shared.lock().due(conditions) {
+            return Some(scope);
         }
-        let cached = engine.ranges.as_ref().and_then(|it| engine.db().cf_handle(it.table()));
-        let Some(family) = cached.filter(|_| round.deleted_keys.count() >= MANY) else { continue };
-        for key in round.deleted_keys.keys().iter().take_while(|_| !shared.lock().closed) {
+    }
+}
+
+/// Returns true if the compaction of a range has failed.
+fn run_round(shared: &Shared, engine: &Engine, scope: Scope) -> bool {
+    // Cleared before the rows are read, so that a range which is recorded meanwhile sets it again.
+    shared.lock().has_ranges = false;
+    let ranges = DeletedRange::read(engine, RANGES_PER_ROUND);
+    let cached = engine.ranges.as_ref().map(RangeCache::table);
+    let is_of_cached = |range: &DeletedRange| Some(range.table.as_str()) == cached;
+    let scope = if ranges.iter().any(is_of_cached) { Scope::AllTables } else { scope };
+    let round = {
+        let mut pending = shared.lock();
+        pending.has_ranges |= ranges.len() == RANGES_PER_ROUND;
+        pending.take(cached, scope)
+    };
+
+    if let Err(error) = flush(engine, round.skipped) {
+        tracing::warn!(%error, "memory can't be written out now, so what was deleted keeps its room");
+        shared.lock().restore(round, !ranges.is_empty());
+        return false;
+    }
+    // A round can take minutes, which a crowded table must not wait for.
+    let goes_on = || {
+        flush_crowded_table(shared, engine);
+        !shared.is_closed()
+    };
+    // A failure does not end the round, because other ranges may free the space that this one needs.
+    let mut has_failed = false;
+    for range in ranges.iter().take_while(|_| goes_on()) {
+        has_failed |= !range.compact(engine, || shared.is_closed());
+    }
+    if has_failed {
+        shared.lock().restore(round, true);
+    } else if let Some(family) = cached.and_then(|table| engine.db().cf_handle(table)) {
+        for key in round.deleted_keys.keys().iter().take_while(|_| goes_on()) {
             compact_if_in_run(engine.db(), family, key);
         }
     }
+    has_failed
 }
 
-/// Writes out all tables but `skipped`. A write-ahead log is kept until every table with rows in it has been written out.
-fn write_out(engine: &Engine, skipped: Option<Table>) -> Result<(), rocksdb::Error> {
+fn flush_crowded_table(shared: &Shared, engine: &Engine) {
+    let mut pending = shared.lock();
+    let Some(table) = pending.crowded_table() else { return };
+    pending.range_counts.remove(table);
+    drop(pending);
+    // A failure, as on a full disk, only leaves the table slow until the next attempt.
+    let _ = engine.table(table).map(|family| engine.db().flush_cf(family));
+}
+
+/// Flushes all tables but `skipped`. A write-ahead log is kept until every table with rows in it has been flushed.
+fn flush(engine: &Engine, skipped: Option<Table>) -> Result<(), rocksdb::Error> {
     let tables = engine.tables().iter().filter(|table| Some(**table) != skipped);
     let families = tables.filter_map(|table| engine.db().cf_handle(table));
     families.into_iter().try_for_each(|family| engine.db().flush_cf(family))
-}
-
-/// A row that stays has the range compacted once more in another life, which costs little.
-fn forget(engine: &Engine, row: &[u8]) {
-    if engine.check_room(row.len()).is_err() {
-        return;
-    }
-    let mut options = WriteOptions::default();
-    // See `writer`: a write that waits inside RocksDB blocks its recovery from a full disk.
-    options.set_no_slowdown(true);
-    if let Some(own) = engine.db().cf_handle(DEFAULT_COLUMN_FAMILY_NAME) {
-        let _ = engine.db().delete_cf_opt(own, row, &options);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_busy_store_postpones_the_cached_table_for_a_bounded_time() {
-        let mut pending = Pending::default();
-        (0..MANY).for_each(|_| pending.deleted_keys.add(b"key"));
-        pending.range_counts.extend([("cached", 3), ("other", 4)]);
-        for _ in 1..RUN_PAUSES {
-            let round = pending.take(Some("cached"), false);
-            assert_eq!((round.skipped, round.deleted_keys.count()), (Some("cached"), 0));
-            assert!(pending.is_worth_it() && pending.unwritten);
-            assert_eq!(pending.range_counts, [("cached", 3)].into());
-        }
-        let round = pending.take(Some("cached"), false);
-        assert_eq!((round.skipped, round.deleted_keys.count()), (None, MANY));
-        assert!(!pending.is_worth_it() && !pending.unwritten);
-
-        assert_eq!(pending.take(Some("cached"), true).skipped, None);
-        pending.ranges.push((Vec::new(), ("cached".to_owned(), Vec::new(), Vec::new())));
-        assert_eq!(pending.take(Some("cached"), false).skipped, None);
-    }
 }

@@ -8,6 +8,7 @@
 //! all of it as it was at an earlier moment. One that can't tell even that is refused each time.
 
 mod compaction;
+mod deleted_ranges;
 mod deleted_runs;
 mod engine;
 mod files;

@@ -78,8 +78,7 @@ impl RocksStore {
             failed: OnceLock::new(),
         });
         let compactor = Compactor::start(Arc::clone(&engine))?;
-        let (engine_of_writer, deletions) = (Arc::clone(&engine), compactor.deletions());
-        let writer = Writer { engine: engine_of_writer, mark, deletions };
+        let writer = Writer { engine: Arc::clone(&engine), mark, compactor: compactor.notifier() };
         let writer = GroupCommit::start(Arc::new(writer))?;
         let disk = RocksReader::new(Arc::clone(&engine), Tier::Disk)?;
         let cache = RocksReader::new(Arc::clone(&engine), Tier::Cache)?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use plinth_store::{Batch, Change, StoreError};
 use rocksdb::{ErrorKind, WriteBatch, WriteOptions};
 
-use crate::compaction::Deletions;
+use crate::compaction::{Deletions, Notifier};
 use crate::engine::Engine;
 use crate::mark::Mark;
 
@@ -18,7 +18,7 @@ const STALL_RETRY: Duration = Duration::from_millis(1);
 pub(crate) struct Writer {
     pub(crate) engine: Arc<Engine>,
     pub(crate) mark: Mark,
-    pub(crate) deletions: Deletions,
+    pub(crate) compactor: Notifier,
 }
 
 impl plinth_store::Engine for Writer {
@@ -34,17 +34,18 @@ impl plinth_store::Engine for Writer {
 }
 
 fn write(writer: &Writer, batches: &[&Batch], is_synced: bool) -> Result<(), StoreError> {
-    let Writer { engine, mark, deletions } = writer;
+    let Writer { engine, mark, compactor } = writer;
     let mut options = WriteOptions::default();
     options.set_sync(is_synced);
     // A write that waits inside RocksDB for memory to be written out blocks RocksDB's
     // own recovery from a full disk, and both wait for ever. So it is told not to wait, and tried again.
     options.set_no_slowdown(true);
     let number = mark.next();
+    let deletions = Deletions::of(engine, batches, number);
     loop {
         engine.check()?;
         let mut together = merge(engine, batches)?;
-        let noted = deletions.note(engine, batches, number, &mut together);
+        deletions.record(&mut together);
         if is_synced {
             mark.put(engine.db(), number, &mut together);
         }
@@ -54,7 +55,7 @@ fn write(writer: &Writer, batches: &[&Batch], is_synced: bool) -> Result<(), Sto
                 if is_synced {
                     mark.synced(number);
                 }
-                deletions.written(noted);
+                compactor.written(deletions);
                 return Ok(());
             }
             Err(error) if is_stalled(&error) => thread::park_timeout(STALL_RETRY),
