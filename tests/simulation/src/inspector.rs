@@ -26,6 +26,8 @@ use crate::workloads::{self, LAYOUT, Workloads};
 
 /// How long a healed cluster may take to accept commits, and then to be whole.
 pub(crate) const CONVERGENCE: Duration = Duration::from_secs(60);
+/// The limit of a move's wait for history: docs/shards.md.
+const LONGEST_HISTORY_WAIT: Duration = Duration::from_secs(60);
 /// Between two attempts.
 const PAUSE: Duration = Duration::from_millis(300);
 /// How long one question may take.
@@ -170,16 +172,19 @@ async fn serve(scene: &Scene, gateway: &Gateway, number: usize) -> anyhow::Resul
 
 /// Waits until the cluster is [`complete`].
 ///
-/// Each move waits for history, so balancing many shards takes longer than [`CONVERGENCE`]. The time starts again
-/// whenever a shard begins to move to a node for the first time. A move that is stuck or repeated still fails the seed.
+/// Moves follow each other, and each may wait for history by design. Whenever a shard begins to move to a node for the
+/// first time, the cluster therefore gets that wait and [`CONVERGENCE`] again. A move that is stuck or repeated still
+/// fails the seed.
 async fn await_completion(scene: &Scene) -> anyhow::Result<()> {
     let (mut deadline, mut seen) = (Instant::now() + CONVERGENCE, BTreeSet::new());
     loop {
         let outcome = match scene.any_gateway().ask(&LAYOUT).await {
             Ok(live) => {
+                let history = Duration::from_millis(live.recorded.config.parameters.history_ms);
+                let wait = (history / history_is_kept::PLANNED_SHARE).min(LONGEST_HISTORY_WAIT);
                 for order in &live.recorded.config.sharding.moves {
                     if seen.insert((order.tag, order.to.clone())) {
-                        deadline = Instant::now() + CONVERGENCE;
+                        deadline = Instant::now() + wait + CONVERGENCE;
                     }
                 }
                 complete(scene, &live)

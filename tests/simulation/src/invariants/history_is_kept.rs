@@ -13,7 +13,7 @@ pub const NAME: &str = "history_is_kept";
 /// How often [`Threats::sample`] is called.
 pub(crate) const SAMPLING: Duration = Duration::from_millis(100);
 /// Moves and drains keep this fraction of `history_ms`.
-const PLANNED_SHARE: u32 = 5;
+pub(crate) const PLANNED_SHARE: u32 = 5;
 /// The longest that faults of the network delay a refusal on its way from the gateway to the user.
 const RESPONSE_DELAY: Duration = Duration::from_secs(5);
 
