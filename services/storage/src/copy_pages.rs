@@ -2,8 +2,9 @@
 
 use plinth_api::storage::{KeyValue, Page, PageRequest};
 use plinth_store::{Direction, Scanned, StoreError};
-use plinth_types::{Key, KeyRange, KeyRow, Row, StoreId, Value, Version};
+use plinth_types::{Key, KeyRange, KeyRow, Row, StoreId, Version};
 
+use crate::compat::stored_rows;
 use crate::config::Limits;
 use crate::copy::checksum;
 use crate::history::reader::ArchiveRead;
@@ -60,18 +61,12 @@ impl PageRead {
     pub fn read(self, store: &ValueStore) -> Result<Page, Refusal> {
         let PageRead { mut page, limit, with_rows, last_change } = self;
         let (table, is_raw) = (tables::table(page.tag), page.versions.is_none());
-        let scan = |range: &KeyRange| {
-            if !is_raw {
-                return OnDisk { store, table }.scan(range, Direction::Forward, SCAN);
-            }
-            let Scanned { rows, is_cut } =
-                tables::scan(store.rows().stored(), table, range, Direction::Forward, SCAN)?;
-            let row = |value| Row::new(Value(value), None);
-            let rows = rows.into_iter().map(|(key, value)| (Key(key), row(value))).collect();
-            Ok(Scanned { rows, is_cut })
+        let scan = |range: &KeyRange| match is_raw {
+            true => stored_rows::scan(store.rows(), table, range),
+            false => OnDisk { store, table }.scan(range, Direction::Forward, SCAN),
         };
         let (rows, end) = rows(scan, &page.range, limit)?;
-        if is_raw && table == tables::USER && !store.rows().is_unconverted() {
+        if is_raw && !stored_rows::are_available(store.rows(), table) {
             return Err(Refusal::NoCopy(page.tag));
         }
         let last_change = last_change.filter(|_| end == page.range.to);
