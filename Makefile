@@ -144,7 +144,7 @@ bench: setup
 	tools/bench/run
 
 cost: setup
-	ROCKSDB_LIB_DIR=$$(tools/rocksdb) cargo build --release -p plinth
+	ROCKSDB_LIB_DIR=$$(tools/rocksdb) cargo rustc --release --package plinth --bin plinth -- -C strip=none
 	tools/cost $${CARGO_TARGET_DIR:-target}/release/plinth --output $${CARGO_TARGET_DIR:-target}/cost
 
 KEYS ?= 20000000
