@@ -45,7 +45,9 @@ pub enum Refusal {
         oldest: Version,
     },
     /// The version is older than the history.
-    #[error("version {asked} is no longer kept; the oldest readable version is {oldest}")]
+    #[error(
+        "version {asked} is no longer kept; on this replica, the oldest readable version is {oldest}"
+    )]
     PastGone {
         /// The version asked for.
         asked: Version,

@@ -129,7 +129,8 @@ fn explain(mut error: Refused, args: &ExportArgs, exported: Totals) -> Refused {
         };
         error.message = format!(
             "the export's version is no longer in the history, after {exported}: {}\n\
-             hint: {advice} `plinth config set history_ms=3600000`; with many writes, raise history_bytes too",
+             hint: {advice} `plinth config set history_ms=3600000`; with many writes, raise history_bytes too\n\
+             hint: no setting keeps the versions before the deletion of a large range",
             error.message
         );
     }
