@@ -16,23 +16,22 @@
 
 mod schedule;
 
+use std::mem::take;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use plinth_store::{Batch, Change, StoreError, Table};
 use rocksdb::WriteBatch;
 use rocksdb::properties::NUM_DELETES_ACTIVE_MEM_TABLE;
+use tokio::time::Instant;
 
-use self::schedule::{Conditions, Outcome, Pending, Scope};
+use self::schedule::{Conditions, Outcome, Pending, QUIET, Scope};
 use crate::deleted_ranges::DeletedRange;
 use crate::deleted_runs::compact_if_in_run;
 use crate::engine::Engine;
 use crate::range_cache::RangeCache;
 
-/// A store is quiet after this long without a write.
-const QUIET: Duration = Duration::from_secs(5);
 const RANGES_PER_ROUND: usize = 1_000;
 
 struct Shared {
@@ -169,12 +168,14 @@ fn replayed_deletions(engine: &Engine) -> usize {
 }
 
 fn run(shared: &Shared, engine: &Engine) {
-    let mut previous = None;
-    while let Some(scope) = await_round(shared, engine, previous) {
-        let started = Instant::now();
+    let (mut is_first, mut previous) = (true, None);
+    while let Some(scope) = await_round(shared, engine, take(&mut is_first), previous) {
+        let (started, has_deletions) = (Instant::now(), shared.lock().has_many_deletions());
         let has_failed_compaction = run_round(shared, engine, scope);
-        let outcome = Outcome { duration: started.elapsed(), has_failed_compaction };
-        previous = Some((outcome, Instant::now()));
+        if has_deletions {
+            let outcome = Outcome { duration: started.elapsed(), has_failed_compaction };
+            previous = Some((outcome, Instant::now()));
+        }
     }
 }
 
@@ -182,26 +183,30 @@ fn run(shared: &Shared, engine: &Engine) {
 fn await_round(
     shared: &Shared,
     engine: &Engine,
+    is_first: bool,
     previous: Option<(Outcome, Instant)>,
 ) -> Option<Scope> {
     drop(shared.changed.wait_while(shared.lock(), |it| !it.is_unflushed && !it.is_closed));
-    let started = Instant::now();
+    let (started, mut writes) = (Instant::now(), shared.lock().writes);
+    let mut quiet_since = started;
     loop {
-        let pending = shared.lock();
-        let writes = pending.writes;
         let is_calm = |it: &mut Pending| !it.is_closed && it.crowded_table().is_none();
-        let waited = shared.changed.wait_timeout_while(pending, QUIET, is_calm);
-        let (pending, wait) = waited.unwrap_or_else(PoisonError::into_inner);
+        let waited = shared.changed.wait_timeout_while(shared.lock(), QUIET, is_calm);
+        let pending = waited.unwrap_or_else(PoisonError::into_inner).0;
+        let now = Instant::now();
         if pending.is_closed {
             return None;
         }
-        let is_quiet = wait.timed_out() && pending.writes == writes;
+        if pending.writes != writes {
+            (writes, quiet_since) = (pending.writes, now);
+        }
         drop(pending);
         flush_crowded_table(shared, engine);
         let conditions = Conditions {
-            is_quiet,
+            quiet_for: now - quiet_since,
             is_short_of_space: engine.is_short_of_space(),
-            waited: started.elapsed(),
+            waited: now - started,
+            is_first,
             previous: previous.map(|(outcome, ended)| (outcome, ended.elapsed())),
         };
         if let Some(scope) = shared.lock().due(conditions) {

@@ -3,10 +3,13 @@
 //! | the store | a round begins |
 //! |---|---|
 //! | has few deletions | when it is quiet, at most once a minute |
-//! | has many, and is quiet | at once |
+//! | has many, is quiet, and has not compacted for ten minutes | at once |
+//! | has many, and has been quiet for a minute | at once |
 //! | has a large deleted range, and is short of space | at once |
 //! | has many deletions, and is short of space | after the rest |
 //! | has many deletions | after a minute and the rest |
+//!
+//! A load that comes in bursts thus counts as busy. Its expired records would otherwise cause compactions in every gap.
 //!
 //! The rest is a multiple of the previous round's duration. Compacting 1 MiB of a large store can rewrite gigabytes, and
 //! the rest limits the time that this takes from a busy one.
@@ -23,6 +26,8 @@ use crate::deleted_runs::DeletedKeys;
 const MANY_KEYS: usize = 1_000;
 /// A table is flushed after this many deletions of ranges.
 const MANY_RANGES: usize = 128;
+/// A store is quiet after this long without a write.
+pub(super) const QUIET: Duration = Duration::from_secs(5);
 /// The usual time between rounds. An occasional write must not produce many small files.
 const PAUSE: Duration = Duration::from_secs(60);
 /// A busy store includes the cached table in one of this many rounds.
@@ -50,11 +55,14 @@ pub(super) struct Pending {
 
 #[derive(Clone, Copy, Default)]
 pub(super) struct Conditions {
-    pub(super) is_quiet: bool,
+    /// The time without a write.
+    pub(super) quiet_for: Duration,
     pub(super) is_short_of_space: bool,
     /// The time for which something has been unflushed.
     pub(super) waited: Duration,
-    /// The previous round, and the time since its end.
+    /// True if this process has had no round yet.
+    pub(super) is_first: bool,
+    /// The latest round with many deletions, and the time since its end.
     pub(super) previous: Option<(Outcome, Duration)>,
 }
 
@@ -85,24 +93,26 @@ impl Pending {
         self.range_counts.iter().find(|(_, count)| **count >= MANY_RANGES).map(|(table, _)| *table)
     }
 
-    fn has_many_deletions(&self) -> bool {
+    pub(super) fn has_many_deletions(&self) -> bool {
         self.has_ranges || self.singles.max(self.deleted_keys.count()) >= MANY_KEYS
     }
 
     /// Returns the scope of the round that is due now, if any is.
     pub(super) fn due(&self, conditions: Conditions) -> Option<Scope> {
-        let Conditions { is_quiet, is_short_of_space, waited, previous } = conditions;
+        let Conditions { quiet_for, is_short_of_space, waited, is_first, previous } = conditions;
         // A compaction that fails has usually filled the disk, which the logs may share.
         if previous.is_some_and(|(outcome, ago)| outcome.has_failed_compaction && ago < PAUSE) {
             return None;
         }
         if !self.has_many_deletions() {
-            let has_paused = previous.is_none() || waited >= PAUSE;
-            return (is_quiet && has_paused).then_some(Scope::AllTables);
+            return (quiet_for >= QUIET && (is_first || waited >= PAUSE))
+                .then_some(Scope::AllTables);
         }
         let has_rested =
             previous.is_none_or(|(outcome, ago)| ago >= outcome.duration * REST_FACTOR);
-        if is_quiet || (is_short_of_space && (self.has_ranges || has_rested)) {
+        let is_rare = previous.is_none_or(|(_, ago)| ago >= PAUSE * CACHED_INTERVAL);
+        let is_idle = quiet_for >= if is_rare { QUIET } else { PAUSE };
+        if is_idle || (is_short_of_space && (self.has_ranges || has_rested)) {
             return Some(Scope::AllTables);
         }
         (has_rested && waited >= PAUSE).then_some(Scope::Routine)
@@ -177,8 +187,18 @@ mod tests {
         assert_eq!(pending.due(after(1, false, 60)), Some(Scope::Routine));
         assert_eq!(pending.due(after(100, false, 399)), None);
         assert_eq!(pending.due(after(100, false, 400)), Some(Scope::Routine));
-        let quiet = Conditions { is_quiet: true, ..after(100, false, 5) };
-        assert_eq!(pending.due(quiet), Some(Scope::AllTables));
+    }
+
+    #[test]
+    fn the_gaps_between_bursts_do_not_each_cause_compactions() {
+        let pending = Pending { singles: MANY_KEYS, ..Pending::default() };
+        let due =
+            |quiet_for, ago_s| pending.due(Conditions { quiet_for, ..after(1, false, ago_s) });
+        assert_eq!(pending.due(Conditions::default()), None);
+        let first_gap = Conditions { quiet_for: QUIET, ..Conditions::default() };
+        assert_eq!(pending.due(first_gap), Some(Scope::AllTables));
+        assert_eq!([due(QUIET, 40), due(QUIET, 60)], [None, Some(Scope::Routine)]);
+        assert_eq!([due(PAUSE, 60), due(QUIET, 600)], [Some(Scope::AllTables); 2]);
     }
 
     #[test]
@@ -193,7 +213,8 @@ mod tests {
     #[test]
     fn a_failed_compaction_is_retried_after_a_pause() {
         let pending = Pending { has_ranges: true, ..Pending::default() };
-        let due = |ago_s| pending.due(Conditions { is_quiet: true, ..after(1, true, ago_s) });
+        let due =
+            |ago_s| pending.due(Conditions { is_short_of_space: true, ..after(1, true, ago_s) });
         assert_eq!([5, 60].map(due), [None, Some(Scope::AllTables)]);
     }
 }
