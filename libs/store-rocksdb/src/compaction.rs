@@ -62,8 +62,8 @@ pub(crate) struct Deletions {
 }
 
 impl Deletions {
-    /// Examines the batches of the write with this `number`, before it is made.
-    pub(crate) fn of(engine: &Engine, batches: &[&Batch], number: u64) -> Deletions {
+    /// Examines the batches of a write, before it is made.
+    pub(crate) fn of(engine: &Engine, batches: &[&Batch]) -> Deletions {
         let mut found = Deletions::default();
         for change in batches.iter().flat_map(|batch| &batch.0) {
             match change {
@@ -74,8 +74,8 @@ impl Deletions {
                 }
                 Change::DeleteRange(table, from, to) => {
                     found.range_tables.push(table);
-                    let id = (number, found.large_ranges.len() as u64);
-                    let range = DeletedRange::if_large(engine, table, (from, to), id);
+                    let index = found.large_ranges.len() as u64;
+                    let range = DeletedRange::if_large(engine, table, (from, to), index);
                     found.large_ranges.extend(range);
                 }
             }
@@ -172,7 +172,7 @@ fn run(shared: &Shared, engine: &Engine) {
     while let Some(scope) = await_round(shared, engine, take(&mut is_first), previous) {
         let (started, has_deletions) = (Instant::now(), shared.lock().has_many_deletions());
         let has_failed_compaction = run_round(shared, engine, scope);
-        if has_deletions {
+        if has_deletions || has_failed_compaction {
             let outcome = Outcome { duration: started.elapsed(), has_failed_compaction };
             previous = Some((outcome, Instant::now()));
         }
@@ -229,6 +229,7 @@ fn run_round(shared: &Shared, engine: &Engine, scope: Scope) -> bool {
         pending.take(cached, scope)
     };
 
+    let errors = engine.background_errors();
     if let Err(error) = flush(engine, round.skipped) {
         tracing::warn!(%error, "memory can't be written out now, so what was deleted keeps its room");
         shared.lock().restore(round, !ranges.is_empty());
@@ -239,17 +240,18 @@ fn run_round(shared: &Shared, engine: &Engine, scope: Scope) -> bool {
         flush_crowded_table(shared, engine);
         !shared.is_closed()
     };
-    // A failure does not end the round, because other ranges may free the space that this one needs.
+    // A failure does not end the round, because other compactions may free the space that this one needs.
     let mut has_failed = false;
     for range in ranges.iter().take_while(|_| goes_on()) {
-        has_failed |= !range.compact(engine, || shared.is_closed());
+        has_failed |= !range.compact(engine, errors, || shared.is_closed());
     }
-    if has_failed {
-        shared.lock().restore(round, true);
-    } else if let Some(family) = cached.and_then(|table| engine.db().cf_handle(table)) {
+    if let Some(family) = cached.and_then(|table| engine.db().cf_handle(table)) {
         for key in round.deleted_keys.keys().iter().take_while(|_| goes_on()) {
             compact_if_in_run(engine.db(), family, key);
         }
+    }
+    if has_failed {
+        shared.lock().restore(round, true);
     }
     has_failed
 }

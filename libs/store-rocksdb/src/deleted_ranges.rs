@@ -4,7 +4,6 @@
 //! These rows are the only list of them, so a restart or a failed compaction loses none.
 
 use plinth_store::{Table, record};
-use rocksdb::properties::BACKGROUND_ERRORS;
 use rocksdb::{Direction, IteratorMode, ReadOptions, WriteBatch, WriteOptions};
 
 use crate::engine::Engine;
@@ -24,16 +23,18 @@ pub(crate) struct DeletedRange {
 }
 
 impl DeletedRange {
-    /// Returns the range if it is large. Must be called before its deletion is written. `id` is the number of that write
-    /// and the range's position in it.
+    /// Returns the range if it is large. Must be called before its deletion is written. `index` is the range's position in
+    /// that write.
     pub(crate) fn if_large(
         engine: &Engine,
         table: Table,
         (from, to): (&[u8], &[u8]),
-        id: (u64, u64),
+        index: u64,
     ) -> Option<DeletedRange> {
+        // Unlike the number of the write, RocksDB's sequence number is not reused after a restart while a row with it exists.
+        let sequence = || engine.db().latest_sequence_number().to_be_bytes();
         (from < to && is_large(engine, table, from, to)).then(|| DeletedRange {
-            row: [ROW_PREFIX, &id.0.to_be_bytes(), &id.1.to_be_bytes()].concat(),
+            row: [ROW_PREFIX, &sequence(), &index.to_be_bytes()].concat(),
             table: table.to_owned(),
             from: from.to_vec(),
             to: to.to_vec(),
@@ -59,14 +60,19 @@ impl DeletedRange {
     }
 
     /// Compacts the range and removes its row. Returns false, and keeps the row, if the compaction may be incomplete.
-    pub(crate) fn compact(&self, engine: &Engine, is_closing: impl Fn() -> bool) -> bool {
-        // The bindings return no status. A failure shows in RocksDB's count of errors, but a cancellation does not.
-        let errors = || engine.db().property_int_value(BACKGROUND_ERRORS).ok().flatten();
-        let errors_before = errors();
+    ///
+    /// The bindings return no status. A failure shows as more background errors than `errors_before`, which must be from
+    /// before the last successful flush: after an earlier error, RocksDB may skip the compaction without counting one.
+    pub(crate) fn compact(
+        &self,
+        engine: &Engine,
+        errors_before: u64,
+        is_closing: impl Fn() -> bool,
+    ) -> bool {
         if let Some(family) = engine.db().cf_handle(&self.table) {
             engine.db().compact_range_cf(family, Some(&self.from), Some(&self.to));
         }
-        if is_closing() || errors() != errors_before {
+        if is_closing() || engine.background_errors() != errors_before {
             return false;
         }
         // If the row stays, a later round compacts the range again, which costs little.
@@ -124,7 +130,7 @@ mod tests {
     }
 
     fn whole_table(engine: &Engine) -> Option<DeletedRange> {
-        DeletedRange::if_large(engine, "t", (b"", b"\xff"), (1, 0))
+        DeletedRange::if_large(engine, "t", (b"", b"\xff"), 0)
     }
 
     /// Writes a large row to a table file, and deletes it with a recorded range.
@@ -145,10 +151,19 @@ mod tests {
         let directory = TempDir::new().unwrap();
         let engine = engine(&directory);
         let range = delete_large_range(&engine);
-        assert!(!range.compact(&engine, || true));
+        assert!(!range.compact(&engine, 0, || true));
         assert_eq!(DeletedRange::read(&engine, 10).len(), 1);
-        assert!(range.compact(&engine, || false));
+        assert!(range.compact(&engine, 0, || false));
         assert!(DeletedRange::read(&engine, 10).is_empty());
+    }
+
+    #[test]
+    fn a_range_does_not_replace_one_from_before_a_restart() {
+        let directory = TempDir::new().unwrap();
+        delete_large_range(&engine(&directory));
+        let engine = engine(&directory);
+        delete_large_range(&engine);
+        assert_eq!(DeletedRange::read(&engine, 10).len(), 2);
     }
 
     #[test]
@@ -159,7 +174,7 @@ mod tests {
         let file = engine.db().live_files().unwrap().into_iter().max_by_key(|it| it.size).unwrap();
         let path = format!("{}{}", engine.directory, file.name);
         std::fs::write(path, vec![1; file.size]).unwrap();
-        assert!(!range.compact(&engine, || false));
+        assert!(!range.compact(&engine, 0, || false));
         assert_eq!(DeletedRange::read(&engine, 10).len(), 1);
     }
 

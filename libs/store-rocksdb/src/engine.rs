@@ -3,7 +3,7 @@
 use std::sync::OnceLock;
 
 use plinth_store::{StoreError, Table};
-use rocksdb::properties::LIVE_SST_FILES_SIZE;
+use rocksdb::properties::{BACKGROUND_ERRORS, LIVE_SST_FILES_SIZE};
 use rocksdb::{ColumnFamily, DB, ErrorKind};
 
 use crate::memory::FileSizes;
@@ -49,6 +49,11 @@ impl Engine {
     /// holds of it, and will write or not, can't be known.
     pub(crate) fn check(&self) -> Result<(), StoreError> {
         self.failed.get().map_or(Ok(()), |error| Err(error.clone()))
+    }
+
+    /// Returns the number of flushes and compactions that have failed.
+    pub(crate) fn background_errors(&self) -> u64 {
+        self.db.property_int_value(BACKGROUND_ERRORS).ok().flatten().unwrap_or(0)
     }
 
     fn free_bytes(&self) -> Option<u64> {

@@ -41,7 +41,7 @@ fn write(writer: &Writer, batches: &[&Batch], is_synced: bool) -> Result<(), Sto
     // own recovery from a full disk, and both wait for ever. So it is told not to wait, and tried again.
     options.set_no_slowdown(true);
     let number = mark.next();
-    let deletions = Deletions::of(engine, batches, number);
+    let deletions = Deletions::of(engine, batches);
     loop {
         engine.check()?;
         let mut together = merge(engine, batches)?;
