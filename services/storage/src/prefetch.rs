@@ -41,6 +41,11 @@ const KEPT_BYTES: usize = 256;
 /// The work given to one thread at a time. Lookups in the page cache are far quicker than waking a thread, so many go
 /// together; slow ones each get a thread and overlap.
 const TASK_TIME: Duration = Duration::from_millis(1);
+/// The time of a lookup that waits for nothing. A fetch gets one thread for each multiple of this that its lookups take.
+/// Further threads would only compete with the driver for processors, and the allocator keeps memory for each.
+const CACHED_LOOKUP: Duration = Duration::from_micros(4);
+/// A longer lookup counts as this long. Otherwise one preemption would make a thousand lookups seem to wait for the disk.
+const LONGEST_LOOKUP: Duration = Duration::from_millis(4);
 /// Bytes that one fetch reads beyond the lookup that missed. Whatever is left out misses again.
 const READ_AHEAD_BYTES: usize = 8 << 20;
 /// The delay of the fault `storage.slow_read`.
@@ -375,7 +380,7 @@ impl Fetcher {
         })
     }
 
-    /// Adds the rows of `lookups` to `prefetched`. The first lookup is always read, the others up to a byte limit.
+    /// Adds the rows of `lookups` to `prefetched`. The first lookup is always read, the others within limits of bytes and time.
     async fn fetch(&self, prefetched: &mut Prefetched, lookups: Vec<(Table, Lookup)>) {
         if let Some(&(_, Lookup::Memory { bytes, wait })) = lookups.first() {
             // The request waits without rows, pins or memory.
@@ -389,14 +394,20 @@ impl Fetcher {
         let is_reserved = prefetched.reservation.get_mut().bytes() > 0;
         let threads = if is_reserved { &self.reserved_threads } else { &self.threads };
         let is_full = prefetched.bytes > HELD_BYTES;
-        let per_task =
-            TASK_TIME.as_nanos() / u128::from(self.lookup_ns.load(Ordering::Relaxed).max(1));
-        let per_task = usize::try_from(per_task).unwrap_or(usize::MAX).max(1);
+        let average = Duration::from_nanos(self.lookup_ns.load(Ordering::Relaxed));
+        let per_task = lookups_per_task(lookups.len(), average);
         let bytes = Arc::new(AtomicUsize::new(0));
         let (mut lookups, mut tasks) = (lookups.into_iter(), Vec::new());
         while lookups.len() > 0 {
             let part = lookups.by_ref().take(per_task).collect();
-            tasks.push(self.run(threads, part, Arc::clone(&bytes), tasks.is_empty(), is_full));
+            tasks.push(self.run(
+                threads,
+                part,
+                average,
+                Arc::clone(&bytes),
+                tasks.is_empty(),
+                is_full,
+            ));
         }
         join_all(tasks).await.into_iter().for_each(|part| prefetched.merge(part));
     }
@@ -405,6 +416,7 @@ impl Fetcher {
         &self,
         threads: &Semaphore,
         lookups: Vec<(Table, Lookup)>,
+        planned: Duration,
         bytes: Arc<AtomicUsize>,
         mut is_needed: bool,
         is_full: bool,
@@ -412,17 +424,21 @@ impl Fetcher {
         let _thread = threads.acquire().await;
         let (store, lookup_ns) = (Arc::clone(&self.store), Arc::clone(&self.lookup_ns));
         let read = move || {
-            let (started, mut count, mut part) = (Instant::now(), 0, Prefetched::default());
+            let (mut previous, mut part) = (Instant::now(), Prefetched::default());
+            let (mut time, mut count) = (Duration::ZERO, 0_u32);
             for (table, lookup) in lookups {
                 if !std::mem::take(&mut is_needed)
-                    && bytes.load(Ordering::Relaxed) > READ_AHEAD_BYTES
+                    && (bytes.load(Ordering::Relaxed) > READ_AHEAD_BYTES
+                        || is_overdue(time, planned * count))
                 {
                     break;
                 }
                 bytes.fetch_add(part.read(&*store, table, lookup, is_full), Ordering::Relaxed);
-                count += 1;
+                let now = Instant::now();
+                (time, count, previous) =
+                    (time + LONGEST_LOOKUP.min(now - previous), count + 1, now);
             }
-            if let Some(each) = started.elapsed().as_nanos().checked_div(count) {
+            if let Some(each) = time.as_nanos().checked_div(count.into()) {
                 let average = lookup_ns.load(Ordering::Relaxed);
                 let each = u64::try_from(each).unwrap_or(u64::MAX);
                 lookup_ns.store(average - average / 16 + each / 16, Ordering::Relaxed);
@@ -436,6 +452,19 @@ impl Fetcher {
         }
         part
     }
+}
+
+/// Returns how many lookups of a fetch share a thread, given the average time of one.
+fn lookups_per_task(lookups: usize, average: Duration) -> usize {
+    let nanos = |time: Duration| usize::try_from(time.as_nanos()).unwrap_or(usize::MAX).max(1);
+    let threads = nanos(average).div_ceil(nanos(CACHED_LOOKUP));
+    (nanos(TASK_TIME) / nanos(average)).max(lookups.div_ceil(threads))
+}
+
+/// Returns true if the lookups of a task have become much slower than the average that divided its fetch. The task then
+/// ends. Its remaining lookups miss again, and the next fetch gives them more threads.
+fn is_overdue(time: Duration, expected: Duration) -> bool {
+    time > 4 * (expected + LONGEST_LOOKUP)
 }
 
 #[cfg(test)]
@@ -454,6 +483,58 @@ mod tests {
     use crate::window::ValueBudget;
 
     const TAG: Tag = Tag(1);
+
+    #[test]
+    fn only_lookups_that_wait_get_many_threads() {
+        let tasks = |lookups: usize, micros| {
+            lookups.div_ceil(lookups_per_task(lookups, Duration::from_micros(micros)))
+        };
+        assert_eq!([0, 5, 100, 1_000].map(|micros| tasks(8_000, micros)), [1, 2, 25, 250]);
+        assert_eq!([0, 5, 100, 1_000].map(|micros| tasks(30, micros)), [1, 1, 3, 30]);
+    }
+
+    /// An empty store whose lookups take a millisecond.
+    struct SlowStore;
+
+    impl Reader for SlowStore {
+        fn get(&self, _: Table, _: &[u8]) -> Row {
+            std::thread::park_timeout(Duration::from_millis(1));
+            Ok(None)
+        }
+
+        fn scan_part(
+            &self,
+            _: Table,
+            _: &[u8],
+            _: Option<&[u8]>,
+            _: Direction,
+            _: ScanLimit,
+        ) -> Result<Scanned, StoreError> {
+            unreachable!("the test only looks keys up")
+        }
+    }
+
+    impl Store for SlowStore {
+        fn cache(&self) -> &dyn Reader {
+            self
+        }
+
+        fn write(&self, _: Batch, _: Durability) -> BoxFuture<'static, Result<(), StoreError>> {
+            unreachable!("the test only looks keys up")
+        }
+    }
+
+    #[tokio::test]
+    async fn a_fetch_is_divided_again_when_the_disk_turns_slow() {
+        let fetcher = Fetcher::new(Runtime::real(), Arc::new(SlowStore), 0);
+        fetcher.lookup_ns.store(1_000, Ordering::Relaxed);
+        let lookup = |number: u32| (USER, Lookup::Row(Key::from(&number.to_be_bytes()[..])));
+        let mut prefetched = Prefetched::default();
+        fetcher.fetch(&mut prefetched, (0..2_000).map(lookup).collect()).await;
+        assert!((1..50).contains(&prefetched.rows[USER].len()));
+        let average = Duration::from_nanos(fetcher.lookup_ns.load(Ordering::Relaxed));
+        assert!(lookups_per_task(2_000, average) < 200, "{average:?}");
+    }
 
     /// A store whose keys are the letters, each with the value `old`.
     async fn letters() -> Arc<dyn Store> {
