@@ -12,6 +12,9 @@ use super::feed_page::{FeedPage, memory};
 use super::range_versions::RangeVersions;
 use crate::refusal::Refusal;
 
+/// Room for so many changes is not worth returning.
+const SPARE_CHANGES: usize = 1_024;
+
 /// The committed changes after some version.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Recent {
@@ -43,6 +46,10 @@ impl Recent {
         {
             self.bytes -= memory(&oldest);
             self.evicted.add(&oldest.key, oldest.to.as_ref(), oldest.version);
+        }
+        // A slow disk can leave many times the limit here, and the queue would keep that room.
+        if self.changes.capacity() > 3 * self.changes.len() + SPARE_CHANGES {
+            self.changes.shrink_to(self.changes.len() * 3 / 2);
         }
     }
 
@@ -141,6 +148,16 @@ mod tests {
         };
         assert_eq!(ask("config/").unwrap(), (vec![(20_000, "config/a".to_owned())], 20_000, false));
         assert!(ask("blob/10").is_err() && ask("").is_err());
+    }
+
+    #[test]
+    fn the_room_of_a_backlog_is_returned_once_it_is_durable() {
+        let (mut history, limit) = (Recent::default(), 100 * memory(&change(1, "a")));
+        history.add((1..=10_000).map(|version| change(version, "a")));
+        history.shrink(limit, Version::ZERO);
+        assert_eq!(history.changes.len(), 10_000);
+        history.shrink(limit, Version(10_000));
+        assert!(history.changes.len() == 100 && history.changes.capacity() < 200);
     }
 
     #[test]
