@@ -5,6 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use plinth_store::{Batch, Change, StoreError};
+use rocksdb::properties::IS_WRITE_STOPPED;
 use rocksdb::{ErrorKind, WriteBatch, WriteOptions};
 
 use crate::compaction::{Deletions, Notifier};
@@ -13,6 +14,8 @@ use crate::mark::Mark;
 
 /// How long a write waits before it is tried again while RocksDB is behind with writing out memory.
 const STALL_RETRY: Duration = Duration::from_millis(1);
+/// A stalled write is attempted at least after this many pauses, because only an attempt reports that a flush has failed.
+const STALL_PAUSES: usize = 100;
 
 /// Writes to a store. One thread does.
 pub(crate) struct Writer {
@@ -58,8 +61,18 @@ fn write(writer: &Writer, batches: &[&Batch], is_synced: bool) -> Result<(), Sto
                 compactor.written(deletions);
                 return Ok(());
             }
-            Err(error) if is_stalled(&error) => thread::park_timeout(STALL_RETRY),
+            Err(error) if is_stalled(&error) => wait_while_stalled(engine),
             Err(error) => return Err(engine.write_failed(error)),
+        }
+    }
+}
+
+/// Each attempt consumes its batch. Building it again every millisecond would take a core from the flush that ends the stall.
+fn wait_while_stalled(engine: &Engine) {
+    for _ in 0..STALL_PAUSES {
+        thread::park_timeout(STALL_RETRY);
+        if engine.db().property_int_value(IS_WRITE_STOPPED) != Ok(Some(1)) {
+            return;
         }
     }
 }
