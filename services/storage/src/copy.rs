@@ -263,7 +263,7 @@ impl Copying {
     pub fn put(&self, batch: &mut Batch, tag: Tag) -> Result<(), RecordError> {
         let applied = self.record.applied;
         if self.is_whole_at(applied.version) {
-            batch.put(records::META, records::tag_key(tag), records::tag_value(applied)?);
+            records::put_position(batch, tag, applied)?;
             batch.delete(records::META, records::copy_key(tag));
             records::delete_parts(batch, tag);
         } else {

@@ -141,7 +141,7 @@ impl Flusher {
             let Some(shard) = shards.get_mut(tag) else { continue };
             shard.flush_due = None;
             let flush = shard.stream.flush(limit.div_ceil(tags.len()), inline_bytes, &retention);
-            if let Some(Flush { batch: own, is_partial, .. }) =
+            if let Some(Flush { batch: own, is_partial }) =
                 flush.map_err(|error| Exit::failure(error.to_string()))?
             {
                 batch.0.extend(own.0);

@@ -6,14 +6,14 @@ use bytes::Bytes;
 use plinth_api::storage::KeyValue;
 use plinth_service::read_kept_config;
 use plinth_store::record::{self, RecordError};
-use plinth_store::{Batch, Direction, Store, StoreError};
+use plinth_store::{Batch, Direction, Rows, Store, StoreError};
 use plinth_system_config::{DecodeError, Recorded, keys};
 use plinth_types::{Epoch, Key, KeyRange, Tag, Value, Version};
 use serde::{Deserialize, Serialize};
 
 use crate::compat::row_store::CURSOR;
 use crate::history::archive::Archive;
-use crate::tables::{Base as _, OnDisk, split};
+use crate::tables::{Base as _, OnDisk, SCAN, split};
 pub use crate::tables::{META, SYSTEM, TABLES, USER};
 
 /// The row of the kept configuration.
@@ -25,17 +25,11 @@ const FORMAT: u8 = 1;
 /// The format of the record of a copy whose pages have each key's version beside its value.
 const COPY_WITH_VERSIONS: u8 = 2;
 const TAGS: &[u8] = b"tag/";
-const TAGS_END: &[u8] = b"tag0";
 const ASSIGNED: &[u8] = b"assigned/";
-const ASSIGNED_END: &[u8] = b"assigned0";
 const ANCESTORS: &[u8] = b"retired/";
-const ANCESTORS_END: &[u8] = b"retired0";
 const RELEASED: &[u8] = b"released/";
-const RELEASED_END: &[u8] = b"released0";
 const COPIES: &[u8] = b"copy/";
-const COPIES_END: &[u8] = b"copy0";
 const PARTS: &[u8] = b"part/";
-const SCAN: usize = 1_000;
 
 /// A version with the epoch that it belongs to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,7 +76,7 @@ pub struct Found {
     pub released: BTreeSet<Tag>,
     /// The copies that are not whole.
     pub copies: BTreeMap<Tag, StoredCopy>,
-    /// The kept configuration, or what is wrong with it.
+    /// The kept configuration, or its damage. That does not stop the storage, because the next configuration replaces it.
     pub kept: Result<Option<Recorded>, String>,
     /// The format level of the last configuration that was kept, even if that is damaged.
     pub format_level: Option<u32>,
@@ -95,14 +89,14 @@ pub struct Found {
 /// # Errors
 /// Anything that can't be read.
 pub fn read(store: &dyn Store) -> Result<Found, ReadError> {
-    let (copies, kept) = (read_copies(store)?, read_config(store)?);
+    let (copies, kept) = (read_copies(store)?, read_kept_config::<ReadError>(store, META, CONFIG)?);
     let mut tags = read_tags(store)?;
     // They are never there both. If they were, the half copy would be the one to believe.
     tags.retain(|tag, _| !copies.contains_key(tag));
     let archives = tags.iter().map(|(tag, at)| Ok((*tag, Archive::read(store, *tag, at.version)?)));
     let archives = archives.collect::<Result<_, StoreError>>()?;
-    let ancestors = rows_of_tags(store, ANCESTORS, ANCESTORS_END)?.into_keys().collect();
-    let released = rows_of_tags(store, RELEASED, RELEASED_END)?.into_keys().collect();
+    let ancestors = rows_of_tags(store, ANCESTORS)?.into_keys().collect();
+    let released = rows_of_tags(store, RELEASED)?.into_keys().collect();
     let format_level = read_level(store)?;
     Ok(Found { tags, archives, ancestors, released, copies, kept, format_level, lost: None })
 }
@@ -151,24 +145,18 @@ pub enum ReadError {
     Config(#[from] DecodeError),
 }
 
-/// The row that says how far a tag's keys are.
-#[must_use]
-pub fn tag_key(tag: Tag) -> Bytes {
+/// Returns the row with a tag's durable position.
+pub(crate) fn tag_key(tag: Tag) -> Bytes {
     [TAGS, &tag.0.to_be_bytes()].concat().into()
 }
 
-/// That row's value.
-///
-/// # Errors
-/// It can't be written, which is a bug.
-pub fn tag_value(position: Position) -> Result<Bytes, RecordError> {
-    record::seal(FORMAT, &position)
+pub(crate) fn put_position(batch: &mut Batch, tag: Tag, at: Position) -> Result<(), RecordError> {
+    batch.put(META, tag_key(tag), record::seal(FORMAT, &at)?);
+    Ok(())
 }
 
-/// The row that says that a tag was assigned here, which counts while [`tag_key`]'s row is not there
-/// yet: of an idle tag nothing is to be made durable, and its storage must know it all the same.
-#[must_use]
-pub fn assigned_key(tag: Tag) -> Bytes {
+/// Returns the row that marks a tag as assigned here. An idle tag has no position on disk, and must be known all the same.
+pub(crate) fn assigned_key(tag: Tag) -> Bytes {
     [ASSIGNED, &tag.0.to_be_bytes()].concat().into()
 }
 
@@ -191,47 +179,33 @@ pub(crate) fn delete_tag(batch: &mut Batch, tag: Tag) {
     Archive::delete_extent(batch, tag);
 }
 
-/// The row that says how far the copy of a tag is. A tag has this or [`tag_key`]'s row.
-#[must_use]
-pub fn copy_key(tag: Tag) -> Bytes {
+/// Returns the row with the progress of a tag's copy. A tag has either this row or a position.
+pub(crate) fn copy_key(tag: Tag) -> Bytes {
     [COPIES, &tag.0.to_be_bytes()].concat().into()
 }
 
-/// That row's value.
-///
-/// # Errors
-/// It can't be written, which is a bug.
-pub fn copy_value(copy: &CopyRecord) -> Result<Bytes, RecordError> {
+pub(crate) fn copy_value(copy: &CopyRecord) -> Result<Bytes, RecordError> {
     record::seal(if copy.with_versions { COPY_WITH_VERSIONS } else { FORMAT }, copy)
 }
 
-/// The row of the part of a copy that begins at a key.
-#[must_use]
-pub fn part_key(tag: Tag, from: &Key) -> Bytes {
+/// Returns the row with the version of the part of a copy that begins at a key.
+pub(crate) fn part_key(tag: Tag, from: &Key) -> Bytes {
     [PARTS, &tag.0.to_be_bytes(), from.as_bytes()].concat().into()
 }
 
-/// That row's value: what the part is as of.
-///
-/// # Errors
-/// It can't be written, which is a bug.
-pub fn part_value(as_of: Version) -> Result<Bytes, RecordError> {
+pub(crate) fn part_value(as_of: Version) -> Result<Bytes, RecordError> {
     record::seal(FORMAT, &as_of)
 }
 
 /// Removes the rows of every part of a tag's copy.
-pub fn delete_parts(batch: &mut Batch, tag: Tag) {
+pub(crate) fn delete_parts(batch: &mut Batch, tag: Tag) {
     let end = Tag(tag.0.saturating_add(1));
     batch.delete_range(META, part_key(tag, &Key::default()), part_key(end, &Key::default()));
 }
 
-/// The copies that are not whole, with their parts.
-///
-/// # Errors
-/// Anything that can't be read.
-pub fn read_copies(store: &dyn Store) -> Result<BTreeMap<Tag, StoredCopy>, ReadError> {
+fn read_copies(store: &dyn Store) -> Result<BTreeMap<Tag, StoredCopy>, ReadError> {
     let mut copies = BTreeMap::new();
-    for (tag, value) in rows_of_tags(store, COPIES, COPIES_END)? {
+    for (tag, value) in rows_of_tags(store, COPIES)? {
         let row = || format!("copy/{tag}");
         let with_versions = value.first() == Some(&COPY_WITH_VERSIONS);
         let copy = record::open(if with_versions { COPY_WITH_VERSIONS } else { FORMAT }, &value)
@@ -244,76 +218,47 @@ pub fn read_copies(store: &dyn Store) -> Result<BTreeMap<Tag, StoredCopy>, ReadE
 
 fn read_parts(store: &dyn Store, tag: Tag) -> Result<Vec<(Key, Version)>, ReadError> {
     let prefix = part_key(tag, &Key::default());
-    let end = part_key(Tag(tag.0.saturating_add(1)), &Key::default());
-    let mut parts = Vec::new();
-    let mut from = prefix.clone();
-    loop {
-        let rows = store.scan(META, &from, Some(&end), Direction::Forward, SCAN)?;
-        let Some((last, _)) = rows.last() else { return Ok(parts) };
-        from = [last.as_ref(), &[0]].concat().into();
-        for (row, value) in rows {
-            let as_of = record::open(FORMAT, &value).map_err(|source| ReadError::Record {
-                row: row.escape_ascii().to_string(),
-                source,
-            })?;
-            parts.push((Key(row.slice(prefix.len()..)), as_of));
-        }
-    }
+    let part = |(row, value): (Bytes, Bytes)| {
+        let as_of = record::open(FORMAT, &value)
+            .map_err(|source| ReadError::Record { row: row.escape_ascii().to_string(), source })?;
+        Ok((Key(row.slice(prefix.len()..)), as_of))
+    };
+    rows_below(store, &prefix)?.into_iter().map(part).collect()
 }
 
-/// The rows below a prefix, by the tag that follows it.
-fn rows_of_tags(
-    store: &dyn Store,
-    prefix: &[u8],
-    end: &[u8],
-) -> Result<BTreeMap<Tag, Bytes>, ReadError> {
-    let mut found = BTreeMap::new();
-    let mut from = Bytes::copy_from_slice(prefix);
-    loop {
-        let rows = store.scan(META, &from, Some(end), Direction::Forward, SCAN)?;
-        let Some((last, _)) = rows.last() else { return Ok(found) };
-        from = [last.as_ref(), &[0]].concat().into();
-        for (key, value) in rows.into_iter().filter(|(key, _)| key != CURSOR) {
-            let number = key.strip_prefix(prefix).and_then(|tag| <[u8; 4]>::try_from(tag).ok());
-            let tag = number.map(|tag| Tag(u32::from_be_bytes(tag)));
-            let row = || key.escape_ascii().to_string();
-            found.insert(tag.ok_or_else(|| ReadError::Stray { row: row() })?, value);
-        }
-    }
+fn rows_below(store: &dyn Store, prefix: &[u8]) -> Result<Rows, StoreError> {
+    let end = KeyRange::of_prefix(&Key::from(prefix)).to;
+    store.scan(META, prefix, end.as_ref().map(Key::as_bytes), Direction::Forward, usize::MAX)
 }
 
-/// How far each tag's keys are: nowhere, where it was assigned and nothing came of it yet.
-///
-/// # Errors
-/// Anything that can't be read.
-pub fn read_tags(store: &dyn Store) -> Result<BTreeMap<Tag, Position>, ReadError> {
-    let rows = rows_of_tags(store, TAGS, TAGS_END)?.into_iter();
+/// Returns the rows below a prefix, by the tag that follows it.
+fn rows_of_tags(store: &dyn Store, prefix: &[u8]) -> Result<BTreeMap<Tag, Bytes>, ReadError> {
+    let by_tag = |(key, value): (Bytes, Bytes)| match key[prefix.len()..].try_into() {
+        Ok(number) => Ok((Tag(u32::from_be_bytes(number)), value)),
+        Err(_) => Err(ReadError::Stray { row: key.escape_ascii().to_string() }),
+    };
+    rows_below(store, prefix)?.into_iter().filter(|(key, _)| key != CURSOR).map(by_tag).collect()
+}
+
+/// Returns each tag's position. A tag that was only assigned is at the beginning.
+fn read_tags(store: &dyn Store) -> Result<BTreeMap<Tag, Position>, ReadError> {
+    let rows = rows_of_tags(store, TAGS)?.into_iter();
     let tags = rows.map(|(tag, value)| {
         let position = record::open(FORMAT, &value)
             .map_err(|source| ReadError::Record { row: format!("tag/{tag}"), source })?;
         Ok((tag, position))
     });
     let mut tags: BTreeMap<Tag, Position> = tags.collect::<Result<_, ReadError>>()?;
-    for tag in rows_of_tags(store, ASSIGNED, ASSIGNED_END)?.into_keys() {
+    for tag in rows_of_tags(store, ASSIGNED)?.into_keys() {
         tags.entry(tag).or_default();
     }
     Ok(tags)
 }
 
-/// The kept configuration. One that is damaged hinders nothing: the next one takes its place. What is
-/// wrong with it is in the error inside.
-///
-/// # Errors
-/// The store can't be read, or the configuration comes from a release that this one can't read.
-pub fn read_config(store: &dyn Store) -> Result<Result<Option<Recorded>, String>, ReadError> {
-    read_kept_config(store, META, CONFIG)
-}
-
-/// The configuration of the system shard: its value and the rows of the shards.
-///
-/// # Errors
-/// The store can't be read.
-pub fn read_system_rows(store: &dyn Store) -> Result<(Option<Value>, Vec<KeyValue>), StoreError> {
+/// Returns the configuration in the system shard: its value, and the rows of the shards.
+pub(crate) fn read_system_rows(
+    store: &dyn Store,
+) -> Result<(Option<Value>, Vec<KeyValue>), StoreError> {
     let config = store.get(SYSTEM, keys::CONFIG)?.map(Value);
     let base = OnDisk { store, table: SYSTEM };
     let mut shards = Vec::new();

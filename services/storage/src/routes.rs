@@ -16,7 +16,7 @@ use plinth_api::storage::{
     ShardConfigQuery, Size, SizeRequest, Status, WatchAnswer, WatchRequest,
 };
 use plinth_api::{ErrorCode, Nothing};
-use plinth_service::{Answer, FENCED, Fails as _, Json, Query, Routes, STORED, SharedRoutes};
+use plinth_service::{Answer, FENCED, Fails, Json, Query, Routes, STORED, SharedRoutes};
 use utoipa_axum::routes;
 
 use crate::command::{Command, Handle};
@@ -30,6 +30,11 @@ const READ: &[ErrorCode] = &[
     ErrorCode::Overloaded,
 ];
 
+/// Declares the failures of a read.
+fn reading<T: Fails>(routes: T) -> T {
+    routes.fails(FENCED).fails(STORED).fails(READ)
+}
+
 /// The endpoints and who may call them.
 pub(crate) static ROUTES: SharedRoutes<Handle> = SharedRoutes::new(routes);
 
@@ -37,36 +42,24 @@ fn routes() -> Routes<Handle> {
     Routes::new()
         .describe("Plinth storage", "Applies the logs, and serves reads at a version.")
         .service(routes!(assign).fails(FENCED).fails(STORED))
-        .service(routes!(read).fails(FENCED).fails(STORED).fails(READ))
+        .service(reading(routes!(read)))
         .service(routes!(read_batch).fails(&[ErrorCode::NotReady]))
-        .service(routes!(past_read).fails(FENCED).fails(STORED).fails(READ))
-        .service(routes!(size).fails(FENCED).fails(STORED).fails(READ))
-        .service(routes!(watch).fails(FENCED).fails(STORED).fails(READ))
-        .service(routes!(watch_row).fails(FENCED).fails(STORED).fails(READ))
-        .service(
-            routes!(changes)
-                .fails(FENCED)
-                .fails(STORED)
-                .fails(READ)
-                .fails(&[ErrorCode::HistoryGone]),
-        )
+        .service(reading(routes!(past_read)))
+        .service(reading(routes!(size)))
+        .service(reading(routes!(watch)))
+        .service(reading(routes!(watch_row)))
+        .service(reading(routes!(changes)).fails(&[ErrorCode::HistoryGone]))
         .service(routes!(key_rows).fails(&[ErrorCode::NotReady, ErrorCode::LimitExceeded]))
-        .service(routes!(range_rows).fails(FENCED).fails(STORED).fails(READ))
-        .service(
-            routes!(row_changes)
-                .fails(FENCED)
-                .fails(STORED)
-                .fails(READ)
-                .fails(&[ErrorCode::HistoryGone]),
-        )
-        .service(routes!(page).fails(FENCED).fails(STORED).fails(READ))
+        .service(reading(routes!(range_rows)))
+        .service(reading(routes!(row_changes)).fails(&[ErrorCode::HistoryGone]))
+        .service(reading(routes!(page)))
         .service(routes!(shard_config).fails(STORED).fails(&[
             ErrorCode::NotReady,
             ErrorCode::FutureVersion,
             ErrorCode::Overloaded,
         ]))
-        .service(routes!(check::checksum).fails(FENCED).fails(STORED).fails(READ))
-        .service(routes!(check::estimate_size).fails(FENCED).fails(STORED).fails(READ))
+        .service(reading(routes!(check::checksum)))
+        .service(reading(routes!(check::estimate_size)))
         .service(routes!(check::checkpoint).fails(&[ErrorCode::NotReady]))
         .service(routes!(measure).fails(FENCED).fails(&[ErrorCode::NotReady]))
         .service(routes!(sweep).fails(FENCED).fails(STORED).fails(&[ErrorCode::NotReady]))

@@ -242,7 +242,7 @@ fn prepare_handover(
         let position = Position { epoch: origin.epoch, version: origin.recovery_version };
         let archive = Archive::inherit(&archives, position.version, siblings);
         archive.put_inherited(&mut batch, child.tag)?;
-        batch.put(records::META, records::tag_key(child.tag), records::tag_value(position)?);
+        records::put_position(&mut batch, child.tag, position)?;
         children.push(Stream::restore(child.tag, position).with_archive(archive));
         parents.extend(&origin.parents);
     }

@@ -14,8 +14,6 @@ use crate::window::ChangedRow;
 /// A step of the durable state.
 #[derive(Clone, Debug)]
 pub struct Flush {
-    /// Where the store is afterwards.
-    pub position: Position,
     /// What to write, atomically.
     pub batch: Batch,
     /// Whether the limit left committed changes for the next step.
@@ -122,13 +120,10 @@ impl Stream {
                 copy.applied(position);
                 copy.put(&mut batch, self.tag)?;
             }
-            None => {
-                let value = records::tag_value(position)?;
-                batch.put(records::META, records::tag_key(self.tag), value);
-            }
+            None => records::put_position(&mut batch, self.tag, position)?,
         }
         self.writing = Some(position);
-        Ok(Some(Flush { position, batch, is_partial: version < self.committed() }))
+        Ok(Some(Flush { batch, is_partial: version < self.committed() }))
     }
 
     fn archive_changes(
