@@ -13,7 +13,7 @@ help:
 	@echo '             SEED=n; LIMIT=s begins no round after so many seconds; needs root, loop devices and FUSE'
 	@echo 'make test-package   build the packages, unpack them, run a cluster from each; make test does not'
 	@echo 'make test-rocksdb   run the tests of the store against the RocksDB of releases; part of make test-package'
-	@echo 'make test-large     import KEYS=20000000 with MEMORY_MIB=1024 per node; PHASES=sorted,random,rates,restart,rebuild,backup; needs root'
+	@echo 'make test-large     import KEYS=20000000 with MEMORY_MIB=1024 per node; PHASES=sorted,random,rates,restart,rebuild,backup,values; needs root'
 	@echo 'make test-upgrade   build the release PREVIOUS=$(PREVIOUS) and upgrade it to this one, node by node and under load'
 	@echo 'make test-kubernetes   run a real control plane from KUBE_BIN=dir on a cluster; TRIALS=names, GIGABYTES=10'
 	@echo 'make sim     simulate the cluster under faults: SEEDS=1000 of them from FIRST=1 on; goes on where it was ended'

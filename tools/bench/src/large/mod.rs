@@ -29,7 +29,7 @@ pub(crate) struct LargeArgs {
         long,
         value_enum,
         value_delimiter = ',',
-        default_value = "sorted,random,rates,restart,rebuild,backup"
+        default_value = "sorted,random,rates,restart,rebuild,backup,values"
     )]
     phases: Vec<Phase>,
 }
@@ -50,6 +50,8 @@ enum Phase {
     Backup,
     /// Add three nodes under load, then drain one and lose another. Not together with `backup`
     Grow,
+    /// Read values of 1.5 MiB with 4,096 clients
+    Values,
 }
 
 /// Returns the results and the number of missed targets.
@@ -58,7 +60,7 @@ pub(crate) async fn run(bench: &Bench, args: &LargeArgs) -> anyhow::Result<(Valu
     let import = |phase: &Phase| match phase {
         Phase::Sorted => Some(("sorted", Order::Sorted)),
         Phase::Random => Some(("random", Order::Random)),
-        Phase::Rates | Phase::Restart | Phase::Rebuild | Phase::Backup | Phase::Grow => None,
+        _ => None,
     };
     let mut imports: Vec<_> = args.phases.iter().filter_map(import).collect();
     if imports.is_empty() {

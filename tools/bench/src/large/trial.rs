@@ -2,6 +2,7 @@
 
 mod backup;
 mod growth;
+mod large_values;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -91,6 +92,11 @@ impl<'a> Trial<'a> {
         for backup in &backups {
             let outcome = self.restore(backup).await;
             self.results.completed("restore", outcome);
+        }
+        // Last, because it replaces imported values.
+        if phases.contains(&Phase::Values) {
+            let outcome = self.read_large_values().await;
+            self.results.completed("large values", outcome);
         }
         Ok(())
     }
