@@ -14,7 +14,7 @@ use crate::command::Command;
 use crate::config::{Config, Limits};
 use crate::large_values::ValueStore;
 use crate::meters::Meters;
-use crate::prefetch::Fetcher;
+use crate::prefetch::fetcher::Fetcher;
 
 /// The pause before a write is retried on a full disk.
 pub(crate) const FULL_PAUSE: Duration = Duration::from_millis(200);
