@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-/// The same as mimalloc's own delay.
+/// The time between regular purges. mimalloc keeps freed memory for as long by default.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How often a growing process is examined in each interval.
 const CHECKS: u32 = 20;
@@ -21,7 +21,7 @@ const GROWTH_KIB: u64 = 16 << 10;
 /// A process of this size or less may grow freely.
 static LARGE_KIB: AtomicU64 = AtomicU64::new(u64::MAX);
 
-/// Sets the size above which growth is purged, from the storage engine's share. Only a busy storage usually reaches it.
+/// Sets the size above which growth is purged, from the storage engine's share.
 pub(crate) fn set_engine_share(bytes: usize) {
     LARGE_KIB.store((bytes as u64 >> 10) * 3 / 2, Ordering::Relaxed);
 }

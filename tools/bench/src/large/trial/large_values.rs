@@ -11,8 +11,6 @@ use super::{Trial, summary};
 const KEYS: u64 = 200;
 const VALUE_BYTES: usize = 3 << 19;
 const READERS: usize = 4_096;
-/// A large read has three steps of up to 5 s each: learning the value's size, waiting for memory, and reading the value.
-const TIMEOUT: Duration = Duration::from_secs(17);
 /// Longer than the gateway's deadline, so that abandoned reads have ended.
 const PAUSE: Duration = Duration::from_secs(6);
 const DURATION: Duration = Duration::from_secs(20);
@@ -27,7 +25,6 @@ impl Trial<'_> {
             keys: KEYS,
             import: Some(Arc::clone(&import)),
             value_size: VALUE_BYTES,
-            timeout: TIMEOUT,
             ..self.load(operation)
         };
         let since_unix_ms = world.unix_ms();
