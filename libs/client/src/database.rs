@@ -300,7 +300,7 @@ impl Database {
     /// [`ClientError::Unavailable`] at the deadline, [`ClientError::Refused`] where the cluster
     /// will never serve it.
     pub async fn get(&self, key: &Key, within: Duration) -> Result<Read, ClientError> {
-        self.read_strict(key, Projection::VALUE, within).await.map(Read::from)
+        self.read_strict(key, Projection::VALUE, Deadline::after(within)).await.map(Read::from)
     }
 
     /// The key's value at a version that this client knows to be committed and that is at most a
@@ -349,7 +349,7 @@ impl Database {
     ) -> Result<RowRead, ClientError> {
         let projection = Projection::row(value_limit);
         match freshness {
-            Freshness::Strict => self.read_strict(key, projection, within).await,
+            Freshness::Strict => self.read_strict(key, projection, Deadline::after(within)).await,
             Freshness::Snapshot => self.read_snapshot(key, projection, within).await,
             Freshness::Stale => self.read_stale(key, projection, within).await,
         }
@@ -359,12 +359,12 @@ impl Database {
         &self,
         key: &Key,
         projection: Projection,
-        within: Duration,
+        deadline: Deadline,
     ) -> Result<RowRead, ClientError> {
-        let mut attempts = Attempts::new(&self.shared.followed, Deadline::after(within));
+        let mut attempts = Attempts::new(&self.shared.followed, deadline);
         loop {
             let (topology, left) = attempts.next().await?;
-            match self.try_read_strict(&topology, key, projection, left).await {
+            match self.try_read_strict(&topology, key, projection, left, deadline).await {
                 Ok(Attempt::Done(read)) => return Ok(read),
                 Ok(Attempt::Again(why)) => attempts.failed(why),
                 Err(ClientError::TooOld) => attempts.failed(ClientError::TooOld.to_string()),
@@ -381,12 +381,13 @@ impl Database {
         key: &Key,
         projection: Projection,
         left: Duration,
+        deadline: Deadline,
     ) -> Result<Attempt<RowRead>, ClientError> {
-        let read_at = |version| {
+        let read_at = |version, left| {
             maybe_done(self.try_key(topology, key, projection, At::Version(version), left))
         };
         let expected = self.shared.read_versions.expected(topology.epoch());
-        let mut read = pin!(read_at(expected.unwrap_or_default()));
+        let mut read = pin!(read_at(expected.unwrap_or_default(), left));
         let mut asked = pin!(self.try_read_version(topology, left));
         let mut is_to_send = expected.is_some();
         let answer = poll_fn(|task| {
@@ -399,7 +400,7 @@ impl Database {
         });
         match answer.await? {
             Attempt::Done(version) if expected == Some(version) => {}
-            Attempt::Done(version) => read.set(read_at(version)),
+            Attempt::Done(version) => read.set(read_at(version, deadline.left())),
             Attempt::Again(why) => return Ok(Attempt::Again(why)),
         }
         read.as_mut().await;
@@ -412,6 +413,7 @@ impl Database {
         projection: Projection,
         within: Duration,
     ) -> Result<RowRead, ClientError> {
+        let deadline = Deadline::after(within);
         let known = self.topology().and_then(|topology| {
             let version =
                 self.shared.read_versions.no_staler_than(topology.epoch(), SNAPSHOT_AGE)?;
@@ -424,7 +426,7 @@ impl Database {
         {
             return Ok(read);
         }
-        self.read_strict(key, projection, within).await
+        self.read_strict(key, projection, deadline).await
     }
 
     async fn read_stale(

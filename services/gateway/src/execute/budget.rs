@@ -4,6 +4,9 @@
 //! is. Responses that grow while they hold memory could wait for each other forever. So one of them at a time may
 //! *overdraw* the budget: it never waits, and its memory comes back when it is sent. No response may exceed the budget,
 //! so all of them together take at most twice that.
+//!
+//! A reservation also carries its request's deadline, so that the waits for memory and the reads between them end
+//! within one time limit.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,7 +15,7 @@ use std::time::Duration;
 use plinth_api::ErrorCode;
 use plinth_service::Failure;
 use tokio::sync::oneshot;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 /// A response up to this size is not counted, so that small reads never wait for large ones. The number of requests
 /// bounds such responses.
@@ -81,7 +84,7 @@ impl ResponseBudget {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reserves `bytes`, which may be 0. This and each later growth wait for at most `within`.
+    /// Reserves `bytes`, which may be 0, for a request whose deadline is `within` from now.
     ///
     /// # Errors
     /// As [`Reservation::grow_to`].
@@ -90,7 +93,8 @@ impl ResponseBudget {
         bytes: usize,
         within: Duration,
     ) -> Result<Reservation, Failure> {
-        let mut reservation = Reservation { budget: self.clone(), within, number: 0, bytes: 0 };
+        let (budget, deadline) = (self.clone(), Instant::now() + within);
+        let mut reservation = Reservation { budget, within, deadline, number: 0, bytes: 0 };
         reservation.grow_to(bytes).await?;
         Ok(reservation)
     }
@@ -101,6 +105,7 @@ impl ResponseBudget {
 pub(crate) struct Reservation {
     budget: ResponseBudget,
     within: Duration,
+    deadline: Instant,
     /// 0 until it first needs memory.
     number: u64,
     bytes: usize,
@@ -111,11 +116,21 @@ impl Reservation {
         self.bytes == 0
     }
 
+    /// Returns the time until the request's deadline.
+    pub(crate) fn time_left(&self) -> Duration {
+        self.deadline.saturating_duration_since(Instant::now())
+    }
+
+    /// Starts the time limit again, for the next step of a stream or of a call that only its client limits.
+    pub(crate) fn renew(&mut self) {
+        self.deadline = Instant::now() + self.within;
+    }
+
     /// Waits until the reservation covers a response of `bytes` in all. Call it before each read, with the size so far
     /// plus the most that the read can add. After an error or a cancellation the reservation is unchanged.
     ///
     /// # Errors
-    /// `limit_exceeded` if `bytes` is more than the whole budget, and `overloaded` if the wait times out.
+    /// `limit_exceeded` if `bytes` is more than the whole budget, and `overloaded` if half of the time left passes.
     pub(crate) async fn grow_to(&mut self, bytes: usize) -> Result<(), Failure> {
         if bytes <= self.bytes.max(UNCOUNTED_BYTES) {
             return Ok(());
@@ -142,8 +157,9 @@ impl Reservation {
             (granted, ledger.limit)
         };
         let pending = Pending { budget: &self.budget, number: self.number, bytes: more };
-        // Boxed, because few requests wait and all of them move this future.
-        if Box::pin(timeout(self.within, granted)).await.is_err() {
+        // Under sustained overload every request waits for as long as it may. If that were until its deadline, none would
+        // have time for its read. Boxed, because few requests wait and all of them move this future.
+        if Box::pin(timeout(self.time_left() / 2, granted)).await.is_err() {
             return Err(overloaded(limit));
         }
         std::mem::forget(pending);
@@ -255,6 +271,19 @@ mod tests {
         };
         assert!(join_all((0..100).map(respond)).await.iter().all(Result::is_ok));
         assert_eq!(budget.ledger().used, 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_wait_leaves_half_of_the_remaining_time() {
+        let budget = ResponseBudget::new(MIB);
+        let _all = budget.take(MIB, WAIT).await.unwrap();
+        let mut reservation = budget.take(0, WAIT).await.unwrap();
+        sleep(Duration::from_secs(3)).await;
+        reservation.grow_to(MIB).await.unwrap_err();
+        assert_eq!(reservation.time_left(), Duration::from_secs(1));
+        reservation.renew();
+        reservation.grow_to(MIB).await.unwrap_err();
+        assert_eq!(reservation.time_left(), WAIT / 2);
     }
 
     #[tokio::test(start_paused = true)]

@@ -48,7 +48,7 @@ impl Scoped<'_> {
     ) -> Result<(LeasePage, Reservation), Failure> {
         self.authorize_read(&listing.range)?;
         let reservation = self.reserve(max_bytes(listing.rows)).await?;
-        let transaction = self.engine.database.begin(self.engine.deadline);
+        let transaction = self.engine.database.begin(reservation.time_left());
         // Only the lease rows of the authorized range are read.
         transaction.read_system_keys();
         if let Some(version) = listing.version {

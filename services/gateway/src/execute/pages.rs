@@ -1,5 +1,7 @@
 //! Reads pages of a range within the response budget. Callers must have authorized the range.
 
+use std::time::Duration;
+
 use plinth_api::gateway::{KeyPage, Page};
 use plinth_api::{ErrorCode, Retry};
 use plinth_client::{ClientError, Isolation, RowOptions, RowPage, Transaction};
@@ -50,7 +52,8 @@ pub(super) async fn in_transaction(
     presenter: Presenter,
     reservation: &mut Reservation,
 ) -> Result<ListedRows, Failure> {
-    let read = |range: KeyRange, options: RowOptions| async move {
+    // The transaction has its own deadline.
+    let read = |range: KeyRange, options: RowOptions, _| async move {
         let options = RowOptions { isolation, ..options };
         let page = presenter.read_range(transaction, &range, options).await;
         page.map_err(|error| explain(listing, error))
@@ -76,12 +79,12 @@ pub(super) fn with_cursor(listing: &Listing, page: RowPage, version: Version) ->
     ListedRows { rows: page.rows, cursor, version }
 }
 
-/// Reads a page with one or two calls of `read`, which must be at the same version.
+/// Reads a page with one or two calls of `read`, which must be at the same version. It is given the time left.
 pub(super) async fn read_page<F>(
     listing: &Listing,
     content: Content,
     reservation: &mut Reservation,
-    read: impl Fn(KeyRange, RowOptions) -> F,
+    read: impl Fn(KeyRange, RowOptions, Duration) -> F,
 ) -> Result<RowPage, Failure>
 where
     F: Future<Output = Result<RowPage, Failure>>,
@@ -100,7 +103,7 @@ where
         let most = (limit_bytes + longest_row).min(limit * longest_row);
         reservation.grow_to(bytes + most + wanted * ROW_OVERHEAD).await?;
         let options = RowOptions { limit, limit_bytes, reverse, value_limit, ..Default::default() };
-        let part = read(range, options).await?;
+        let part = read(range, options, reservation.time_left()).await?;
         bytes += part.rows.iter().map(KeyRow::size).sum::<usize>();
         rows.extend(part.rows);
         rest = part.rest.filter(|rest| !rest.is_empty());
@@ -119,7 +122,6 @@ where
 #[cfg(test)]
 mod tests {
     use std::future::ready;
-    use std::time::Duration;
 
     use plinth_types::{Key, Row};
 
@@ -129,7 +131,7 @@ mod tests {
     /// Pages through 20 keys with values of `size` bytes, and returns the length of each page.
     async fn page_lengths(size: usize, limit: u32, content: Content) -> Vec<usize> {
         let row = Row::new(vec![0; size].into(), None);
-        let read = |range: KeyRange, options: RowOptions| {
+        let read = |range: KeyRange, options: RowOptions, _| {
             let (mut page, mut bytes) = (RowPage { rows: Vec::new(), rest: None }, 0);
             for key in (0..20).map(|it| Key::from(vec![it])).filter(|it| *it >= range.from) {
                 page.rest = Some(KeyRange { from: key.successor(), ..range.clone() });

@@ -11,6 +11,7 @@ use plinth_api::storage::RowChange;
 use plinth_client::{Database, Freshness, Isolation, RowOptions, RowRead};
 use plinth_service::Failure;
 use plinth_types::{Key, KeyRange, Row, Value, Version};
+use tokio::time::Instant;
 
 use super::budget::{Reservation, UNCOUNTED_BYTES};
 use super::engine::Scoped;
@@ -31,11 +32,11 @@ impl Scoped<'_> {
         freshness: Freshness,
     ) -> Result<(KeyAnswer, Reservation), Failure> {
         self.authorize_read(&KeyRange::single(&key))?;
-        let (database, within) = (&self.engine.database, self.engine.deadline);
+        let database = &self.engine.database;
         let (presenter, mut reservation) = (self.presenter(), self.reserve(0).await?);
         let known = self.engine.large_keys.entry(&key);
         // Recorded at once, because the wait for memory that follows may fail.
-        let read = |value_limit| {
+        let read = |value_limit, within| {
             database.get_row(&key, freshness, value_limit, within).inspect_ok(|found| {
                 known.record(found.row.as_ref().map_or(0, Row::value_bytes));
             })
@@ -52,9 +53,9 @@ impl Scoped<'_> {
     ) -> Result<(KeyAnswer, Reservation), Failure> {
         let range = &KeyRange::single(&key);
         self.authorize_read(range)?;
-        let (database, within) = (&self.engine.database, self.engine.deadline);
+        let database = &self.engine.database;
         let (presenter, mut reservation) = (self.presenter(), self.reserve(0).await?);
-        let read = |value_limit| async move {
+        let read = |value_limit, within| async move {
             let options = RowOptions { limit: 1, value_limit, ..RowOptions::default() };
             let mut page = database.rows_as_of(range, version, options, within).await?;
             Ok(RowRead { version, row: page.rows.pop().map(|found| found.row) })
@@ -92,11 +93,11 @@ impl Scoped<'_> {
         content: Content,
     ) -> Result<(ListedRows, Reservation), Failure> {
         self.authorize_read(&listing.range)?;
-        let (database, within) = (&self.engine.database, self.engine.deadline);
+        let database = &self.engine.database;
         let mut reservation = self.reserve(0).await?;
         let has_history = KeyRange::user_keys().covers(&listing.range);
         if let Some(version) = at.or(listing.version.filter(|_| has_history)) {
-            let read = |range: KeyRange, options| async move {
+            let read = |range: KeyRange, options, within| async move {
                 database.rows_as_of(&range, version, options, within).await.map_err(failed)
             };
             match pages::read_page(listing, content, &mut reservation, read).await {
@@ -107,7 +108,7 @@ impl Scoped<'_> {
                 page => return Ok((pages::with_cursor(listing, page?, version), reservation)),
             }
         }
-        let transaction = self.new_transaction(within);
+        let transaction = self.new_transaction(reservation.time_left());
         if let Some(version) = listing.version {
             transaction.set_read_version(version);
         }
@@ -134,8 +135,10 @@ impl Scoped<'_> {
         let (version, count) = match at {
             Some(version) => (version, database.count_as_of(range, version, within).await),
             None => {
+                let began = Instant::now();
                 let version = self.read_version().await?;
-                (version, database.count_at(range, version, within).await)
+                let left = within.saturating_sub(began.elapsed());
+                (version, database.count_at(range, version, left).await)
             }
         };
         Ok(KeyCount { count: count.map_err(failed)?, version })
@@ -210,6 +213,7 @@ impl EventBuffer {
         // Streams of small values must not wait for the budget, nor block it when their readers stall. Each sends so
         // little at a time that the number of watches bounds them.
         if changes.iter().any(|change| change.size() > UNCOUNTED_BYTES) {
+            self.reservation.renew();
             self.reservation.grow_to(changes.iter().map(RowChange::size).sum()).await?;
         }
         let presenter = Presenter::of(&self.database);

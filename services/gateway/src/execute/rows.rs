@@ -4,6 +4,8 @@
 //! first read with a limit, above which a storage returns only the value's length. A longer value is read again once
 //! its memory is reserved.
 
+use std::time::Duration;
+
 use plinth_api::ErrorCode;
 use plinth_api::gateway::{Item, KeyAnswer, KeyFields, ListedKey, WatchedChange};
 use plinth_api::leases::LeaseId;
@@ -98,12 +100,12 @@ fn hash_text(id: LeaseId) -> String {
     format!("{:016x}", lease_hash(id))
 }
 
-/// Reads one key with `read`, which takes the limit on its value. `reservation` must be empty, and afterwards covers the
-/// value. `expected_bytes` is the value's likely length, or 0 if that is unknown or small.
+/// Reads one key with `read`, which takes the limit on its value and the time left. `reservation` must be empty, and
+/// afterwards covers the value. `expected_bytes` is the value's likely length, or 0 if that is unknown or small.
 pub(super) async fn read_one<F>(
     reservation: &mut Reservation,
     expected_bytes: usize,
-    read: impl Fn(u32) -> F,
+    read: impl Fn(u32, Duration) -> F,
 ) -> Result<RowRead, Failure>
 where
     F: Future<Output = Result<RowRead, ClientError>>,
@@ -119,7 +121,7 @@ where
     };
     let mut is_first = true;
     loop {
-        let found = read(limit as u32).await.map_err(failed)?;
+        let found = read(limit as u32, reservation.time_left()).await.map_err(failed)?;
         let bytes = found.row.as_ref().map_or(0, Row::value_bytes);
         if !found.row.as_ref().is_some_and(Row::is_value_omitted) {
             reservation.shrink_to(bytes);
@@ -185,9 +187,9 @@ pub(super) fn check_read_size(bytes: usize) -> Result<(), Failure> {
 mod tests {
     use std::cell::RefCell;
     use std::future::ready;
-    use std::time::Duration;
 
     use plinth_types::Version;
+    use tokio::time::sleep;
 
     use super::*;
     use crate::execute::ResponseBudget;
@@ -197,7 +199,7 @@ mod tests {
         let (budget, wait) = (ResponseBudget::new(LARGE_VALUE_LIMIT), Duration::from_secs(1));
         // The value grows between the reads.
         let (sizes, limits) = ([200_000, 300_000, 400_000], RefCell::new(Vec::new()));
-        let read = |limit: u32| {
+        let read = |limit: u32, _| {
             let row = Row::new(vec![0; sizes[limits.borrow().len() % 3]].into(), None);
             limits.borrow_mut().push(limit as usize);
             ready(Ok(RowRead { version: Version(1), row: Some(row.limited(limit)) }))
@@ -214,6 +216,26 @@ mod tests {
         assert_eq!(limits.take(), [UNCOUNTED_BYTES]);
         read_one(&mut budget.take(0, wait).await.unwrap(), 200_000, read).await.unwrap_err();
         assert!(limits.take().is_empty(), "a value that is known to be large waits first");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn both_reads_of_a_long_value_and_the_wait_between_share_one_deadline() {
+        let (budget, second) = (ResponseBudget::new(LARGE_VALUE_LIMIT), Duration::from_secs(1));
+        let other = budget.take(LARGE_VALUE_LIMIT, second).await.unwrap();
+        let limits = RefCell::new(Vec::new());
+        let read = async |limit: u32, within: Duration| {
+            limits.borrow_mut().push(within.as_secs());
+            sleep(2 * second).await;
+            let row = Row::new(vec![0; 200_000].into(), None).limited(limit);
+            Ok(RowRead { version: Version(1), row: Some(row) })
+        };
+        let mut reservation = budget.take(0, 5 * second).await.unwrap();
+        let release = async {
+            sleep(3 * second).await;
+            drop(other);
+        };
+        tokio::join!(read_one(&mut reservation, 0, &read), release).0.unwrap();
+        assert_eq!(limits.take(), [5, 2]);
     }
 
     #[test]

@@ -30,7 +30,6 @@ pub(crate) struct KeyWatch {
     permit: WatchPermit,
     contact: Contact,
     database: Database,
-    deadline: Duration,
     /// The state that the caller knows, if any.
     seen: Option<Digest>,
     /// The latest read, without its value if that is large. After an error the key is read again.
@@ -44,12 +43,11 @@ impl KeyWatch {
         permit: WatchPermit,
         contact: Contact,
         database: Database,
-        deadline: Duration,
         seen: Option<Option<Value>>,
         reservation: Reservation,
     ) -> KeyWatch {
         let seen = seen.map(|value| digest(value.as_ref()));
-        KeyWatch { permit, contact, database, deadline, seen, last: None, reservation }
+        KeyWatch { permit, contact, database, seen, last: None, reservation }
     }
 
     /// Returns a signal for a stream to report that the key cannot be read.
@@ -87,7 +85,7 @@ impl KeyWatch {
     /// Returns the key with its whole value, after waiting for a change of the last read if there is one. Also returns
     /// whether a change ended the wait.
     async fn read(&mut self, wait: Duration) -> Result<(RowRead, bool), Failure> {
-        let (database, key, within) = (&self.database, &self.permit.range.from, self.deadline);
+        let (database, key) = (&self.database, &self.permit.range.from);
         let (mut is_woken, mut bytes) = (false, 0);
         if let Some(last) = self.last.take() {
             let next = database.watch_row(key, &last, UNCOUNTED_BYTES as u32, wait).await;
@@ -99,7 +97,8 @@ impl KeyWatch {
             }
             bytes = next.row.as_ref().map_or(0, Row::value_bytes);
         }
-        let read = |value_limit| database.get_row(key, Freshness::Strict, value_limit, within);
+        let read = |limit, within| database.get_row(key, Freshness::Strict, limit, within);
+        self.reservation.renew();
         Ok((read_one(&mut self.reservation, bytes, read).await?, is_woken))
     }
 

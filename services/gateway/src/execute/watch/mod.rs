@@ -71,7 +71,7 @@ impl Watches {
     ) -> Result<KeyWatch, Failure> {
         let permit = self.permits.issue(principal, KeyRange::single(&key))?;
         let contact = self.feeds.monitor.subscribe(permit.range.clone());
-        Ok(KeyWatch::new(permit, contact, self.database.clone(), self.deadline, seen, reservation))
+        Ok(KeyWatch::new(permit, contact, self.database.clone(), seen, reservation))
     }
 
     pub(super) async fn range(
