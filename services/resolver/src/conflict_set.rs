@@ -9,6 +9,11 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use plinth_types::{Key, KeyRange, RangeSet, Version};
+use smallvec::SmallVec;
+
+/// A key in the map of points. Most keys fit into the map's nodes, so a search does not miss the processor's cache for
+/// each comparison.
+type Point = SmallVec<[u8; 64]>;
 
 /// Boundaries that an insertion looks at, to see whether they can go. Two are made at most, so
 /// three keep the sweep ahead of the growth.
@@ -21,9 +26,9 @@ const POINTS_PER_SWEEP: usize = 64;
 #[derive(Clone, Debug)]
 pub struct ConflictSet {
     /// Keys that were written one by one.
-    points: BTreeMap<Key, Version>,
+    points: BTreeMap<Point, Version>,
     /// Where the sweep of points goes on.
-    points_from: Key,
+    points_from: Point,
     /// Insertions since that sweep.
     insertions: usize,
     /// The version from each key on. Nothing before the first boundary counts as written.
@@ -40,7 +45,7 @@ impl ConflictSet {
     pub fn new(oldest: Version) -> ConflictSet {
         ConflictSet {
             points: BTreeMap::new(),
-            points_from: Key::default(),
+            points_from: Point::new(),
             insertions: 0,
             boundaries: BTreeMap::new(),
             oldest,
@@ -81,16 +86,18 @@ impl ConflictSet {
     /// however often a transaction has read it.
     fn steps(&self, ranges: &[KeyRange]) -> impl Iterator<Item = Version> {
         let single = ranges.iter().filter_map(KeyRange::as_single);
-        let single =
-            single.map(|key| self.at(key).max(self.points.get(key).copied().unwrap_or_default()));
+        let single = single.map(|key| {
+            self.at(key).max(self.points.get(key.as_bytes()).copied().unwrap_or_default())
+        });
         let wide: RangeSet = ranges.iter().filter(|range| range.as_single().is_none()).collect();
         let wide = wide.into_iter().flat_map(move |range| {
             // The step that the range begins in, then every step that begins inside it.
             let first = self.boundaries.range::<Key, _>(..=&range.from).next_back();
             let end = range.to.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
             let inside = self.boundaries.range::<Key, _>((Bound::Excluded(&range.from), end));
-            let points = self.points.range::<Key, _>(range.bounds());
-            first.into_iter().chain(inside).chain(points).map(|(_, written)| *written)
+            let bounds = (Bound::Included(range.from.as_bytes()), end.map(Key::as_bytes));
+            let points = self.points.range::<[u8], _>(bounds).map(|(_, written)| written);
+            first.into_iter().chain(inside).map(|(_, written)| written).chain(points).copied()
         });
         single.chain(wide)
     }
@@ -98,7 +105,7 @@ impl ConflictSet {
     /// Notes that `range` was written at `version`, which must not be below an earlier one.
     pub fn insert(&mut self, range: &KeyRange, version: Version) {
         if let Some(key) = range.as_single() {
-            self.points.insert(key.clone(), version);
+            self.points.insert(Point::from_slice(key.as_bytes()), version);
         } else if !range.is_empty() {
             self.insert_range(range, version);
         }
@@ -132,7 +139,7 @@ impl ConflictSet {
     fn sweep_points(&mut self) {
         let from = std::mem::take(&mut self.points_from);
         let count = SWEEP * std::mem::take(&mut self.insertions);
-        let next = self.points.range::<Key, _>(&from..).nth(count).map(|(key, _)| key.clone());
+        let next = self.points.range::<Point, _>(&from..).nth(count).map(|(key, _)| key.clone());
         let swept = (Bound::Included(from), next.clone().map_or(Bound::Unbounded, Bound::Excluded));
         self.points.extract_if(swept, |_, written| *written <= self.oldest).for_each(drop);
         self.points_from = next.unwrap_or_default();
@@ -235,6 +242,17 @@ mod tests {
         let answers: Vec<bool> = (0..10).map(|_| is_written()).collect();
         let (looked, refused) = answers.split_at(answers.iter().position(|yes| *yes).unwrap());
         assert!(looked.len() >= 4 && refused.iter().all(|yes| *yes), "{answers:?}");
+    }
+
+    #[test]
+    fn long_keys_are_ordered_among_short_ones() {
+        let long = Key::from(vec![b'b'; 100]);
+        let mut set = ConflictSet::new(Version(0));
+        set.insert(&KeyRange::single(&long), Version(2));
+        set.insert(&KeyRange::single(&"c".into()), Version(1));
+        assert!(is_written(&set, &[KeyRange::single(&long)], Version(1)));
+        assert!(is_written(&set, &[range("b", "c")], Version(1)));
+        assert!(!is_written(&set, &[range("bc", "d")], Version(1)));
     }
 
     #[test]
