@@ -107,16 +107,15 @@ impl<'a> Attempts<'a> {
             Ok(Err(_)) | Err(_) => None,
         };
         let left = self.deadline.left();
-        match current {
-            Some(topology) if !left.is_zero() => Ok((topology, left)),
-            _ => Err(ClientError::Unavailable {
-                within_ms: u64::try_from(self.deadline.within.as_millis()).unwrap_or(u64::MAX),
-                detail: self
-                    .last
-                    .take()
-                    .unwrap_or_else(|| "no director tells the layout".to_owned()),
-            }),
-        }
+        let reason = match current {
+            Some(topology) if !left.is_zero() => return Ok((topology, left)),
+            Some(_) => "earlier steps of the request have used up its time",
+            None => "no director tells the layout",
+        };
+        Err(ClientError::Unavailable {
+            within_ms: u64::try_from(self.deadline.within.as_millis()).unwrap_or(u64::MAX),
+            detail: self.last.take().unwrap_or_else(|| reason.to_owned()),
+        })
     }
 
     /// Notes that an attempt has done a part of the work, so that the next one begins without a pause.

@@ -5,7 +5,7 @@
 //! *overdraw* the budget: it never waits, and its memory comes back when it is sent. No response may exceed the budget,
 //! so all of them together take at most twice that.
 //!
-//! A reservation also carries its request's deadline, so that the waits for memory and the reads between them end
+//! The reservation of a read also carries its deadline, so that the waits for memory and the reads between them end
 //! within one time limit.
 
 use std::collections::BTreeMap;
@@ -84,7 +84,7 @@ impl ResponseBudget {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reserves `bytes`, which may be 0, for a request whose deadline is `within` from now.
+    /// Reserves `bytes`, which may be 0. This and each later growth wait for at most `within`.
     ///
     /// # Errors
     /// As [`Reservation::grow_to`].
@@ -93,8 +93,8 @@ impl ResponseBudget {
         bytes: usize,
         within: Duration,
     ) -> Result<Reservation, Failure> {
-        let (budget, deadline) = (self.clone(), Instant::now() + within);
-        let mut reservation = Reservation { budget, within, deadline, number: 0, bytes: 0 };
+        let mut reservation =
+            Reservation { budget: self.clone(), within, deadline: None, number: 0, bytes: 0 };
         reservation.grow_to(bytes).await?;
         Ok(reservation)
     }
@@ -105,7 +105,9 @@ impl ResponseBudget {
 pub(crate) struct Reservation {
     budget: ResponseBudget,
     within: Duration,
-    deadline: Instant,
+    /// Without one, each step has `within`. That suits writes, because a commit that is cut short has an unknown
+    /// outcome, and etcd's calls, which only their clients limit.
+    deadline: Option<Instant>,
     /// 0 until it first needs memory.
     number: u64,
     bytes: usize,
@@ -116,21 +118,21 @@ impl Reservation {
         self.bytes == 0
     }
 
-    /// Returns the time until the request's deadline.
-    pub(crate) fn time_left(&self) -> Duration {
-        self.deadline.saturating_duration_since(Instant::now())
+    /// Makes all steps from now on share one time limit.
+    pub(crate) fn start_deadline(&mut self) {
+        self.deadline = Some(Instant::now() + self.within);
     }
 
-    /// Starts the time limit again, for the next step of a stream or of a call that only its client limits.
-    pub(crate) fn renew(&mut self) {
-        self.deadline = Instant::now() + self.within;
+    /// Returns the time limit of the next step.
+    pub(crate) fn time_left(&self) -> Duration {
+        self.deadline.map_or(self.within, |end| end.saturating_duration_since(Instant::now()))
     }
 
     /// Waits until the reservation covers a response of `bytes` in all. Call it before each read, with the size so far
     /// plus the most that the read can add. After an error or a cancellation the reservation is unchanged.
     ///
     /// # Errors
-    /// `limit_exceeded` if `bytes` is more than the whole budget, and `overloaded` if half of the time left passes.
+    /// `limit_exceeded` if `bytes` is more than the whole budget, and `overloaded` if the wait times out.
     pub(crate) async fn grow_to(&mut self, bytes: usize) -> Result<(), Failure> {
         if bytes <= self.bytes.max(UNCOUNTED_BYTES) {
             return Ok(());
@@ -158,8 +160,10 @@ impl Reservation {
         };
         let pending = Pending { budget: &self.budget, number: self.number, bytes: more };
         // Under sustained overload every request waits for as long as it may. If that were until its deadline, none would
-        // have time for its read. Boxed, because few requests wait and all of them move this future.
-        if Box::pin(timeout(self.time_left() / 2, granted)).await.is_err() {
+        // have time for its read.
+        let wait = if self.deadline.is_some() { self.time_left() / 2 } else { self.within };
+        // Boxed, because few requests wait and all of them move this future.
+        if Box::pin(timeout(wait, granted)).await.is_err() {
             return Err(overloaded(limit));
         }
         std::mem::forget(pending);
@@ -274,16 +278,16 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_wait_leaves_half_of_the_remaining_time() {
+    async fn a_wait_leaves_half_of_the_time_until_a_deadline() {
         let budget = ResponseBudget::new(MIB);
         let _all = budget.take(MIB, WAIT).await.unwrap();
-        let mut reservation = budget.take(0, WAIT).await.unwrap();
+        let (mut reservation, began) = (budget.take(0, WAIT).await.unwrap(), Instant::now());
+        reservation.grow_to(MIB).await.unwrap_err();
+        assert_eq!((began.elapsed(), reservation.time_left()), (WAIT, WAIT));
+        reservation.start_deadline();
         sleep(Duration::from_secs(3)).await;
         reservation.grow_to(MIB).await.unwrap_err();
         assert_eq!(reservation.time_left(), Duration::from_secs(1));
-        reservation.renew();
-        reservation.grow_to(MIB).await.unwrap_err();
-        assert_eq!(reservation.time_left(), WAIT / 2);
     }
 
     #[tokio::test(start_paused = true)]

@@ -116,4 +116,12 @@ impl Scoped<'_> {
     pub(super) async fn reserve(&self, bytes: usize) -> Result<Reservation, Failure> {
         self.engine.responses.take(bytes, self.engine.deadline).await
     }
+
+    /// As [`Scoped::reserve`], and starts the deadline that all steps of a read share.
+    pub(super) async fn begin_read(&self, bytes: usize) -> Result<Reservation, Failure> {
+        let mut reservation = self.reserve(0).await?;
+        reservation.start_deadline();
+        reservation.grow_to(bytes).await?;
+        Ok(reservation)
+    }
 }

@@ -91,7 +91,7 @@ impl Scoped<'_> {
         };
         let transaction =
             self.engine.sessions.grow(number, step.retained_bytes())?.ok_or_else(ended)?;
-        let (presenter, mut reservation) = (self.presenter(), self.reserve(0).await?);
+        let (presenter, mut reservation) = (self.presenter(), self.begin_read(0).await?);
         Ok(Routed::Local(match step {
             Step::Get(key) => {
                 let found = operations::get(&transaction, &key, &mut reservation).await?;

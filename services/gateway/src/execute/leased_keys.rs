@@ -47,7 +47,7 @@ impl Scoped<'_> {
         listing: Listing,
     ) -> Result<(LeasePage, Reservation), Failure> {
         self.authorize_read(&listing.range)?;
-        let reservation = self.reserve(max_bytes(listing.rows)).await?;
+        let reservation = self.begin_read(max_bytes(listing.rows)).await?;
         let transaction = self.engine.database.begin(reservation.time_left());
         // Only the lease rows of the authorized range are read.
         transaction.read_system_keys();

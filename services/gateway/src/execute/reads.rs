@@ -33,7 +33,7 @@ impl Scoped<'_> {
     ) -> Result<(KeyAnswer, Reservation), Failure> {
         self.authorize_read(&KeyRange::single(&key))?;
         let database = &self.engine.database;
-        let (presenter, mut reservation) = (self.presenter(), self.reserve(0).await?);
+        let (presenter, mut reservation) = (self.presenter(), self.begin_read(0).await?);
         let known = self.engine.large_keys.entry(&key);
         // Recorded at once, because the wait for memory that follows may fail.
         let read = |value_limit, within| {
@@ -54,7 +54,7 @@ impl Scoped<'_> {
         let range = &KeyRange::single(&key);
         self.authorize_read(range)?;
         let database = &self.engine.database;
-        let (presenter, mut reservation) = (self.presenter(), self.reserve(0).await?);
+        let (presenter, mut reservation) = (self.presenter(), self.begin_read(0).await?);
         let read = |value_limit, within| async move {
             let options = RowOptions { limit: 1, value_limit, ..RowOptions::default() };
             let mut page = database.rows_as_of(range, version, options, within).await?;
@@ -94,7 +94,7 @@ impl Scoped<'_> {
     ) -> Result<(ListedRows, Reservation), Failure> {
         self.authorize_read(&listing.range)?;
         let database = &self.engine.database;
-        let mut reservation = self.reserve(0).await?;
+        let mut reservation = self.begin_read(0).await?;
         let has_history = KeyRange::user_keys().covers(&listing.range);
         if let Some(version) = at.or(listing.version.filter(|_| has_history)) {
             let read = |range: KeyRange, options, within| async move {
@@ -148,7 +148,7 @@ impl Scoped<'_> {
     pub(crate) async fn preview(&self, range: &KeyRange) -> Result<DeletePreview, Failure> {
         self.authorize_read(range)?;
         let transaction = self.new_transaction(self.engine.deadline);
-        operations::preview(&transaction, range, self.presenter(), &mut self.reserve(0).await?)
+        operations::preview(&transaction, range, self.presenter(), &mut self.begin_read(0).await?)
             .await
     }
 
@@ -213,7 +213,6 @@ impl EventBuffer {
         // Streams of small values must not wait for the budget, nor block it when their readers stall. Each sends so
         // little at a time that the number of watches bounds them.
         if changes.iter().any(|change| change.size() > UNCOUNTED_BYTES) {
-            self.reservation.renew();
             self.reservation.grow_to(changes.iter().map(RowChange::size).sum()).await?;
         }
         let presenter = Presenter::of(&self.database);

@@ -230,6 +230,7 @@ mod tests {
             Ok(RowRead { version: Version(1), row: Some(row) })
         };
         let mut reservation = budget.take(0, 5 * second).await.unwrap();
+        reservation.start_deadline();
         let release = async {
             sleep(3 * second).await;
             drop(other);

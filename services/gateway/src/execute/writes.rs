@@ -28,7 +28,11 @@ impl Scoped<'_> {
         // A retry loads the first attempt's results from their record, which is one value.
         let recorded = if key.is_some() && !plan.reads.is_empty() { LARGE_VALUE_LIMIT } else { 0 };
         let bytes = max_range_bytes(&plan.reads).max(recorded);
-        let reservation = Mutex::new(self.reserve(bytes).await.map_err(before_lookup(key))?);
+        let reservation = Mutex::new(if plan.actions.is_empty() && key.is_none() {
+            self.begin_read(bytes).await?
+        } else {
+            self.reserve(bytes).await.map_err(before_lookup(key))?
+        });
         let (answer, _) = self.commit_plan(plan, key, false, Some(&reservation)).await?;
         Ok((answer, reservation.into_inner()))
     }
@@ -66,7 +70,11 @@ impl Scoped<'_> {
         reports_lease: bool,
         reservation: Option<&Mutex<Reservation>>,
     ) -> Result<(TransactionAnswer, Option<LeaseId>), Failure> {
-        let (database, within) = (&self.engine.database, self.engine.deadline);
+        let database = &self.engine.database;
+        let within = match reservation {
+            Some(reservation) => reservation.lock().await.time_left(),
+            None => self.engine.deadline,
+        };
         let is_looked_up = AtomicBool::new(false);
         let first_read = if key.is_some() { FirstRead::Latest } else { plan.first_read() };
         // Steps that a blind write skips are boxed, because every request moves this future several times.

@@ -85,13 +85,7 @@ impl<'a> Reader<'a> {
     /// Counts memory that the response takes.
     pub(super) async fn keep(&mut self, bytes: usize) -> Result<(), Failure> {
         self.kept += bytes;
-        self.reserve(self.kept).await
-    }
-
-    /// As in etcd, only the client limits a whole call, which may read many pages. Each step has the gateway's deadline.
-    async fn reserve(&mut self, bytes: usize) -> Result<(), Failure> {
-        self.memory.renew();
-        self.memory.grow_to(bytes).await
+        self.memory.grow_to(self.kept).await
     }
 
     /// Returns the longest value that the next read of one key may return. Most values need no memory, so this does not
@@ -245,7 +239,7 @@ impl<'a> Reader<'a> {
         let limit = if key.is_some() { 1 } else { rows.min(PAGE_ROWS) };
         let value_limit = if with_values { LARGE_VALUE_LIMIT } else { 0 };
         let most = (limit * (KEY_LIMIT + value_limit)).min(PAGE_BYTES + KEY_LIMIT + value_limit);
-        self.reserve(self.kept + pending + most + limit * ROW_OVERHEAD).await?;
+        self.memory.grow_to(self.kept + pending + most + limit * ROW_OVERHEAD).await?;
 
         let value_limit = value_limit as u32;
         let options = RowOptions {

@@ -98,7 +98,7 @@ impl KeyWatch {
             bytes = next.row.as_ref().map_or(0, Row::value_bytes);
         }
         let read = |limit, within| database.get_row(key, Freshness::Strict, limit, within);
-        self.reservation.renew();
+        self.reservation.start_deadline();
         Ok((read_one(&mut self.reservation, bytes, read).await?, is_woken))
     }
 
