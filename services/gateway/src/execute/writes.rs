@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use plinth_api::Retry;
 use plinth_api::gateway::{Action, ReadResult, TransactionAnswer, Written};
@@ -61,6 +62,14 @@ impl Scoped<'_> {
         Ok(plan)
     }
 
+    /// Returns the time for all attempts at a plan. A plan that only reads may have used some of it waiting for memory.
+    async fn time_left(&self, reservation: Option<&Mutex<Reservation>>) -> Duration {
+        match reservation {
+            Some(reservation) => reservation.lock().await.time_left(),
+            None => self.engine.deadline,
+        }
+    }
+
     /// Commits an authorized plan exactly once, retrying after conflicts. With `reports_lease`, also returns the id of
     /// the one lease that the plan grants. A plan with reads needs a `reservation`, which each attempt adjusts.
     async fn commit_plan(
@@ -70,11 +79,7 @@ impl Scoped<'_> {
         reports_lease: bool,
         reservation: Option<&Mutex<Reservation>>,
     ) -> Result<(TransactionAnswer, Option<LeaseId>), Failure> {
-        let database = &self.engine.database;
-        let within = match reservation {
-            Some(reservation) => reservation.lock().await.time_left(),
-            None => self.engine.deadline,
-        };
+        let (database, within) = (&self.engine.database, self.time_left(reservation).await);
         let is_looked_up = AtomicBool::new(false);
         let first_read = if key.is_some() { FirstRead::Latest } else { plan.first_read() };
         // Steps that a blind write skips are boxed, because every request moves this future several times.
