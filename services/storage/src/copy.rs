@@ -35,6 +35,7 @@ use plinth_store::Batch;
 use plinth_store::record::RecordError;
 use plinth_types::{Key, KeyRange, KeyRow, Row, StoreId, Tag, Value, Version};
 
+use crate::history::archive::Archive;
 use crate::records::{self, CopyRecord, Position, StoredCopy};
 use crate::row;
 use crate::tables;
@@ -238,6 +239,12 @@ impl Copying {
         }
         if let Some((from, as_of)) = next.parts.get(self.parts.len()) {
             batch.put(records::META, records::part_key(tag, from), records::part_value(*as_of)?);
+        }
+        // A quiet shard may not flush for a long time. If a restart forgot how far back its history reaches, its move
+        // would wait for history that it already has.
+        let applied = next.record.applied.version;
+        if let Some(floor) = page.unchanged_since.filter(|_| next.is_whole_at(applied)) {
+            Archive::put_empty(&mut batch, tag, floor, applied)?;
         }
         next.put(&mut batch, tag)?;
         Ok(batch)

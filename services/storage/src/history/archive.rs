@@ -144,6 +144,25 @@ impl Archive {
         Archive { durable, floors_changed: true, has_garbage: true, ..Archive::default() }
     }
 
+    /// Replaces a tag's archive on disk by one that has no changes after `floor`, up to the durable version `through`.
+    pub(crate) fn put_empty(
+        batch: &mut Batch,
+        tag: Tag,
+        floor: Version,
+        through: Version,
+    ) -> Result<(), RecordError> {
+        Archive::delete_extent(batch, tag);
+        Archive::delete_segments(batch, tag);
+        let extent = Extent { floor: floor.min(through), through, ..Extent::default() };
+        batch.put(META, row_key(EXTENT, tag), record::seal(FORMAT, &extent)?);
+        batch.put(
+            META,
+            row_key(RANGE_FLOORS, tag),
+            record::seal(FORMAT, &RangeVersions::default())?,
+        );
+        Ok(())
+    }
+
     /// Reads a tag's archive. It is discarded if its description is damaged, or if it does not reach `durable` because
     /// a release without history has run meanwhile.
     ///

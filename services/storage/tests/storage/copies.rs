@@ -328,6 +328,22 @@ fn page(from: u8, to: Option<u8>, version: u64) -> Page {
     page
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_copy_of_a_quiet_shard_keeps_its_history_through_a_restart() {
+    for (unchanged_since, floor) in [(Some(Version(30)), 30), (None, 70)] {
+        let random = Arc::new(Seeded(AtomicU64::new(1)));
+        let disk = SimulatedDisk::new("newcomer", random, DiskDelays::default(), None);
+        let newcomer = Replica::open(disk).await;
+        let last = Page { unchanged_since, ..page(1, Some(9), 70) };
+        let copy = Copying::begin(vec![last.range.clone()], false);
+        let whole = copy.with(&last).unwrap();
+        let batch = copy.batch(TAG, last, &whole).unwrap();
+        newcomer.store.write(batch, Durability::Synced).await.unwrap();
+        let found = records::read(&*newcomer.store).unwrap();
+        assert_eq!(found.archives[&TAG].floor(), Version(floor));
+    }
+}
+
 #[test]
 fn only_the_page_that_was_asked_for_is_taken() {
     let copy = Copying::begin(
