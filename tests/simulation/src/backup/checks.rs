@@ -6,7 +6,7 @@ use anyhow::{Context as _, bail, ensure};
 use plinth_api::backup::BackupStatus;
 use plinth_backup::format::{Manifest, Object};
 use plinth_backup::{At, Error, MemoryBucket, Store, list, plan, verify};
-use plinth_client::Database;
+use plinth_client::{ClientError, Database};
 use plinth_runtime::Scope;
 use plinth_system_config::backup::{Point, Restore};
 use tokio::time::{Instant, sleep};
@@ -85,7 +85,7 @@ async fn converge(
 ) -> anyhow::Result<(State, BackupStatus)> {
     let (deadline, mut state, mut status) =
         (Instant::now() + CONVERGENCE, None::<State>, BackupStatus::default());
-    let mut read_at = Instant::now();
+    let (mut read_at, mut failure) = (Instant::now(), None);
     while Instant::now() < deadline {
         sleep(PAUSE).await;
         let Ok(now) = scene.any_gateway().ask(&STATUS).await else { continue };
@@ -107,13 +107,17 @@ async fn converge(
             Some(waiting) => state = Some(waiting),
             None => {
                 read_at = Instant::now();
-                state = states::read(database, None).await.ok();
+                let read = match failure {
+                    Some(ClientError::TooOld) => states::read_in_parts(database).await,
+                    _ => states::read(database, None).await,
+                };
+                state = read.map_err(|error| failure = Some(error)).ok();
                 // An idle cluster would upload its next segment only after a minute.
                 scene.any_gateway().put("~backup", "a later change").await;
             }
         }
     }
-    bail!("the backup does not catch up: {status:?}")
+    bail!("the backup does not catch up: {status:?}; last failed read: {failure:?}")
 }
 
 /// A version between a snapshot's start and end is refused, because some pages may be newer.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
+use futures::future::try_join_all;
 use plinth_backup::format::{Action, Entry};
 use plinth_backup::{Error, Replay, Store};
 use plinth_client::{ClientError, Database, RowOptions};
@@ -34,6 +35,38 @@ pub(super) async fn read(
         rows.extend(page.rows.into_iter().map(|KeyRow { key, row }| (key, row)));
     }
     Ok(State { version: transaction.read_version().await?, rows })
+}
+
+/// As [`read`] at the latest version, but reads parts of the key space concurrently.
+///
+/// Knobs can make responses so small that a sequential read takes most of a second, and the window so small that it
+/// forgets a version with the backup's next record of its progress.
+pub(super) async fn read_in_parts(database: &Database) -> Result<State, ClientError> {
+    let begin = || {
+        let transaction = database.begin(WITHIN);
+        transaction.read_system_keys();
+        transaction
+    };
+    // Any keys will do as boundaries, so each is found at a version of its own.
+    let mut parts = Vec::new();
+    for range in [KeyRange::user_keys(), KeyRange::backed_up_system_keys()] {
+        let mut unread = Some(range);
+        while let Some(range) = unread {
+            let options = RowOptions { limit: 16, ..RowOptions::default() };
+            let page = match begin().get_row_range(&range, options).await {
+                Err(ClientError::TooOld) => begin().get_row_range(&range, options).await,
+                page => page,
+            };
+            unread = page?.rest.filter(|rest| !rest.is_empty());
+            let to = unread.as_ref().map(|rest| rest.from.clone()).or(range.to);
+            parts.push(KeyRange { from: range.from, to });
+        }
+    }
+    let transaction = begin();
+    let version = transaction.read_version().await?;
+    let reads = parts.iter().map(|part| transaction.get_row_range(part, RowOptions::default()));
+    let rows = try_join_all(reads).await?.into_iter().flat_map(|page| page.rows);
+    Ok(State { version, rows: rows.map(|KeyRow { key, row }| (key, row)).collect() })
 }
 
 /// Restores into memory.
