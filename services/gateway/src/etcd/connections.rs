@@ -29,6 +29,12 @@ const CONNECTIONS: u32 = 4_096;
 const PATIENCE: Duration = Duration::from_secs(30);
 /// The largest head of a request, in bytes.
 const HEAD_LIMIT: u32 = 16 << 10;
+/// The bytes that a client may send on one HTTP/2 stream ahead of its handler.
+const STREAM_WINDOW: u32 = 256 << 10;
+/// The same for a connection. h2 charges nearly 256 bytes for each small unread frame, and closes the connection when
+/// the charges exceed half of this window. A client sends each lease renewal or watch request in a frame of its own, of
+/// 7 bytes or more, and their handlers stop reading during a recovery. A stream window full of such frames must fit.
+const CONNECTION_WINDOW: u32 = 2 * 256 * STREAM_WINDOW.div_ceil(7);
 /// The silence after which an HTTP/2 client is pinged. Without this, a vanished client's watches would stay open.
 const PING_AFTER: Duration = Duration::from_secs(60);
 /// The pause after an error of accepting, such as too many open files.
@@ -104,9 +110,8 @@ fn http_settings(context: &Context, streams: u32) -> Builder<StreamExecutor> {
         .max_local_error_reset_streams(LATE_FRAMES)
         // A client that gives up cancels all its calls at once, and that is no attack.
         .max_pending_accept_reset_streams(4_096)
-        // A stream whose handler is not reading must leave most of the connection's window to the others.
-        .initial_stream_window_size(256 << 10)
-        .initial_connection_window_size(1 << 20)
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW)
         .max_send_buf_size(32 << 10)
         .auto_date_header(false);
     http

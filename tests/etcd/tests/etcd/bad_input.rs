@@ -55,12 +55,12 @@ impl RawCall {
 }
 
 /// Prefixes a message with gRPC's header.
-fn frame(message: &[u8]) -> Vec<u8> {
+pub(crate) fn frame(message: &[u8]) -> Vec<u8> {
     [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat()
 }
 
 /// Encodes a protobuf field of bytes or of a message.
-fn field(number: u8, contents: &[u8]) -> Vec<u8> {
+pub(crate) fn field(number: u8, contents: &[u8]) -> Vec<u8> {
     let (mut encoded, mut length) = (vec![number << 3 | 2], contents.len());
     while length >= 0x80 {
         encoded.push(length as u8 | 0x80);

@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod bad_input;
+mod bursts;
 mod cases;
 mod commands;
 mod concurrency;
@@ -48,6 +49,12 @@ fn conform(url: &str) -> Outcome {
     // These need a server that nobody else writes to, or affect all keys.
     run(url, &cases![watches::progress_reaches_the_latest_revision_on_an_idle_server])?;
     run(url, &cases![kv::compaction_ends_reads_and_watches_of_older_revisions])?;
+    // These would delay the cases that have time limits.
+    let bursts = cases![
+        bursts::every_renewal_of_a_burst_gets_a_response,
+        bursts::every_watch_of_a_burst_gets_a_response,
+    ];
+    run(url, &bursts)?;
     commands::etcdctl_works(url)
 }
 
