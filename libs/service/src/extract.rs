@@ -25,7 +25,7 @@ use crate::request_info::RequestInfo;
 use crate::{BODY_LIMIT, Caller, Failure, Json, SERVICE_BODY_LIMIT, decode_text};
 
 /// The time a body may take to arrive.
-const BODY_TIME: Duration = Duration::from_secs(20);
+pub(crate) const BODY_TIME: Duration = Duration::from_secs(20);
 
 /// How much of a refused body is read to its end, in bytes.
 const DISCARD_LIMIT: usize = 2 * BODY_LIMIT;
@@ -157,7 +157,7 @@ async fn collect(
 
 /// Reads on for a while, and counts. Were the connection closed with unread bytes in it, the sender
 /// would see it break and never read the answer.
-async fn discard(body: &mut axum::body::Body) -> u64 {
+pub(crate) async fn discard(body: &mut axum::body::Body) -> u64 {
     let mut read = 0;
     while let Some(Ok(frame)) = body.frame().await {
         read += frame.data_ref().map_or(0, Bytes::len);

@@ -4,6 +4,7 @@ mod protocols;
 mod streams;
 #[cfg(test)]
 mod tests;
+mod unread_body;
 
 use std::sync::Arc;
 use std::time::Duration;

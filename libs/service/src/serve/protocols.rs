@@ -10,7 +10,6 @@ use axum::body::Body;
 use axum::response::Response;
 use axum::{BoxError, Router};
 use futures::future::{Either, ready};
-use futures::{FutureExt as _, TryFutureExt as _};
 use http::{Method, Request, Version};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -23,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tower::Service as _;
 
 use super::streams::{Neglect, OpenStream, PERIOD, Streams};
+use super::unread_body::UnreadBody;
 use crate::shell::PeerAddress;
 use crate::write_timeout::WriteTimeout;
 
@@ -107,8 +107,16 @@ impl Protocols {
                 is_http1.store(true, Ordering::Relaxed);
                 None
             };
-            let response = self.router.clone().call(request).unwrap_or_else(|never| match never {});
-            Either::Right(response.map(move |response| Ok(on_stream(response, stream, is_head))))
+            let (request, unread_body) = UnreadBody::track(request);
+            let responding = self.router.clone().call(request);
+            Either::Right(async move {
+                let Ok(response) = responding.await;
+                // A request that succeeded may have had an effect, so its response must not wait.
+                if let Some(body) = unread_body.filter(|_| !response.status().is_success()) {
+                    body.discard().await;
+                }
+                Ok(on_stream(response, stream, is_head))
+            })
         });
         let stream = TokioIo::new(WriteTimeout::new(stream, STALL_LIMIT));
         let mut connection =

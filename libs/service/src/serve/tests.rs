@@ -1,7 +1,7 @@
 //! HTTP/2 connections, over pipes in memory and with a paused clock.
 
 use std::convert::Infallible;
-use std::future::pending;
+use std::future::{pending, poll_fn};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use axum::routing::get;
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use h2::client::{ResponseFuture, SendRequest};
-use http::{Method, Request};
+use http::{Method, Request, StatusCode};
 use plinth_runtime::{Scope, ScopeGuard};
 use tokio::io::{DuplexStream, duplex};
 use tokio::task::JoinHandle;
@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::protocols::{CONNECTION_STREAMS, Protocols, STREAMS};
 use super::streams::PERIOD;
+use crate::extract::BODY_TIME;
 
 const LARGE: usize = 1 << 20;
 
@@ -142,4 +143,40 @@ async fn streams_are_limited_across_connections() {
     for client in clients.into_iter().chain([late]) {
         assert_eq!(read(send(&client, Method::GET, "/small").await, Duration::ZERO).await, 5);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_upload_is_read_before_the_response() {
+    let server = Server::new();
+    let (client, _) = server.connect(1 << 14).await;
+    let start_upload = async |method: Method| {
+        let request = Request::builder().method(method).uri("http://localhost/small");
+        client
+            .clone()
+            .ready()
+            .await
+            .unwrap()
+            .send_request(request.body(()).unwrap(), false)
+            .unwrap()
+    };
+
+    // Like httpx, this client sends the whole body before it looks at the response.
+    let ((response, mut upload), mut sent) = (start_upload(Method::PUT).await, 0);
+    while sent < LARGE {
+        upload.reserve_capacity(LARGE - sent);
+        let capacity = poll_fn(|task| upload.poll_capacity(task)).await;
+        let bytes = capacity.expect("the server reset the stream").unwrap();
+        sent += bytes;
+        upload.send_data(vec![0; bytes].into(), sent == LARGE).unwrap();
+    }
+    assert_eq!(response.await.unwrap().status(), StatusCode::METHOD_NOT_ALLOWED);
+
+    // A body that never ends delays the response by no more than its time limit.
+    let (began, (response, _upload)) = (Instant::now(), start_upload(Method::PUT).await);
+    assert_eq!(response.await.unwrap().status(), StatusCode::METHOD_NOT_ALLOWED);
+    assert_eq!(began.elapsed().as_secs(), BODY_TIME.as_secs());
+
+    let (began, (response, _upload)) = (Instant::now(), start_upload(Method::GET).await);
+    assert_eq!(response.await.unwrap().status(), StatusCode::OK);
+    assert_eq!(began.elapsed().as_secs(), 0, "a success does not wait");
 }
