@@ -157,7 +157,10 @@ async fn serve(peers: Peers, storage: Target, mut queue: mpsc::Receiver<Request>
         let ((new_replies, postponed), ()) =
             join(batch.ask(&peers, &storage, is_patient), deliver).await;
         replies = new_replies;
-        overlap.record(asked, sent.elapsed());
+        // A broken link fails at once, which says nothing about the storage's distance.
+        if replies.0.iter().any(|(_, answer)| answer.is_ok()) {
+            overlap.record(asked, sent.elapsed());
+        }
         // A storage may fetch every requested row from its disk before it finds that they do not fit. So batches
         // shrink to what a response has held, and grow again while everything fits.
         most_keys = match postponed.len() {
