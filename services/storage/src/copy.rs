@@ -241,7 +241,7 @@ impl Copying {
             batch.put(records::META, records::part_key(tag, from), records::part_value(*as_of)?);
         }
         // A quiet shard may not flush for a long time. If a restart forgot how far back its history reaches, its move
-        // would wait for history that it already has.
+        // would wait for history that it already has. A copy whose pages have different versions still does so.
         let applied = next.record.applied.version;
         if let Some(floor) = page.unchanged_since.filter(|_| next.is_whole_at(applied)) {
             Archive::put_empty(&mut batch, tag, floor, applied)?;
