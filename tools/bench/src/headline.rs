@@ -90,9 +90,10 @@ pub(crate) async fn run(bench: &Bench, runs: u64) -> anyhow::Result<Value> {
     for _ in 0..runs {
         for (contender, directory) in &clusters {
             copy(&filled(directory), directory)?;
-            let (own, mix) =
-                measure(bench, *contender, directory).await.context(contender.name())?;
-            figures.extend(own);
+            figures.extend(measure(bench, *contender, directory).await.context(contender.name())?);
+            // The writes above would otherwise slow etcd's lists.
+            copy(&filled(directory), directory)?;
+            let mix = measure_mix(bench, *contender, directory).await.context(contender.name())?;
             mixes.push((contender.name(), mix));
         }
     }
@@ -132,7 +133,7 @@ async fn measure(
     bench: &Bench,
     contender: Contender,
     directory: &Path,
-) -> anyhow::Result<(Vec<Figure>, MixResult)> {
+) -> anyhow::Result<Vec<Figure>> {
     let system = contender.start(bench, directory).await?;
     let (status, mut figures) = (status(&system)?, Vec::new());
     wait_until_idle(&system).await?;
@@ -144,14 +145,21 @@ async fn measure(
             figures.push(Figure { system: contender.name().to_owned(), ..figure });
         }
     }
-    if let Some(status) = &status {
-        status.wait_after_writes().await?;
-    }
+    stop(system).await?;
+    Ok(figures)
+}
+
+async fn measure_mix(
+    bench: &Bench,
+    contender: Contender,
+    directory: &Path,
+) -> anyhow::Result<MixResult> {
+    let system = contender.start(bench, directory).await?;
     wait_until_idle(&system).await?;
     let mix = kubernetes::measure(bench, &grpc_url(&system).await?).await?;
     eprintln!("bench: {mix:.1?}");
     stop(system).await?;
-    Ok((figures, mix))
+    Ok(mix)
 }
 
 /// Waits for background work, such as warming caches after a start, which would otherwise count against the next figures.
@@ -200,6 +208,15 @@ async fn load(bench: &Bench, system: &System, operation: Operation) -> anyhow::R
     })
 }
 
+/// Returns true if every run was valid, and Plinth's median run had `goal` times etcd's rate and no higher p99.
+/// Returns `None` if a system was not measured.
+fn meets_goal(plinth: &[&Figure], etcd: &[&Figure], goal: f64) -> Option<bool> {
+    let is_valid = plinth.iter().chain(etcd).all(|run| run.is_valid());
+    let (plinth, etcd) =
+        (figure::median(plinth.iter().copied())?, figure::median(etcd.iter().copied())?);
+    Some(is_valid && plinth.per_second >= goal * etcd.per_second && plinth.p99_ms <= etcd.p99_ms)
+}
+
 fn show(figures: &[Figure]) -> String {
     let mut table = Table::new([
         "operation",
@@ -215,18 +232,20 @@ fn show(figures: &[Figure]) -> String {
     let cell = |text: Option<String>| text.unwrap_or_else(|| "–".to_owned());
     for (name, _, client_counts, goals) in CASES {
         for (index, &clients) in client_counts.iter().enumerate() {
-            let medians = CONTENDERS.map(|contender| {
-                figure::median(figures.iter().filter(|it| {
+            let runs = CONTENDERS.map(|contender| {
+                let in_cell = |it: &&Figure| {
                     it.system == contender.name()
                         && it.operation == name
                         && it.connections == clients
-                }))
+                };
+                figures.iter().filter(in_cell).collect::<Vec<_>>()
             });
+            let medians = runs.each_ref().map(|runs| figure::median(runs.iter().copied()));
             let [etcd, per_node, per_service] = medians;
             let ratio = |plinth: Option<&Figure>| Some(plinth?.per_second / etcd?.per_second);
-            let is_valid = per_node.into_iter().chain(etcd).all(Figure::is_valid);
-            let verdict = goals.get(index).zip(ratio(per_node)).map(|(goal, ratio)| {
-                format!("{goal}: {}", if is_valid && ratio >= *goal { "met" } else { "**missed**" })
+            let verdict = goals.get(index).and_then(|&goal| {
+                let is_met = meets_goal(&runs[1], &runs[0], goal)?;
+                Some(format!("{goal}: {}", if is_met { "met" } else { "**missed**" }))
             });
             table.row([
                 name.to_owned(),
@@ -264,4 +283,22 @@ fn show_mixes(mixes: &[(&str, MixResult)]) -> Table {
         }
     }
     table
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_goal_needs_the_rate_the_p99_and_only_valid_runs() {
+        let run =
+            |per_second, p99_ms| Figure { per_second, p99_ms: Some(p99_ms), ..Figure::default() };
+        let (etcd, fast) = (run(100.0, 5.0), run(200.0, 5.0));
+        let failed = Figure { errors: [("timeout".to_owned(), 1)].into(), ..run(10.0, 5.0) };
+        assert_eq!(meets_goal(&[&fast], &[&etcd], 2.0), Some(true));
+        assert_eq!(meets_goal(&[&run(199.0, 5.0)], &[&etcd], 2.0), Some(false));
+        assert_eq!(meets_goal(&[&run(200.0, 5.1)], &[&etcd], 2.0), Some(false));
+        assert_eq!(meets_goal(&[&fast, &failed, &fast], &[&etcd], 2.0), Some(false));
+        assert_eq!(meets_goal(&[&fast], &[], 2.0), None);
+    }
 }
