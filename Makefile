@@ -22,7 +22,7 @@ help:
 	@echo 'make check   formatting, lints and types of Rust and Python, docs, dependency directions; changes no file'
 	@echo 'make deny    licences, sources and bans of dependencies, by cargo-deny, which it installs once'
 	@echo 'make fix     format, and apply what lints suggest'
-	@echo 'make release build target/release/plinth with a current RocksDB, which takes an hour to compile the first time'
+	@echo 'make release build target/release/plinth with a current RocksDB and profile-guided optimisation; see docs/packages.md'
 	@echo 'make package build for release: .tar.gz, .deb and an image; see docs/packages.md'
 	@echo 'make bench   compare with etcd and ZooKeeper on this machine; BENCH_QUICK=1 for a short run; see docs/performance.md'
 	@echo 'make cost    count instructions, allocations and system calls per operation; needs valgrind'
@@ -156,7 +156,7 @@ profile: setup
 	tools/bench/profile
 
 release: setup
-	library=$$(tools/rocksdb) && ROCKSDB_LIB_DIR=$$library cargo build --locked --release --package plinth --features editor
+	tools/release
 
 test-rocksdb: setup-test
 	library=$$(tools/rocksdb) && ROCKSDB_LIB_DIR=$$library \

@@ -35,7 +35,21 @@ pub(super) const CLOSE_STORES: Duration = Duration::from_secs(1);
 pub(super) fn exit_with_open_stores(status: u8) -> ! {
     // A closed output has nobody to read it.
     let _ = std::io::Write::flush(&mut std::io::stdout());
+    #[cfg(plinth_instrumented)]
+    write_profile();
     signal_hook::low_level::exit(status.into())
+}
+
+/// Saves the counts of the instrumented build that `tools/release` trains. LLVM does so in an exit handler, which
+/// [`exit_with_open_stores`] skips; without this call the compiler would treat the storage as code that never runs.
+#[cfg(plinth_instrumented)]
+#[expect(unsafe_code, reason = "LLVM's function has no preconditions, and no safe binding")]
+fn write_profile() {
+    unsafe extern "C" {
+        safe fn __llvm_profile_write_file() -> std::ffi::c_int;
+    }
+    // LLVM reports a failure on standard error.
+    __llvm_profile_write_file();
 }
 
 /// Takes as many open files as the system allows: each connection is one, and the usual limit of 1,024 is meant
