@@ -228,9 +228,19 @@ pub(crate) fn simulate_on(
     fault: Option<&str>,
     test: impl AsyncFnOnce(&Testbed) -> anyhow::Result<()> + 'static,
 ) -> Result<(), String> {
+    simulate_with(Options::default(), shape, seed, fault, test)
+}
+
+/// Runs `test` in a simulation with other options.
+pub(crate) fn simulate_with(
+    options: Options,
+    shape: &Shape,
+    seed: u64,
+    fault: Option<&str>,
+    test: impl AsyncFnOnce(&Testbed) -> anyhow::Result<()> + 'static,
+) -> Result<(), String> {
     log_if_asked();
-    let world =
-        Simulation::new(seed, Options { duration: Duration::from_secs(600), ..Options::default() });
+    let world = Simulation::new(seed, Options { duration: Duration::from_secs(600), ..options });
     if let Some(fault) = fault {
         match fault.split_once('@') {
             Some((point, service)) => world.faults().switch_on_at(service, point, When::Always),

@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
+use futures::future::join_all;
+use plinth_simulation::Options;
+use plinth_test_simulation::Shape;
 use serde_json::json;
 use tokio::time::sleep;
 
-use crate::harness::simulate;
+use crate::harness::{simulate, simulate_with};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -82,4 +85,37 @@ fn streams_report_the_loss_of_the_cluster_and_continue_after_it() {
         Ok(())
     });
     result.expect("events");
+}
+
+#[test]
+fn etcd_watches_that_open_together_share_their_requests() {
+    let options = Options { counts_requests: true, ..Options::default() };
+    let result = simulate_with(options, &Shape::default(), 3, None, async |bed| {
+        let requests = || {
+            let counts = bed.world.traffic().expect("counts").requests();
+            counts.get("POST /v1/row_changes").copied().unwrap_or_default()
+        };
+        let (client, before) = (bed.anonymous.etcd(), requests());
+        // Four digits are valid base64.
+        let create = |number| json!({"create_request": {"key": format!("{number:04}")}});
+        let creates: Vec<String> = (0..200).map(|number| create(number).to_string()).collect();
+        let listener = client.listening(3 * SECOND);
+        // Each watch has its own stream, as in Kubernetes.
+        let streams = join_all(
+            creates
+                .iter()
+                .map(async |create| listener.send(&format!("POST /v3/watch {create}")).await.body),
+        );
+        let write = async {
+            sleep(2 * SECOND).await;
+            client.send(r#"POST /v3/kv/put {"key":"0199"}"#).await.json();
+        };
+        let (streams, ()) = tokio::join!(streams, write);
+        assert!(streams.iter().all(|body| body.contains("created")));
+        assert!(streams[199].contains("events"), "{}", streams[199]);
+        let sent = requests() - before;
+        assert!((1..40).contains(&sent), "200 watches made {sent} requests");
+        Ok(())
+    });
+    result.expect("few requests");
 }

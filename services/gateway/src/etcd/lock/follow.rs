@@ -28,7 +28,7 @@ impl Follower {
     ) -> Result<Follower, Error> {
         let after = Version(revision.unsigned_abs());
         let scoped = patiently(|| call.admit(Effect::Read)).await?;
-        Ok(Follower(scoped.watch_in_group(&WatchGroup::default(), range, after)?))
+        Ok(Follower(scoped.watch_in_group(&WatchGroup::default(), range, after, None)?))
     }
 
     /// Waits for the next changes. Returns `None` if they are gone, so that the keys must be read again.

@@ -1,9 +1,12 @@
 //! Authorizes the requests of a watch stream, and reads the revisions that they need.
 
+use std::time::Duration;
+
 use plinth_api::ErrorCode;
 use plinth_etcd::{Status, WatchAction, WatchCreateRequest, WatchRequest};
 use plinth_service::Failure;
 use plinth_types::{KeyRange, Version};
+use tokio::time::Instant;
 
 use super::events::Options;
 use super::machine::NewWatch;
@@ -13,6 +16,10 @@ use crate::execute::{RangeWatch, WatchGroup, etcd_key_range};
 
 const NO_FLOOR: &str =
     "plinth: cannot read the compacted revision; retry, or watch from the current revision";
+
+/// How long a read version stays recent enough for a new watch to rewind its feed to it. A throttled caller's watches
+/// catch up by themselves instead, so that they delay nobody else's events.
+const FRESH: Duration = Duration::from_millis(100);
 
 /// A request with everything that the machine needs to respond.
 pub(super) enum Command {
@@ -46,18 +53,21 @@ pub(super) async fn prepare(
 struct Opener<'a> {
     call: &'a Call,
     group: &'a WatchGroup,
-    latest: Option<Version>,
+    /// A read version, and when it arrived.
+    latest: Option<(Version, Instant)>,
     floor: Option<Result<Version, &'static str>>,
 }
 
 impl Opener<'_> {
     async fn latest(&mut self) -> Result<Version, Error> {
-        if let Some(latest) = self.latest {
+        if let Some((latest, _)) = self.latest {
             return Ok(latest);
         }
         let call = self.call;
         let read = || async move { Ok(call.admit(Effect::Read).await?.read_version().await?) };
-        Ok(*self.latest.insert(patiently(read).await?))
+        let latest = patiently(read).await?;
+        self.latest = Some((latest, Instant::now()));
+        Ok(latest)
     }
 
     /// Returns the oldest revision at which a watch may start, or the reason to refuse a watch that depends on it. The
@@ -97,7 +107,8 @@ impl Opener<'_> {
         };
         let new = NewWatch { id: request.watch_id, options: Options::of(request), after, latest };
         let scoped = patiently(|| self.call.admit(Effect::Read)).await?;
-        Ok(match scoped.watch_in_group(self.group, range, new.position()) {
+        let fresh = self.latest.filter(|(_, at)| at.elapsed() < FRESH).map(|(version, _)| version);
+        Ok(match scoped.watch_in_group(self.group, range, new.position(), fresh) {
             Ok(_) if after.plus(1) < floor => Command::Compacted(new, floor),
             Ok(watch) => Command::Create(new, Box::new(watch)),
             Err(failure) => Command::Refuse(cancel_reason(self.call, failure), latest),

@@ -29,7 +29,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// How long requests may go on including keys that nobody watches any more.
 const ABANDONED_FOR: Duration = Duration::from_secs(1);
 /// How far a new watcher may be behind a feed and still join it without catching up: 20 ms.
-const NEAR: u64 = VERSIONS_PER_SECOND / 50;
+pub(super) const NEAR: u64 = VERSIONS_PER_SECOND / 50;
 
 #[derive(Clone, Default)]
 pub(super) struct Feed(Arc<Shared>);

@@ -14,7 +14,7 @@ use plinth_types::{KeyRange, Tag, Version};
 
 use super::buffers::Buffers;
 use super::contact::ContactMonitor;
-use super::feed::{Feed, Subscription};
+use super::feed::{Feed, NEAR, Subscription};
 
 /// The feeds that have watchers.
 pub(super) struct Feeds {
@@ -54,10 +54,21 @@ impl Feeds {
         feed.subscribe(range, at)
     }
 
-    /// Subscribes if the feed of `range` is running and has not gone far beyond `at`. A range that spans shards never
-    /// does: one of them may be lost, and would stall the shared feed.
-    pub(super) fn subscribe_if_near(&self, range: &KeyRange, at: Version) -> Option<Subscription> {
+    /// Subscribes unless that would set other watchers back: if `at` is near `latest`, a read version that the caller
+    /// has just taken, or if the feed of `range` has not gone far beyond `at`. A range that spans shards never
+    /// subscribes, because one of them may be lost, and would stall the shared feed.
+    pub(super) fn subscribe_if_near(
+        self: &Arc<Self>,
+        range: &KeyRange,
+        at: Version,
+        latest: Option<Version>,
+    ) -> Option<Subscription> {
         let shard = self.only_shard(range)?;
+        // This also starts the feed. Otherwise watches that open together would all find none, and catch up in turns.
+        // Under a load of writes each turn takes longer than the last, because it has more history to search.
+        if latest.is_some_and(|latest| latest <= at.plus(NEAR)) {
+            return Some(self.subscribe(range.clone(), at));
+        }
         let running = self.lock();
         let feed = running.get(&Some(shard)).filter(|feed| feed.is_near(at))?;
         Some(feed.subscribe(range.clone(), at))

@@ -92,16 +92,18 @@ impl Watches {
 }
 
 impl Scoped<'_> {
-    /// Watches the changes to a range after a committed version, with the rows that they replaced.
+    /// Watches the changes to a range after a committed version, with the rows that they replaced. `latest` is a
+    /// read version, if the caller has just taken one.
     pub(crate) fn watch_in_group(
         &self,
         group: &WatchGroup,
         range: KeyRange,
         after: Version,
+        latest: Option<Version>,
     ) -> Result<RangeWatch, Failure> {
         let Watches { grouped_permits, feeds, .. } = &self.engine.watches;
         let permit = grouped_permits.issue(&self.principal, range)?;
         Ok(RangeWatch::new(permit, Arc::clone(feeds), group.clone(), after, true)
-            .skipping_catch_up())
+            .skipping_catch_up(latest))
     }
 }

@@ -75,10 +75,10 @@ impl RangeWatch {
         }
     }
 
-    /// Joins the feed at once if the watch begins near its position, which saves a request to a storage. The first wait
-    /// then no longer finds out how far the range is unchanged.
-    pub(super) fn skipping_catch_up(mut self) -> RangeWatch {
-        self.subscription = self.feeds.subscribe_if_near(&self.permit.range, self.at);
+    /// Joins the feed at once if the watch begins near its position or near `latest`, which saves a request to a
+    /// storage. The first wait then no longer finds out how far the range is unchanged.
+    pub(super) fn skipping_catch_up(mut self, latest: Option<Version>) -> RangeWatch {
+        self.subscription = self.feeds.subscribe_if_near(&self.permit.range, self.at, latest);
         self
     }
 
