@@ -76,7 +76,15 @@ impl Contender {
     }
 }
 
-pub(crate) async fn run(bench: &Bench, runs: u64) -> anyhow::Result<Value> {
+/// The loads to measure.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Loads {
+    All,
+    /// Only the one like that of Kubernetes.
+    Mix,
+}
+
+pub(crate) async fn run(bench: &Bench, runs: u64, loads: Loads) -> anyhow::Result<Value> {
     let mut clusters: Vec<(Contender, PathBuf)> = Vec::new();
     for contender in CONTENDERS {
         if contender != Contender::Etcd || bench.etcd.is_some() {
@@ -89,8 +97,11 @@ pub(crate) async fn run(bench: &Bench, runs: u64) -> anyhow::Result<Value> {
     let (mut figures, mut mixes) = (Vec::new(), Vec::new());
     for _ in 0..runs {
         for (contender, directory) in &clusters {
-            copy(&filled(directory), directory)?;
-            figures.extend(measure(bench, *contender, directory).await.context(contender.name())?);
+            if loads == Loads::All {
+                copy(&filled(directory), directory)?;
+                let measured = measure(bench, *contender, directory).await;
+                figures.extend(measured.context(contender.name())?);
+            }
             // The writes above would otherwise slow etcd's lists.
             copy(&filled(directory), directory)?;
             let mix = measure_mix(bench, *contender, directory).await.context(contender.name())?;
@@ -101,7 +112,9 @@ pub(crate) async fn run(bench: &Bench, runs: u64) -> anyhow::Result<Value> {
         std::fs::remove_dir_all(filled(&directory))?;
         std::fs::remove_dir_all(directory)?;
     }
-    println!("## Beside etcd, over gRPC\n\nMedians of {runs} runs.\n\n{}", show(&figures));
+    if loads == Loads::All {
+        println!("## Beside etcd, over gRPC\n\nMedians of {runs} runs.\n\n{}", show(&figures));
+    }
     println!("### Like Kubernetes\n\nThe run with the median rate.\n\n{}", show_mixes(&mixes));
     Ok(json!({ "figures": figures, "kubernetes": mixes }))
 }

@@ -42,6 +42,8 @@ use anyhow::Context as _;
 use clap::{Parser, ValueEnum};
 use plinth_runtime::Runtime;
 
+use crate::headline::Loads;
+
 /// Compares Plinth with etcd and ZooKeeper on this machine.
 #[derive(Debug, Parser)]
 struct Cli {
@@ -102,6 +104,8 @@ fn positive() -> clap::builder::RangedU64ValueParser {
 enum Part {
     /// Reads and writes beside etcd, both over gRPC, with 1 to 4,096 clients, and a load like that of Kubernetes
     Headline,
+    /// Only the load like that of Kubernetes
+    Kubernetes,
     /// GET and PUT of the HTTP API beside etcd at several data sizes
     Sizes,
     /// More operations and client counts, also on the Rust client and ZooKeeper
@@ -229,12 +233,11 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     let mut found = serde_json::Map::new();
     found.insert("machine".to_owned(), machine.lines().skip(2).collect());
     let mut missed = 0;
+    let runs = cli.runs.unwrap_or(if cli.quick { 1 } else { headline::RUNS });
     for part in &cli.parts {
         let (name, figures) = match part {
-            Part::Headline => {
-                let runs = cli.runs.unwrap_or(if cli.quick { 1 } else { headline::RUNS });
-                ("headline", headline::run(&bench, runs).await?)
-            }
+            Part::Headline => ("headline", headline::run(&bench, runs, Loads::All).await?),
+            Part::Kubernetes => ("kubernetes", headline::run(&bench, runs, Loads::Mix).await?),
             // These two run together, at the position of the first.
             Part::Sizes | Part::Compare if found.contains_key("compare") => {
                 continue;
