@@ -250,8 +250,8 @@ pub struct NodeArgs {
     /// etcd's API at the node's gateway.
     #[command(flatten)]
     pub etcd: EtcdArgs,
-    /// Run all of the node's services in one process. This uses less memory and lowers latency, but the services fail
-    /// together
+    /// Run all of the node's services in one process. This uses less memory and speeds up lone requests, but the services
+    /// fail together
     #[arg(long, env = "PLINTH_ONE_PROCESS")]
     pub one_process: bool,
     /// Stop everything when standard input, a pipe, is closed
@@ -317,7 +317,7 @@ pub struct UpArgs {
     /// Turn etcd's API off, and forget --etcd-port and --etcd-client-ca, which otherwise stay in effect at later starts
     #[arg(long, conflicts_with = "etcd_client_ca")]
     pub no_etcd: bool,
-    /// Run one process per node instead of one per service, which uses less memory and lowers latency
+    /// Run one process per node instead of one per service, which uses less memory and speeds up lone requests
     #[arg(long)]
     pub one_process: bool,
     /// Set by `--detach` for the process that stays
