@@ -31,9 +31,11 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const HEAD_LIMIT: u32 = 16 << 10;
 /// The bytes that a client may send on one HTTP/2 stream ahead of its handler.
 const STREAM_WINDOW: u32 = 256 << 10;
-/// The same for a connection. h2 charges nearly 256 bytes for each small unread frame, and closes the connection when
-/// the charges exceed half of this window. A client sends each lease renewal or watch request in a frame of its own, of
-/// 7 bytes or more, and their handlers stop reading during a recovery. A stream window full of such frames must fit.
+/// The bytes that a client may send on one connection ahead of its handlers.
+///
+/// h2 charges nearly 256 bytes for each small unread frame, and closes the connection when the charges exceed half of
+/// this window. A client sends each lease renewal or watch request in a frame of its own, of 7 bytes or more, and their
+/// handlers stop reading during a recovery. A stream window full of such frames must fit.
 const CONNECTION_WINDOW: u32 = 2 * 256 * STREAM_WINDOW.div_ceil(7);
 /// The silence after which an HTTP/2 client is pinged. Without this, a vanished client's watches would stay open.
 const PING_AFTER: Duration = Duration::from_secs(60);
