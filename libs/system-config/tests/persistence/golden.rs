@@ -80,7 +80,7 @@ fn users() -> BTreeMap<UserName, User> {
     [(name("anonymous"), everybody), (name("worker"), worker)].into()
 }
 
-const CONFIGS: [&[u8]; 16] = [
+const CONFIGS: [&[u8]; 17] = [
     include_bytes!("../golden/config-level-0.json"),
     include_bytes!("../golden/config-level-1.json"),
     include_bytes!("../golden/config-level-2.json"),
@@ -97,8 +97,9 @@ const CONFIGS: [&[u8]; 16] = [
     include_bytes!("../golden/config-level-13.json"),
     include_bytes!("../golden/config-level-14.json"),
     include_bytes!("../golden/config-level-15.json"),
+    include_bytes!("../golden/config-level-16.json"),
 ];
-const RECORDED: [&[u8]; 16] = [
+const RECORDED: [&[u8]; 17] = [
     include_bytes!("../golden/recorded-level-0.json"),
     include_bytes!("../golden/recorded-level-1.json"),
     include_bytes!("../golden/recorded-level-2.json"),
@@ -115,6 +116,7 @@ const RECORDED: [&[u8]; 16] = [
     include_bytes!("../golden/recorded-level-13.json"),
     include_bytes!("../golden/recorded-level-14.json"),
     include_bytes!("../golden/recorded-level-15.json"),
+    include_bytes!("../golden/recorded-level-16.json"),
 ];
 
 #[test]
