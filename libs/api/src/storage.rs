@@ -1,5 +1,6 @@
 //! The storage: applies the logs and serves reads at a version.
 
+mod history;
 mod row_watch;
 mod rows;
 
@@ -16,6 +17,7 @@ use crate::commit_proxy::{LogPeer, Peer};
 use crate::log::Generation;
 use crate::{Endpoint, Nothing, Problem};
 
+pub use history::{OLDEST_VERSION, PARTIAL_HISTORY, SUMMARY, SummaryRequest, SummaryResponse};
 pub use row_watch::{RowWatchAnswer, RowWatchRequest, WATCH_ROW};
 pub use rows::{
     KeyRows, KeyRowsAnswer, KeyRowsRead, KeyRowsRequest, READ_KEY_ROWS, READ_RANGE_ROWS,
@@ -58,6 +60,9 @@ pub struct Joining {
     /// The speed limit of a voluntary move, which also yields to users' requests. A repair has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes_per_second: Option<u64>,
+    /// The time without progress after which the director gives the copy up, in milliseconds. Earlier releases omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeout_ms: Option<u64>,
 }
 
 /// A member that others may copy from.

@@ -54,7 +54,7 @@ impl Cleared {
     }
 
     /// The parts of a range that no version up to this one has cleared, in order.
-    fn uncleared(&self, range: &KeyRange, version: Version) -> Vec<KeyRange> {
+    pub(crate) fn uncleared(&self, range: &KeyRange, version: Version) -> Vec<KeyRange> {
         let mut parts = Vec::new();
         let mut rest = range.clone();
         for (from, clear) in self.touching(range).filter(|(_, clear)| clear.version <= version) {

@@ -6,7 +6,7 @@ use plinth_api::log::{KeepRequest, Kept, PullAnswer};
 use plinth_api::shards::{MeasureRequest, Measurement, SweepRequest};
 use plinth_api::storage::{
     Assignment, ChangesRequest, Page, PageRequest, RangeRowsRequest, RowChanges, RowWatchAnswer,
-    RowWatchRequest, ShardConfig, ShardConfigQuery, Status,
+    RowWatchRequest, ShardConfig, ShardConfigQuery, Status, SummaryRequest, SummaryResponse,
 };
 use plinth_service::{Mailbox, Reply};
 use plinth_types::{Epoch, Key, KeyRange, Tag, Version};
@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use crate::copy::Want;
 use crate::delivery::Delivery;
+use crate::history::summary::Summary;
 use crate::query::Query;
 use crate::refusal::Refusal;
 
@@ -40,10 +41,11 @@ pub(crate) enum Command {
     Measure(MeasureRequest, Reply<Measurement>),
     Sweep(SweepRequest, Reply<Nothing>),
     Page(PageRequest, Reply<Page>),
+    Summary(SummaryRequest, Reply<SummaryResponse>),
     /// A log has responded to a pull. The puller exits if the sender is dropped.
     Pulled(TaskId, PullAnswer, oneshot::Sender<NextPull>),
     /// A member has sent a page of a copy. The fetcher exits if the sender is dropped.
-    Fetched(TaskId, Page, oneshot::Sender<NextPage>),
+    Fetched(TaskId, Box<FetchedPage>, oneshot::Sender<NextPage>),
     /// Every log of a tag, or every source of its copy, has failed. The task keeps retrying.
     Stalled(TaskId, String),
     /// Every log has dropped the tag's next mutations. The puller retries if signalled, and exits if the sender is dropped.
@@ -69,6 +71,7 @@ impl Command {
             Command::Estimate(_, reply) => refuse(reply, refusal),
             Command::Measure(_, reply) => refuse(reply, refusal),
             Command::Page(_, reply) => refuse(reply, refusal),
+            Command::Summary(_, reply) => refuse(reply, refusal),
             Command::Pulled(..)
             | Command::Fetched(..)
             | Command::Stalled(..)
@@ -119,6 +122,12 @@ pub(crate) enum NextPull {
     Idle(PullPosition, oneshot::Receiver<()>),
     /// The response was invalid.
     SwitchLog(PullPosition),
+}
+
+/// A page of a copy. The last one comes with the summary of the tag's earlier changes, if a member had one.
+pub(crate) struct FetchedPage {
+    pub(crate) page: Page,
+    pub(crate) summary: Option<Summary>,
 }
 
 /// A fetcher's next step.

@@ -46,9 +46,13 @@ pub struct Limits {
     /// Bytes of versions in memory, about. Above them durable ones are dropped before their time, and
     /// nothing more is pulled until the disk has taken what is committed.
     pub window_bytes: usize,
-    /// Bytes that clears of ranges in one version read and keep for older reads, about. Where a range
-    /// holds more, reads below the clear are too old as soon as it is being made durable.
+    /// The maximum number of keys that one transaction's range deletions remove one by one. A larger range is removed as a
+    /// whole: it yields one change, and cannot be read at older versions.
+    pub clear_keys: usize,
+    /// The same limit, on the bytes of those keys.
     pub clear_bytes: usize,
+    /// The maximum bytes of replaced values that one transaction brings from the disk into the history.
+    pub replaced_bytes: usize,
     /// How long a log may wait before it answers that there is nothing new.
     pub pull_wait: Duration,
     /// The pause between two pulls of a tag that no request reads or watches.
@@ -82,7 +86,9 @@ impl Default for Limits {
             inline_bytes: 2 << 10,
             index_interval: 8,
             window_bytes: 512 << 20,
-            clear_bytes: 1 << 20,
+            clear_keys: 128_000,
+            clear_bytes: 32 << 20,
+            replaced_bytes: 256 << 20,
             pull_wait: Duration::from_secs(1),
             pull_pause: Duration::from_millis(25),
             pop_pause: Duration::from_millis(400),

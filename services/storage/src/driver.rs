@@ -21,7 +21,7 @@ use crate::feed::Feed;
 use crate::flush::Flusher;
 use crate::ingest::{Advance, Demand, Ingest};
 use crate::kept_config::KeptConfig;
-use crate::movement::{CopyReceiver, CopySource, Reshaped, Reshaper};
+use crate::movement::{CopyReceiver, CopySource, Reshaped, Reshaper, SummarySource};
 use crate::read::{PastReader, Reader, ShardConfigReader};
 use crate::records::Found;
 use crate::retention::HistoryExpiry;
@@ -45,6 +45,7 @@ pub(crate) struct Driver {
     feed: Feed,
     expiry: HistoryExpiry,
     copy_source: CopySource,
+    summary_source: SummarySource,
     copy_receiver: CopyReceiver,
     reshaper: Reshaper,
     kept_config: KeptConfig,
@@ -65,6 +66,7 @@ impl Driver {
             feed: Feed::new(env.clone()),
             expiry: HistoryExpiry::new(env.clone(), found.ancestors),
             copy_source: CopySource::new(env.clone()),
+            summary_source: SummarySource::new(env.clone()),
             copy_receiver: CopyReceiver::new(env.clone()),
             reshaper: Reshaper::new(env.clone()),
             statistics: Statistics::new(env.clone()),
@@ -124,8 +126,8 @@ impl Driver {
                 self.converter.finish(write)?;
                 self.start_writes()?;
             }
-            write = self.expiry.written() => {
-                self.expiry.finish(write)?;
+            step = self.expiry.next_step() => {
+                self.expiry.finish(shards, step)?;
                 self.start_writes()?;
             }
             page = self.copy_source.read() => {
@@ -139,6 +141,7 @@ impl Driver {
             read = self.reader.fetched() => self.reader.resume(shards, *read),
             read = self.past_reader.read() => self.past_reader.finish(shards, *read),
             read = self.feed.read() => self.feed.finish(shards, *read),
+            read = self.summary_source.read() => self.summary_source.finish(shards, *read)?,
             page = self.statistics.scanned() => self.statistics.finish(page),
             () = timer, if deadline.is_some() => {
                 self.on_timer(Instant::now());
@@ -179,8 +182,9 @@ impl Driver {
                 self.reshaper.sweep(shards, statistics, &request, reply)
             }
             Command::Page(request, reply) => self.copy_source.serve(shards, request, reply),
+            Command::Summary(request, reply) => self.summary_source.serve(shards, request, reply),
             Command::Fetched(task, page, next) => {
-                self.copy_receiver.on_fetched(shards, statistics, converter, task, page, next)?;
+                self.copy_receiver.on_fetched(shards, statistics, converter, task, *page, next)?;
             }
             Command::Pulled(task, answer, next) => {
                 let advance = self.ingest.on_pulled(shards, task, answer, next)?;
@@ -273,7 +277,7 @@ impl Driver {
             converter.start(shards);
             self.reshaper.start_handover(shards, statistics, self.kept_config.durable())?;
         }
-        self.flusher.set_format_level(self.kept_config.format_level());
+        shards.set_format_level(self.kept_config.format_level());
         self.flusher.start(shards, statistics, converter, self.copy_source.has_waiters())?;
         self.expiry.schedule(shards);
         Ok(())

@@ -12,6 +12,7 @@ use tokio::sync::{Semaphore, mpsc};
 
 use crate::command::Command;
 use crate::config::{Config, Limits};
+use crate::history::summarizer::Summarizer;
 use crate::large_values::ValueStore;
 use crate::meters::Meters;
 use crate::prefetch::fetcher::Fetcher;
@@ -29,6 +30,7 @@ pub(crate) struct Env {
     pub(crate) id: StoreId,
     pub(crate) store: Arc<ValueStore>,
     pub(crate) fetcher: Fetcher,
+    pub(crate) summarizer: Summarizer,
     /// The driver's mailbox, for background tasks.
     pub(crate) commands: mpsc::Sender<Command>,
     pub(crate) meters: Meters,
@@ -53,6 +55,7 @@ impl Env {
             id,
             store,
             fetcher,
+            summarizer: Summarizer::default(),
             commands,
             meters,
             directory,

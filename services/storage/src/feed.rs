@@ -1,7 +1,9 @@
 //! The change feed: requests that wait for committed changes of ranges or of single keys.
 //!
-//! A subscriber is served from its shard's recent changes in memory, or from the archive if it is further behind. The
-//! watch of a single key waits here only for a signal, and then compares the key's value again. Such watches are many,
+//! A subscriber is served from its shard's recent changes in memory, or from the archive if it is further behind. Below
+//! the archive's floor it continues only if its ranges have no expired change.
+//!
+//! The watch of a single key waits here only for a signal, and then compares the key's value again. Such watches are many,
 //! so they are indexed by key, and a commit costs nothing for those that it does not concern.
 
 use std::sync::Arc;
@@ -10,12 +12,14 @@ use std::time::Duration;
 use plinth_api::storage::{ChangesRequest, RowChanges};
 use plinth_service::Reply;
 use plinth_store::StoreError;
+use plinth_system_config::Feature;
 use plinth_types::{Key, KeyRange, Tag, Version};
 use tokio::time::Instant;
 
 use crate::background::InFlight;
 use crate::command::{KeyWait, refuse, respond};
 use crate::env::Env;
+use crate::history::resumption::Resumption;
 use crate::refusal::Refusal;
 use crate::shards::Shards;
 use crate::stream::Stream;
@@ -45,7 +49,10 @@ struct Subscriber {
 pub(crate) struct ArchivedChanges {
     request: ChangesRequest,
     reply: Reply<RowChanges>,
-    result: Result<RowChanges, StoreError>,
+    /// Present if the request begins below the archive's floor.
+    resumption: Option<Resumption>,
+    /// `None` if some of the changes may have expired.
+    result: Result<Option<RowChanges>, StoreError>,
 }
 
 impl Feed {
@@ -169,25 +176,55 @@ impl Feed {
                 shards.want(stream.tag(), it.request.read_version);
                 self.subscribers.push(it);
             }
-            Err(Refusal::HistoryGone { .. }) => self.read_archive(stream, it.request, it.reply),
+            Err(Refusal::HistoryGone { .. }) => {
+                self.read_archive(shards, stream, it.request, it.reply)
+            }
             result => self.send(it.reply, result),
         }
     }
 
-    fn read_archive(&mut self, stream: &Stream, request: ChangesRequest, reply: Reply<RowChanges>) {
+    fn read_archive(
+        &mut self,
+        shards: &Shards,
+        stream: &Stream,
+        request: ChangesRequest,
+        reply: Reply<RowChanges>,
+    ) {
         let waiting = self.archive_reads.len();
         if waiting >= self.env.limits.waiting / 2 {
             return refuse(reply, Refusal::Waiting(waiting));
         }
         let plan = match stream.archived_changes(request.after) {
             Ok(plan) => plan,
+            Err(Refusal::HistoryGone { .. }) if !self.env.fault("storage.refuses_quiet_ranges") => {
+                return self.resume(shards, request, reply);
+            }
             Err(refusal) => return refuse(reply, refusal),
         };
         self.env.mark("storage.archived_changes");
         let through = stream.durable().version;
+        let (env, skipping) =
+            (Arc::clone(&self.env), stream.skipping_plan(&request.ranges, request.after));
         self.archive_reads.push(self.env.read_archive(move |store| {
-            let result = plan.changes(store, &request.ranges, through);
-            Box::new(ArchivedChanges { request, reply, result })
+            let skipped = skipping.map(|it| env.summarizer.skip(store, &it, request.after));
+            let result = match skipped.filter(|version| *version > request.after) {
+                Some(version) => Ok(Some(RowChanges { version, ..RowChanges::default() })),
+                None => plan.changes(store, &request.ranges, through).map(Some),
+            };
+            Box::new(ArchivedChanges { request, reply, resumption: None, result })
+        }));
+    }
+
+    /// Begins to check whether a request that starts below the archive's floor has missed a change.
+    fn resume(&mut self, shards: &Shards, request: ChangesRequest, reply: Reply<RowChanges>) {
+        let resumption = match resumption_for(shards, &request) {
+            Ok(resumption) => resumption,
+            Err(refusal) => return refuse(reply, refusal),
+        };
+        self.env.mark("storage.resumes_below_floor");
+        self.archive_reads.push(self.env.read_archive(move |store| {
+            let result = if reply.is_closed() { Ok(None) } else { resumption.changes(store) };
+            Box::new(ArchivedChanges { request, reply, resumption: Some(resumption), result })
         }));
     }
 
@@ -195,17 +232,29 @@ impl Feed {
         self.archive_reads.next().await
     }
 
-    /// Responds with changes from the archive, unless they expired while they were read.
+    /// Responds with changes from the archive, or begins again if a flush has invalidated the read.
     pub(crate) fn finish(&mut self, shards: &mut Shards, read: ArchivedChanges) {
-        let ArchivedChanges { request, reply, result } = read;
-        // The read stopped at the version that was durable when it began, so later flushes added nothing to it.
-        let check = stream_for(shards, &request).and_then(|it| it.archived_changes(request.after));
-        match check.and_then(|_| Ok(result?)) {
-            // The archive has nothing for these ranges, so the request continues in memory.
-            Ok(it) if it.changes.is_empty() && !it.more && it.version > request.after => {
+        let ArchivedChanges { request, reply, resumption, result } = read;
+        let stream = match stream_for(shards, &request) {
+            _ if reply.is_closed() => return,
+            Ok(stream) => stream,
+            Err(refusal) => return refuse(reply, refusal),
+        };
+        let is_valid = match resumption {
+            Some(consulted) => resumption_for(shards, &request).is_ok_and(|now| now == consulted),
+            // The read stopped at the version that was durable when it began, so later flushes added nothing to it.
+            None => stream.archived_changes(request.after).is_ok(),
+        };
+
+        match result {
+            _ if !is_valid => self.subscribe(shards, request, reply),
+            // Nothing that was read concerns these ranges, so the request continues with the newer history.
+            Ok(Some(it)) if it.changes.is_empty() && !it.more && it.version > request.after => {
                 self.subscribe(shards, ChangesRequest { after: it.version, ..request }, reply);
             }
-            result => self.send(reply, result.map(|it| RowChanges { more: true, ..it })),
+            Ok(Some(it)) => self.send(reply, Ok(RowChanges { more: true, ..it })),
+            Ok(None) => refuse(reply, stream.history_gone(request.after)),
+            Err(error) => refuse(reply, error.into()),
         }
     }
 
@@ -226,6 +275,14 @@ fn wake(watches: Vec<Reply<()>>) {
 fn stream_for<'a>(shards: &'a Shards, request: &ChangesRequest) -> Result<&'a Stream, Refusal> {
     shards.orders().serves(request.epoch)?;
     shards.serving_all(&request.ranges)
+}
+
+fn resumption_for(shards: &Shards, request: &ChangesRequest) -> Result<Resumption, Refusal> {
+    stream_for(shards, request)?.resumption(
+        &request.ranges,
+        request.after,
+        shards.supports(Feature::RowFields),
+    )
 }
 
 /// Returns the changes in memory that are known to be committed. With `catch_up`, an empty response extends to the

@@ -35,8 +35,6 @@ const SLOW_FLUSH: Duration = Duration::from_millis(200);
 
 pub(crate) struct Flusher {
     env: Arc<Env>,
-    /// The format level that is durable in this store.
-    format_level: u32,
     writes: InFlight<FlushWrite>,
 }
 
@@ -49,12 +47,7 @@ pub(crate) struct FlushWrite {
 
 impl Flusher {
     pub(crate) fn new(env: Arc<Env>) -> Flusher {
-        Flusher { env, format_level: 0, writes: InFlight::new() }
-    }
-
-    /// Lets later flushes use the formats of a level. It must be durable here, so that earlier releases refuse the store.
-    pub(crate) fn set_format_level(&mut self, level: Option<u32>) {
-        self.format_level = level.unwrap_or(0);
+        Flusher { env, writes: InFlight::new() }
     }
 
     /// Returns the time of the next flush. A shard that must wait is reconsidered when the obstacle's operation finishes.
@@ -133,10 +126,10 @@ impl Flusher {
         let (mut batch, mut flushed) = (Batch::new(), Vec::new());
         let Limits { inline_bytes, index_interval, .. } = self.env.limits;
         let index_interval =
-            if Feature::SparseHistoryIndex.is_in(self.format_level) { index_interval } else { 1 };
-        let history_bytes = retention::history_bytes(&self.env, shards);
+            if shards.supports(Feature::SparseHistoryIndex) { index_interval } else { 1 };
+        let spare_bytes = retention::spare_bytes(&self.env);
         for &tag in tags {
-            let retention = retention::limits(&self.env, shards, tag, history_bytes);
+            let retention = retention::limits(&self.env, shards, tag, spare_bytes);
             let retention = Retention { index_interval, ..retention };
             let Some(shard) = shards.get_mut(tag) else { continue };
             shard.flush_due = None;

@@ -7,6 +7,8 @@
 //! | [`archive`] | which changes are on disk; adds to them and expires them with each flush |
 //! | `segment`, `chunk` | the rows of the archive |
 //! | [`reader`], `replaced_rows` | the change feed and old reads from those rows |
+//! | [`summary`], [`summarizer`] | which ranges the expired changes have touched |
+//! | [`resumption`] | lets a watch of other ranges resume below the floor |
 //! | `range_versions` | a bounded map from key ranges to versions |
 //!
 //! Invariants:
@@ -14,6 +16,7 @@
 //! 1. Rows, history and the durable position change in one atomic write, at the end of a batch.
 //! 2. A read or feed is exact or refused. A floor rises before the write that deletes what is below it.
 //! 3. A feed response holds whole transactions, in order, and only committed ones.
+//! 4. A summary includes every change up to its own version. It is ignored unless that version reaches the floor.
 
 pub mod archive;
 mod chunk;
@@ -22,6 +25,9 @@ mod range_versions;
 pub mod reader;
 mod recent;
 mod replaced_rows;
+pub mod resumption;
 mod segment;
+pub mod summarizer;
+pub mod summary;
 
 pub(crate) use recent::Recent;

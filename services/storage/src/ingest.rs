@@ -2,23 +2,32 @@
 //!
 //! A tag has one puller, and one popper for each log that holds it. The puller waits while its entries are applied, so
 //! a tag has at most one pull in memory. An entry that needs a row from the disk suspends only its own tag.
+//!
+//! Every transaction keeps the rows that it replaces, within a fixed budget. If memory is short, ingestion waits for a flush
+//! before the next transaction. The storage then falls behind, which makes the ratekeeper slow the writers.
 
+mod budgets;
 mod log_client;
 mod shared_calls;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures::FutureExt as _;
 use plinth_api::Target;
 use plinth_api::commit_proxy::LogPeer;
 use plinth_api::log::{Entry, PullAnswer};
 use plinth_service::Exit;
-use plinth_store::{Reader, StoreError};
+use plinth_store::{StoreError, Table};
+use plinth_system_config::Feature;
 use plinth_telemetry::{deferred_span, record_epoch, record_version, set_parent_from_traceparent};
 use plinth_types::{Epoch, Tag, Version};
 use tokio::sync::oneshot;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
+use tracing::span::EnteredSpan;
 
+use self::budgets::Budgets;
 use self::log_client::LogRoute;
 use self::shared_calls::SharedCalls;
 use crate::background::{InFlight, Task};
@@ -28,7 +37,14 @@ use crate::prefetch::Prefetched;
 use crate::shards::{Pull, Puller, Shard, Shards};
 use crate::stream::{Accepted, Stream, Unusable};
 use crate::tables;
-use crate::window::ValueBudget;
+use crate::window::{Lookup, RowBudget};
+
+/// A transaction is *large* if it has fetched this many bytes and still misses rows.
+const LARGE_BYTES: usize = 2 << 20;
+/// The bytes of a cleared range that one fetch for a large transaction reads.
+const LARGE_SCAN_BYTES: usize = 32 << 20;
+/// The interval at which a tag tests whether the others have freed memory.
+const MEMORY_PAUSE: Duration = Duration::from_millis(200);
 
 pub(crate) struct Ingest {
     env: Arc<Env>,
@@ -40,6 +56,28 @@ pub(crate) struct Ingest {
     /// Tags that are followed once the epoch's system transaction is durable.
     deferred: Vec<Tag>,
     suspended: InFlight<PendingPull>,
+    budgets: Budgets,
+}
+
+/// The reason why a pass over a pull's entries has ended.
+enum Stop {
+    Finished,
+    /// The transactions up to this version need a row from the disk.
+    Miss(Version, (Table, Lookup)),
+    /// The next transaction must wait for a flush.
+    NoMemory,
+    /// A large transaction has been applied. Its rows must be dropped before the next pass.
+    AfterLarge,
+}
+
+/// The limits of one pass.
+struct Pass {
+    /// The bytes of this tag's window above which committed changes must be flushed first.
+    window_limit: usize,
+    /// The bytes of the other tags' windows that await a flush.
+    other_backlog: usize,
+    /// The number of transactions that are applied together, with one budget.
+    step: usize,
 }
 
 /// The entries of a pull that are still to be applied.
@@ -76,7 +114,14 @@ pub(crate) struct Demand {
 impl Ingest {
     pub(crate) fn new(env: Arc<Env>) -> Ingest {
         let (tasks, shared_calls, deferred) = Default::default();
-        Ingest { env, tasks, shared_calls, deferred, suspended: InFlight::new() }
+        Ingest {
+            budgets: Budgets::new(&env.limits),
+            env,
+            tasks,
+            shared_calls,
+            deferred,
+            suspended: InFlight::new(),
+        }
     }
 
     /// Stops the tasks of the previous assignment.
@@ -182,30 +227,35 @@ impl Ingest {
         self.suspended.next().await
     }
 
-    /// Applies a pull up to the first entry that needs the disk, and fetches the rows for the rest.
+    /// Applies a pull up to the first transaction that needs the disk, and fetches the rows for the rest.
     pub(crate) fn apply(
         &mut self,
         shards: &mut Shards,
         mut pending: PendingPull,
     ) -> Result<Option<Advance>, Exit> {
         let PendingPull { task, known_committed, .. } = pending;
-        let (env, tag, limit) = (&self.env, task.tag, shards.window_limit(task.tag));
+        let (tag, limit) = (task.tag, shards.window_limit(task.tag));
+        // A recovery waits for the system shard, so it never waits for the others.
+        let has_user_entries = tag != Tag::SYSTEM && !pending.entries.is_empty();
+        let pass = Pass {
+            window_limit: limit,
+            other_backlog: if has_user_entries { shards.backlog_beside(tag) } else { 0 },
+            step: if has_user_entries && shards.supports(Feature::PartialBatches) {
+                1
+            } else {
+                usize::MAX
+            },
+        };
         pending.prefetched.revalidate(|tag| shards.stream(tag));
         let Some(Shard { stream, pull, .. }) = shards.of_task(task) else { return Ok(None) };
         let (committed_before, applied_before) = (stream.committed(), stream.version());
 
-        let view = pending.prefetched.over(&env.fetcher);
-        // A small entry can produce large values, so the limit is tested before each. The rest is pulled again later.
-        while let Some(entry) = pending.entries.front()
-            && !stream.is_full(limit, known_committed)
-        {
-            match apply_entry(env, stream, entry, &view, limit) {
-                Ok(()) => drop(pending.entries.pop_front()),
-                Err(StoreError::NotCached) => break,
-                Err(error) => return Err(disk_failed(&error)),
-            }
+        let stop = self.apply_entries(stream, &pending, &pass)?;
+        while pending.entries.pop_front_if(|entry| entry.version <= stream.version()).is_some() {}
+        if matches!(stop, Stop::Finished) {
+            pending.entries.clear();
         }
-        let miss = view.into_miss();
+        let env = &self.env;
         if stream.version() > applied_before {
             // Rows of applied entries would pile up, and their pins would keep the window from shrinking.
             pending.prefetched = Prefetched::default();
@@ -218,22 +268,128 @@ impl Ingest {
             pull.pop(stream.committed());
         }
 
-        if let Some(miss) = miss {
-            let likely = stream.lookups_to_apply(pending.entries.iter());
-            let likely = likely.into_iter().map(|lookup| (tables::table(tag), lookup)).collect();
-            let rows = std::mem::take(&mut pending.prefetched);
-            let fetch = env.fetcher.fetch_missed(rows, shards.streams_mut(), miss, likely);
-            self.suspended.push(async move { PendingPull { prefetched: fetch.await, ..pending } });
-        } else if stream.is_congested(limit) {
-            pull.block(pending.puller);
-        } else if end > known_committed && stream.committed() > pending.committed_before {
+        match stop {
+            Stop::Miss(through, miss) => self.fetch(shards, pending, through, miss),
+            // The rest of the pull is pulled again after the flush.
+            _ if stream.is_congested(limit) => pull.block(pending.puller),
+            Stop::AfterLarge => self.suspended.push(std::future::ready(pending)),
+            Stop::NoMemory => {
+                env.mark("storage.waits_for_memory");
+                pending.prefetched = Prefetched::default();
+                // Only another pull can report this tag's changes as committed. Without any, other tags hold the memory.
+                let must_pull = stream.committed() < end;
+                if must_pull {
+                    (pending.entries, pending.end) = (VecDeque::new(), end);
+                }
+                let pause = sleep(if must_pull { env.limits.retry_delay } else { MEMORY_PAUSE });
+                self.suspended.push(pause.map(|()| pending));
+            }
             // The tag has caught up, and commits continue.
-            pull.pause(pending.puller, Instant::now() + env.limits.pull_pause);
-        } else {
-            pull.proceed(pending.puller, stream);
+            Stop::Finished
+                if end > known_committed && stream.committed() > pending.committed_before =>
+            {
+                pull.pause(pending.puller, Instant::now() + env.limits.pull_pause);
+            }
+            Stop::Finished => pull.proceed(pending.puller, stream),
         }
         shards.set_stall(tag, None);
         Ok(Some(advance))
+    }
+
+    /// Applies transactions for as long as their rows are at hand and there is memory.
+    fn apply_entries(
+        &mut self,
+        stream: &mut Stream,
+        pending: &PendingPull,
+        pass: &Pass,
+    ) -> Result<Stop, Exit> {
+        let PendingPull { entries, prefetched, known_committed, .. } = pending;
+        let (env, tag) = (&self.env, stream.tag());
+        let view = prefetched.over(&env.fetcher);
+        // A window may exceed its limit while its changes are not known to be committed, but not by much.
+        let ceiling =
+            env.limits.window_bytes.saturating_add(env.limits.window_bytes / 4).max(LARGE_BYTES);
+        let lacks_memory = |stream: &Stream| {
+            let exceeds = |own: usize| own + pass.other_backlog > ceiling;
+            stream.is_full(pass.window_limit, *known_committed)
+                || (exceeds(stream.window_bytes()) && exceeds(stream.backlog_bytes()))
+        };
+        // A large transaction that has begun to fetch is finished, or busy neighbours could make it start over forever.
+        let is_admitted = prefetched.is_large() && prefetched.bytes() > 0;
+
+        for entry in entries.iter().filter(|_| !env.fault("storage.skip_entry")) {
+            let (_span, drops_old_rows) =
+                (enter_span(env, entry), env.fault("storage.drops_old_rows"));
+            for transactions in stream.unapplied(entry).chunks(pass.step) {
+                // A small transaction can replace large values, so the limit is tested before each.
+                if !is_admitted && lacks_memory(stream) {
+                    return Ok(Stop::NoMemory);
+                }
+
+                let version = transactions[transactions.len() - 1].0;
+                let available = self.budgets.available(version, tag);
+                let mut budget = if drops_old_rows {
+                    RowBudget { value_bytes: 0, ..available }
+                } else {
+                    available
+                };
+                if let Err(error) = stream.apply(entry, transactions, &view, &mut budget) {
+                    let miss = view.into_miss().filter(|_| error == StoreError::NotCached);
+                    return miss
+                        .map(|miss| Stop::Miss(version, miss))
+                        .ok_or_else(|| disk_failed(&error));
+                }
+                self.budgets.charge(version, tag, available.minus(budget));
+
+                if prefetched.is_large() {
+                    return Ok(Stop::AfterLarge);
+                }
+            }
+        }
+        Ok(Stop::Finished)
+    }
+
+    /// Suspends a pull until the row that the transaction at `version` has missed is fetched, along with others.
+    fn fetch(
+        &mut self,
+        shards: &mut Shards,
+        mut pending: PendingPull,
+        version: Version,
+        mut miss: (Table, Lookup),
+    ) {
+        let (env, tag) = (&self.env, pending.task.tag);
+        let fetched = std::mem::take(&mut pending.prefetched);
+        if !fetched.is_large() && fetched.bytes() >= LARGE_BYTES {
+            // The pull waits without its rows, because their pins would keep the other shards from freeing memory.
+            let turn = env.fetcher.take_large_turn(env.limits.replaced_bytes);
+            return self
+                .suspended
+                .push(turn.map(move |prefetched| PendingPull { prefetched, ..pending }));
+        }
+
+        let through = if fetched.is_large() { version } else { pending.end };
+        let likely =
+            shards.stream(tag).map(|it| it.lookups_to_apply(pending.entries.iter(), through));
+        // A clear reads its headers first. Once one needs large values too, the following ones probably do.
+        let scans_values = matches!(miss, (tables::USER, Lookup::Scan { .. }))
+            && fetched.bytes() < env.limits.replaced_bytes;
+        let with_table = |lookup| match lookup {
+            Lookup::Scan { .. } if !scans_values => {
+                (tables::headers_of(tables::table(tag)), lookup)
+            }
+            _ => (tables::table(tag), lookup),
+        };
+        let likely = likely.into_iter().flatten().map(with_table).collect();
+
+        // A clear needs the rest of its range, not just the next scan.
+        if let Lookup::Scan { first: tables::SCAN, rows, bytes, .. } = &mut miss.1 {
+            (*rows, *bytes) = (
+                env.limits.clear_keys,
+                if fetched.is_large() { LARGE_SCAN_BYTES } else { LARGE_BYTES },
+            );
+        }
+        let fetch = env.fetcher.fetch_missed(fetched, shards.streams_mut(), miss, likely);
+        self.suspended.push(fetch.map(move |prefetched| PendingPull { prefetched, ..pending }));
     }
 
     /// Resumes the pullers whose pause is over or whose tag is needed. Returns the end of the next remaining pause.
@@ -276,24 +432,13 @@ impl Ingest {
     }
 }
 
-/// Applies one entry, in the trace of the transaction that it carries.
-fn apply_entry(
-    env: &Env,
-    stream: &mut Stream,
-    entry: &Entry,
-    rows: &dyn Reader,
-    window_limit: usize,
-) -> Result<(), StoreError> {
-    if env.fault("storage.skip_entry") {
-        return Ok(());
-    }
-    let _span = entry.traceparent.as_deref().map(|traceparent| {
+/// Enters the trace of the transaction that an entry carries.
+fn enter_span(env: &Env, entry: &Entry) -> Option<EnteredSpan> {
+    entry.traceparent.as_deref().map(|traceparent| {
         let span = deferred_span("apply", &env.context.service().to_string());
         set_parent_from_traceparent(&span, traceparent);
         record_epoch(&span, entry.epoch.0);
         record_version(&span, entry.version.0);
         span.entered()
-    });
-    let free = window_limit.saturating_sub(stream.window_bytes());
-    stream.apply(entry, rows, ValueBudget { clears: env.limits.clear_bytes.min(free), keys: free })
+    })
 }

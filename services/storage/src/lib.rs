@@ -42,8 +42,8 @@
 //! - no version between a recovery version and the epoch's first one is served;
 //! - a read at a version sees every change up to it and none above it, whatever has become durable
 //!   meanwhile;
-//! - what a clear of a range costs has a limit, whatever the range holds. Beyond it older reads of
-//!   that range are refused as too old, and never answered wrongly;
+//! - a transaction keeps the rows that it replaces, up to fixed [`Limits`] that do not depend on the load. Beyond them, older
+//!   reads of its keys are refused as too old, and never answered wrongly;
 //! - a log is told to drop only what is durable here;
 //! - a tag that was split or merged is applied to its end before any of its children, and nothing on disk changes for
 //!   the children until a commit under their shard map is known;

@@ -3,14 +3,17 @@
 //! | part | job |
 //! |---|---|
 //! | [`CopySource`] | reads pages of a tag for a storage that joins its team |
-//! | [`CopyReceiver`] | fetches and writes such pages; [`crate::copy`] explains why they make one consistent copy |
+//! | [`SummarySource`] | summarizes the tag's history for that storage |
+//! | [`CopyReceiver`] | fetches and writes the pages; [`crate::copy`] explains why they make one consistent copy |
 //! | [`Reshaper`] | hands rows from parents to children at a split or merge, and deletes shards that have moved away |
 
 mod page_client;
 mod receiver;
 mod reshape;
 mod source;
+mod summary_source;
 
 pub(crate) use receiver::CopyReceiver;
 pub(crate) use reshape::{Reshaped, Reshaper};
 pub(crate) use source::CopySource;
+pub(crate) use summary_source::SummarySource;

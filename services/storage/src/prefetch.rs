@@ -18,6 +18,7 @@ use bytes::Bytes;
 use foldhash::HashMap;
 use plinth_store::{Direction, Reader, Rows, ScanLimit, Scanned, Store, StoreError, Table};
 use plinth_types::{Key, KeyRange, Tag};
+use tokio::sync::OwnedSemaphorePermit;
 
 use crate::pins::WindowPin;
 use crate::refusal::Refusal;
@@ -30,6 +31,25 @@ use crate::window::Lookup;
 /// A value that is cut short keeps at least this many bytes.
 const KEPT_BYTES: usize = 256;
 
+/// Once a request holds this many bytes, its scans of headers drop the values that come with them.
+const HEADER_BYTES: usize = 8 << 20;
+
+/// The values that a fetch leaves out, because its request already holds too many.
+#[derive(Clone, Copy, Default)]
+struct Cuts {
+    /// Those of a [`Lookup::Prefix`].
+    rows: bool,
+    /// Those that come with a scan of headers.
+    headers: bool,
+}
+
+/// The right to fetch the rows of a large transaction. A storage has only one, which bounds the memory of all its shards.
+struct LargeTurn {
+    _permit: OwnedSemaphorePermit,
+    /// Beyond this many bytes of single rows, the transaction's budget is spent.
+    row_limit: usize,
+}
+
 type Row = Result<Option<Bytes>, StoreError>;
 
 /// All rows of a range.
@@ -38,6 +58,8 @@ struct Span {
     range: KeyRange,
     /// Ascending.
     rows: Rows,
+    /// True if the values were dropped. The rows may then be too few and too small to fill a scan.
+    is_stripped: bool,
 }
 
 /// The rows fetched for one request.
@@ -49,6 +71,9 @@ pub(crate) struct Prefetched {
     failed_scans: Vec<(Table, KeyRange, StoreError)>,
     /// The size of `rows` and `spans`.
     bytes: usize,
+    /// The size of `rows` alone.
+    row_bytes: usize,
+    large_turn: Option<LargeTurn>,
     pins: Vec<(Tag, WindowPin)>,
     /// The memory for the request's response.
     reservation: RefCell<Reservation>,
@@ -78,6 +103,16 @@ impl Prefetched {
         self.bytes
     }
 
+    /// Returns true if the rows are those of one large transaction. They may be cut short, so no other may use them.
+    pub(crate) fn is_large(&self) -> bool {
+        self.large_turn.is_some()
+    }
+
+    fn cuts(&self) -> Cuts {
+        let rows = self.large_turn.as_ref().is_some_and(|turn| self.row_bytes > turn.row_limit);
+        Cuts { rows, headers: self.is_large() && self.bytes > HEADER_BYTES }
+    }
+
     /// The number of rows that scans have fetched.
     pub(crate) fn scanned_rows(&self) -> usize {
         self.spans.iter().map(|span| span.rows.len()).sum()
@@ -96,6 +131,7 @@ impl Prefetched {
             }
         }
         self.bytes += part.bytes;
+        self.row_bytes += part.row_bytes;
         self.spans.extend(part.spans);
         self.failed_scans.extend(part.failed_scans);
     }
@@ -129,9 +165,9 @@ impl Prefetched {
     }
 
     /// Reads one lookup from the store, and returns the bytes kept. Blocks.
-    fn read(&mut self, store: &dyn Store, table: Table, lookup: Lookup, is_full: bool) -> usize {
+    fn read(&mut self, store: &dyn Store, table: Table, lookup: Lookup, cuts: Cuts) -> usize {
         let prefix = match lookup {
-            Lookup::Prefix(_, bytes) if is_full => Some(bytes.max(KEPT_BYTES)),
+            Lookup::Prefix(_, bytes) if cuts.rows => Some(bytes.max(KEPT_BYTES)),
             _ => None,
         };
         let bytes = match lookup {
@@ -142,11 +178,16 @@ impl Prefetched {
                 }
                 let bytes = row.as_ref().ok().and_then(Option::as_ref).map(Bytes::len);
                 self.rows.entry(table).or_default().insert(key.0, row);
+                self.row_bytes += bytes.unwrap_or(0);
                 bytes.unwrap_or(0)
             }
             Lookup::Scan { range, direction, first, rows, bytes } => {
-                match Span::read(store, table, &range, direction, first, ScanLimit { rows, bytes })
-                {
+                let mut span =
+                    Span::read(store, table, &range, direction, first, ScanLimit { rows, bytes });
+                if cuts.headers && table == tables::HEADERS {
+                    span = span.and_then(|(span, _)| span.without_values());
+                }
+                match span {
                     Ok((span, bytes)) => {
                         self.spans.push(span);
                         bytes
@@ -200,18 +241,34 @@ impl Span {
         if direction == Direction::Reverse {
             rows.reverse();
         }
-        Ok((Span { table, range, rows }, bytes))
+        Ok((Span { table, range, rows, is_stripped: false }, bytes))
+    }
+
+    /// Returns the span with only keys and headers, and its new size.
+    fn without_values(mut self) -> Result<(Span, usize), StoreError> {
+        for (key, row) in &mut self.rows {
+            // A scanned key shares its buffer with the values.
+            (*key, *row) = (Bytes::copy_from_slice(key), row::truncate(row.clone(), 0)?);
+        }
+        let bytes = tables::stored_bytes(&self.rows);
+        Ok((Span { is_stripped: true, ..self }, bytes))
     }
 
     /// Returns the result of a scan if this span determines it.
     fn scan(&self, range: &KeyRange, direction: Direction, limit: ScanLimit) -> Option<Scanned> {
+        // A transaction can have thousands of spans, so the cheap test comes first.
+        if direction == Direction::Forward && !self.range.contains(range.from.as_bytes()) {
+            return None;
+        }
         let part = self.range.intersection(range)?;
         let (has_start, has_end) = match direction {
             Direction::Forward => (part.from == range.from, part.to == range.to),
             Direction::Reverse => (part.to == range.to, part.from == range.from),
         };
-        let scanned = has_start.then(|| tables::scan_sorted(&self.rows, &part, direction, limit));
-        scanned.filter(|scanned| has_end || scanned.is_cut)
+        let mut scanned =
+            has_start.then(|| tables::scan_sorted(&self.rows, &part, direction, limit))?;
+        scanned.is_cut |= !has_end && self.is_stripped && !scanned.rows.is_empty();
+        (has_end || scanned.is_cut).then_some(scanned)
     }
 }
 
@@ -319,7 +376,7 @@ mod tests {
     use crate::history::archive::Retention;
     use crate::page::RangePage;
     use crate::records::{Position, TABLES, USER};
-    use crate::window::ValueBudget;
+    use crate::window::RowBudget;
 
     const TAG: Tag = Tag(1);
 
@@ -352,7 +409,7 @@ mod tests {
                 &*store,
                 USER,
                 scan(KeyRange::new("c".into(), "x".into()), direction, 2),
-                false,
+                Cuts::default(),
             );
         }
         let (mut hits, memory) = (0, ResponseMemory::new(0));
@@ -372,6 +429,21 @@ mod tests {
             }
         }
         assert!(hits > 50, "{hits}");
+    }
+
+    #[tokio::test]
+    async fn a_span_whose_large_values_were_dropped_still_serves_the_scan_that_missed() {
+        let (store, mut batch) = (letters().await, Batch::new());
+        for letter in b'a'..=b'z' {
+            batch.put(USER, vec![letter], vec![0; SCAN_BYTES]);
+        }
+        store.write(batch, Durability::Synced).await.unwrap();
+
+        let (all, limit) = (KeyRange::all(), ScanLimit { rows: SCAN, bytes: SCAN_BYTES });
+        let (span, _) = Span::read(&*store, USER, &all, Direction::Forward, SCAN, limit).unwrap();
+        let (span, bytes) = span.without_values().unwrap();
+        let scanned = span.scan(&all, Direction::Forward, limit).unwrap();
+        assert!(bytes < 100 && scanned.is_cut && scanned.rows.len() == 3);
     }
 
     #[tokio::test]
@@ -395,11 +467,18 @@ mod tests {
                 traceparent: None,
                 row_fields: false,
             };
-            stream.apply(&entry, &*store, ValueBudget { clears: 1_000, keys: 1_000 }).unwrap();
+            stream
+                .apply(&entry, &stream.unapplied(&entry), &*store, &mut RowBudget::of(1_000))
+                .unwrap();
             stream.advance(version, version, 0);
 
             let (mut prefetched, _pin) = (Prefetched::default(), is_pinned.then(|| stream.pin()));
-            prefetched.read(&*store, USER, scan(KeyRange::all(), Direction::Forward, 100), false);
+            prefetched.read(
+                &*store,
+                USER,
+                scan(KeyRange::all(), Direction::Forward, 100),
+                Cuts::default(),
+            );
             let flush = stream
                 .flush(usize::MAX, usize::MAX, &Retention::new(Default::default(), 0))
                 .unwrap()

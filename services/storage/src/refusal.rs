@@ -1,5 +1,6 @@
 //! What a storage refuses, and how the wire says it.
 
+use plinth_api::storage::{OLDEST_VERSION, PARTIAL_HISTORY};
 use plinth_api::{ErrorCode, FenceError, Problem};
 use plinth_service::Failure;
 use plinth_store::StoreError;
@@ -53,6 +54,8 @@ pub enum Refusal {
         asked: Version,
         /// The oldest version in the history.
         oldest: Version,
+        /// False if this replica may lack the version only because it is a new copy.
+        has_expired: bool,
     },
     /// A later transaction replaced rows of the requested keys without keeping them.
     #[error(
@@ -61,7 +64,7 @@ pub enum Refusal {
     RangeGone(Version),
     /// Some of the changes that are asked for are no longer kept.
     #[error(
-        "changes after version {asked} are no longer kept, only those after {oldest}: read the keys anew, and watch \
+        "changes after version {asked} are no longer kept, only those after {oldest}: read the keys again, and watch \
          from there"
     )]
     HistoryGone {
@@ -69,15 +72,22 @@ pub enum Refusal {
         asked: Version,
         /// The oldest version after which all changes are kept.
         oldest: Version,
+        /// False if this replica may lack the version only because it is a new copy.
+        has_expired: bool,
     },
     /// The version is of an earlier era, so its history may include commits that were lost.
     #[error("version {0} is from before a manual recovery that gave up data: read the keys again")]
     ReadBeforeLoss(Version),
     /// A watcher is at a version of an earlier era, so it may have seen commits that were lost.
     #[error(
-        "version {0} is from before a manual recovery that gave up data: read the keys again, and watch from there"
+        "version {asked} is from before a manual recovery that gave up data: read the keys again, and watch from there"
     )]
-    WatchBeforeLoss(Version),
+    WatchBeforeLoss {
+        /// The version asked for.
+        asked: Version,
+        /// The oldest version after which a watch can start.
+        oldest: Version,
+    },
     /// The key is not held here.
     #[error("the shard of key {0:?} is not held here: read the layout again")]
     WrongShard(Key),
@@ -154,7 +164,7 @@ impl Refusal {
             | Refusal::PastGone { .. }
             | Refusal::RangeGone(_)
             | Refusal::ReadBeforeLoss(_) => ErrorCode::TransactionTooOld,
-            Refusal::HistoryGone { .. } | Refusal::WatchBeforeLoss(_) => ErrorCode::HistoryGone,
+            Refusal::HistoryGone { .. } | Refusal::WatchBeforeLoss { .. } => ErrorCode::HistoryGone,
             Refusal::WrongShard(_)
             | Refusal::Joining(_)
             | Refusal::OtherStore { .. }
@@ -180,10 +190,19 @@ impl From<Refusal> for Failure {
             Refusal::BadConfig(source) => format!("{refusal}: {source}"),
             _ => refusal.to_string(),
         };
-        let problem = Problem::new(refusal.code(), detail);
+        let mut problem = Problem::new(refusal.code(), detail);
+        if let Refusal::HistoryGone { oldest, .. } | Refusal::WatchBeforeLoss { oldest, .. } =
+            refusal
+        {
+            problem = problem.with(OLDEST_VERSION, oldest.0);
+        }
         match refusal {
             Refusal::EpochFence(error) => Problem::from(error).into(),
             Refusal::Over { seen, .. } => problem.with_latest_epoch(seen).into(),
+            Refusal::HistoryGone { has_expired: false, .. }
+            | Refusal::PastGone { has_expired: false, .. } => {
+                problem.with(PARTIAL_HISTORY, true).into()
+            }
             _ => problem.into(),
         }
     }

@@ -1,5 +1,5 @@
-//! The expiry of history on disk. A shard's own history expires with its next flush; this module makes that flush
-//! due, and deletes the history of former parents, which have no flushes.
+//! The expiry of history on disk. This module summarizes a shard's expired changes, and then makes the flush due that
+//! deletes them. It also deletes the history of former parents, which have no flushes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,29 +12,32 @@ use plinth_types::Tag;
 use tokio::time::Instant;
 
 use crate::background::InFlight;
-use crate::env::Env;
+use crate::env::{Env, disk_failed};
 use crate::history::archive::{Archive, Retention};
+use crate::history::summarizer::SummaryPlan;
+use crate::history::summary::Summary;
 use crate::records;
 use crate::shards::Shards;
 use crate::stream::Stream;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns the bytes of history that all tags together may keep now. History never takes more space than is still free
-/// above the disk's reserve, so it is gone before commits are refused for lack of space.
-pub(crate) fn history_bytes(env: &Env, shards: &Shards) -> u64 {
+/// Returns the free bytes above the disk's reserve. History takes no more than that, so it is gone
+/// before commits are refused for lack of space.
+pub(crate) fn spare_bytes(env: &Env) -> u64 {
     if env.fault("storage.keeps_no_history") {
         return 0;
     }
     let spare = env.disk_space().map(|disk| disk.free_bytes.saturating_sub(disk.reserve()));
-    shards.orders().history().bytes.min(spare.unwrap_or(u64::MAX))
+    spare.unwrap_or(u64::MAX)
 }
 
 /// Returns the limits of one tag's archive.
-pub(crate) fn limits(env: &Env, shards: &Shards, tag: Tag, history_bytes: u64) -> Retention {
+pub(crate) fn limits(env: &Env, shards: &Shards, tag: Tag, spare_bytes: u64) -> Retention {
+    let history_bytes = shards.orders().history().bytes.min(spare_bytes);
     let bytes = shards.share(tag, history_bytes, |stream| stream.archive().bytes());
     let limits = HistoryLimits { bytes, ..shards.orders().history() };
-    Retention::new(limits, env.context.runtime().unix_ms())
+    Retention { spare_bytes, ..Retention::new(limits, env.context.runtime().unix_ms()) }
 }
 
 pub(crate) struct HistoryExpiry {
@@ -43,15 +46,29 @@ pub(crate) struct HistoryExpiry {
     due: Option<Instant>,
     /// Former parents whose history is still on disk.
     ancestors: BTreeSet<Tag>,
-    deletions: InFlight<Deletion>,
+    /// Shards whose expired changes are waiting to be summarized. One is read at a time.
+    queue: Vec<SummaryPlan>,
+    is_summarizing: bool,
+    steps: InFlight<ExpiryStep>,
 }
 
-/// The finished deletion of an ancestor's history.
-pub(crate) struct Deletion(Tag, Result<(), StoreError>);
+/// A disk operation that has finished.
+pub(crate) enum ExpiryStep {
+    Summarized(SummaryPlan, Summary),
+    SummaryStored(SummaryPlan, Result<(), StoreError>),
+    AncestorDeleted(Tag, Result<(), StoreError>),
+}
 
 impl HistoryExpiry {
     pub(crate) fn new(env: Arc<Env>, ancestors: BTreeSet<Tag>) -> HistoryExpiry {
-        HistoryExpiry { env, due: None, ancestors, deletions: InFlight::new() }
+        HistoryExpiry {
+            env,
+            due: None,
+            ancestors,
+            queue: Vec::new(),
+            is_summarizing: false,
+            steps: InFlight::new(),
+        }
     }
 
     pub(crate) fn add_ancestors(&mut self, parents: BTreeSet<Tag>) {
@@ -73,10 +90,18 @@ impl HistoryExpiry {
         if self.due.take_if(|due| *due <= now).is_none() {
             return;
         }
-        let bytes = history_bytes(&self.env, shards);
+        let bytes = spare_bytes(&self.env);
         let all: Vec<_> =
             shards.iter().map(|it| limits(&self.env, shards, it.tag(), bytes)).collect();
-        shards.streams_mut().zip(all).for_each(|(stream, limits)| stream.check_retention(&limits));
+        let plans = shards
+            .streams_mut()
+            .zip(all)
+            .filter_map(|(stream, limits)| stream.check_retention(&limits));
+        let plans = plans.collect();
+        if !self.is_summarizing {
+            self.queue = plans;
+            self.summarize_next();
+        }
 
         let is_unused = |tag: &Tag| shards.streams().all(|it| !it.archive().refers_to(*tag));
         for tag in self.ancestors.extract_if(.., is_unused) {
@@ -85,18 +110,53 @@ impl HistoryExpiry {
             batch.delete(records::META, records::ancestor_key(tag));
             // No sync is needed: if the write is lost, the ancestor is found again at the next start.
             let write = self.env.store.write(batch, Durability::Buffered);
-            self.deletions.push(async move { Deletion(tag, write.await) });
+            self.steps.push(async move { ExpiryStep::AncestorDeleted(tag, write.await) });
         }
     }
 
-    pub(crate) async fn written(&mut self) -> Deletion {
-        self.deletions.next().await
+    fn summarize_next(&mut self) {
+        self.is_summarizing = !self.queue.is_empty();
+        let Some(plan) = self.queue.pop() else { return };
+        let env = Arc::clone(&self.env);
+        self.steps.push(self.env.read_disk(move |store| {
+            let summary = env.summarizer.summarize(store, &plan);
+            ExpiryStep::Summarized(plan, summary)
+        }));
     }
 
-    pub(crate) fn finish(&mut self, Deletion(tag, result): Deletion) -> Result<(), Exit> {
-        result.or_else(|error| {
-            self.ancestors.insert(tag);
-            self.env.write_failed(tag, &error)
-        })
+    pub(crate) async fn next_step(&mut self) -> ExpiryStep {
+        self.steps.next().await
+    }
+
+    pub(crate) fn finish(&mut self, shards: &mut Shards, step: ExpiryStep) -> Result<(), Exit> {
+        match step {
+            ExpiryStep::Summarized(plan, summary)
+                if shards.stream(plan.tag).is_some_and(|it| it.is_current(&plan)) =>
+            {
+                let mut batch = Batch::new();
+                summary
+                    .put(&mut batch, plan.tag)
+                    .map_err(|error| Exit::failure(error.to_string()))?;
+                // Writes become durable in order, so the flush that raises the floor syncs this one too.
+                let write = self.env.store.write(batch, Durability::Buffered);
+                self.steps.push(async move { ExpiryStep::SummaryStored(plan, write.await) });
+            }
+            ExpiryStep::Summarized(..) => self.summarize_next(),
+            ExpiryStep::SummaryStored(plan, result) => {
+                match (result, shards.get_mut(plan.tag)) {
+                    (Ok(()), Some(shard)) => shard.stream.expire(&plan),
+                    // The next check tries again. If the disk stays full, the history is dropped without a summary.
+                    (Ok(()) | Err(StoreError::Full { .. }), _) => {}
+                    (Err(error), _) => return Err(disk_failed(&error)),
+                }
+                self.summarize_next();
+            }
+            ExpiryStep::AncestorDeleted(_, Ok(())) => {}
+            ExpiryStep::AncestorDeleted(tag, Err(error)) => {
+                self.ancestors.insert(tag);
+                self.env.write_failed(tag, &error)?;
+            }
+        }
+        Ok(())
     }
 }

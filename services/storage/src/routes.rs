@@ -13,7 +13,8 @@ use plinth_api::storage::{
     self, Assignment, ChangesAnswer, ChangesRequest, KeyRowsAnswer, KeyRowsRequest, Page,
     PageRequest, PastRead, PastRows, RangeRows, RangeRowsRequest, ReadAnswer, ReadBatch,
     ReadBatchAnswer, ReadRequest, RowChanges, RowWatchAnswer, RowWatchRequest, ShardConfig,
-    ShardConfigQuery, Size, SizeRequest, Status, WatchAnswer, WatchRequest,
+    ShardConfigQuery, Size, SizeRequest, Status, SummaryRequest, SummaryResponse, WatchAnswer,
+    WatchRequest,
 };
 use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{Answer, FENCED, Fails, Json, Query, Routes, STORED, SharedRoutes};
@@ -53,6 +54,7 @@ fn routes() -> Routes<Handle> {
         .service(reading(routes!(range_rows)))
         .service(reading(routes!(row_changes)).fails(&[ErrorCode::HistoryGone]))
         .service(reading(routes!(page)))
+        .service(reading(routes!(summary)))
         .service(routes!(shard_config).fails(STORED).fails(&[
             ErrorCode::NotReady,
             ErrorCode::FutureVersion,
@@ -192,6 +194,16 @@ async fn range_rows(
     responses((status = 200, body = Page)))]
 async fn page(State(handle): State<Handle>, Json(request): Json<PageRequest>) -> Answer<Page> {
     handle.answer(|reply| Command::Page(request, reply)).await
+}
+
+/// Summarizes which keys of a tag have changed, so that quiet watches can resume at a new copy.
+#[utoipa::path(post, path = "/v1/summaries", tag = "storage", request_body = SummaryRequest,
+    responses((status = 200, body = SummaryResponse)))]
+async fn summary(
+    State(handle): State<Handle>,
+    Json(request): Json<SummaryRequest>,
+) -> Answer<SummaryResponse> {
+    handle.answer(|reply| Command::Summary(request, reply)).await
 }
 
 /// The configuration as the system shard holds it on disk, assigned or not. It can wait until a

@@ -81,7 +81,7 @@ pub fn decode(mut bytes: Bytes) -> Result<Row, StoreError> {
 /// Cuts a stored row's value to at most `bytes`, and frees the rest.
 pub(crate) fn truncate(stored: Bytes, bytes: usize) -> Result<Bytes, StoreError> {
     let mut row = decode(stored)?;
-    row.omitted_bytes = row.value.0.len().saturating_sub(bytes) as u32;
+    row.omitted_bytes += row.value.0.len().saturating_sub(bytes) as u32;
     row.value.0.truncate(bytes);
     Ok(encode(&row))
 }

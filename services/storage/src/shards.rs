@@ -15,6 +15,7 @@ use std::sync::Arc;
 use plinth_api::EpochFence;
 use plinth_api::storage::{Assignment, CopyStatus, Status, TagAssignment, TagStatus};
 use plinth_service::Exit;
+use plinth_system_config::Feature;
 use plinth_types::{Epoch, Key, KeyRange, Tag, Version};
 
 use self::orders::Orders;
@@ -40,6 +41,8 @@ pub(crate) struct Shards {
     waiting_children: Vec<TagAssignment>,
     /// Assigned tags that cannot be followed, because their data is not here.
     missing: BTreeSet<Tag>,
+    /// The format level that is durable in this store.
+    format_level: u32,
 }
 
 impl Shards {
@@ -68,6 +71,7 @@ impl Shards {
             shards: shards.collect(),
             waiting_children: Vec::new(),
             missing: BTreeSet::new(),
+            format_level: 0,
         }
     }
 
@@ -195,6 +199,20 @@ impl Shards {
         self.share(tag, self.env.limits.window_bytes as u64, |it| it.window_bytes() as u64) as usize
     }
 
+    /// Returns the memory of the other users' shards that a flush has yet to free.
+    pub(crate) fn backlog_beside(&self, tag: Tag) -> usize {
+        self.sharing().filter(|it| it.tag() != tag).map(Stream::backlog_bytes).sum()
+    }
+
+    /// Lets the shards use the features of a level. It must be durable here, so that earlier releases refuse the store.
+    pub(crate) fn set_format_level(&mut self, level: Option<u32>) {
+        self.format_level = level.unwrap_or(0);
+    }
+
+    pub(crate) fn supports(&self, feature: Feature) -> bool {
+        feature.is_in(self.format_level)
+    }
+
     /// Divides the memory for recent changes equally.
     fn share_memory(&mut self) {
         let count = self.sharing().count();
@@ -286,7 +304,7 @@ impl Shards {
             short_history: env.fault("storage.short_history"),
             serves_retired: end.is_some() && env.fault("storage.parent_serves"),
             skips_old_header: env.fault("storage.skips_old_header"),
-            ..stream.faults
+            summary_forgets_deletions: env.fault("storage.summary_forgets_deletions"),
         };
         if env.fault("storage.keep_void") {
             stream.begin(generation, it.ranges.clone(), window_versions, joins);

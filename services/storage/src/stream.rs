@@ -27,7 +27,7 @@ use crate::pins::Pins;
 use crate::records::Position;
 use crate::refusal::Breach;
 use crate::tables::{self, OnDisk};
-use crate::window::{Changes, Commit, Header, ValueBudget, Window};
+use crate::window::{Changes, Commit, Header, RowBudget, Window};
 
 /// Bytes of committed changes that are kept in memory for watchers.
 const RECENT_BYTES: usize = 32 << 20;
@@ -35,8 +35,8 @@ const RECENT_BYTES: usize = 32 << 20;
 /// Deliberate faults and unusual sizes, for simulations.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Faults {
-    /// A flush may end between two transactions of a batch.
-    pub flush_inside_batch: bool,
+    /// The summary of expired changes omits deletions.
+    pub summary_forgets_deletions: bool,
     /// Older reads stay allowed where their rows were not kept.
     pub no_range_floors: bool,
     /// A retired tag answers reads as if it still had every change.
@@ -251,6 +251,14 @@ impl Stream {
         self.window.bytes()
     }
 
+    /// Returns the window's memory if it has changes that await a flush, and otherwise 0.
+    pub(crate) fn backlog_bytes(&self) -> usize {
+        let awaits_flush = self.term.is_some()
+            && self.window.bytes() > 0
+            && self.window.next_change(self.durable.version).is_some();
+        if awaits_flush { self.window.bytes() } else { 0 }
+    }
+
     /// Where it stands.
     #[must_use]
     pub fn status(&self) -> TagStatus {
@@ -398,21 +406,38 @@ impl Stream {
         Ok(Accepted { entries, end, known_committed })
     }
 
-    /// Applies one of the entries of [`Stream::accept`]. What it replaces is kept for older reads, where
-    /// there is room.
+    /// Returns this tag's mutations in an entry by version, apart from those that are already applied. The logs return whole
+    /// batches, but the stream may have stopped inside one. The last item has the entry's version.
+    #[must_use]
+    pub fn unapplied<'a>(&self, entry: &'a Entry) -> Vec<(Version, &'a [Mutation])> {
+        match entry.messages.iter().find(|message| message.tag == self.tag) {
+            Some(own) => own
+                .by_version(entry.version)
+                .filter(|(version, _)| *version > self.version)
+                .collect(),
+            None => vec![(entry.version, &[])],
+        }
+    }
+
+    /// Applies the next transactions of an entry from [`Stream::accept`], and keeps the rows that they replace within a budget.
+    ///
+    /// A flush may end after the last of them. Below format level 16 they must therefore be all of [`Stream::unapplied`]:
+    /// an earlier release would apply the first part of the batch again.
     ///
     /// # Errors
     /// The store can't be read; nothing was applied.
     pub fn apply(
         &mut self,
         entry: &Entry,
+        transactions: &[(Version, &[Mutation])],
         store: &dyn Reader,
-        mut room: ValueBudget,
+        budget: &mut RowBudget,
     ) -> Result<(), StoreError> {
+        let Some(&(last, _)) = transactions.last() else { return Ok(()) };
         let base = OnDisk { store, table: tables::table(self.tag) };
         let mut rows = self.rows.map_or_else(|| KeptRows::read(&base, self.is_partial()), Ok)?;
         self.rows = Some(rows);
-        for (version, mutations) in transactions(entry, self.tag) {
+        for &(version, mutations) in transactions {
             let scope = self.scope(version);
             let mutations = applied(version, mutations, &scope, &mut rows);
             let lease_rows = (entry.row_fields && rows.leases).then(|| scope.unsettled());
@@ -428,14 +453,14 @@ impl Stream {
                 header,
                 lease_rows: lease_rows.as_ref(),
                 records_system_keys: rows.backups,
-                ends_batch: version == entry.version || self.faults.flush_inside_batch,
+                may_end_flush: version == last,
             };
-            let applied = self.window.apply(&base, commit, &mut room);
+            let applied = self.window.apply(&base, commit, budget);
             applied.inspect_err(|_| self.window.drop_above(self.version))?;
         }
         self.rows = Some(rows);
-        self.version = entry.version;
-        self.load.writes += entry.messages.iter().map(|it| it.mutations.len() as u64).sum::<u64>();
+        self.version = last;
+        self.load.writes += transactions.iter().map(|(_, it)| it.len() as u64).sum::<u64>();
         Ok(())
     }
 
@@ -521,10 +546,4 @@ impl Stream {
         self.window.evict(self.oldest.min(ceiling));
         self.assert_invariants();
     }
-}
-
-/// Returns a tag's mutations in an entry, by version.
-fn transactions(entry: &Entry, tag: Tag) -> impl Iterator<Item = (Version, &[Mutation])> {
-    let message = entry.messages.iter().find(|message| message.tag == tag);
-    message.into_iter().flat_map(|message| message.by_version(entry.version))
 }

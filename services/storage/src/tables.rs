@@ -30,6 +30,11 @@ pub fn table(tag: Tag) -> Table {
     if tag == Tag::SYSTEM { SYSTEM } else { USER }
 }
 
+/// Returns the table from which to read rows whose values are not needed.
+pub(crate) fn headers_of(table: Table) -> Table {
+    if table == USER { HEADERS } else { table }
+}
+
 /// Returns the end of a range, or a key above every possible key.
 pub(crate) fn end_of(range: &KeyRange) -> Key {
     range.to.clone().unwrap_or_else(|| Key::from(vec![0xff; KEY_LIMIT + 1]))
@@ -65,6 +70,14 @@ pub trait Base {
         direction: Direction,
         limit: usize,
     ) -> Result<Scanned<(Key, Row)>, StoreError>;
+
+    /// Returns the first rows of a range in ascending order. It may omit values, and does not read large ones.
+    ///
+    /// # Errors
+    /// The disk fails.
+    fn scan_headers(&self, range: &KeyRange) -> Result<Scanned<(Key, Row)>, StoreError> {
+        self.scan(range, Direction::Forward, SCAN)
+    }
 }
 
 /// A table's rows. The store must present [`USER`] in the current format, as a `ValueStore` does.
@@ -103,6 +116,10 @@ impl Base for OnDisk<'_> {
             decoded.push((Key(key), self.row(bytes)?));
         }
         Ok(Scanned { rows: decoded, is_cut })
+    }
+
+    fn scan_headers(&self, range: &KeyRange) -> Result<Scanned<(Key, Row)>, StoreError> {
+        OnDisk { table: headers_of(self.table), ..*self }.scan(range, Direction::Forward, SCAN)
     }
 }
 

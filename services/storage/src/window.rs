@@ -6,11 +6,12 @@
 //! and no flush in flight changes those. There are two exceptions:
 //!
 //! - The clear of a range with many keys hides the disk instead of giving each key a chain: see `cleared`.
-//! - If the [`ValueBudget`] is spent, the first row is left on disk, and can be read until a flush replaces it.
+//! - If the [`RowBudget`] is spent, the first row is left on disk, and can be read until a flush replaces it.
 //!
 //! Each transaction is a *step* of the window, so a read can fall between two transactions of one batch.
 
 mod apply;
+mod budget;
 mod chains;
 mod lookups;
 mod reads;
@@ -21,7 +22,8 @@ use std::collections::VecDeque;
 use plinth_api::storage::RowChange;
 use plinth_types::{Epoch, Key, KeyRange, Row, Version};
 
-pub use self::apply::{Commit, Header, ValueBudget};
+pub use self::apply::{Commit, Header};
+pub use self::budget::RowBudget;
 use self::chains::{Chains, Content, Item};
 pub(crate) use self::lookups::Lookup;
 use crate::cleared::Cleared;
@@ -35,13 +37,15 @@ struct Step {
     keys: Vec<Key>,
     /// Ranges that it cleared as a whole.
     cleared: Vec<KeyRange>,
+    /// Ranges that it cleared key by key, and that the disk removes as a whole.
+    emptied: Vec<KeyRange>,
     /// Keys whose previous rows were left on disk.
-    unread: Vec<Key>,
+    unread: Vec<KeyRange>,
     /// The recorded changes in order, until the history takes them.
     changes: Vec<RowChange>,
     /// Bytes of its keys and values, and of the replaced values that a flush writes to the history.
     flush_bytes: usize,
-    ends_batch: bool,
+    may_end_flush: bool,
 }
 
 /// What leads from one version to a later one.
@@ -140,7 +144,7 @@ impl Window {
         self.steps.range(first..).take_while(move |step| step.version <= to)
     }
 
-    /// Returns the changes after `from`, up to `to` or to the end of the batch that exceeds `limit` bytes.
+    /// Returns the changes after `from`, up to `to` or to the first possible end of a flush beyond `limit` bytes.
     #[must_use]
     pub fn changes(&self, from: Version, to: Version, limit: usize) -> Changes {
         let mut changes = Changes { version: to, ..Changes::default() };
@@ -148,10 +152,10 @@ impl Window {
         for step in self.between(from, to) {
             keys.extend(&step.keys);
             bytes += step.flush_bytes;
-            changes.cleared.extend_from_slice(&step.cleared);
-            let lost = step.unread.iter().map(KeyRange::single).chain(step.cleared.iter().cloned());
+            changes.cleared.extend(step.cleared.iter().chain(&step.emptied).cloned());
+            let lost = step.unread.iter().chain(&step.cleared).cloned();
             changes.floors.extend(lost.map(|range| (range, step.version)));
-            if bytes > limit && step.ends_batch {
+            if bytes > limit && step.may_end_flush {
                 changes.version = step.version;
                 break;
             }

@@ -53,6 +53,7 @@ impl Resources {
         };
         tuning.gateway_budget = share(2, 32 * MIB, tuning.gateway_budget);
         tuning.storage.window_bytes = share(3, 48 * MIB, tuning.storage.window_bytes);
+        tuning.storage.replaced_bytes = share(3, 48 * MIB, tuning.storage.replaced_bytes);
         tuning.commit_proxy.waiting_bytes = share(1, 32 * MIB, tuning.commit_proxy.waiting_bytes);
         let log =
             share(1, 16 * MIB, usize::try_from(tuning.log.memory_bytes).unwrap_or(usize::MAX));

@@ -36,12 +36,12 @@ pub struct RowWatchAnswer {
 }
 
 impl RowWatchRequest {
-    /// Returns the response if the key has `row`, with its whole value, at `version`.
+    /// Returns the response if the key has `row` at `version`. Its value may be omitted only if it is longer than the one seen.
     #[must_use]
     pub fn answer(&self, row: Option<Row>, version: Version) -> RowWatchAnswer {
         let changed = match (&self.seen, &row) {
             (Some(seen), Some(row)) if seen.is_value_omitted() => seen.changed != row.changed,
-            (Some(seen), Some(row)) => seen.value != row.value,
+            (Some(seen), Some(row)) => row.is_value_omitted() || seen.value != row.value,
             (seen, row) => seen.is_some() != row.is_some(),
         };
         let row = row.filter(|_| changed).map(|row| row.limited(self.value_limit));

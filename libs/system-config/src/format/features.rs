@@ -85,8 +85,8 @@ features! {
     SeparateValues = 14, "counts and key listings that skip large values";
     /// Storages index only some of a key's overwrites in their history.
     SparseHistoryIndex = 15, "cheaper overwrites";
-    /// Storages keep and copy a summary of the changes that have expired from their history.
-    ChangeSummaries = 16, "watches that resume after their history has expired";
+    /// A storage's durable version can lie inside a batch, so each transaction has its own limit on replaced rows.
+    PartialBatches = 16, "complete history of concurrent large deletions";
 }
 
 /// The cluster's format level is too low for a feature.

@@ -484,7 +484,7 @@ impl Plan {
         sources.rotate_left(leaver.or(turn).unwrap_or(0));
         let is_voluntary = order.is_some() || self.is_only_draining(team, sources.len());
         let bytes_per_second = is_voluntary.then(|| self.parameters().move_bytes_per_second);
-        Joining { sources, bytes_per_second }
+        Joining { sources, bytes_per_second, timeout_ms: Some(self.parameters().storage_lost_ms) }
     }
 
     /// Returns true if one of several shards is copied only because a node is being drained. All its copies are

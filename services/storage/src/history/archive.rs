@@ -3,6 +3,8 @@
 //! The archive holds every change after its *floor*, up to the durable version. A *range floor* refuses older reads of
 //! keys whose replaced rows were not kept, as after the removal of a large range; the feed is unaffected by it.
 //!
+//! Segments expire in two steps: their changes are added to the tag's summary, and then the next flush deletes them.
+//!
 //! After a split or merge, the archive also refers to the segments of the tag's ancestors until they expire.
 
 mod inheritance;
@@ -16,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::range_versions::RangeVersions;
 use super::segment::SegmentKeys;
+use super::summarizer::SegmentPart;
 use crate::tables::{self, META};
 
 const EXTENT: &[u8] = b"retained/";
@@ -26,6 +29,12 @@ const FORMAT: u8 = 1;
 const SEGMENTS: u64 = 8;
 /// Bounds the work of a read if the clock keeps stepping or the limits keep changing.
 const MOST_SEGMENTS: usize = 256;
+/// The maximum number of range floors. Beyond it neighbours are merged, which also refuses the keys between them.
+const MAX_RANGE_FLOORS: usize = 100_000;
+/// One transaction can fill the archive by itself. A segment of at least this size then outlasts the limit on bytes by up to
+/// [`OVERSIZED_MS`], so that connected watchers can still read it.
+const OVERSIZED_BYTES: u64 = 8 << 20;
+const OVERSIZED_MS: u64 = 30_000;
 
 /// The limits of the archive at one moment.
 #[derive(Clone, Copy, Debug)]
@@ -34,6 +43,8 @@ pub struct Retention {
     pub now_ms: u64,
     /// Age and size.
     pub limits: HistoryLimits,
+    /// The free bytes above the disk's reserve.
+    pub spare_bytes: u64,
     /// The size at which a new segment begins.
     pub segment_bytes: u64,
     /// The size of a chunk.
@@ -47,7 +58,19 @@ impl Retention {
     #[must_use]
     pub fn new(limits: HistoryLimits, now_ms: u64) -> Retention {
         let segment_bytes = limits.bytes / SEGMENTS;
-        Retention { now_ms, limits, segment_bytes, chunk_bytes: 8 << 10, index_interval: 1 }
+        Retention {
+            now_ms,
+            limits,
+            spare_bytes: u64::MAX,
+            segment_bytes,
+            chunk_bytes: 8 << 10,
+            index_interval: 1,
+        }
+    }
+
+    /// Returns false if history is switched off, or if the disk has no space for any.
+    pub(crate) fn keeps_history(&self) -> bool {
+        self.limits.ms > 0 && self.limits.bytes > 0
     }
 }
 
@@ -83,12 +106,29 @@ impl Extent {
         self.inherited.iter().map(|(_, segment)| segment).chain(&self.segments)
     }
 
-    fn oldest_has_expired(&self, retention: &Retention) -> bool {
-        let HistoryLimits { ms, bytes } = retention.limits;
-        let is_old = |oldest: &Segment| retention.now_ms.abs_diff(oldest.last_ms) >= ms;
-        self.all_segments().next().is_some_and(is_old)
-            || self.bytes() > bytes
-            || self.inherited.len() + self.segments.len() > MOST_SEGMENTS
+    /// Returns the last version of the segments that exceed the limits, if any do.
+    fn expired_through(&self, retention: &Retention) -> Option<Version> {
+        let Retention { now_ms, limits, .. } = *retention;
+        let (mut bytes, mut count) = (self.bytes(), self.all_segments().count());
+        let expired = self.all_segments().take_while(|oldest| {
+            let age = now_ms.abs_diff(oldest.last_ms);
+            let is_spared = oldest.bytes > OVERSIZED_BYTES.max(limits.bytes / 2)
+                && age < OVERSIZED_MS
+                && bytes <= retention.spare_bytes;
+            let has_expired =
+                age >= limits.ms || (bytes > limits.bytes && !is_spared) || count > MOST_SEGMENTS;
+            (bytes, count) = (bytes - oldest.bytes, count - 1);
+            has_expired
+        });
+        expired.map(|segment| segment.last).max()
+    }
+
+    /// Returns each segment with the tag that wrote it. Those of each key come oldest first.
+    fn with_writers(&self, tag: Tag) -> impl Iterator<Item = (Tag, Segment)> {
+        self.inherited
+            .iter()
+            .copied()
+            .chain(self.segments.iter().map(move |segment| (tag, *segment)))
     }
 
     /// Returns the segment for changes that begin at a version.
@@ -122,6 +162,8 @@ pub struct Archive {
     floors_changed: bool,
     /// The disk may hold rows that belong to no segment.
     has_garbage: bool,
+    /// This process has summarized the expired changes up to here. The next flush raises the floor to this version.
+    summarized: Version,
 }
 
 fn row_key(prefix: &[u8], tag: Tag) -> Vec<u8> {
@@ -215,16 +257,33 @@ impl Archive {
 
     /// Returns the tag and name of each segment with changes after a version. Those of each key come oldest first.
     pub(crate) fn segments_after(&self, tag: Tag, version: Version) -> Vec<(Tag, Version)> {
-        let Extent { inherited, segments, .. } = self.extent();
-        let all = inherited.iter().copied().chain(segments.iter().map(|segment| (tag, *segment)));
+        let all = self.extent().with_writers(tag);
         all.filter(|(_, it)| it.last > version).map(|(tag, it)| (tag, it.first)).collect()
+    }
+
+    /// Returns the segments with changes between the floor and a durable version. They end at changes that are on disk.
+    pub(crate) fn segments_through(&self, tag: Tag, version: Version) -> Vec<SegmentPart> {
+        let all = self.durable.with_writers(tag);
+        let parts = all.map(|(writer, it)| SegmentPart {
+            writer,
+            first: it.first,
+            last: it.last.min(version),
+        });
+        parts.filter(|it| it.first <= it.last && self.floor() < it.last).collect()
+    }
+
+    /// Returns the size of the largest segment.
+    pub(crate) fn largest_segment(&self) -> u64 {
+        self.durable.all_segments().map(|segment| segment.bytes).max().unwrap_or(0)
     }
 
     /// Refuses reads of a range below a version from now on.
     pub(crate) fn raise_range_floor(&mut self, range: &KeyRange, version: Version) {
         match range.as_single() {
-            Some(key) => self.range_floors.add(key, None, version),
-            None => self.range_floors.add(&range.from, Some(&tables::end_of(range)), version),
+            Some(key) => self.range_floors.add_exactly(key, None, version),
+            None => {
+                self.range_floors.add_exactly(&range.from, Some(&tables::end_of(range)), version)
+            }
         }
         self.floors_changed = true;
     }
@@ -239,9 +298,25 @@ impl Archive {
         version < self.range_floors.newest() && self.refuses(&KeyRange::single(key), version)
     }
 
-    /// Returns true if a flush would expire a segment.
-    pub(crate) fn has_expired(&self, retention: &Retention) -> bool {
-        self.extent().oldest_has_expired(retention)
+    /// Returns the version up to which changes have expired and must be summarized.
+    pub(crate) fn to_summarize(&self, retention: &Retention) -> Option<Version> {
+        self.durable.expired_through(retention).filter(|_| !self.awaits_flush(retention))
+    }
+
+    /// Lets the next flush delete the changes up to a version.
+    pub(crate) fn set_summarized(&mut self, through: Version) {
+        self.summarized = self.summarized.max(through);
+    }
+
+    /// Returns true if a version is known to have expired here. Other replicas are then unlikely to have it.
+    pub(crate) fn has_expired(&self, version: Version) -> bool {
+        version < self.summarized
+    }
+
+    /// Returns true if a flush would raise the floor or delete a segment.
+    pub(crate) fn awaits_flush(&self, retention: &Retention) -> bool {
+        self.summarized > self.durable.floor
+            || (!retention.keeps_history() && self.durable.bytes() > 0)
     }
 
     /// Adds to a flush the rows that archive its changes and expire old ones. [`Archive::end_flush`] must follow.
@@ -254,7 +329,9 @@ impl Archive {
         let Flushed { tag, through, changes, window_floor } = *flush;
         let mut extent = Extent { through, ..self.durable.clone() };
         let mut rows = Batch::new();
-        let is_kept = retention.limits.ms > 0 && retention.limits.bytes > 0;
+        // A deletion must be able to free a disk that has no space for its replaced rows.
+        let size: u64 = changes.iter().map(|change| change.size() as u64).sum();
+        let is_kept = retention.keeps_history() && size <= retention.spare_bytes;
         if let Some((first, last)) = changes.first().zip(changes.last()) {
             if is_kept {
                 let segment = extent.open_segment(first.version, retention);
@@ -266,30 +343,34 @@ impl Archive {
                 extent.floor = extent.floor.max(last.version);
             }
         }
-        // The names of the own segments that expire. Leftovers of a discarded archive can have any name.
-        let mut expired = self.has_garbage.then_some(Version::ZERO..Version(u64::MAX));
-        while extent.oldest_has_expired(retention) {
-            let is_own = extent.inherited.is_empty();
-            let oldest =
-                if is_own { extent.segments.remove(0) } else { extent.inherited.remove(0).1 };
-            extent.floor = extent.floor.max(oldest.last);
-            if is_own && !self.has_garbage {
-                expired = Some(expired.map_or(oldest.first, |it| it.start)..oldest.first.plus(1));
-            }
-        }
+
+        // Without space for history, there is no time for a summary either.
+        let dropped = extent.all_segments().filter(|_| !is_kept).map(|segment| segment.last);
+        extent.floor = dropped.fold(extent.floor.max(self.summarized), Version::max);
         extent.inherited.retain(|(_, segment)| segment.last > extent.floor);
+
+        // The names of the own segments that expire. Leftovers of a discarded archive can have any name.
+        let own: Vec<_> =
+            extent.segments.extract_if(.., |segment| segment.last <= extent.floor).collect();
+        let expired = match self.has_garbage {
+            true => Some(Version::ZERO..Version(u64::MAX)),
+            false => own
+                .first()
+                .zip(own.last())
+                .map(|(oldest, newest)| oldest.first..newest.first.plus(1)),
+        };
         // Deletions must not cover earlier ones again: the engine's work for nested ranges grows with their square.
         if let Some(names) = expired {
             let [from, to] =
                 [names.start, names.end].map(|name| SegmentKeys::new(tag, name).start());
             batch.delete_range(META, from, to);
         }
-        if !extent.segments.is_empty() {
-            batch.0.append(&mut rows.0);
-        }
+        batch.0.append(&mut rows.0);
+
         // The flush may fail, so range floors are compared with the floor before it.
         self.floors_changed |= self.range_floors.forget(self.durable.floor.min(window_floor));
         if std::mem::take(&mut self.floors_changed) {
+            self.range_floors.shrink_to(MAX_RANGE_FLOORS);
             batch.put(META, row_key(RANGE_FLOORS, tag), record::seal(FORMAT, &self.range_floors)?);
         }
         batch.put(META, row_key(EXTENT, tag), record::seal(FORMAT, &extent)?);

@@ -4,7 +4,8 @@ use plinth_api::storage::{RowChange, RowChanges};
 use plinth_types::{KeyRange, Version};
 
 /// A transaction of a few bytes can replace many large values, and its changes are never divided. Beyond this size a
-/// response therefore omits the replaced rows, or it would exceed what a caller accepts.
+/// response therefore omits the replaced rows, or it would exceed what a caller accepts. A caller that needs them reads
+/// them at the version before.
 const MOST_BYTES: usize = 16 << 20;
 
 /// Returns the memory that a change takes.

@@ -31,6 +31,11 @@ impl Recent {
         Recent { since: version, ..Recent::default() }
     }
 
+    /// Returns the version after which every change has passed through here.
+    pub(crate) fn start(&self) -> Version {
+        self.since
+    }
+
     /// Appends later changes, in order.
     pub(crate) fn add(&mut self, changes: impl IntoIterator<Item = RowChange>) {
         for change in changes {
@@ -76,7 +81,7 @@ impl Recent {
     ) -> Result<RowChanges, Refusal> {
         if after < self.since || ranges.iter().any(|range| self.evicted.is_after(range, after)) {
             let oldest = self.since.max(self.evicted.newest());
-            return Err(Refusal::HistoryGone { asked: after, oldest });
+            return Err(Refusal::HistoryGone { asked: after, oldest, has_expired: false });
         }
         let mut page = FeedPage::new(ranges, after, limit);
         let _ = self.between(after, through).all(|change| page.add(change));

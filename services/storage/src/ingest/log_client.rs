@@ -76,6 +76,9 @@ pub(super) async fn pull(
     let mut dropped = 0;
     for log in logs.iter().cycle() {
         loop {
+            while env.fault("storage.stands_still") {
+                sleep(limits.retry_delay).await;
+            }
             let is_lazy = woken.is_some();
             let wait = limits.pull_wait * if is_lazy { LAZY_WAIT_FACTOR } else { 1 };
             let PullPosition { after, known_committed } = from;

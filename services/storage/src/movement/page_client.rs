@@ -1,18 +1,20 @@
 //! The task that fetches a copy of a tag from the members of its team, page by page.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_api::Target;
-use plinth_api::storage::{CopySource, Joining, PAGE, PageRequest};
-use plinth_types::Epoch;
+use plinth_api::storage::{CopySource, Joining, PAGE, Page, PageRequest, SUMMARY, SummaryRequest};
+use plinth_api::{ErrorCode, Target};
+use plinth_types::{Epoch, Tag, Version};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use crate::background::backoff;
-use crate::command::{Command, NextPage, TaskId};
+use crate::command::{Command, FetchedPage, NextPage, TaskId};
 use crate::copy::{self, Want};
 use crate::env::Env;
+use crate::history::summary::Summary;
 
 /// The pause between two pages, where a simulation wants something to happen between them.
 const SLOW_PAGE: Duration = Duration::from_millis(100);
@@ -25,6 +27,9 @@ const MOVE_PAUSE_FACTOR: u32 = 2;
 /// Bounds the pause after a page that was slow for another reason, so that the move does not count as stalled.
 const LONGEST_YIELD: Duration = Duration::from_millis(500);
 
+/// The longest that a copy waits for the summary.
+const SUMMARY_TIMEOUT: Duration = Duration::from_secs(20);
+
 fn move_pause(bytes: usize, bytes_per_second: u64, took: Duration) -> Duration {
     let allowed = Duration::from_secs_f64(bytes as f64 / bytes_per_second.max(1) as f64);
     allowed.saturating_sub(took).max((took * MOVE_PAUSE_FACTOR).min(LONGEST_YIELD))
@@ -35,7 +40,7 @@ pub(super) async fn fetch(
     env: Arc<Env>,
     epoch: Epoch,
     task: TaskId,
-    Joining { sources, bytes_per_second }: Joining,
+    Joining { sources, bytes_per_second, timeout_ms }: Joining,
     mut want: Want,
 ) {
     let (Env { context, limits, commands, .. }, newcomer, tag) = (&*env, env.id, task.tag);
@@ -68,6 +73,8 @@ pub(super) async fn fetch(
                 Err(error) => break error.to_string(),
             };
             let bytes = copy::size(&page);
+            let summary = fetch_summary(&env, epoch, &sources, &page, timeout_ms).await;
+            let page = Box::new(FetchedPage { page, summary });
             let (taken, next) = oneshot::channel();
             if commands.send(Command::Fetched(task, page, taken)).await.is_err() {
                 return;
@@ -103,4 +110,58 @@ pub(super) async fn fetch(
             sleep(backoff(limits.retry_delay, failures / sources.len())).await;
         }
     }
+}
+
+/// Returns the summary that belongs to the last page of a copy. Restoring redundancy matters more, so the copy continues
+/// without one if no member provides it in time.
+async fn fetch_summary(
+    env: &Env,
+    epoch: Epoch,
+    sources: &[CopySource],
+    page: &Page,
+    copy_timeout_ms: Option<u64>,
+) -> Option<Summary> {
+    // Only the last page has this field, and the system shard has no history.
+    page.unchanged_since.filter(|_| page.tag != Tag::SYSTEM)?;
+    let request = SummaryRequest { epoch, tag: page.tag, through: page.version };
+
+    // The director sees no progress while the summary is read.
+    let timeout = copy_timeout_ms
+        .map_or(SUMMARY_TIMEOUT, |ms| SUMMARY_TIMEOUT.min(Duration::from_millis(ms) * 2 / 3));
+    let began = Instant::now();
+    let deadline = began + timeout;
+
+    // The page's source comes first, because it is known to have the version.
+    let mut unasked: VecDeque<&CopySource> = sources.iter().collect();
+    unasked.rotate_left(sources.iter().position(|it| it.store == page.source)?);
+
+    // A member whose disk was once full knows less than the others. If a summary has gaps, they are therefore asked too.
+    let mut best: Option<Summary> = None;
+    while best.as_ref().is_none_or(|it| it.unknown_through() > Version::ZERO)
+        && Instant::now() < deadline
+        && let Some(source) = unasked.pop_front()
+    {
+        let target = Target::from(&source.peer.pid);
+        let time_limit = deadline.saturating_duration_since(Instant::now()).min(timeout / 4);
+        match env.context.peers().call(&target, &SUMMARY, &request, Some(epoch), time_limit).await {
+            Ok(response) => {
+                let summary = Summary::decode(response.record.as_bytes());
+                best = best.into_iter().chain(summary).min_by_key(Summary::unknown_through);
+            }
+            // The member runs an earlier release.
+            Err(error) if error.code() == Some(ErrorCode::NotFound) => {}
+            // A healthy member makes the version durable within a flush or two.
+            Err(_) if best.is_some() && began.elapsed() > 4 * env.limits.flush_delay => {}
+            Err(_) => {
+                unasked.push_back(source);
+                sleep(env.limits.retry_delay).await;
+            }
+        }
+    }
+
+    if best.is_none() {
+        env.mark("storage.copy_without_summary");
+        tracing::warn!(tag = %page.tag, "no member has summarized its history; older watches cannot resume at this replica");
+    }
+    best
 }

@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use plinth_api::storage::Page;
 use plinth_service::Exit;
 use plinth_store::{Durability, StoreError};
 use plinth_types::{Tag, Version};
@@ -11,7 +10,7 @@ use tokio::sync::oneshot;
 
 use super::page_client;
 use crate::background::{InFlight, Task};
-use crate::command::{NextPage, TaskId};
+use crate::command::{FetchedPage, NextPage, TaskId};
 use crate::conversion::Converter;
 use crate::copy::{Copying, Want};
 use crate::env::Env;
@@ -76,7 +75,7 @@ impl CopyReceiver {
         statistics: &mut Statistics,
         converter: &Converter,
         task: TaskId,
-        page: Page,
+        FetchedPage { page, summary }: FetchedPage,
         next: oneshot::Sender<NextPage>,
     ) -> Result<(), Exit> {
         let (env, tag) = (&self.env, task.tag);
@@ -107,6 +106,9 @@ impl CopyReceiver {
         let unchanged_since = page.unchanged_since;
         let batch = copy
             .batch(tag, page, &progress)
+            .and_then(|mut batch| {
+                summary.map_or(Ok(()), |it| it.put(&mut batch, tag)).map(|()| batch)
+            })
             .map_err(|error| Exit::failure(format!("a record can't be written: {error}")))?;
         stream.begin_page();
         statistics.observe(&batch);

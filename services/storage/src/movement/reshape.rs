@@ -8,7 +8,7 @@
 //!
 //! **Sweep.** When the director orders it, one write deletes the released tags and all rows outside the assignment.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use plinth_api::Nothing;
@@ -18,19 +18,24 @@ use plinth_service::{Exit, Reply};
 use plinth_store::record::RecordError;
 use plinth_store::{Batch, Durability, Store as _, StoreError};
 use plinth_system_config::{Recorded, TagOrigin};
-use plinth_types::{KeyRange, RangeSet, Tag};
+use plinth_types::{KeyRange, RangeSet, Tag, Version};
 use tokio::time::Instant;
 
 use crate::background::InFlight;
 use crate::command::{refuse, respond};
 use crate::env::{Env, FULL_PAUSE};
 use crate::history::archive::Archive;
+use crate::history::summarizer::SummaryPlan;
+use crate::history::summary::Summary;
 use crate::records::{self, Position};
 use crate::refusal::Refusal;
 use crate::shards::{FlushHold, Shard, Shards};
 use crate::statistics::Statistics;
 use crate::stream::Stream;
 use crate::tables::{self, USER};
+
+/// The bytes of a parent's history that a merge reads for the child's summary. Reads of the child wait meanwhile.
+const SUMMARIZED_BYTES: usize = 32 << 20;
 
 pub(crate) struct Reshaper {
     env: Arc<Env>,
@@ -42,6 +47,15 @@ pub(crate) struct Reshaper {
 enum Change {
     Handover { parents: BTreeSet<Tag>, children: Vec<Stream> },
     Sweep { tags: Vec<Tag>, reply: Reply<Nothing> },
+}
+
+/// The sources of a child's summary. The history of a merged shard begins at the later floor of its parents, so the other
+/// parent's changes up to there must be summarized.
+struct ChildSummary {
+    tag: Tag,
+    ranges: Vec<KeyRange>,
+    floor: Version,
+    parents: Vec<SummaryPlan>,
 }
 
 /// A handover or sweep that has finished.
@@ -92,9 +106,15 @@ impl Reshaper {
         let ready: Vec<_> =
             waiting.filter(|(child, origin)| self.is_ready(shards, kept, child, origin)).collect();
         if !ready.is_empty() {
-            let (batch, change) = prepare_handover(shards, &ready)
+            let (batch, summaries, change) = prepare_handover(shards, &ready)
                 .map_err(|error| Exit::failure(format!("cannot encode a record: {error}")))?;
-            self.begin(shards, statistics, batch, change);
+            statistics.observe(&batch);
+            let env = Arc::clone(&self.env);
+            let batch = self.env.read_disk(move |_| with_summaries(&env, batch, &summaries));
+            let store = Arc::clone(&self.env.store);
+            self.begin(shards, change, async move {
+                store.write(batch.await, Durability::Synced).await
+            });
         }
         Ok(())
     }
@@ -142,7 +162,9 @@ impl Reshaper {
             records::delete_tag(&mut batch, *tag);
             Archive::delete_segments(&mut batch, *tag);
         }
-        self.begin(shards, statistics, batch, Change::Sweep { tags, reply });
+        statistics.observe(&batch);
+        let write = self.env.store.write(batch, Durability::Synced);
+        self.begin(shards, Change::Sweep { tags, reply }, write);
     }
 
     fn sweepable(&self, shards: &Shards, request: &SweepRequest) -> Result<Vec<Tag>, Refusal> {
@@ -166,16 +188,13 @@ impl Reshaper {
     fn begin(
         &mut self,
         shards: &Shards,
-        statistics: &mut Statistics,
-        batch: Batch,
         change: Change,
+        write: impl Future<Output = Result<(), StoreError>> + Send + 'static,
     ) {
         debug_assert!(!self.is_writing(), "two writes change the set of shards");
         let retired = shards.iter().filter(|it| it.stream.is_retired());
         let (_holds, session) =
             (retired.map(Shard::hold_flushes).collect(), shards.orders().session());
-        statistics.observe(&batch);
-        let write = self.env.store.write(batch, Durability::Synced);
         self.write
             .push(async move { ReshapeWrite { change, session, _holds, result: write.await } });
     }
@@ -228,7 +247,8 @@ impl Reshaper {
 fn prepare_handover(
     shards: &Shards,
     ready: &[(&TagAssignment, &TagOrigin)],
-) -> Result<(Batch, Change), RecordError> {
+) -> Result<(Batch, Vec<ChildSummary>, Change), RecordError> {
+    let mut summaries = Vec::new();
     let (mut batch, mut parents, mut children) = (Batch::new(), BTreeSet::new(), Vec::new());
     for (child, origin) in ready {
         if origin.parents.is_empty() {
@@ -238,10 +258,24 @@ fn prepare_handover(
         let origins = shards.waiting_children().iter().flat_map(|it| &it.origin);
         let siblings = origins.filter(|it| it.parents == origin.parents).count();
         let streams = origin.parents.iter().filter_map(|parent| shards.stream(*parent));
-        let archives: Vec<_> = streams.map(|it| (it.tag(), it.archive())).collect();
+        let archives: Vec<_> = streams.clone().map(|it| (it.tag(), it.archive())).collect();
         let position = Position { epoch: origin.epoch, version: origin.recovery_version };
         let archive = Archive::inherit(&archives, position.version, siblings);
         archive.put_inherited(&mut batch, child.tag)?;
+        // Without a summary, the successor of an abandoned shard refuses all earlier watches.
+        if !origin.parents.is_empty() {
+            let (tag, ranges, floor) = (child.tag, child.ranges.clone(), archive.floor());
+            let plan = |parent: &Stream| SummaryPlan {
+                read_limit: SUMMARIZED_BYTES,
+                ..parent.summary_plan(floor)
+            };
+            summaries.push(ChildSummary {
+                tag,
+                ranges,
+                floor,
+                parents: streams.map(plan).collect(),
+            });
+        }
         records::put_position(&mut batch, child.tag, position)?;
         children.push(Stream::restore(child.tag, position).with_archive(archive));
         parents.extend(&origin.parents);
@@ -256,5 +290,24 @@ fn prepare_handover(
             tables::delete_keys(&mut batch, parent.tag(), &gap);
         }
     }
-    Ok((batch, Change::Handover { parents, children }))
+    Ok((batch, summaries, Change::Handover { parents, children }))
+}
+
+/// Adds the children's summaries to the write of a handover. Blocks. The parents' flushes are held, so their plans stay valid.
+fn with_summaries(env: &Env, mut batch: Batch, children: &[ChildSummary]) -> Batch {
+    // The children of a split share one read of their parent.
+    let mut summaries = BTreeMap::new();
+    for plan in children.iter().flat_map(|child| &child.parents) {
+        summaries
+            .entry((plan.tag, plan.through))
+            .or_insert_with(|| env.summarizer.summarize(&*env.store, plan));
+    }
+
+    for ChildSummary { tag, ranges, floor, parents } in children {
+        let parents = parents.iter().map(|plan| &summaries[&(plan.tag, plan.through)]);
+        if let Err(error) = Summary::inherit(parents, ranges, *floor).put(&mut batch, *tag) {
+            tracing::error!(%tag, %error, "cannot encode a summary; older watches cannot resume at this replica");
+        }
+    }
+    batch
 }

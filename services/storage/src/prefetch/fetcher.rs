@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicIsize, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
@@ -11,7 +11,7 @@ use plinth_store::{Store, Table};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
-use super::{Prefetched, View};
+use super::{Cuts, LargeTurn, Prefetched, View};
 use crate::response_memory::{Reservation, ResponseMemory};
 use crate::stream::Stream;
 use crate::window::Lookup;
@@ -20,8 +20,6 @@ use crate::window::Lookup;
 const THREADS: usize = 32;
 /// Further threads for reads that hold memory for their response, so that they free it soon.
 const RESERVED_THREADS: usize = 4;
-/// Once a request has fetched this many bytes, a [`Lookup::Prefix`] cuts values short, down to a minimum.
-const HELD_BYTES: usize = 32 << 20;
 /// The work given to one thread at a time. Lookups in the page cache are far quicker than waking a thread, so many go
 /// together; slow ones each get a thread and overlap.
 const TASK_TIME: Duration = Duration::from_millis(1);
@@ -50,6 +48,7 @@ pub(crate) struct Fetcher {
     store: Arc<dyn Store>,
     threads: Arc<Semaphore>,
     reserved_threads: Arc<Semaphore>,
+    large_turn: Arc<Semaphore>,
     memory: ResponseMemory,
     /// The moving average of a lookup's duration, in nanoseconds.
     lookup_ns: Arc<AtomicU64>,
@@ -57,11 +56,26 @@ pub(crate) struct Fetcher {
 
 impl Fetcher {
     pub(crate) fn new(runtime: Runtime, store: Arc<dyn Store>, response_bytes: usize) -> Fetcher {
-        let [threads, reserved_threads] =
-            [THREADS, RESERVED_THREADS].map(Semaphore::new).map(Arc::new);
+        let [threads, reserved_threads, large_turn] =
+            [THREADS, RESERVED_THREADS, 1].map(Semaphore::new).map(Arc::new);
         let (memory, lookup_ns) =
             (ResponseMemory::new(response_bytes), Arc::new(AtomicU64::new(100_000)));
-        Fetcher { runtime, store, threads, reserved_threads, memory, lookup_ns }
+        Fetcher { runtime, store, threads, reserved_threads, large_turn, memory, lookup_ns }
+    }
+
+    /// Waits until no other shard is fetching a large transaction. Values are fetched whole up to `value_bytes`.
+    pub(crate) fn take_large_turn(
+        &self,
+        value_bytes: usize,
+    ) -> impl Future<Output = Prefetched> + use<> {
+        let turn = Arc::clone(&self.large_turn);
+        // Fetched rows also have headers, which the budget does not count.
+        let row_limit = value_bytes.saturating_add(READ_AHEAD_BYTES);
+        async move {
+            let large_turn =
+                turn.acquire_owned().await.ok().map(|_permit| LargeTurn { _permit, row_limit });
+            Prefetched { large_turn, ..Prefetched::default() }
+        }
     }
 
     /// Reserves memory for a response without waiting.
@@ -105,10 +119,13 @@ impl Fetcher {
         }
         let is_reserved = prefetched.reservation.get_mut().bytes() > 0;
         let threads = if is_reserved { &self.reserved_threads } else { &self.threads };
-        let is_full = prefetched.bytes > HELD_BYTES;
+        let cuts = prefetched.cuts();
         let average = Duration::from_nanos(self.lookup_ns.load(Ordering::Relaxed));
         let per_task = lookups_per_task(lookups.len(), average);
-        let bytes = Arc::new(AtomicUsize::new(0));
+        // Each fetch is followed by another attempt from the beginning, so a large transaction takes fewer and larger ones.
+        let read_ahead =
+            if prefetched.is_large() { 4 * READ_AHEAD_BYTES } else { READ_AHEAD_BYTES };
+        let bytes = Arc::new(AtomicIsize::new(read_ahead.cast_signed()));
         let (mut lookups, mut tasks) = (lookups.into_iter(), Vec::new());
         while lookups.len() > 0 {
             let part = lookups.by_ref().take(per_task).collect();
@@ -118,7 +135,7 @@ impl Fetcher {
                 average,
                 Arc::clone(&bytes),
                 tasks.is_empty(),
-                is_full,
+                cuts,
             ));
         }
         join_all(tasks).await.into_iter().for_each(|part| prefetched.merge(part));
@@ -129,9 +146,9 @@ impl Fetcher {
         threads: &Semaphore,
         lookups: Vec<(Table, Lookup)>,
         planned: Duration,
-        bytes: Arc<AtomicUsize>,
+        bytes_left: Arc<AtomicIsize>,
         mut is_needed: bool,
-        is_full: bool,
+        cuts: Cuts,
     ) -> Prefetched {
         let _thread = threads.acquire().await;
         let (store, lookup_ns) = (Arc::clone(&self.store), Arc::clone(&self.lookup_ns));
@@ -140,12 +157,14 @@ impl Fetcher {
             let (mut time, mut count) = (Duration::ZERO, 0_u32);
             for (table, lookup) in lookups {
                 if !std::mem::take(&mut is_needed)
-                    && (bytes.load(Ordering::Relaxed) > READ_AHEAD_BYTES
-                        || is_overdue(time, planned * count))
+                    && (bytes_left.load(Ordering::Relaxed) < 0 || is_overdue(time, planned * count))
                 {
                     break;
                 }
-                bytes.fetch_add(part.read(&*store, table, lookup, is_full), Ordering::Relaxed);
+                bytes_left.fetch_sub(
+                    part.read(&*store, table, lookup, cuts).cast_signed(),
+                    Ordering::Relaxed,
+                );
                 let now = Instant::now();
                 (time, count, previous) =
                     (time + LONGEST_LOOKUP.min(now - previous), count + 1, now);

@@ -2,7 +2,7 @@
 
 use plinth_store::Batch;
 use plinth_store::record::RecordError;
-use plinth_types::{Epoch, Tag, Version};
+use plinth_types::{Epoch, RangeSet, Tag, Version};
 
 use super::{Stream, Term};
 use crate::history::archive::{Flushed, Retention};
@@ -101,7 +101,10 @@ impl Stream {
         for range in &changes.cleared {
             tables::delete_keys(&mut batch, self.tag, range);
         }
-        for ChangedRow { key, row, replaced_bytes } in changes.rows {
+        let cleared: RangeSet = changes.cleared.iter().collect();
+        let rows =
+            changes.rows.into_iter().filter(|it| it.row.is_some() || !cleared.contains(&it.key));
+        for ChangedRow { key, row, replaced_bytes } in rows {
             if self.tag != Tag::SYSTEM && replaced_bytes.is_none_or(|bytes| bytes > inline_bytes) {
                 large_values::delete_value(&mut batch, &key);
             }

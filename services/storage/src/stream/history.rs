@@ -6,10 +6,14 @@ use plinth_types::{KeyRange, Version};
 use super::Stream;
 use crate::history::archive::{Archive, Retention};
 use crate::history::reader::ArchiveRead;
+use crate::history::resumption::Resumption;
+use crate::history::summarizer::SummaryPlan;
 use crate::refusal::Refusal;
 
 /// Bytes of changes in one response from memory, about.
 const CHANGES_BYTES: usize = 1 << 20;
+/// A watcher cannot wait for the summary of a larger segment.
+const SKIPPED_SEGMENT_BYTES: u64 = 512 << 20;
 
 impl Stream {
     /// Returns the extent of the history on disk.
@@ -24,9 +28,100 @@ impl Stream {
         self.archive = Archive::empty(unchanged_since.min(self.archive.floor()));
     }
 
-    /// Makes a flush due if some history has expired.
-    pub fn check_retention(&mut self, retention: &Retention) {
-        self.must_expire |= self.archive.has_expired(retention);
+    /// Returns the reads that summarize the expired history, if there is any. Store their result, and then call
+    /// [`Stream::expire`].
+    pub fn check_retention(&mut self, retention: &Retention) -> Option<SummaryPlan> {
+        self.must_expire |= self.archive.awaits_flush(retention);
+        let through = self.archive.to_summarize(retention).filter(|_| self.term.is_some())?;
+        Some(self.summary_plan(through))
+    }
+
+    /// Prepares the summary of all changes up to a version. They must be durable.
+    pub(crate) fn summary_plan(&self, through: Version) -> SummaryPlan {
+        SummaryPlan {
+            tag: self.tag,
+            // The keys of a tag are unknown while it is not assigned.
+            ranges: self
+                .term
+                .as_ref()
+                .map_or_else(|| vec![KeyRange::all()], |term| term.ranges.clone()),
+            floor: self.archive.floor(),
+            through,
+            parts: self.archive.segments_through(self.tag, through),
+            read_limit: usize::MAX,
+            will_repeat: false,
+            forgets_deletions: self.faults.summary_forgets_deletions,
+        }
+    }
+
+    /// Prepares to skip the segments that a watcher has yet to read, and that are from before this process. For later
+    /// changes, memory shows which ranges they have touched.
+    pub(crate) fn skipping_plan(&self, ranges: &[KeyRange], after: Version) -> Option<SummaryPlan> {
+        let through = self.recent.start().min(self.durable.version);
+        (after < through && self.archive.largest_segment() <= SKIPPED_SEGMENT_BYTES).then(|| {
+            let mut plan = SummaryPlan {
+                ranges: ranges.to_vec(),
+                will_repeat: true,
+                ..self.summary_plan(through)
+            };
+            plan.parts.retain(|part| part.last > after);
+            plan.parts.sort_by_key(|part| part.first);
+            plan
+        })
+    }
+
+    /// Returns true if no segment of a plan can have been deleted since the plan was made.
+    pub(crate) fn is_current(&self, plan: &SummaryPlan) -> bool {
+        self.copy.is_none()
+            && self.archive.floor() == plan.floor
+            && plan.through <= self.durable.version
+    }
+
+    /// Makes a flush due, which deletes the history that a plan has summarized.
+    pub fn expire(&mut self, plan: &SummaryPlan) {
+        if self.is_current(plan) {
+            self.archive.set_summarized(plan.through);
+            self.must_expire = true;
+        }
+    }
+
+    /// Prepares the reads that decide whether a watch can resume below the archive's floor.
+    ///
+    /// # Errors
+    /// There is no whole copy here, or commits were lost after the watch's version.
+    pub fn resumption(
+        &self,
+        ranges: &[KeyRange],
+        after: Version,
+        has_create_versions: bool,
+    ) -> Result<Resumption, Refusal> {
+        self.check_position(after)?;
+        let floor = self.archive.floor();
+        let has_rows = |range| {
+            floor <= self.durable.version
+                && KeyRange::user_keys().covers(range)
+                && !self.archive.refuses(range, floor)
+        };
+        let ranges = ranges
+            .iter()
+            .filter(|it| !it.is_empty())
+            .map(|it| (it.clone(), has_rows(it)))
+            .collect();
+        Ok(Resumption {
+            after,
+            at_floor: self.archived_changes(floor)?,
+            ranges,
+            has_create_versions,
+        })
+    }
+
+    /// Returns the refusal of a watch that needs changes below the archive's floor.
+    pub(crate) fn history_gone(&self, asked: Version) -> Refusal {
+        Refusal::HistoryGone {
+            asked,
+            oldest: self.archive.floor(),
+            has_expired: self.archive.has_expired(asked),
+        }
     }
 
     /// Returns the committed changes of ranges after a version, from memory.
@@ -50,9 +145,8 @@ impl Stream {
     /// There is no whole copy here, or some changes have expired.
     pub fn archived_changes(&self, after: Version) -> Result<ArchiveRead, Refusal> {
         self.check_position(after)?;
-        let oldest = self.archive.floor();
-        if after < oldest {
-            return Err(Refusal::HistoryGone { asked: after, oldest });
+        if after < self.archive.floor() {
+            return Err(self.history_gone(after));
         }
         let segments = self.archive.segments_after(self.tag, after);
         Ok(ArchiveRead { tag: self.tag, version: after, segments, is_unchecked: false })
@@ -72,8 +166,10 @@ impl Stream {
             _ => asked,
         };
         let read = match self.archived_changes(version) {
-            Err(Refusal::HistoryGone { oldest, .. }) => Err(Refusal::PastGone { asked, oldest }),
-            Err(Refusal::WatchBeforeLoss(_)) => Err(Refusal::ReadBeforeLoss(asked)),
+            Err(Refusal::HistoryGone { oldest, has_expired, .. }) => {
+                Err(Refusal::PastGone { asked, oldest, has_expired })
+            }
+            Err(Refusal::WatchBeforeLoss { .. }) => Err(Refusal::ReadBeforeLoss(asked)),
             read => read,
         }?;
         if self.archive.refuses(range, version) {
@@ -88,12 +184,20 @@ impl Stream {
     /// Returns true if a manual recovery has given up data since `version`. No change reports such a loss, and the
     /// history of an emptied shard looks as if it had never had a key.
     pub(super) fn is_before_loss(&self, version: Version) -> bool {
-        self.generation().is_some_and(|current| version < current.first_version.era_start())
+        version < self.loss_floor()
+    }
+
+    fn loss_floor(&self) -> Version {
+        self.generation().map_or(Version::ZERO, |current| current.first_version.era_start())
     }
 
     fn check_position(&self, after: Version) -> Result<(), Refusal> {
         self.check_whole()?;
-        if self.is_before_loss(after) { Err(Refusal::WatchBeforeLoss(after)) } else { Ok(()) }
+        if self.is_before_loss(after) {
+            let oldest = self.loss_floor().max(self.archive.floor());
+            return Err(Refusal::WatchBeforeLoss { asked: after, oldest });
+        }
+        Ok(())
     }
 
     pub(super) fn check_whole(&self) -> Result<(), Refusal> {

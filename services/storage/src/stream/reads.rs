@@ -7,7 +7,7 @@ use plinth_api::log::{Entry, Generation};
 use plinth_store::Reader;
 use plinth_types::{AtomicOp, Epoch, Key, KeyRange, Mutation, Row, Tag, VALUE_LIMIT, Version};
 
-use super::{Stream, transactions};
+use super::Stream;
 use crate::mutations::applied;
 use crate::page::RangePage;
 use crate::pins::WindowPin;
@@ -31,16 +31,18 @@ impl Stream {
         self.window.lookup_to_read(key)
     }
 
-    /// Returns the lookups that applying the next entries is likely to need.
+    /// Returns the lookups that applying the next entries, up to a version, is likely to need.
     pub(crate) fn lookups_to_apply<'a>(
         &self,
         entries: impl Iterator<Item = &'a Entry>,
+        through: Version,
     ) -> Vec<Lookup> {
         let Some(mut rows) = self.rows else { return Vec::new() };
         let (mut parts, mut row_fields) = (Vec::new(), true);
         for entry in entries {
             row_fields &= entry.row_fields;
-            for (version, own) in transactions(entry, self.tag) {
+            for (version, own) in self.unapplied(entry).into_iter().filter(|(it, _)| *it <= through)
+            {
                 parts.push(applied(version, own, &self.scope(version), &mut rows));
             }
         }

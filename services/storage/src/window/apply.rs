@@ -1,29 +1,26 @@
 //! Applies a transaction's mutations to the window, and derives each new row's header from the row that it replaces.
 //!
 //! A header is a function of the previous header and the mutation. It never depends on free memory or on where flushes,
-//! restarts and copies fall, so all replicas agree. Memory decides only whether the previous *value* is kept.
+//! restarts and copies fall, so all replicas agree. The [`RowBudget`] decides only whether the previous *value* is kept.
 
 use plinth_api::storage::RowChange;
-use plinth_store::{Direction, StoreError};
+use plinth_store::StoreError;
 use plinth_types::{Epoch, Key, KeyRange, LeaseId, Mutation, Row, VALUE_LIMIT, Value, Version};
 
+use super::budget::{ClearedRows, RowBudget};
 use super::chains::{Content, Item};
 use super::{Step, Window, range_bytes};
-use crate::tables::{Base, SCAN, split};
+use crate::tables::Base;
 
-/// A range clear counts each scan of the disk as reading this many bytes beside its rows.
-const SCAN_COST: usize = 1 << 10;
-/// A range clear counts each row as this many bytes beside its key and value.
-const ROW_COST: usize = 64;
-
-/// The bytes of old values that one batch may bring into memory.
-#[derive(Clone, Copy, Debug)]
-pub struct ValueBudget {
-    /// For the ranges that it clears.
-    pub clears: usize,
-    /// For the single keys that it changes.
-    pub keys: usize,
-}
+/// Ranges of system keys have no watchers and no older reads, so a transaction reads only this much of them.
+const SYSTEM_BUDGET: RowBudget =
+    RowBudget { cleared_keys: 10_000, cleared_bytes: 4 << 20, value_bytes: 1 << 20 };
+/// A cleared range with more keys or bytes is removed from the disk with one range deletion. Scans then need not step over
+/// a tombstone for each key, and the space returns sooner.
+const BULK_KEYS: usize = 10_000;
+const BULK_BYTES: usize = 1 << 20;
+/// Scanned values below this size may share their buffer, of which the window would count only their own bytes.
+const SHARED_VALUE_BYTES: usize = 64 << 10;
 
 /// The fields that a transaction maintains in the rows of users' keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,8 +48,8 @@ pub struct Commit<'a> {
     pub lease_rows: Option<&'a KeyRange>,
     /// True if the history also records the system keys that a backup contains.
     pub records_system_keys: bool,
-    /// True for the last of a batch. A flush must end there, since the logs are pulled by whole batches.
-    pub ends_batch: bool,
+    /// True if a flush may end after it. Below format level 16 that holds only for the last of a batch.
+    pub may_end_flush: bool,
 }
 
 /// How much a mutation must know of the row that it replaces.
@@ -79,7 +76,8 @@ struct Applier<'a> {
     window: &'a mut Window,
     base: &'a dyn Base,
     commit: Commit<'a>,
-    budget: &'a mut ValueBudget,
+    budget: &'a mut RowBudget,
+    system_budget: RowBudget,
 }
 
 impl Window {
@@ -94,12 +92,13 @@ impl Window {
         &mut self,
         base: &dyn Base,
         commit: Commit<'_>,
-        budget: &mut ValueBudget,
+        budget: &mut RowBudget,
     ) -> Result<(), StoreError> {
-        let Commit { epoch, version, ends_batch, .. } = commit;
+        let Commit { epoch, version, may_end_flush, .. } = commit;
         assert!(self.steps.back().is_none_or(|last| last.version < version), "versions descend");
-        self.steps.push_back(Step { version, epoch, ends_batch, ..Step::default() });
-        let mut applier = Applier { window: self, base, commit, budget };
+        self.steps.push_back(Step { version, epoch, may_end_flush, ..Step::default() });
+        let mut applier =
+            Applier { window: self, base, commit, budget, system_budget: SYSTEM_BUDGET };
         let result = commit.mutations.iter().try_for_each(|mutation| applier.mutate(mutation));
         result.inspect_err(|_| self.drop_above(version.minus(1)))
     }
@@ -196,7 +195,7 @@ impl Applier<'_> {
         // Under a range clear the key is absent. Its stored row matters only to older reads.
         let is_cleared = self.window.cleared.at(key.as_bytes()).is_some();
         let need = if is_cleared { Need::Nothing } else { need };
-        let is_read = need != Need::Nothing || self.budget.keys > 0;
+        let is_read = need != Need::Nothing || self.budget.value_bytes > 0;
         let read = is_read.then(|| self.base.get(key.as_bytes()));
         let stored = match read {
             None => Content::OnDisk,
@@ -212,16 +211,16 @@ impl Applier<'_> {
     /// Begins a key's chain with its stored row, or leaves that on disk if it exceeds the budget. Returns true if the
     /// chain then ends with the key's newest row.
     fn keep(&mut self, key: &Key, mut stored: Content) -> bool {
-        let bytes = stored.bytes() + key.0.len();
-        let is_too_large = |row: &Row| bytes > self.budget.keys || row.is_value_omitted();
+        let bytes = stored.row().map_or(0, Row::value_bytes);
+        let is_too_large = |row: &Row| bytes > self.budget.value_bytes || row.is_value_omitted();
         if stored.row().is_some_and(is_too_large) {
             // Spend the rest too, so that later mutations do not read rows only to drop them.
-            (stored, self.budget.keys) = (Content::OnDisk, 0);
+            (stored, self.budget.value_bytes) = (Content::OnDisk, 0);
         }
-        self.budget.keys = self.budget.keys.saturating_sub(bytes);
+        self.budget.value_bytes = self.budget.value_bytes.saturating_sub(bytes);
         let is_on_disk = stored == Content::OnDisk;
         if is_on_disk {
-            self.step().unread.push(key.clone());
+            self.step().unread.push(KeyRange::single(key));
         }
         let is_cleared = self.window.begin_chain(key, stored);
         is_cleared || !is_on_disk
@@ -230,6 +229,11 @@ impl Applier<'_> {
     /// Gives a key its new row, and records the change for the history.
     fn write(&mut self, key: &Key, Previous { row: old, stored }: Previous, row: Option<Row>) {
         let is_kept = stored.is_none_or(|stored| self.keep(key, stored));
+        self.replace(key, old, is_kept, row);
+    }
+
+    /// As [`Applier::write`], for a key that has a chain. If `is_kept` is false, its previous row was left on disk.
+    fn replace(&mut self, key: &Key, old: Option<Row>, is_kept: bool, row: Option<Row>) {
         let may_have_existed = old.is_some() || !is_kept;
         let is_recorded = !key.is_system() || self.recorded().any(|it| it.contains(key.as_bytes()));
         if is_recorded && (may_have_existed || row.is_some()) {
@@ -266,28 +270,57 @@ impl Applier<'_> {
         &mut self.window.steps[last]
     }
 
-    /// Clears a range: key by key if the disk has little of it, otherwise as a whole.
+    /// Clears a range: key by key if it is within the budget, otherwise as a whole.
     fn clear_range(&mut self, range: &KeyRange) -> Result<(), StoreError> {
+        let budget =
+            if range.from.is_system() { &mut self.system_budget } else { &mut *self.budget };
+        let visible = self.window.cleared.uncleared(range, self.commit.version);
+        let stored = budget.read_cleared(self.base, &visible)?;
         let mut keys: Vec<Key> = self.window.chains.present(range).cloned().collect();
-        let rows = self.few_rows(range)?;
-        let is_key_by_key = rows.is_some();
-        for (key, row) in rows.into_iter().flatten() {
+
+        let (is_hidden, lacks_values) =
+            (matches!(stored, ClearedRows::TooMany), matches!(stored, ClearedRows::Keys(_)));
+        let contents: Vec<(Key, Content)> = match stored {
+            ClearedRows::Whole(rows) => rows
+                .into_iter()
+                .map(|(key, row)| (key, Content::Row(Some(unshared(row)))))
+                .collect(),
+            ClearedRows::Keys(keys) => keys.into_iter().map(|key| (key, Content::OnDisk)).collect(),
+            ClearedRows::TooMany => Vec::new(),
+        };
+        let value_bytes: usize =
+            contents.iter().filter_map(|(_, it)| it.row()).map(Row::value_bytes).sum();
+        if lacks_values || contents.len() > BULK_KEYS || value_bytes > BULK_BYTES {
+            self.step().emptied.push(range.clone());
+        }
+        if lacks_values {
+            self.step().unread.push(range.clone());
+        }
+
+        // The disk's row is out of date if the key has a chain.
+        for (key, content) in contents {
             if self.window.chains.get(&key).is_none() {
-                // Scanned rows share their buffers, of which the window would count only these bytes.
                 let key = Key::from(key.as_bytes());
-                let row = Row { value: Value::from(row.value.as_bytes()), ..row };
-                self.window.begin_chain(&key, Content::Row(Some(row)));
+                self.window.begin_chain(&key, content);
                 keys.push(key);
             }
         }
+
         // Watchers get the deletions in key order, whichever keys this replica happens to have in memory.
         keys.sort_unstable();
         for key in keys {
-            self.write(&key, self.previous(&key, Need::Nothing)?, None);
+            let old = self.previous(&key, Need::Nothing)?.row;
+            let is_kept = old.is_some();
+            self.replace(&key, old, is_kept, None);
         }
-        if is_key_by_key {
-            return Ok(());
+        if is_hidden {
+            self.hide(range);
         }
+        Ok(())
+    }
+
+    /// Hides the disk's rows in a range, and records that as one change.
+    fn hide(&mut self, range: &KeyRange) {
         let version = self.commit.version;
         let parts = self.window.cleared.add(range, version);
         self.window.bytes += parts.iter().map(range_bytes).sum::<usize>();
@@ -298,29 +331,13 @@ impl Applier<'_> {
             }
         }
         self.step().cleared.extend(parts);
-        Ok(())
     }
+}
 
-    /// Returns the stored rows of a range, unless they exceed the budget. That spends the whole budget, so that many
-    /// clears in one batch cannot cause much reading.
-    fn few_rows(&mut self, range: &KeyRange) -> Result<Option<Vec<(Key, Row)>>, StoreError> {
-        let base = self.window.cleared.over(self.base, self.commit.version);
-        let (mut few, mut rest) = (Vec::new(), Some(range.clone()));
-        while let Some(range) = rest.filter(|rest| !rest.is_empty()) {
-            if self.budget.clears == 0 {
-                return Ok(None);
-            }
-            let scanned = base.scan(&range, Direction::Forward, SCAN)?;
-            let sizes =
-                scanned.rows.iter().map(|(key, row)| key.0.len() + row.value.0.len() + ROW_COST);
-            let left = self.budget.clears.checked_sub(SCAN_COST + sizes.sum::<usize>());
-            self.budget.clears = left.unwrap_or(0);
-            if left.is_none() {
-                return Ok(None);
-            }
-            rest = split(&range, &scanned, Direction::Forward).1;
-            few.extend(scanned.rows);
-        }
-        Ok(Some(few))
+fn unshared(row: Row) -> Row {
+    if row.value_bytes() < SHARED_VALUE_BYTES {
+        Row { value: Value::from(row.value.as_bytes()), ..row }
+    } else {
+        row
     }
 }

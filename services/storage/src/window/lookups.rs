@@ -8,7 +8,7 @@ use plinth_types::{Key, KeyRange, Mutation};
 use super::Window;
 use crate::tables::SCAN;
 
-/// About as many rows as a range clear reads before it gives up and hides the whole range.
+/// The rows and bytes that the first fetch for a range clear reads.
 const CLEARED_ROWS: usize = 16 << 10;
 const CLEARED_BYTES: usize = 2 << 20;
 

@@ -9,7 +9,7 @@ use plinth_api::storage::{RangeContent, RangeRead};
 use plinth_storage::Limits;
 use plinth_storage::page::RangePage;
 use plinth_storage::tables::Base;
-use plinth_storage::window::{Commit, Header, ValueBudget, Window};
+use plinth_storage::window::{Commit, Header, RowBudget, Window};
 use plinth_store::{Direction, Scanned, StoreError};
 use plinth_types::{AtomicOp, Epoch, Key, KeyRange, Mutation, Row, Value, Version};
 
@@ -64,7 +64,7 @@ fn commit(version: Version, mutations: &[Mutation]) -> Commit<'_> {
         header: Header::Empty,
         lease_rows: None,
         records_system_keys: false,
-        ends_batch: true,
+        may_end_flush: true,
     }
 }
 
@@ -74,7 +74,7 @@ fn a_clear_costs_no_more_than_its_limit_whatever_the_range_holds() {
     let [before, cleared, after] = [Version(10), Version(20), Version(30)];
     let range = KeyRange { from: key(5), to: None };
     let mut apply = |version, mutation: Mutation| {
-        let mut room = ValueBudget { clears: 10_000, keys: 10_000 };
+        let mut room = RowBudget { cleared_keys: 500, ..RowBudget::of(10_000) };
         window.apply(&disk, commit(version, &[mutation]), &mut room).unwrap();
     };
     apply(cleared, Mutation::ClearRange(range.clone()));
@@ -105,7 +105,7 @@ fn what_single_changes_replace_is_left_on_disk_where_there_is_no_room() {
     let sets = (0..500).map(|number| Mutation::Set { key: key(number), value: "new".into() });
     let clears = (500..1_000).map(|number| Mutation::Clear { key: key(number) });
     let mutations: Vec<Mutation> = sets.chain(clears).collect();
-    let mut room = ValueBudget { clears: 0, keys: 1_000 };
+    let mut room = RowBudget::of(42);
     window.apply(&disk, commit(version, &mutations), &mut room).unwrap();
     let kept = disk.reads.get() as u32 - 1;
     assert!(
@@ -135,7 +135,7 @@ fn what_single_changes_replace_is_left_on_disk_where_there_is_no_room() {
 fn replaced_values_count_towards_the_size_of_a_flush() {
     let (disk, mut window) = (Vast::default(), Window::default());
     for number in 1..=10 {
-        let mut room = ValueBudget { clears: 0, keys: 1_000 };
+        let mut room = RowBudget::of(42);
         let clear = [Mutation::Clear { key: key(number) }];
         window.apply(&disk, commit(Version(number.into()), &clear), &mut room).unwrap();
     }

@@ -14,7 +14,7 @@ use plinth_storage::history::archive::Retention;
 use plinth_storage::page::RangePage;
 use plinth_storage::stream::Stream;
 use plinth_storage::tables::META;
-use plinth_storage::window::ValueBudget;
+use plinth_storage::window::RowBudget;
 use plinth_store::{
     Direction, Durability, Reader, ScanLimit, Scanned, Store as _, StoreError, Table,
 };
@@ -200,9 +200,12 @@ async fn index_entries_and_reads(index_interval: u64) -> (usize, usize) {
         }
         truth.known_committed = truth.end;
         first.get_or_insert(truth.end);
-        let budget = ValueBudget { clears: usize::MAX, keys: usize::MAX };
+        let mut budget = RowBudget::of(usize::MAX);
         for entry in std::mem::take(&mut truth.log) {
-            replica.stream.apply(&entry, &*replica.store, budget).unwrap();
+            replica
+                .stream
+                .apply(&entry, &replica.stream.unapplied(&entry), &*replica.store, &mut budget)
+                .unwrap();
         }
         replica.stream.advance(truth.end, truth.end, usize::MAX);
         let flush = replica.stream.flush(usize::MAX, usize::MAX, &retention).unwrap().unwrap();

@@ -11,6 +11,8 @@ mod history;
 mod model;
 mod newcomers;
 mod pull_pauses;
+mod replaced_rows;
+mod resumption;
 mod rows;
 mod service;
 mod statistics;

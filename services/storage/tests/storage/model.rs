@@ -16,16 +16,17 @@ use plinth_storage::Refusal;
 use plinth_storage::compat::row_store::RowStore;
 use plinth_storage::copy::Copying;
 use plinth_storage::history::archive::Retention;
+use plinth_storage::history::summarizer::Summarizer;
 use plinth_storage::large_values::{PREFIX, ValueStore};
 use plinth_storage::page::RangePage;
 use plinth_storage::records::{self, Position, TABLES};
 use plinth_storage::row;
 use plinth_storage::stream::{Stream, Unusable, Urgency};
 use plinth_storage::tables::{HEADERS, VALUES};
-use plinth_storage::window::ValueBudget;
+use plinth_storage::window::RowBudget;
 use plinth_store::{
-    Change, Direction, Disk, DiskDelays, Durability, Reader, ScanLimit, Scanned, SimulatedDisk,
-    Store, StoreError, Table,
+    Batch, Change, Direction, Disk, DiskDelays, Durability, Reader, ScanLimit, Scanned,
+    SimulatedDisk, Store, StoreError, Table,
 };
 use plinth_types::{
     AtomicOp, Epoch, Key, KeyRange, KeyRow, LeaseId, Mutation, Row, Tag, VERSION_GAP,
@@ -39,7 +40,9 @@ const KEYS: u8 = 8;
 /// Values have up to a few bytes, so rows often change between the two ways of storing them.
 const INLINE_BYTES: usize = 1;
 /// What is kept of what a version replaces, from one to the next: nothing, two keys, everything.
-const ROOMS: [usize; 3] = [0, 300, usize::MAX];
+const ROOMS: [usize; 3] = [0, 2, usize::MAX];
+/// A pull of this many entries stops after the first transaction of a batch.
+const INSIDE_BATCH: usize = 3;
 
 pub(crate) type Data = BTreeMap<Key, Row>;
 
@@ -366,15 +369,29 @@ impl Replica {
     pub(crate) fn pull(&mut self, truth: &Truth, limit: usize) {
         let answer = truth.pull(self.stream.version(), limit);
         match self.stream.accept(answer) {
-            Ok(accepted) => {
+            Ok(mut accepted) => {
                 for entry in accepted.entries {
                     let turn = usize::try_from(entry.version.0 / 10).unwrap();
                     // Every other pull keeps all replaced rows, so that long stretches of history are readable.
                     let room = |turn: usize| {
                         if limit.is_multiple_of(2) { usize::MAX } else { ROOMS[turn % ROOMS.len()] }
                     };
-                    let room = ValueBudget { clears: room(turn), keys: room(turn / ROOMS.len()) };
-                    self.stream.apply(&entry, &ShortScans(&*self.store), room).unwrap();
+                    let mut budget = RowBudget {
+                        cleared_keys: room(turn),
+                        cleared_bytes: usize::MAX,
+                        value_bytes: room(turn / ROOMS.len()),
+                    };
+                    let mut transactions = self.stream.unapplied(&entry);
+                    if limit == INSIDE_BATCH {
+                        transactions.truncate(1);
+                    }
+                    self.stream
+                        .apply(&entry, &transactions, &ShortScans(&*self.store), &mut budget)
+                        .unwrap();
+                    if self.stream.version() < entry.version {
+                        accepted.end = self.stream.version();
+                        break;
+                    }
                 }
                 self.stream.advance(accepted.end, accepted.known_committed, usize::MAX);
             }
@@ -392,6 +409,7 @@ impl Replica {
         let retention = Retention {
             now_ms: self.now_ms,
             limits,
+            spare_bytes: u64::MAX,
             segment_bytes: 300,
             chunk_bytes: [60, 1, 200][turn % 3],
             index_interval: [8, 2, 8, 1][turn % 4],
@@ -399,7 +417,15 @@ impl Replica {
         if self.is_converting {
             return;
         }
-        self.stream.check_retention(&retention);
+        let expiry = self.stream.check_retention(&retention).filter(|_| !self.stream.is_writing());
+        let mut batch = Batch::new();
+        if let Some(plan) = expiry {
+            Summarizer::default()
+                .summarize(&ShortScans(&*self.store), &plan)
+                .put(&mut batch, TAG)
+                .unwrap();
+            self.stream.expire(&plan);
+        }
         if let Some(flush) = self.stream.flush(limit, INLINE_BYTES, &retention).unwrap() {
             for change in &flush.batch.0 {
                 // Except for the removal of all history, no expiry covers an earlier one.
@@ -410,7 +436,8 @@ impl Replica {
                     assert!(*from >= std::mem::replace(&mut self.expired_to, to.clone()));
                 }
             }
-            self.writing = Some(self.store.write(flush.batch, Durability::Synced));
+            batch.0.extend(flush.batch.0);
+            self.writing = Some(self.store.write(batch, Durability::Synced));
         }
     }
 
@@ -458,6 +485,7 @@ impl Replica {
         }
         assert!(status.oldest <= status.durable);
         crate::history::check(&self.stream, &ShortScans(&*self.store), truth);
+        crate::resumption::check(&self.stream, &ShortScans(&*self.store), truth);
         let inside = truth.data.keys().copied().filter(|version| *version <= status.version);
         for version in inside.chain([status.oldest, status.version]) {
             match self.stream.readable(version) {
@@ -586,10 +614,9 @@ fn what_a_recovery_dropped_must_not_be_on_disk() {
         .unwrap();
 }
 
-/// Includes the negative control: a flush that ends inside a batch has the whole batch applied again after a restart.
 #[tokio::test(start_paused = true)]
-async fn a_batch_is_flushed_whole_so_that_no_atomic_operation_is_repeated() {
-    for (flush_inside_batch, expected) in [(false, 3), (true, 5)] {
+async fn no_atomic_operation_is_repeated_after_a_restart_inside_a_batch() {
+    for (pull, is_inside) in [(2, false), (INSIDE_BATCH, true)] {
         let random = Arc::new(Seeded(AtomicU64::new(1)));
         let disk = SimulatedDisk::new("machine", random, DiskDelays::default(), None);
         let (mut truth, key) = (Truth::new(), Key::from(vec![1]));
@@ -603,17 +630,17 @@ async fn a_batch_is_flushed_whole_so_that_no_atomic_operation_is_repeated() {
         ]);
         truth.known_committed = truth.end;
         let mut replica = Replica::open(disk.clone()).await;
-        replica.stream.faults.flush_inside_batch = flush_inside_batch;
         replica.assign(truth.generation);
-        replica.pull(&truth, 2);
+        replica.pull(&truth, pull);
         replica.flush(0);
         replica.flushed().await;
+        assert_eq!(replica.stream.durable().version < truth.end, is_inside);
         drop(replica);
 
         let mut replica = Replica::open(disk).await;
         replica.assign(truth.generation);
         replica.pull(&truth, 2);
         let row = replica.stream.get(&key, truth.end, &*replica.store).unwrap().unwrap();
-        assert_eq!(row.value, vec![expected].into());
+        assert_eq!(row.value, vec![3].into());
     }
 }

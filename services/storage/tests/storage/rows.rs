@@ -112,7 +112,7 @@ async fn count(
 async fn a_restored_header_is_continued_although_the_old_value_is_not_kept() {
     let (changed, created, lease) = (Some(Version(5)), Some(Version(2)), Some(LeaseId(9)));
     let restored = Row { created, count: 4, lease, ..Row::new(vec![0; 5_000].into(), changed) };
-    let limits = Limits { window_bytes: 1_000, ..Limits::default() };
+    let limits = Limits { replaced_bytes: 1_000, ..Limits::default() };
     let (_, log, storage, after) =
         stored(vec![Mutation::restore("a".into(), restored.clone())], limits).await;
     assert_eq!(row(&storage, "a".into(), after).await, restored);
@@ -130,8 +130,8 @@ async fn a_restored_header_is_continued_although_the_old_value_is_not_kept() {
 }
 
 #[tokio::test]
-async fn clearing_an_absent_key_is_no_change_although_memory_is_short() {
-    let limits = Limits { window_bytes: 1_000, ..Limits::default() };
+async fn clearing_an_absent_key_is_no_change_although_the_budget_is_spent() {
+    let limits = Limits { replaced_bytes: 1_000, ..Limits::default() };
     let large = Mutation::Set { key: "a".into(), value: vec![0; 5_000].into() };
     let (_, log, storage, after) = stored([vec![large], set("c", "1")].concat(), limits).await;
     // The old value of the first key spends the budget.

@@ -82,6 +82,26 @@ pub(crate) async fn start_on(
     running
 }
 
+/// Starts a storage at the newest format level, and gives it an assignment.
+pub(crate) async fn start_assigned(
+    disk: &SimulatedDisk,
+    limits: Limits,
+    assignment: &Assignment,
+) -> Running {
+    let storage = start_with(disk, limits).await;
+    let mut recorded = recorded(assignment.epoch.0, 1);
+    recorded.config.format_level = plinth_system_config::FORMAT_LEVEL;
+    storage
+        .ask(
+            KEEP,
+            &KeepRequest { epoch: assignment.epoch, director: assignment.director, recorded },
+        )
+        .await
+        .unwrap();
+    storage.ask(ASSIGN, assignment).await.unwrap();
+    storage
+}
+
 pub(crate) fn assignment(generation: Generation, logs: &[&Log]) -> Assignment {
     let below = KeyRange::new(Key::default(), Key::from_static(SYSTEM_SHARD));
     let peer = |log: &&Log| LogPeer {
@@ -121,7 +141,8 @@ pub(crate) fn assignment(generation: Generation, logs: &[&Log]) -> Assignment {
 pub(crate) fn joining(generation: Generation, logs: &[&Log], sources: &[CopySource]) -> Assignment {
     let mut assignment = assignment(generation, logs);
     for tag in &mut assignment.tags {
-        tag.joining = Some(Joining { sources: sources.to_vec(), bytes_per_second: None });
+        tag.joining =
+            Some(Joining { sources: sources.to_vec(), bytes_per_second: None, timeout_ms: None });
     }
     assignment
 }

@@ -4,10 +4,11 @@
 
 use plinth_store::record::{self, RecordError};
 use plinth_store::{Batch, Reader, StoreError};
-use plinth_types::{Tag, Version};
+use plinth_types::{KeyRange, Tag, Version};
 
 use super::{Archive, EXTENT, Extent, FORMAT, INHERITED, RANGE_FLOORS, Segment, read_row, row_key};
 use crate::history::segment::SegmentKeys;
+use crate::history::summary::Summary;
 use crate::tables::META;
 
 impl Extent {
@@ -47,7 +48,9 @@ impl Archive {
         for (tag, Archive { durable, range_floors, .. }) in parents {
             inherited.extend(&durable.inherited);
             inherited.extend(durable.segments.iter().map(|segment| (*tag, *segment)));
-            child.range_floors.add_all(range_floors);
+            for (from, to, version) in range_floors.overlapping(&KeyRange::all()) {
+                child.range_floors.add_exactly(from, Some(to), version);
+            }
         }
         inherited.retain(|(_, segment)| segment.last > floor);
         // The parents of a merge may have a common ancestor.
@@ -78,9 +81,10 @@ impl Archive {
         }
     }
 
-    /// Removes the segments that a tag has written.
+    /// Removes the segments that a tag has written, and its summary.
     pub(crate) fn delete_segments(batch: &mut Batch, tag: Tag) {
         let [from, to] = [0, u64::MAX].map(|it| SegmentKeys::new(tag, Version(it)).start());
         batch.delete_range(META, from, to);
+        Summary::delete(batch, tag);
     }
 }

@@ -1,0 +1,42 @@
+//! The limits of a replica's history: the facts in its refusals, and the summary that it gives to a new copy.
+
+use plinth_types::{Epoch, Tag, Value, ValueBytes, Version};
+use serde::{Deserialize, Serialize};
+
+use crate::{Endpoint, Problem};
+
+/// The fact of `history_gone` with the oldest version after which a watch of the same keys can start.
+pub const OLDEST_VERSION: &str = "oldest_version";
+/// A refusal has this fact if the replica's history may begin late because it is a new copy, and not because of expiry.
+/// Another replica may then have the version.
+pub const PARTIAL_HISTORY: &str = "partial_history";
+
+impl Problem {
+    /// Returns the oldest version after which a refused watch can start, if the refusal names one.
+    #[must_use]
+    pub fn oldest_version(&self) -> Option<Version> {
+        self.facts.get(OLDEST_VERSION)?.parse().ok().map(Version)
+    }
+}
+
+/// Asks a member of a team which of the tag's keys have changed, for a storage that copies the tag.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct SummaryRequest {
+    /// The epoch of both storages.
+    pub epoch: Epoch,
+    /// The tag that is being copied.
+    pub tag: Tag,
+    /// The version of the copy's last page. The summary covers all changes up to it.
+    pub through: Version,
+}
+
+/// A summary of a tag's changes.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct SummaryResponse {
+    /// The summary as storages keep it on disk, with its format and checksum.
+    #[schema(value_type = ValueBytes)]
+    pub record: Value,
+}
+
+/// `POST /v1/summaries`. Releases before format level 16 do not have it.
+pub const SUMMARY: Endpoint<SummaryRequest, SummaryResponse> = Endpoint::post("/v1/summaries");

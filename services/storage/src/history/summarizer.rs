@@ -1,0 +1,148 @@
+//! Extends a tag's [`Summary`] by reading segments of its archive. This costs commits and flushes nothing, and works for
+//! the segments of earlier releases too.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use plinth_store::{Direction, Reader, StoreError};
+use plinth_types::{KeyRange, Tag, Version};
+
+use super::segment::{SegmentKeys, open_chunk};
+use super::summary::Summary;
+use crate::tables::{self, META, SCAN};
+
+/// The maximum number of segments whose summaries stay in memory.
+const CACHED_SEGMENTS: usize = 128;
+
+/// The changes of a segment up to a version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct SegmentPart {
+    /// The tag that wrote the segment, which may be an ancestor.
+    pub(crate) writer: Tag,
+    pub(crate) first: Version,
+    pub(crate) last: Version,
+}
+
+/// The reads that extend a tag's summary. Their result is valid if the archive still has the same floor afterwards.
+#[derive(Clone, Debug)]
+pub struct SummaryPlan {
+    pub(crate) tag: Tag,
+    pub(crate) ranges: Vec<KeyRange>,
+    pub(crate) floor: Version,
+    pub(crate) through: Version,
+    pub(crate) parts: Vec<SegmentPart>,
+    /// After reading this many bytes, the remaining segments count as having changed every key.
+    pub(crate) read_limit: usize,
+    /// True if the tag's own segments will be summarized again, so that their summaries are worth caching.
+    pub(crate) will_repeat: bool,
+    /// A deliberate fault.
+    pub(crate) forgets_deletions: bool,
+}
+
+/// Runs [`SummaryPlan`]s. It caches the summaries of segments, because all descendants of a shard refer to the same ones.
+#[derive(Default)]
+pub struct Summarizer {
+    cache: Mutex<VecDeque<(SegmentPart, Arc<Summary>)>>,
+    /// Held while a watcher reads a segment, so that the others use its result.
+    skipping: Mutex<()>,
+}
+
+impl Summarizer {
+    fn cache(&self) -> MutexGuard<'_, VecDeque<(SegmentPart, Arc<Summary>)>> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the summary of all changes up to the plan's version. Blocks. A segment that cannot be read counts as having
+    /// changed every key, so that damage does not keep it from expiring.
+    #[must_use]
+    pub fn summarize(&self, store: &dyn Reader, plan: &SummaryPlan) -> Summary {
+        let mut summary = Summary::new(plan.through);
+        summary.extend(&Summary::read(store, plan.tag, plan.floor), &plan.ranges);
+
+        let mut read_limit = plan.read_limit;
+        for part in &plan.parts {
+            let segment = self.segment(store, plan, *part, &mut read_limit).unwrap_or_else(|error| {
+                tracing::warn!(tag = %plan.tag, %error, "cannot read the history; older watches cannot resume at this replica");
+                None
+            });
+            let segment =
+                segment.unwrap_or_else(|| Arc::new(Summary::of_unknown_changes(part.last)));
+            summary.extend(&segment, &plan.ranges);
+        }
+        summary
+    }
+
+    /// Returns a version up to which the plan's ranges have no change after `after`. Blocks, but reads at most one segment.
+    ///
+    /// After a restart all quiet watchers resume together, and each would otherwise read the whole archive.
+    pub(crate) fn skip(&self, store: &dyn Reader, plan: &SummaryPlan, after: Version) -> Version {
+        let mut may_read = true;
+        for &part in &plan.parts {
+            let is_near_end = part.last.0 - after.0 < (part.last.0 - part.first.0) / 16;
+            let summary = self.cached(part).or_else(|| {
+                (!is_near_end && std::mem::take(&mut may_read)).then_some(())?;
+                let _turn = self.skipping.lock().unwrap_or_else(PoisonError::into_inner);
+                self.segment(store, plan, part, &mut plan.read_limit.clone()).ok()?
+            });
+
+            // The segments are in the order of their first changes, so nothing before this one concerns the ranges.
+            if summary
+                .is_none_or(|it| plan.ranges.iter().any(|range| it.may_have_changes(range, after)))
+            {
+                return after.max(part.first.minus(1));
+            }
+        }
+        plan.through
+    }
+
+    fn cached(&self, part: SegmentPart) -> Option<Arc<Summary>> {
+        self.cache()
+            .iter()
+            .find(|(cached, _)| *cached == part)
+            .map(|(_, summary)| Arc::clone(summary))
+    }
+
+    /// Returns the summary of one segment, or `None` if reading it would exceed the limit.
+    fn segment(
+        &self,
+        store: &dyn Reader,
+        plan: &SummaryPlan,
+        part: SegmentPart,
+        read_limit: &mut usize,
+    ) -> Result<Option<Arc<Summary>>, StoreError> {
+        if let Some(cached) = self.cached(part) {
+            return Ok(Some(cached));
+        }
+
+        let (mut summary, mut reached) = (Summary::new(part.last), Version::ZERO);
+        let mut rest = Some(SegmentKeys::new(part.writer, part.first).chunks_after(Version::ZERO));
+        while let Some(range) = rest.filter(|_| reached <= part.last) {
+            if *read_limit == 0 {
+                return Ok(None);
+            }
+            let chunks = tables::scan(store, META, &range, Direction::Forward, SCAN)?;
+            rest = tables::split(&range, &chunks, Direction::Forward).1;
+            *read_limit = read_limit.saturating_sub(tables::stored_bytes(&chunks.rows));
+            for (_, chunk) in chunks.rows {
+                for change in open_chunk(&chunk)? {
+                    reached = change.version;
+                    if reached <= part.last && (change.row.is_some() || !plan.forgets_deletions) {
+                        summary.record(&change);
+                    }
+                }
+            }
+        }
+        // The segment was deleted during the read, or its end is missing.
+        if reached < part.last {
+            return Ok(None);
+        }
+
+        let summary = Arc::new(summary);
+        if plan.will_repeat || part.writer != plan.tag {
+            let mut cache = self.cache();
+            cache.truncate(CACHED_SEGMENTS - 1);
+            cache.push_front((part, Arc::clone(&summary)));
+        }
+        Ok(Some(summary))
+    }
+}

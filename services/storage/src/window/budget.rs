@@ -1,0 +1,101 @@
+//! The limits on the replaced rows that one transaction reads for the history, and the scan of a cleared range within them.
+
+use plinth_store::{Direction, StoreError};
+use plinth_types::{Key, KeyRange, Row};
+
+use crate::tables::{Base, SCAN, split};
+
+/// A cleared range counts as this many bytes beside its keys, which bounds the scans of one transaction.
+const RANGE_COST: usize = 4 << 10;
+
+/// The replaced rows that a transaction may still bring from the disk into memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RowBudget {
+    /// The number of keys in the ranges that it clears.
+    pub cleared_keys: usize,
+    /// The bytes of those keys.
+    pub cleared_bytes: usize,
+    /// The bytes of all replaced values.
+    pub value_bytes: usize,
+}
+
+/// The stored rows of a range that is being cleared.
+pub(super) enum ClearedRows {
+    /// The range is within the budget.
+    Whole(Vec<(Key, Row)>),
+    /// The values exceed the budget.
+    Keys(Vec<Key>),
+    /// The keys exceed the budget.
+    TooMany,
+}
+
+impl RowBudget {
+    /// Returns a budget with the same limit on each of its quantities.
+    #[must_use]
+    pub const fn of(limit: usize) -> RowBudget {
+        RowBudget { cleared_keys: limit, cleared_bytes: limit, value_bytes: limit }
+    }
+
+    /// Subtracts each quantity, down to zero.
+    pub(crate) fn minus(self, spent: RowBudget) -> RowBudget {
+        RowBudget {
+            cleared_keys: self.cleared_keys.saturating_sub(spent.cleared_keys),
+            cleared_bytes: self.cleared_bytes.saturating_sub(spent.cleared_bytes),
+            value_bytes: self.value_bytes.saturating_sub(spent.value_bytes),
+        }
+    }
+
+    /// Reads as much of some ascending ranges as the budget allows, and charges it.
+    pub(super) fn read_cleared(
+        &mut self,
+        base: &dyn Base,
+        ranges: &[KeyRange],
+    ) -> Result<ClearedRows, StoreError> {
+        // The headers show the size of the values, so no large value is read only to be dropped.
+        let mut rows = Vec::new();
+        for range in ranges {
+            self.cleared_bytes = self.cleared_bytes.saturating_sub(RANGE_COST);
+            let mut rest = Some(range.clone());
+            while let Some(range) = rest.filter(|rest| !rest.is_empty()) {
+                if self.cleared_bytes == 0 {
+                    return Ok(ClearedRows::TooMany);
+                }
+                let scanned = base.scan_headers(&range)?;
+                let bytes: usize = scanned.rows.iter().map(|(key, _)| key.0.len()).sum();
+                if scanned.rows.len() > self.cleared_keys || bytes > self.cleared_bytes {
+                    // Spend the rest too, so that further clears read nothing.
+                    self.cleared_bytes = 0;
+                    return Ok(ClearedRows::TooMany);
+                }
+                self.cleared_keys -= scanned.rows.len();
+                self.cleared_bytes -= bytes;
+                rest = split(&range, &scanned, Direction::Forward).1;
+                rows.extend(scanned.rows);
+            }
+        }
+
+        let value_bytes: usize = rows.iter().map(|(_, row)| row.value_bytes()).sum();
+        if value_bytes > self.value_bytes {
+            return Ok(ClearedRows::Keys(rows.into_iter().map(|(key, _)| key).collect()));
+        }
+        self.value_bytes -= value_bytes;
+
+        if rows.iter().any(|(_, row)| row.is_value_omitted()) {
+            rows = whole_rows(base, ranges)?;
+        }
+        Ok(ClearedRows::Whole(rows))
+    }
+}
+
+fn whole_rows(base: &dyn Base, ranges: &[KeyRange]) -> Result<Vec<(Key, Row)>, StoreError> {
+    let mut rows = Vec::new();
+    for range in ranges {
+        let mut rest = Some(range.clone());
+        while let Some(range) = rest.filter(|rest| !rest.is_empty()) {
+            let scanned = base.scan(&range, Direction::Forward, SCAN)?;
+            rest = split(&range, &scanned, Direction::Forward).1;
+            rows.extend(scanned.rows);
+        }
+    }
+    Ok(rows)
+}
