@@ -2,6 +2,9 @@
 //!
 //! Each shard is asked separately, and changes are released only up to the lowest version that all shards have reached.
 //! A position is a version alone, so it stays valid across splits, merges and moves.
+//!
+//! Every request carries a recent read version. A replica that has no changes and does not reach that version is behind,
+//! so another one is asked. This keeps invariant 15 when a storage responds but no longer follows the logs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +14,9 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _, stream};
 use plinth_api::storage::{ChangesAnswer, ChangesRequest, ROW_CHANGES, RowChanges};
 use plinth_api::{CallError, ErrorCode, Problem, Target};
-use plinth_types::{KeyRange, Tag, VERSIONS_PER_SECOND, Version};
+use plinth_system_config::Feature;
+use plinth_types::{KeyRange, Pid, Tag, VERSIONS_PER_SECOND, Version};
+use tokio::time::timeout;
 
 use crate::attempts::{Attempt, Attempts, Deadline};
 use crate::raw::check_origin;
@@ -22,10 +27,12 @@ use crate::{ClientError, Database, Topology, compat};
 const CONCURRENT_SHARDS: usize = 32;
 /// Bytes of changes in the response for several shards, about.
 const MERGED_BYTES: usize = 4 << 20;
-/// The longest that one storage is asked to wait; then another one may be.
-const POLL: Duration = Duration::from_secs(10);
-/// How much longer its answer may take.
+/// The longest that a storage is asked to wait. One that stands still is noticed within two such waits.
+const POLL: Duration = Duration::from_secs(2);
+/// If a response takes this much longer, the next replica is asked as well.
 const GRACE: Duration = Duration::from_millis(1_500);
+/// A replica that delivers changes is avoided if it is this many versions behind.
+const TOLERATED_LAG: u64 = VERSIONS_PER_SECOND;
 /// The age up to which a cached read version spares a waiting call the request for a new one.
 const CACHED_AGE: Duration = Duration::from_secs(1);
 
@@ -35,6 +42,8 @@ impl Database {
     /// there is answered at once. On a quiet cluster that version reaches the read version.
     ///
     /// It goes on across epochs, and may be asked of any storage: each keeps the changes of the last `history_ms` on disk.
+    /// `after` may be older than that if the ranges have had no change that has expired. The changes of one version are in
+    /// the order of their keys.
     ///
     /// ```no_run
     /// # use std::time::Duration;
@@ -56,7 +65,8 @@ impl Database {
     /// # Errors
     /// [`ClientError::Refused`] with `history_gone` if no storage keeps all of the changes any more, or if `after` is
     /// newer than the cluster's latest version;
-    /// [`ClientError::Unavailable`] where none has answered within `within`.
+    /// [`ClientError::Unavailable`] where none that is current has answered within `within`, or if the one that may
+    /// have the changes is down.
     pub async fn changes(
         &self,
         ranges: &[KeyRange],
@@ -93,8 +103,14 @@ impl Database {
                 }
             };
             let wait = deadline.left().saturating_sub(within).min(POLL);
-            let poll =
-                Poll { database: self, topology: &topology, after: position, read_version, turn };
+            let poll = Poll {
+                database: self,
+                topology: &topology,
+                after: position,
+                read_version,
+                turn,
+                deadline: Deadline::after(deadline.left().min(wait + within)),
+            };
             let mut news = self.shared.followed.watch();
             let over = news.wait_for(|newest| {
                 newest.as_ref().is_some_and(|newest| newest.epoch() > topology.epoch())
@@ -109,7 +125,16 @@ impl Database {
                 Attempt::Done(answer) if answer.changes.is_empty() && deadline.left() > within => {
                     position = position.max(answer.version)
                 }
-                Attempt::Done(answer) => return Ok(answer),
+                Attempt::Done(mut answer) => {
+                    // Key order is the only one that does not depend on the shards. The sort is stable, so each key's
+                    // changes stay in order. A removed range comes before the keys in it, whose last changes then hold.
+                    if !self.shared.runtime.fault("client.feed_unordered") {
+                        answer
+                            .changes
+                            .sort_by(|a, b| (a.version, &a.key).cmp(&(b.version, &b.key)));
+                    }
+                    return Ok(answer);
+                }
                 Attempt::Again(why) => {
                     turn = turn.wrapping_add(1);
                     attempts.failed(why);
@@ -149,6 +174,8 @@ struct Poll<'a> {
     read_version: Version,
     /// Selects the replica that is asked first.
     turn: usize,
+    /// The time at which late responses are given up.
+    deadline: Deadline,
 }
 
 type Outcome = Result<Attempt<RowChanges>, ClientError>;
@@ -202,10 +229,16 @@ impl Poll<'_> {
             .map(|(tag, ranges)| self.ask(*tag, ranges, Duration::ZERO).boxed())
             .collect();
         let mut answers = stream::iter(asked).buffer_unordered(CONCURRENT_SHARDS);
+        let mut refusals = Vec::new();
         while let Some(outcome) = answers.next().await {
-            let mut answer = match outcome? {
-                Attempt::Done(answer) => answer,
-                again => return Ok(again),
+            let mut answer = match outcome {
+                Ok(Attempt::Done(answer)) => answer,
+                Err(ClientError::Refused(problem)) => {
+                    refusals.push(problem);
+                    continue;
+                }
+                _ if !refusals.is_empty() => break,
+                failure => return failure,
             };
             if let Some(mut others) = merged.take() {
                 if self.database.shared.runtime.fault("client.feed_ahead") {
@@ -217,43 +250,105 @@ impl Poll<'_> {
             }
             merged = Some(answer);
         }
-        Ok(Attempt::Done(merged.unwrap_or_default()))
+
+        // A new watch must start within the history of every shard.
+        match refusals.into_iter().max_by_key(|problem| problem.oldest_version()) {
+            Some(problem) => Err(ClientError::Refused(problem)),
+            None => Ok(Attempt::Done(merged.unwrap_or_default())),
+        }
     }
 
-    /// Asks the replicas of one shard in turn. They keep different amounts of history, so all must lack it before it is gone.
+    /// Asks the replicas of one shard in turn, until one is current. They keep different amounts of history, so all must lack
+    /// it before it is gone.
     async fn ask(self, tag: Tag, ranges: &[KeyRange], wait: Duration) -> Outcome {
-        let (epoch, deadline) = (self.topology.epoch(), Deadline::after(wait));
-        let mut request = ChangesRequest {
-            epoch,
-            ranges: ranges.to_vec(),
-            after: self.after,
-            read_version: self.read_version,
-            wait_ms: 0,
-        };
-        let (mut lacking, mut failure) = (None, None);
-        for replica in self.topology.replicas(tag, self.turn) {
-            let (target, wait) = (Target::from(replica), deadline.left());
-            request.wait_ms = u64::try_from(wait.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX);
-            let (peers, limit) = (&self.database.shared.peers, wait + GRACE);
-            let result = match self.topology.serves_rows() {
-                true => peers.call(&target, &ROW_CHANGES, &request, Some(epoch), limit).await,
-                false => compat::read_changes(peers, &target, &request, limit).await,
+        let (shared, wait) = (&self.database.shared, Deadline::after(wait));
+        let mut unasked = shared
+            .replica_health
+            .prefer_current(self.topology.replicas(tag, self.turn))
+            .into_iter();
+        let mut in_flight = FuturesUnordered::new();
+        let (mut refusals, mut failure, mut furthest) = (Vec::new(), None, None);
+        loop {
+            // A late request stays in flight, because a large transaction takes equally long at every replica.
+            let next = unasked.next();
+            in_flight.extend(
+                next.map(|it| self.call(it, ranges, wait.left()).map(move |result| (it, result))),
+            );
+            let (replica, result) = match timeout(wait.left() + GRACE, in_flight.next()).await {
+                Ok(Some(response)) => response,
+                Ok(None) => break,
+                Err(_) => {
+                    // A director that is cut off would otherwise be believed until every replica has timed out.
+                    shared.followed.doubt();
+                    next.inspect(|late| shared.replica_health.record_lag(late));
+                    continue;
+                }
             };
+
             match result {
-                Ok(answer) => return Ok(Attempt::Done(answer)),
+                Ok(answer) if !self.is_behind(&answer) => return Ok(Attempt::Done(answer)),
+                Ok(answer) => {
+                    shared.runtime.mark("client.feed_replica_behind");
+                    shared.replica_health.record_lag(replica);
+                    if !answer.changes.is_empty() {
+                        return Ok(Attempt::Done(answer));
+                    }
+                    furthest = furthest.max(Some(answer.version));
+                }
                 Err(CallError::Problem(problem)) if problem.code == ErrorCode::HistoryGone => {
-                    lacking = Some(problem)
+                    refusals.push(*problem)
                 }
                 Err(error) => {
-                    // A director that is cut off would otherwise be believed until every replica has timed out.
-                    self.database.shared.followed.doubt();
+                    shared.followed.doubt();
                     failure = Some(error.to_string());
                 }
             }
         }
-        match (lacking, failure) {
-            (Some(problem), None) => Err(self.database.history_gone(self.topology, tag, *problem)),
-            (_, failure) => Ok(Attempt::Again(failure.unwrap_or_else(|| no_storage(tag)))),
+
+        // Some progress may take the watch into the history of a current replica. Storages of releases before format level 8
+        // never reach the read version of a quiet cluster.
+        let is_useful =
+            |version: &Version| *version > self.after || !self.topology.supports(Feature::Subjects);
+        if let Some(version) = furthest.filter(is_useful) {
+            return Ok(Attempt::Done(RowChanges { version, ..RowChanges::default() }));
+        }
+        if failure.is_some() || refusals.is_empty() {
+            let stalled = furthest.map(|_| {
+                format!(
+                    "no storage of shard {tag} has reached version {}; see `plinth status`",
+                    self.read_version
+                )
+            });
+            return Ok(Attempt::Again(stalled.or(failure).unwrap_or_else(|| no_storage(tag))));
+        }
+        Err(self.database.history_error(self.topology, tag, refusals, furthest.is_some()))
+    }
+
+    /// Returns true if a replica has sent all that it has, and lacks commits that it should have by now.
+    fn is_behind(self, answer: &RowChanges) -> bool {
+        // Without changes to send, a storage waits a moment for the read version.
+        let tolerance = if answer.changes.is_empty() { 0 } else { TOLERATED_LAG };
+        !answer.more
+            && answer.version.plus(tolerance) < self.read_version
+            && !self.database.shared.runtime.fault("client.feed_trusts_stalled_replica")
+    }
+
+    async fn call(
+        self,
+        replica: &Pid,
+        ranges: &[KeyRange],
+        wait: Duration,
+    ) -> Result<RowChanges, CallError> {
+        let Poll { after, read_version, .. } = self;
+        let (epoch, target) = (self.topology.epoch(), Target::from(replica));
+        let wait_ms = u64::try_from(wait.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX);
+        let request =
+            ChangesRequest { epoch, ranges: ranges.to_vec(), after, read_version, wait_ms };
+
+        let (peers, limit) = (&self.database.shared.peers, self.deadline.left().max(wait + GRACE));
+        match self.topology.serves_rows() {
+            true => peers.call(&target, &ROW_CHANGES, &request, Some(epoch), limit).await,
+            false => compat::read_changes(peers, &target, &request, limit).await,
         }
     }
 }

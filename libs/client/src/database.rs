@@ -21,6 +21,7 @@ use crate::commit::Commit;
 use crate::key_reads::KeyReads;
 use crate::point_reads::At;
 use crate::read_versions::ReadVersions;
+use crate::replica_health::ReplicaHealth;
 use crate::replicas::PEER;
 use crate::rows::Projection;
 use crate::{ClientError, Followed, RowRead, Topology, Transaction, TransactionError, follow};
@@ -96,6 +97,7 @@ pub(crate) struct Shared {
     pub(crate) followed: Followed,
     pub(crate) read_versions: ReadVersions,
     pub(crate) key_reads: KeyReads,
+    pub(crate) replica_health: ReplicaHealth,
     /// Which commit proxy it keeps to.
     pub(crate) lot: u64,
     /// Keeps the tasks of a connection from outside; a service's live in its own scope.
@@ -139,6 +141,7 @@ impl Database {
         let key_reads = KeyReads::new(scope, peers.clone());
         let runtime = runtime.clone();
         let shared = Shared {
+            replica_health: ReplicaHealth::start(scope, &followed),
             runtime,
             peers,
             followed,

@@ -56,6 +56,7 @@ mod range_progress;
 mod range_reads;
 mod raw;
 mod read_versions;
+mod replica_health;
 mod replicas;
 mod rows;
 mod selector;

@@ -196,27 +196,32 @@ impl<'a> RangeReader<'a> {
         request: &RangeRowsRequest,
     ) -> Result<Attempt<RangeRows>, ClientError> {
         check_origin(topology, self.version)?;
-        let (mut gone, mut failure) = (None, None);
+        let (mut refusals, mut failure, mut behind) = (Vec::new(), None, None);
         for replica in topology.replicas(tag, self.database.turn(tag)) {
             match self.ask(topology, Target::from(replica), request, self.deadline.left()).await {
                 Ok(part) => return Ok(Attempt::Done(part)),
                 Err(CallError::Problem(it)) if it.code == ErrorCode::TransactionTooOld => {
-                    gone = Some(it.detail)
+                    refusals.push(*it)
                 }
                 Err(error) if error.code() == Some(ErrorCode::NotFound) => {
-                    gone.get_or_insert_with(|| {
-                        "the storages run a release without history".to_owned()
-                    });
+                    refusals.push(Problem::new(
+                        ErrorCode::HistoryGone,
+                        "the storages run a release without history",
+                    ));
+                }
+                Err(error) if error.code() == Some(ErrorCode::FutureVersion) => {
+                    behind = Some(error.to_string())
                 }
                 Err(error) => failure = Some(error.to_string()),
             }
         }
-        match (gone, failure) {
-            (Some(detail), None) => {
-                let problem = Problem::new(ErrorCode::HistoryGone, detail);
-                Err(self.database.history_gone(topology, tag, problem))
-            }
-            (_, failure) => Ok(Attempt::Again(failure.unwrap_or_else(|| no_storage(tag)))),
+
+        if failure.is_some() || refusals.is_empty() {
+            return Ok(Attempt::Again(failure.or(behind).unwrap_or_else(|| no_storage(tag))));
+        }
+        match self.database.history_error(topology, tag, refusals, behind.is_some()) {
+            ClientError::Unavailable { detail, .. } => Ok(Attempt::Again(detail)),
+            gone => Err(gone),
         }
     }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use plinth_api::commit_proxy::StampPlace;
+use plinth_api::storage::OLDEST_VERSION;
 use plinth_api::storage::PastRows;
 use plinth_api::{ErrorCode, Problem};
 use plinth_runtime::Scope;
@@ -140,7 +141,9 @@ pub(crate) fn check_origin(
                 "version {version} is from before this cluster was restored, at version {}: read the keys again",
                 origin.completed
             );
-            Err(ClientError::Refused(Box::new(Problem::new(ErrorCode::HistoryGone, detail))))
+            let problem = Problem::new(ErrorCode::HistoryGone, detail)
+                .with(OLDEST_VERSION, origin.completed.0);
+            Err(ClientError::Refused(Box::new(problem)))
         }
         _ => Ok(()),
     }

@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
+use plinth_api::storage::PARTIAL_HISTORY;
 use plinth_api::{CallError, ErrorCode, Problem, Target};
-use plinth_types::{Pid, Tag};
+use plinth_types::{Pid, Tag, Version};
 use tokio::time::{sleep, timeout};
 
 use crate::attempts::Attempt;
+use crate::database::Shared;
 use crate::{ClientError, Database, Topology};
 
 /// The longest that one peer may take before another one is tried.
@@ -34,21 +36,40 @@ impl Topology {
 }
 
 impl Database {
-    /// Returns the error for a version that every running replica of a shard has refused.
+    /// Returns the error for a version that every current replica of a shard has refused.
     ///
-    /// A replica that is down may still have that version. Waiting for it would keep callers whose version has really
-    /// expired from reading their keys again for as long as the outage lasts, so the error only mentions it.
-    pub(crate) fn history_gone(
+    /// After a move, the replicas that are running may all be new copies. If the one with the history is restarting, the
+    /// version is only unavailable. That holds for a limited time, or a node that stays down would keep callers from reading
+    /// their keys again. A replica that is behind counts likewise.
+    pub(crate) fn history_error(
         &self,
         topology: &Topology,
         tag: Tag,
-        mut problem: Problem,
+        refusals: Vec<Problem>,
+        is_one_behind: bool,
     ) -> ClientError {
-        if topology.storages(tag).count() < topology.live.config.layout.team(tag).len() {
-            self.shared.runtime.mark("client.history_of_absent_replica");
-            problem.detail += &format!("; a storage of shard {tag} is down and was not asked");
+        let Shared { runtime, replica_health, .. } = &*self.shared;
+        if refusals.iter().all(|it| it.facts.contains_key(PARTIAL_HISTORY))
+            && ((is_one_behind && replica_health.expects_catch_up(tag))
+                || replica_health.expects_replica(topology, tag))
+            && !runtime.fault("client.ignores_absent_replica")
+        {
+            runtime.mark("client.history_of_absent_replica");
+            let detail = format!(
+                "a storage of shard {tag} that may have this version is down or behind; retry shortly"
+            );
+            return ClientError::Unavailable { within_ms: 0, detail };
         }
-        ClientError::Refused(Box::new(problem))
+
+        // The replica with the longest history decides where a watch can start.
+        let longest =
+            refusals.into_iter().min_by_key(|it| it.oldest_version().unwrap_or(Version(u64::MAX)));
+        let (detail, mut facts) = longest.map(|it| (it.detail, it.facts)).unwrap_or_default();
+        facts.remove(PARTIAL_HISTORY);
+        ClientError::Refused(Box::new(Problem {
+            facts,
+            ..Problem::new(ErrorCode::HistoryGone, detail)
+        }))
     }
 
     /// Selects the replica that a read of a shard goes to first. Shards begin at different replicas, or all reads of a

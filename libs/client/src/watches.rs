@@ -1,4 +1,7 @@
 //! Watches: waiting for a key to change.
+//!
+//! A storage that stands still reports no change, just like one whose key is quiet. The client therefore also reads the
+//! key's header every few seconds, which only a current replica can serve.
 
 use std::time::Duration;
 
@@ -7,14 +10,17 @@ use plinth_api::storage::{
 };
 use plinth_api::{CallError, ErrorCode, Target};
 use plinth_types::{Key, Pid, Row};
+use tokio::time::sleep;
 
 use crate::attempts::{Attempts, Deadline};
-use crate::{ClientError, Database, Read, RowRead};
+use crate::{ClientError, Database, Freshness, Read, RowRead};
 
 /// The longest that one storage is asked to wait; then another one may be.
 const POLL: Duration = Duration::from_secs(10);
 /// How much longer its answer may take.
 const GRACE: Duration = Duration::from_millis(1_500);
+/// The interval between reads of the key.
+const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 impl Database {
     /// Waits until a key has another value than was seen, and that value is committed. A value that
@@ -65,7 +71,8 @@ impl Database {
         let deadline = Deadline::after(within);
         let mut attempts = Attempts::new(&self.shared.followed, deadline);
         let mut from = seen.version;
-        let mut turn = usize::from(key.as_bytes().last().copied().unwrap_or(0));
+        let mut failures = 0_usize;
+        let turn = usize::from(key.as_bytes().last().copied().unwrap_or(0));
         loop {
             let (topology, left) = match attempts.next().await {
                 Ok(next) => next,
@@ -75,9 +82,10 @@ impl Database {
             let epoch = topology.epoch();
             let tag = topology.tag_of(key.as_bytes());
             let replicas: Vec<&Pid> =
-                tag.map(|tag| topology.storages(tag).collect()).unwrap_or_default();
+                tag.map(|tag| topology.replicas(tag, turn)).unwrap_or_default();
+            let replicas = self.shared.replica_health.prefer_current(replicas);
             let Some(replica) =
-                turn.checked_rem(replicas.len()).and_then(|index| replicas.get(index))
+                failures.checked_rem(replicas.len()).and_then(|index| replicas.get(index))
             else {
                 attempts.failed("no storage of the key runs".to_owned());
                 continue;
@@ -93,7 +101,7 @@ impl Database {
             };
             let target = Target::from(*replica);
             let has_rows = topology.serves_rows();
-            let call = self.ask_to_watch(&target, request, has_rows, wait + GRACE);
+            let call = self.ask_to_watch(&target, request.clone(), has_rows, wait + GRACE);
             let mut news = self.shared.followed.watch();
             let over = news.wait_for(|newest| {
                 newest.as_ref().is_some_and(|topology| topology.epoch() > epoch)
@@ -103,6 +111,10 @@ impl Database {
                 answer = call => answer,
                 // A storage that has not heard of the epoch might wait on in the last one.
                 _ = over => continue,
+                missed = Box::pin(self.until_missed_change(&request, CHECK_INTERVAL.min(wait * 3 / 4))) => {
+                    self.shared.replica_health.record_lag(replica);
+                    Ok(missed)
+                }
             };
             match answer {
                 Ok(RowWatchAnswer { changed: true, row, version }) => {
@@ -110,7 +122,7 @@ impl Database {
                 }
                 Ok(RowWatchAnswer { changed: false, version, .. }) => from = from.max(version),
                 Err(error) => {
-                    turn = turn.wrapping_add(1);
+                    failures += 1;
                     if let CallError::Problem(problem) = &error
                         && !problem.retryable
                         && problem.code != ErrorCode::DeadlineExceeded
@@ -120,6 +132,48 @@ impl Database {
                     attempts.failed(error.to_string());
                 }
             }
+        }
+    }
+
+    /// Reads the watched key at intervals, and returns once it has changed.
+    async fn until_missed_change(
+        &self,
+        request: &RowWatchRequest,
+        interval: Duration,
+    ) -> RowWatchAnswer {
+        let read = |value_limit| {
+            self.get_row(&request.key, Freshness::Strict, value_limit, CHECK_INTERVAL)
+        };
+        let mut unchanged_at = request.from;
+        loop {
+            sleep(interval.max(Duration::from_millis(10))).await;
+            if self.shared.runtime.fault("client.feed_trusts_stalled_replica") {
+                continue;
+            }
+
+            // The value may be large, so it is read only if the header does not rule out a change.
+            let Ok(header) = read(0).await else { continue };
+            let is_unchanged = match &header.row {
+                Some(row) => {
+                    request.seen.is_some() && row.changed.is_some_and(|it| it <= unchanged_at)
+                }
+                None => request.seen.is_none(),
+            };
+            if is_unchanged || header.version <= unchanged_at {
+                continue;
+            }
+
+            // A value that is longer than the one seen differs from it, so it need not be read either.
+            let seen_bytes = request.seen.as_ref().map_or(0, |row| row.value.0.len() as u32);
+            let Ok(RowRead { version, row }) = read(request.value_limit.max(seen_bytes)).await
+            else {
+                continue;
+            };
+            let answer = request.answer(row, version);
+            if answer.changed {
+                return answer;
+            }
+            unchanged_at = version;
         }
     }
 
