@@ -80,6 +80,11 @@ impl ResponseBudget {
         ResponseBudget(Arc::new(Mutex::new(Ledger { limit: bytes, ..Ledger::default() })))
     }
 
+    /// Returns the size of the largest reservation.
+    pub(crate) fn limit(&self) -> usize {
+        self.ledger().limit
+    }
+
     fn ledger(&self) -> MutexGuard<'_, Ledger> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -117,6 +117,11 @@ impl Scoped<'_> {
         self.engine.responses.take(bytes, self.engine.deadline).await
     }
 
+    /// As [`Scoped::reserve`], for a response that cannot be made smaller. One that exceeds the budget takes all of it.
+    pub(super) async fn reserve_indivisible(&self, bytes: usize) -> Result<Reservation, Failure> {
+        self.reserve(bytes.min(self.engine.responses.limit())).await
+    }
+
     /// As [`Scoped::reserve`], and starts the deadline that all steps of a read share.
     pub(super) async fn begin_read(&self, bytes: usize) -> Result<Reservation, Failure> {
         let mut reservation = self.reserve(0).await?;

@@ -27,4 +27,4 @@ pub(crate) use import::{Importer, version_floor};
 pub(crate) use interactive::{Remote, Routed, StepResult};
 pub(crate) use leased_keys::LeasePage;
 pub(crate) use reads::EventBuffer;
-pub(crate) use watch::{Fragment, KeyWatch, RangeWatch, WatchGroup};
+pub(crate) use watch::{Fragment, KeyWatch, PreviousRows, RangeWatch, WatchGroup};

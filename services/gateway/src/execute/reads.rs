@@ -183,7 +183,8 @@ impl Scoped<'_> {
         wait: Duration,
     ) -> Result<(RangeChanges, Reservation), Failure> {
         watch.wait(wait).await?;
-        let reservation = self.reserve(watch.pending_bytes()).await?;
+        // A version cannot be divided, so refusing a large one would end the watch for good.
+        let reservation = self.reserve_indivisible(watch.pending_bytes()).await?;
         let (presenter, mut changes) = (self.presenter(), Vec::new());
         while let Some(fragment) = watch.read(usize::MAX)? {
             changes.extend(fragment.changes.into_iter().map(|it| presenter.change(it)));

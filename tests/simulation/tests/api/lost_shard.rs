@@ -231,6 +231,24 @@ fn an_etcd_stream_outlasts_a_lost_shard_unless_it_watches_nothing_else() {
 }
 
 #[test]
+fn an_etcd_watch_of_a_shard_that_stays_lost_is_cancelled_alone() {
+    with_shards(3, async |cluster| {
+        let (client, keys) = (&cluster.bed.anonymous, ["YQ==", "bQ=="]);
+        let outage = async {
+            sleep(2 * SECOND).await;
+            cluster.lose().await;
+            sleep(75 * SECOND).await;
+            client.send("PUT /v1/keys/a v").await.json();
+        };
+        let (messages, ()) = tokio::join!(etcd_watch(client, &keys, 100), outage);
+        assert!(
+            matches!(&messages[..], [end, event] if end.contains("canceled") && event == keys[0]),
+            "{messages:?}"
+        );
+    });
+}
+
+#[test]
 fn leases_of_other_shards_expire_while_a_shard_is_lost() {
     with_shards(2, async |cluster| {
         let client = &cluster.bed.anonymous;

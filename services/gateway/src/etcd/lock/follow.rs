@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::etcd::watch::patience::{PATIENCE, RETRY, cut_off, patiently};
 use crate::etcd::{Call, Effect, Error};
-use crate::execute::{RangeWatch, WatchGroup};
+use crate::execute::{PreviousRows, RangeWatch, WatchGroup};
 
 /// How often a waiting call checks its caller's grant.
 const CHECK: Duration = Duration::from_secs(5);
@@ -28,10 +28,16 @@ impl Follower {
     ) -> Result<Follower, Error> {
         let after = Version(revision.unsigned_abs());
         let scoped = patiently(|| call.admit(Effect::Read)).await?;
-        Ok(Follower(scoped.watch_in_group(&WatchGroup::default(), range, after, None)?))
+        Ok(Follower(scoped.watch_in_group(
+            &WatchGroup::default(),
+            range,
+            after,
+            None,
+            PreviousRows::None,
+        )?))
     }
 
-    /// Waits for the next changes. Returns `None` if they are gone, so that the keys must be read again.
+    /// Waits for the next changes. Returns `None` if they are gone or unavailable, so that the keys must be read again.
     pub(in crate::etcd) async fn next(&mut self) -> Result<Option<Vec<RowChange>>, Error> {
         let mut contact = self.0.contact();
         // A waiter at a gateway that is cut off would keep its place, and block those behind it.
@@ -61,6 +67,11 @@ impl Follower {
                 Ok(changes) if changes.is_empty() => {}
                 Ok(changes) => return Ok(Some(changes)),
                 Err(Failure(problem)) if problem.code == ErrorCode::HistoryGone => {
+                    sleep(RETRY).await;
+                    return Ok(None);
+                }
+                // The keys can be read although their changes cannot.
+                Err(Failure(problem)) if problem.retryable && self.0.contact().lost().is_none() => {
                     sleep(RETRY).await;
                     return Ok(None);
                 }

@@ -195,6 +195,7 @@ impl Driver {
             match stop.map_or_else(|| self.deliver(slot, room - bytes), Err) {
                 Ok(delivered) => bytes += delivered,
                 Err(Stop::Compacted(oldest)) => self.machine.compact(id, oldest),
+                Err(Stop::Unavailable) => self.machine.cancel(id, cut_off().status().to_string()),
                 Err(Stop::Failed(failure)) => self.fail(id, failure)?,
             }
             if !self.machine.is_watching(id) {
@@ -221,7 +222,7 @@ impl Driver {
             Err(failure) => return Err(Stop::Failed(failure)),
         };
         let position = slot.watch.version();
-        self.machine.set_lost(slot.id, slot.is_lost);
+        self.machine.set_lost(slot.id, slot.is_lost());
         self.machine.advance(slot.id, &changes, position);
         if slot.take_tick() {
             self.machine.tick(slot.id);

@@ -6,13 +6,13 @@ use plinth_api::ErrorCode;
 use plinth_etcd::{Status, WatchAction, WatchCreateRequest, WatchRequest};
 use plinth_service::Failure;
 use plinth_types::{KeyRange, Version};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::events::Options;
 use super::machine::NewWatch;
 use super::patience::patiently;
 use crate::etcd::{Call, Effect, Error};
-use crate::execute::{RangeWatch, WatchGroup, etcd_key_range};
+use crate::execute::{PreviousRows, RangeWatch, WatchGroup, etcd_key_range};
 
 const NO_FLOOR: &str =
     "plinth: cannot read the compacted revision; retry, or watch from the current revision";
@@ -20,6 +20,8 @@ const NO_FLOOR: &str =
 /// How long a read version stays recent enough for a new watch to rewind its feed to it. A throttled caller's watches
 /// catch up by themselves instead, so that they delay nobody else's events.
 const FRESH: Duration = Duration::from_millis(100);
+/// The time limit for finding out whether history reaches back to the floor. The stream's later requests wait meanwhile.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A request with everything that the machine needs to respond.
 pub(super) enum Command {
@@ -72,20 +74,26 @@ impl Opener<'_> {
 
     /// Returns the oldest revision at which a watch may start, or the reason to refuse a watch that depends on it. The
     /// feed cannot stand in for it: after an import, it accepts revisions whose events it never had.
-    async fn floor(&mut self, latest: Version) -> Result<Result<Version, &'static str>, Error> {
+    async fn floor(&mut self) -> Result<Result<Version, &'static str>, Error> {
         if let Some(floor) = self.floor {
             return Ok(floor);
         }
         let call = self.call;
-        let read =
-            || async move { Ok(call.admit(Effect::Read).await?.compaction_floor(latest).await?) };
-        let floor = patiently(read).await.map_err(|_| NO_FLOOR);
+        // Each attempt takes a new read version, because a recovery makes the last one too old.
+        let read = || async move {
+            let scoped = call.admit(Effect::Read).await?;
+            Ok(scoped.compaction_floor(scoped.read_version().await?).await?)
+        };
+
+        let mut floor = patiently(read).await;
         if floor.is_err() {
-            // A gateway that is cut off ends the stream. If only the floor's shard is lost, the other watches go on.
+            // A gateway that is cut off ends the stream. If only the floor's shard is lost, the other watches continue.
             self.latest = None;
             self.latest().await?;
+            // The outage may have just ended.
+            floor = read().await;
         }
-        Ok(*self.floor.insert(floor))
+        Ok(*self.floor.insert(floor.map_err(|_| NO_FLOOR)))
     }
 
     async fn create(&mut self, request: &WatchCreateRequest) -> Result<Command, Error> {
@@ -99,20 +107,40 @@ impl Opener<'_> {
             Ok(start) if !may_be_compacted(Version(start), latest) => {
                 (Version(start - 1), Version(0))
             }
-            Ok(start) => match self.floor(latest).await? {
+            Ok(start) => match self.floor().await? {
                 Ok(floor) => (Version(start - 1), floor),
                 Err(reason) => return Ok(Command::Refuse(reason.to_owned(), latest)),
             },
             Err(_) => return Ok(Command::Refuse(Status::COMPACTED.message.into_owned(), latest)),
         };
+
+        let is_compacted = after.plus(1) < floor;
         let new = NewWatch { id: request.watch_id, options: Options::of(request), after, latest };
         let scoped = patiently(|| self.call.admit(Effect::Read)).await?;
         let fresh = self.latest.filter(|(_, at)| at.elapsed() < FRESH).map(|(version, _)| version);
-        Ok(match scoped.watch_in_group(self.group, range, new.position(), fresh) {
-            Ok(_) if after.plus(1) < floor => Command::Compacted(new, floor),
+        let (position, fresh, previous) = match () {
+            () if is_compacted => (floor.minus(1), None, PreviousRows::None),
+            () if request.prev_kv => (new.position(), fresh, PreviousRows::All),
+            () => (new.position(), fresh, PreviousRows::AtHand),
+        };
+        Ok(match scoped.watch_in_group(self.group, range, position, fresh, previous) {
+            Ok(watch) if is_compacted => {
+                Command::Compacted(new, Box::pin(oldest_start(watch)).await)
+            }
             Ok(watch) => Command::Create(new, Box::new(watch)),
             Err(failure) => Command::Refuse(cancel_reason(self.call, failure), latest),
         })
+    }
+}
+
+/// Returns the oldest revision that can be served, given a watch that starts at the floor. History may have expired since.
+async fn oldest_start(mut at_floor: RangeWatch) -> Version {
+    let floor = at_floor.version().plus(1);
+    match timeout(PROBE_TIMEOUT, at_floor.wait(Duration::ZERO)).await {
+        Ok(Err(Failure(problem))) if problem.code == ErrorCode::HistoryGone => {
+            at_floor.oldest_start(&problem).await
+        }
+        _ => floor,
     }
 }
 

@@ -13,6 +13,9 @@ use crate::execute::RangeWatch;
 
 /// The interval of `progress_notify`. A quiet watch also checks its caller's grant this often.
 const TICK: Duration = Duration::from_secs(5);
+/// A watch that cannot be served for this long is cancelled. That happens only if its stream has watches that can be served;
+/// otherwise the stream has ended earlier, and the client resumes.
+const OUTAGE_LIMIT: Duration = Duration::from_secs(60);
 
 pub(super) struct Slot {
     pub(super) id: i64,
@@ -20,8 +23,10 @@ pub(super) struct Slot {
     /// Closed when the watch has ended. Its id may then belong to another.
     alive: oneshot::Receiver<()>,
     next_tick: Instant,
-    /// True if some of the watched keys cannot be read.
-    pub(super) is_lost: bool,
+    /// The time since which the watch cannot be served.
+    lost_since: Option<Instant>,
+    /// True if the last request for the watch's changes has failed. Its keys may be readable all the same.
+    has_failed: bool,
 }
 
 /// A slot that has something to report.
@@ -31,6 +36,8 @@ pub(super) type Woken = (Slot, Option<Stop>);
 pub(super) enum Stop {
     /// Its history is gone, and a new watch can start at this version.
     Compacted(Version),
+    /// Its changes have been unavailable for [`OUTAGE_LIMIT`].
+    Unavailable,
     Failed(Failure),
 }
 
@@ -38,11 +45,25 @@ impl Slot {
     /// Returns the slot, and a handle that ends it when dropped.
     pub(super) fn new(id: i64, watch: Box<RangeWatch>) -> (Slot, oneshot::Sender<()>) {
         let (handle, alive) = oneshot::channel();
-        (Slot { id, watch, alive, next_tick: Instant::now() + TICK, is_lost: false }, handle)
+        (
+            Slot {
+                id,
+                watch,
+                alive,
+                next_tick: Instant::now() + TICK,
+                lost_since: None,
+                has_failed: false,
+            },
+            handle,
+        )
     }
 
     pub(super) fn has_ended(&mut self) -> bool {
         self.alive.try_recv() != Err(oneshot::error::TryRecvError::Empty)
+    }
+
+    pub(super) fn is_lost(&self) -> bool {
+        self.lost_since.is_some()
     }
 
     /// Returns true once in each interval.
@@ -60,10 +81,19 @@ impl Slot {
     pub(super) async fn wait(mut self, mut goals: watch::Receiver<Version>) -> Option<Woken> {
         // Catching up may advance the watch, but the machine knows only this version.
         let reported = self.watch.version();
-        let mut contact = self.watch.contact();
-        while contact.lost().is_some() == self.is_lost {
+        let (mut contact, began) = (self.watch.contact(), Instant::now());
+        while (contact.lost().is_some() || self.has_failed) == self.is_lost() {
+            if self.lost_since.is_some_and(|since| since.elapsed() >= OUTAGE_LIMIT) {
+                return Some((self, Some(Stop::Unavailable)));
+            }
+
             let goal = Some(*goals.borrow_and_update()).filter(|goal| reported < *goal);
-            let within = self.next_tick.saturating_duration_since(Instant::now());
+            // After a failure, the recovery is reported at once.
+            let within = if self.has_failed {
+                Duration::ZERO
+            } else {
+                self.next_tick.saturating_duration_since(Instant::now())
+            };
             let waited = tokio::select! {
                 biased;
                 _ = &mut self.alive => return None,
@@ -71,12 +101,15 @@ impl Slot {
                 Ok(()) = goals.changed(), if goal.is_none() => continue,
                 waited = self.watch.wait_until(goal, within) => waited,
             };
+
+            // A watch that waits for its turn at a busy gateway is given more time.
+            let is_waiting =
+                |it: &Failure| it.0.code == ErrorCode::Overloaded && began.elapsed() < OUTAGE_LIMIT;
+            self.has_failed = waited.as_ref().is_err_and(|it| self.has_failed || !is_waiting(it));
             let stop = match waited {
                 Ok(_) => None,
                 Err(Failure(problem)) if problem.code == ErrorCode::HistoryGone => {
-                    // No storage reports the start of its history, and clients read the keys again anyway.
-                    let latest = Box::pin(self.watch.latest_version()).await.unwrap_or_default();
-                    Some(Stop::Compacted(latest.max(self.watch.version().plus(2))))
+                    Some(Stop::Compacted(Box::pin(self.watch.oldest_start(&problem)).await))
                 }
                 Err(Failure(problem)) if problem.retryable => {
                     sleep(RETRY).await;
@@ -86,7 +119,7 @@ impl Slot {
             };
             return Some((self, stop));
         }
-        self.is_lost = !self.is_lost;
+        self.lost_since = self.lost_since.xor(Some(Instant::now()));
         Some((self, None))
     }
 }

@@ -59,7 +59,7 @@ struct Deletion<'r> {
     found: RangeResponse,
     /// True if the commit conflicts with any change to the range since then.
     is_checked: bool,
-    /// True if each key is cleared by itself. Watchers get no events for the keys of a large range that is cleared whole.
+    /// True if each key is cleared by itself. Storages then report every key, whatever their limits on range deletions.
     is_by_key: bool,
 }
 

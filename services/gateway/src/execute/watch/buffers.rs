@@ -3,6 +3,9 @@
 //! Each response from a storage becomes one [`Batch`], which is charged once however many watchers refer to it. When
 //! the budget is exhausted, the oldest batches are evicted. Eviction empties a batch in place, because a watcher whose
 //! client has stopped reading is never polled and so cannot release anything itself.
+//!
+//! A version is never divided, so a batch can exceed the budget. One such batch is kept beside the others. If they competed,
+//! any write would evict it before a watcher had read it.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
@@ -16,6 +19,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// The age below which a batch is not evicted, so that watchers that do read make progress under pressure.
 const GRACE: Duration = Duration::from_secs(1);
+/// The same for an oversized batch, which only another one evicts.
+const OVERSIZED_GRACE: Duration = Duration::from_secs(5);
 /// The interval between attempts to find free space.
 const RETRY: Duration = Duration::from_millis(10);
 /// The assumed size of a storage's response before it arrives. A response holds at least one whole commit.
@@ -47,11 +52,8 @@ pub(super) fn size(change: &RowChange) -> usize {
 }
 
 pub(super) struct Buffers {
-    budget: ByteBudget,
-    /// Batches with their creation times, oldest first.
-    batches: Mutex<VecDeque<(Instant, Weak<Batch>)>>,
-    /// Serves waiters in order, so that small batches cannot starve a large one.
-    turn: tokio::sync::Mutex<()>,
+    ordinary: Pool,
+    oversized: Pool,
     fetches: Semaphore,
 }
 
@@ -59,12 +61,17 @@ impl Buffers {
     /// Half of `bytes` is for stored batches, and half for responses whose size is not known yet.
     pub(super) fn new(bytes: usize) -> Buffers {
         Buffers {
-            // Rounded because the budget counts whole KiB, and an oversized batch asks for all of it.
-            budget: ByteBudget::new((bytes / 2).next_multiple_of(1 << 10)),
-            batches: Mutex::default(),
-            turn: tokio::sync::Mutex::default(),
+            ordinary: Pool::new(bytes / 2, GRACE),
+            // Each batch takes all of it.
+            oversized: Pool::new(1, OVERSIZED_GRACE),
             fetches: Semaphore::new((bytes / 2 / FETCH_BYTES).max(2)),
         }
+    }
+
+    /// Returns the maximum bytes of previous rows that are read for one batch. It is at least what a storage with the same
+    /// `--memory` keeps of a transaction.
+    pub(super) fn previous_bytes(&self) -> usize {
+        3 * self.ordinary.budget.bytes()
     }
 
     /// Waits for permission to fetch changes. Keep it until [`Buffers::store`] has returned.
@@ -74,7 +81,35 @@ impl Buffers {
 
     /// Charges changes to the budget, evicting older batches if necessary.
     pub(super) async fn store(&self, changes: Vec<RowChange>, version: Version) -> Arc<Batch> {
-        let bytes = changes.iter().map(size).sum::<usize>().min(self.budget.bytes());
+        let bytes = changes.iter().map(size).sum::<usize>();
+        let pool = if bytes > self.ordinary.budget.bytes() * 3 / 4 {
+            &self.oversized
+        } else {
+            &self.ordinary
+        };
+        pool.store(changes, version, bytes.min(pool.budget.bytes())).await
+    }
+}
+
+/// Batches that compete for one budget.
+struct Pool {
+    budget: ByteBudget,
+    /// The age below which a batch is not evicted.
+    grace: Duration,
+    /// Batches with their creation times, oldest first.
+    batches: Mutex<VecDeque<(Instant, Weak<Batch>)>>,
+    /// Serves waiters in order, so that small batches cannot starve a large one.
+    turn: tokio::sync::Mutex<()>,
+}
+
+impl Pool {
+    fn new(bytes: usize, grace: Duration) -> Pool {
+        // Rounded because the budget counts whole KiB, and an oversized batch asks for all of it.
+        let budget = ByteBudget::new(bytes.next_multiple_of(1 << 10));
+        Pool { budget, grace, batches: Mutex::default(), turn: tokio::sync::Mutex::default() }
+    }
+
+    async fn store(&self, changes: Vec<RowChange>, version: Version, bytes: usize) -> Arc<Batch> {
         let _turn = self.turn.lock().await;
         let held = loop {
             match self.budget.try_hold(bytes) {
@@ -83,6 +118,7 @@ impl Buffers {
                 None => sleep(RETRY).await,
             }
         };
+
         let batch = Arc::new(Batch { version, contents: RwLock::new(Some((changes, held))) });
         let mut batches = self.batches.lock().unwrap_or_else(PoisonError::into_inner);
         if batches.len() == batches.capacity() {
@@ -98,7 +134,7 @@ impl Buffers {
     /// Returns false if no batch is old enough.
     fn evict_oldest(&self) -> bool {
         let mut batches = self.batches.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_old = batches.front().is_some_and(|(created, _)| created.elapsed() >= GRACE);
+        let is_old = batches.front().is_some_and(|(created, _)| created.elapsed() >= self.grace);
         if is_old && let Some(batch) = batches.pop_front().and_then(|(_, batch)| batch.upgrade()) {
             *batch.contents.write().unwrap_or_else(PoisonError::into_inner) = None;
         }
@@ -136,7 +172,19 @@ mod tests {
             [&stalled, &second, &third].map(|batch| batch.with(<[_]>::len)),
             [None, Some(1), Some(1)]
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_another_oversized_batch_evicts_one() {
+        let buffers = Buffers::new(200_001);
         let oversized = buffers.store(changes(1 << 20), Version(1)).await;
-        assert_eq!([&third, &oversized].map(|batch| batch.with(<[_]>::len)), [None, Some(1)]);
+        let mut stalled = Vec::new();
+        for _ in 0..30 {
+            stalled.push(buffers.store(changes(40_000), Version(1)).await);
+        }
+        assert_eq!(oversized.with(<[_]>::len), Some(1));
+
+        let next = buffers.store(changes(1 << 20), Version(1)).await;
+        assert_eq!([&oversized, &next].map(|batch| batch.with(<[_]>::len)), [None, Some(1)]);
     }
 }

@@ -85,6 +85,17 @@ impl Delivery {
         self.batch.with(|all| Some(all.get(self.unread.iter().next()?)?.version))?
     }
 
+    /// Returns true if an unread change in `range` satisfies a condition.
+    pub(super) fn any(&self, range: &KeyRange, condition: fn(&RowChange) -> bool) -> bool {
+        let search = |all: &[RowChange]| {
+            self.unread
+                .iter()
+                .filter_map(|index| all.get(index))
+                .any(|change| condition(change) && concerns(change, range))
+        };
+        self.batch.with(search).unwrap_or(false)
+    }
+
     /// Returns the size of the unread changes in `range`.
     pub(super) fn bytes(&self, range: &KeyRange) -> usize {
         let unread = |all: &[RowChange]| {

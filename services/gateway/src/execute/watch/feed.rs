@@ -22,8 +22,8 @@ pub(super) const QUEUE: usize = 64;
 const POLL: Duration = Duration::from_secs(1);
 /// The wait of the request that follows a new subscription.
 const BRIEF: Duration = Duration::from_millis(1);
-/// The time limit for a storage's response, beyond any wait.
-pub(super) const WITHIN: Duration = Duration::from_secs(5);
+/// The time limit for a storage's response, beyond any wait. It allows for the largest transaction.
+pub(super) const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause before retrying after no storage responded.
 const PAUSE: Duration = Duration::from_millis(200);
 /// How long requests may go on including keys that nobody watches any more.
@@ -96,7 +96,7 @@ impl Feed {
                     age = None;
                     continue;
                 }
-                response = database.row_changes(&ranges, after, wait, WITHIN) => response,
+                response = database.row_changes(&ranges, after, wait, FETCH_TIMEOUT) => response,
             };
             match response {
                 Ok(answer) => {
@@ -108,6 +108,12 @@ impl Feed {
                 Err(ClientError::Refused(_)) => {
                     self.lock().remove_up_to(after);
                     age = None;
+                }
+                // The shards can be read, so nothing else would report this failure to the watchers.
+                Err(_) if !ranges.iter().any(|range| lost.borrow().reason(range).is_some()) => {
+                    self.lock().remove_up_to(after);
+                    age = None;
+                    sleep(PAUSE).await;
                 }
                 Err(_) => sleep(PAUSE).await,
             }

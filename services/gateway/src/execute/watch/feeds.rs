@@ -15,12 +15,14 @@ use plinth_types::{KeyRange, Tag, Version};
 use super::buffers::Buffers;
 use super::contact::ContactMonitor;
 use super::feed::{Feed, NEAR, Subscription};
+use super::previous::Completer;
 
 /// The feeds that have watchers.
 pub(super) struct Feeds {
     scope: Scope,
     pub(super) database: Database,
     pub(super) buffers: Buffers,
+    pub(super) completer: Completer,
     pub(super) monitor: ContactMonitor,
     /// By shard. The feed for ranges that span shards has none.
     running: Mutex<BTreeMap<Option<Tag>, Feed>>,
@@ -33,7 +35,14 @@ impl Feeds {
         buffers: Buffers,
         monitor: ContactMonitor,
     ) -> Feeds {
-        Feeds { scope, database, buffers, monitor, running: Mutex::default() }
+        Feeds {
+            scope,
+            database,
+            buffers,
+            completer: Completer::default(),
+            monitor,
+            running: Mutex::default(),
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Option<Tag>, Feed>> {

@@ -9,6 +9,7 @@ mod feeds;
 mod index;
 mod key;
 mod permit;
+mod previous;
 mod range;
 mod watchers;
 
@@ -26,7 +27,7 @@ pub(crate) use delivery::Fragment;
 use feeds::Feeds;
 pub(crate) use key::KeyWatch;
 use permit::WatchPermits;
-pub(crate) use range::{RangeWatch, WatchGroup};
+pub(crate) use range::{PreviousRows, RangeWatch, WatchGroup};
 
 use super::engine::Scoped;
 use crate::access::{Gatekeeper, Principal};
@@ -87,23 +88,24 @@ impl Watches {
             None => self.database.read_version(self.deadline).await.map_err(failed)?,
         };
         let (feeds, group) = (Arc::clone(&self.feeds), WatchGroup::default());
+        let previous = if previous { PreviousRows::All } else { PreviousRows::None };
         Ok(RangeWatch::new(permit, feeds, group, after, previous))
     }
 }
 
 impl Scoped<'_> {
-    /// Watches the changes to a range after a committed version, with the rows that they replaced. `latest` is a
-    /// read version, if the caller has just taken one.
+    /// Watches the changes to a range after a committed version. `latest` is a read version, if the caller has just taken one.
     pub(crate) fn watch_in_group(
         &self,
         group: &WatchGroup,
         range: KeyRange,
         after: Version,
         latest: Option<Version>,
+        previous: PreviousRows,
     ) -> Result<RangeWatch, Failure> {
         let Watches { grouped_permits, feeds, .. } = &self.engine.watches;
         let permit = grouped_permits.issue(&self.principal, range)?;
-        Ok(RangeWatch::new(permit, Arc::clone(feeds), group.clone(), after, true)
+        Ok(RangeWatch::new(permit, Arc::clone(feeds), group.clone(), after, previous)
             .skipping_catch_up(latest))
     }
 }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_api::ErrorCode;
-use plinth_api::storage::RowChange;
+use plinth_api::storage::{OLDEST_VERSION, RowChange};
+use plinth_api::{ErrorCode, Problem};
 use plinth_service::Failure;
 use plinth_types::Version;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -13,13 +13,26 @@ use tokio::time::timeout;
 use super::buffers::size;
 use super::contact::Contact;
 use super::delivery::{Delivery, Fragment};
-use super::feed::{Subscription, Update, WITHIN};
+use super::feed::{FETCH_TIMEOUT, Subscription, Update};
 use super::feeds::Feeds;
 use super::permit::WatchPermit;
+use super::previous;
 use crate::request::failed;
 
 /// The batches of past changes that one group may be fetching or have left unread.
 const GROUP_BATCHES: usize = 4;
+/// The longest wait for a lost shard, a fetch permit or a read version.
+const WITHIN: Duration = Duration::from_secs(5);
+
+/// The replaced rows that a watcher gets with its changes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PreviousRows {
+    None,
+    /// Those that cost nothing. The others are marked as lost, which still shows that the key existed.
+    AtHand,
+    /// All that the history has, even if they must be read separately.
+    All,
+}
 
 /// Watches that one client reads. Only a few of them catch up at a time, so that a client which opens thousands and
 /// reads slowly does not fill the buffers of all others.
@@ -43,13 +56,15 @@ pub(crate) struct RangeWatch {
     start: Version,
     /// All changes up to this version have been read.
     at: Version,
-    previous: bool,
+    previous: PreviousRows,
     subscription: Option<Subscription>,
     pending: Option<Delivery>,
     /// Held while `pending` is a batch of past changes.
     group_permit: Option<OwnedSemaphorePermit>,
     /// True if only some changes of the next version have been read.
     is_mid_version: bool,
+    /// True if the next changes are known to lack previous rows that the watcher needs.
+    needs_completion: bool,
 }
 
 impl RangeWatch {
@@ -58,7 +73,7 @@ impl RangeWatch {
         feeds: Arc<Feeds>,
         group: WatchGroup,
         at: Version,
-        previous: bool,
+        previous: PreviousRows,
     ) -> RangeWatch {
         RangeWatch {
             contact: feeds.monitor.subscribe(permit.range.clone()),
@@ -72,6 +87,7 @@ impl RangeWatch {
             pending: None,
             group_permit: None,
             is_mid_version: false,
+            needs_completion: false,
         }
     }
 
@@ -102,9 +118,14 @@ impl RangeWatch {
         self.pending.as_ref().map_or(0, |delivery| delivery.bytes(&self.permit.range))
     }
 
-    /// Returns the cluster's latest version, at which a client whose watch has lost its history can begin again.
-    pub(crate) async fn latest_version(&self) -> Result<Version, Failure> {
-        self.feeds.database.read_version(WITHIN).await.map_err(failed)
+    /// Returns the oldest version whose changes a new watch can get, after this one has failed with `history_gone`.
+    pub(crate) async fn oldest_start(&self, refusal: &Problem) -> Version {
+        let oldest = match refusal.oldest_version() {
+            Some(after) => after.plus(1),
+            // Storages of earlier releases do not report it.
+            None => self.feeds.database.read_version(WITHIN).await.unwrap_or_default(),
+        };
+        oldest.max(self.at.plus(2))
     }
 
     /// Waits up to `within` for changes, and returns true if there are some to read.
@@ -129,7 +150,7 @@ impl RangeWatch {
                 continue;
             };
             match timeout(within, subscription.next(goal)).await {
-                Ok(Update::Changes(delivery)) => self.pending = Some(delivery),
+                Ok(Update::Changes(delivery)) => self.accept(delivery),
                 Ok(Update::Reached(version)) => self.at = self.at.max(version),
                 Ok(Update::Dropped) => self.subscription = None,
                 Err(_) => {
@@ -140,6 +161,19 @@ impl RangeWatch {
         }
         self.check_valid()?;
         Ok(self.pending.is_some())
+    }
+
+    /// Takes the next changes, unless they lack previous rows that the watcher needs. It then fetches them again.
+    fn accept(&mut self, delivery: Delivery) {
+        if self.previous == PreviousRows::All
+            && delivery.any(&self.permit.range, previous::is_missing)
+        {
+            // The range had no change before these, however long it has been quiet.
+            self.at = self.at.max(delivery.next_version().unwrap_or_default().minus(1));
+            (self.subscription, self.needs_completion) = (None, true);
+        } else {
+            self.pending = Some(delivery);
+        }
     }
 
     /// Checks the caller's access and the cluster's origin. Discards the changes on a refusal, so that they cannot be read.
@@ -156,7 +190,8 @@ impl RangeWatch {
         match topology.as_ref().and_then(|it| it.backups().origin.as_ref()) {
             Some(origin) if self.start < origin.completed => {
                 let detail = "the cluster was restored after this watch began: read the keys again";
-                Err(Failure::new(ErrorCode::HistoryGone, detail))
+                Err(Failure::new(ErrorCode::HistoryGone, detail)
+                    .with(OLDEST_VERSION, origin.completed.0))
             }
             _ => Ok(()),
         }
@@ -185,7 +220,7 @@ impl RangeWatch {
         } else {
             (self.pending, self.group_permit) = (Some(delivery), group_permit);
         }
-        if !self.previous {
+        if self.previous == PreviousRows::None {
             fragment.changes.iter_mut().for_each(|change| change.previous = None);
         }
         Ok(Some(fragment))
@@ -206,7 +241,10 @@ impl RangeWatch {
         let (mut changes, mut bytes) = (Vec::new(), 0);
         while bytes < limit {
             if self.pending.is_none() {
-                self.pending = self.subscription.as_mut().and_then(Subscription::try_next);
+                if let Some(delivery) = self.subscription.as_mut().and_then(Subscription::try_next)
+                {
+                    self.accept(delivery);
+                }
                 if bytes + self.pending_bytes() > room {
                     break;
                 }
@@ -230,19 +268,32 @@ impl RangeWatch {
         if timeout(WITHIN, self.until_readable()).await.is_err() {
             return Err(unavailable(self.contact.lost()));
         }
+        if self.needs_completion {
+            return self.fetch_with_previous_rows().await;
+        }
+
         let (range, Feeds { database, buffers, .. }) = (&self.permit.range, &*self.feeds);
         let fetch = async {
             let group_permit = Arc::clone(&self.group.0).acquire_owned().await.ok();
             let permit = buffers.fetch_permit(WITHIN).await.ok_or_else(overloaded)?;
             let ranges = std::slice::from_ref(range);
-            let answer = database.row_changes(ranges, self.at, Duration::ZERO, WITHIN).await;
-            Ok::<_, Failure>((group_permit, permit, answer.map_err(failed)?))
+            let answer = database
+                .row_changes(ranges, self.at, Duration::ZERO, FETCH_TIMEOUT)
+                .await
+                .map_err(failed)?;
+            Ok::<_, Failure>((group_permit, permit, answer))
         };
         let (group_permit, _permit, answer) = tokio::select! {
             biased;
             fetched = fetch => fetched?,
             () = self.contact.until_lost() => return Err(unavailable(self.contact.lost())),
         };
+
+        if self.previous == PreviousRows::All && answer.changes.iter().any(previous::is_missing) {
+            (self.at, self.needs_completion) = (answer.changes[0].version.minus(1), true);
+            return Ok(());
+        }
+
         if answer.changes.is_empty() {
             self.at = answer.version;
         } else {
@@ -253,6 +304,21 @@ impl RangeWatch {
         if !answer.more {
             self.subscription = Some(self.feeds.subscribe(range.clone(), answer.version));
         }
+        Ok(())
+    }
+
+    async fn fetch_with_previous_rows(&mut self) -> Result<(), Failure> {
+        let Feeds { database, buffers, completer, .. } = &*self.feeds;
+        let (batch, count) = completer
+            .fetch(database, buffers, &self.permit.range, self.at)
+            .await
+            .map_err(failed)?;
+        if count == 0 {
+            self.at = batch.version;
+        } else {
+            self.pending = Some(Delivery::whole(batch, count));
+        }
+        self.needs_completion = false;
         Ok(())
     }
 
