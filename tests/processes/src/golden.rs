@@ -107,6 +107,7 @@ pub fn make(archive: &Path) -> anyhow::Result<()> {
     });
     std::fs::write(directory.join("cluster.json"), file.to_string())?;
     let cluster = Cluster::start_with(&directory, &["--no-jaeger"])?;
+    expire_a_deletion(&cluster)?;
     let mut values = BTreeMap::new();
     for round in 0..3 {
         write(&cluster, round, &mut values)?;
@@ -147,6 +148,26 @@ pub fn make(archive: &Path) -> anyhow::Result<()> {
     let owner = ["--owner=0", "--group=0", "--numeric-owner", "--sort=name"];
     // Most of a journal's segment is not written yet.
     tar(&[&owner[..], &["--sparse", "-czf", archive, CLUSTER, EXPECTED]].concat(), work.path())
+}
+
+/// Deletes the key `expired`, and lets that change pass from the history into its summary.
+fn expire_a_deletion(cluster: &Cluster) -> anyhow::Result<()> {
+    let url = format!("{}/v1/keys/expired", cluster.gateway()?);
+    let written: serde_json::Value = cluster.http().put(&url).send()?.error_for_status()?.json()?;
+    let version = written["version"].as_str().context("no version")?;
+    cluster.http().delete(&url).send()?.error_for_status()?;
+
+    let keep_for = |ms: u64| {
+        let epoch = cluster.epoch()?;
+        crate::added::done(cluster, &["config", "set", &format!("history_ms={ms}")], "history_ms")?;
+        cluster.ready_above(epoch).map(drop)
+    };
+    keep_for(1_000)?;
+    crate::eventually("the deletion expires", || {
+        ensure!(cluster.http().get(format!("{url}?at={version}")).send()?.status() == 410);
+        Ok(())
+    })?;
+    keep_for(600_000)
 }
 
 /// Returns the fields of the keys that have other than the default ones.

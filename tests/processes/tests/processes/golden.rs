@@ -94,6 +94,7 @@ fn every_golden_directory_starts_with_its_data_and_configuration() -> Outcome {
     for known in [
         "level-1", "level-3", "level-4", "journal", "level-5", "level-6", "level-7", "level-8",
         "level-9", "level-10", "level-11", "level-12", "level-13", "level-14", "level-15",
+        "level-16",
     ] {
         ensure!(archives.contains_key(known), "{known} is missing: {archives:?}");
     }
@@ -119,6 +120,14 @@ fn every_golden_directory_starts_with_its_data_and_configuration() -> Outcome {
             // It is the operator who raises it.
             ensure!(config.format_level == level && level <= FORMAT_LEVEL, "{config:#?}");
             ensure!(cluster.stores()? == expected.stores, "other logs or storages");
+            // The summary of expired changes tells a quiet prefix from one with a deletion.
+            for (prefix, status) in
+                [("quiet", 200), ("expired", 410)].into_iter().filter(|_| level >= 16)
+            {
+                let watch =
+                    format!("{}/v1/keys?prefix={prefix}&watch&after=1&wait=0s", cluster.gateway()?);
+                ensure!(cluster.http().get(watch).send()?.status() == status, "{name}: {prefix}");
+            }
             is_complete(&cluster, &expected)?;
             advises_to_raise(&cluster, level)?;
             cluster.put(cluster.gateway()?, "written", "by a later release")?;
