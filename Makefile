@@ -16,7 +16,7 @@ help:
 	@echo 'make test-large     import KEYS=20000000 with MEMORY_MIB=1024 per node; PHASES=sorted,random,rates,restart,rebuild,backup,values; needs root'
 	@echo 'make test-upgrade   build the release PREVIOUS=$(PREVIOUS) and upgrade it to this one, node by node and under load'
 	@echo 'make test-kubernetes   run a real control plane from KUBE_BIN=dir on a cluster; TRIALS=names, GIGABYTES=10'
-	@echo 'make sim     simulate the cluster under faults: SEEDS=1000 of them from FIRST=1 on; goes on where it was ended'
+	@echo 'make sim     simulate the cluster under faults: SEEDS=1000 fresh seeds, or from FIRST=n on; resumes if interrupted'
 	@echo 'make scale   what clusters of many sizes cost, by simulation: the tables of docs/scale.md'
 	@echo 'make soak    kill, freeze and wipe at random for SECONDS=600, with a ledger of what was acknowledged; SEED=n'
 	@echo 'make check   formatting, lints and types of Rust and Python, docs, dependency directions; changes no file'
@@ -93,10 +93,9 @@ test-kubernetes: setup
 
 # What was run is noted in RECORD, by default below target/debug/simulation, a file for each build.
 SEEDS ?= 1000
-FIRST ?= 1
 sim: setup
 	@tools/build xtask
-	target/debug/xtask sim --seeds $(SEEDS) --first $(FIRST) $(if $(VARIANT),--variant $(VARIANT)) $(if $(RECORD),--record $(RECORD))
+	target/debug/xtask sim --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) $(if $(VARIANT),--variant $(VARIANT)) $(if $(RECORD),--record $(RECORD))
 
 scale: setup
 	@tools/build xtask

@@ -271,6 +271,16 @@ impl Campaign {
     /// The command that replays a seed, with what the services say.
     #[must_use]
     pub fn replay(&self, seed: u64) -> String {
+        format!("PLINTH_SIMULATION_LOG=info {}", self.command(&format!("seed {seed}")))
+    }
+
+    /// Returns the command that runs these seeds again, whatever a record holds.
+    #[must_use]
+    pub fn repeat(&self, first: u64, seeds: u64) -> String {
+        self.command(&format!("campaign --first {first} --seeds {seeds}"))
+    }
+
+    fn command(&self, subcommand: &str) -> String {
         let arguments: String = self
             .arguments()
             .iter()
@@ -279,9 +289,7 @@ impl Campaign {
                 false => format!(" {argument}"),
             })
             .collect();
-        format!(
-            "PLINTH_SIMULATION_LOG=info cargo run -q -p plinth-test-simulation --bin simulate -- seed {seed}{arguments}"
-        )
+        format!("cargo run -q -p plinth-test-simulation --bin simulate -- {subcommand}{arguments}")
     }
 
     /// A failure for people to read: the seed, how to replay it, what was broken, what was done.

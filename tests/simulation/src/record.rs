@@ -4,16 +4,23 @@
 //! A file of lines of JSON. The first one says what was run: a record belongs to one build and one
 //! set of arguments, and another campaign does not go on with it. Each further line is a seed's
 //! outcome. A last line that was cut off, as by `kill -9`, is dropped, and its seed run again.
+//!
+//! A campaign that draws its seeds keeps the first one in a file beside the record until it has finished. The same command
+//! therefore resumes an interrupted campaign, and draws new seeds after a finished one.
 
 use std::fs::{self, File, OpenOptions};
-use std::hash::{DefaultHasher, Hasher as _};
+use std::hash::{BuildHasher as _, DefaultHasher, Hasher as _, RandomState};
 use std::io::{self, Write as _};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
 use serde::{Deserialize, Serialize};
 
 use crate::campaign::Outcome;
+
+/// The range from which campaigns draw their first seed. Tests use lower seeds.
+const FRESH_SEEDS: Range<u64> = 1_000_000..10_000_000_000;
 
 /// What was run to make a record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,6 +56,47 @@ pub fn build(executable: &Path) -> io::Result<String> {
     let mut hasher = DefaultHasher::new();
     hasher.write(&fs::read(executable)?);
     Ok(format!("{:016x}", hasher.finish()))
+}
+
+/// Returns a random first seed for a campaign.
+#[must_use]
+pub fn fresh_seed() -> u64 {
+    FRESH_SEEDS.start + RandomState::new().hash_one(()) % (FRESH_SEEDS.end - FRESH_SEEDS.start)
+}
+
+/// The randomly drawn seeds of a campaign that has not finished.
+#[derive(Debug)]
+pub struct SeedDraw {
+    /// The first seed.
+    pub first: u64,
+    path: PathBuf,
+}
+
+impl SeedDraw {
+    /// Returns the unfinished draw of the record in this file, or stores a new one.
+    ///
+    /// # Errors
+    /// The draw cannot be stored.
+    pub fn resume_or_begin(record: &Path) -> anyhow::Result<SeedDraw> {
+        let mut path = record.to_owned();
+        path.as_mut_os_string().push(".first");
+        if let Some(first) = fs::read_to_string(&path).ok().and_then(|text| text.parse().ok()) {
+            return Ok(SeedDraw { first, path });
+        }
+
+        let first = fresh_seed();
+        fs::write(&path, first.to_string())
+            .with_context(|| format!("cannot write {}", path.display()))?;
+        Ok(SeedDraw { first, path })
+    }
+
+    /// Makes the next campaign draw new seeds.
+    ///
+    /// # Errors
+    /// The stored draw cannot be removed.
+    pub fn finish(self) -> anyhow::Result<()> {
+        fs::remove_file(&self.path).with_context(|| format!("cannot remove {}", self.path.display()))
+    }
 }
 
 /// An open record.
@@ -153,6 +201,20 @@ mod tests {
         assert_eq!(fs::read(&path)?, before, "it is left as it was");
         fs::write(&path, "something\nelse\n")?;
         assert!(refused(&heading("a")).is_some_and(|why| why.contains("no record")));
+        Ok(())
+    }
+
+    #[test]
+    fn seeds_are_drawn_again_only_after_a_campaign_has_finished() -> anyhow::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let path = directory.path().join("record.jsonl");
+        let interrupted = SeedDraw::resume_or_begin(&path)?.first;
+
+        let resumed = SeedDraw::resume_or_begin(&path)?;
+        assert_eq!(resumed.first, interrupted);
+
+        resumed.finish()?;
+        assert_ne!(SeedDraw::resume_or_begin(&path)?.first, interrupted);
         Ok(())
     }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use clap::{Parser, Subcommand};
 use plinth_test_simulation::campaign::{self, Campaign, Focus, Outcome, Summary};
-use plinth_test_simulation::record::{self, Heading, Record};
+use plinth_test_simulation::record::{self, Heading, Record, SeedDraw};
 use plinth_test_simulation::scale::{self, Size};
 use plinth_test_simulation::{Scenario, Setup, log_if_asked, parse_point, run};
 
@@ -79,9 +79,9 @@ enum Command {
         /// How many.
         #[arg(long, default_value_t = 100)]
         seeds: u64,
-        /// The first one.
-        #[arg(long, default_value_t = 1)]
-        first: u64,
+        /// The first seed. The default is random, or that of an interrupted campaign with the same record.
+        #[arg(long)]
+        first: Option<u64>,
         /// A deliberate fault, as above.
         #[arg(long)]
         control: Vec<String>,
@@ -199,26 +199,31 @@ fn throughput(size: &Size, load: scale::Load) -> anyhow::Result<bool> {
 /// Runs the seeds that the record does not hold yet, and sums up all of them.
 fn many(
     seeds: u64,
-    first: u64,
+    first: Option<u64>,
     campaign: &Campaign,
     record: Option<&Path>,
 ) -> anyhow::Result<bool> {
-    let mut wanted: BTreeSet<u64> = (first..first.saturating_add(seeds)).collect();
-    let mut progress = Progress::new(campaign);
-    let mut open = None;
+    let (mut open, mut done, mut draw) = (None, Vec::new(), None);
     if let Some(path) = record {
         let build = record::build(&campaign.executable).context(SELF)?;
         let heading = Heading { build, arguments: campaign.arguments() };
         let path = heading.place(path);
-        let (record, done) = Record::open(&path, &heading)?;
-        open = Some(record);
-        for outcome in done {
-            if wanted.remove(&outcome.seed()) {
-                progress.add(&outcome);
-            }
-        }
-        println!("{} seeds are noted in {} already", progress.summary.seeds, path.display());
+        let (record, outcomes) = Record::open(&path, &heading)?;
+        (open, done) = (Some(record), outcomes);
+        draw = first.is_none().then(|| SeedDraw::resume_or_begin(&path)).transpose()?;
+        println!("recording in {}", path.display());
     }
+
+    // Print the seeds before they run too, in case the campaign is interrupted.
+    let first = first.or(draw.as_ref().map(|draw| draw.first)).unwrap_or_else(record::fresh_seed);
+    let repeat = campaign.repeat(first, seeds);
+    println!("repeat these seeds: {repeat}");
+
+    let mut wanted: BTreeSet<u64> = (first..first.saturating_add(seeds)).collect();
+    let mut progress = Progress::new(campaign);
+    done.iter().filter(|it| wanted.remove(&it.seed())).for_each(|it| progress.add(it));
+    println!("{} of {seeds} seeds remain to be run", wanted.len());
+
     let mut failure = None;
     campaign.run_all(wanted.into_iter(), |outcome| {
         let noted = open.as_mut().map_or(Ok(()), |record| record.note(&outcome));
@@ -226,7 +231,12 @@ fn many(
         progress.run(&outcome);
         failure.is_none()
     })?;
-    failure.map_or(Ok(progress.end()), Err)
+    failure.map_or(Ok(()), Err)?;
+
+    let is_well = progress.end();
+    println!("repeat these seeds: {repeat}");
+    draw.map(SeedDraw::finish).transpose()?;
+    Ok(is_well)
 }
 
 /// How far a campaign has come, told as it goes on.
