@@ -1,13 +1,13 @@
-//! House rules that no compiler checks. The longest file and the longest function are a ratchet:
-//! if you write a longer one, split it; if you shorten the longest, lower the number.
+//! House rules that no compiler checks. The length limits count only lines of code, so that nobody drops a comment or
+//! a blank line to meet them. CONTRIBUTING.md states both limits.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 
-/// The longest file of code, in lines. It may only shrink; the aim is 600.
-const LONGEST_FILE: usize = 706;
-/// The longest function, in lines. It may only shrink.
+/// The maximum lines of code in a file.
+const LONGEST_FILE: usize = 600;
+/// The maximum lines of code in a function, including its signature.
 const LONGEST_FUNCTION: usize = 75;
 /// Where code stands.
 const ROOTS: [&str; 6] = ["libs", "services", "apps", "tests", "tools", "examples"];
@@ -19,19 +19,26 @@ struct Fault {
     what: String,
 }
 
-/// A function's name, first line and length.
+/// A function's name, first line and lines of code.
 struct Function {
     name: String,
     line: usize,
     length: usize,
 }
 
+/// Returns false for a line that is blank or has only a comment.
+fn is_code(line: &str) -> bool {
+    let line = line.trim_start();
+    !line.is_empty() && !line.starts_with("//")
+}
+
 /// The functions of a file as rustfmt writes it: from the line with `fn` to the brace that stands
 /// as far in.
 fn functions(text: &str) -> Vec<Function> {
-    let mut open: Vec<(usize, String, usize)> = Vec::new();
+    let mut open: Vec<(usize, String, usize, usize)> = Vec::new();
     let mut found = Vec::new();
-    for (index, line) in text.lines().enumerate() {
+    let lines = text.lines().enumerate().filter(|(_, line)| is_code(line));
+    for (position, (index, line)) in lines.enumerate() {
         let code = line.trim_start();
         let indent = line.len() - code.len();
         let modifiers = ["pub ", "pub(crate) ", "pub(super) ", "const ", "async ", "unsafe "];
@@ -42,11 +49,11 @@ fn functions(text: &str) -> Vec<Function> {
         if let Some(signature) = rest.strip_prefix("fn ") {
             let name = signature.split(['(', '<']).next().unwrap_or_default().to_owned();
             if !(code.ends_with(';') || code.ends_with('}')) {
-                open.push((indent, name, index + 1));
+                open.push((indent, name, index + 1, position));
             }
         } else if code == "}" && open.last().is_some_and(|(depth, ..)| *depth == indent) {
-            let Some((_, name, line)) = open.pop() else { continue };
-            found.push(Function { name, line, length: index + 2 - line });
+            let Some((_, name, line, start)) = open.pop() else { continue };
+            found.push(Function { name, line, length: position + 1 - start });
         } else if code.ends_with(';') && open.last().is_some_and(|(depth, ..)| *depth == indent) {
             // The end of a signature without a body.
             open.pop();
@@ -113,16 +120,16 @@ pub(crate) fn tidy() -> anyhow::Result<()> {
     for path in &files {
         let shown = path.strip_prefix(&root).unwrap_or(path).display().to_string();
         let text = std::fs::read_to_string(path).with_context(|| shown.clone())?;
-        let lines = text.lines().count();
+        let lines = text.lines().filter(|line| is_code(line)).count();
         longest_file = longest_file.max(lines);
         if lines > LONGEST_FILE {
-            wrong.push(format!("{shown}: {lines} lines, more than {LONGEST_FILE}: split it"));
+            wrong.push(format!("{shown}: {lines} lines of code, more than {LONGEST_FILE}: split it"));
         }
         for Function { name, line, length } in functions(&text) {
             longest_function = longest_function.max(length);
             if length > LONGEST_FUNCTION {
                 let limit = LONGEST_FUNCTION;
-                wrong.push(format!("{shown}:{line}: {name} has {length} lines, more than {limit}"));
+                wrong.push(format!("{shown}:{line}: {name} has {length} lines of code, more than {limit}"));
             }
         }
         let is_root = path.ends_with("src/lib.rs") || path.ends_with("src/main.rs");
@@ -140,7 +147,7 @@ pub(crate) fn tidy() -> anyhow::Result<()> {
     wrong.extend(crate::links::check(&root)?);
     anyhow::ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
     println!(
-        "{} files; the longest has {longest_file} lines of {LONGEST_FILE}, the longest function \
+        "{} files; the longest has {longest_file} of {LONGEST_FILE} lines of code, the longest function \
          {longest_function} of {LONGEST_FUNCTION}",
         files.len()
     );
@@ -171,6 +178,13 @@ mod tests {
         for text in fine {
             assert_eq!(faults(text, false), [], "{text}");
         }
+    }
+
+    #[test]
+    fn comments_and_blank_lines_are_free() {
+        let text = "/// Doc.\nfn one() {\n    // Why.\n    a(); // Counts.\n\n    b();\n}\n";
+        let found: Vec<_> = functions(text).into_iter().map(|f| (f.line, f.length)).collect();
+        assert_eq!(found, [(2, 4)]);
     }
 
     #[test]
