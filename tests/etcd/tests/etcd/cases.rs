@@ -141,23 +141,13 @@ pub(crate) async fn next(stream: &mut WatchStream) -> anyhow::Result<WatchRespon
     stream.message().await?.context("the watch stream has ended")
 }
 
-/// Groups adjacent events of one revision. Each group is sorted by key, because shards deliver their parts in any order.
-pub(crate) fn revisions(response: &WatchResponse) -> Vec<Vec<Event>> {
-    let groups = response.events().chunk_by(|a, b| fields(a.kv()).1 == fields(b.kv()).1);
-    let mut groups: Vec<Vec<Event>> = groups.map(<[Event]>::to_vec).collect();
-    for group in &mut groups {
-        group.sort_by_key(|event| event.kv().map(|row| row.key().to_vec()));
-    }
-    groups
-}
-
 /// Reads responses until they have had `count` events.
 pub(crate) async fn events(stream: &mut WatchStream, count: usize) -> anyhow::Result<Vec<Event>> {
     let mut events = Vec::new();
     while events.len() < count {
         let response = next(stream).await?;
         ensure!(!response.canceled(), "the watch was cancelled: {response:?}");
-        events.extend(revisions(&response).concat());
+        events.extend_from_slice(response.events());
     }
     Ok(events)
 }

@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Code;
 
 use crate::Outcome;
-use crate::cases::{Session, block_on, fields, next, revision, revisions};
+use crate::cases::{Session, block_on, fields, next, revision};
 
 /// Writes that must be acknowledged before the first fault and after each.
 const WRITES_BETWEEN_FAULTS: usize = 5;
@@ -116,14 +116,12 @@ async fn follow(session: &Session, stream: &mut WatchStream) -> anyhow::Result<B
     loop {
         let response = next(stream).await?;
         ensure!(!response.canceled(), "the watch was cancelled: {response:?}");
-        for events in revisions(&response) {
-            let (shown, count) = (session.show_events(&events), seen.len() + 1);
+        for events in response.events().chunk_by(|a, b| fields(a.kv()).1 == fields(b.kv()).1) {
+            let (shown, count) = (session.show_events(events), seen.len() + 1);
             if shown == "end=" {
                 return Ok(seen);
             }
-            // After the split, the shard that responds first has the first event.
-            let orders = [format!("a={count} z={count}"), format!("z={count} a={count}")];
-            assert!(orders.contains(&shown), "increment {count} arrived as {shown}");
+            assert_eq!(shown, format!("a={count} z={count}"));
             assert_eq!(events[1].prev_kv().map(|row| row.mod_revision()), seen.last().copied());
             seen.insert(fields(events[0].kv()).1);
         }
