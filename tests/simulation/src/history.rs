@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use plinth_system_config::{Parameters, Stamp};
+use plinth_test_histories::model::Refusal;
 use plinth_types::{Epoch, Incarnation, NodeId, Version};
 
 use crate::invariants::history_is_kept::Threats;
@@ -102,6 +103,8 @@ pub(crate) struct Record {
     /// The configurations that an operator has put in place. The coordinators treat them as ready, although no epoch has
     /// stored them.
     pub(crate) forced: BTreeSet<Stamp>,
+    /// The refusals for lack of history that workloads other than the model got, in simulated time.
+    pub(crate) refusals: Vec<Refusal>,
     /// The events that may have destroyed history.
     pub(crate) threats: Threats,
     /// The directors of each epoch, as any coordinator ever named them.

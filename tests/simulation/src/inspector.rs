@@ -72,7 +72,7 @@ pub(crate) async fn inspect(
     }
 }
 
-/// Every `history_gone` that the model's clients got must have a cause.
+/// Every `history_gone` that a client got must have a cause.
 fn check_refusals(scene: &Scene, model: &Model) {
     let origin = scene.now().saturating_sub(model.elapsed());
     let refusals = model.refusals().into_iter().map(|it| Refusal {
@@ -81,7 +81,9 @@ fn check_refusals(scene: &Scene, model: &Model) {
         ..it
     });
     let retention = Duration::from_millis(scene.parameters.history_ms);
-    let found = history_is_kept::check(refusals, retention, &scene.history.record().threats);
+    let record = scene.history.record();
+    let refusals = refusals.chain(record.refusals.iter().copied());
+    let found = history_is_kept::check(refusals, retention, &record.threats);
     scene.findings.report_all(history_is_kept::NAME, found);
 }
 

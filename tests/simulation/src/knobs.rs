@@ -68,6 +68,8 @@ fn parameters(draw: &mut Draw<'_>, shape: &mut Shape) {
     let patience = &mut all.system_transaction_timeout_ms;
     draw.knob("system_transaction_timeout_ms", patience, &[3_000, 20_000]);
     draw.knob("window_versions", &mut all.window_versions, &[1_000_000, 2_000_000, 10_000_000]);
+    // Short enough that history expires during a run.
+    draw.knob("history_ms", &mut all.history_ms, &[2_000, 5_000]);
 }
 
 fn limits(draw: &mut Draw<'_>, shape: &mut Shape) {
@@ -131,7 +133,7 @@ mod tests {
                 turn(&*Simulation::new(seed, Options::default()).random("knobs"), &mut shape);
             assert_eq!(turned, again);
         }
-        assert_eq!(names.len(), 37, "{names:?}");
+        assert_eq!(names.len(), 38, "{names:?}");
         assert!((100..250).contains(&untouched), "{untouched}");
     }
 }

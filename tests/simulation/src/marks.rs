@@ -1,7 +1,7 @@
 //! The rare paths that a campaign has to take. What it never takes, it has not tested.
 
 /// Every mark that is expected to be passed in some seed of a long campaign.
-pub const ALL: [&str; 113] = [
+pub const ALL: [&str; 117] = [
     "backup.expired",
     "backup.half_restore_undone",
     "backup.interrupted",
@@ -81,6 +81,7 @@ pub const ALL: [&str; 113] = [
     "director.teams.orders",
     "gateway.etcd_contended",
     "gateway.outcome_given_again",
+    "heartbeats.delivered",
     "log.answers.damaged",
     "log.answers.disk_full",
     "log.answers.superseded",
@@ -108,6 +109,9 @@ pub const ALL: [&str; 113] = [
     "operator.recovered_config_team",
     "operator.recovered_without_logs",
     "operator.shard_emptied",
+    "quiet_ranges.compacted",
+    "quiet_ranges.expired",
+    "quiet_ranges.served",
     "shards.ordered",
     "storage.answers.damaged",
     "storage.copy_again",

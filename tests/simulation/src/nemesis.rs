@@ -6,6 +6,7 @@ mod directed;
 mod kinds;
 mod losses;
 mod rollbacks;
+mod stalls;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -90,6 +91,8 @@ pub struct Nemesis {
     /// The directories that [`Directive::Lose`] has taken.
     taken: Vec<(ServiceRef, Image)>,
     next: Duration,
+    /// No fault begins before this time.
+    quiet_until: Duration,
     undo: Vec<(Duration, Undo)>,
     /// How often each kind took place.
     pub counts: BTreeMap<String, u64>,
@@ -139,6 +142,7 @@ impl Nemesis {
             rolls_back_coordinators: false,
             taken: Vec::new(),
             next: now,
+            quiet_until: now,
             undo: Vec::new(),
             counts: BTreeMap::new(),
             account: Vec::new(),
@@ -193,7 +197,7 @@ impl Nemesis {
         for undo in due {
             self.end(sim, cluster, undo);
         }
-        if now >= self.next {
+        if now >= self.next.max(self.quiet_until) {
             let kind = self.kinds[pick(&*self.random, self.kinds.len())];
             if let Some(what) = self.begin(kind, sim, cluster) {
                 *self.counts.entry(kind.name().to_owned()).or_default() += 1;
@@ -312,6 +316,7 @@ impl Nemesis {
                 self.undo.push((until, Undo::Point(point, service.clone())));
                 Some(format!("{service} {what}, {for_a_while}"))
             }
+            Kind::StalledStorage => self.stall_storage(&services, now),
             Kind::ClockStep => self.step_clock(&node, now),
             Kind::WipeLog => self.wipe_log(cluster, node),
             Kind::SlowDisk | Kind::FullDisk | Kind::FailedSync | Kind::CorruptBlock => {

@@ -95,7 +95,8 @@ impl SeedDraw {
     /// # Errors
     /// The stored draw cannot be removed.
     pub fn finish(self) -> anyhow::Result<()> {
-        fs::remove_file(&self.path).with_context(|| format!("cannot remove {}", self.path.display()))
+        fs::remove_file(&self.path)
+            .with_context(|| format!("cannot remove {}", self.path.display()))
     }
 }
 

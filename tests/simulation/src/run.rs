@@ -92,7 +92,7 @@ pub fn run(seed: u64, setup: &Setup) -> anyhow::Result<(Report, Simulation)> {
     let (stage, stages) = watch::channel(Stage::Starting);
     let stage = Arc::new(stage);
     let (history, weather) = (History::default(), Weather::default());
-    history.record().threats.drops_old_rows = history_is_kept::drops_old_rows(&shape.tuning);
+    history.record().threats.limits_clears = history_is_kept::limits_clears(&shape.tuning);
     let journal = Journal::default();
     let workloads = match scenario {
         Some(scenario) => scenario.workloads.clone(),
@@ -249,7 +249,9 @@ fn drive(
                 }
             }
             (Stage::Working, Some(nemesis))
-                if now >= heal_at.max(busy_until) && is_enough(history, journal, now - heal_at) =>
+                if now >= heal_at.max(busy_until)
+                    && !nemesis.is_stalling()
+                    && is_enough(history, journal, now - heal_at) =>
             {
                 nemesis.heal(sim, cluster);
                 stage.send_replace(Stage::Healed);
@@ -481,10 +483,12 @@ impl Users {
         self.world.faults().switch_on("director.small_chunks", When::OneIn(2));
         self.stage.send_replace(Stage::Working);
         let spawn = |(name, task)| scope.spawn(name, self.operator.when_allowed(name, task));
-        let model = self.workloads.model(&scene, self.operator.starts_at_newest_level());
+        let is_newest_level = self.operator.starts_at_newest_level();
+        let model = self.workloads.model(&scene, is_newest_level);
         let backing_up =
             self.backup.clone().map(|it| ("backup", backup::run(scene.clone(), it).boxed()));
-        let working = self.workloads.start(&scene, &model).into_iter().chain(backing_up).map(spawn);
+        let working = self.workloads.start(&scene, &model, is_newest_level);
+        let working = working.into_iter().chain(backing_up).map(spawn);
         let working = join_all(working.collect::<Vec<_>>());
         let scripted = match self.script {
             Some(script) => script.run(&scene, self.backup.as_ref()).await,

@@ -5,8 +5,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use plinth_api::Target;
-use plinth_runtime::{Random, Runtime};
-use plinth_service::Transport;
+use plinth_client::Database;
+use plinth_runtime::{Random, Runtime, Scope};
+use plinth_service::{Peers, Transport};
 use plinth_system_config::Parameters;
 use plinth_test_histories::Journal;
 use plinth_types::{NodeId, ServiceRef};
@@ -99,6 +100,13 @@ impl Scene {
     #[must_use]
     pub fn any_coordinator(&self) -> Target {
         self.coordinators[self.below(self.coordinators.len())].1.clone()
+    }
+
+    /// Connects a client that reaches the services without a gateway.
+    #[must_use]
+    pub fn database(&self, scope: &Scope) -> Database {
+        let coordinators: Vec<_> = self.coordinators.iter().map(|(_, at)| at.clone()).collect();
+        Database::new(&self.runtime, scope, Peers::new(self.peers.clone()), coordinators)
     }
 
     /// A number below `bound`.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode};
+use hyper::body::Incoming;
 use plinth_api::gateway::{ClusterStatus, KeyAnswer, WatchEvent, Written};
 use plinth_api::{Client, Endpoint, Nothing, Outcome, Problem, Target, TimeLimit, TransportError};
 use plinth_runtime::{Runtime, Scope};
@@ -186,12 +187,24 @@ impl Gateway {
     /// Sends a request whose URI has only a path and a query.
     pub(crate) async fn forward(
         &self,
-        mut request: Request<Bytes>,
+        request: Request<Bytes>,
     ) -> Result<Response<Bytes>, TransportError> {
+        self.transport.clone().oneshot(self.addressed(request)?).await
+    }
+
+    /// As [`Gateway::forward`], but the response's body is a stream without a time limit.
+    pub(crate) async fn open(
+        &self,
+        request: Request<Bytes>,
+    ) -> Result<Response<Incoming>, TransportError> {
+        self.transport.open(self.addressed(request)?).await
+    }
+
+    fn addressed(&self, mut request: Request<Bytes>) -> Result<Request<Bytes>, TransportError> {
         let uri = format!("http://{}{}", self.address, request.uri());
         *request.uri_mut() = uri.parse().map_err(|error| self.not_sent(&error))?;
         request.extensions_mut().insert(TimeLimit(PATIENCE));
-        self.transport.clone().oneshot(request).await
+        Ok(request)
     }
 
     fn not_sent(&self, error: &impl ToString) -> TransportError {

@@ -145,6 +145,21 @@ controls! {
     planned_move {
         a_move_that_does_not_wait_for_history: "director.hurries_moves" by ["history_is_kept"];
     }
+    absent_replica {
+        a_client_that_calls_an_absent_replicas_history_gone:
+            "client.ignores_absent_replica" by ["history_is_kept"];
+    }
+    small_window {
+        a_storage_that_drops_replaced_rows: "storage.drops_old_rows" by ["history_is_kept"];
+    }
+    quiet_ranges {
+        a_storage_that_forgets_expired_deletions:
+            "storage.summary_forgets_deletions" by ["quiet_ranges: hidden change"];
+        a_storage_that_refuses_unchanged_ranges: "storage.refuses_quiet_ranges" by ["quiet_ranges: refused"];
+    }
+    stalled_storage {
+        a_feed_that_trusts_a_stalled_replica: "client.feed_trusts_stalled_replica" by ["watches_do_not_stall"];
+    }
     node_away {
         a_log_whose_locks_are_not_persisted: "log.lock_not_persisted" by ["locks_never_go_back"];
         a_locked_log_that_confirms_an_earlier_epoch:
@@ -267,6 +282,7 @@ controls! {
     }
     sharded_feed {
         a_watch_that_runs_ahead_of_its_slowest_shard: "client.feed_ahead" by ["model: watch"];
+        a_feed_that_does_not_order_a_commits_keys: "client.feed_unordered" by ["model: watch"];
     }
     backup {
         a_backup_that_skips_a_change: "backup.skips_change" by ["backup"];
@@ -285,6 +301,12 @@ controls! {
     slow_restore {
         leases_that_expire_during_a_restore: "client.served_while_restoring" by ["backup"];
     }
+}
+
+#[test]
+fn watchers_get_an_error_if_no_replica_advances() {
+    let campaign = campaign().with_scenario("stalled_team");
+    assert_every_seed(&campaign, "failed", |report| report.violations.is_empty());
 }
 
 /// Scenarios choose their own workloads and faults. These bugs show that the random choices of ordinary seeds work too.

@@ -123,13 +123,17 @@ pub(crate) fn tidy() -> anyhow::Result<()> {
         let lines = text.lines().filter(|line| is_code(line)).count();
         longest_file = longest_file.max(lines);
         if lines > LONGEST_FILE {
-            wrong.push(format!("{shown}: {lines} lines of code, more than {LONGEST_FILE}: split it"));
+            wrong.push(format!(
+                "{shown}: {lines} lines of code, more than {LONGEST_FILE}: split it"
+            ));
         }
         for Function { name, line, length } in functions(&text) {
             longest_function = longest_function.max(length);
             if length > LONGEST_FUNCTION {
                 let limit = LONGEST_FUNCTION;
-                wrong.push(format!("{shown}:{line}: {name} has {length} lines of code, more than {limit}"));
+                wrong.push(format!(
+                    "{shown}:{line}: {name} has {length} lines of code, more than {limit}"
+                ));
             }
         }
         let is_root = path.ends_with("src/lib.rs") || path.ends_with("src/main.rs");

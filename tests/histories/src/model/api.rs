@@ -17,10 +17,8 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value as Json, json};
 
-use super::log::{
-    Commit, Condition, Event, Mutation, Route, Rows, Snapshot, Start, Write, latest_until, rows,
-};
-use super::{Model, Refusal, anomaly};
+use super::log::{Commit, Condition, Event, Mutation, Route, Rows, Snapshot, Start, Write, rows};
+use super::{Missing, Model, anomaly};
 use crate::users::Lost;
 
 /// The prefix of the keys that the model describes.
@@ -220,7 +218,9 @@ impl Model {
                     || self.complain("response", format!("{path}: 404 without a version"));
                 (version.ok_or_else(missing)?, None, KeyFields::default())
             }
-            Err(failure) => return Err(self.note_gone(failure, old, false)),
+            Err(failure) => {
+                return Err(self.note_gone(failure, &KeyRange::single(key), old, Missing::Rows));
+            }
         };
         self.answered_at(old, version, "old_get");
         let snapshot =
@@ -254,7 +254,8 @@ impl Model {
         let path = format!("/v1/keys?{query}&limit={limit}");
         let start = self.log().start();
         let response = self.send::<Page>(get(&path), expected).await;
-        let (page, _) = response.map_err(|failure| self.note_gone(failure, *at, false))?;
+        let (page, _) =
+            response.map_err(|failure| self.note_gone(failure, range, *at, Missing::Rows))?;
         let Page { items, cursor: next, version } = page;
         // Only an old listing may give up its search for the next key, and return an empty page.
         let is_stalled = next.is_some() && items.is_empty();
@@ -298,7 +299,7 @@ impl Model {
                 self.answered_at(at, counted.version, "old_count");
                 self.log().record(start, Event::Counted(range, counted));
             }
-            Err(failure) => _ = self.note_gone(failure, at, false),
+            Err(failure) => _ = self.note_gone(failure, &range, at, Missing::Rows),
         }
     }
 
@@ -312,14 +313,22 @@ impl Model {
         let path = format!("/v1/keys?{range}&watch&previous=true&after={after}&wait={wait}ms");
         let start = self.log().start();
         let response = self.send::<RangeChanges>(get(&path), &[ErrorCode::HistoryGone]).await;
-        let (response, _) =
-            response.map_err(|failure| self.note_gone(failure, Some(after), true))?;
+        let (response, _) = response.map_err(|failure| {
+            self.note_gone(failure, &cache.range, Some(after), Missing::Changes)
+        })?;
         self.answered_at(Some(after), after, "old_watch");
         let (mut next, mut log) =
             (Snapshot { version: response.version, ..cache.clone() }, self.log());
-        for change in &response.changes {
-            log.count(if change.to.is_some() { "range_event" } else { "event" });
-            next.apply(change);
+        for events in response.changes.chunk_by(|a, b| a.version == b.version) {
+            let before = events[0].version.minus(1);
+            for key in next.unreported_values(events) {
+                let follows_clear = log.follows_clear(&KeyRange::single(key), before);
+                log.refuse(before, Missing::PreviousValue, follows_clear);
+            }
+            for change in events {
+                log.count(if change.to.is_some() { "range_event" } else { "event" });
+                next.apply(change);
+            }
         }
         log.record(start, Event::Changes(cache.clone(), response));
         Ok(next)
@@ -394,12 +403,17 @@ impl Model {
         }
     }
 
-    fn note_gone(&self, failure: Failure, requested: Option<Version>, is_watch: bool) -> Failure {
-        if let (Failure::Expected(problem), Some(version)) = (&failure, requested) {
+    fn note_gone(
+        &self,
+        failure: Failure,
+        range: &KeyRange,
+        requested: Option<Version>,
+        missing: Missing,
+    ) -> Failure {
+        if let (Failure::Expected(_), Some(version)) = (&failure, requested) {
             let mut log = self.log();
-            let (latest_until, at) = (latest_until(&log.calls, version), log.now());
-            let asked_all = !problem.detail.contains("is down and was not asked");
-            log.refusals.push(Refusal { version, is_watch, asked_all, latest_until, at });
+            let follows_clear = log.follows_clear(range, version);
+            log.refuse(version, missing, follows_clear);
             log.count("history_gone");
         }
         failure

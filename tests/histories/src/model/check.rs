@@ -139,7 +139,7 @@ impl Checker<'_> {
             cache.range.covers(&KeyRange::new(change.key.clone(), to))
                 && (after.plus(1)..=*last).contains(&change.version)
         };
-        let is_ordered = changes.is_sorted_by_key(|change| change.version);
+        let is_ordered = changes.is_sorted_by_key(|change| (change.version, &change.key));
         if *last < after || !is_ordered || !changes.iter().all(is_inside) {
             return Err("events are out of order, or outside the watch".to_owned());
         }
@@ -155,7 +155,7 @@ impl Checker<'_> {
                 if change.value.is_some() && !(is_new && self.state.is_written_at(key, version)) {
                     return Err(format!("{change:?} is repeated, or belongs to no commit"));
                 }
-                // A storage that is short of memory omits the previous value.
+                // A missing previous value is recorded as a refusal, since only the caller knows if a fault explains it.
                 let previous = change.previous.as_ref();
                 if previous.is_some() && previous != cached && previous != before.value(key) {
                     return Err(format!("{change:?} follows {cached:?}"));

@@ -128,6 +128,12 @@ impl Model {
 
     /// Sends a write. One with an idempotency key is sometimes sent twice at once, or again after its response.
     async fn write(&self, write: Write) -> Option<Commit> {
+        for mutation in &write.mutations {
+            if let Mutation::ClearRange(range) = mutation {
+                self.log().clears.push((write.number, range.clone()));
+            }
+        }
+
         let (write, start) = (Arc::new(write), self.log().start());
         let has_key = write.route != Route::Receipted;
         let copies = if has_key && self.one_in(10) { 2 } else { 1 };

@@ -9,7 +9,7 @@ use plinth_api::leases::{LeaseId, Ttl};
 use plinth_types::{Key, KeyRange, Value, Version, Versionstamp};
 use tokio::time::Instant;
 
-use super::Refusal;
+use super::{Missing, Refusal};
 use crate::Anomaly;
 
 /// A value as a response shows it.
@@ -48,6 +48,21 @@ impl Snapshot {
 
     pub(super) fn value(&self, key: &Key) -> Option<&Value> {
         self.rows.get(key).map(|row| &row.value)
+    }
+
+    /// Returns the keys that the events of the next version replace without showing a previous value.
+    pub(super) fn unreported_values<'a>(
+        &'a self,
+        events: &'a [WatchedChange],
+    ) -> impl Iterator<Item = &'a Key> {
+        self.rows.keys().filter(|&key| {
+            let covers = |it: &WatchedChange| match &it.to {
+                Some(to) => (&it.key..to).contains(&key),
+                None => it.key == *key,
+            };
+            events.iter().any(covers)
+                && !events.iter().any(|it| it.key == *key && it.previous.is_some())
+        })
     }
 
     /// Applies a watch event to the rows, as a cache would.
@@ -189,6 +204,8 @@ pub(super) struct Log {
     pub(super) calls: Vec<Call>,
     /// Writes that may have committed without a response that says so.
     pub(super) unsettled: Vec<(Arc<Write>, Start)>,
+    /// The range deletions that were sent, each with the number of its write.
+    pub(super) clears: Vec<(u64, KeyRange)>,
     /// Responses that are wrong in any state.
     pub(super) complaints: Vec<Anomaly>,
     pub(super) counts: BTreeMap<&'static str, u64>,
@@ -205,6 +222,7 @@ impl Log {
             writes: 0,
             calls: Vec::new(),
             unsettled: Vec::new(),
+            clears: Vec::new(),
             complaints: Vec::new(),
             counts: BTreeMap::new(),
             refusals: Vec::new(),
@@ -225,6 +243,26 @@ impl Log {
         let call = Call { start, ended: self.now(), event };
         self.latest = self.latest.max(call.version().unwrap_or_default());
         self.calls.push(call);
+    }
+
+    /// Returns true if a range deletion that overlaps `range` may have committed after `version`.
+    pub(super) fn follows_clear(&self, range: &KeyRange, version: Version) -> bool {
+        let is_earlier = |number: u64| {
+            self.calls.iter().any(|call| match &call.event {
+                Event::Committed(write, commit) => {
+                    write.number == number && commit.version <= version
+                }
+                _ => false,
+            })
+        };
+        self.clears
+            .iter()
+            .any(|(number, cleared)| cleared.intersection(range).is_some() && !is_earlier(*number))
+    }
+
+    pub(super) fn refuse(&mut self, version: Version, missing: Missing, follows_clear: bool) {
+        let (latest_until, at) = (latest_until(&self.calls, version), self.now());
+        self.refusals.push(Refusal { version, missing, follows_clear, latest_until, at });
     }
 
     pub(super) fn count(&mut self, name: &'static str) {

@@ -54,16 +54,27 @@ pub struct Options {
     pub has_fields: bool,
 }
 
+/// A part of history that a response lacked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Missing {
+    /// The changes after a version.
+    Changes,
+    /// The rows at a version. etcd's watches need these too, for their events of single keys.
+    Rows,
+    /// The value that an event replaced. The watch itself was served.
+    PreviousValue,
+}
+
 /// A request that was refused for lack of history. Only the caller knows whether a fault explains it. Times count from
 /// [`Model::new`].
 #[derive(Clone, Copy, Debug)]
 pub struct Refusal {
     /// The version that was read, or after which changes were requested.
     pub version: Version,
-    /// True for a watch, false for a read.
-    pub is_watch: bool,
-    /// True if the response shows that no replica was down. etcd's errors do not show this.
-    pub asked_all: bool,
+    /// The part of history that the request needed.
+    pub missing: Missing,
+    /// True if a range deletion after `version` may have covered some of the requested keys.
+    pub follows_clear: bool,
     /// A time until which no later version existed, so that the request needed no history.
     pub latest_until: Duration,
     /// The time of the response.

@@ -28,7 +28,7 @@ pub(crate) async fn inspect(scene: &Scene, backup: &Backup) {
 
 async fn check(scene: &Scene, backup: &Backup) -> anyhow::Result<()> {
     let (scope, _guard) = Scope::new();
-    let (last, status) = converge(scene, backup, &workload::connect(scene, &scope)).await?;
+    let (last, status) = converge(scene, backup, &scene.database(&scope)).await?;
     // The backup goes on, and expires objects.
     let bucket = MemoryBucket::default();
     bucket.objects().clone_from(&backup.bucket.objects());

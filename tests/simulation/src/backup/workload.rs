@@ -9,7 +9,6 @@ use plinth_api::{Client, Endpoint, Nothing, Target};
 use plinth_backup::format::{Object, Segment};
 use plinth_client::Database;
 use plinth_runtime::Scope;
-use plinth_service::Peers;
 use tokio::time::sleep;
 
 use super::{Backup, restores, states};
@@ -22,11 +21,6 @@ const STOP_PATIENCE: Duration = Duration::from_secs(25);
 const START: Endpoint<StartBackup, Nothing> = Endpoint::put("/v1/backup");
 pub(super) const PAUSE: Duration = Duration::from_millis(500);
 pub(super) const PATIENCE: Duration = Duration::from_secs(5);
-
-pub(super) fn connect(scene: &Scene, scope: &Scope) -> Database {
-    let coordinators: Vec<_> = scene.coordinators.iter().map(|(_, at)| at.clone()).collect();
-    Database::new(&scene.runtime, scope, Peers::new(scene.peers.clone()), coordinators)
-}
 
 /// Starts the backup, or does nothing if it runs.
 pub(crate) async fn start(scene: &Scene, backup: &Backup) -> anyhow::Result<()> {
@@ -52,7 +46,7 @@ pub(crate) async fn stop(scene: &Scene) -> anyhow::Result<()> {
 
 pub(crate) async fn run(scene: Scene, backup: Backup) {
     let (scope, _guard) = Scope::new();
-    let database = connect(&scene, &scope);
+    let database = scene.database(&scope);
     while scene.is_working() && start(&scene, &backup).await.is_err() {
         sleep(PAUSE).await;
     }

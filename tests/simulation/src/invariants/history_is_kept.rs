@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use plinth::limits::Tuning;
-use plinth_test_histories::model::Refusal;
+use plinth_test_histories::model::{Missing, Refusal};
 
 /// Its name.
 pub const NAME: &str = "history_is_kept";
@@ -14,8 +14,6 @@ pub const NAME: &str = "history_is_kept";
 pub(crate) const SAMPLING: Duration = Duration::from_millis(100);
 /// Moves and drains keep this fraction of `history_ms`.
 pub(crate) const PLANNED_SHARE: u32 = 5;
-/// The longest that faults of the network delay a refusal on its way from the gateway to the user.
-const RESPONSE_DELAY: Duration = Duration::from_secs(5);
 
 /// The events of a run that may have destroyed history.
 #[derive(Clone, Debug, Default)]
@@ -26,18 +24,14 @@ pub struct Threats {
     pub(crate) clock_steps: Vec<(Duration, i64)>,
     /// True once a disk has damaged rows. A storage that overwrites one refuses older reads of its key.
     pub(crate) has_damaged_rows: bool,
-    /// True if storages lack the memory for the rows that a commit replaces. Watches do not need these rows.
-    pub(crate) drops_old_rows: bool,
+    /// True if storages keep the rows of only very small range deletions.
+    pub(crate) limits_clears: bool,
     /// True once a fault may have made a copy fail or fall silent.
     pub(crate) has_faults: bool,
     /// True once a new copy has begun, which lacks earlier history.
     has_new_copies: bool,
     /// The number of repairs that are recorded in `losses`.
     repairs: u64,
-    /// When a client refused a version without asking a replica that was down, after a fault and a move.
-    outages: Vec<Duration>,
-    /// The number of such refusals, with or without a fault.
-    partial_refusals: u64,
 }
 
 impl Threats {
@@ -50,24 +44,24 @@ impl Threats {
         if std::mem::replace(&mut self.repairs, repairs) < repairs && self.has_faults {
             self.losses.push(now);
         }
-        // Only a move leaves history on so few replicas that an outage can hide it.
-        let partial = count("client.history_of_absent_replica");
-        let is_possible = self.has_faults && self.has_new_copies;
-        if std::mem::replace(&mut self.partial_refusals, partial) < partial && is_possible {
-            self.outages.push(now);
-        }
     }
 
     fn explain(&self, refusal: &Refusal, retention: Duration) -> bool {
         let needed = refusal.latest_until..=refusal.at + SAMPLING;
         let kept = if self.has_new_copies { retention / PLANNED_SHARE } else { retention };
-        // Only one node's disk is ever damaged, so its rows matter only if the other copies are new.
-        let lacks_rows = self.drops_old_rows || (self.has_damaged_rows && self.has_new_copies);
-        let is_simultaneous = |at: &Duration| at.abs_diff(refusal.at) <= RESPONSE_DELAY;
-        refusal.at.saturating_sub(refusal.latest_until) + self.clock_error(&needed) >= kept
-            || self.losses.iter().any(|at| needed.contains(at))
-            || (!refusal.asked_all && self.outages.iter().any(is_simultaneous))
-            || (lacks_rows && !refusal.is_watch)
+        let age = refusal.at.saturating_sub(refusal.latest_until) + self.clock_error(&needed);
+        let is_gone = age >= kept || self.losses.iter().any(|at| needed.contains(at));
+
+        let is_cleared = self.limits_clears && refusal.follows_clear;
+        match refusal.missing {
+            Missing::Changes => is_gone,
+            // Only one node's disk is ever damaged, so its rows matter only if the other copies are new.
+            Missing::Rows => {
+                is_gone || is_cleared || (self.has_damaged_rows && self.has_new_copies)
+            }
+            // The event itself was kept, and came from whichever replica responded first.
+            Missing::PreviousValue => is_cleared || self.has_damaged_rows,
+        }
     }
 
     /// Returns the most by which a storage can have misjudged the length of a period.
@@ -82,10 +76,9 @@ impl Threats {
     }
 }
 
-/// Returns true if limits are so low that an ordinary commit may not keep the rows that it replaces.
-pub(crate) fn drops_old_rows(tuning: &Tuning) -> bool {
-    let (limits, usual) = (tuning.storage, plinth_storage::Limits::default());
-    limits.clear_bytes < usual.clear_bytes || limits.window_bytes < usual.window_bytes
+/// Returns true if the limit is so low that a workload's range deletion may not keep the rows that it removes.
+pub(crate) fn limits_clears(tuning: &Tuning) -> bool {
+    tuning.storage.clear_bytes < plinth_storage::Limits::default().clear_bytes
 }
 
 /// Returns the first refusal that nothing explains. `retention` is `history_ms`.
@@ -116,7 +109,8 @@ mod tests {
 
     fn refusal(at: u64, is_watch: bool) -> Refusal {
         let (latest_until, at) = (seconds(10), seconds(at));
-        Refusal { version: Version(1), is_watch, asked_all: false, latest_until, at }
+        let missing = if is_watch { Missing::Changes } else { Missing::Rows };
+        Refusal { version: Version(1), missing, follows_clear: true, latest_until, at }
     }
 
     #[test]
@@ -141,22 +135,6 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_is_down_explains_a_refusal_only_after_a_fault_and_a_move() {
-        let skipped_at = |at, has_faults, moves| {
-            let mut threats = Threats { has_faults, ..Threats::default() };
-            let marks = [("client.history_of_absent_replica", 1), ("director.teams.join", moves)];
-            threats
-                .sample(seconds(at), &marks.map(|(mark, count)| (mark.to_owned(), count)).into());
-            assert!(
-                !threats.explain(&Refusal { asked_all: true, ..refusal(20, true) }, seconds(60))
-            );
-            may_be_gone(&threats, 20, true)
-        };
-        assert!(skipped_at(20, true, 1));
-        assert!(!skipped_at(14, true, 1) && !skipped_at(20, false, 1) && !skipped_at(20, true, 0));
-    }
-
-    #[test]
     fn a_clock_step_must_be_large_enough_and_follow_the_version() {
         let stepped = |steps: &[(u64, i64)]| {
             let clock_steps = steps.iter().map(|(at, ahead)| (seconds(*at), *ahead)).collect();
@@ -167,8 +145,11 @@ mod tests {
     }
 
     #[test]
-    fn dropped_rows_explain_no_watch() {
-        let threats = Threats { drops_old_rows: true, ..Threats::default() };
+    fn a_large_range_deletion_explains_only_reads_of_its_keys() {
+        let threats = Threats { limits_clears: true, ..Threats::default() };
         assert!(may_be_gone(&threats, 15, false) && !may_be_gone(&threats, 15, true));
+
+        let elsewhere = Refusal { follows_clear: false, ..refusal(15, false) };
+        assert!(!threats.explain(&elsewhere, seconds(60)));
     }
 }

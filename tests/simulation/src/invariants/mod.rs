@@ -17,6 +17,7 @@ pub mod registers_are_linearizable;
 pub mod replicas_are_identical;
 pub mod stored_config_is_recorded;
 pub mod versions_follow_real_time;
+pub mod watches_do_not_stall;
 
 use plinth_system_config::Parameters;
 

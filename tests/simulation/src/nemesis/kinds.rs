@@ -1,7 +1,7 @@
 //! The kinds of what befalls machines and networks.
 
 /// Kinds of fault.
-pub(super) const KINDS: [Kind; 19] = [
+pub(super) const KINDS: [Kind; 20] = [
     Kind::Kill,
     Kind::KillSeveral,
     Kind::Stop,
@@ -16,6 +16,7 @@ pub(super) const KINDS: [Kind; 19] = [
     Kind::Delay,
     Kind::DropReplies,
     Kind::Unresponsive,
+    Kind::StalledStorage,
     Kind::SlowDisk,
     Kind::FullDisk,
     Kind::FailedSync,
@@ -65,6 +66,8 @@ pub(super) enum Kind {
     DropReplies,
     /// A service accepts connections and never answers.
     Unresponsive,
+    /// A storage responds, but does not advance.
+    StalledStorage,
     /// A node's disk is slow.
     SlowDisk,
     /// A node's disk is full.
@@ -112,6 +115,7 @@ impl Kind {
             Kind::Delay => "delay",
             Kind::DropReplies => "drop replies",
             Kind::Unresponsive => "unresponsive",
+            Kind::StalledStorage => "stalled storage",
             Kind::SlowDisk => "slow disk",
             Kind::FullDisk => "full disk",
             Kind::FailedSync => "failed sync",

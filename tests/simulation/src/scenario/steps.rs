@@ -133,10 +133,10 @@ impl Script {
                 let config = retry(async || gateway.ask(&workloads::CONFIG).await).await?;
                 workloads::change_parameters(scene, &gateway, &config, changes).await;
             }
-            ["split", key] => {
+            [verb @ ("split" | "merge"), key] => {
+                let endpoint = if verb == "split" { shards::SPLIT } else { shards::MERGE };
                 let order = Boundaries { keys: vec![key.into()] };
-                retry(async || workloads::order_shards(scene, &shards::SPLIT, &order).await)
-                    .await?;
+                retry(async || workloads::order_shards(scene, &endpoint, &order).await).await?;
             }
             ["move", from, to] => {
                 let listing = retry(async || scene.any_gateway().ask(&shards::LIST).await).await?;

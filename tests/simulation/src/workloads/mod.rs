@@ -5,9 +5,11 @@ mod check;
 mod config;
 mod counters;
 mod etcd;
+mod heartbeats;
 mod members;
 mod nodes;
 mod parameters;
+mod quiet_ranges;
 mod recorded;
 mod registers;
 mod selectors;
@@ -24,6 +26,7 @@ use plinth_runtime::Random;
 use plinth_test_histories::model::Model;
 use plinth_test_histories::workloads as histories;
 
+use self::heartbeats::WatchKind;
 use self::registers::Mix;
 use crate::scene::Scene;
 use crate::setup::Setup;
@@ -57,6 +60,10 @@ const SELECTORS: &str = "selectors";
 pub(crate) const MODEL: &str = "model";
 /// The clients of etcd's API, which half of the seeds have.
 const ETCD: &str = "etcd";
+/// Watchers that must not stall. One seed in three lacks them, because a watched shard is never idle.
+const HEARTBEATS: &str = "heartbeats";
+/// Watches that resume from old versions, which every seed has.
+const QUIET_RANGES: &str = "quiet_ranges";
 
 /// What the users of a seed do.
 #[derive(Clone, Debug, Default)]
@@ -68,6 +75,12 @@ pub struct Workloads {
     models: usize,
     /// How many sets of etcd clients run.
     etcd: usize,
+    /// Whether watchers follow heartbeats.
+    heartbeats: bool,
+    /// Whether the backup must keep up with the heartbeats too.
+    pub(crate) has_prompt_backup: bool,
+    /// Whether watches of quiet ranges are resumed.
+    quiet_ranges: bool,
     /// Whether replica checks run at full speed.
     checks: bool,
     /// Whether the model's clients use leases.
@@ -118,6 +131,9 @@ impl Workloads {
             other,
             models: 1,
             etcd: usize::from(random.next_u64().is_multiple_of(2)),
+            heartbeats: !random.next_u64().is_multiple_of(3),
+            has_prompt_backup: false,
+            quiet_ranges: true,
             checks: true,
             leases,
             changes,
@@ -136,6 +152,8 @@ impl Workloads {
             match name {
                 MODEL => workloads.models += 1,
                 ETCD => workloads.etcd += 1,
+                HEARTBEATS => workloads.heartbeats = true,
+                QUIET_RANGES => workloads.quiet_ranges = true,
                 CHECK => workloads.checks = true,
                 LEASES => workloads.leases = true,
                 MEMBERS => workloads.joins = true,
@@ -178,6 +196,8 @@ impl Workloads {
         let both = self.singles.iter().chain(&self.transactions).chain(&self.other).copied();
         let both =
             both.chain((self.models > 0).then_some(MODEL)).chain((self.etcd > 0).then_some(ETCD));
+        let both = both.chain(self.heartbeats.then_some(HEARTBEATS));
+        let both = both.chain(self.quiet_ranges.then_some(QUIET_RANGES));
         let orders = [
             self.drains.then_some(DRAINING),
             self.joins.then_some(MEMBERS),
@@ -191,11 +211,13 @@ impl Workloads {
         transactions::model(scene, self.leases, has_fields)
     }
 
-    /// Everything that users do. Each task ends by itself once they no longer work.
+    /// Everything that users do. Each task ends by itself once they no longer work. `is_newest_level` is true if
+    /// the cluster is founded at the newest format level.
     pub(crate) fn start(
         &self,
         scene: &Scene,
         model: &Model,
+        is_newest_level: bool,
     ) -> Vec<(&'static str, BoxFuture<'static, ()>)> {
         let mut tasks: Vec<(&str, BoxFuture<'static, ()>)> = Vec::new();
         let sharing = self.singles.iter().filter_map(|&name| match name {
@@ -228,6 +250,15 @@ impl Workloads {
         tasks.extend((0..self.models).flat_map(|_| model.clients()).map(|task| (MODEL, task)));
         if self.etcd > 0 {
             tasks.push((ETCD, etcd::run(scene.clone(), model.clone(), self.etcd).boxed()));
+        }
+        if self.heartbeats {
+            let mut kinds = vec![WatchKind::Range, WatchKind::Key];
+            kinds.extend(is_newest_level.then_some(WatchKind::Etcd));
+            kinds.extend(self.has_prompt_backup.then_some(WatchKind::Backup));
+            tasks.push((HEARTBEATS, heartbeats::run(scene.clone(), kinds).boxed()));
+        }
+        if self.quiet_ranges {
+            tasks.push((QUIET_RANGES, quiet_ranges::run(scene.clone(), is_newest_level).boxed()));
         }
         if self.changes {
             tasks.push((PARAMETERS, parameters::run(scene.clone()).boxed()));

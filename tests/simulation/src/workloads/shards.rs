@@ -20,13 +20,16 @@ const PATIENCE: Duration = Duration::from_secs(25);
 const NAME: &str = "shard_orders";
 
 /// Where the other workloads keep their keys. The model's come several times, since it checks the most features.
-const PREFIXES: [&str; 18] = [
+const PREFIXES: [&str; 21] = [
     "counter/",
+    "etcd/keys/",
     "model/keys/",
     "model/keys/",
     "model/keys/",
     "model/keys/",
     "model/receipts/",
+    "quiet/",
+    "quiet/3/",
     "register/",
     "selector/",
     "t/atomics/",

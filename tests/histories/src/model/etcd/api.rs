@@ -16,8 +16,7 @@ use serde_json::json;
 
 use super::check::{anomaly, revision};
 use super::{Body, EtcdModel, Outcome, RECEIPTS, Read, SUCCESS, Watch, Write};
-use crate::model::Refusal;
-use crate::model::log::latest_until;
+use crate::model::Missing;
 use crate::users::Lost;
 
 pub(super) enum Failure {
@@ -39,6 +38,22 @@ struct ErrorBody {
 #[derive(Deserialize)]
 struct Line {
     result: Option<WatchResponse>,
+}
+
+/// Returns true if a write deletes a range, and may have committed after a revision.
+fn may_clear_after(write: &Write, after: i64) -> bool {
+    let Body::Txn(txn) = &write.body else { return false };
+    let is_later = match &write.outcome {
+        Outcome::Txn(response) => revision(response.header.as_ref()) > after,
+        outcome => matches!(outcome, Outcome::Unknown),
+    };
+
+    // The clients delete ranges only directly in this branch.
+    let mut requests = txn.success.iter().flat_map(|it| &it.request);
+    is_later
+        && requests.any(
+            |it| matches!(it, plinth_etcd::Request::DeleteRange(it) if !it.range_end.is_empty()),
+        )
 }
 
 impl EtcdModel {
@@ -64,9 +79,8 @@ impl EtcdModel {
     /// No client compacts, so a fault must explain a compacted revision. A watch counts as a read, since it is also
     /// cancelled if a storage has not kept a previous value.
     fn note_compacted(&self, revision: i64) {
-        let (mut log, version) = (self.model.log(), Version(revision as u64));
-        let (latest_until, at) = (latest_until(&log.calls, version), log.now());
-        log.refusals.push(Refusal { version, is_watch: false, asked_all: false, latest_until, at });
+        let follows_clear = self.record().writes.iter().any(|it| may_clear_after(it, revision));
+        self.model.log().refuse(Version(revision as u64), Missing::Rows, follows_clear);
     }
 
     async fn post(
@@ -205,7 +219,10 @@ impl EtcdModel {
         for message in messages.iter().filter(|message| !message.created || message.canceled) {
             if message.canceled {
                 match position.take() {
-                    Some(revision) if message.compact_revision > 0 => self.note_compacted(revision),
+                    // `compact_revision` is the oldest start that can be served, so the start before it is refused too.
+                    Some(revision) if message.compact_revision > revision + 1 => {
+                        self.note_compacted(message.compact_revision - 2)
+                    }
                     _ => _ = self.complain(format!("{request:?} got {message:?}")),
                 }
                 break;

@@ -6,7 +6,7 @@
 //! | `revision` | A write's header is the revision of all that it wrote. No header is older than one seen before. |
 //! | `compare` | The branch that ran is the one that the revision before it selects. |
 //! | `response`, `read` | Every result is the oracle's, with all fields of each key. |
-//! | `watch` | Each revision arrives once, whole and in order, with one event for each key. |
+//! | `watch` | Each revision arrives once, whole and in order, with one event for each key, in key order. |
 //! | `progress` | Progress at a revision follows all events up to it. |
 
 use std::collections::BTreeMap;
@@ -191,14 +191,9 @@ impl History {
             expected
                 .retain(|event| contains(&request.key, &request.range_end, &position_of(event).1));
             expected.iter_mut().filter(|_| !request.prev_kv).for_each(|event| event.prev_kv = None);
-            // The order of keys within a revision is open.
-            let mut events = message.events.clone();
-            let is_ordered =
-                events.is_sorted_by_key(|event| position_of(event).0) && header >= through;
-            events.sort_by_key(position_of);
             expected.sort_by_key(position_of);
-            if events != expected || !is_ordered {
-                let rule = if events.is_empty() { "progress" } else { "watch" };
+            if message.events != expected || header < through {
+                let rule = if message.events.is_empty() { "progress" } else { "watch" };
                 let seen = format!(
                     "after {delivered}, {request:?} got {message:?}, and the oracle has {expected:?}"
                 );
@@ -308,6 +303,7 @@ mod tests {
         assert_eq!(rule(&[events, &[]]), None);
         assert_eq!(rule(&[&[], events]).unwrap(), "etcd: progress");
         assert_eq!(rule(&[&events[..1], &events[1..]]).unwrap(), "etcd: watch");
+        assert_eq!(rule(&[&[events[1].clone(), events[0].clone()]]).unwrap(), "etcd: watch");
         assert_eq!(rule(&[events, events]).unwrap(), "etcd: watch");
     }
 }
