@@ -72,8 +72,7 @@ pub(crate) fn premature_merges(
     premature
 }
 
-/// Returns the members whose history is long enough, or the longest among those that have reported. Returns all members
-/// if none has.
+/// Returns the members whose history is long enough, or is known to be the longest in their team.
 fn members_with_history(
     recorded: &Recorded,
     statuses: &BTreeMap<StoreId, Status>,
@@ -84,9 +83,11 @@ fn members_with_history(
     let floor = |store: &StoreId| tags(store).find(|it| it.tag == tag).map(|it| it.history);
     // An idle tag's version lags, so the members' other tags count too.
     let now = members.iter().flat_map(tags).map(|it| it.version).max().unwrap_or_default();
-    let oldest = members.iter().filter_map(floor).min();
+
+    // A member that has not reported may have all history. It would discard that when it returns to a merged shard.
+    let oldest = members.iter().map(|store| floor(store).unwrap_or(Version::ZERO)).min();
     members.retain(|store| {
-        floor(store) == oldest || floor(store).is_some_and(|own| is_long_enough(recorded, own, now))
+        floor(store).is_some_and(|own| Some(own) == oldest || is_long_enough(recorded, own, now))
     });
     members
 }

@@ -38,8 +38,9 @@ async fn move_shard(admin: &Client, index: usize, from: &Value, to: &Value) {
     shards_when(admin, has_moved).await;
 }
 
-/// Returns the status of an old read just after a merge was ordered, and a recovery took place.
-fn old_read_after_merge(seed: u64, control: Option<&'static str>) -> u16 {
+/// Returns the status of an old read just after a merge was ordered, and a recovery took place. With `has_outage`, the
+/// only storage with the history of one shard is down meanwhile.
+fn old_read_after_merge(seed: u64, control: Option<&'static str>, has_outage: bool) -> u16 {
     // Planned work keeps a fifth of this.
     let parameters = Parameters { replication: 2, history_ms: 40_000, ..Parameters::default() };
     let status = Rc::new(Cell::new(0));
@@ -66,9 +67,18 @@ fn old_read_after_merge(seed: u64, control: Option<&'static str>) -> u16 {
             // Now both shards are on B and C. Only B has the history of the first, and only C that of the second.
             move_shard(admin, 1, a, c).await;
             move_shard(admin, 2, a, b).await;
+
+            let index = |node| all.iter().position(|it| it == node).expect("a node");
+            let admin = &admin.at(index(a));
+            if has_outage {
+                bed.power_off(index(b)).await;
+            }
             admin.until(200, r#"POST /v1/shards/merge {"keys": ["n"]}"#).await;
             admin.until(200, r#"POST /v1/shards/split {"keys": ["x"]}"#).await;
             shards_when(admin, |shards| shards.iter().any(|it| it["from"] == "x")).await;
+            bed.power(all.len()).await;
+            admin.at(index(b)).until(200, "GET /v1/read_version").await;
+
             // The parents serve old reads until a commit has confirmed the new shards.
             admin.until(200, "PUT /v1/keys/m/clock tick").await;
             sleep(Duration::from_secs(1)).await;
@@ -85,7 +95,14 @@ fn old_read_after_merge(seed: u64, control: Option<&'static str>) -> u16 {
 #[test]
 fn a_merge_waits_until_one_storage_has_the_history_of_both_shards() {
     for seed in control_seeds() {
-        assert_eq!(old_read_after_merge(seed, None), 200, "seed {seed}");
+        assert_eq!(old_read_after_merge(seed, None, false), 200, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_merge_waits_for_the_history_of_a_storage_that_is_down() {
+    for seed in control_seeds() {
+        assert_eq!(old_read_after_merge(seed, None, true), 200, "seed {seed}");
     }
 }
 
@@ -93,6 +110,10 @@ fn a_merge_waits_until_one_storage_has_the_history_of_both_shards() {
 #[test]
 fn a_merge_that_does_not_wait_loses_history() {
     for seed in control_seeds() {
-        assert_eq!(old_read_after_merge(seed, Some("director.merges_early")), 410, "seed {seed}");
+        assert_eq!(
+            old_read_after_merge(seed, Some("director.merges_early"), false),
+            410,
+            "seed {seed}"
+        );
     }
 }
