@@ -43,7 +43,10 @@ fn write(overlay: &mut Overlay, data: &mut Data, mutation: Mutation) {
             overlay.clear_range(&range);
             data.retain(|key, _| !range.contains(key.as_bytes()));
         }
-        Mutation::Restore { .. } | Mutation::RestoreRow { .. } | Mutation::SetLeased { .. } => {
+        Mutation::Restore { .. }
+        | Mutation::RestoreRow { .. }
+        | Mutation::SetLeased { .. }
+        | Mutation::ClearLeased { .. } => {
             unreachable!("no transaction writes these")
         }
         Mutation::Atomic { key, op, operand } => {

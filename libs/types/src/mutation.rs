@@ -63,6 +63,13 @@ pub enum Mutation {
         /// Its row. Boxed, so that the common mutations stay small.
         row: Box<Row>,
     },
+    /// Removes a key and its [`Key::lease_row`] if they name this lease. Needs format level 16.
+    ClearLeased {
+        /// The key.
+        key: Key,
+        /// The lease.
+        lease: LeaseId,
+    },
 }
 
 impl Mutation {
@@ -72,6 +79,7 @@ impl Mutation {
         match self {
             Mutation::Set { key, .. }
             | Mutation::Clear { key }
+            | Mutation::ClearLeased { key, .. }
             | Mutation::Atomic { key, .. }
             | Mutation::Restore { key, .. }
             | Mutation::SetLeased { key, .. }
@@ -104,7 +112,7 @@ impl Mutation {
             | Mutation::SetLeased { key, value, .. }
             | Mutation::Atomic { key, operand: value, .. } => key.0.len() + value.0.len(),
             Mutation::RestoreRow { key, row } => key.0.len() + row.value.0.len(),
-            Mutation::Clear { key } => key.0.len(),
+            Mutation::Clear { key } | Mutation::ClearLeased { key, .. } => key.0.len(),
             Mutation::Restore { key, value, .. } => {
                 key.0.len() + value.as_ref().map_or(0, |value| value.0.len())
             }

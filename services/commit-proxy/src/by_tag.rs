@@ -50,6 +50,7 @@ impl ByTag {
             match &mutation {
                 Mutation::Set { key, .. }
                 | Mutation::Clear { key }
+                | Mutation::ClearLeased { key, .. }
                 | Mutation::Atomic { key, .. }
                 | Mutation::Restore { key, .. }
                 | Mutation::SetLeased { key, .. }

@@ -259,7 +259,9 @@ impl Transaction {
             | Mutation::SetLeased { key, .. }
             | Mutation::RestoreRow { key, .. }
             | Mutation::Restore { key, .. } => !is_kept_by_services(key.as_bytes()),
-            Mutation::Clear { .. } | Mutation::ClearRange(_) => false,
+            Mutation::Clear { .. } | Mutation::ClearLeased { .. } | Mutation::ClearRange(_) => {
+                false
+            }
         };
         !self.system && self.mutations.iter().any(adds)
     }
@@ -400,6 +402,7 @@ fn value_bytes(mutation: &Mutation) -> usize {
         Mutation::RestoreRow { row, .. } => row.value.0.len(),
         Mutation::Restore { value: None, .. }
         | Mutation::Clear { .. }
+        | Mutation::ClearLeased { .. }
         | Mutation::ClearRange(_) => 0,
     }
 }

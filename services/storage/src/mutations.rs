@@ -5,7 +5,8 @@ use std::borrow::Cow;
 
 use plinth_store::{Direction, StoreError};
 use plinth_types::{
-    BACKUP_KEYS, Key, KeyRange, LEASE_KEYS_END, LEASED_KEYS, Mutation, VERSIONS_SINCE, Version,
+    AtomicOp, BACKUP_KEYS, Key, KeyRange, LEASE_KEYS_END, LEASED_KEYS, Mutation, VERSIONS_SINCE,
+    Version,
 };
 
 use crate::tables::Base;
@@ -106,6 +107,12 @@ fn released(mutation: &Mutation) -> Option<Mutation> {
         Mutation::Set { key, .. } | Mutation::SetLeased { key, .. } | Mutation::Clear { key } => {
             (!key.is_system()).then(|| Mutation::Clear { key: key.lease_row() })
         }
+        // Each row is judged by its own content, because a storage that takes a copy has them at different versions.
+        Mutation::ClearLeased { key, lease } => (!key.is_system()).then(|| Mutation::Atomic {
+            key: key.lease_row(),
+            op: AtomicOp::CompareAndClear,
+            operand: lease.to_value(),
+        }),
         Mutation::ClearRange(range) => range.rows(Key::lease_row).map(Mutation::ClearRange),
         Mutation::Atomic { .. } | Mutation::Restore { .. } | Mutation::RestoreRow { .. } => None,
     }
@@ -124,6 +131,7 @@ fn push_within(scope: &Scope<'_>, mutation: Mutation, applied: &mut Vec<Mutation
         Mutation::Set { ref key, .. }
         | Mutation::SetLeased { ref key, .. }
         | Mutation::Clear { ref key }
+        | Mutation::ClearLeased { ref key, .. }
         | Mutation::Atomic { ref key, .. }
         | Mutation::Restore { ref key, .. }
         | Mutation::RestoreRow { ref key, .. }

@@ -169,7 +169,10 @@ pub(crate) fn changed(mut data: Data, mutations: &[Mutation]) -> Data {
             Mutation::Set { key, value } => drop(data.insert(key.clone(), value.clone())),
             Mutation::Clear { key } => drop(data.remove(key)),
             Mutation::ClearRange(range) => data.retain(|key, _| !range.contains(key.as_bytes())),
-            Mutation::Restore { .. } | Mutation::RestoreRow { .. } | Mutation::SetLeased { .. } => {
+            Mutation::Restore { .. }
+            | Mutation::RestoreRow { .. }
+            | Mutation::SetLeased { .. }
+            | Mutation::ClearLeased { .. } => {
                 unreachable!("no transaction writes these")
             }
             Mutation::Atomic { key, op, operand } => match op.apply(data.get(key), operand) {

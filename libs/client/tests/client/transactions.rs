@@ -61,7 +61,10 @@ fn write(transaction: &Transaction, mutation: &Mutation) {
         Mutation::Set { key, value } => transaction.set(key, value),
         Mutation::Clear { key } => transaction.clear(key),
         Mutation::ClearRange(range) => transaction.clear_range(range),
-        Mutation::Restore { .. } | Mutation::RestoreRow { .. } | Mutation::SetLeased { .. } => {
+        Mutation::Restore { .. }
+        | Mutation::RestoreRow { .. }
+        | Mutation::SetLeased { .. }
+        | Mutation::ClearLeased { .. } => {
             unreachable!("no transaction writes these")
         }
         Mutation::Atomic { key, op, operand } => transaction.atomic(key, *op, operand),

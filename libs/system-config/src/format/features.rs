@@ -87,6 +87,8 @@ features! {
     SparseHistoryIndex = 15, "cheaper overwrites";
     /// A storage's durable version can lie inside a batch, so each transaction has its own limit on replaced rows.
     PartialBatches = 16, "complete history of concurrent large deletions";
+    /// Storages apply the mutation that removes a key only if it still has a given lease.
+    LeasedClears = 16, "leases that end on time during atomic operations on their keys";
 }
 
 /// The cluster's format level is too low for a feature.

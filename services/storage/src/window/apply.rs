@@ -110,6 +110,12 @@ impl Applier<'_> {
             Mutation::Set { key, value } => self.set(key, value, None)?,
             Mutation::SetLeased { key, value, lease } => self.set(key, value, Some(*lease))?,
             Mutation::Clear { key } => self.clear(key)?,
+            Mutation::ClearLeased { key, lease } => {
+                let previous = self.previous(key, Need::Row)?;
+                if previous.row.as_ref().is_some_and(|row| row.lease == Some(*lease)) {
+                    self.write(key, previous, None);
+                }
+            }
             Mutation::Atomic { key, op, operand } => {
                 let previous = self.previous(key, Need::Row)?;
                 let old = previous.row.as_ref();

@@ -66,6 +66,7 @@ impl Window {
             Mutation::Set { key, .. }
             | Mutation::SetLeased { key, .. }
             | Mutation::Clear { key }
+            | Mutation::ClearLeased { key, .. }
             | Mutation::Atomic { key, .. }
             | Mutation::Restore { key, .. }
             | Mutation::RestoreRow { key, .. } => {

@@ -143,7 +143,8 @@ pub(crate) fn mutation() -> impl Strategy<Value = Mutation> {
     prop_oneof![
         4 => (key(), any::<u8>(), 1..3_usize).prop_map(|(key, byte, length)| Mutation::Set { key, value: vec![byte; length].into() }),
         1 => (key(), 1..3_u128).prop_map(|(key, id)| Mutation::SetLeased { key, value: "l".into(), lease: LeaseId(id) }),
-        1 => key().prop_map(|key| Mutation::Set { key: key.lease_row(), value: "l".into() }),
+        1 => (key(), 1..3_u128).prop_map(|(key, id)| Mutation::Set { key: key.lease_row(), value: LeaseId(id).to_value() }),
+        1 => (key(), 1..3_u128).prop_map(|(key, id)| Mutation::ClearLeased { key, lease: LeaseId(id) }),
         1 => key().prop_map(|key| Mutation::Clear { key }),
         2 => (key(), key()).prop_map(|(from, to)| Mutation::ClearRange(KeyRange::new(from, to))),
         1 => key().prop_map(|from| Mutation::ClearRange(KeyRange { from, to: KeyRange::user_keys().to })),
@@ -270,6 +271,11 @@ impl Truth {
                 }
                 Mutation::Clear { .. } | Mutation::ClearRange(_) => {
                     data.retain(|key, _| !range.contains(key.as_bytes()));
+                }
+                Mutation::ClearLeased { key, lease } => {
+                    detaches =
+                        data.get(&key.lease_row()).is_some_and(|row| row.value == lease.to_value());
+                    data.retain(|other, row| *other != key || row.lease != Some(lease));
                 }
                 Mutation::Restore { .. } | Mutation::RestoreRow { .. } => {
                     unreachable!("only a restore writes these")

@@ -59,6 +59,7 @@ fn mutations() -> Vec<Value> {
         json!({"restore": {"key": "r", "value": "w", "changed": "9"}}),
         json!({"set_leased": {"key": "l", "value": "x", "lease": format!("{:032x}", 7)}}),
         json!({"restore_row": {"key": "s", "row": row()}}),
+        json!({"clear_leased": {"key": "m", "lease": format!("{:032x}", 8)}}),
     ];
     all.extend(ops.map(|op| json!({"atomic": {"key": "n", "op": op, "operand": "o"}})));
     all
