@@ -254,6 +254,8 @@ impl Database {
         let deadline = Deadline::after(within);
         let mut backoff = BACKOFF;
         let mut doubt: Option<String> = None;
+        // True once conflicts have used up most of the time.
+        let mut is_starved = false;
         let mut cached = match first_read {
             FirstRead::Latest => None,
             FirstRead::Cached => self.topology().and_then(|topology| {
@@ -280,6 +282,15 @@ impl Database {
             if let Some(ClientError::CommitInDoubt(why)) = error.client_error() {
                 doubt = Some(why.clone());
             }
+            // The cluster is not to blame if the little time that conflicts have left was too short.
+            let error = match error.client_error() {
+                Some(ClientError::Unavailable { .. }) if is_starved => {
+                    E::from(ClientError::Conflict)
+                }
+                _ => error,
+            };
+            is_starved = matches!(error.client_error(), Some(ClientError::Conflict))
+                && deadline.left() < within / 2;
             let again = error.client_error().is_some_and(ClientError::is_retryable);
             let wait = self.jitter(backoff);
             if !again || wait >= deadline.left() {

@@ -64,6 +64,7 @@ impl Dispatcher {
         let span = shell.span(&head, method.route);
         let result =
             run(method, &call, &head, Input { encoding, body }).instrument(span.clone()).await;
+        let result = result.map_err(|error| reported(&call, error));
         let status = result.as_ref().map_or_else(http_status, |_| StatusCode::OK);
         shell.count(method.route, &self.successes[index], status, started.elapsed());
         if !span.is_none() {
@@ -119,6 +120,18 @@ async fn run(method: &Method, call: &Call, head: &Parts, input: Input) -> Result
     })
 }
 
+/// Returns the error that the client gets. Clients take "no leader" for an outage, so only a gateway that is cut off
+/// reports it.
+fn reported(call: &Call, error: Error) -> Error {
+    let server = call.server();
+    if server.is_cut_off()
+        || server.gateway.context().runtime().fault("gateway.etcd_late_is_no_leader")
+    {
+        return error;
+    }
+    error.with_leader()
+}
+
 /// Ends a stream when its call is interrupted, and keeps its permit until then.
 fn supervise(
     call: Call,
@@ -139,7 +152,7 @@ fn supervise(
                 Some(Ok(message)) => yield Ok(message),
                 Some(Err(error)) => {
                     call.audit(&error);
-                    yield Err(error);
+                    yield Err(reported(&call, error));
                     break;
                 }
                 None => break,

@@ -21,6 +21,15 @@ impl EtcdError {
         EtcdError { status, cause: Some(cause) }
     }
 
+    /// Turns "no leader" into a timeout, for a gateway that reaches the cluster. A request also counts as not served if
+    /// conflicts, queues or throttling have used up its time.
+    pub(crate) fn with_leader(self) -> EtcdError {
+        if self.status == Status::NO_LEADER && self.cause.is_some() {
+            return EtcdError { status: Status::TIMEOUT, ..self };
+        }
+        self
+    }
+
     pub(crate) fn status(&self) -> &Status {
         &self.status
     }
