@@ -126,11 +126,12 @@ impl Cluster for Database {
         commit: plinth_expiry::Commit,
         deadline: Instant,
     ) -> Result<Versionstamp, ClientError> {
-        let plinth_expiry::Commit { read_version, reads, mutations, stamps, is_repeatable } =
+        let plinth_expiry::Commit { read_version, reads, writes, mutations, stamps, is_repeatable } =
             commit;
         let commit = Commit {
             read_version,
             reads,
+            writes,
             mutations,
             stamps,
             is_marked: is_repeatable,

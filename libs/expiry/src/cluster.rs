@@ -34,6 +34,8 @@ pub struct Commit {
     pub read_version: Option<Version>,
     /// The ranges that it conflicts with.
     pub reads: Vec<KeyRange>,
+    /// The ranges that count as written, beside those of its mutations.
+    pub writes: Vec<KeyRange>,
     /// Its mutations.
     pub mutations: Vec<Mutation>,
     /// The places of its versionstamp.

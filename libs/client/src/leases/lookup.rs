@@ -13,7 +13,8 @@ use crate::{ClientError, Database};
 const PAGE: usize = 5_000;
 
 impl Database {
-    /// Returns the leases with these ids at a recent version, in order.
+    /// Returns the leases with these ids at a recent version, in order. Unlike
+    /// [`Transaction::lease`](crate::Transaction::lease), this returns `None` while a lease's keys are being removed.
     ///
     /// # Errors
     /// As [`Transaction::get`](crate::Transaction::get).

@@ -1,10 +1,15 @@
 //! Grants, renews and reads leases. The keys written with a lease are removed when it ends, unless they have been set
 //! or cleared since.
 
+use std::time::Duration;
+
+use futures::FutureExt as _;
 use plinth_api::commit_proxy::StampPart;
 use plinth_api::leases::{LeaseId, Ttl};
+use plinth_expiry::leases::is_any_closed;
 use plinth_expiry::leases::rows::{self, Due, Lease};
 use plinth_types::{KEY_LIMIT, Key, KeyRange, Mutation, Value, Versionstamp};
+use tokio::time::sleep;
 
 use super::{State, Transaction, limit};
 use crate::{ClientError, Isolation, RangeOptions};
@@ -15,12 +20,16 @@ pub const LEASED_KEY_LIMIT: usize = KEY_LIMIT - 100;
 const PAGE: usize = 1_000;
 /// Bytes of those keys, approximately.
 const PAGE_BYTES: usize = 1 << 20;
+/// The pause before a closed lease is reported as a conflict, so that retries do not slow the removal of its keys.
+const CLOSED_PAUSE: Duration = Duration::from_millis(20);
 
 impl Transaction {
-    /// Returns a lease, or `None` if it has ended. The transaction conflicts with a concurrent renewal or end.
+    /// Returns a lease, or `None` if it has ended and its keys are gone. The transaction conflicts with a concurrent
+    /// renewal or end.
     ///
     /// # Errors
-    /// As [`Transaction::get`].
+    /// [`ClientError::Conflict`] while the lease's keys are being removed, so that
+    /// [`Database::run`](crate::Database::run) waits for that. Otherwise as [`Transaction::get`].
     pub async fn lease(&self, id: LeaseId) -> Result<Option<Lease>, ClientError> {
         Ok(self.lease_record(id).await?.as_ref().and_then(Lease::from_value))
     }
@@ -29,7 +38,44 @@ impl Transaction {
         let (version, key) = (self.read_version().await?, rows::record_key(id));
         let value = self.database.get_at(version, &key, self.deadline).await?;
         self.state(|state| state.has_read([KeyRange::single(&key)]))?;
+        if value.is_none() {
+            self.confirm_ended(&[id]).boxed().await?;
+        }
         Ok(value)
+    }
+
+    /// Returns the first of these leases that exists.
+    ///
+    /// # Errors
+    /// As [`Transaction::lease`].
+    pub async fn first_lease(
+        &self,
+        ids: &[LeaseId],
+        isolation: Isolation,
+    ) -> Result<Option<LeaseId>, ClientError> {
+        let version = self.read_version().await?;
+        let keys: Vec<Key> = ids.iter().copied().map(rows::record_key).collect();
+        let records = self.database.get_many_at(version, &keys, self.deadline).await?;
+
+        let first = ids.iter().zip(records).find_map(|(id, record)| record.map(|_| *id));
+        if isolation == Isolation::Serializable {
+            self.state(|state| state.has_read(keys.iter().map(KeyRange::single)))?;
+        }
+        if first.is_none() {
+            self.confirm_ended(ids).boxed().await?;
+        }
+        Ok(first)
+    }
+
+    /// Fails if any of these leases, which have no record, still has keys. A caller that learns of a lease's end must
+    /// not find its keys afterwards, and this transaction's version will always have them.
+    async fn confirm_ended(&self, ids: &[LeaseId]) -> Result<(), ClientError> {
+        let version = self.read_version().await?;
+        if is_any_closed(&self.database, ids, version, self.deadline.at).await? {
+            sleep(CLOSED_PAUSE.min(self.deadline.left())).await;
+            return Err(ClientError::Conflict);
+        }
+        Ok(())
     }
 
     /// Returns a random id for a new lease.
@@ -76,7 +122,7 @@ impl Transaction {
     /// Restarts a lease's TTL at the commit. Returns the TTL, or `None` if the lease has ended.
     ///
     /// # Errors
-    /// As [`Transaction::get`] and [`Transaction::set`].
+    /// As [`Transaction::lease`] and [`Transaction::set`].
     pub async fn renew_lease(&self, id: LeaseId) -> Result<Option<Ttl>, ClientError> {
         let Some(record) = self.lease_record(id).await? else { return Ok(None) };
         let Some((lease, ttl)) = Lease::from_value(&record).zip(Lease::full_ttl(&record)) else {

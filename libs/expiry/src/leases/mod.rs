@@ -18,11 +18,16 @@
 //! | `timeline` | maps versions to readings of the clock |
 //! | `schedule` | finds the leases that are due, without reading the others |
 //! | `reaper` | runs the leader's scans and removals concurrently |
-//! | `removal` | removes leases and their keys in one transaction |
+//! | `removal` | removes leases and their keys |
+//! | `closing` | stops the use of a lease whose removal conflicts or takes several transactions |
+//! | `entries` | finds which of a lease's listed keys are still attached |
+//! | `sweeper` | removes the others from the lists of leases that live on |
 //! | `lost_shards` | finds the shards whose leases must wait, so that the others need not |
 //! | `stored_clock` | computes the time that a lease has left |
 //! | `headers` | puts the leases of keys from below format level 13 into the keys' own rows |
 
+mod closing;
+mod entries;
 mod headers;
 mod keeper;
 mod lost_shards;
@@ -31,6 +36,7 @@ mod removal;
 pub mod rows;
 mod schedule;
 mod stored_clock;
+mod sweeper;
 mod timeline;
 
 use std::sync::Arc;
@@ -44,7 +50,8 @@ use tokio::time::sleep;
 
 use crate::Cluster;
 
-pub use removal::{Leftover, remove_keys, revoke};
+pub use closing::is_any_closed;
+pub use removal::{Leftover, Revocation, remove_keys, revoke};
 pub use stored_clock::{StoredClock, remaining};
 
 /// The lag of expiry at which grants begin to be delayed.
@@ -109,6 +116,7 @@ pub fn expire_leases(scope: &Scope, cluster: impl Cluster) -> LeaseExpiry {
     let keeper = keeper::Keeper::new(cluster.clone(), Arc::clone(&expiry.0), timeline);
     drop(scope.spawn("keeping the lease clock", keeper.run()));
     drop(scope.spawn("naming leases in rows", headers::run(cluster.clone(), timelines.clone())));
+    drop(scope.spawn("sweeping key lists", sweeper::run(cluster.clone(), timelines.clone())));
     drop(scope.spawn("expiring leases", reaper::run(cluster, Arc::clone(&expiry.0), timelines)));
     expiry
 }

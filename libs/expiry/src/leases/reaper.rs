@@ -21,7 +21,7 @@ use super::removal::{self, Leftover};
 use super::rows::Due;
 use super::schedule::{Overdue, Scan, Schedule};
 use super::timeline::Timeline;
-use super::{Shared, lost_shards};
+use super::{Shared, closing, lost_shards};
 use crate::Cluster;
 use crate::cluster::deadline;
 
@@ -45,7 +45,7 @@ enum Work {
     Leases(Vec<Due>),
     /// Reads a range of `due/` rows that are all due.
     Rows(KeyRange),
-    /// Removes the keys of an ended lease, from this one on.
+    /// Removes the keys of a closed lease, from this one on.
     Keys(Due, Key),
 }
 
@@ -59,8 +59,8 @@ struct Job {
 enum Progress {
     /// Smaller jobs replace the job.
     Split(Vec<Work>),
-    /// The lease has ended, and its keys from this one on remain.
-    Ended(Due, Key),
+    /// The lease is closed, and its keys from `from` on remain.
+    Closed { due: Due, from: Key, is_large: bool },
     /// These shards cannot be read. The job must be repeated without their leases.
     Stalled(Vec<KeyRange>),
 }
@@ -211,8 +211,9 @@ impl<'a, C: Cluster> Reaper<'a, C> {
         queue.running -= 1;
         let parts = match (result, &job.work) {
             (Ok(Progress::Split(parts)), _) => parts,
-            (Ok(Progress::Ended(due, from)), _) => {
-                return self.enqueue(Lane::Bulk, Work::Keys(due, from), None);
+            (Ok(Progress::Closed { due, from, is_large }), _) => {
+                let lane = if is_large { Lane::Bulk } else { lane };
+                return self.enqueue(lane, Work::Keys(due, from), None);
             }
             (Ok(Progress::Stalled(shards)), _) => {
                 queue.waiting.push_front(job);
@@ -249,7 +250,7 @@ impl<'a, C: Cluster> Reaper<'a, C> {
                 queue.running += 1;
                 let lost: RangeSet = self.lost.iter().collect();
                 let finished = async move {
-                    let result = perform(cluster, &job.work, &lost).await;
+                    let result = perform(cluster, &job, &lost).await;
                     Event::Finished(lane, job, result)
                 };
                 self.running.push(finished.boxed());
@@ -281,11 +282,11 @@ fn split(leases: &[Due], size: usize) -> Vec<Work> {
 
 async fn perform<C: Cluster>(
     cluster: &C,
-    work: &Work,
+    job: &Job,
     lost: &RangeSet,
 ) -> Result<Progress, C::Error> {
     let deadline = deadline();
-    let (leases, from) = match work {
+    let (leases, from) = match &job.work {
         Work::Leases(leases) => (leases.as_slice(), Key::default()),
         Work::Keys(due, from) => (std::slice::from_ref(due), from.clone()),
         Work::Rows(range) => {
@@ -297,17 +298,23 @@ async fn perform<C: Cluster>(
             return Ok(Progress::Split(batches.chain(chunk.rest.map(Work::Rows)).collect()));
         }
     };
-    let (removal, leftover) =
-        removal::prepare_expiry(cluster, leases, from, lost, deadline).await?;
+
+    // A holder that keeps writing with its lease would make every further attempt conflict too.
+    let is_contended = job.conflicts > 0 || cluster.runtime().fault("leases.presume_conflict");
+    if is_contended && let [due] = leases {
+        closing::close_expired(cluster, *due, deadline).await?;
+    }
+
+    let removal = removal::prepare_expiry(cluster, leases, &from, lost, deadline).await?;
     let shards = lost_shards::shards_of(cluster, removal.keys());
-    tokio::select! {
+    let leftover = tokio::select! {
         biased;
-        finished = removal.finish() => finished?,
+        leftover = removal.finish(is_contended) => leftover?,
         // The removal may still commit after it is dropped here. Repeating it is harmless.
         lost = lost_shards::find(cluster, &shards) => return Ok(Progress::Stalled(lost)),
-    }
+    };
     Ok(match leftover {
         Leftover::Leases(rest) => Progress::Split(split(&rest, leases.len())),
-        Leftover::Keys(due, from) => Progress::Ended(due, from),
+        Leftover::Keys { due, from, is_large } => Progress::Closed { due, from, is_large },
     })
 }

@@ -4,14 +4,14 @@
 //! |---|---|
 //! | `id/` id | the lease's record: the versionstamp of its grant or last renewal, then its TTL. Until an imported lease is renewed, this is the time that it had left, and its full TTL follows |
 //! | `due/` TTL, that versionstamp, id | empty; leases with one TTL are sorted in the order in which they expire |
-//! | `keys/` id, key | empty; every key that was written with the lease |
+//! | `keys/` id, key | empty; the lease's *key list*: its keys, and keys that had it and are not swept yet |
 //! | `of/` key | the id of the key's current lease; storages drop the row when the key is set or cleared. From format level 13 on, the key's own row repeats it |
 //! | `least_ttl` | a lower bound on all TTLs, little-endian; absent if there are no leases |
 //! | `clock` | a `ClockRecord` |
 //! | `clock/` version | the time of a `Mark` |
 //!
-//! Numbers are eight bytes and big-endian, TTLs are in seconds, and times are in milliseconds. A lease has ended once
-//! its record is gone. A `due/` row remains until the last of its keys is removed, so that any process can finish.
+//! Numbers are eight bytes and big-endian, TTLs are in seconds, and times are in milliseconds. A lease cannot be used
+//! once its record is gone. A `due/` row remains until the last of its keys is removed, so that any process can finish.
 //!
 //! Format levels 5 to 7 define the first four kinds. Their gateways ignore the others and expire leases on their own.
 
@@ -43,7 +43,7 @@ impl Lease {
         [IDS, KEYS].map(|kind| KeyRange::of_prefix(&below(kind, &[prefix])))
     }
 
-    /// Returns the key of a lease's record, which exists until the lease ends.
+    /// Returns the key of a lease's record, which exists for as long as the lease can be used.
     #[must_use]
     pub fn record_key(id: LeaseId) -> Key {
         record_key(id)
@@ -212,6 +212,11 @@ pub fn listed_key(row: &Key) -> Key {
     Key(row.0.slice(LEASE_KEYS.len() + KEYS.len() + ID_BYTES..))
 }
 
+/// Returns the lease in a [`listing_key`].
+pub(super) fn listing_lease(row: &Key) -> Option<LeaseId> {
+    Lease::id_in(row.as_bytes().get(..LEASE_KEYS.len() + KEYS.len() + ID_BYTES)?)
+}
+
 /// Returns true if the value of an `of/` row names this lease.
 #[must_use]
 pub fn is_attached(row: Option<&Value>, id: LeaseId) -> bool {
@@ -249,6 +254,7 @@ mod tests {
         let row = listing_key(due.id, &"k".into());
         assert_eq!(row.as_bytes(), [b"\xff/leases/keys/", ID, b"k"].concat());
         assert_eq!(listed_key(&row), "k".into());
+        assert_eq!(listing_lease(&row), Some(due.id));
     }
 
     /// A storage that finds a row from `of/` on assumes that keys have leases, and does extra work for each write.

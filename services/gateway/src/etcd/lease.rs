@@ -1,14 +1,18 @@
 //! The Lease service.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::iter::repeat_n;
+
 use futures::StreamExt as _;
 use plinth_etcd::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
+use tokio::time::sleep;
 
 use super::kv::complete;
-use super::watch::patience::patiently;
+use super::watch::patience::{RETRY, patiently};
 use super::{Call, Effect, Error, Requests, Responses};
 
 /// The most renewals in one commit. A client renews all its leases on one stream, and one commit for each would let
@@ -56,14 +60,32 @@ pub(super) async fn keep_alive(
 ) -> Result<Responses<LeaseKeepAliveResponse>, Error> {
     let mut batches = requests.ready_chunks(RENEWALS);
     Ok(Box::pin(async_stream::try_stream! {
-        while let Some(batch) = batches.next().await {
-            let ids: Vec<i64> = batch.into_iter().map(|request| Ok(request?.id)).collect::<Result<_, Error>>()?;
+        // The number of unanswered requests for each lease whose keys are being removed.
+        let mut deferred = BTreeMap::<i64, usize>::new();
+        loop {
+            let batch = tokio::select! {
+                biased;
+                Some(batch) = batches.next() => batch,
+                () = sleep(RETRY), if !deferred.is_empty() => Vec::new(),
+                else => break,
+            };
+            let requested: Vec<i64> = batch.into_iter().map(|request| Ok(request?.id)).collect::<Result<_, Error>>()?;
+            let ids: BTreeSet<i64> = deferred.keys().chain(&requested).copied().collect();
+
             // Not all clients reopen a stream that has failed, so a recovery must not end it. The admission ends before
             // the responses are sent, since the client may be slow to read them.
             let renew = || async { call.admit(Effect::Write).await?.etcd_lease_keep_alive(&ids).await };
             let responses = patiently(renew).await?;
-            for response in responses {
-                yield LeaseKeepAliveResponse { header: complete(&call, response.header), ..response };
+
+            let requests = std::mem::take(&mut deferred).into_iter().chain(requested.into_iter().map(|id| (id, 1)));
+            for (id, count) in requests {
+                let Some(response) = responses.get(&id) else {
+                    *deferred.entry(id).or_default() += count;
+                    continue;
+                };
+                for response in repeat_n(response, count).cloned() {
+                    yield LeaseKeepAliveResponse { header: complete(&call, response.header), ..response };
+                }
             }
         }
     }))

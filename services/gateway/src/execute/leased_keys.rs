@@ -1,12 +1,11 @@
 //! Lists the keys of a range that have a lease: `GET /v1/keys?leases=true`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use futures::future::try_join_all;
 use plinth_api::leases::{LeaseId, Ttl};
-use plinth_api::storage::READ_BATCH_KEYS;
 use plinth_api::{ErrorCode, Retry};
-use plinth_client::{ClientError, RangeOptions, Transaction};
+use plinth_client::{ClientError, Database, RangeOptions, Transaction};
 use plinth_service::Failure;
 use plinth_types::{Key, LEASED_KEYS, Version};
 use serde::Serialize;
@@ -54,8 +53,9 @@ impl Scoped<'_> {
         if let Some(version) = listing.version {
             transaction.set_read_version(version);
         }
-        let page =
-            read_page(&transaction, &listing).await.map_err(|error| match failed(error) {
+        let page = read_page(&self.engine.database, &transaction, &listing, &reservation)
+            .await
+            .map_err(|error| match failed(error) {
                 Failure(problem)
                     if listing.version.is_some()
                         && problem.code == ErrorCode::TransactionTooOld =>
@@ -68,7 +68,12 @@ impl Scoped<'_> {
     }
 }
 
-async fn read_page(transaction: &Transaction, listing: &Listing) -> Result<LeasePage, ClientError> {
+async fn read_page(
+    database: &Database,
+    transaction: &Transaction,
+    listing: &Listing,
+    reservation: &Reservation,
+) -> Result<LeasePage, ClientError> {
     let version = transaction.read_version().await?;
     let Some(rows) = listing.range.rows(Key::lease_row) else {
         return Ok(LeasePage { leases: Vec::new(), cursor: None, version });
@@ -84,7 +89,8 @@ async fn read_page(transaction: &Transaction, listing: &Listing) -> Result<Lease
     });
     let attached: Vec<(Key, LeaseId)> = attached.collect();
 
-    let ttls = read_ttls(transaction, attached.iter().map(|(_, id)| *id).collect()).await?;
+    let ids = attached.iter().map(|(_, id)| *id).collect();
+    let ttls = read_ttls(database, ids, version, reservation.time_left()).await?;
     let leases = attached.into_iter().map(|(key, id)| LeasedKey {
         key,
         ttl: ttls.get(&id).copied().unwrap_or(Ttl::SHORTEST),
@@ -96,18 +102,16 @@ async fn read_page(transaction: &Transaction, listing: &Listing) -> Result<Lease
     Ok(LeasePage { leases: leases.collect(), cursor, version })
 }
 
-/// Returns the TTLs of the leases that have not ended.
+/// Returns the TTLs of the leases that can still be used.
 async fn read_ttls(
-    transaction: &Transaction,
+    database: &Database,
     ids: BTreeSet<LeaseId>,
+    version: Version,
+    within: Duration,
 ) -> Result<BTreeMap<LeaseId, Ttl>, ClientError> {
-    let mut ttls = BTreeMap::new();
-    // The client combines concurrent reads into one request to a storage.
-    for ids in Vec::from_iter(ids).chunks(READ_BATCH_KEYS) {
-        let leases = try_join_all(ids.iter().map(|id| transaction.lease(*id))).await?;
-        ttls.extend(ids.iter().zip(leases).filter_map(|(id, lease)| Some((*id, lease?.ttl))));
-    }
-    Ok(ttls)
+    let ids = Vec::from_iter(ids);
+    let leases = database.leases_at(&ids, version, within).await?;
+    Ok(ids.into_iter().zip(leases).filter_map(|(id, lease)| Some((id, lease?.ttl))).collect())
 }
 
 pub(super) fn lease_hash(id: LeaseId) -> u64 {

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_api::ErrorCode;
 use plinth_api::leases::{LeaseId, Ttl};
-use plinth_client::{ClientError, Lease, Transaction};
+use plinth_client::{ClientError, Isolation, Lease, Transaction};
 use plinth_etcd::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveResponse, LeaseLeasesResponse,
     LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
@@ -47,11 +47,7 @@ impl Scoped<'_> {
         let stored = stored_lease_id(self.principal.owner(), id);
         let granted =
             self.engine.database.run(self.engine.deadline, async |transaction: Transaction| {
-                // A lease that has ended may still have keys, which a new one with its id would save from removal.
-                if request.id != 0
-                    && (self.is_lease_id_taken(&transaction, id).await?
-                        || !transaction.keys_of_lease(stored).await?.0.is_empty())
-                {
+                if request.id != 0 && self.is_lease_id_taken(&transaction, id).await? {
                     return Ok(None);
                 }
                 transaction.grant_lease(stored, ttl)?;
@@ -84,27 +80,31 @@ impl Scoped<'_> {
         Ok(LeaseRevokeResponse { header: header(version) })
     }
 
-    /// Renews leases in one transaction, and returns a response for each. A lease that has ended has a TTL of 0.
+    /// Renews leases in one transaction. A lease that has ended has a TTL of 0. A lease whose keys are being removed gets
+    /// no response, because the others could expire while waiting for it.
     pub(crate) async fn etcd_lease_keep_alive(
         &self,
-        ids: &[i64],
-    ) -> Result<Vec<LeaseKeepAliveResponse>, EtcdError> {
+        ids: &BTreeSet<i64>,
+    ) -> Result<BTreeMap<i64, LeaseKeepAliveResponse>, EtcdError> {
         self.principal.may_somewhere(Permission::Write)?;
-        let distinct = BTreeSet::from_iter(ids.iter().copied());
         let (database, within) = (&self.engine.database, self.engine.deadline);
         let renewed = database.run(within, async |transaction: Transaction| {
             transaction.read_version().await?;
-            let renewals = distinct.iter().map(|id| self.renew(&transaction, *id));
-            let ttls = futures::future::try_join_all(renewals).await?;
-            Ok::<_, ClientError>((transaction, BTreeMap::from_iter(distinct.iter().zip(ttls))))
+            let renewals = ids.iter().map(|id| self.renew(&transaction, *id));
+            let mut ttls = Vec::new();
+            for (id, result) in ids.iter().zip(futures::future::join_all(renewals).await) {
+                // Before the commit, a conflict can only mean that the lease's keys are being removed.
+                if !matches!(result, Err(ClientError::Conflict)) {
+                    ttls.push((*id, result?.map_or(0, seconds)));
+                }
+            }
+            Ok::<_, ClientError>((transaction, ttls))
         });
+
         let (transaction, ttls) = renewed.await?;
-        let respond = |id: &i64| LeaseKeepAliveResponse {
-            header: header(version_of(&transaction)),
-            id: *id,
-            ttl: ttls.get(id).copied().flatten().map_or(0, seconds),
-        };
-        Ok(ids.iter().map(respond).collect())
+        let version = version_of(&transaction);
+        let respond = |(id, ttl)| (id, LeaseKeepAliveResponse { header: header(version), id, ttl });
+        Ok(ttls.into_iter().map(respond).collect())
     }
 
     async fn renew(&self, transaction: &Transaction, id: i64) -> Result<Option<Ttl>, ClientError> {
@@ -202,22 +202,19 @@ impl Scoped<'_> {
         transaction: &Transaction,
         id: i64,
     ) -> Result<Option<LeaseId>, ClientError> {
-        let (ids, version) = (self.foreign_lease_ids(id), transaction.read_version().await?);
-        let leases = self.engine.database.leases_at(&ids, version, self.engine.deadline).await?;
-        Ok(ids.into_iter().zip(leases).find_map(|(stored, lease)| lease.map(|_| stored)))
+        transaction.first_lease(&self.foreign_lease_ids(id), Isolation::Snapshot).await
     }
 
     /// Returns true if any owner has a lease with this id. The transaction conflicts with every other grant of it.
+    /// It is retried while such a lease's keys are being removed, because a new lease would save them from removal.
     async fn is_lease_id_taken(
         &self,
         transaction: &Transaction,
         id: i64,
     ) -> Result<bool, ClientError> {
-        transaction.read_version().await?;
         let mut ids = self.other_owners_ids(id, true);
         ids.push(stored_lease_id(self.principal.owner(), id));
-        let leases = futures::future::try_join_all(ids.into_iter().map(|id| transaction.lease(id)));
-        Ok(leases.await?.iter().any(Option::is_some))
+        Ok(transaction.first_lease(&ids, Isolation::Serializable).await?.is_some())
     }
 
     /// Returns the stored ids, other than the caller's own, that `id` may name for the caller.
