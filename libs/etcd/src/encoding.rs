@@ -4,6 +4,7 @@
 //! objects. Limits are checked on the raw bytes, before any message is built.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use plinth_types::normalize_whole_numbers;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tonic::Code;
@@ -87,7 +88,7 @@ impl Encoding {
             Encoding::Json => {
                 let mut scanner = JsonScanner::default();
                 scanner.find_end(&body)?;
-                (serde_json::from_slice(&body).map_err(malformed)?, scanner.shape())
+                (parse_json(&body)?, scanner.shape())
             }
         };
         if size > REQUEST_LIMIT && message.encoded_len() > REQUEST_LIMIT {
@@ -173,7 +174,7 @@ impl StreamDecoder {
                 check_size(end.unwrap_or(self.buffer.len()), STREAM_MESSAGE_LIMIT)?;
                 let Some(end) = end else { return Ok(None) };
                 self.scanner = JsonScanner::default();
-                (serde_json::from_slice(&self.buffer[..end]).map_err(malformed)?, end)
+                (parse_json(&self.buffer[..end])?, end)
             }
         };
         self.buffer.advance(length);
@@ -225,4 +226,11 @@ fn truncated() -> Status {
 pub(crate) fn malformed(error: impl ToString) -> Status {
     let cause: String = error.to_string().chars().take(ERROR_LIMIT).collect();
     Status::new(Code::InvalidArgument, format!("plinth: malformed request: {cause}"))
+}
+
+/// Parses a message. Few clients write integers as `30.0`, so only a refused message is searched for them.
+fn parse_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, Status> {
+    serde_json::from_slice(json)
+        .or_else(|error| serde_json::from_slice(&normalize_whole_numbers(json).ok_or(error)?))
+        .map_err(malformed)
 }

@@ -3,7 +3,7 @@
 //! | value | written as | also read from |
 //! |---|---|---|
 //! | bytes | base64 | the URL alphabet, and without padding |
-//! | 64-bit integer | a decimal string | a number |
+//! | 64-bit integer | a decimal string | a number; [`Encoding`](crate::Encoding) also accepts `30.0` and `1.5e3` |
 //! | enumeration | its name | its number |
 //! | a default | nothing | `null` |
 //! | field name | etcd's spelling | camel case |
@@ -20,6 +20,7 @@ use base64::engine::general_purpose::STANDARD;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use base64::{Engine as _, alphabet};
 use bytes::Bytes;
+use plinth_types::parse_whole_number;
 use serde::de::{self, IgnoredAny, MapAccess, Unexpected, Visitor};
 use serde::ser::SerializeMap;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -273,7 +274,7 @@ struct IntegerVisitor<T> {
     integer: PhantomData<T>,
 }
 
-impl<T: FromStr + TryFrom<i64> + TryFrom<u64>> Visitor<'_> for IntegerVisitor<T> {
+impl<T: FromStr + TryFrom<i64> + TryFrom<u64> + TryFrom<i128>> Visitor<'_> for IntegerVisitor<T> {
     type Value = T;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -292,7 +293,11 @@ impl<T: FromStr + TryFrom<i64> + TryFrom<u64>> Visitor<'_> for IntegerVisitor<T>
     fn visit_str<E: de::Error>(self, text: &str) -> Result<T, E> {
         match self.names.iter().find(|(_, name)| *name == text) {
             Some((number, _)) => self.visit_i64(i64::from(*number)),
-            None => text.parse().map_err(|_| E::invalid_value(Unexpected::Str(text), &self)),
+            None => text
+                .parse()
+                .ok()
+                .or_else(|| T::try_from(parse_whole_number(text)?).ok())
+                .ok_or_else(|| E::invalid_value(Unexpected::Str(text), &self)),
         }
     }
 }

@@ -175,6 +175,25 @@ fn generated_messages_survive_both_encodings_and_every_json_spelling() {
 }
 
 #[test]
+fn whole_numbers_are_read_exactly_in_requests_and_streams() {
+    for (number, expected) in [
+        ("30.0", Some(30)),
+        ("1.5e3", Some(1_500)),
+        (r#""1.5e3""#, Some(1_500)),
+        ("9007199254740993.0", Some((1 << 53) + 1)),
+        ("30.5", None),
+        ("1e19", None),
+    ] {
+        let body = format!(r#"{{"lease": {number}}}"#);
+        let mut stream = StreamDecoder::new(Encoding::Json);
+        stream.push(body.as_bytes());
+        let streamed: Option<PutRequest> = stream.next_message().ok().flatten();
+        assert_eq!(streamed, decode(Encoding::Json, body).ok(), "{number}");
+        assert_eq!(streamed.map(|put| put.lease), expected, "{number}");
+    }
+}
+
+#[test]
 fn streams_yield_the_same_messages_however_they_are_chunked() {
     for (seed, encoding) in (0..SEEDS).zip(ENCODINGS.into_iter().cycle()) {
         let mut generator = Generator::new(seed);

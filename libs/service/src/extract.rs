@@ -14,7 +14,7 @@ use http::{HeaderMap, HeaderValue, header};
 use http_body::Body as _;
 use http_body_util::BodyExt as _;
 use plinth_api::{ErrorCode, HEADER_EPOCH};
-use plinth_types::Epoch;
+use plinth_types::{Epoch, normalize_whole_numbers};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
@@ -186,9 +186,15 @@ impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Json<T> {
             return Err(invalid("the body must be a JSON object"));
         }
         let mut unknown = None;
-        let parsed = parse(&body, &mut |path| {
+        let mut note = |path: serde_ignored::Path<'_>| {
             unknown.get_or_insert_with(|| path.to_string());
-        })?;
+        };
+
+        // Few clients write integers as `30.0`, so only a refused body is searched for them.
+        let parsed = match parse(&body, &mut note) {
+            Ok(parsed) => parsed,
+            Err(failure) => parse(&normalize_whole_numbers(&body).ok_or(failure)?, &mut note)?,
+        };
         match unknown.filter(|_| !is_service) {
             Some(field) => Err(unknown_field(&field)),
             None => Ok(Json(parsed)),

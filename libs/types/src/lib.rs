@@ -14,6 +14,7 @@ mod numbers;
 mod ranges;
 mod row;
 mod versionstamp;
+mod whole_numbers;
 
 pub use atomic::AtomicOp;
 pub use attempt::{CommitAttempt, CommittedAttempts};
@@ -37,3 +38,4 @@ pub use numbers::{
 pub use ranges::RangeSet;
 pub use row::{KeyRow, Row};
 pub use versionstamp::Versionstamp;
+pub use whole_numbers::{normalize_whole_numbers, parse_whole_number};

@@ -6,6 +6,7 @@
 use axum::extract::{FromRequest, Request};
 use bytes::Bytes;
 use plinth_service::{Body, Failure, Json};
+use plinth_types::normalize_whole_numbers;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -35,7 +36,12 @@ fn without_fields(body: &[u8]) -> Option<Bytes> {
     if !MARKERS.iter().any(|marker| text.contains(marker)) {
         return None;
     }
-    let mut request: Value = serde_json::from_str(text.trim_start_matches('\u{feff}')).ok()?;
+
+    // A `Value` would round whole numbers that are written as floats.
+    let json = text.trim_start_matches('\u{feff}').as_bytes();
+    let normalized = normalize_whole_numbers(json);
+    let mut request: Value = serde_json::from_slice(normalized.as_deref().unwrap_or(json)).ok()?;
+
     let mut is_changed = false;
     for (list, path) in [("checks", ""), ("mutations", "/set")] {
         let entries = request.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten();
@@ -47,7 +53,10 @@ fn without_fields(body: &[u8]) -> Option<Bytes> {
             }
         }
     }
-    is_changed.then(|| request.to_string().into())
+
+    // A float that has become whole was rounded. The original body is then parsed, and refused.
+    let stripped = is_changed.then(|| Bytes::from(request.to_string()))?;
+    normalize_whole_numbers(&stripped).is_none().then_some(stripped)
 }
 
 #[cfg(test)]
@@ -69,6 +78,17 @@ mod tests {
             |item: &Value| json!({"checks": [item, by_version], "mutations": [{"set": item}]});
         assert_eq!(stripped(&body(&item)), Some(body(&plain)));
         assert_eq!(stripped(&body(&plain)), None);
+    }
+
+    #[test]
+    fn numbers_are_not_rounded() {
+        let with = |number: &str| {
+            let body =
+                format!(r#"{{"checks": [{{"value": "v", "change_count": 2}}], "n": {number}}}"#);
+            without_fields(body.as_bytes())
+        };
+        assert!(with("9007199254740993.0").unwrap().ends_with(b":9007199254740993}"));
+        assert_eq!(with("1.00000000000000000001"), None);
     }
 
     #[test]

@@ -17,3 +17,4 @@ mod restores;
 mod shapes;
 mod versionstamps;
 mod watches;
+mod whole_numbers;
