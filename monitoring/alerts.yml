@@ -115,7 +115,7 @@ groups:
           description: Each commit waits for the slowest log.
 
       - alert: PlinthBackupBehind
-        # Commits that are not uploaded within history_ms, five minutes by default, leave a gap in the backup.
+        # Commits that are not uploaded within history_ms, ten minutes by default, leave a gap in the backup.
         expr: min(plinth_backup_behind_seconds >= 0) > 60
         for: 90s
         labels: {severity: page}

@@ -23,7 +23,7 @@ pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
         "µs CPU",
     ]);
     let mut all = Vec::new();
-    for history_ms in [0, 300_000] {
+    for history_ms in [0, 600_000] {
         let directory = bench.fresh("history")?;
         let mut plinth = Plinth::start(&bench.world, &bench.plinth, &directory)?;
         plinth.settled().await?;

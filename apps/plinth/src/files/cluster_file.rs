@@ -109,6 +109,11 @@ impl ClusterFile {
         json.end()?;
         let written: serde_json::Value = serde_json::from_str(text)?;
         file.parameters.automate_unnamed_sizes(|name| written["parameters"].get(name).is_some());
+
+        // Deserialization fills in the value of an older stored configuration, but this file describes a new cluster.
+        if written["parameters"].get("history_ms").is_none() {
+            file.parameters.history_ms = Parameters::of_new_cluster().history_ms;
+        }
         Ok((file, unknown))
     }
 

@@ -64,6 +64,9 @@ impl Parameters {
             automatic_logs: 1,
             automatic_commit_proxies: 1,
             automatic_config_team: 1,
+            // Every five minutes, Kubernetes compacts to the revision of five minutes before. Any gateway may open
+            // etcd's port later, so this does not depend on how the cluster is started.
+            history_ms: 600_000,
             ..Parameters::default()
         }
     }

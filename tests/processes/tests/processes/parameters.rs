@@ -122,6 +122,7 @@ fn what_was_changed_is_in_force_after_kill_9_of_everything() -> Outcome {
         commit_proxies: 2,
         rejoin_grace_ms: 150,
         automatic_config_team: 1,
+        history_ms: 600_000,
         ..Parameters::default()
     };
     ensure!(config(&cluster)?.parameters == wanted);
@@ -154,8 +155,12 @@ fn what_was_changed_is_in_force_after_kill_9_of_everything() -> Outcome {
     shaped(&cluster, 3, 1, 3)?;
     cluster.put(cluster.gateway()?, "third", "written")?;
     cluster = restart(cluster, directory.path())?;
-    let wanted =
-        Parameters { rejoin_grace_ms: 150, automatic_config_team: 1, ..Parameters::default() };
+    let wanted = Parameters {
+        rejoin_grace_ms: 150,
+        automatic_config_team: 1,
+        history_ms: 600_000,
+        ..Parameters::default()
+    };
     ensure!(config(&cluster)?.parameters == wanted);
     shaped(&cluster, 3, 1, 3)?;
     has(&cluster, &["first", "second", "third"])?;

@@ -115,7 +115,7 @@ pub(super) fn the_configuration_is_read(cluster: &Cluster) -> Outcome {
     let row = all.lines().find(|row| row.contains("parameters.storage_lost_ms "));
     ensure!(row.and_then(|row| row.split_whitespace().last()) == Some("45000"), "{all}");
     ensure!(printed(cluster, &["config", "get", "storage_lost_ms"])? == "45000\n");
-    ensure!(printed(cluster, &["config", "get", "history_ms"])? == "300000\n");
+    ensure!(printed(cluster, &["config", "get", "history_ms"])? == "600000\n");
     ensure!(printed(cluster, &["config", "get", "policies.spread"])? == "zone\n");
     fails(cluster, &["config", "get", "replicas"], 2, "has no replicas")?;
     ensure!(printed(cluster, &["nodes", "list"])?.contains("node-3"));
