@@ -11,6 +11,7 @@ mod readiness;
 mod releases;
 mod remedies;
 mod traffic;
+mod version_digits;
 
 pub(crate) use backups::start_backups;
 pub(crate) use coordinators::{ASK, CHANGE, Coordinators};

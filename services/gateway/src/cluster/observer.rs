@@ -11,7 +11,7 @@ use super::coordinators::{ASK, Coordinators};
 use super::diagnosis::{Observation, Shortcoming};
 use super::readiness::Readiness;
 use super::releases::ReleaseCache;
-use super::{backups, format_level};
+use super::{backups, format_level, version_digits};
 
 pub(crate) struct Observer {
     pub(crate) context: Context,
@@ -39,6 +39,7 @@ impl Observer {
             topology.as_ref().and_then(|it| format_level::notice(&it.live.recorded, reports));
         let mut status = Observation { nodes, topology, ..seen }.into_status();
         status.notices.extend(notice);
+        status.notices.extend(version_digits::notice(self.readiness.probed_version()));
         status.releases = releases.unwrap_or_default();
         status
     }

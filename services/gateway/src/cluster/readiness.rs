@@ -5,6 +5,7 @@
 //! and some shards. A lagging storage counts as ready, because reads wait for it.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt as _;
@@ -24,13 +25,18 @@ const PROBED_SHARDS: usize = 8;
 pub(crate) struct Readiness {
     context: Context,
     database: Database,
+    probed_version: AtomicU64,
 }
 
 impl Readiness {
     /// Registers the probe with `/readyz`, and keeps the gateway's reported epoch current.
     pub(crate) fn start(context: Context, database: Database) -> Arc<Readiness> {
         let mut newest = database.layouts();
-        let readiness = Arc::new(Readiness { context: context.clone(), database });
+        let readiness = Arc::new(Readiness {
+            context: context.clone(),
+            database,
+            probed_version: AtomicU64::new(0),
+        });
         context.set_check(CHECK, Err("not tried yet".to_owned()));
         // The context keeps the callback, so a strong reference would form a cycle.
         let weak = Arc::downgrade(&readiness);
@@ -70,6 +76,11 @@ impl Readiness {
         self.database.read_version(within).await
     }
 
+    /// Returns the newest version that a probe has seen.
+    pub(crate) fn probed_version(&self) -> Version {
+        Version(self.probed_version.load(Ordering::Relaxed))
+    }
+
     /// Runs the probe, and returns the obstacle if it fails.
     pub(crate) async fn serves(&self) -> Result<(), String> {
         let result = self.try_serving().await;
@@ -85,7 +96,10 @@ impl Readiness {
             return Err(format!("epoch {} does not accept commits yet", topology.epoch()));
         }
         let version = self.database.read_version(WITHIN).await;
-        self.context.set_version(version.map_err(|error| error.to_string())?);
+        let version = version.map_err(|error| error.to_string())?;
+        self.context.set_version(version);
+        self.probed_version.fetch_max(version.0, Ordering::Relaxed);
+
         // One readable shard is enough, so that a lost one does not take every gateway out of service.
         let is_running = |(_, tag): &(KeyRange, Tag)| topology.storages(*tag).next().is_some();
         let shards: Vec<_> =
