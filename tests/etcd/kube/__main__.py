@@ -3,6 +3,7 @@
 controllers  a Deployment gets its ReplicaSet and Pods, and deleting its namespace removes them
 move         a cluster moves from etcd to Plinth, keeps its objects and their versions, and goes on
 large        an API server without a cache stores --gigabytes, and lists them in linear time
+quiet        watches, locks and elections miss nothing after --minutes of silence, a rolling restart and a full disk
 """
 
 import argparse
@@ -19,6 +20,7 @@ from typing import Any
 
 from .control_plane import ControlPlane
 from .processes import Plinth, TrialError, check, etcd, eventually
+from .quiet import quiet
 
 NAMESPACE = "/api/v1/namespaces/trial"
 APPS = "/apis/apps/v1/namespaces/trial"
@@ -143,13 +145,14 @@ def large(plinth: Plinth, kube: ControlPlane, arguments: argparse.Namespace) -> 
 
 
 def main() -> int:
-    trials = {trial.__name__: trial for trial in (controllers, move, large)}
+    trials = {trial.__name__: trial for trial in (controllers, move, large, quiet)}
     parser = argparse.ArgumentParser("kube", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("plinth", type=Path, help="the executable")
     parser.add_argument("programs", type=Path, help="the directory with kube-apiserver and kube-controller-manager")
     parser.add_argument("trials", nargs="+", choices=trials)
-    parser.add_argument("--etcd", type=Path, default=Path("target/tools/bin/etcd"), help="the etcd to move from")
+    parser.add_argument("--etcd", type=Path, default=Path("target/tools/bin/etcd"), help="etcd, with etcdctl beside it")
     parser.add_argument("--gigabytes", type=float, default=10, help="needs up to eight times as much disk in TMPDIR")
+    parser.add_argument("--minutes", type=float, default=20, help="the minimum time for which clients stay quiet")
     arguments = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(2))
     for name in arguments.trials:

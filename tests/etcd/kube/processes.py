@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 T = TypeVar("T")
 ETCD_PORT = 22379
+GATEWAY_PORT = 4000
 NO_PROXY = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
@@ -40,7 +41,9 @@ def get_json(url: str) -> Any:
 
 
 @contextlib.contextmanager
-def running(command: list[str | Path], log: Path, **options: Any) -> Iterator[subprocess.Popen[bytes]]:
+def running(
+    command: list[str | Path], log: Path, grace_seconds: float = 10, **options: Any
+) -> Iterator[subprocess.Popen[bytes]]:
     """Runs a server during a block, and prints the end of its log if the block fails."""
     with log.open("a") as output:
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, **options)
@@ -52,7 +55,7 @@ def running(command: list[str | Path], log: Path, **options: Any) -> Iterator[su
     finally:
         process.terminate()
         try:
-            process.wait(10)
+            process.wait(grace_seconds)
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
@@ -76,7 +79,7 @@ class Plinth:
     def run(self, *arguments: str) -> str:
         """Runs a command as the administrator."""
         scheme = "https" if (self.data / "tls").exists() else "http"
-        urls = ",".join(f"{scheme}://127.0.0.1:{4000 + node}" for node in range(self.nodes))
+        urls = ",".join(f"{scheme}://127.0.0.1:{GATEWAY_PORT + node}" for node in range(self.nodes))
         environment = {"PLINTH_DATA_DIR": str(self.data), "PLINTH_URL": urls}
         environment["PLINTH_ADMIN_TOKEN_FILE"] = f"{self.data}/admin-token"
         if scheme == "https":
@@ -88,7 +91,7 @@ class Plinth:
     def peak_memory(self) -> dict[str, int]:
         """Returns, for each node, the sum of its processes' peak resident bytes."""
         peaks: dict[str, int] = {}
-        for row in get_json("http://127.0.0.1:4000/v1/processes")["processes"]:
+        for row in get_json(f"http://127.0.0.1:{GATEWAY_PORT}/v1/processes")["processes"]:
             status = Path(f"/proc/{row['os_pid']}/status").read_text()
             peaks[row["node"]] = peaks.get(row["node"], 0) + int(status.split("VmHWM:")[1].split()[0]) * 1024
         return peaks
