@@ -15,8 +15,8 @@ help:
 	@echo 'make test-rocksdb   run the tests of the store against the RocksDB of releases; part of make test-package'
 	@echo 'make test-large     import KEYS=20000000 with MEMORY_MIB=1024 per node; PHASES=sorted,random,rates,restart,rebuild,backup,values; needs root'
 	@echo 'make test-upgrade   build the release PREVIOUS=$(PREVIOUS) and upgrade it to this one, node by node and under load'
-	@echo 'make test-kubernetes   run a real control plane from KUBE_BIN=dir on a cluster; TRIALS=names, GIGABYTES=10'
 	@echo 'make sim     simulate the cluster under faults: SEEDS=1000 fresh seeds, or from FIRST=n on; resumes if interrupted'
+	@echo 'make test-kubernetes   run a real control plane from KUBE_BIN=dir on a cluster; TRIALS=names, GIGABYTES=10, QUIET_MINUTES=20'
 	@echo 'make scale   what clusters of many sizes cost, by simulation: the tables of docs/scale.md'
 	@echo 'make soak    kill, freeze and wipe at random for SECONDS=600, with a ledger of what was acknowledged; SEED=n'
 	@echo 'make check   formatting, lints and types of Rust and Python, docs, dependency directions; changes no file'
@@ -89,7 +89,7 @@ test-kubernetes: setup
 	@tools/etcd
 	@tools/build plinth
 	PYTHONPATH=tests/etcd PYTHONDONTWRITEBYTECODE=1 tools/isolate python3 -u -m kube target/debug/plinth \
-	  $(or $(KUBE_BIN),$(error set KUBE_BIN)) $(TRIALS) --gigabytes $(GIGABYTES)
+	  $(or $(KUBE_BIN),$(error set KUBE_BIN)) $(TRIALS) --gigabytes $(GIGABYTES) $(if $(QUIET_MINUTES),--minutes $(QUIET_MINUTES))
 
 # What was run is noted in RECORD, by default below target/debug/simulation, a file for each build.
 SEEDS ?= 1000

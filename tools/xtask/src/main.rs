@@ -65,8 +65,8 @@ fn allowed(krate: &str) -> Option<&'static [&'static str]> {
         "plinth-etcd",
     ];
     Some(match krate {
-        "plinth-types" | "plinth-journal" | "plinth-jaeger-ui" | "plinth-etcd" => &[],
-        "plinth-system-config" | "plinth-runtime" => &["plinth-types"],
+        "plinth-types" | "plinth-journal" | "plinth-jaeger-ui" => &[],
+        "plinth-system-config" | "plinth-runtime" | "plinth-etcd" => &["plinth-types"],
         "plinth-telemetry" => &["plinth-types", "plinth-tls"],
         "plinth-tls" => &["plinth-runtime"],
         "plinth-api" | "plinth-jwt" => &["plinth-types", "plinth-system-config"],
