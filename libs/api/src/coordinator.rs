@@ -118,6 +118,9 @@ pub struct CoordinatedState {
     pub ready: Option<Recorded>,
     /// No first version may be below this (set by a re-founding).
     pub version_floor: Version,
+    /// The loss floor that every configuration must have at least, if the founding may have lost commits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub loss_floor: Option<Version>,
 }
 
 /// Compare-and-set of the layout.
@@ -396,6 +399,9 @@ pub struct Founding {
     pub epoch_floor: Epoch,
     /// No first version of the group is below this.
     pub version_floor: Version,
+    /// The loss floor that every configuration must have at least, if the founding may have lost commits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub loss_floor: Option<Version>,
     /// Where the configuration came from.
     pub source: String,
     /// The storage it came from.

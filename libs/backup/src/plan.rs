@@ -82,10 +82,12 @@ pub(crate) async fn plan_among(
         };
         return Err(Error::Refused(format!("{} contains no {what}", store.location.url)));
     }
-    // `plinth recover` prints the end of an era for the newest state before a loss. No timeline spans two eras.
+    // `plinth recover` prints the version below a boundary for the newest state before a loss. No timeline spans a loss,
+    // so a version that lies within one is meant literally.
     let at = match at {
         At::Version(last)
-            if last.ends_era()
+            if last.precedes_loss_boundary()
+                && !named.iter().any(|it| it.span().is_some_and(|span| at.is_within(span)))
                 && named.iter().any(|it| it.end().is_some_and(|end| end.version <= last)) =>
         {
             named.retain(|it| it.end().is_none_or(|end| end.version <= last));

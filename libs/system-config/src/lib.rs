@@ -66,4 +66,5 @@ pub use model::recorded::Stamp;
 pub use model::shard_map::ShardProblem;
 pub use model::shard_moves::{BOUNDARY_BYTES, MOST_SHARDS, Move, RetiredTag, Sharding, TagOrigin};
 pub use model::users::{ANONYMOUS, Grant, Permission, TokenHash, User, by_token};
+pub use model::version_marks::{EpochStart, Resumption, VersionMarks};
 pub use validation::{Invalid, Problem, Shortfall};

@@ -15,6 +15,9 @@ pub const VERSION_GAP: u64 = 100_000_000;
 /// The versions of one [era](Version::era_start). Commits alone take 31 years to use them up.
 const ERA: u64 = 1_000_000_000_000_000;
 
+/// After a loss of commits, versions continue from a multiple of this, as does each era.
+const LOSS_BOUNDARY: u64 = 100_000_000_000;
+
 /// The largest step between two consecutive commit versions of one epoch. It is a small part of every window:
 /// else the first commit after a pause would make too old what was read just before it.
 pub const MAX_VERSION_STEP: u64 = 500_000;
@@ -122,8 +125,8 @@ impl Version {
 
     /// Returns the first version of this version's era.
     ///
-    /// A manual recovery that may lose commits moves the cluster to the next era. A reader at a version of an earlier
-    /// era may therefore have seen data that no longer exists, and must not continue from there.
+    /// A manual recovery that cannot bound the lost versions moves the cluster to the next era. A reader at a version of
+    /// an earlier era may therefore have seen data that no longer exists, and must not continue from there.
     #[must_use]
     pub const fn era_start(self) -> Version {
         Version(self.0 - self.0 % ERA)
@@ -135,10 +138,16 @@ impl Version {
         self.era_start().plus(ERA)
     }
 
-    /// Returns true for the last version of an era, which stands for the state just before a loss.
+    /// Returns the next higher version from which a cluster can continue after a loss of commits.
     #[must_use]
-    pub const fn ends_era(self) -> bool {
-        self.0 % ERA == ERA - 1
+    pub const fn next_loss_boundary(self) -> Version {
+        Version(self.0 - self.0 % LOSS_BOUNDARY).plus(LOSS_BOUNDARY)
+    }
+
+    /// Returns true for the last version below such a boundary, which can stand for the state just before a loss.
+    #[must_use]
+    pub const fn precedes_loss_boundary(self) -> bool {
+        self.0 % LOSS_BOUNDARY == LOSS_BOUNDARY - 1
     }
 }
 

@@ -131,7 +131,9 @@ impl Round<'_> {
             }
             Decision::Wait { missing } => {
                 let mut what = list(&missing);
-                if self.since.elapsed() > OPERATORS_TURN && recovery_option(&inputs).is_ok() {
+                if self.since.elapsed() > OPERATORS_TURN
+                    && recovery_option(&inputs, node.context.runtime().unix_ms()).is_ok()
+                {
                     what += "; if that will never happen, run `plinth recover`";
                 }
                 self.wait(&what, &rejected);
@@ -280,6 +282,7 @@ pub(crate) fn founding(node: &Node, source: BootstrapSource, floor: Floor) -> Fo
         recorded: None,
         epoch_floor: floor.epoch,
         version_floor: floor.version,
+        loss_floor: None,
         source: text(source).to_owned(),
         storage: None,
     }

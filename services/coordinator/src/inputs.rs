@@ -249,6 +249,7 @@ async fn ask_worker(context: &Context, service: &ServiceRef, target: &Target) ->
             tags: status.tags.iter().map(|extent| extent.tag).collect(),
             shards: None,
             format_level: None,
+            epoch_start: None,
         });
         return Heard { kept, spoiled: None, held };
     }
@@ -289,6 +290,7 @@ async fn ask_worker(context: &Context, service: &ServiceRef, target: &Target) ->
                 .collect(),
             shards,
             format_level: status.format_level,
+            epoch_start: status.epoch_start,
         }
     });
     let (kept, spoiled) = newer(kept, shard);

@@ -7,8 +7,8 @@
 //! they have ([`without_logs`]). Each is drawn up as a plan that says what may be lost, and is carried
 //! out only if it is still the same.
 //!
-//! A plan that may lose commits names the keys ([`losses`]) and moves the versions to a new era. Storages then refuse
-//! all earlier versions, so no watcher, old read or backup timeline continues across the loss.
+//! A plan that may lose commits names the keys ([`losses`]) and skips every version that may be lost. Storages
+//! then refuse all earlier versions, so no watcher, old read or backup timeline continues across the loss.
 
 mod losses;
 mod without_logs;
@@ -21,7 +21,7 @@ use plinth_api::coordinator::{CarriedOut, CarryOut, Founding, Loss, PlanQuery, R
 use plinth_api::{ErrorCode, Nothing, Target, storage};
 use plinth_service::Failure;
 use plinth_system_config::bootstrap::{Decision, Inputs, RecoveryOption, decide, recovery_option};
-use plinth_system_config::{BootstrapSource, Recorded, StorageMember};
+use plinth_system_config::{BootstrapSource, Recorded, Resumption, StorageMember};
 use plinth_types::{ConfigVersion, NodeId, ServiceRef, StoreId, Tag};
 use tokio::time::Instant;
 
@@ -87,6 +87,8 @@ pub(crate) async fn carry_out(node: &Arc<Node>, request: &CarryOut) -> Result<Ca
 }
 
 async fn draw_up(node: &Arc<Node>, without: Option<&str>) -> Result<(RecoveryPlan, Act), Failure> {
+    let now_ms = node.context.runtime().unix_ms();
+
     // The request is not passed on from here: the leader was asked first.
     if let Ok(Place::Here(group)) = node.place(true) {
         let state = node.read(&group).await?;
@@ -103,13 +105,14 @@ async fn draw_up(node: &Arc<Node>, without: Option<&str>) -> Result<(RecoveryPla
                 let gone = without.into_iter().flat_map(|names| names.split(','));
                 let gone = gone.filter_map(|name| name.parse::<NodeId>().ok()).collect();
                 let told = without_logs::ask(node, &state, &gone).await.map_err(nothing)?;
-                without_logs::change(&state, &why.unwrap_or_default(), &told).map_err(nothing)?
+                without_logs::change(&state, &why.unwrap_or_default(), &told, now_ms)
+                    .map_err(nothing)?
             }
         };
         return Ok(to_force(group, forced));
     }
     let inputs = inputs::gather(node, node.since).await?;
-    let option = recovery_option(&inputs).map_err(|none| nothing(none.to_string()))?;
+    let option = recovery_option(&inputs, now_ms).map_err(|none| nothing(none.to_string()))?;
     Ok(to_found(&inputs, option))
 }
 
@@ -163,9 +166,9 @@ fn to_found(inputs: &Inputs, option: RecoveryOption) -> (RecoveryPlan, Act) {
     };
     let mut risks: Vec<String> = option.doubts.iter().map(ToString::to_string).collect();
     let mut losses = Vec::new();
-    if option.may_lose_commits {
+    if let Some(resumption) = option.resumption {
         risks.push("this plan starts only the coordinators; if logs or shards are lost too, run `plinth recover` again for a plan that names them".to_owned());
-        risks.extend(losses::consequences(option.recorded.as_deref()));
+        risks.extend(losses::consequences(option.recorded.as_deref(), resumption));
         losses.push(losses::of_founding(option.recorded.as_deref(), option.floor.version));
     }
     let plan = RecoveryPlan {
@@ -183,12 +186,22 @@ fn to_found(inputs: &Inputs, option: RecoveryOption) -> (RecoveryPlan, Act) {
 }
 
 async fn found(node: &Arc<Node>, option: RecoveryOption) -> Result<(), Failure> {
-    let RecoveryOption { recorded, from, source, members, former, mut renounce, floor, .. } =
-        option;
+    let RecoveryOption {
+        recorded,
+        from,
+        source,
+        members,
+        former,
+        mut renounce,
+        floor,
+        resumption,
+        ..
+    } = option;
     renounce.extend(recorded.as_ref().map(|recorded| recorded.config.group_id));
     let founding = Founding {
         recorded: recorded.map(Arc::unwrap_or_clone),
         storage: from.map(|keeper| keeper.service),
+        loss_floor: resumption.and_then(Resumption::loss_floor),
         ..founding(node, source, floor)
     };
     let plan = ballot_plan(node, [&members, &former], Quorum::All, renounce, founding);

@@ -46,6 +46,9 @@ pub(crate) struct ClusterState {
     pub(crate) recoveries: Vec<Recovery>,
     /// No first version may be below this.
     pub(crate) version_floor: Version,
+    /// The loss floor of a founding that may have lost commits. Directors copy it into the configuration.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) loss_floor: Option<Version>,
     /// Where the configuration came from that the group was founded with.
     pub(crate) source: String,
     /// The storage that it came from.
@@ -309,6 +312,7 @@ impl ClusterState {
             ready: founding.recorded.clone(),
             recorded: founding.recorded,
             version_floor: founding.version_floor,
+            loss_floor: founding.loss_floor,
             source: founding.source,
             storage: founding.storage,
             ..ClusterState::default()
@@ -417,6 +421,8 @@ impl ClusterState {
             Some(format!("its number {} is not a new one", config.config_version))
         } else if config.layout.first_version < self.version_floor {
             Some(format!("its first version is below {}", self.version_floor))
+        } else if config.versions.loss_floor < self.loss_floor {
+            Some("it omits the loss of commits at the founding".to_owned())
         } else if let Some(unnamed) = self.unnamed(&request.recorded, members) {
             Some(format!("it does not name the coordinators' membership of {}", list(unnamed)))
         } else {

@@ -106,6 +106,7 @@ pub(crate) fn recorded() -> Recorded {
         issuers: std::collections::BTreeMap::new(),
         backups: Default::default(),
         sharding: Default::default(),
+        versions: Default::default(),
         nodes: nodes
             .iter()
             .map(|name| {

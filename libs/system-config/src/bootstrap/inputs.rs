@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use plinth_types::{ClusterId, Epoch, GroupId, NodeId, ServiceRef, StoreId, Tag, Version};
 
-use crate::{Recorded, ShardMap};
+use crate::{EpochStart, Recorded, ShardMap};
 
 /// What is known of a thing that may or may not be there.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,6 +86,8 @@ pub struct Held {
     pub shards: Option<ShardMap>,
     /// The cluster's format level, which storages from release 0.2.0 on record apart from the configuration.
     pub format_level: Option<u32>,
+    /// The start of the newest epoch that a storage knows, which it also records apart from the configuration.
+    pub epoch_start: Option<EpochStart>,
 }
 
 impl Manifest {

@@ -95,6 +95,7 @@ pub(super) fn rebuild(
         issuers: BTreeMap::new(),
         backups: Default::default(),
         sharding: Default::default(),
+        versions: Default::default(),
         layout,
         shards: shards.summary(),
     };

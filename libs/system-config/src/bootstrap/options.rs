@@ -9,12 +9,14 @@ use plinth_types::{Epoch, GroupId, NodeId, ServiceRef, StoreId, Tag};
 
 use super::decide::Group;
 use super::refound::{is_majority, newest};
-use super::survey::{Survey, configurations, floor, is_ambiguous};
+use super::survey::{
+    Survey, configurations, floor, is_ambiguous, newest_epoch_start, newest_version,
+};
 use super::{
     BootstrapSource, Decision, Floor, ForemanReport, Inputs, Keeper, Known, Missing, decide, logs,
     manifests,
 };
-use crate::{Recorded, Stamp};
+use crate::{Feature, Recorded, Resumption, Stamp};
 
 /// What may be lost, or is not known. Each is a sentence for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -160,8 +162,8 @@ pub struct RecoveryOption {
     pub renounce: BTreeSet<GroupId>,
     /// Where the group's epochs and versions start.
     pub floor: Floor,
-    /// True if acknowledged commits may be lost. `floor` is then in a new era.
-    pub may_lose_commits: bool,
+    /// Set if acknowledged commits may be lost. `floor` then has its version.
+    pub resumption: Option<Resumption>,
     /// What may be lost; an empty list says that nothing is.
     pub doubts: Vec<Doubt>,
 }
@@ -184,11 +186,11 @@ pub enum NoOption {
 }
 
 /// What the operator may have done. Only the newest configuration is ever offered: an older one would
-/// undo what was acknowledged.
+/// undo what was acknowledged. `now_ms` is the time in milliseconds since 1970.
 ///
 /// # Errors
 /// There is nothing to decide, or nothing that could be done.
-pub fn recovery_option(inputs: &Inputs) -> Result<RecoveryOption, NoOption> {
+pub fn recovery_option(inputs: &Inputs, now_ms: u64) -> Result<RecoveryOption, NoOption> {
     if let Ok(Some(group)) = Group::leading(inputs)
         && group.census(inputs).is_alive()
     {
@@ -235,10 +237,15 @@ pub fn recovery_option(inputs: &Inputs) -> Result<RecoveryOption, NoOption> {
         doubts.extend(uncounted(inputs));
         (Some(Arc::new(rebuilt.0)), None, BootstrapSource::Manifests)
     };
+
+    // Only a configuration that can record the loss may avoid a new era.
+    let can_record = recorded.as_ref().is_some_and(|it| it.config.supports(Feature::VersionMarks));
+    let start = newest_epoch_start(inputs).filter(|_| can_record);
+    let resumption =
+        may_lose_commits.then(|| Resumption::after_loss(newest_version(inputs), start, now_ms));
     let mut floor = floor(inputs);
-    if may_lose_commits {
-        floor.version = floor.version.next_era();
-    }
+    floor.version = resumption.map_or(floor.version, Resumption::version);
+
     Ok(RecoveryOption {
         recorded,
         from,
@@ -247,7 +254,7 @@ pub fn recovery_option(inputs: &Inputs) -> Result<RecoveryOption, NoOption> {
         former,
         renounce,
         floor,
-        may_lose_commits,
+        resumption,
         doubts,
     })
 }

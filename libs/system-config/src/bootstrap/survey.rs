@@ -10,7 +10,7 @@ use plinth_types::{Epoch, ServiceKind, StoreId, VERSION_GAP, Version};
 use super::{
     EPOCH_GAP, Floor, Inputs, Keeper, Kept, Known, Missing, Rejected, VERSION_GAPS, WorkerReport,
 };
-use crate::{Recorded, Stamp};
+use crate::{EpochStart, Recorded, Stamp};
 
 /// A configuration and who keeps it.
 #[derive(Clone, Debug)]
@@ -111,20 +111,33 @@ pub(super) fn is_ambiguous(inputs: &Inputs, stamp: Stamp) -> bool {
 /// Above everything that anybody has heard of.
 pub(super) fn floor(inputs: &Inputs) -> Floor {
     let mut epoch = Epoch::ZERO;
-    let mut version = Version::ZERO;
     for (_, report) in inputs.running() {
         epoch = epoch.max(report.epoch);
     }
     for Recorded { config, .. } in configurations(inputs).map(Arc::as_ref) {
         epoch = epoch.max(config.epoch).max(config.layout.epoch);
-        version = version.max(config.layout.first_version).max(config.layout.recovery_version);
     }
     for held in inputs.own_manifests().filter_map(|manifest| manifest.held.as_ref()) {
         epoch = epoch.max(held.epoch).max(held.generation);
-        version = version.max(held.version);
     }
     Floor {
         epoch: Epoch(epoch.0.saturating_add(EPOCH_GAP)),
-        version: version.plus(VERSION_GAPS.saturating_mul(VERSION_GAP)),
+        version: newest_version(inputs).plus(VERSION_GAPS.saturating_mul(VERSION_GAP)),
     }
+}
+
+/// Returns the highest version in any configuration or worker.
+pub(super) fn newest_version(inputs: &Inputs) -> Version {
+    let layouts = configurations(inputs).map(|recorded| &recorded.config.layout);
+    let recorded = layouts.map(|layout| layout.first_version.max(layout.recovery_version));
+    let held = inputs.own_manifests().filter_map(|manifest| Some(manifest.held.as_ref()?.version));
+    let started = newest_epoch_start(inputs).map(|start| start.version);
+    recorded.chain(held).chain(started).max().unwrap_or_default()
+}
+
+/// Returns the start of the newest epoch in any configuration or worker.
+pub(super) fn newest_epoch_start(inputs: &Inputs) -> Option<EpochStart> {
+    let recorded = configurations(inputs).filter_map(|it| it.config.versions.epoch_start);
+    let held = inputs.own_manifests().filter_map(|manifest| manifest.held.as_ref()?.epoch_start);
+    recorded.chain(held).max_by_key(|start| start.version)
 }

@@ -89,6 +89,8 @@ features! {
     PartialBatches = 16, "complete history of concurrent large deletions";
     /// Storages apply the mutation that removes a key only if it still has a given lease.
     LeasedClears = 16, "leases that end on time during atomic operations on their keys";
+    /// The configuration records when its epoch began, and the version below which commits may be lost.
+    VersionMarks = 16, "manual recoveries that keep versions short";
 }
 
 /// The cluster's format level is too low for a feature.
@@ -129,7 +131,13 @@ impl Feature {
     /// Returns true if the feature is fixed for an epoch, so that enabling it needs a recovery.
     #[must_use]
     pub const fn begins_epoch(self) -> bool {
-        matches!(self, Feature::UniqueVersions | Feature::RowFields | Feature::LargeValues)
+        matches!(
+            self,
+            Feature::UniqueVersions
+                | Feature::RowFields
+                | Feature::LargeValues
+                | Feature::VersionMarks
+        )
     }
 }
 

@@ -41,7 +41,7 @@ const STEPS: [Step; FORMAT_LEVEL as usize] = [
     Step { up: written_the_same, down: written_the_same },
     Step { up: written_the_same, down: written_the_same },
     Step { up: written_the_same, down: written_the_same },
-    Step { up: written_the_same, down: written_the_same },
+    Step { up: written_the_same, down: from_16_to_15 },
 ];
 
 /// Why a body can't be brought from one level to the next.
@@ -252,6 +252,13 @@ fn from_12_to_11(config: &mut Map<String, Value>) -> Result<(), String> {
             Err(format!("level 11 cannot store {field}: run `plinth config raise` first"))
         }
         None => Ok(()),
+    }
+}
+
+fn from_16_to_15(config: &mut Map<String, Value>) -> Result<(), String> {
+    match config.contains_key("versions") {
+        true => Err("level 15 cannot store versions: run `plinth config raise` first".to_owned()),
+        false => Ok(()),
     }
 }
 

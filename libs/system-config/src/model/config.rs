@@ -12,7 +12,7 @@ use plinth_types::{
 use serde::{Deserialize, Serialize};
 
 use super::backup::Backups;
-use crate::{Issuer, NodeState, Sharding, User};
+use crate::{Issuer, NodeState, Sharding, User, VersionMarks};
 
 /// A service as memory knows it.
 #[derive(
@@ -66,6 +66,9 @@ pub struct SystemConfig<S = Service> {
     /// Orders about shards, and the splits, merges and moves in progress. Left out if there are none.
     #[serde(default, skip_serializing_if = "Sharding::is_empty")]
     pub sharding: Sharding,
+    /// The start of the epoch and the last loss of commits. Left out below format level 16.
+    #[serde(default, skip_serializing_if = "VersionMarks::is_empty")]
+    pub versions: VersionMarks,
     /// Which service has which role.
     pub layout: Layout<S>,
     /// Number and checksum of the shards, which are written apart.
@@ -163,7 +166,7 @@ pub struct Parameters {
     #[serde(skip_serializing_if = "is_zero")]
     pub legacy_versionstamps: u32,
     /// How long storages keep history for reads at older versions and for watches that resume. 0 to 604,800,000 (a
-    /// week). Left out if 300,000. A change begins an epoch.
+    /// week); 600,000 in a new cluster. Left out if 300,000. A change begins an epoch.
     #[serde(skip_serializing_if = "is_default::<HISTORY_MS>")]
     pub history_ms: u64,
     /// The most history that a storage keeps on disk. 1 MiB to 1 TiB. Left out if 1 GiB. A change begins an epoch.

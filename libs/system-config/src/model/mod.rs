@@ -13,3 +13,4 @@ pub(crate) mod services;
 pub(crate) mod shard_map;
 pub(crate) mod shard_moves;
 pub(crate) mod users;
+pub(crate) mod version_marks;

@@ -177,6 +177,7 @@ impl<S> SystemConfig<S> {
             issuers: self.issuers.clone(),
             backups: self.backups.clone(),
             sharding: self.sharding.clone(),
+            versions: self.versions,
             layout: self.layout.try_map_services(name)?,
             shards: self.shards,
         })

@@ -185,6 +185,7 @@ pub(crate) fn recorded() -> impl Strategy<Value = Recorded> {
             let config = SystemConfig {
                 backups: Default::default(),
                 sharding: Default::default(),
+                versions: Default::default(),
                 cluster_id: ClusterId(cluster),
                 group_id: GroupId(group),
                 format_level,

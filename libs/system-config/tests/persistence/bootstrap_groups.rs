@@ -47,7 +47,7 @@ fn a_group_that_a_majority_acts_in_is_not_replaced_for_a_lost_one_with_a_higher_
         matches!(decision, Decision::Rejoin { group_id, .. } if group_id == NEW),
         "{decision:?}"
     );
-    assert_eq!(recovery_option(&inputs), Err(NoOption::Alive(NEW)));
+    assert_eq!(recovery_option(&inputs, 0), Err(NoOption::Alive(NEW)));
 
     // Neither is newer where the lost one has recorded something that the living one does not know.
     let inputs = survivor(config(6, 10)).peer(2, living()).peer(3, living());

@@ -157,7 +157,7 @@ fn an_operator_founds_with_the_new_members_and_has_those_of_before_promise() {
     let shrinking = config(&[1, 2, 3], &[2, 3]);
     let survivor = running(&[1, 2, 3], &[], &shrinking);
     let inputs = stored(2, &shrinking).peer(1, survivor);
-    let option = recovery_option(&inputs).unwrap();
+    let option = recovery_option(&inputs, 0).unwrap();
     assert_eq!((option.members, option.former), (names(&[2]), names(&[1])));
 }
 

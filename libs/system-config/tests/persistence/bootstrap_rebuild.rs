@@ -7,7 +7,9 @@ use plinth_system_config::bootstrap::{
     Decision, Doubt, EPOCH_GAP, Held, Inputs, Keeper, Kept, Known, Manifest, Missing, NoOption,
     Obstacle, decide, recovery_option,
 };
-use plinth_system_config::{BootstrapSource, FORMAT_LEVEL, Parameters, ShardMap, encode_stored};
+use plinth_system_config::{
+    BootstrapSource, EpochStart, FORMAT_LEVEL, Parameters, Resumption, ShardMap, encode_stored,
+};
 use plinth_types::{ConfigVersion, Epoch, ServiceKind, Tag, Version};
 
 use crate::bootstrap_table::{
@@ -58,7 +60,7 @@ fn row_6_the_logs_show_the_newest_configuration() {
     assert_eq!((status.source, status.epoch), (BootstrapSource::Manifests, Epoch(5)));
     assert_eq!(status.storage, Some(service(ServiceKind::Log, 1)));
     // The operator has nothing to decide.
-    assert_eq!(recovery_option(&inputs), Err(NoOption::Decided));
+    assert_eq!(recovery_option(&inputs, 0), Err(NoOption::Decided));
 }
 
 #[test]
@@ -67,7 +69,7 @@ fn row_6_a_log_that_a_later_epoch_has_locked_shows_nothing() {
     held(&mut inputs, ServiceKind::Log, 2).epoch = Epoch(6);
     let lost = Obstacle::ConfigTeamLost { stamp: stamp(5, 9), valid: 0, members: 3 };
     assert_eq!(obstacle(&inputs), lost);
-    let option = recovery_option(&inputs).unwrap();
+    let option = recovery_option(&inputs, 0).unwrap();
     assert_eq!(option.recorded, Some(config(5, 9)));
     assert_eq!(
         option.doubts,
@@ -98,7 +100,7 @@ fn row_6_every_log_of_a_tag_is_needed() {
         let workers = &mut inputs.foremen.get_mut(&node(lost)).unwrap().workers;
         workers.retain(|manifest| manifest.store != log_store(lost));
         assert!(matches!(obstacle(&inputs), Obstacle::ConfigTeamLost { .. }));
-        let option = recovery_option(&inputs).unwrap();
+        let option = recovery_option(&inputs, 0).unwrap();
         assert!(option.doubts.contains(&Doubt::LogUnproven(log_keeper(lost))));
 
         // What it keeps can't be read.
@@ -145,7 +147,7 @@ fn row_6_a_log_that_may_still_show_it_is_waited_for() {
     inputs.workers.get_mut(&log_store(2)).unwrap().kept = Known::Unknown;
     let missing = vec![Missing::Worker(log_keeper(2))];
     assert_eq!(decide(&inputs).decision, Decision::Wait { missing });
-    let option = recovery_option(&inputs).unwrap();
+    let option = recovery_option(&inputs, 0).unwrap();
     assert!(option.doubts.contains(&Doubt::Unheard(Missing::Worker(log_keeper(2)))));
     // With another one lost, it would show nothing any more.
     inputs.workers.get_mut(&log_store(3)).unwrap().kept = corrupt();
@@ -161,7 +163,7 @@ fn row_6_nothing_readable_is_for_the_operator() {
         (storage.epoch, storage.generation) = (Epoch(5), Epoch(5));
     }
     assert_eq!(obstacle(&inputs), Obstacle::NothingReadable { workers: 6 });
-    let option = recovery_option(&inputs).unwrap();
+    let option = recovery_option(&inputs, 0).unwrap();
     assert_eq!(option.source, BootstrapSource::Manifests);
     assert_eq!(
         option.doubts,
@@ -198,7 +200,7 @@ fn a_rebuilt_layout_takes_the_newest_logs_and_the_newest_rows() {
         let storage = held(&mut inputs, ServiceKind::Storage, on);
         (storage.generation, storage.shards) = (Epoch(epoch), Some(shards));
     }
-    let option = recovery_option(&inputs).unwrap();
+    let option = recovery_option(&inputs, 0).unwrap();
     let recorded = option.recorded.unwrap();
     assert_eq!(recorded.shards, newer);
     assert_eq!(recorded.config.layout.logs.len(), 2);
@@ -215,7 +217,7 @@ fn a_rebuilt_configuration_keeps_the_format_level() {
         for (on, level) in (1..).zip(levels) {
             held(&mut inputs, ServiceKind::Storage, on).format_level = level;
         }
-        let option = recovery_option(&inputs).unwrap();
+        let option = recovery_option(&inputs, 0).unwrap();
         let recorded = option.recorded.unwrap();
         encode_stored(&*recorded).unwrap();
         (recorded.config.format_level, option.doubts.contains(&Doubt::AssumedLevel(9)))
@@ -229,8 +231,8 @@ fn a_rebuilt_configuration_keeps_the_format_level() {
 #[test]
 fn only_a_founding_that_may_lose_commits_begins_an_era() {
     let era = |inputs: &Inputs| {
-        let option = recovery_option(inputs).unwrap();
-        (option.may_lose_commits, option.floor.version.era_start())
+        let option = recovery_option(inputs, 0).unwrap();
+        (option.resumption.is_some(), option.floor.version.era_start())
     };
     let lossy = (true, Version::ZERO.next_era());
     assert_eq!(era(&only_logs(&corrupt())), lossy);
@@ -244,12 +246,31 @@ fn only_a_founding_that_may_lose_commits_begins_an_era() {
 }
 
 #[test]
+fn a_rebuilt_configuration_resumes_by_the_newest_epoch_start_if_its_level_allows() {
+    const DAY_MS: u64 = 86_400_000;
+    let resumption = |level| {
+        let mut inputs = only_logs(&corrupt());
+        for (on, version, day) in [(1, 1, 0), (2, 5_000_000_000_000, 90)] {
+            let storage = held(&mut inputs, ServiceKind::Storage, on);
+            storage.format_level = Some(level);
+            storage.epoch_start =
+                Some(EpochStart { version: Version(version), unix_ms: day * DAY_MS });
+        }
+        let option = recovery_option(&inputs, 100 * DAY_MS).unwrap();
+        assert_eq!(option.resumption.map(Resumption::version), Some(option.floor.version));
+        option.resumption.unwrap()
+    };
+    assert_eq!(resumption(16), Resumption::Floor(Version(7_100_000_000_000)));
+    assert_eq!(resumption(15), Resumption::Era(Version::ZERO.next_era()));
+}
+
+#[test]
 fn a_layout_that_lacks_a_tag_is_not_rebuilt() {
     let mut inputs = only_logs(&corrupt());
     for on in 1..=3 {
         held(&mut inputs, ServiceKind::Log, on).tags = vec![Tag(0)];
     }
-    let Err(NoOption::NothingLeft(why)) = recovery_option(&inputs) else { panic!() };
+    let Err(NoOption::NothingLeft(why)) = recovery_option(&inputs, 0) else { panic!() };
     assert!(why.contains("holds tag 1"), "{why}");
 
     let mut inputs = only_logs(&corrupt());
@@ -257,7 +278,7 @@ fn a_layout_that_lacks_a_tag_is_not_rebuilt() {
         held(&mut inputs, ServiceKind::Storage, on).tags = vec![Tag(0), Tag(1), Tag(2)];
         held(&mut inputs, ServiceKind::Log, on).tags = vec![Tag(0), Tag(1), Tag(2)];
     }
-    let Err(NoOption::NothingLeft(why)) = recovery_option(&inputs) else { panic!() };
+    let Err(NoOption::NothingLeft(why)) = recovery_option(&inputs, 0) else { panic!() };
     assert!(why.contains("which keys"), "{why}");
 }
 
@@ -273,14 +294,14 @@ fn workers_that_never_served_are_for_the_operator() {
     // A worker that does not say may have served.
     served.foremen.get_mut(&node(1)).unwrap().workers[0].held = None;
     assert_eq!(obstacle(&served), Obstacle::NothingReadable { workers: 1 });
-    assert!(matches!(recovery_option(&served), Err(NoOption::NothingLeft(_))));
+    assert!(matches!(recovery_option(&served, 0), Err(NoOption::NothingLeft(_))));
 }
 
 #[test]
 fn a_living_group_leaves_nothing_to_decide() {
     let alive = || running(GROUP, 5, Some(config(5, 9)));
     let inputs = nobody_has_raft().peer(2, alive()).peer(3, alive());
-    assert_eq!(recovery_option(&inputs), Err(NoOption::Alive(GROUP)));
+    assert_eq!(recovery_option(&inputs, 0), Err(NoOption::Alive(GROUP)));
 }
 
 /// Two machines of three are gone for good: nobody will ever say so, except the operator.
@@ -289,7 +310,7 @@ fn coordinators_that_never_answer_again_are_left_out_by_the_operator() {
     let mut inputs = nobody_has_raft().worker(1, valid(config(5, 9)));
     inputs.own = running(GROUP, 5, Some(config(5, 9)));
     inputs.peers.clear();
-    let option = recovery_option(&inputs).unwrap();
+    let option = recovery_option(&inputs, 0).unwrap();
     assert_eq!(option.recorded, Some(config(5, 9)));
     assert_eq!(option.members, BTreeSet::from([coordinator(1)]));
     assert_eq!(option.renounce, BTreeSet::from([GROUP]));
@@ -311,7 +332,7 @@ fn a_cluster_is_begun_anew_only_where_everybody_has_nothing() {
     let mut inputs = nobody_has_raft().empty_node(1).empty_node(2).empty_node(3);
     inputs.foremen.get_mut(&node(2)).unwrap().cluster_id = Some(crate::samples::CLUSTER);
     assert!(matches!(obstacle(&inputs), Obstacle::NodeInUse { .. }));
-    let option = recovery_option(&inputs).unwrap();
+    let option = recovery_option(&inputs, 0).unwrap();
     assert_eq!((option.recorded, option.source), (None, BootstrapSource::Default));
     // Nodes that were added since the cluster file was written may be down, with all the data.
     assert_eq!(option.doubts, [Doubt::Uncounted(node(2)), Doubt::BeginsAnew]);
@@ -319,7 +340,7 @@ fn a_cluster_is_begun_anew_only_where_everybody_has_nothing() {
 
     let mut silent = inputs.clone();
     silent.foremen.remove(&node(3));
-    assert!(matches!(recovery_option(&silent), Err(NoOption::NothingLeft(_))));
+    assert!(matches!(recovery_option(&silent, 0), Err(NoOption::NothingLeft(_))));
     let silent = inputs.peer(3, Known::Unknown);
-    assert!(matches!(recovery_option(&silent), Err(NoOption::NothingLeft(_))));
+    assert!(matches!(recovery_option(&silent, 0), Err(NoOption::NothingLeft(_))));
 }

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 
 use plinth_system_config::{
-    DecodeError, EnvelopeError, FORMAT_LEVEL, Grant, Issuer, JoiningMember, JwksSource, NodeState,
-    Permission, Recorded, SystemConfig, TokenHash, User, decode_stored, encode_stored,
+    DecodeError, EnvelopeError, EpochStart, FORMAT_LEVEL, Grant, Issuer, JoiningMember, JwksSource,
+    NodeState, Permission, Recorded, SystemConfig, TokenHash, User, decode_stored, encode_stored,
 };
-use plinth_types::{ServiceRef, StoreId, UserName};
+use plinth_types::{ServiceRef, StoreId, UserName, Version};
 
 use crate::samples;
 
@@ -37,6 +37,11 @@ fn golden(level: u32) -> Recorded {
     if level >= 9 {
         let parameters = &mut recorded.config.parameters;
         (parameters.history_ms, parameters.history_bytes) = (60_000, 2 << 20);
+    }
+    if level >= 16 {
+        let versions = &mut recorded.config.versions;
+        versions.epoch_start = Some(EpochStart { version: Version(700_007_000), unix_ms: 6 });
+        versions.loss_floor = Some(Version(5));
     }
     if level >= 10 {
         recorded.config.backups = crate::backup::sample();

@@ -65,6 +65,7 @@ pub(crate) fn recorded(epoch: u64, config_version: u64) -> Recorded {
         issuers: std::collections::BTreeMap::new(),
         backups: Default::default(),
         sharding: Default::default(),
+        versions: Default::default(),
         nodes: nodes
             .clone()
             .map(|on| {

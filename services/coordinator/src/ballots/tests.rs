@@ -52,6 +52,7 @@ async fn a_ballot_that_meets_the_group_of_the_accepted_founding_takes_it_up() {
         recorded: None,
         epoch_floor: Epoch::ZERO,
         version_floor: Version::ZERO,
+        loss_floor: None,
         source: "default".to_owned(),
         storage: None,
     };

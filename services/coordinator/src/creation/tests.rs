@@ -25,6 +25,7 @@ fn founding(group: u128) -> Founding {
         recorded: None,
         epoch_floor: Epoch::ZERO,
         version_floor: Version::ZERO,
+        loss_floor: None,
         source: "default".to_owned(),
         storage: None,
     }

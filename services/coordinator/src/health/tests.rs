@@ -50,6 +50,7 @@ fn config() -> SystemConfig<ServiceRef> {
         issuers: std::collections::BTreeMap::new(),
         backups: Default::default(),
         sharding: Default::default(),
+        versions: Default::default(),
         nodes: (1..=3).map(entry).collect(),
         layout: Layout {
             epoch: Epoch(1),

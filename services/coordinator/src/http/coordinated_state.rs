@@ -32,6 +32,7 @@ pub(super) async fn read_holding(node: &Node, group: &Group) -> Result<Coordinat
         recorded: state.recorded.clone(),
         ready: state.ready.clone(),
         version_floor: state.version_floor.max(*node.requested_floor.borrow()),
+        loss_floor: state.loss_floor,
     })
 }
 

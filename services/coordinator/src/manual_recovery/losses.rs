@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use plinth_api::coordinator::Loss;
-use plinth_system_config::Recorded;
+use plinth_system_config::{Recorded, Resumption};
 use plinth_types::{IDEMPOTENCY_KEYS, Key, Tag, Version};
 
 /// The version up to which each tag survives. A tag without an entry starts empty.
@@ -37,18 +37,26 @@ pub(super) fn of_founding(recorded: Option<&Recorded>, floor: Version) -> Loss {
     }
 }
 
-/// The backup's newest point is unknown while the cluster is down, and later points will lack the lost keys. The end
-/// of the previous era selects the last point before the loss whenever the restore is run.
+/// The backup's newest point is unknown while the cluster is down, and later points will lack the lost keys. The version
+/// below `resumed` selects the last point before the loss whenever the restore is run.
 fn restore_point(recorded: &Recorded, resumed: Version) -> Option<Version> {
-    debug_assert!(resumed.era_start() > Version::ZERO, "a loss begins an era");
-    recorded.config.backups.continuous.as_ref().map(|_| resumed.era_start().minus(1))
+    debug_assert!(resumed.minus(1).precedes_loss_boundary(), "a restore must recognize {resumed}");
+    recorded.config.backups.continuous.as_ref().map(|_| resumed.minus(1))
 }
 
 /// Returns the risks that every loss brings with it.
-pub(super) fn consequences(recorded: Option<&Recorded>) -> Vec<String> {
+pub(super) fn consequences(recorded: Option<&Recorded>, resumption: Resumption) -> Vec<String> {
     let mut risks = vec![
         "watches and reads at versions from before this recovery will fail with history_gone"
             .to_owned(),
+        match resumption {
+            Resumption::Floor(version) => format!(
+                "versions will continue from {version}; check the date on the coordinators first, because a clock that is days behind can reuse lost versions"
+            ),
+            Resumption::Era(version) => format!(
+                "versions will continue from {version}, which is too long for etcd clients that round revisions to 14 digits"
+            ),
+        },
     ];
     let Some(backups) = recorded.map(|recorded| &recorded.config.backups) else { return risks };
     if backups.continuous.is_some() {

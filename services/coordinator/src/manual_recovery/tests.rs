@@ -39,6 +39,7 @@ fn recorded(epoch: u64, config_version: u64, team: &[u128]) -> Recorded {
         issuers: std::collections::BTreeMap::new(),
         backups: Default::default(),
         sharding: Default::default(),
+        versions: Default::default(),
         nodes: Default::default(),
         layout: Layout {
             epoch: Epoch(epoch),

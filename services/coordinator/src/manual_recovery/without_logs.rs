@@ -10,9 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::future::join_all;
 use plinth_api::storage::{self, TagStatus};
 use plinth_api::{ErrorCode, Nothing, Target, director};
-use plinth_system_config::bootstrap::VERSION_GAPS;
-use plinth_system_config::{Recorded, RecoveryPhase, StorageMember, StorageTeam};
-use plinth_types::{NodeId, Pid, ServiceRef, StoreId, Tag, VERSION_GAP, Version};
+use plinth_system_config::{Recorded, RecoveryPhase, Resumption, StorageMember, StorageTeam};
+use plinth_types::{NodeId, Pid, ServiceRef, StoreId, Tag, Version};
 use tokio::time::{Duration, Instant};
 
 use super::losses::{self, Surviving};
@@ -207,7 +206,12 @@ fn keep_only(
 }
 
 /// The recorded configuration without its logs, and what is lost by that.
-pub(super) fn change(state: &ClusterState, problem: &str, told: &Told) -> Result<Forced, String> {
+pub(super) fn change(
+    state: &ClusterState,
+    problem: &str,
+    told: &Told,
+    now_ms: u64,
+) -> Result<Forced, String> {
     let Some(recorded) = &state.recorded else {
         return Err("no layout is recorded yet: the founding continues automatically".to_owned());
     };
@@ -251,12 +255,17 @@ pub(super) fn change(state: &ClusterState, problem: &str, told: &Told) -> Result
         ));
     }
     layout.recovery_version = layout.recovery_version.max(newest);
-    // Nobody knows how far the versions went that are lost.
-    let gap = VERSION_GAPS.saturating_mul(VERSION_GAP);
-    layout.first_version = layout.first_version.max(newest).plus(gap).next_era();
+
+    // The storages may be far behind the lost logs, so their versions alone are no bound.
+    let marks = &mut next.config.versions;
+    let resumption =
+        Resumption::after_loss(layout.first_version.max(newest), marks.epoch_start, now_ms);
+    layout.first_version = resumption.version();
+    marks.loss_floor = marks.loss_floor.max(resumption.loss_floor());
+
     next.prune_sharding();
     risks.extend(losses::of_services(&next, &surviving));
-    risks.extend(losses::consequences(Some(&next)));
+    risks.extend(losses::consequences(Some(&next), resumption));
     let expected = recorded.config.config_version;
     next.config.config_version = expected.next();
     Ok(Forced {
@@ -309,7 +318,7 @@ mod tests {
     fn users_data_go_on_where_they_are_furthest_and_what_is_lost_is_said() {
         let state = stalled();
         let forced =
-            change(&state, "no log", &told(&[(1, 900, 900), (2, 950, 980), (3, 950, 950)]));
+            change(&state, "no log", &told(&[(1, 900, 900), (2, 950, 980), (3, 950, 950)]), 0);
         let forced = forced.unwrap();
         let layout = &forced.recorded.config.layout;
         assert!(layout.logs.is_empty());
@@ -338,12 +347,12 @@ mod tests {
         let mut told = told(&[(1, 900, 900), (2, 950, 950)]);
         told.get_mut(&StoreId(2)).unwrap()[1].version = Version(960);
         told.get_mut(&StoreId(2)).unwrap()[1].known_committed = Version(960);
-        assert!(change(&stalled(), "no log", &told).unwrap_err().contains("is still flushing"));
+        assert!(change(&stalled(), "no log", &told, 0).unwrap_err().contains("is still flushing"));
     }
 
     #[test]
     fn without_any_storage_a_tag_begins_anew() {
-        let forced = change(&stalled(), "no storage", &Told::new()).unwrap();
+        let forced = change(&stalled(), "no storage", &Told::new(), 0).unwrap();
         let teams = &forced.recorded.config.layout.storage_teams;
         assert!(teams.iter().all(|team| team.members.is_empty()));
         assert!(forced.risks.iter().any(|risk| risk.contains("all keys of tag 1 are lost")));
@@ -360,7 +369,7 @@ mod tests {
         joining.push(plinth_system_config::JoiningMember { store, service, replaces: None });
         assert!(unheard_of_lost_tags(recorded, &Told::new()).unwrap().contains(&member(4)));
 
-        let forced = change(&state, "no log", &told(&[(4, 900, 900)])).unwrap();
+        let forced = change(&state, "no log", &told(&[(4, 900, 900)]), 0).unwrap();
         assert_eq!(forced.recorded.config.layout.team(USERS), [member(4)]);
         assert_eq!(forced.losses[0].kept_through, Some(Version(900)));
     }

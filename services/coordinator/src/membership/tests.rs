@@ -55,6 +55,7 @@ fn recorded(now: &[u64], next: &[u64]) -> Recorded {
         issuers: std::collections::BTreeMap::new(),
         backups: Default::default(),
         sharding: Default::default(),
+        versions: Default::default(),
         nodes: Default::default(),
         layout: Layout {
             epoch: Epoch(3),

@@ -54,6 +54,7 @@ pub(crate) async fn lead_alone(node: &Arc<Node>) -> Group {
         recorded: None,
         epoch_floor: Epoch::ZERO,
         version_floor: Version::ZERO,
+        loss_floor: None,
         source: "default".to_owned(),
         storage: None,
     };

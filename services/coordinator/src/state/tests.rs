@@ -55,6 +55,7 @@ fn recorded(epoch: u64, config_version: u64) -> Recorded {
         issuers: std::collections::BTreeMap::new(),
         backups: Default::default(),
         sharding: Default::default(),
+        versions: Default::default(),
         nodes: Default::default(),
         layout: Layout {
             epoch: Epoch(epoch),
@@ -82,6 +83,7 @@ fn founding(recorded: Option<Recorded>, epoch_floor: u64) -> Founding {
         recorded,
         epoch_floor: Epoch(epoch_floor),
         version_floor: Version(7),
+        loss_floor: None,
         source: "default".to_owned(),
         storage: None,
     }

@@ -50,6 +50,7 @@ fn founding() -> Founding {
         recorded: None,
         epoch_floor: Epoch::ZERO,
         version_floor: Version::ZERO,
+        loss_floor: None,
         source: "default".to_owned(),
         storage: None,
     }

@@ -185,6 +185,7 @@ async fn storage_status(State(keeps): State<Keeps>) -> Json<StorageStatus> {
         released: BTreeSet::new(),
         is_full: false,
         format_level: None,
+        epoch_start: None,
     })
 }
 

@@ -471,6 +471,7 @@ pub(crate) fn configuration(holding: &CoordinatedState, epoch: Epoch) -> Recorde
         issuers: BTreeMap::new(),
         backups: Default::default(),
         sharding: Default::default(),
+        versions: Default::default(),
         nodes: BTreeMap::new(),
         layout: Layout {
             epoch,

@@ -11,7 +11,7 @@ use plinth_api::{commit_proxy, log, resolver, sequencer, storage};
 use plinth_system_config::backup::{Backups, Restore};
 use plinth_system_config::{
     ConfigDelta, Coordinator, Feature, Layout, LogEntry, NodeEntry, Parameters, Policies, Recorded,
-    ResolverEntry, ShardMap, Sharding, StorageMember, StorageTeam, SystemConfig,
+    ResolverEntry, ShardMap, Sharding, StorageMember, StorageTeam, SystemConfig, VersionMarks,
 };
 use plinth_types::{
     ClusterId, ConfigVersion, Epoch, GroupId, Incarnation, Key, KeyRange, NodeId, Pid, ServiceRef,
@@ -62,6 +62,7 @@ pub(crate) struct Frame {
     pub(crate) first_shards: ShardMap,
     pub(crate) first_level: u32,
     pub(crate) first_restore: Option<Restore>,
+    pub(crate) marks: VersionMarks,
     /// Where each tag begins, where an operator has given the earlier logs up.
     pub(crate) given_up: Vec<log::TagExtent>,
     /// The ordered merges that wait for history, and remain ordered.
@@ -234,6 +235,7 @@ fn carry_over(
         issuers: previous.map(|p| p.issuers.clone()).unwrap_or_default(),
         backups: previous.map_or_else(|| frame.first_backups(), |p| p.backups.clone()),
         sharding: previous.map_or_else(|| Sharding::pinning(&shards), |p| p.sharding.clone()),
+        versions: frame.marks,
         layout,
         shards: shards.summary(),
     };
@@ -508,6 +510,7 @@ impl Plan {
             logs: self.log_peers(),
             window_versions: self.parameters().window_versions,
             row_headers: self.recorded.config.has_unique_versions(),
+            loss_floor: self.recorded.config.versions.loss_floor,
             history: storage::HistoryLimits {
                 ms: self.parameters().history_ms,
                 bytes: self.parameters().history_bytes,

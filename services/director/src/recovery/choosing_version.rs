@@ -3,6 +3,7 @@
 //! **Keeps: an acknowledged commit survives** (invariant 5), **and no version number belongs to two
 //! epochs** (invariant 7). Pure: the locked logs in, the versions out.
 
+use plinth_system_config::{EpochStart, Feature, VersionMarks};
 use plinth_types::{VERSION_GAP, Version};
 
 use super::locking::Locked;
@@ -25,6 +26,27 @@ pub(crate) fn run(ctx: &EpochContext, locked: &Locked, floor: Version) -> Result
     }
     tracing::info!(?versions, "versions chosen");
     Ok(versions)
+}
+
+/// Returns the marks of an epoch that begins now at `first`. `founding_loss` is the coordinators' loss floor.
+pub(crate) fn marks(
+    ctx: &EpochContext,
+    locked: &Locked,
+    first: Version,
+    founding_loss: Option<Version>,
+) -> VersionMarks {
+    let previous = locked.recorded.as_ref().map(|recorded| &recorded.config);
+    let level = previous.map_or(ctx.first_level, |config| config.format_level);
+    if !Feature::VersionMarks.is_in(level) {
+        return VersionMarks::default();
+    }
+
+    // Every later epoch inherits a loss (invariant 14).
+    let loss_floor = previous.and_then(|config| config.versions.loss_floor).max(founding_loss);
+    debug_assert!(loss_floor < Some(first), "an epoch begins above every loss");
+
+    let start = EpochStart { version: first, unix_ms: ctx.service.runtime().unix_ms() };
+    VersionMarks { epoch_start: Some(start), loss_floor }
 }
 
 /// Chooses the versions. An acknowledged batch is on *every* log of its epoch, so it is at or below

@@ -95,6 +95,7 @@ mod tests {
                 released: BTreeSet::new(),
                 is_full: false,
                 format_level: None,
+                epoch_start: None,
             };
             let held = BTreeSet::from([Tag(0), Tag(1)]);
             assert_eq!(is_past(&status, &held, Epoch(3), Version(500)), past, "{status:?}");

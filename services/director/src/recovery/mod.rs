@@ -26,7 +26,7 @@ use crate::distributor::{self, assignments};
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::Fatal;
 use crate::epoch::history;
-use crate::epoch::plan::{Frame, Plan};
+use crate::epoch::plan::{Frame, Plan, Versions};
 use crate::{checker, ratekeeper, watchdog};
 
 /// Recovers, and then tends the epoch until it ends. There is no other way into the writable state,
@@ -41,7 +41,7 @@ pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
     let versions = ctx.phase(Phase::ChoosingVersion, chosen).await?;
     let plan = ctx.phase(Phase::Recruiting, async {
         let recruits = recruiting::run(ctx, &read.coordinated, &locked).await?;
-        let frame = frame(ctx, &read, &locked).await;
+        let frame = frame(ctx, &read, &locked, versions).await;
         Plan::draw_up(&frame, locked.recorded.as_ref(), versions, &locked.logs, recruits)
             .map_err(|error| Fatal::new(error.to_string()))
     });
@@ -69,7 +69,12 @@ pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
     Err(ctx.failed().await)
 }
 
-async fn frame(ctx: &EpochContext, read: &reading_layout::Read, locked: &locking::Locked) -> Frame {
+async fn frame(
+    ctx: &EpochContext,
+    read: &reading_layout::Read,
+    locked: &locking::Locked,
+    versions: Versions,
+) -> Frame {
     // A configuration that a log kept may be newer than the coordinators'.
     let kept = locked.recorded.as_ref().map(|recorded| recorded.config.config_version);
     let premature_merges = match &locked.recorded {
@@ -88,6 +93,7 @@ async fn frame(ctx: &EpochContext, read: &reading_layout::Read, locked: &locking
         first_shards: (*ctx.first_shards).clone(),
         first_level: ctx.first_level,
         first_restore: ctx.first_restore.as_deref().cloned(),
+        marks: choosing_version::marks(ctx, locked, versions.first, read.coordinated.loss_floor),
         given_up: locked.given_up.iter().flat_map(|remains| remains.tags.clone()).collect(),
         premature_merges,
     }

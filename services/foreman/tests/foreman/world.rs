@@ -174,6 +174,7 @@ impl World {
             recorded: Some(recorded.clone()),
             ready: Some(recorded),
             version_floor: Version::ZERO,
+            loss_floor: None,
         }));
         let host = Host::bind(Runtime::real(), options("coordinator-1@node-1")).await.unwrap();
         let coordinator = Target::from(host.context().pid());

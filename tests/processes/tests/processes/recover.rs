@@ -220,6 +220,7 @@ fn a_layout_is_rebuilt_from_manifests_alone_if_the_operator_says_so() -> Outcome
     ensure!(durable(&now) == durable(&config), "{now:#?}");
     ensure!(now.config_version > config.config_version && now.epoch > config.epoch);
     ensure!(now.format_level == config.format_level, "{now:#?}");
+    ensure!(now.layout.first_version.0 < 2_000_000_000_000, "{now:#?}");
     let old = format!("{gateway}/v1/keys/kept?at={}", config.layout.first_version);
     ensure!(cluster.http().get(old).send()?.status() == 410);
     cluster.stop()

@@ -13,6 +13,8 @@ use tokio::time::sleep;
 use crate::harness::{Client, Testbed, simulate_on};
 
 const SECOND: Duration = Duration::from_secs(1);
+/// Lua's JSON library rounds numbers from here on.
+const FIFTEEN_DIGITS: u64 = 100_000_000_000_000;
 
 /// Runs a test on a cluster whose shards begin at these keys. The first nodes get the logs and the first shards.
 fn with_shards(
@@ -125,6 +127,7 @@ fn lose_a_shard(level: u32) {
 
         // The refusal outlasts the epoch and the processes, and later versions have their history.
         let after = put(client, "a/key").await;
+        assert_eq!(after < FIFTEEN_DIGITS, level == FORMAT_LEVEL, "{after}");
         assert_ne!(backed_up(admin, after).await, timeline);
         bed.power(0).await;
         bed.power(3).await;
@@ -138,6 +141,40 @@ fn lose_a_shard(level: u32) {
         admin.until(200, &format!("POST /v1/backup/restore {restore}")).await;
         client.until(200, "GET /v1/keys/m/key").await;
         assert_eq!(admin.until(200, "GET /v1/config").await.json()["format_level"], level);
+    });
+}
+
+/// Loses every log, and returns a version from before the loss and one from after it.
+async fn lose_the_logs(bed: &Testbed) -> (u64, u64) {
+    let before = put(&bed.anonymous, "a/key").await;
+    sleep(2 * SECOND).await;
+    bed.power(0).await;
+    ["node-1", "node-2", "node-3"].iter().for_each(|node| bed.wipe(node, "log-"));
+    bed.power(3).await;
+    recover(&bed.service, None).await;
+    (before, put(&bed.anonymous, "a/key").await)
+}
+
+#[test]
+fn repeated_losses_in_a_later_era_add_little_and_stay_visible() {
+    with_shards(15, 3, 3, &[""], async |bed| {
+        let (admin, client) = (&bed.service, &bed.anonymous);
+        let warns = |status: &Value| status["notices"].to_string().contains("long_versions");
+        assert!(!warns(&admin.until(200, "GET /v1/status").await.json()));
+        let (first_era, _) = lose_the_logs(bed).await;
+        admin.until_json("GET /v1/status", warns).await;
+
+        admin.with("if-match", "*").until(200, r#"PUT /v1/format_level {"level": 16}"#).await;
+        admin.until_json("GET /v1/config", |it| it["versions"]["epoch_start"].is_object()).await;
+        put(client, "a/key").await;
+        assert_eq!(statuses_at(client, "a/", first_era).await, [410; 3]);
+
+        for _ in 0..2 {
+            let (before, after) = lose_the_logs(bed).await;
+            assert!(after - before < FIFTEEN_DIGITS / 80, "from {before} to {after}");
+            assert_eq!(statuses_at(client, "a/", before).await, [410; 3]);
+            assert_eq!(statuses_at(client, "a/", after).await, [200; 3]);
+        }
     });
 }
 
@@ -171,7 +208,7 @@ fn the_other_shards_survive_the_loss_of_all_founding_nodes() {
             assert!(number(&losses[1]["kept_through"]) >= before, "{losses}");
             client.until(200, "GET /v1/keys/z/key").await;
             client.until(404, "GET /v1/keys/a/key").await;
-            put(client, "a/new").await;
+            assert!(put(client, "a/new").await < FIFTEEN_DIGITS);
         };
         let (stream, ()) = tokio::join!(listener.send("GET /v1/keys?prefix=a/&watch"), disaster);
         assert!(stream.body.contains("history_gone"), "{}", stream.body);

@@ -63,6 +63,7 @@ fn whole(store: u128) -> Status {
         released: BTreeSet::new(),
         is_full: false,
         format_level: None,
+        epoch_start: None,
     }
 }
 

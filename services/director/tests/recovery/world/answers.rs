@@ -107,6 +107,7 @@ impl World {
                 recorded: self.recorded.clone(),
                 ready: self.ready.clone(),
                 version_floor: Version::ZERO,
+                loss_floor: None,
             })),
             ("PUT", "/v1/holding") => {
                 let request: RecordRequest = read(body);
@@ -255,6 +256,7 @@ impl World {
                     released: BTreeSet::new(),
                     is_full: false,
                     format_level: None,
+                    epoch_start: None,
                 }))
             }
             _ => problem(ErrorCode::NotFound, path),
