@@ -6,7 +6,7 @@ mod rows;
 
 use std::collections::BTreeSet;
 
-use plinth_system_config::TagOrigin;
+use plinth_system_config::{EpochStart, TagOrigin};
 use plinth_types::{
     ConfigVersion, Epoch, Incarnation, Key, KeyRange, KeyRow, StoreId, Tag, Value, ValueBytes,
     Version,
@@ -96,6 +96,9 @@ pub struct Assignment {
     /// Whether the storage keeps each key's version in the key's row, and converts older rows to that format.
     #[serde(default)]
     pub row_headers: bool,
+    /// Reads and watches at lower versions are refused, because commits may have been lost.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub loss_floor: Option<Version>,
     /// How much history it keeps on disk.
     #[serde(default)]
     pub history: HistoryLimits,
@@ -449,6 +452,9 @@ pub struct Status {
     /// The cluster's format level as this storage last kept it. Earlier releases omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format_level: Option<u32>,
+    /// The start of the epoch whose configuration this storage last kept. Omitted below format level 16.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub epoch_start: Option<EpochStart>,
 }
 
 /// Asks for the configuration as the system shard holds it durably.

@@ -169,7 +169,8 @@ impl Driver {
             Command::Keep(request, reply) => self.kept_config.keep(shards, *request, reply),
             Command::Kept(reply) => respond(reply, self.kept_config.read()),
             Command::Status(reply) => {
-                respond(reply, Ok(shards.status(self.kept_config.format_level())));
+                let kept = &self.kept_config;
+                respond(reply, Ok(shards.status(kept.format_level(), kept.epoch_start())));
             }
             Command::Checkpoint(offered, reply) => {
                 respond(reply, Ok(statistics.exchange_checkpoint(*offered)));

@@ -7,7 +7,7 @@ use plinth_api::Nothing;
 use plinth_api::log::{KeepRequest, Kept};
 use plinth_service::{Exit, Reply};
 use plinth_store::{Batch, Durability, Store as _, StoreError};
-use plinth_system_config::{Feature, Recorded, encode_stored};
+use plinth_system_config::{EpochStart, Feature, Recorded, encode_stored};
 
 use crate::background::InFlight;
 use crate::command::{refuse, respond};
@@ -25,6 +25,8 @@ pub(crate) struct KeptConfig {
     damage: Option<String>,
     /// The format level that was on disk at startup.
     initial_level: Option<u32>,
+    /// The start of an epoch that was on disk at startup.
+    initial_start: Option<EpochStart>,
     writes: InFlight<ConfigWrite>,
 }
 
@@ -38,8 +40,15 @@ impl KeptConfig {
         env.meters.show_damage(damage.is_some());
         let (durable, initial_level) = (found.kept.clone().unwrap_or_default(), found.format_level);
         let newest = durable.clone();
-        let kept =
-            KeptConfig { env, durable, newest, damage, initial_level, writes: InFlight::new() };
+        let kept = KeptConfig {
+            env,
+            durable,
+            newest,
+            damage,
+            initial_level,
+            initial_start: found.epoch_start,
+            writes: InFlight::new(),
+        };
         kept.apply_level();
         kept
     }
@@ -57,6 +66,10 @@ impl KeptConfig {
 
     pub(crate) fn format_level(&self) -> Option<u32> {
         self.durable().map(|it| it.config.format_level).or(self.initial_level)
+    }
+
+    pub(crate) fn epoch_start(&self) -> Option<EpochStart> {
+        self.durable().and_then(|it| it.config.versions.epoch_start).or(self.initial_start)
     }
 
     pub(crate) fn read(&self) -> Result<Kept, Refusal> {
@@ -95,6 +108,9 @@ impl KeptConfig {
         let mut batch = Batch::new();
         batch.put(records::META, records::CONFIG, encode_stored(recorded)?);
         records::put_level(&mut batch, recorded.config.format_level);
+        if let Some(start) = recorded.config.versions.epoch_start {
+            records::put_epoch_start(&mut batch, start);
+        }
         // The director sends a configuration after each assignment, so this write also records which tags the storage
         // holds and which it has left. A tag without mutations has no flush that could do so.
         for stream in shards.streams() {

@@ -7,7 +7,7 @@ use plinth_api::storage::KeyValue;
 use plinth_service::read_kept_config;
 use plinth_store::record::{self, RecordError};
 use plinth_store::{Batch, Direction, Rows, Store, StoreError};
-use plinth_system_config::{DecodeError, Recorded, keys};
+use plinth_system_config::{DecodeError, EpochStart, Recorded, keys};
 use plinth_types::{Epoch, Key, KeyRange, Tag, Value, Version};
 use serde::{Deserialize, Serialize};
 
@@ -20,6 +20,8 @@ pub use crate::tables::{META, SYSTEM, TABLES, USER};
 pub const CONFIG: &[u8] = b"config";
 /// The row that repeats the kept configuration's format level, for a recovery that finds no readable configuration.
 const LEVEL: &[u8] = b"level";
+/// The row that repeats the start of the kept configuration's epoch, for the same purpose.
+const EPOCH_START: &[u8] = b"epoch_start";
 
 const FORMAT: u8 = 1;
 /// The format of the record of a copy whose pages have each key's version beside its value.
@@ -80,6 +82,8 @@ pub struct Found {
     pub kept: Result<Option<Recorded>, String>,
     /// The format level of the last configuration that was kept, even if that is damaged.
     pub format_level: Option<u32>,
+    /// The start of that configuration's epoch.
+    pub epoch_start: Option<EpochStart>,
     /// What the disk says that the store has lost of what was durable.
     pub lost: Option<String>,
 }
@@ -98,7 +102,18 @@ pub fn read(store: &dyn Store) -> Result<Found, ReadError> {
     let ancestors = rows_of_tags(store, ANCESTORS)?.into_keys().collect();
     let released = rows_of_tags(store, RELEASED)?.into_keys().collect();
     let format_level = read_level(store)?;
-    Ok(Found { tags, archives, ancestors, released, copies, kept, format_level, lost: None })
+    let epoch_start = read_epoch_start(store)?;
+    Ok(Found {
+        tags,
+        archives,
+        ancestors,
+        released,
+        copies,
+        kept,
+        format_level,
+        epoch_start,
+        lost: None,
+    })
 }
 
 /// Adds the row with the cluster's format level.
@@ -117,6 +132,26 @@ fn read_level(store: &dyn Store) -> Result<Option<u32>, StoreError> {
         return Ok(None);
     };
     Ok(Some(u32::from_be_bytes(*level)).filter(|level| !level == u32::from_be_bytes(*complement)))
+}
+
+/// Adds the row with the start of the epoch.
+pub(crate) fn put_epoch_start(batch: &mut Batch, EpochStart { version, unix_ms }: EpochStart) {
+    // The third number serves as a checksum.
+    let numbers = [version.0, unix_ms, !(version.0 ^ unix_ms)];
+    batch.put(META, EPOCH_START, numbers.map(u64::to_be_bytes).concat());
+}
+
+/// Returns `None` if the row is damaged or was never written.
+fn read_epoch_start(store: &dyn Store) -> Result<Option<EpochStart>, StoreError> {
+    let row = match store.get(META, EPOCH_START) {
+        Err(StoreError::Corrupt { .. }) => None,
+        result => result?,
+    };
+    let Some((&[version, unix_ms, check], [])) = row.as_deref().map(<[u8]>::as_chunks::<8>) else {
+        return Ok(None);
+    };
+    let [version, unix_ms, check] = [version, unix_ms, check].map(u64::from_be_bytes);
+    Ok((check == !(version ^ unix_ms)).then_some(EpochStart { version: Version(version), unix_ms }))
 }
 
 /// Why a storage's directory can't be taken up.

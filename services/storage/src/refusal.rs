@@ -75,10 +75,10 @@ pub enum Refusal {
         /// False if this replica may lack the version only because it is a new copy.
         has_expired: bool,
     },
-    /// The version is of an earlier era, so its history may include commits that were lost.
+    /// The version is from before a loss, so its history may include commits that were lost.
     #[error("version {0} is from before a manual recovery that gave up data: read the keys again")]
     ReadBeforeLoss(Version),
-    /// A watcher is at a version of an earlier era, so it may have seen commits that were lost.
+    /// A watcher is at a version from before a loss, so it may have seen commits that were lost.
     #[error(
         "version {asked} is from before a manual recovery that gave up data: read the keys again, and watch from there"
     )]

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use plinth_api::EpochFence;
 use plinth_api::storage::{Assignment, CopyStatus, Status, TagAssignment, TagStatus};
 use plinth_service::Exit;
-use plinth_system_config::Feature;
+use plinth_system_config::{EpochStart, Feature};
 use plinth_types::{Epoch, Key, KeyRange, Tag, Version};
 
 use self::orders::Orders;
@@ -291,7 +291,7 @@ impl Shards {
 
     /// Begins the assignment's generation in a shard. `end` is the version at which a retired tag ends.
     fn assign_shard(&mut self, it: &TagAssignment, end: Option<Version>) -> Result<(), Exit> {
-        let (Some(shard), Some(&Assignment { generation, window_versions, .. })) =
+        let (Some(shard), Some(&Assignment { generation, window_versions, loss_floor, .. })) =
             (self.shards.get_mut(&it.tag), self.orders.assignment())
         else {
             return Ok(());
@@ -314,6 +314,7 @@ impl Shards {
         let child = self.waiting_children.iter().find(is_child);
         let ranges = &child.filter(|_| env.fault("storage.narrow_parent")).unwrap_or(it).ranges;
         stream.assign(generation, ranges.clone(), window_versions, joins).map_err(breached)?;
+        stream.set_loss_floor(loss_floor.unwrap_or_default());
         end.into_iter().for_each(|end| stream.retire(end));
         if stream.version() < applied {
             env.mark("storage.dropped_back");
@@ -339,7 +340,11 @@ impl Shards {
         self.show_stalls();
     }
 
-    pub(crate) fn status(&self, format_level: Option<u32>) -> Status {
+    pub(crate) fn status(
+        &self,
+        format_level: Option<u32>,
+        epoch_start: Option<EpochStart>,
+    ) -> Status {
         let lost = self.iter().filter(|it| it.pull.has_lost_data).map(Shard::tag);
         Status {
             store: self.env.id,
@@ -351,6 +356,7 @@ impl Shards {
             lacks: lost.chain(self.missing.iter().copied()).collect(),
             is_full: self.env.is_disk_full(),
             format_level,
+            epoch_start,
         }
     }
 

@@ -88,6 +88,8 @@ struct Term {
     is_partial: bool,
     /// For a retired tag, the first version of its children.
     end: Option<Version>,
+    /// The recorded floor of the last loss of commits.
+    loss_floor: Version,
 }
 
 /// A tag's stream.
@@ -350,8 +352,15 @@ impl Stream {
         // Only the first shard has the empty key, and only the last has the system's rows.
         let holds = |key: &[u8]| ranges.iter().any(|range| range.contains(key));
         let is_partial = self.tag != Tag::SYSTEM && !(holds(b"") && holds(VERSIONS_SINCE));
-        self.term =
-            Some(Term { generation, ranges, window_versions, joining, is_partial, end: None });
+        self.term = Some(Term {
+            generation,
+            ranges,
+            window_versions,
+            joining,
+            is_partial,
+            end: None,
+            loss_floor: Version::ZERO,
+        });
         self.last_epoch = generation.epoch;
         self.is_released = false;
     }

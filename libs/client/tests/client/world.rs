@@ -351,6 +351,7 @@ impl World {
             issuers: BTreeMap::new(),
             backups: Default::default(),
             sharding: Default::default(),
+            versions: Default::default(),
             nodes: BTreeMap::new(),
             layout,
             shards: shards.summary(),

@@ -187,8 +187,17 @@ impl Stream {
         version < self.loss_floor()
     }
 
+    /// Returns the oldest version that a loss permits. The start of an era counts as a loss without being recorded.
     fn loss_floor(&self) -> Version {
-        self.generation().map_or(Version::ZERO, |current| current.first_version.era_start())
+        let Some(term) = &self.term else { return Version::ZERO };
+        term.loss_floor.max(term.generation.first_version.era_start())
+    }
+
+    /// Refuses lower versions until the next assignment.
+    pub(crate) fn set_loss_floor(&mut self, floor: Version) {
+        if let Some(term) = &mut self.term {
+            term.loss_floor = floor;
+        }
     }
 
     fn check_position(&self, after: Version) -> Result<(), Refusal> {

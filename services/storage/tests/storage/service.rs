@@ -133,6 +133,7 @@ pub(crate) fn assignment(generation: Generation, logs: &[&Log]) -> Assignment {
         logs: logs.iter().map(peer).collect(),
         window_versions: 5_000_000,
         row_headers: true,
+        loss_floor: None,
         history: HistoryLimits { ms: 300_000, bytes: 1 << 30 },
     }
 }

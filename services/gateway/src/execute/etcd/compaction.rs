@@ -63,6 +63,7 @@ impl Scoped<'_> {
         let compacted = stored.as_ref().and_then(Version::from_value).unwrap_or_default();
         let restored =
             database.topology().and_then(|now| Some(now.backups().origin.as_ref()?.completed));
-        Ok(compacted.max(restored.unwrap_or_default()).max(latest.era_start()))
+        let lost = database.topology().and_then(|now| now.live.recorded.config.versions.loss_floor);
+        Ok(compacted.max(restored.max(lost).unwrap_or_default()).max(latest.era_start()))
     }
 }
