@@ -4,6 +4,7 @@
 
 mod allocations;
 mod backup_writer;
+mod busy_leases;
 mod client_rows;
 mod harness;
 mod isolation;
@@ -17,4 +18,3 @@ mod restores;
 mod shapes;
 mod versionstamps;
 mod watches;
-mod whole_numbers;
