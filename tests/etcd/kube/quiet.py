@@ -5,6 +5,7 @@ No client is restarted, and none may list its keys again.
 
 import argparse
 import contextlib
+import itertools
 import json
 import os
 import subprocess
@@ -12,13 +13,20 @@ import time
 import urllib.request
 from dataclasses import dataclass
 from pathlib import Path
+from urllib.parse import quote
 
 from .control_plane import ControlPlane
 from .nodes import Nodes, full, memory_disk
 from .processes import GATEWAY_PORT, NO_PROXY, Plinth, check, eventually, get_json, running
 
 CONFIG_MAPS = "/api/v1/namespaces/quiet/configmaps"
-GATEWAY = f"http://127.0.0.1:{GATEWAY_PORT}"
+# Feeds leave a storage when it stops, so most of them end up at the node that restarted first.
+FULL_NODE = 0
+WRITING_NODE = 1
+GATEWAY = f"http://127.0.0.1:{GATEWAY_PORT + WRITING_NODE}"
+# Each quiet prefix has a busy neighbour, whose changes must not be taken for its own.
+BUSY_PREFIXES = itertools.cycle(["/registry/busy/", "errands/", "notes/", "work/"])
+MARKER = "work/8-marker"
 VALUE_BYTES = 1 << 20
 # A storage with a full disk applies commits until its memory is full too.
 STALLING_BYTES = 600 << 20
@@ -58,7 +66,7 @@ class Etcdctl:
         return Client(self.stack.enter_context(process), log)
 
     def attempt(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        flags = [f"--endpoints={self.endpoints[0]}", "--command-timeout=60s"]
+        flags = [f"--endpoints={self.endpoints[WRITING_NODE]}", "--command-timeout=60s"]
         return subprocess.run([self.executable, *flags, *arguments], capture_output=True, text=True)
 
     def run(self, *arguments: str) -> str:
@@ -163,15 +171,15 @@ def churn(history_bytes: int) -> None:
     """Adds this much history. A value counts once when it is written, and once when it is deleted."""
     value = os.urandom(VALUE_BYTES)
     for _ in range(history_bytes // (2 * VALUE_BYTES)):
-        key = f"other/{os.urandom(8).hex()}"
+        key = quote(next(BUSY_PREFIXES) + os.urandom(8).hex(), safe="")
         send("PUT", key, value)
         send("DELETE", key)
 
 
 def outlast_history(plinth: Plinth, etcdctl: Etcdctl, contenders: Contenders, minutes: float) -> None:
     began = time.monotonic()
-    old_read = ("get", "other/marker", f"--rev={etcdctl.put('other/marker', 'old')}")
-    etcdctl.put("other/marker", "new")
+    old_read = ("get", MARKER, f"--rev={etcdctl.put(MARKER, 'old')}")
+    etcdctl.put(MARKER, "new")
     check(etcdctl.run(*old_read).split()[1:] == ["old"], "the early history is readable at first")
 
     churn(int(plinth.run("config", "get", "history_bytes")) * 5 // 4)
@@ -191,7 +199,7 @@ def has_full_disk() -> bool:
 def quiet(plinth: Plinth, kube: ControlPlane, arguments: argparse.Namespace) -> None:
     nodes, last = Nodes(plinth), plinth.nodes - 1
     with (
-        memory_disk(nodes.disk(last)),
+        memory_disk(nodes.disk(FULL_NODE)),
         nodes.up(),
         # As in etcd, a Compact applies to all keys, and would forbid the other clients to resume.
         kube.api_server(plinth.endpoints, "--etcd-compaction-interval=0"),
@@ -202,21 +210,25 @@ def quiet(plinth: Plinth, kube: ControlPlane, arguments: argparse.Namespace) -> 
         watchers.probe("before")
         outlast_history(plinth, etcdctl, contenders, arguments.minutes)
 
-        for node, name in enumerate(nodes.names):
+        # A storage that has not restarted yet may still remember expired changes, so there are two rounds.
+        for node, name in 2 * list(enumerate(nodes.names)):
             nodes.stop(node)
-            # An earlier event would give the watchers a recent revision to resume from.
-            if node == last:
-                watchers.write("during-restart")
             nodes.start(node)
             nodes.await_ready()
             print(f"restarted {name}")
             contenders.check_unchanged()
+
+        # An earlier event would have given the watchers a recent revision to resume from.
+        nodes.stop(last)
+        watchers.write("during-restart")
+        nodes.start(last)
+        nodes.await_ready()
         watchers.expect("during-restart")
 
-        with full(nodes.disk(last)):
+        with full(nodes.disk(FULL_NODE)):
             eventually("status reports the full disk", has_full_disk)
             churn(STALLING_BYTES)
-            print(f"the disk of {nodes.names[last]} is full")
+            print(f"the disk of {nodes.names[FULL_NODE]} is full")
             watchers.probe("disk-full")
             contenders.hand_over()
 
