@@ -468,6 +468,15 @@ impl Driver {
             tracing::error!(%error, "the disk is full: pushes wait until there is room");
             self.context.set_check("disk", Err(error.to_string()));
         }
+
+        // A recovery would take a silent log for one that is still copying, and wait for a minute.
+        for (_, promise) in self.promises.drain(..) {
+            match promise {
+                Promise::Lock(_, reply) => drop(reply.send(Err(disk_full()))),
+                Promise::Done(reply) => drop(reply.send(Err(disk_full()))),
+            }
+        }
+
         let batch = records::batch(&write.rows)
             .map_err(|error| Exit::failure(format!("a record can't be written: {error}")))?;
         let store = Arc::clone(&self.store);

@@ -10,7 +10,7 @@ use plinth_api::check::CheckStatus;
 use plinth_api::commit_proxy::Peer;
 use plinth_api::director::Appointment;
 use plinth_api::shards::Shards;
-use plinth_api::{CallError, Endpoint, Nothing, Target, coordinator};
+use plinth_api::{CallError, Endpoint, ErrorCode, Nothing, Target, coordinator};
 use plinth_service::{Context, KnownCoordinators};
 use plinth_system_config::backup::Restore;
 use plinth_system_config::{Parameters, RecoveryPhase, ShardMap};
@@ -294,9 +294,16 @@ impl EpochContext {
     ) -> Result<T, Fatal> {
         let deadline = Instant::now() + limit.min(ASSIGN_LIMIT);
         let mut pause = BUSY_PAUSE;
+
+        // No commit succeeds while a log's disk is full, and the next recovery replaces that log.
+        let is_log = peer.service.kind() == ServiceKind::Log;
+        let may_pass = |error: &CallError| {
+            error.may_pass() && !(is_log && error.code() == Some(ErrorCode::DiskFull))
+        };
+
         loop {
             match call().await {
-                Err(error) if error.may_pass() && Instant::now() + pause < deadline => {
+                Err(error) if may_pass(&error) && Instant::now() + pause < deadline => {
                     tracing::info!(service = %peer.service, %error, "{doing} has to wait");
                     sleep(pause).await;
                     pause = (2 * pause).min(RETRY);

@@ -409,6 +409,16 @@ async fn a_log_whose_disk_is_full_is_passed_over() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_recovery_does_not_wait_for_a_log_whose_disk_fills_up() {
+    let neighbours = one_epoch().await;
+    neighbours.world().logs.get_mut(&service("log-1@node-3")).unwrap().nearly_full = true;
+    neighbours.world().journal.clear();
+    let director = Director::appointed(&neighbours, &[]).await;
+    assert!(director.exit().await.reason.contains("disk_full"));
+    assert_eq!(neighbours.count("log-1@node-3 PUT /v1/assignment"), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_any_log_it_waits_and_goes_on_when_one_is_back() {
     let neighbours = one_epoch().await;
     for log in LOGS {

@@ -55,6 +55,8 @@ pub(crate) struct Log {
     pub(crate) damaged: bool,
     /// Whether its disk is full.
     pub(crate) disk_full: bool,
+    /// Whether its disk has room for a lock, but not for an assignment.
+    pub(crate) nearly_full: bool,
     locked: Epoch,
     tags: Vec<Tag>,
     pub(crate) copied: Vec<Tag>,

@@ -282,7 +282,6 @@ async fn a_full_disk_is_said_and_clears_by_itself() {
     let push = log.ask(PUSH, &next);
     let clear = async {
         let keep = KeepRequest { epoch: Epoch(1), director: director(1), recorded: recorded(1, 1) };
-        // What was taken before the log noticed waits with the push.
         let limit = Duration::from_millis(100);
         let target = Target::from(&log.pid);
         let said = async {
@@ -296,6 +295,16 @@ async fn a_full_disk_is_said_and_clears_by_itself() {
     };
     let (pushed, ()) = tokio::join!(push, clear);
     assert_eq!(pushed.unwrap().durable, next.version);
+}
+
+#[tokio::test]
+async fn an_assignment_that_fills_the_disk_is_refused_without_waiting_for_space() {
+    let disk = new_disk();
+    let log = start(&disk).await;
+    log.ask(LOCK, &lock_request(1)).await.unwrap();
+    disk.set_full(true);
+    let refused = log.ask(ASSIGN, &assignment(1, Version::ZERO)).await;
+    assert_eq!(refused.unwrap_err(), ErrorCode::DiskFull);
 }
 
 #[tokio::test]

@@ -180,6 +180,7 @@ impl World {
                     torn_end: log.torn_end,
                 }))
             }
+            ("PUT", "/v1/assignment") if log.nearly_full => problem(ErrorCode::DiskFull, path),
             ("PUT", "/v1/assignment") => {
                 let told: log::Assignment = read(body);
                 assert_eq!(log.locked, told.epoch, "{who} is assigned without a lock");
