@@ -9,6 +9,7 @@ use plinth_api::ErrorCode;
 use plinth_api::gateway::{TransactionAnswer, TransactionRequest};
 use plinth_runtime::Runtime;
 use plinth_service::decode_text;
+use plinth_types::normalize_whole_numbers;
 use serde_json::Value;
 
 use super::keys::{Stop, contents, usage};
@@ -25,7 +26,15 @@ pub(crate) fn transaction(args: &TransactionArgs) -> Result<(), Stop> {
     let wrong = |error| usage(format!("{shown} is not a valid transaction: {error}"));
     let text = contents(&args.file)?;
     let text = decode_text(&text).ok_or_else(|| wrong("it is not text".to_owned()))?;
-    let body: Value = serde_json::from_str(&text).map_err(|error| wrong(error.to_string()))?;
+
+    // A `Value` rounds floats, and the gateway would accept one that has become whole.
+    let normalized = normalize_whole_numbers(text.as_bytes());
+    let json = normalized.as_deref().unwrap_or(text.as_bytes());
+    let body: Value = serde_json::from_slice(json).map_err(|error| wrong(error.to_string()))?;
+    if normalize_whole_numbers(body.to_string().as_bytes()).is_some() {
+        return Err(wrong("it has a number that is not an exact integer".to_owned()));
+    }
+
     if !body.is_object() {
         return Err(wrong("it must be a JSON object".to_owned()));
     }
