@@ -49,15 +49,18 @@ pub(super) fn consequences(recorded: Option<&Recorded>, resumption: Resumption) 
     let mut risks = vec![
         "watches and reads at versions from before this recovery will fail with history_gone"
             .to_owned(),
-        match resumption {
-            Resumption::Floor(version) => format!(
-                "versions will continue from {version}; check the date on the coordinators first, because a clock that is days behind can reuse lost versions"
-            ),
-            Resumption::Era(version) => format!(
-                "versions will continue from {version}, which is too long for etcd clients that round revisions to 14 digits"
-            ),
-        },
     ];
+
+    let version = resumption.version();
+    let mut leap = format!("versions will continue from {version}");
+    if version.to_string().len() > 14 {
+        leap += ", which is too long for etcd clients that round revisions to 14 digits";
+    }
+    if resumption.loss_floor().is_some() {
+        leap += "; this follows from the time since the last recovery, so check the date on the coordinators first";
+    }
+    risks.push(leap);
+
     let Some(backups) = recorded.map(|recorded| &recorded.config.backups) else { return risks };
     if backups.continuous.is_some() {
         risks.push("the continuous backup will begin a new timeline".to_owned());

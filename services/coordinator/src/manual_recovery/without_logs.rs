@@ -246,7 +246,7 @@ pub(super) fn change(
         risks.extend(keep_only(team, &going.map_or_else(Vec::new, |going| going.members)));
     }
     if recorded.shards.is_split() {
-        risks.push("each shard keeps its own last version, so a transaction across shards may survive in part; for a consistent state, start a new cluster from a backup with `plinth init --from`".to_owned());
+        risks.push("each shard keeps its own last version, so a transaction across shards may survive in part; for a consistent state, start a new cluster from a backup with `plinth init --from`, and pass the latest version as --min-version if this plan was applied".to_owned());
     }
     for log in std::mem::take(&mut layout.logs) {
         risks.push(format!(
