@@ -1,7 +1,7 @@
 //! The rare paths that a campaign has to take. What it never takes, it has not tested.
 
 /// Every mark that is expected to be passed in some seed of a long campaign.
-pub const ALL: [&str; 117] = [
+pub const ALL: [&str; 121] = [
     "backup.expired",
     "backup.half_restore_undone",
     "backup.interrupted",
@@ -13,6 +13,8 @@ pub const ALL: [&str; 117] = [
     "backup.state_checked",
     "backup.unchanged_checked",
     "client.blind_write_again",
+    "client.feed_replica_behind",
+    "client.history_of_absent_replica",
     "client.unknown_commit_found",
     "commit-proxy.answers.commit_unknown_result",
     "commit-proxy.answers.conflict",
@@ -117,6 +119,8 @@ pub const ALL: [&str; 117] = [
     "storage.copy_again",
     "storage.copy_resumed",
     "storage.dropped_back",
+    "storage.resumes_below_floor",
     "storage.succession",
     "storage.swept",
+    "storage.waits_for_memory",
 ];

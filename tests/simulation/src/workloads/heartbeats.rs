@@ -205,19 +205,27 @@ impl Heartbeats {
             ensure!(response.status().is_success(), "the status is {}", response.status());
 
             let (mut buffer, mut is_unavailable) = (Vec::new(), false);
+            let separator: &[u8] = if watcher.kind == WatchKind::Etcd { b"\n" } else { b"\n\n" };
             loop {
                 if let Ok(frame) = timeout(INTERVAL, response.frame()).await {
                     buffer.extend(
                         frame.context("the stream has ended")??.into_data().unwrap_or_default(),
                     );
                 }
-                while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
-                    let line = String::from_utf8(buffer.drain(..=end).collect())?;
-                    if let Some(event) = line.strip_prefix("event:") {
-                        is_unavailable = event.trim() == "unavailable";
-                    } else if let Some(version) = event_version(watcher.kind, &line)? {
-                        is_unavailable = false;
-                        self.deliver(watcher, version);
+                while let Some(end) = buffer.windows(separator.len()).position(|it| it == separator)
+                {
+                    let message =
+                        String::from_utf8(buffer.drain(..end + separator.len()).collect())?;
+                    let fields =
+                        message.lines().filter(|it| !it.is_empty() && !it.starts_with(':'));
+                    if fields.clone().next().is_some() {
+                        is_unavailable = fields.clone().any(|it| it == "event: unavailable");
+                    }
+                    for field in fields {
+                        self.deliver(
+                            watcher,
+                            event_version(watcher.kind, field)?.unwrap_or_default(),
+                        );
                     }
                 }
 

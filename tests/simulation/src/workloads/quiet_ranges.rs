@@ -52,7 +52,7 @@ const SCRIPTS: [&[Step]; 4] = [
 enum WatchOutcome {
     /// The versions of all events up to `through`.
     Served { events: Vec<Version>, through: Version },
-    /// The cluster claims that it cannot serve a watch after this version.
+    /// The cluster claims that the changes up to this version are gone.
     Refused(Version),
 }
 
@@ -156,7 +156,8 @@ impl QuietRange<'_> {
         if !response.status().is_success() {
             let problem: Problem = serde_json::from_slice(response.body())?;
             ensure!(problem.code == ErrorCode::HistoryGone, problem);
-            return Ok(WatchOutcome::Refused(after));
+            let next = self.changes.iter().map(|(version, _)| *version).find(|it| *it > after);
+            return Ok(WatchOutcome::Refused(problem.oldest_version().or(next).unwrap_or(after)));
         }
 
         let RangeChanges { changes, version } = serde_json::from_slice(response.body())?;
@@ -185,11 +186,11 @@ impl QuietRange<'_> {
             let Some(result) = line?.get_mut("result").map(Json::take) else { break };
             let message: WatchResponse = serde_json::from_value(result)?;
             if message.canceled {
-                // `compact_revision` is the oldest start that can be served, so the start before it is refused too.
+                // Clients resume at `compact_revision`, and so skip every change before it.
                 ensure!(message.compact_revision > 0, "{message:?}");
                 self.scene.runtime.mark("quiet_ranges.compacted");
                 return Ok(WatchOutcome::Refused(
-                    Version(message.compact_revision as u64).minus(2),
+                    Version(message.compact_revision as u64).minus(1),
                 ));
             }
             if !message.created {
@@ -217,20 +218,21 @@ impl QuietRange<'_> {
         self.scene.runtime.mark("quiet_ranges.served");
     }
 
-    /// A watch after `after` was refused, with the claim that one after `claimed` cannot be served either.
+    /// A watch after `after` was refused, and the changes up to `claimed` are said to be gone.
     fn check_refusal(&self, after: Version, claimed: Version, missing: Missing) {
-        let next = self.changes.iter().find(|(version, _)| *version > claimed);
-        let Some(&(_, latest_until)) = next.filter(|_| claimed >= after) else {
+        let skipped =
+            self.changes.iter().rfind(|(version, _)| after < *version && *version <= claimed);
+        let Some(&(version, latest_until)) = skipped else {
             let (prefix, changes) = (&self.prefix, &self.changes);
             let seen = format!(
-                "watches of {prefix} after versions {after} to {claimed} are refused; it changed at {changes:?}"
+                "a watch of {prefix} after {after} is refused up to {claimed}; it changed at {changes:?}"
             );
             return self.scene.findings.report(REFUSED, seen);
         };
 
-        // `history_is_kept` decides whether the next change may have expired.
+        // `history_is_kept` decides whether the newest of the skipped changes may have expired.
         let refusal = Refusal {
-            version: claimed,
+            version: version.minus(1),
             missing,
             follows_clear: self.is_cleared,
             latest_until,
