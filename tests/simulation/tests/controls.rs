@@ -281,8 +281,11 @@ controls! {
         a_parent_shard_that_is_narrowed_instead_of_retired: "storage.narrow_parent" by DIVERGED;
     }
     sharded_feed {
-        a_watch_that_runs_ahead_of_its_slowest_shard: "client.feed_ahead" by ["model: watch", "etcd: watch", "etcd: progress"];
-        a_feed_that_does_not_order_a_commits_keys: "client.feed_unordered" by ["model: watch", "etcd: watch"];
+        a_watch_that_runs_ahead_of_its_slowest_shard: "client.feed_ahead" by ["model: watch"];
+        a_feed_that_does_not_order_a_commits_keys: "client.feed_unordered" by ["model: watch"];
+    }
+    sharded_etcd {
+        a_feed_that_does_not_order_a_revisions_keys: "client.feed_unordered" by ["etcd: watch"];
     }
     backup {
         a_backup_that_skips_a_change: "backup.skips_change" by ["backup"];
