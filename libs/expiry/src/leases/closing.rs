@@ -7,7 +7,12 @@
 //! | ended | absent | empty | reports that there is no such lease |
 //!
 //! Most leases go from open to ended in one transaction. A lease is closed first if that transaction conflicts or would
-//! be too large. A closed lease always has a `due/` row, so the leader finishes its removal if no other process does.
+//! be too large. It then has a `due/` row, so the leader finishes its removal if no other process does.
+//!
+//! An import writes key lists before their leases, so an interrupted one leaves lists without a `due/` row. Once their
+//! keys are deleted, the lookups of such a lease remove its list.
+
+use std::time::Duration;
 
 use plinth_api::commit_proxy::{StampPart, StampPlace};
 use plinth_api::leases::{LeaseId, Ttl};
@@ -15,8 +20,13 @@ use plinth_api::storage::{READ_BATCH_KEYS, RangeRead};
 use plinth_types::{KeyRange, Mutation, Value, Version, Versionstamp};
 use tokio::time::Instant;
 
+use super::entries::Entry;
 use super::rows::{self, Due, Lease};
+use super::sweeper;
 use crate::{Cluster, Commit};
+
+/// The time that a lookup may spend on sweeping a closed lease. Renewals of other leases may be waiting for it.
+const SWEEP_TIME: Duration = Duration::from_millis(500);
 
 /// Returns a conflict range that the removal of a lease's record writes, and a renewal does not. It holds no row.
 fn end_conflict(id: LeaseId) -> KeyRange {
@@ -83,7 +93,8 @@ pub(super) async fn commit_as_due<C: Cluster>(
     Ok(due)
 }
 
-/// Returns true if any of these leases, which have no record at `version`, is closed rather than ended.
+/// Returns true if any of these leases, which have no record at `version`, is closed rather than ended. It may then
+/// remove entries of detached keys, so that repeated calls never wait for those alone.
 ///
 /// # Errors
 /// A read failed.
@@ -101,7 +112,12 @@ pub async fn is_any_closed<C: Cluster>(
     };
     for ids in ids.chunks(READ_BATCH_KEYS) {
         let pages = cluster.ranges(version, ids.iter().map(last_entry).collect(), deadline).await?;
-        if pages.iter().any(|page| !page.items.is_empty()) {
+        if let Some(last) = pages.iter().find_map(|page| Entry::from_row(&page.items.first()?.key))
+        {
+            let deadline = deadline.min(Instant::now() + SWEEP_TIME);
+            if let Err(error) = sweeper::sweep_tail(cluster, version, last, deadline).await {
+                tracing::debug!(%error, "cannot sweep the key list of a closed lease");
+            }
             return Ok(!cluster.runtime().fault("leases.report_closed_as_ended"));
         }
     }

@@ -257,8 +257,10 @@ impl<'a, C: Cluster> Reaper<'a, C> {
             }
         }
         // Scanning only on demand bounds the queue, and lets a short lease overtake a backlog of longer ones.
+        // Closed leases do not count: they return to the queue after each page, so it might not be empty for a long time.
+        let is_closed = |job: &Job| matches!(job.work, Work::Keys(..));
         if self.scanner == Scanner::Ready
-            && self.queues[Lane::Urgent as usize].waiting.is_empty()
+            && self.queues[Lane::Urgent as usize].waiting.iter().all(is_closed)
             && let Some(scan) = self.schedule.plan(now_ms)
         {
             self.scanner = Scanner::Running;

@@ -3,23 +3,28 @@
 //! The leader of the lease clock reads all key lists in passes. It pauses only for the entries that it keeps, so a pass
 //! over attached keys is cheap, and a pass over detached ones keeps up with the writers.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join, join_all};
+use plinth_api::leases::LeaseId;
+use plinth_api::storage::RangeRead;
 use plinth_types::{KeyRange, Mutation, Version};
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};
 
 use super::entries::{self, Entry};
-use super::rows::Lease;
+use super::rows::{self, Lease};
 use super::timeline::Timeline;
 use crate::cluster::deadline;
 use crate::{Cluster, Commit};
 
 /// The pause between two passes, and after a failure to read the lists.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// The pause for each entry that is kept.
-const PAUSE_PER_ENTRY: Duration = Duration::from_millis(1);
+/// The pause for each entry that is kept after its key was checked.
+const CHECKED_PAUSE: Duration = Duration::from_millis(1);
+/// The pause for each entry of a short list.
+const SKIPPED_PAUSE: Duration = Duration::from_micros(100);
 /// Entries read by one step.
 const PAGE: usize = 1_000;
 /// A lease with fewer entries in a page is not worth the reads of its keys. Most leases have a single key.
@@ -27,77 +32,141 @@ const LONG_LIST: usize = 32;
 /// Entries per commit after the commit of a whole page has conflicted.
 const PART: usize = 16;
 
-pub(super) async fn run<C: Cluster>(cluster: C, timelines: watch::Receiver<Option<Timeline>>) {
-    let [_, lists] = Lease::rows_of(&[]);
-    // The position outlasts a term as leader, so that short terms do not all sweep the same leases.
-    let (mut rest, mut pause) = (lists.clone(), INTERVAL);
-    loop {
-        sleep(pause).await;
-        pause = INTERVAL;
-        let is_leader = timelines.borrow().is_some();
-        if !is_leader || cluster.runtime().fault("leases.never_sweep") {
-            continue;
-        }
+struct Sweeper<C> {
+    cluster: C,
+    timelines: watch::Receiver<Option<Timeline>>,
+    /// The leases that had many detached keys when they were last swept.
+    busy: Mutex<BTreeSet<LeaseId>>,
+}
 
-        match step(&cluster, &rest).await {
-            Ok((Some(next), kept)) => (rest, pause) = (next, PAUSE_PER_ENTRY * kept as u32),
-            Ok((None, _)) => rest = lists.clone(),
-            Err(error) => tracing::debug!(%error, "cannot read the key lists of leases"),
+pub(super) async fn run<C: Cluster>(cluster: C, timelines: watch::Receiver<Option<Timeline>>) {
+    let sweeper = Sweeper { cluster, timelines, busy: Mutex::default() };
+    join(sweeper.sweep_all_lists(), sweeper.sweep_busy_lists()).await;
+}
+
+impl<C: Cluster> Sweeper<C> {
+    async fn sweep_all_lists(&self) {
+        let [_, lists] = Lease::rows_of(&[]);
+        loop {
+            sleep(INTERVAL).await;
+            self.pass(lists.clone()).await;
         }
+    }
+
+    /// A pass over a million leases takes minutes, in which one busy list could grow long enough to delay its lease's end.
+    async fn sweep_busy_lists(&self) {
+        loop {
+            sleep(INTERVAL).await;
+            let busy = std::mem::take(&mut *self.busy.lock().await);
+            for id in busy {
+                self.pass(rows::listing(id, &KeyRange::user_keys())).await;
+            }
+        }
+    }
+
+    /// Sweeps a range of entries. A pass outlasts a term as leader, so that short terms do not all sweep the same leases.
+    async fn pass(&self, mut rest: KeyRange) {
+        loop {
+            let (is_leader, mut pause) = (self.timelines.borrow().is_some(), INTERVAL);
+            if is_leader && !self.cluster.runtime().fault("leases.never_sweep") {
+                match self.step(&rest).await {
+                    Ok(Some(next)) => (rest, pause) = next,
+                    Ok(None) => return,
+                    Err(error) => tracing::debug!(%error, "cannot read the key lists of leases"),
+                }
+            }
+            sleep(pause).await;
+        }
+    }
+
+    /// Sweeps the first page of `range`. Returns the range that remains, if any, and the pause before it.
+    async fn step(&self, range: &KeyRange) -> Result<Option<(KeyRange, Duration)>, C::Error> {
+        let (cluster, deadline) = (&self.cluster, deadline());
+        let version = cluster.read_version(deadline).await?;
+        let chunk = cluster.chunk(version, range, PAGE, deadline).await?;
+
+        let page: Vec<Entry> =
+            chunk.items.iter().filter_map(|row| Entry::from_row(&row.key)).collect();
+        let candidates: Vec<Entry> = long_lists(&page).flatten().cloned().collect();
+        let (checked, skipped) = (candidates.len(), page.len() - candidates.len());
+
+        // Move on after a failure, so that one unreadable shard does not stop the sweep of the others.
+        let removed = sweep(cluster, version, candidates, deadline).await.unwrap_or_else(|error| {
+            tracing::debug!(%error, "cannot remove detached keys from the key lists of leases");
+            Vec::new()
+        });
+        self.busy.lock().await.extend(long_lists(&removed).map(|list| list[0].id));
+
+        let pause =
+            CHECKED_PAUSE * (checked - removed.len()) as u32 + SKIPPED_PAUSE * skipped as u32;
+        Ok(chunk.rest.map(|rest| (rest, pause)))
     }
 }
 
-/// Sweeps the first page of `range`. Returns the range that remains, and the number of entries that were kept.
-async fn step<C: Cluster>(
-    cluster: &C,
-    range: &KeyRange,
-) -> Result<(Option<KeyRange>, usize), C::Error> {
-    let deadline = deadline();
-    let version = cluster.read_version(deadline).await?;
-    let chunk = cluster.chunk(version, range, PAGE, deadline).await?;
-
-    let page: Vec<Entry> = chunk.items.iter().filter_map(|row| Entry::from_row(&row.key)).collect();
-    let lists = page.chunk_by(|a, b| a.id == b.id).filter(|list| list.len() >= LONG_LIST);
-    let is_served = |entry: &&Entry| cluster.is_served(&KeyRange::single(&entry.key));
-    let candidates = lists.flatten().filter(is_served).cloned().collect();
-
-    // Move on after a failure, so that one unreadable shard does not stop the sweep of the others.
-    let removed = sweep(cluster, version, candidates, deadline).await.unwrap_or_else(|error| {
-        tracing::debug!(%error, "cannot remove detached keys from the key lists of leases");
-        0
-    });
-    Ok((chunk.rest, page.len() - removed))
+fn long_lists(entries: &[Entry]) -> impl Iterator<Item = &[Entry]> {
+    entries.chunk_by(|a, b| a.id == b.id).filter(|list| list.len() >= LONG_LIST)
 }
 
-/// Removes those of `entries` whose keys are detached, and returns their number.
+/// Sweeps the last page of a key list, if its last entry is detached.
+pub(super) async fn sweep_tail<C: Cluster>(
+    cluster: &C,
+    version: Version,
+    last: Entry,
+    deadline: Instant,
+) -> Result<(), C::Error> {
+    let range = rows::listing(last.id, &KeyRange::user_keys());
+    if find_detached(cluster, version, vec![last], deadline).await?.is_empty() {
+        return Ok(());
+    }
+
+    let read = RangeRead { range, limit: PAGE as u32, reverse: true };
+    let page = cluster.ranges(version, vec![read], deadline).await?.pop();
+    let rows = page.map(|page| page.items).unwrap_or_default();
+    let entries = rows.iter().filter_map(|row| Entry::from_row(&row.key)).collect();
+    let detached = find_detached(cluster, version, entries, deadline).await?;
+    remove(cluster, version, &detached, deadline).await.map(drop)
+}
+
+/// Removes and returns those of `entries` whose keys are detached.
 async fn sweep<C: Cluster>(
     cluster: &C,
     version: Version,
     entries: Vec<Entry>,
     deadline: Instant,
-) -> Result<usize, C::Error> {
-    let (_, detached) = entries::partition(cluster, version, entries, deadline).await?;
+) -> Result<Vec<Entry>, C::Error> {
+    let detached = find_detached(cluster, version, entries, deadline).await?;
     if detached.is_empty() {
-        return Ok(0);
+        return Ok(detached);
     }
 
     match remove(cluster, version, &detached, deadline).await {
         // A key that is attached again and again must not protect the rest of its page.
         Err(error) if C::is_conflict(&error) => {
             let parts = detached.chunks(PART).map(|part| remove(cluster, version, part, deadline));
-            Ok(join_all(parts).await.into_iter().flatten().sum())
+            Ok(join_all(parts).await.into_iter().flatten().flatten().collect())
         }
         result => result,
     }
 }
 
-/// Removes entries whose keys were detached at `version`, and returns their number.
+/// Returns the entries whose keys are detached, except those in lost shards.
+async fn find_detached<C: Cluster>(
+    cluster: &C,
+    version: Version,
+    mut entries: Vec<Entry>,
+    deadline: Instant,
+) -> Result<Vec<Entry>, C::Error> {
+    entries.retain(|entry| cluster.is_served(&KeyRange::single(&entry.key)));
+    Ok(entries::partition(cluster, version, entries, deadline).await?.1)
+}
+
+/// Removes and returns entries whose keys were detached at `version`.
 async fn remove<C: Cluster>(
     cluster: &C,
     version: Version,
     entries: &[Entry],
     deadline: Instant,
-) -> Result<usize, C::Error> {
+) -> Result<Vec<Entry>, C::Error> {
     // A write that attaches a key again also writes its entry, without which the key would never expire.
     let mut commit = Commit {
         read_version: Some(version),
@@ -109,5 +178,5 @@ async fn remove<C: Cluster>(
     if cluster.runtime().fault("leases.sweep_without_conflict") {
         commit.reads.clear();
     }
-    cluster.commit(commit, deadline).await.map(|_| entries.len())
+    cluster.commit(commit, deadline).await.map(|_| entries.to_vec())
 }

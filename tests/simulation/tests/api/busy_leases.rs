@@ -9,13 +9,13 @@ use futures::StreamExt as _;
 use futures::future::{join_all, try_join_all};
 use futures::stream::FuturesUnordered;
 use plinth_client::{
-    ClientError, Database, Feature, Freshness, Lease, LeaseId, RangeOptions, Transaction,
+    ClientError, Database, Feature, Freshness, Lease, LeaseId, RangeOptions, RawCommit, Transaction,
 };
 use plinth_simulation::When;
 use plinth_system_config::{FORMAT_LEVEL, ShardMap};
 use plinth_test_simulation::Shape;
 use plinth_test_simulation::campaign::control_seeds;
-use plinth_types::{Key, KeyRange, Tag};
+use plinth_types::{Key, KeyRange, Mutation, Tag};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -314,6 +314,26 @@ fn a_large_lease_is_not_reported_missing_before_its_keys_are_gone() {
         let holder = Holder::new(bed, 600).await?;
         holder.attach(&numbered("k/", 4_000), true).await?;
         holder.beside(Load::LeasedPuts, holder.end(End::EtcdRevoke)).await
+    });
+}
+
+/// An import writes its leases last.
+#[test]
+fn the_key_list_of_an_interrupted_import_does_not_block_its_lease_id() {
+    check(&[], async |bed| {
+        let holder = Holder::new(bed, 600).await?;
+        holder.end(End::RustRevoke).await?;
+        let mut import = RawCommit::default();
+        for key in numbered("k/", 1_010) {
+            import.set(key, "v".into(), Some(holder.id));
+        }
+        import.mutations.push(Mutation::ClearRange(KeyRange::user_keys()));
+        bed.world.faults().switch_on("leases.never_sweep", When::Always);
+        holder.database.write(import.mutations, WITHIN).await?;
+
+        let reply = holder.client.etcd().send(ETCD_PUT_LOCK).await;
+        ensure!(reply.status == 404, "{reply:?}");
+        Holder::new(bed, 600).await.map(drop)
     });
 }
 
