@@ -20,7 +20,7 @@ use crate::commit::Commit;
 use crate::overlay::Overlay;
 use crate::{ClientError, Database};
 
-pub use leases::LEASED_KEY_LIMIT;
+pub use leases::{ENDED_LEASE_WAIT, LEASED_KEY_LIMIT};
 
 /// Whether what is read conflicts with concurrent writes to it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

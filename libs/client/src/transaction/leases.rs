@@ -22,6 +22,9 @@ const PAGE: usize = 1_000;
 const PAGE_BYTES: usize = 1 << 20;
 /// The pause before a closed lease is reported as a conflict, so that retries do not slow the removal of its keys.
 const CLOSED_PAUSE: Duration = Duration::from_millis(20);
+/// The longest that a renewal waits for the keys of a lease that has ended. The keys of a large lease go in several steps, so its
+/// holder may already have lost a lock.
+pub const ENDED_LEASE_WAIT: Duration = Duration::from_secs(2);
 
 impl Transaction {
     /// Returns a lease, or `None` if it has ended and its keys are gone. The transaction conflicts with a concurrent
@@ -119,12 +122,21 @@ impl Transaction {
         self.state(|state| state.start_lease(id, ttl))
     }
 
-    /// Restarts a lease's TTL at the commit. Returns the TTL, or `None` if the lease has ended.
+    /// Restarts a lease's TTL at the commit. Returns the TTL, or `None` if the lease has ended. Its keys are then gone,
+    /// unless the transaction has been retried for [`ENDED_LEASE_WAIT`].
     ///
     /// # Errors
     /// As [`Transaction::lease`] and [`Transaction::set`].
     pub async fn renew_lease(&self, id: LeaseId) -> Result<Option<Ttl>, ClientError> {
-        let Some(record) = self.lease_record(id).await? else { return Ok(None) };
+        let has_waited =
+            self.deadline.within.saturating_sub(self.deadline.left()) >= ENDED_LEASE_WAIT;
+        let record = match self.lease_record(id).await {
+            Ok(Some(record)) => record,
+            Ok(None) => return Ok(None),
+            Err(ClientError::Conflict) if has_waited => return Ok(None),
+            Err(error) => return Err(error),
+        };
+
         let Some((lease, ttl)) = Lease::from_value(&record).zip(Lease::full_ttl(&record)) else {
             return Ok(None);
         };

@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::iter::repeat_n;
 
 use futures::StreamExt as _;
+use plinth_client::ENDED_LEASE_WAIT;
 use plinth_etcd::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::kv::complete;
 use super::watch::patience::{RETRY, patiently};
@@ -60,8 +61,8 @@ pub(super) async fn keep_alive(
 ) -> Result<Responses<LeaseKeepAliveResponse>, Error> {
     let mut batches = requests.ready_chunks(RENEWALS);
     Ok(Box::pin(async_stream::try_stream! {
-        // The number of unanswered requests for each lease whose keys are being removed.
-        let mut deferred = BTreeMap::<i64, usize>::new();
+        // The number of unanswered requests for each lease whose keys are being removed, and the time of the first.
+        let mut deferred = BTreeMap::<i64, (usize, Instant)>::new();
         loop {
             let batch = tokio::select! {
                 biased;
@@ -77,10 +78,11 @@ pub(super) async fn keep_alive(
             let renew = || async { call.admit(Effect::Write).await?.etcd_lease_keep_alive(&ids).await };
             let responses = patiently(renew).await?;
 
-            let requests = std::mem::take(&mut deferred).into_iter().chain(requested.into_iter().map(|id| (id, 1)));
-            for (id, count) in requests {
-                let Some(response) = responses.get(&id) else {
-                    *deferred.entry(id).or_default() += count;
+            let requests = std::mem::take(&mut deferred).into_iter().chain(requested.into_iter().map(|id| (id, (1, Instant::now()))));
+            for (id, (count, since)) in requests {
+                let ended = (since.elapsed() >= ENDED_LEASE_WAIT).then_some(LeaseKeepAliveResponse { header: None, id, ttl: 0 });
+                let Some(response) = responses.get(&id).or(ended.as_ref()) else {
+                    deferred.entry(id).or_insert((0, since)).0 += count;
                     continue;
                 };
                 for response in repeat_n(response, count).cloned() {

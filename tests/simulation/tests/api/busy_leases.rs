@@ -381,13 +381,31 @@ fn calls_that_use_up_their_time_in_conflicts_report_no_outage() {
                 2 => r#"POST /v3/lease/grant {"ID": 7, "TTL": 600}"#,
                 _ => ETCD_PUT_LOCK,
             };
-            let (reply, native) =
-                futures::join!(etcd.send(request), holder.write(Load::Renewals, 1));
+            let lookup = format!("GET /v1/leases/{}", holder.id);
+            let (reply, native) = futures::join!(etcd.send(request), bed.anonymous.send(&lookup));
             ensure!(reply.body.contains("request timed out"), "{request}: {reply:?}");
             ensure!(native.status == 409, "{native:?}");
             Ok(())
         };
         while_closed(bed, &holder, async { try_join_all((0..24).map(call)).await.map(drop) }).await
+    });
+}
+
+#[test]
+fn a_holder_learns_of_the_end_although_the_removal_is_stuck() {
+    check(&[], async |bed| {
+        let holder = Holder::new(bed, 600).await?;
+        let listener = bed.anonymous.etcd().listening(3 * SECOND);
+        let renew = async {
+            let stream = listener.send(r#"POST /v3/lease/keepalive {"ID": 7}"#);
+            let (stream, native) = futures::join!(stream, holder.write(Load::Renewals, 1));
+            let result = &stream.json()["result"];
+            ensure!(result["ID"] == "7" && result["TTL"].is_null(), "{stream:?}");
+            ensure!(native.status == 404, "{native:?}");
+            ensure!(holder.has_lock().await?, "the removal was not stuck");
+            Ok(())
+        };
+        while_closed(bed, &holder, renew).await
     });
 }
 
