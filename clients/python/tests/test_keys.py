@@ -146,17 +146,14 @@ def test_a_range_outlives_its_version_if_it_may(database: plinth.Database, rever
     free = database.list("n/", reverse=reverse, one_version=False)
     next(pinned)
     found = [next(free)[0]]
-    # Deleting megabytes ends older reads of their range, which here lies in the second page.
+    # A deletion beyond the limits of history.md ends older reads of its ranges, which here lie in the second page.
     version, large = database.read_version(), "n/0100/" if reverse else "n/1400/"
+    clear = plinth.Batch()
+    for number in range(8_200):
+        clear.delete_prefix(f"{large}{number:04}/")
+    database.commit(clear)
 
     def is_expired() -> bool:
-        fill, clear = plinth.Batch(), plinth.Batch()
-        for number in range(30):
-            fill.put(f"{large}{number}", "x" * 100_000)
-        database.commit(fill)
-        time.sleep(0.5)  # Values that are still in memory would be kept.
-        clear.delete_prefix(large)
-        database.commit(clear)
         try:
             list(database.list(large, at=version))
         except plinth.AbortedError:
