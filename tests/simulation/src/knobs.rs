@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use plinth::limits::Tuning;
 use plinth_runtime::Random;
+use plinth_system_config::Feature;
 
 use crate::cluster::Shape;
 
@@ -68,8 +69,10 @@ fn parameters(draw: &mut Draw<'_>, shape: &mut Shape) {
     let patience = &mut all.system_transaction_timeout_ms;
     draw.knob("system_transaction_timeout_ms", patience, &[3_000, 20_000]);
     draw.knob("window_versions", &mut all.window_versions, &[1_000_000, 2_000_000, 10_000_000]);
-    // Short enough that history expires during a run.
-    draw.knob("history_ms", &mut all.history_ms, &[2_000, 5_000]);
+    // Short enough that history expires during a run. Older format levels cannot store this parameter.
+    if Feature::UniqueVersions.is_in(shape.tuning.first_level) {
+        draw.knob("history_ms", &mut all.history_ms, &[2_000, 5_000]);
+    }
 }
 
 fn limits(draw: &mut Draw<'_>, shape: &mut Shape) {
