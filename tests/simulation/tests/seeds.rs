@@ -170,13 +170,18 @@ fn history_survives_restarts_of_all_nodes() {
         ..Setup::default()
     };
     let mut outcomes = Vec::new();
-    for seed in 1..=KIND_SEEDS {
+    let marks = ["model.old_get", "model.old_listing", "model.old_cursor", "model.old_watch"];
+    // Few cursors are continued across a restart, so further seeds run until each kind of old read has occurred.
+    for seed in 1..=4 * KIND_SEEDS {
+        if seed > KIND_SEEDS && marks.iter().all(|mark| passed(&outcomes, mark) > 0) {
+            break;
+        }
         let (report, _) = run(seed, &setup).expect("a cluster");
         assert!(report.violations.is_empty() && report.counts(), "{report:#?}");
         outcomes.push(Outcome::Ran(report));
     }
     assert_eq!(passed(&outcomes, "model.history_gone"), 0);
-    for mark in ["model.old_get", "model.old_listing", "model.old_cursor", "model.old_watch"] {
+    for mark in marks {
         assert!(passed(&outcomes, mark) > 0, "never {mark}");
     }
 }

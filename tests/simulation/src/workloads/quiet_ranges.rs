@@ -220,6 +220,12 @@ impl QuietRange<'_> {
 
     /// A watch after `after` was refused, and the changes up to `claimed` are said to be gone.
     fn check_refusal(&self, after: Version, claimed: Version, missing: Missing) {
+        // Invariant 14 requires the refusal if a manual recovery has moved versions past a loss boundary since.
+        let has_recovered = !self.scene.history.record().forced.is_empty();
+        if has_recovered && claimed >= after.next_loss_boundary() {
+            return;
+        }
+
         let skipped =
             self.changes.iter().rfind(|(version, _)| after < *version && *version <= claimed);
         let Some(&(version, latest_until)) = skipped else {
