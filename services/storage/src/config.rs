@@ -49,7 +49,7 @@ pub struct Limits {
     /// The maximum number of keys that one transaction's range deletions remove one by one. A larger range is removed as a
     /// whole: it yields one change, and cannot be read at older versions.
     pub clear_keys: usize,
-    /// The same limit, on the bytes of those keys.
+    /// The maximum bytes of keys that those deletions remove one by one.
     pub clear_bytes: usize,
     /// The maximum bytes of replaced values that one transaction brings from the disk into the history.
     pub replaced_bytes: usize,

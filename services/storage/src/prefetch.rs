@@ -37,9 +37,9 @@ const HEADER_BYTES: usize = 8 << 20;
 /// The values that a fetch leaves out, because its request already holds too many.
 #[derive(Clone, Copy, Default)]
 struct Cuts {
-    /// Those of a [`Lookup::Prefix`].
+    /// Cuts the value of a [`Lookup::Prefix`] short.
     rows: bool,
-    /// Those that come with a scan of headers.
+    /// Drops the values that come with a scan of headers.
     headers: bool,
 }
 

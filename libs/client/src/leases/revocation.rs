@@ -12,7 +12,7 @@ use crate::{ClientError, Database};
 
 /// The longest pause before a revocation retries after a conflict.
 const RETRY: Duration = Duration::from_millis(10);
-/// The same once the lease is closed. The conflict then usually means that the leader is removing the same keys.
+/// The longest pause once the lease is closed. A conflict then usually means that the leader is removing the same keys.
 const YIELD: Duration = Duration::from_millis(200);
 
 impl Database {

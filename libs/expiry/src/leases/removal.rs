@@ -24,11 +24,11 @@ use crate::{Cluster, Commit};
 
 /// The number of attached keys up to which a lease ends atomically.
 const KEYS: usize = 1_024;
-/// The same limit in bytes of keys. Each key occurs several times in the transaction.
+/// The bytes of keys up to which a lease ends atomically. Each key occurs several times in the transaction.
 const KEY_BYTES: usize = 1 << 20;
 /// The entries that one transaction reads. The excess over [`KEYS`] is the least progress that it makes.
 const PAGE: usize = KEYS + KEYS / 4;
-/// The same limit in bytes of keys, approximately.
+/// The bytes of keys that one transaction reads, approximately.
 const PAGE_BYTES: usize = KEY_BYTES + KEY_BYTES / 4;
 
 /// The work that a transaction has left.
@@ -204,7 +204,7 @@ impl<'a, C: Cluster> Removal<'a, C> {
         attached: Vec<Entry>,
         is_contended: bool,
     ) -> Result<(), C::Error> {
-        // Closing a lease does not stop atomic operations on its keys, so conflicts could go on for ever. The storages can
+        // Closing a lease does not stop atomic operations on its keys, so conflicts might never end. The storages can
         // check the lease instead, provided that the key's own row names it: see `headers`.
         let mut headers = vec![None; attached.len()];
         if is_contended

@@ -135,7 +135,7 @@ impl Holder<'_> {
         futures::try_join!(try_join_all((0..WRITERS).map(write)), test).map(drop)
     }
 
-    /// Ends the lease, and fails unless its lock goes on time.
+    /// Ends the lease, and fails unless its lock is released on time.
     async fn end(&self, end: End) -> anyhow::Result<()> {
         let due = if end == End::Expiry { self.renewed + TTL * SECOND } else { Instant::now() };
         let is_ended = match end {

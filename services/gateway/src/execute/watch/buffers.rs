@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// The age below which a batch is not evicted, so that watchers that do read make progress under pressure.
 const GRACE: Duration = Duration::from_secs(1);
-/// The same for an oversized batch, which only another one evicts.
+/// The age below which an oversized batch is not evicted by another one.
 const OVERSIZED_GRACE: Duration = Duration::from_secs(5);
 /// The interval between attempts to find free space.
 const RETRY: Duration = Duration::from_millis(10);

@@ -28,7 +28,7 @@ const WITHIN: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PreviousRows {
     None,
-    /// Those that cost nothing. The others are marked as lost, which still shows that the key existed.
+    /// The rows that the feed includes. The others are marked as lost, which still shows that the key existed.
     AtHand,
     /// All that the history has, even if they must be read separately.
     All,
