@@ -53,9 +53,7 @@ fn run() {
 
 /// Returns the resident memory that no file backs, or 0 if the system does not report it.
 fn anonymous_kib() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let field = status.split_once("RssAnon:").and_then(|(_, rest)| rest.split_whitespace().next());
-    field.and_then(|kib| kib.parse().ok()).unwrap_or(0)
+    plinth_os::anonymous_memory_kib().unwrap_or(0)
 }
 
 fn purge() {

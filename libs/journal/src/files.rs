@@ -91,7 +91,7 @@ impl Files for SystemFiles {
         let mut options = SystemFile::options();
         options.read(true).write(true).create(true).truncate(true);
         let file = options.open(self.directory.join(name))?;
-        reserve(&file, u64::from(size))?;
+        plinth_os::reserve_space(&file, u64::from(size))?;
         Ok(Arc::new(file))
     }
 
@@ -119,14 +119,4 @@ impl File for SystemFile {
     fn sync(&self) -> io::Result<()> {
         self.sync_data()
     }
-}
-
-/// Gives a file its size and its room on the disk. A file system that can't reserve room gives the size alone.
-fn reserve(file: &SystemFile, size: u64) -> io::Result<()> {
-    #[cfg(any(target_os = "linux", target_os = "android"))]
-    match rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, size) {
-        Err(rustix::io::Errno::OPNOTSUPP) => {}
-        reserved => return Ok(reserved?),
-    }
-    file.set_len(size)
 }

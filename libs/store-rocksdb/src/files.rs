@@ -143,7 +143,7 @@ pub(crate) fn sync_files(directory: &Path, ending: &str) -> Result<(), StoreErro
         File::open(&path)
             .and_then(|file| {
                 file.sync_data()?;
-                Ok(rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?)
+                plinth_os::drop_cached_pages(&file)
             })
             .map_err(|error| failed(&path, &error))?;
     }

@@ -4,7 +4,6 @@
 use std::ffi::{OsStr, OsString};
 use std::fs::{File, Metadata, OpenOptions};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
-use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -12,9 +11,10 @@ use std::process::{ExitStatus, Stdio};
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use plinth_os::ProcessHandle;
 use plinth_telemetry::LOG_FILE;
 use plinth_types::ServiceRef;
-use rustix::process::{Pid as OsPid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::process::{Pid as OsPid, Signal};
 use tokio::io::unix::AsyncFd;
 
 use crate::workers::ProcessId;
@@ -104,7 +104,7 @@ impl Spawner for ChildProcesses {
     }
 
     fn adopt(&self, process: ProcessId, log: &Path) -> Option<Box<dyn Process>> {
-        let handle = pidfd_open(os_pid(process.os_pid)?, PidfdFlags::empty()).ok()?;
+        let handle = ProcessHandle::open(process.os_pid)?;
         // Only now that the handle is held can the id not be given to another process.
         if process_id(process.os_pid) != Some(process) {
             return None;
@@ -117,7 +117,7 @@ impl Spawner for ChildProcesses {
             return None;
         }
         // The replacement is unsafe for the sake of types that could change their descriptor.
-        #[expect(deprecated, reason = "an OwnedFd keeps its descriptor as long as it lives")]
+        #[expect(deprecated, reason = "a ProcessHandle keeps its descriptor as long as it lives")]
         let handle = AsyncFd::new(handle).ok()?;
         Some(Box::new(Adopted { process, handle, log: log.to_owned() }))
     }
@@ -156,7 +156,7 @@ impl Process for Child {
 
 struct Adopted {
     process: ProcessId,
-    handle: AsyncFd<OwnedFd>,
+    handle: AsyncFd<ProcessHandle>,
     log: PathBuf,
 }
 
@@ -178,7 +178,7 @@ impl Process for Adopted {
 
     fn end(&mut self, how: Ending) {
         // Only a process that has just ended refuses.
-        let _ = pidfd_send_signal(self.handle.get_ref(), signal(how));
+        let _ = self.handle.get_ref().signal(signal(how));
     }
 }
 
@@ -196,19 +196,17 @@ fn os_pid(pid: u32) -> Option<OsPid> {
 /// The process of this id as it is now; none where there is none, or only its remains.
 #[must_use]
 pub fn process_id(os_pid: u32) -> Option<ProcessId> {
-    let stat = std::fs::read_to_string(format!("/proc/{os_pid}/stat")).ok()?;
-    parse_stat(&stat).map(|start_ticks| ProcessId { os_pid, start_ticks })
+    plinth_os::process_start_ticks(os_pid).map(|start_ticks| ProcessId { os_pid, start_ticks })
 }
 
 /// Whether a worker's process belongs to a node's directory, by the directory that it was started with. Records of
 /// processes are copied with a directory, and the processes are not. One that was renamed meanwhile is still theirs.
 #[must_use]
 pub fn belongs_to_directory(os_pid: u32, node: &Path) -> bool {
-    let process = PathBuf::from(format!("/proc/{os_pid}"));
-    let Ok(line) = std::fs::read(process.join("cmdline")) else { return true };
+    let Some(line) = plinth_os::process_command_line(os_pid) else { return true };
     let Some(given) = data_directory(&line) else { return true };
     // A relative path is joined to the directory that the process runs in.
-    let theirs = process.join("cwd").join(given);
+    let theirs = plinth_os::process_working_directory(os_pid).join(given);
     let theirs = theirs.parent().and_then(|node| std::fs::metadata(node).ok());
     let id = |metadata: Metadata| (metadata.dev(), metadata.ino());
     match (theirs.map(id), std::fs::metadata(node).ok().map(id)) {
@@ -222,18 +220,6 @@ fn data_directory(line: &[u8]) -> Option<&OsStr> {
     let mut parts = line.split(|byte| *byte == 0);
     parts.find(|part| *part == b"--data-dir")?;
     parts.next().map(OsStr::from_bytes)
-}
-
-/// The start time in a line of `/proc/<pid>/stat`, whose second field, the command, may hold
-/// anything between its parentheses. A zombie counts as ended.
-fn parse_stat(stat: &str) -> Option<u64> {
-    let (_, fields) = stat.rsplit_once(')')?;
-    let mut fields = fields.split_ascii_whitespace();
-    let state = fields.next()?;
-    if matches!(state, "Z" | "X") {
-        return None;
-    }
-    fields.nth(18)?.parse().ok()
 }
 
 fn describe(status: ExitStatus) -> String {
@@ -268,16 +254,6 @@ pub fn last_line(log: &Path) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_start_time_is_found_behind_any_command_name() {
-        let rest = "S 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 4711 20";
-        assert_eq!(parse_stat(&format!("17 (plinth) {rest}")), Some(4711));
-        assert_eq!(parse_stat(&format!("17 (a) b) (c) {rest}")), Some(4711));
-        assert_eq!(parse_stat(&format!("17 (plinth) {}", rest.replacen('S', "Z", 1))), None);
-        assert_eq!(parse_stat("17 (plinth) S 1"), None);
-        assert_eq!(parse_stat(""), None);
-    }
 
     fn shell(script: &'static str) -> ChildProcesses {
         ChildProcesses::new(

@@ -11,6 +11,41 @@ const LONGEST_FILE: usize = 600;
 const LONGEST_FUNCTION: usize = 75;
 /// Where code stands.
 const ROOTS: [&str; 6] = ["libs", "services", "apps", "tests", "tools", "examples"];
+/// Paths and modules that only Linux has.
+const LINUX_PATHS: [&str; 5] = ["\"/proc/", "\"/proc\"", "\"/sys/", "\"/sys\"", "os::linux"];
+/// Names in rustix, tokio and std that Apple's systems lack. The list covers the likely ones, and is not complete.
+const LINUX_NAMES: &[&str] = &[
+    "MemfdFlags",
+    "PidfdFlags",
+    "PipeFlags",
+    "copy_file_range",
+    "epoll",
+    "eventfd",
+    "fadvise",
+    "fcntl_add_seals",
+    "fcntl_setpipe_size",
+    "from_abstract_name",
+    "inotify",
+    "memfd_create",
+    "openat2",
+    "pidfd_getfd",
+    "pidfd_open",
+    "pidfd_send_signal",
+    "pipe_with",
+    "prlimit",
+    "sched_getaffinity",
+    "sched_setaffinity",
+    "set_child_subreaper",
+    "set_parent_process_death_signal",
+    "set_quickack",
+    "socket_peercred",
+    "statx",
+    "syncfs",
+    "sysinfo",
+    "timerfd_create",
+    // rustix emulates this one there, but the journal relies on Linux's semantics.
+    "fallocate",
+];
 
 /// What stands in a file that should not.
 #[derive(Debug, PartialEq, Eq)]
@@ -93,6 +128,30 @@ fn faults(text: &str, is_test: bool) -> Vec<Fault> {
     faults
 }
 
+/// Finds Linux-only calls in the product's source outside `libs/os`. `path` is relative to the repository's root.
+fn portability_faults(path: &Path, text: &str) -> Vec<Fault> {
+    let is_product = ["libs", "services", "apps"].iter().any(|root| path.starts_with(root));
+    let is_test = path.iter().any(|part| part == "tests" || part == "tests.rs");
+    if !is_product || is_test || path.starts_with("libs/os") {
+        return Vec::new();
+    }
+
+    let mut faults = Vec::new();
+    for (index, line) in text.lines().enumerate().filter(|(_, line)| is_code(line)) {
+        let code = line.split_once(" // ").map_or(line, |(code, _comment)| code);
+        let mut words = code.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+        let linux_name = words.find(|word| LINUX_NAMES.contains(word));
+        let linux_path = LINUX_PATHS.into_iter().find(|prefix| code.contains(*prefix));
+
+        if let Some(name) = linux_name.or(linux_path) {
+            let name = name.trim_matches('"');
+            let what = format!("{name} is specific to Linux: move the call to libs/os");
+            faults.push(Fault { line: index + 1, what });
+        }
+    }
+    faults
+}
+
 /// The files of code below a directory, in the order of their names.
 pub(crate) fn collect(directory: &Path, files: &mut Vec<PathBuf>) -> anyhow::Result<()> {
     let entries = std::fs::read_dir(directory).with_context(|| directory.display().to_string())?;
@@ -143,7 +202,8 @@ pub(crate) fn tidy() -> anyhow::Result<()> {
         let is_test = path.components().any(|part| part.as_os_str() == "tests");
         wrong.extend(
             faults(&text, is_test)
-                .iter()
+                .into_iter()
+                .chain(portability_faults(Path::new(&shown), &text))
                 .map(|Fault { line, what }| format!("{shown}:{line}: {what}")),
         );
     }
@@ -181,6 +241,30 @@ mod tests {
         let fine = ["// - a list", "let todo = 1;", "//! # Errors", "#[allow(dead_code)]"];
         for text in fine {
             assert_eq!(faults(text, false), [], "{text}");
+        }
+    }
+
+    #[test]
+    fn linux_only_calls_are_refused_in_the_product_outside_libs_os() {
+        let count = |path: &str, text: &str| portability_faults(Path::new(path), text).len();
+        let linux_only = [
+            r#"read(format!("/proc/{pid}/stat"))"#,
+            r#"read_dir("/proc")"#,
+            r#"read("/sys/fs/cgroup/memory.max")"#,
+            "use std::os::linux::net::SocketAddrExt as _;",
+            "use rustix::process::{Pid, pidfd_open};",
+        ];
+        for text in linux_only {
+            for path in ["libs/a/src/lib.rs", "services/a/src/lib.rs", "apps/a/src/main.rs"] {
+                assert_eq!(count(path, text), 1, "{path}: {text}");
+            }
+            for path in ["libs/os/src/linux.rs", "libs/a/tests/a.rs", "tools/a/src/main.rs"] {
+                assert_eq!(count(path, text), 0, "{path}: {text}");
+            }
+        }
+
+        for text in ["/// Uses pidfd_open.", "a(); // Not fadvise.", r#"get("/system/a")"#] {
+            assert_eq!(count("libs/a/src/lib.rs", text), 0, "{text}");
         }
     }
 

@@ -5,27 +5,24 @@
 //! starts from those and treats the directory as a replacement. The copy is an anonymous memory file, because a private
 //! key must not end up in the data directory and its backups.
 
-use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
+use plinth_os::SecretFile;
 use plinth_runtime::Runtime;
 use plinth_tls::{Callers, CertificateInfo, Credentials, PemFiles, Role};
-use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::temporary::Temporary;
 
 /// The foreman's copy of its certificate files.
 pub(crate) struct SharedFiles {
     credentials: Credentials,
-    memory: File,
+    memory: SecretFile,
 }
 
 pub(crate) fn share_with_workers(credentials: &Credentials) -> io::Result<SharedFiles> {
-    let memory = memfd_create("plinth-tls", MemfdFlags::CLOEXEC)?.into();
+    let memory = SecretFile::create("plinth-tls")?;
     Ok(SharedFiles { credentials: credentials.clone(), memory })
 }
 
@@ -36,9 +33,8 @@ impl SharedFiles {
     /// reads a torn copy succeeds with the directory instead.
     pub(crate) fn publish(&self) -> io::Result<PathBuf> {
         let packed = self.credentials.files().pack();
-        self.memory.write_all_at(&packed, 0)?;
-        self.memory.set_len(packed.len() as u64)?;
-        Ok(format!("/proc/{}/fd/{}", std::process::id(), self.memory.as_raw_fd()).into())
+        self.memory.overwrite(&packed)?;
+        Ok(self.memory.path())
     }
 }
 

@@ -1,8 +1,6 @@
 //! A node's share of the machine, and how its memory is divided among its services.
 
-use std::fs;
 use std::num::NonZero;
-use std::path::Path;
 
 use super::limits::Tuning;
 use crate::cli::ResourceArgs;
@@ -26,10 +24,9 @@ impl Resources {
         let nodes = nodes.max(1);
         let size = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
         let default_memory = || {
-            let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-            let limit = cgroup_limit(&cgroups, |path| fs::read_to_string(path).ok());
+            let limit = plinth_os::memory_limit_bytes();
             // The other half is left to the page cache and to other programs.
-            let machine = machine_memory().map_or(1 << 30, |total| total / 2);
+            let machine = plinth_os::machine_memory_bytes().map_or(1 << 30, |total| total / 2);
             (size(limit.map_or(machine, |limit| limit.min(machine))) / nodes).max(512 * MIB)
         };
         let processors = std::thread::available_parallelism().map_or(1, NonZero::get);
@@ -66,25 +63,6 @@ impl Resources {
     }
 }
 
-fn machine_memory() -> Option<u64> {
-    let info = fs::read_to_string("/proc/meminfo").ok()?;
-    let total = info.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    total.trim().strip_suffix(" kB")?.parse::<u64>().ok().map(|kib| kib << 10)
-}
-
-/// Returns the lowest memory limit of this process's cgroup and its ancestors, in version 1 or 2.
-fn cgroup_limit(memberships: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
-    let hierarchies = memberships.lines().filter_map(|line| match line.split_once(":memory:") {
-        Some((_, path)) => Some(("/sys/fs/cgroup/memory", path, "memory.limit_in_bytes")),
-        None => Some(("/sys/fs/cgroup", line.strip_prefix("0::")?, "memory.max")),
-    });
-    let files = hierarchies.flat_map(|(root, path, file)| {
-        let groups = Path::new(path.trim_start_matches('/')).ancestors();
-        groups.map(move |group| Path::new(root).join(group).join(file))
-    });
-    files.filter_map(|file| read(&file)?.trim().parse().ok()).min()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -93,19 +71,5 @@ mod tests {
     fn the_engine_gets_what_the_queues_leave() {
         let engine = |mib: usize| Resources { memory: mib * MIB, threads: 1 }.divide().1 / MIB;
         assert_eq!([512, 1_024, 4_096, 65_536].map(engine), [64, 320, 1_824, 63_008]);
-    }
-
-    #[test]
-    fn the_lowest_limit_of_the_cgroup_and_its_ancestors_applies() {
-        let read = |path: &Path| match path.to_str()? {
-            "/sys/fs/cgroup/a/b/memory.max" => Some("max\n".to_owned()),
-            "/sys/fs/cgroup/a/memory.max" => Some("2000\n".to_owned()),
-            // A container sees its own cgroup at the root, whatever path it is told.
-            "/sys/fs/cgroup/memory/memory.limit_in_bytes" => Some("1000\n".to_owned()),
-            _ => None,
-        };
-        assert_eq!(cgroup_limit("0::/a/b\n", read), Some(2_000));
-        assert_eq!(cgroup_limit("4:memory:/docker/1\n0::/\n", read), Some(1_000));
-        assert_eq!(cgroup_limit("0::/other\n", read), None);
     }
 }

@@ -1,7 +1,7 @@
 //! Starts the command of `plinth lock`, and stops it with all its descendants.
 //!
 //! The command stays in this process's group, so that it can use the terminal and job control works. Its descendants are
-//! therefore found in `/proc`. This process adopts those whose parent exits, so none drops out of the tree.
+//! therefore found by their parents. This process adopts those whose parent exits, so none drops out of the tree.
 
 use std::ffi::OsString;
 use std::io;
@@ -9,10 +9,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
-use rustix::process::{
-    Pid, Signal, WaitOptions, getpid, getppid, kill_process, set_child_subreaper,
-    set_parent_process_death_signal, wait,
-};
+use rustix::process::{Pid, Signal, WaitOptions, getpid, getppid, kill_process, wait};
 use tokio::time::Instant;
 
 use crate::output::{FAILURE, note};
@@ -41,10 +38,10 @@ pub(super) struct ProcessTree {
 impl ProcessTree {
     /// Starts the command. Call it on the main thread: the command is killed when the calling thread exits.
     pub(super) fn spawn(command: &[OsString], variables: &[(&str, OsString)]) -> io::Result<Self> {
-        set_child_subreaper(Some(getpid()))?;
+        plinth_os::adopt_orphans()?;
         let inherited = descendants(&[]);
-        // The child begins as this executable, in `become_command`. The link works even if an upgrade has replaced the file.
-        let child = Command::new("/proc/self/exe")
+        // The child begins as this executable, in `become_command`. The path works even if an upgrade has replaced the file.
+        let child = Command::new(plinth_os::running_executable())
             .arg0("plinth")
             .args(["lock", "--child-of", &std::process::id().to_string(), "--", "-"])
             .args(command)
@@ -79,7 +76,7 @@ impl ProcessTree {
         let started = Instant::now();
         let mut signal = Some(Signal::TERM);
         loop {
-            // This does not depend on `/proc` for the command itself.
+            // This does not depend on the list of processes for the command itself.
             let command = self.exit().is_none().then_some(self.command);
             let mut running = descendants(&self.inherited);
             running.retain(|pid| Some(*pid) != command);
@@ -107,17 +104,7 @@ impl ProcessTree {
 
 /// Returns the descendants of this process, parents first, without the subtrees of `excluded`.
 fn descendants(excluded: &[Pid]) -> Vec<Pid> {
-    let with_parent = |entry: io::Result<std::fs::DirEntry>| {
-        let entry = entry.ok()?;
-        let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
-        // The line is `PID (NAME) STATE PARENT …`, and the name may contain any bytes.
-        let stat = std::fs::read(entry.path().join("stat")).ok()?;
-        let stat = String::from_utf8_lossy(&stat);
-        let parent = stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()?;
-        Some((pid, Pid::from_raw(parent)?))
-    };
-    let entries = std::fs::read_dir("/proc").into_iter().flatten();
-    let mut others: Vec<(Pid, Pid)> = entries.filter_map(with_parent).collect();
+    let mut others = plinth_os::process_parents();
     others.retain(|(pid, _)| !excluded.contains(pid));
     let (mut tree, mut next) = (vec![getpid()], 0);
     while let Some(&parent) = tree.get(next) {
@@ -133,8 +120,8 @@ fn descendants(excluded: &[Pid]) -> Vec<Pid> {
 /// Asking for that signal between `fork` and `exec` would need unsafe code.
 pub(super) fn become_command(parent: i32, command: &[OsString]) -> ExitCode {
     let Some((program, arguments)) = command.split_first() else { return ExitCode::from(FAILURE) };
-    let error: io::Error = match set_parent_process_death_signal(Some(Signal::KILL)) {
-        Err(error) => error.into(),
+    let error = match plinth_os::die_with_parent() {
+        Err(error) => error,
         // The parent has died too early for the signal.
         Ok(()) if getppid() != Pid::from_raw(parent) => return ExitCode::from(FAILURE),
         Ok(()) => Command::new(program).args(arguments).exec(),

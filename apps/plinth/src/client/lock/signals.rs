@@ -14,8 +14,7 @@ const FORWARDED: [Signal; 6] =
 pub(super) fn listen(each: impl Fn(Signal) + Send + 'static) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     // A handler would keep the command from inheriting that a signal is ignored, on which `nohup` relies.
-    let ignored = ignored_mask();
-    let wanted = FORWARDED.into_iter().filter(|kind| (ignored >> (kind.as_raw() - 1)) & 1 == 0);
+    let wanted = FORWARDED.into_iter().filter(|kind| !plinth_os::is_signal_ignored(*kind));
     let mut streams = Vec::new();
     for kind in wanted.chain([Signal::CHILD]) {
         let _context = runtime.enter();
@@ -32,13 +31,6 @@ pub(super) fn listen(each: impl Fn(Signal) + Send + 'static) -> io::Result<()> {
         }));
     })?;
     Ok(())
-}
-
-/// Returns the signals that this process ignores; bit 0 is signal 1.
-fn ignored_mask() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or_default()
 }
 
 /// Returns true if the signal presumably comes from a key such as Ctrl-C. The terminal has then sent it to the command

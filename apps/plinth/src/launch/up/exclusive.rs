@@ -4,17 +4,14 @@
 //! it, it would take part in it, and with what it has of an earlier time. Which of the two directories is the copy
 //! nothing can tell, and a directory may be moved: so whichever is started first runs, and the other one is refused.
 
-use std::io;
-use std::os::linux::net::SocketAddrExt as _;
-use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use plinth_api::common::Info;
 use plinth_foreman::spawner::belongs_to_directory;
+use plinth_os::MachineLock;
 use plinth_types::ClusterId;
-use rustix::net::sockopt::socket_peercred;
 
 use super::cluster::Cluster;
 
@@ -22,25 +19,21 @@ use super::cluster::Cluster;
 const ANSWER: Duration = Duration::from_secs(1);
 
 /// Held by the process that runs a cluster. It goes with the process, however that ends.
-pub(crate) struct ClusterLock(#[expect(dead_code, reason = "held for its drop")] UnixListener);
+pub(crate) struct ClusterLock(#[expect(dead_code, reason = "held for its drop")] MachineLock);
 
-/// Takes the cluster for this process. The socket is as far to see as the coordinators' ports on loopback are: from
-/// the same network namespace, whatever the file system.
+/// Takes the cluster for this process. The lock is visible wherever the coordinators' ports on loopback are,
+/// whatever the file system.
 pub(crate) fn lock(cluster: ClusterId, data_dir: &Path) -> anyhow::Result<ClusterLock> {
-    let address = SocketAddr::from_abstract_name(format!("plinth-{cluster}"))?;
-    match UnixListener::bind_addr(&address) {
-        Ok(listener) => Ok(ClusterLock(listener)),
-        Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-            let holder = UnixStream::connect_addr(&address).ok();
-            let holder = holder.and_then(|stream| socket_peercred(&stream).ok());
-            let who = match holder {
-                Some(holder) => format!("process {}", holder.pid.as_raw_nonzero()),
-                None => "another process".to_owned(),
-            };
-            bail!(refusal(cluster, &who, data_dir))
-        }
-        Err(error) => Err(error).context("the cluster can't be locked"),
+    let name = format!("plinth-{cluster}");
+    if let Some(lock) = MachineLock::try_acquire(&name).context("the cluster can't be locked")? {
+        return Ok(ClusterLock(lock));
     }
+
+    let who = match MachineLock::holder(&name) {
+        Some(holder) => format!("process {}", holder.as_raw_nonzero()),
+        None => "another process".to_owned(),
+    };
+    bail!(refusal(cluster, &who, data_dir))
 }
 
 /// Refuses a cluster whose coordinators run already, from another directory: without a `plinth up`, as where that was

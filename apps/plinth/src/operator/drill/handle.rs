@@ -1,13 +1,13 @@
 //! A process of a cluster's directory, held: its id can't become another process' before it is signalled.
 
 use std::ffi::OsStr;
-use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use plinth_api::coordinator::ProcessRow;
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use plinth_os::ProcessHandle;
+use rustix::process::Signal;
 
 use crate::files::data_dir::node_directory;
 
@@ -16,7 +16,7 @@ pub(super) struct Handle {
     pub(super) row: ProcessRow,
     /// Whether the whole node runs in this process.
     pub(super) is_node: bool,
-    process: OwnedFd,
+    process: ProcessHandle,
 }
 
 impl Handle {
@@ -26,11 +26,10 @@ impl Handle {
     /// It has ended, or the process of that id is another one by now, or one of another directory or machine.
     pub(super) fn new(row: ProcessRow, data_dir: &Path) -> anyhow::Result<Handle> {
         let shown = format!("{}@{} (process {})", row.service, row.node, row.os_pid);
-        let pid = i32::try_from(row.os_pid).ok().and_then(Pid::from_raw);
-        let process = pid.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
+        let process = ProcessHandle::open(row.os_pid);
         let process = process.with_context(|| format!("{shown} does not run on this machine"))?;
         // Only now that it is held does the command line belong to what will be signalled.
-        let line = std::fs::read(format!("/proc/{}/cmdline", row.os_pid)).unwrap_or_default();
+        let line = plinth_os::process_command_line(row.os_pid).unwrap_or_default();
         let directory = node_directory(data_dir, &row.node);
         let is_node = is_whole_node(&line, &row, &directory);
         ensure!(
@@ -43,7 +42,8 @@ impl Handle {
 
     pub(super) fn signal(&self, signal: Signal) -> anyhow::Result<()> {
         let ProcessRow { service, node, os_pid, .. } = &self.row;
-        pidfd_send_signal(&self.process, signal)
+        self.process
+            .signal(signal)
             .with_context(|| format!("{service}@{node} (process {os_pid}) can't be signalled"))
     }
 }
