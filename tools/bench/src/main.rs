@@ -1,8 +1,8 @@
-//! `make bench`: three nodes of Plinth, of etcd and of ZooKeeper on loopback, taking turns in one
+//! `make bench`: three nodes of Plinth and of etcd on loopback, taking turns in one
 //! run, under the same load, and what comes of it as Markdown tables.
 //!
 //! - [`headline`]: Plinth beside etcd, both over gRPC.
-//! - [`compare`]: throughput, latency and processor time by data size, operation and clients.
+//! - [`sizes`]: throughput, latency and processor time by data size.
 //! - [`costs`]: what TLS, users or another build cost.
 //! - [`starts`]: from empty directories, and from `kill -9` of everything, to the first commit.
 //! - [`failures`]: the longest gap in acknowledged commits when one process is killed.
@@ -12,7 +12,6 @@
 //! Absolute figures say something about the machine; the ratios are what is compared.
 
 mod chart;
-mod compare;
 mod costs;
 mod etcd;
 mod failures;
@@ -28,11 +27,11 @@ mod machine;
 mod plinth;
 mod ports;
 mod processes;
+mod sizes;
 mod starts;
 mod status;
 mod system;
 mod table;
-mod zookeeper;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -44,7 +43,7 @@ use plinth_runtime::Runtime;
 
 use crate::headline::Loads;
 
-/// Compares Plinth with etcd and ZooKeeper on this machine.
+/// Compares Plinth with etcd on this machine.
 #[derive(Debug, Parser)]
 struct Cli {
     /// The executable of Plinth
@@ -53,9 +52,7 @@ struct Cli {
     /// The executable of etcd; without it only Plinth is measured
     #[arg(long, value_name = "FILE", env = "BENCH_ETCD")]
     etcd: Option<PathBuf>,
-    /// The class path of ZooKeeper, for `compare`
     #[arg(long, value_name = "JARS")]
-    zookeeper: Option<PathBuf>,
     /// Another executable of Plinth, such as an earlier release's, for `costs`
     #[arg(long, value_name = "FILE", env = "BENCH_BEFORE")]
     before: Option<PathBuf>,
@@ -77,7 +74,7 @@ struct Cli {
         value_enum,
         value_delimiter = ',',
         env = "BENCH_PARTS",
-        default_value = "headline,sizes,compare,costs,starts,failures,history,leases"
+        default_value = "headline,sizes,costs,starts,failures,history,leases"
     )]
     parts: Vec<Part>,
     /// The number of keys for `headline` [default: 2000000]
@@ -90,7 +87,7 @@ struct Cli {
     #[arg(long, env = "BENCH_RUNS", value_parser = positive())]
     runs: Option<u64>,
     #[command(flatten)]
-    compare: compare::CompareArgs,
+    sizes: sizes::SizesArgs,
     #[command(flatten)]
     large: large::LargeArgs,
 }
@@ -108,8 +105,6 @@ enum Part {
     Kubernetes,
     /// GET and PUT of the HTTP API beside etcd at several data sizes
     Sizes,
-    /// More operations and client counts, also on the Rust client and ZooKeeper
-    Compare,
     /// TLS, users, another build
     Costs,
     /// Cold start, and `kill -9` of everything
@@ -130,7 +125,7 @@ enum Part {
 #[derive(Clone, Copy, Debug)]
 struct Extent {
     headline_keys: u64,
-    /// The number of keys for `compare` and `costs`.
+    /// The number of keys for `costs`.
     keys: u64,
     /// How long one figure is measured.
     measure: Duration,
@@ -170,7 +165,6 @@ struct Bench {
     world: Runtime,
     plinth: PathBuf,
     etcd: Option<PathBuf>,
-    zookeeper: Option<PathBuf>,
     before: Option<PathBuf>,
     data_dir: PathBuf,
     output: PathBuf,
@@ -217,7 +211,6 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         world: Runtime::real(),
         plinth: cli.plinth,
         etcd: cli.etcd,
-        zookeeper: cli.zookeeper,
         before: cli.before,
         data_dir: cli.data_dir,
         output: cli.output,
@@ -238,13 +231,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         let (name, figures) = match part {
             Part::Headline => ("headline", headline::run(&bench, runs, Loads::All).await?),
             Part::Kubernetes => ("kubernetes", headline::run(&bench, runs, Loads::Mix).await?),
-            // These two run together, at the position of the first.
-            Part::Sizes | Part::Compare if found.contains_key("compare") => {
-                continue;
-            }
-            Part::Sizes | Part::Compare => {
-                ("compare", compare::run(&bench, &cli.compare, &cli.parts).await?)
-            }
+            Part::Sizes => ("sizes", sizes::run(&bench, &cli.sizes).await?),
             Part::Chart => continue,
             Part::Large => {
                 let (results, count) = large::run(&bench, &cli.large).await?;

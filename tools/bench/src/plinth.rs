@@ -9,7 +9,6 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use plinth_api::coordinator::{ProcessRow, Processes, Recoveries, Recovery};
 use plinth_api::gateway::ClusterStatus;
-use plinth_client::Secret;
 use plinth_runtime::Runtime;
 use tokio::time::{Instant, sleep};
 
@@ -103,10 +102,6 @@ impl Plinth {
 
     pub(crate) fn etcd_url(&self) -> Option<&str> {
         self.etcd_url.as_deref()
-    }
-
-    pub(crate) fn secret(&self) -> anyhow::Result<Secret> {
-        Ok(Secret::from_file(&self.directory.join("secret"))?)
     }
 
     pub(crate) fn root(&self) -> u32 {

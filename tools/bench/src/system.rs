@@ -13,7 +13,6 @@ use tokio::time::{Instant, sleep};
 
 use crate::etcd::Etcd;
 use crate::plinth::Plinth;
-use crate::zookeeper::Zookeeper;
 use crate::{Bench, processes};
 
 /// How long a system may take to serve its first write.
@@ -38,17 +37,13 @@ pub(crate) fn kinds(bench: &Bench) -> &'static [Protocol] {
 pub(crate) enum System {
     Plinth(Plinth),
     Etcd(Etcd),
-    Zookeeper(Zookeeper),
 }
 
 impl System {
     /// Starts it in a directory, which may hold its data, and returns at once.
     pub(crate) fn start(bench: &Bench, kind: Protocol, directory: &Path) -> anyhow::Result<System> {
         Ok(match kind {
-            Protocol::Zookeeper => {
-                let class_path = bench.zookeeper.as_deref().context("there is no ZooKeeper")?;
-                System::Zookeeper(Zookeeper::start(&bench.world, class_path, directory)?)
-            }
+            Protocol::Zookeeper => bail!("the benchmark cannot start ZooKeeper"),
             Protocol::Plinth | Protocol::RustClient => {
                 System::Plinth(Plinth::start(&bench.world, &bench.plinth, directory)?)
             }
@@ -64,7 +59,6 @@ impl System {
         match self {
             System::Plinth(plinth) => plinth.urls(),
             System::Etcd(etcd) => etcd.urls(),
-            System::Zookeeper(zookeeper) => zookeeper.urls(),
         }
     }
 
@@ -73,7 +67,6 @@ impl System {
         match self {
             System::Plinth(plinth) => plinth.urls().first().cloned().context("no node"),
             System::Etcd(etcd) => etcd.leader().await,
-            System::Zookeeper(zookeeper) => zookeeper.leader().await,
         }
     }
 
@@ -82,7 +75,6 @@ impl System {
         match self {
             System::Plinth(plinth) => processes::tree(plinth.root()),
             System::Etcd(etcd) => Ok(etcd.processes()),
-            System::Zookeeper(zookeeper) => Ok(zookeeper.processes()),
         }
     }
 
@@ -91,7 +83,6 @@ impl System {
         match self {
             System::Plinth(plinth) => plinth.settled().await.map(drop),
             System::Etcd(etcd) => etcd.all_healthy().await,
-            System::Zookeeper(zookeeper) => zookeeper.leader().await.map(drop),
         }
     }
 
@@ -100,7 +91,6 @@ impl System {
         match self {
             System::Plinth(plinth) => plinth.stop().await,
             System::Etcd(etcd) => etcd.stop().await,
-            System::Zookeeper(zookeeper) => zookeeper.stop().await,
         }
     }
 
