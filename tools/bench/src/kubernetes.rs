@@ -14,13 +14,15 @@ use plinth_etcd::{
     RequestOp, TxnRequest, TxnResponse, WatchAction, WatchCreateRequest, WatchRequest,
     WatchResponse,
 };
+use plinth_grpc::{Connection, Responses};
 use plinth_runtime::Scope;
 use serde::Serialize;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::Bench;
-use crate::grpc::{Connection, Responses};
 
+/// Large enough that flow control never limits a server.
+const WINDOW_BYTES: u32 = 64 << 20;
 const NAMESPACES: usize = 1_000;
 const OBJECTS: usize = 20 * NAMESPACES;
 const OBJECT_BYTES: usize = 2_000;
@@ -78,7 +80,10 @@ fn percentiles(mut times: Vec<Duration>) -> anyhow::Result<[f64; 2]> {
 
 pub(crate) async fn measure(bench: &Bench, url: &str) -> anyhow::Result<MixResult> {
     let (scope, _guard) = Scope::new();
-    let connection = Connection::open(&bench.world, &scope, url).await?;
+    let socket = bench.world.network().connect(url.trim_start_matches("http://")).await?;
+    let (connection, driver) = Connection::handshake(socket, url, WINDOW_BYTES).await?;
+    drop(scope.spawn("gRPC connection", driver));
+
     let (unreported, updates, events) = Default::default();
     let mix = Mix { bench, connection, origin: Instant::now(), unreported, updates, events };
     let objects = try_join_all((0..WRITERS).map(|writer| mix.create(writer))).await?;
@@ -128,7 +133,7 @@ impl Mix<'_> {
         for index in (writer..OBJECTS).step_by(WRITERS) {
             let key = Bytes::from(format!("{}pod-{index}", namespace(index)));
             let response: PutResponse =
-                self.connection.call("/etcdserverpb.KV/Put", &self.put(&key)).await?;
+                self.connection.call("/etcdserverpb.KV/Put", None, &self.put(&key)).await?;
             objects.push((key, response.header.context("no header")?.revision));
         }
         Ok(objects)
@@ -160,7 +165,7 @@ impl Mix<'_> {
             self.unreported.set(self.unreported.get() + 1);
             let sent = Instant::now();
             let response: TxnResponse =
-                self.connection.call("/etcdserverpb.KV/Txn", &request).await?;
+                self.connection.call("/etcdserverpb.KV/Txn", None, &request).await?;
             ensure!(response.succeeded, "the update of {key:?} at revision {revision} has failed");
             *revision = response.header.context("no header")?.revision;
             if sent >= start {
@@ -228,7 +233,7 @@ impl Mix<'_> {
             (RangeRequest { key, range_end, limit: PAGE, ..RangeRequest::default() }, 0);
         loop {
             let page: RangeResponse =
-                self.connection.call("/etcdserverpb.KV/Range", &request).await?;
+                self.connection.call("/etcdserverpb.KV/Range", None, &request).await?;
             count += page.kvs.len();
             let Some(last) = page.kvs.last().filter(|_| page.more) else { break };
             request.key = [&last.key[..], &[0]].concat().into();

@@ -17,7 +17,6 @@ mod etcd;
 mod failures;
 mod figure;
 mod fill;
-mod grpc;
 mod headline;
 mod history;
 mod kubernetes;

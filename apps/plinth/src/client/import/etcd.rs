@@ -4,7 +4,7 @@
 //! so a client that has cached them still compares the right numbers. Leases come last, because one that expired during
 //! the copy would leave its later keys behind.
 
-mod grpc;
+mod channel;
 mod source;
 
 use std::collections::{BTreeMap, BTreeSet};

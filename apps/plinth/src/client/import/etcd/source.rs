@@ -8,9 +8,10 @@ use plinth_etcd::{
     AuthenticateRequest, AuthenticateResponse, KeyValue, LeaseLeasesRequest, LeaseLeasesResponse,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, RangeResponse,
 };
+use plinth_grpc::CallError;
 use prost::Message;
 
-use super::grpc::{CallError, Channel};
+use super::channel::Channel;
 use crate::cli::EtcdSourceArgs;
 use crate::connection::request::Refused;
 use crate::output::{FAILURE, USAGE};

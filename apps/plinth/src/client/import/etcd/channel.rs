@@ -1,4 +1,4 @@
-//! Blocking unary gRPC calls on one HTTP/2 connection.
+//! Blocking gRPC calls to the etcd that the flags name, with TLS, timeouts and reconnection.
 //!
 //! etcd's JSON gateway would need no such code, but it is off in servers that start from a configuration file, and it
 //! refuses users who are identified by a certificate.
@@ -8,10 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use bytes::Bytes;
-use h2::client::SendRequest;
-use http::{HeaderMap, Request, Uri};
-use percent_encoding::percent_decode;
+use http::Uri;
+use plinth_grpc::{CallError, Connection};
 use plinth_runtime::Runtime;
 use plinth_tls::Trust;
 use prost::Message;
@@ -30,24 +28,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// HTTP/2's default window of 64 KiB would need a round trip for every few values.
 const WINDOW_BYTES: u32 = 4 << 20;
-/// A flag for compression, and the message's length.
-const FRAME_HEADER: usize = 5;
-
-/// Why a call failed.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum CallError {
-    /// The server responded with this gRPC status.
-    #[error("{message}")]
-    Status { code: u32, message: String },
-    #[error("{0:#}")]
-    Transport(#[from] anyhow::Error),
-}
 
 /// A server, which is connected to when needed.
 pub(super) struct Channel {
     executor: tokio::runtime::Runtime,
     endpoint: Endpoint,
-    connection: Option<SendRequest<Bytes>>,
+    connection: Option<Connection>,
 }
 
 impl Channel {
@@ -65,58 +51,21 @@ impl Channel {
         request: &impl Message,
     ) -> Result<Response, CallError> {
         let Channel { executor, endpoint, connection } = self;
-        let mut head = Request::post(format!("{}{method}", endpoint.origin))
-            .header("content-type", "application/grpc")
-            .header("te", "trailers");
-        if let Some(token) = token {
-            head = head.header("token", token);
-        }
-        let (trailers, body) = executor.block_on(async {
-            let sender = match connection.take() {
-                Some(sender) => sender,
+        executor.block_on(async {
+            let open = match connection.take() {
+                Some(open) => open,
                 None => timeout(CONNECT_TIMEOUT, endpoint.connect(executor))
                     .await
                     .context("no connection in time")??,
             };
-            let response = exchange(sender.clone(), head.body(())?, request.encode_to_vec());
-            let response = timeout(CALL_TIMEOUT, response).await.context("no response in time")?;
-            *connection = response.is_ok().then_some(sender);
+
+            let call = open.call::<Response>(method, token, request);
+            let response = timeout(CALL_TIMEOUT, call).await.context("no response in time")?;
+            if !matches!(response, Err(CallError::Transport(_))) {
+                *connection = Some(open);
+            }
             response
-        })?;
-        check_status(&trailers)?;
-        let message = body.slice(FRAME_HEADER.min(body.len())..);
-        Ok(Response::decode(message).context("the response is malformed")?)
-    }
-}
-
-/// Returns the trailers and the body of the response.
-async fn exchange(
-    sender: SendRequest<Bytes>,
-    head: Request<()>,
-    message: Vec<u8>,
-) -> anyhow::Result<(HeaderMap, Bytes)> {
-    let (response, mut stream) = sender.ready().await?.send_request(head, false)?;
-    let length = u32::try_from(message.len())?.to_be_bytes();
-    stream.send_data([&[0][..], &length, &message].concat().into(), true)?;
-    let (head, mut stream) = response.await?.into_parts();
-    let mut body = Vec::new();
-    while let Some(chunk) = stream.data().await.transpose()? {
-        stream.flow_control().release_capacity(chunk.len())?;
-        body.extend_from_slice(&chunk);
-    }
-    // A response without a message may carry its status in the headers.
-    Ok((stream.trailers().await?.unwrap_or(head.headers), body.into()))
-}
-
-fn check_status(trailers: &HeaderMap) -> Result<(), CallError> {
-    let code = trailers.get("grpc-status").and_then(|code| code.to_str().ok()?.parse().ok());
-    match code.context("the server does not speak gRPC")? {
-        0 => Ok(()),
-        code => {
-            let message = trailers.get("grpc-message").map_or(&[][..], |it| it.as_bytes());
-            let message = percent_decode(message).decode_utf8_lossy().into_owned();
-            Err(CallError::Status { code, message })
-        }
+        })
     }
 }
 
@@ -153,31 +102,26 @@ impl Endpoint {
         Ok(Endpoint { origin: format!("https://{address}"), address, tls })
     }
 
-    async fn connect(
-        &self,
-        executor: &tokio::runtime::Runtime,
-    ) -> anyhow::Result<SendRequest<Bytes>> {
+    async fn connect(&self, executor: &tokio::runtime::Runtime) -> anyhow::Result<Connection> {
         let stream = Runtime::real().network().connect(&self.address).await?;
         match &self.tls {
             Some((tls, name)) => {
-                handshake(executor, tls.connect(name.clone(), stream).await?).await
+                self.handshake(executor, tls.connect(name.clone(), stream).await?).await
             }
-            None => handshake(executor, stream).await,
+            None => self.handshake(executor, stream).await,
         }
     }
-}
 
-async fn handshake(
-    executor: &tokio::runtime::Runtime,
-    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-) -> anyhow::Result<SendRequest<Bytes>> {
-    let (sender, connection) = h2::client::Builder::new()
-        .initial_window_size(WINDOW_BYTES)
-        .initial_connection_window_size(WINDOW_BYTES)
-        .handshake(stream)
-        .await?;
-    drop(executor.spawn(connection));
-    Ok(sender)
+    async fn handshake(
+        &self,
+        executor: &tokio::runtime::Runtime,
+        stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    ) -> anyhow::Result<Connection> {
+        let (connection, driver) =
+            Connection::handshake(stream, &self.origin, WINDOW_BYTES).await?;
+        drop(executor.spawn(driver));
+        Ok(connection)
+    }
 }
 
 fn connector(args: &EtcdSourceArgs) -> anyhow::Result<TlsConnector> {
