@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, TcpStream};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::ensure;
-use plinth_test_processes::cluster::{coordinator_ports, free_port};
+use plinth_test_launcher::{cluster_command, coordinator_ports, free_port};
 use plinth_test_processes::{Cluster, eventually, executable};
 use tempfile::TempDir;
 
@@ -51,10 +51,8 @@ impl Plinth {
     }
 
     fn run(directory: TempDir, arguments: &[&str]) -> anyhow::Result<Plinth> {
-        let mut command = Command::new(executable()?);
-        command.args(arguments).args(["--json", "--data-dir"]).arg(directory.path());
+        let mut command = cluster_command(&executable()?, directory.path(), arguments);
         command.args(["--gateway-port", &free_port()?.to_string()]);
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let cluster = Cluster::run(command, directory.path())?;
         let file = |name| directory.path().join(name).display().to_string();
         let mut anonymous_cli = Program::new(executable()?).with(&["--url", cluster.gateway()?]);

@@ -1,15 +1,18 @@
 //! A machine that is added to a cluster of `plinth up`, and the operator's commands.
 
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use anyhow::ensure;
-use rustix::process::Signal;
+use plinth_test_launcher::Process;
 
-use crate::{Cluster, executable, signal};
+use crate::machines::test_node;
+use crate::{Cluster, executable};
 
 /// `plinth node` of an added machine. Dropping it ends it.
-pub struct Added(Child);
+pub struct Added {
+    _process: Process,
+}
 
 impl Added {
     /// Starts it beside the cluster's own nodes, with more flags.
@@ -17,27 +20,8 @@ impl Added {
     /// # Errors
     /// It can't be started.
     pub fn start(directory: &Path, node: &str, flags: &[&str]) -> anyhow::Result<Added> {
-        let file = |name: &str| directory.join(name);
-        let mut command = Command::new(executable()?);
-        command.args(["node", "--parent-pipe", "--lock-patience", "8", "--node", node]).args(flags);
-        command.arg("--data-dir").arg(file(node));
-        for (flag, name) in [
-            ("--cluster-file", "cluster.json"),
-            ("--secret-file", "secret"),
-            ("--admin-token-file", "admin-token"),
-        ] {
-            command.arg(flag).arg(file(name));
-        }
-        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-        Ok(Added(command.spawn()?))
-    }
-}
-
-impl Drop for Added {
-    fn drop(&mut self) {
-        // One that has ended already is gone as well.
-        let _ = signal(self.0.id(), Signal::TERM);
-        let _ = self.0.wait();
+        let mut command = test_node(directory, node, &directory.join(node))?;
+        Ok(Added { _process: Process::spawn(command.args(flags))? })
     }
 }
 

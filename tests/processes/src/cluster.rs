@@ -1,11 +1,10 @@
 //! `plinth up` and what can be asked of it.
 
-mod ports;
 mod startup;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use plinth_api::coordinator::{ProcessRow, Processes, Status};
@@ -13,6 +12,8 @@ use plinth_api::director::LiveLayout;
 use plinth_api::gateway::ClusterStatus;
 use plinth_api::storage::{KeyValue, RangeRead, ReadAnswer, ReadRequest, ShardConfig};
 use plinth_api::{ErrorCode, Problem};
+use plinth_test_launcher::{Process, cluster_command};
+pub use plinth_test_launcher::{coordinator_ports, free_port};
 use plinth_types::{Epoch, KeyRange, Version};
 use reqwest::StatusCode;
 use reqwest::blocking::{Client, RequestBuilder, Response};
@@ -20,7 +21,6 @@ use rustix::process::Signal;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-pub use self::ports::{coordinator_ports, free_port};
 pub use self::startup::Starting;
 use crate::{Remains, eventually, executable, processes_of, signal};
 
@@ -47,7 +47,7 @@ pub struct Ready {
 /// A running cluster. Dropping it kills what is left of it.
 pub struct Cluster {
     directory: PathBuf,
-    up: Child,
+    up: Process,
     http: Client,
     /// As it was when it became ready.
     pub ready: Ready,
@@ -58,12 +58,10 @@ pub struct Cluster {
 /// # Errors
 /// When the executable is missing.
 pub fn up(directory: &Path, nodes: u32) -> anyhow::Result<Command> {
-    let mut command = Command::new(executable()?);
-    command.args(["up", "--json", "--data-dir"]).arg(directory);
+    let mut command = cluster_command(&executable()?, directory, &["up"]);
     if !directory.join("cluster.json").exists() {
         command.args(["--nodes", &nodes.to_string()]);
     }
-    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     Ok(command)
 }
 
@@ -416,11 +414,9 @@ impl Cluster {
     /// `kill -9` of `plinth up` alone.
     ///
     /// # Errors
-    /// When it has ended already.
+    /// The process does not end.
     pub fn kill_up(mut self) -> anyhow::Result<()> {
-        self.up.kill()?;
-        self.up.wait()?;
-        Ok(())
+        self.up.stop_with(Signal::KILL).map(drop)
     }
 
     /// Stops it as Ctrl-C does, and waits for the end.
@@ -428,19 +424,17 @@ impl Cluster {
     /// # Errors
     /// When it does not end in good order.
     pub fn stop(mut self) -> anyhow::Result<()> {
-        signal(self.up.id(), Signal::INT)?;
-        let status = eventually("a clean stop", || self.up.try_wait()?.context("it still runs"))?;
+        let status = self.up.stop_with(Signal::INT)?;
         ensure!(status.success(), "it ended with {status}");
         Ok(())
     }
 }
 
-fn kill_everything(up: &mut Child, directory: &Path) -> anyhow::Result<()> {
+fn kill_everything(up: &mut Process, directory: &Path) -> anyhow::Result<()> {
     let mut remains = Remains::default();
     // Some may end by themselves as soon as `plinth up` does.
     remains.look(directory, |_| ())?;
-    up.kill()?;
-    up.wait()?;
+    up.stop_with(Signal::KILL)?;
     // One that was being started when its foreman was killed comes up after the others are gone.
     eventually("the end of every process", || {
         // One that has just ended by itself is gone as well.
@@ -478,9 +472,8 @@ pub fn has_kind(row: &ProcessRow, kind: &str) -> bool {
 impl Drop for Cluster {
     fn drop(&mut self) {
         // Already ended by `stop` or `kill_all`: nothing to do.
-        if let Ok(None) = self.up.try_wait() {
-            let _ = signal(self.up.id(), Signal::TERM);
-            let _ = self.up.wait();
+        if self.up.exit_status().is_none() {
+            let _ = self.up.stop_with(Signal::TERM);
             // Workers outlive a foreman that the test has killed, and keep ports that others look for.
             for pid in processes_of(&self.directory).unwrap_or_default() {
                 let _ = signal(pid, Signal::KILL);

@@ -18,11 +18,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use plinth_tls::Trust;
-use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::Instant;
 
 pub use added::Added;
 pub use cluster::{Cluster, Ready, has_kind};
+pub use plinth_test_launcher::signal;
 
 /// How long any state may take to come. Generous: machines are slow, and no test is about time.
 pub const PATIENCE: Duration = Duration::from_secs(60);
@@ -93,15 +93,6 @@ pub fn eventually<T>(
             Err(_) => std::thread::park_timeout(Duration::from_millis(20)),
         }
     }
-}
-
-/// Sends a signal to a process that the test has started, itself or through `plinth up`.
-///
-/// # Errors
-/// There is no such process.
-pub fn signal(os_pid: u32, signal: Signal) -> anyhow::Result<()> {
-    let pid = Pid::from_raw(i32::try_from(os_pid)?).context("process id 0")?;
-    kill_process(pid, signal).with_context(|| format!("process {os_pid}"))
 }
 
 /// The living processes whose command line names this directory or something in it: everything that

@@ -2,22 +2,22 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, ensure};
 use plinth_api::coordinator::Status;
+use plinth_test_launcher::{Process, coordinator_ports, init, node_command};
 use reqwest::blocking::Client;
 use rustix::process::Signal;
 use serde::de::DeserializeOwned;
 
-use crate::cluster::coordinator_ports;
 use crate::{eventually, executable, signal};
 
 /// A cluster whose machines are started at will. Dropping it ends those that run.
 pub struct Machines {
     directory: PathBuf,
     coordinators: BTreeMap<u32, u16>,
-    running: BTreeMap<u32, Child>,
+    running: BTreeMap<u32, Process>,
     http: Client,
 }
 
@@ -27,18 +27,10 @@ impl Machines {
     /// # Errors
     /// The cluster's files can't be made.
     pub fn new(directory: &Path, count: u32) -> anyhow::Result<Machines> {
-        let coordinators: BTreeMap<u32, u16> =
-            (1..).zip(coordinator_ports(count as usize)?).collect();
-        let entry =
-            |(machine, port)| format!("coordinator-1@node-{machine}=http://127.0.0.1:{port}");
-        let entries: Vec<String> = coordinators.iter().map(entry).collect();
-        let nodes: Vec<String> = (1..=count).map(|machine| format!("node-{machine}")).collect();
-        let made = Command::new(executable()?)
-            .args(["init", "--coordinators", &entries.join(","), "--nodes", &nodes.join(",")])
-            .arg("--dir")
-            .arg(directory)
-            .output()?;
-        ensure!(made.status.success(), "{made:?}");
+        let ports = coordinator_ports(count as usize)?;
+        init(&executable()?, directory, &ports, &[])?;
+
+        let coordinators = (1_u32..).zip(ports).collect();
         let http = crate::client()?;
         let directory = directory.to_owned();
         Ok(Machines { directory, coordinators, running: BTreeMap::new(), http })
@@ -49,23 +41,7 @@ impl Machines {
     /// # Errors
     /// The executable is missing.
     pub fn command(&self, machine: u32, data: &Path) -> anyhow::Result<Command> {
-        let file = |name: &str| self.directory.join(name);
-        let mut command = Command::new(executable()?);
-        command
-            .args(["node", "--parent-pipe", "--lock-patience", "8"])
-            .args(["--node", &format!("node-{machine}")])
-            .arg("--data-dir")
-            .arg(data)
-            .arg("--cluster-file")
-            .arg(file("cluster.json"))
-            .arg("--secret-file")
-            .arg(file("secret"))
-            .arg("--admin-token-file")
-            .arg(file("admin-token"))
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null());
-        Ok(command)
+        test_node(&self.directory, &format!("node-{machine}"), data)
     }
 
     /// Starts a machine with its data in a directory.
@@ -73,7 +49,7 @@ impl Machines {
     /// # Errors
     /// It can't be started.
     pub fn start_from(&mut self, machine: u32, data: &Path) -> anyhow::Result<()> {
-        let child = self.command(machine, data)?.spawn()?;
+        let child = Process::spawn(&mut self.command(machine, data)?)?;
         self.running.insert(machine, child);
         Ok(())
     }
@@ -99,9 +75,7 @@ impl Machines {
     /// It does not run, or does not end.
     pub fn stop(&mut self, machine: u32) -> anyhow::Result<()> {
         let mut child = self.running.remove(&machine).context("it does not run")?;
-        signal(child.id(), Signal::TERM)?;
-        eventually("the machine's end", || child.try_wait()?.context("it still runs"))?;
-        Ok(())
+        child.stop_with(Signal::TERM).map(drop)
     }
 
     /// Where a machine's coordinator answers.
@@ -151,11 +125,16 @@ impl Machines {
 impl Drop for Machines {
     fn drop(&mut self) {
         for child in self.running.values() {
-            // One that has ended already is gone as well.
+            // Let the machines stop in parallel. Dropping each process then waits for it.
             let _ = signal(child.id(), Signal::TERM);
         }
-        for child in self.running.values_mut() {
-            let _ = child.wait();
-        }
     }
+}
+
+/// Returns the command for a node that ends with its standard input, and so never outlives the test.
+pub(crate) fn test_node(directory: &Path, node: &str, data: &Path) -> anyhow::Result<Command> {
+    let mut command = node_command(Command::new(executable()?), directory, node, data);
+    command.args(["--parent-pipe", "--lock-patience", "8"]);
+    command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+    Ok(command)
 }

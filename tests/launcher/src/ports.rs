@@ -27,6 +27,16 @@ pub fn free_port() -> anyhow::Result<u16> {
     free_from(0)?.next().context("no port is free")
 }
 
+/// Returns the first of `count` free ports in a row, where `count` is at least 1.
+///
+/// # Errors
+/// None were found.
+pub fn adjacent_ports(count: usize) -> anyhow::Result<u16> {
+    let free: Vec<u16> = free_from(0)?.collect();
+    let row = free.windows(count).find(|row| usize::from(row[count - 1] - row[0]) < count);
+    row.map(|row| row[0]).with_context(|| format!("no {count} ports in a row are free"))
+}
+
 /// Free ports that no gateway takes.
 ///
 /// # Errors
