@@ -5,11 +5,12 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use plinth_test_launcher::{Process, adjacent_ports, cluster_command};
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
-use crate::plinth::three_ports;
-use crate::processes::{Owned, tree};
+use crate::plinth::UP;
+use crate::processes::tree;
 use crate::table::{Table, median};
 use crate::{Bench, Extent};
 
@@ -93,19 +94,19 @@ async fn measure(
     variant: &Variant,
     directory: &Path,
 ) -> anyhow::Result<Vec<[f64; 4]>> {
-    let port = three_ports(&bench.world)?;
+    let port = adjacent_ports(3)?;
     let log = directory.with_extension("log");
-    let mut up = Command::new(&variant.executable);
-    up.args(["up", "--nodes", "3", "--no-jaeger", "--data-dir"]).arg(directory);
+    let mut up = cluster_command(&variant.executable, directory, &UP);
     up.args(["--gateway-port", &port.to_string()]).args(variant.tls.then_some("--tls"));
-    let mut up = Owned::spawn(&mut up, &log)?;
+    let mut up = Process::spawn_logged(&mut up, &log)?;
+    up.wait_until_ready(START)?;
+
     let cluster = Running {
         plinth: &bench.plinth,
         directory,
         url: format!("{}://localhost:{port}", if variant.tls { "https" } else { "http" }),
         token: variant.users.then(|| directory.with_extension("token")),
     };
-    cluster.wait().await?;
     if let Some(token) = &cluster.token {
         let added = cluster.ask(&["users", "add", "bench", "--read", "--write"])?;
         ensure!(added.status.success(), "{added:?}");
@@ -149,18 +150,6 @@ impl Running<'_> {
             command.arg("--ca").arg(self.directory.join("tls/ca.pem"));
         }
         Ok(command.output()?)
-    }
-
-    async fn wait(&self) -> anyhow::Result<()> {
-        let deadline = Instant::now() + START;
-        loop {
-            let health = self.ask(&["health"])?;
-            if health.status.success() {
-                return Ok(());
-            }
-            ensure!(Instant::now() < deadline, "it does not serve: {health:?}");
-            sleep(Duration::from_millis(100)).await;
-        }
     }
 
     /// The report of a load, as JSON.

@@ -5,16 +5,28 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use plinth_test_launcher::{Process, coordinator_ports};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use crate::ports::kept_ports;
-use crate::processes::{Owned, kill_all};
+use crate::processes::kill_all;
 
 /// How long a start and an election may take. etcd first rebuilds its index from all keys.
 const ELECTION: Duration = Duration::from_secs(300);
 /// Between two looks.
 const LOOK: Duration = Duration::from_millis(20);
+
+/// Free ports on loopback, all different. They are kept in the directory: a cluster's members are known by them when it
+/// starts again.
+fn kept_ports(directory: &Path, count: usize) -> anyhow::Result<Vec<u16>> {
+    let kept = directory.join("ports");
+    if let Ok(text) = std::fs::read_to_string(&kept) {
+        return Ok(text.lines().map(str::parse).collect::<Result<_, _>>()?);
+    }
+    let ports = coordinator_ports(count)?;
+    std::fs::write(&kept, ports.iter().map(|port| format!("{port}\n")).collect::<String>())?;
+    Ok(ports)
+}
 
 pub(crate) struct Etcd {
     nodes: Vec<Node>,
@@ -24,7 +36,7 @@ pub(crate) struct Etcd {
 struct Node {
     command: Command,
     log: PathBuf,
-    process: Owned,
+    process: Process,
 }
 
 impl Etcd {
@@ -61,7 +73,7 @@ impl Etcd {
                 "error",
             ]);
             let log = directory.join(format!("{name}.log"));
-            let process = Owned::spawn(&mut command, &log)?;
+            let process = Process::spawn_logged(&mut command, &log)?;
             nodes.push(Node { command, log, process });
         }
         Ok(Etcd { nodes, urls: clients.iter().map(url).collect() })
@@ -127,7 +139,7 @@ impl Etcd {
     /// Starts the node at this URL again.
     pub(crate) fn restart(&mut self, url: &str) -> anyhow::Result<()> {
         let node = self.node(url)?;
-        node.process = Owned::spawn(&mut node.command, &node.log)?;
+        node.process = Process::spawn_logged(&mut node.command, &node.log)?;
         Ok(())
     }
 

@@ -7,14 +7,15 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use plinth_api::coordinator::{ProcessRow, Recovery};
 use plinth_load::{Driving, Load, Mix, Operation, Pace, Protocol};
+use plinth_test_launcher::signal;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
+use crate::Bench;
 use crate::etcd::Etcd;
 use crate::plinth::Plinth;
 use crate::table::{Goal, Table, median_and_worst};
-use crate::{Bench, processes};
 
 /// Commits a second.
 const RATE: f64 = 50.0;
@@ -195,7 +196,7 @@ async fn commits(driving: &Driving, count: u64) -> anyhow::Result<()> {
 
 async fn plinth_gaps(bench: &Bench) -> anyhow::Result<Vec<Gaps>> {
     let directory = bench.fresh("failures-plinth")?;
-    let mut plinth = Plinth::start(&bench.world, &bench.plinth, &directory)?;
+    let mut plinth = Plinth::start(&bench.plinth, &directory)?;
     plinth.settled().await?;
     let client_gateway = plinth.urls().first().cloned().context("no gateway")?;
     let mut driving = begin(bench, Protocol::Plinth, &client_gateway)?;
@@ -219,7 +220,7 @@ async fn plinth_gaps(bench: &Bench) -> anyhow::Result<Vec<Gaps>> {
             let before = plinth.recoveries().await?.first().map(|recovery| recovery.epoch);
             driving.reset();
             let killed_unix_ms = bench.world.unix_ms();
-            processes::signal(victim.os_pid, Signal::KILL)?;
+            signal(victim.os_pid, Signal::KILL)?;
             replaced(&mut plinth, victim.os_pid).await.context(name)?;
             commits(&driving, STEADY).await.context(name)?;
             let recoveries = plinth.recoveries().await?.into_iter();

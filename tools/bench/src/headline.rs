@@ -64,12 +64,9 @@ impl Contender {
     async fn start(self, bench: &Bench, directory: &Path) -> anyhow::Result<System> {
         let mut system = match self {
             Contender::Etcd => System::start(bench, Protocol::EtcdGrpc, directory)?,
-            Contender::Plinth(deployment) => System::Plinth(Plinth::start_with_etcd_port(
-                &bench.world,
-                &bench.plinth,
-                directory,
-                deployment,
-            )?),
+            Contender::Plinth(deployment) => {
+                System::Plinth(Plinth::start_with_etcd_port(&bench.plinth, directory, deployment)?)
+            }
         };
         system.settled().await?;
         Ok(system)

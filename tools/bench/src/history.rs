@@ -25,7 +25,7 @@ pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
     let mut all = Vec::new();
     for history_ms in [0, 600_000] {
         let directory = bench.fresh("history")?;
-        let mut plinth = Plinth::start(&bench.world, &bench.plinth, &directory)?;
+        let mut plinth = Plinth::start(&bench.plinth, &directory)?;
         plinth.settled().await?;
         plinth.configure("history_ms", history_ms).await?;
         let import = Arc::new(Import::new(keys, Order::Sorted));

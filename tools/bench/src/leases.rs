@@ -105,7 +105,7 @@ impl Trial {
 }
 
 pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
-    let mut plinth = Plinth::start(&bench.world, &bench.plinth, &bench.fresh("leases")?)?;
+    let mut plinth = Plinth::start(&bench.plinth, &bench.fresh("leases")?)?;
     plinth.settled().await?;
     let client = crate::system::client(Duration::from_secs(30))?;
     let trial = Trial { client, url: plinth.urls()[0].clone(), locks: Cell::new(0) };

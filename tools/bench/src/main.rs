@@ -24,7 +24,6 @@ mod large;
 mod leases;
 mod machine;
 mod plinth;
-mod ports;
 mod processes;
 mod sizes;
 mod starts;

@@ -1,25 +1,21 @@
 //! Three nodes of Plinth by `plinth up`, without a trace store beside.
 
 use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use plinth_api::coordinator::{ProcessRow, Processes, Recoveries, Recovery};
 use plinth_api::gateway::ClusterStatus;
-use plinth_runtime::Runtime;
+use plinth_test_launcher::{Process, adjacent_ports, cluster_command};
 use tokio::time::{Instant, sleep};
 
-use crate::processes::Owned;
-
+/// The arguments that every measured cluster shares.
+pub(crate) const UP: [&str; 4] = ["up", "--nodes", "3", "--no-jaeger"];
 /// How long the cluster may take until everything is in its place.
 const SETTLED: Duration = Duration::from_secs(120);
 /// Between two looks.
 const LOOK: Duration = Duration::from_millis(20);
-/// Where three ports in a row are looked for: below what the system gives to outgoing connections.
-const PORTS: std::ops::Range<u16> = 12_000..20_000;
 
 /// How a node's services are divided among processes.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -29,7 +25,7 @@ pub(crate) enum Deployment {
 }
 
 pub(crate) struct Plinth {
-    up: Owned,
+    up: Process,
     urls: Vec<String>,
     /// Where the first node serves etcd's API, if it does.
     etcd_url: Option<String>,
@@ -41,21 +37,16 @@ pub(crate) struct Plinth {
 }
 
 impl Plinth {
-    pub(crate) fn start(
-        world: &Runtime,
-        executable: &Path,
-        directory: &Path,
-    ) -> anyhow::Result<Plinth> {
-        Plinth::spawn(executable, directory, three_ports(world)?, &[])
+    pub(crate) fn start(executable: &Path, directory: &Path) -> anyhow::Result<Plinth> {
+        Plinth::spawn(executable, directory, adjacent_ports(3)?, &[])
     }
 
     pub(crate) fn start_with_etcd_port(
-        world: &Runtime,
         executable: &Path,
         directory: &Path,
         deployment: Deployment,
     ) -> anyhow::Result<Plinth> {
-        let first = adjacent_ports(world, 6)?;
+        let first = adjacent_ports(6)?;
         let etcd_port = (first + 3).to_string();
         let mut options = vec!["--etcd-port", &etcd_port];
         if deployment == Deployment::ProcessPerNode {
@@ -72,17 +63,12 @@ impl Plinth {
         options: &[&str],
     ) -> anyhow::Result<Plinth> {
         let log = directory.with_extension("log");
-        let mut command = Command::new(executable);
-        command
-            .args(["up", "--nodes", "3", "--json", "--no-jaeger"])
-            .args(options)
-            // Less than the headline's data needs to be cached. Earlier releases ignore the variable.
-            .env("PLINTH_MEMORY", "1GiB")
-            .arg("--data-dir")
-            .arg(directory)
-            .arg("--gateway-port")
-            .arg(first.to_string());
-        let up = Owned::spawn(&mut command, &log)?;
+        let mut command = cluster_command(executable, directory, &UP);
+        command.args(options).args(["--gateway-port", &first.to_string()]);
+        // Less than the headline's data needs to be cached. Earlier releases ignore the variable.
+        command.env("PLINTH_MEMORY", "1GiB");
+        let up = Process::spawn_logged(&mut command, &log)?;
+
         let urls = (first..first + 3).map(|port| format!("http://127.0.0.1:{port}")).collect();
         let client = crate::system::client(Duration::from_secs(5))?;
         Ok(Plinth {
@@ -127,10 +113,14 @@ impl Plinth {
     /// Waits until the cluster is ready and complete: a director active and one standing by, a
     /// leader, every process back that was there when it first was. Gives its processes.
     pub(crate) async fn settled(&mut self) -> anyhow::Result<Vec<ProcessRow>> {
+        if self.complete.is_none() {
+            self.up.wait_until_ready(SETTLED)?;
+        }
+
         let deadline = Instant::now() + SETTLED;
         let mut last = String::new();
         while Instant::now() < deadline {
-            if let Some(status) = self.up.ended()? {
+            if let Some(status) = self.up.exit_status() {
                 bail!("plinth up ended: {status}; it said: {}", tail(&self.log));
             }
             match self.complete_now().await {
@@ -175,24 +165,6 @@ impl Plinth {
             Some(_) | None => Ok(rows),
         }
     }
-}
-
-/// The first of three free ports in a row.
-pub(crate) fn three_ports(world: &Runtime) -> anyhow::Result<u16> {
-    adjacent_ports(world, 3)
-}
-
-fn adjacent_ports(world: &Runtime, count: u16) -> anyhow::Result<u16> {
-    // Asked for a free port and let go: nothing is served.
-    let is_free = |port: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
-    for _ in 0..1_000 {
-        let offset = world.random_u64() % u64::from(PORTS.end - PORTS.start);
-        let first = PORTS.start + u16::try_from(offset)?;
-        if (first..first + count).all(is_free) {
-            return Ok(first);
-        }
-    }
-    bail!("no {count} free ports in a row were found")
 }
 
 /// The end of a log, for a message.

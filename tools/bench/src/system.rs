@@ -8,6 +8,7 @@ use anyhow::{Context as _, bail};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use plinth_load::Protocol;
+use plinth_test_launcher::signal;
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 
@@ -45,7 +46,7 @@ impl System {
         Ok(match kind {
             Protocol::Zookeeper => bail!("the benchmark cannot start ZooKeeper"),
             Protocol::Plinth | Protocol::RustClient => {
-                System::Plinth(Plinth::start(&bench.world, &bench.plinth, directory)?)
+                System::Plinth(Plinth::start(&bench.plinth, directory)?)
             }
             Protocol::Etcd | Protocol::EtcdGrpc => {
                 let executable = bench.etcd.as_deref().context("there is no etcd")?;
@@ -99,7 +100,7 @@ impl System {
         let all = self.processes()?;
         // The processes are children of this one: they are reaped when `self` is dropped.
         for process in &all {
-            let _ = processes::signal(*process, Signal::KILL);
+            let _ = signal(*process, Signal::KILL);
         }
         drop(self);
         processes::kill_all(&all).await

@@ -7,12 +7,12 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use plinth_test_launcher::{Process, adjacent_ports, coordinator_ports, init, node_command};
 use tokio::time::sleep;
 
 use super::cgroup::{Cgroup, Parent};
 use crate::Bench;
-use crate::plinth::three_ports;
-use crate::processes::{Owned, kill_all};
+use crate::processes::kill_all;
 
 pub(super) const NEEDS_CGROUPS: &str =
     "cannot limit the nodes' memory: the large trial needs root, or a delegated memory cgroup";
@@ -26,7 +26,7 @@ pub(super) struct Cluster {
     pub(super) added: Vec<Node>,
     pub(super) directory: PathBuf,
     executable: PathBuf,
-    coordinators: String,
+    coordinators: Vec<u16>,
 }
 
 pub(super) struct Node {
@@ -34,7 +34,7 @@ pub(super) struct Node {
     pub(super) url: String,
     pub(super) directory: PathBuf,
     command: RefCell<Command>,
-    process: Cell<Option<Owned>>,
+    process: Cell<Option<Process>>,
     pub(super) cgroup: Cgroup,
     pub(super) peak_anonymous_bytes: Cell<Option<u64>>,
 }
@@ -47,23 +47,13 @@ impl Cluster {
         parent: &Parent,
         memory_mib: u64,
     ) -> anyhow::Result<Cluster> {
-        let gateways = three_ports(&bench.world)?;
-        let mut coordinators = gateways;
-        while coordinators.abs_diff(gateways) < 3 {
-            coordinators = three_ports(&bench.world)?;
-        }
-        let entry = |(name, port)| format!("coordinator-1@{name}=http://127.0.0.1:{port}");
-        let entries: Vec<String> = NAMES.iter().zip(coordinators..).map(entry).collect();
-
+        let gateways = adjacent_ports(NAMES.len())?;
         let mut nodes = Vec::new();
         for (name, port) in NAMES.into_iter().zip(gateways..).chain(ADDED.map(|name| (name, 0))) {
             let cgroup = parent.create(name, memory_mib << 20).context(NEEDS_CGROUPS)?;
-            let mut command = cgroup.command(&bench.plinth);
-            command.args(["node", "--node", name, "--gateway-bind", &format!("127.0.0.1:{port}")]);
-            command.arg("--data-dir").arg(directory.join(name));
-            command.arg("--cluster-file").arg(directory.join("cluster.json"));
-            command.arg("--secret-file").arg(directory.join("secret"));
-            command.arg("--admin-token-file").arg(directory.join("admin-token"));
+            let plinth = cgroup.command(&bench.plinth);
+            let mut command = node_command(plinth, &directory, name, &directory.join(name));
+            command.args(["--gateway-bind", &format!("127.0.0.1:{port}")]);
             command.env("PLINTH_MEMORY", format!("{memory_mib}MiB"));
             nodes.push(Node {
                 name,
@@ -80,18 +70,14 @@ impl Cluster {
             nodes,
             directory,
             executable: bench.plinth.clone(),
-            coordinators: entries.join(","),
+            coordinators: coordinator_ports(NAMES.len())?,
         };
         cluster.init(&[])?;
         Ok(cluster)
     }
 
     fn init(&self, flags: &[&str]) -> anyhow::Result<()> {
-        let mut init = Command::new(&self.executable);
-        init.args(["init", "--nodes", &NAMES.join(","), "--coordinators", &self.coordinators]);
-        let output = init.arg("--dir").arg(&self.directory).args(flags).output()?;
-        ensure!(output.status.success(), "plinth init failed: {output:?}");
-        Ok(())
+        init(&self.executable, &self.directory, &self.coordinators, flags)
     }
 
     /// Deletes the cluster, and prepares a new one on the same nodes that restores a backup.
@@ -150,7 +136,7 @@ impl Cluster {
 impl Node {
     pub(super) fn start(&self) -> anyhow::Result<()> {
         let log = self.directory.with_extension("log");
-        self.process.set(Some(Owned::spawn(&mut self.command.borrow_mut(), &log)?));
+        self.process.set(Some(Process::spawn_logged(&mut self.command.borrow_mut(), &log)?));
         Ok(())
     }
 
