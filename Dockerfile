@@ -20,33 +20,23 @@ FROM runtime AS prebuilt
 ARG EXECUTABLE=tools/missing-executable
 COPY ${EXECUTABLE} /usr/local/bin/plinth
 
-FROM ${RUST_BASE} AS toolchain
-# Debian's RocksDB is linked statically: docs/adr/0011-rocksdb.md. Its Rust bindings are generated with libclang.
+FROM ${RUST_BASE} AS build
+# RocksDB's bindings are generated with libclang.
 RUN apt-get update \
  && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends \
-      librocksdb-dev libstdc++-14-dev libclang1-19 libclang-common-19-dev mold \
- && rm -rf /var/lib/apt/lists/* \
- && mkdir /rocksdb \
- && for library in rocksdb snappy bz2 lz4 z zstd; do ln -s /usr/lib/*/lib$library.a /rocksdb; done
-# These override the settings for development builds in .cargo/config.toml.
-ENV ROCKSDB_LIB_DIR=/rocksdb CC=gcc RUSTC_WRAPPER=
+      curl g++ libclang1-19 libclang-common-19-dev
 WORKDIR /plinth
 
-FROM toolchain AS outline
-COPY . .
-RUN tools/image-outline /outline && cp -r --parents .cargo tools/image-compile tools/jaeger-ui tools/require-rocksdb /outline
+# RocksDB has its own layer, because it is compiled where no library can be downloaded: docs/adr/0011-rocksdb.md.
+ARG PLINTH_CONDA_MIRROR
+COPY Cargo.lock .
+COPY tools/install-packages tools/rocksdb /plinth/tools/
+RUN tools/rocksdb
 
-# Three layers: dependencies, libraries, services. A change rebuilds its own layer and those after it.
-FROM toolchain AS build
-COPY --from=outline /outline .
-RUN tools/jaeger-ui && tools/image-compile libs services apps
-COPY libs libs
-RUN tools/image-compile services apps
-COPY services services
-COPY apps apps
-RUN tools/image-compile \
- && tools/require-rocksdb target/image/plinth \
- && mv target/image/plinth /usr/local/bin/plinth
+COPY . .
+RUN tools/jaeger-ui \
+ && cargo install --locked --path apps/plinth --root /usr/local \
+ && rm -r target "$CARGO_HOME/registry"
 
 FROM runtime AS final
 COPY --from=build /usr/local/bin/plinth /usr/local/bin/plinth

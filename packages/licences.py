@@ -1,7 +1,6 @@
-"""Prints the licences of what the executable `plinth` contains: crates, and RocksDB.
+"""Prints the licences of what the executable `plinth` contains: crates, and C and C++ libraries.
 
 Most of them require their text to be distributed with the executable.
-The argument is the directory that `tools/rocksdb` prints.
 """
 
 import json
@@ -12,10 +11,12 @@ from pathlib import Path
 from typing import Any
 
 NAMES = ("licen", "copying", "notice", "copyright", "unlicense")
-# RocksDB is offered under Apache-2.0 or GPL-2.0; Plinth uses the former. Parts of it come from LevelDB.
-ROCKSDB_LICENCES = ("LICENSE.Apache", "LICENSE.leveldb")
-# Licences of C libraries that a crate bundles.
-BUNDLED = {"lz4-sys": ("liblz4/lib/LICENSE",)}
+# Licences of C and C++ libraries that a crate bundles.
+BUNDLED = {
+    # RocksDB is offered under Apache-2.0 or GPL-2.0; Plinth uses the former. Parts of it come from LevelDB.
+    "librocksdb-sys": ("rocksdb/LICENSE.Apache", "rocksdb/LICENSE.leveldb"),
+    "lz4-sys": ("liblz4/lib/LICENSE",),
+}
 # The Jaeger UI comes from this crate. Its dependencies are not linked.
 UI_SOURCE = "otlp-embedded"
 
@@ -50,7 +51,7 @@ def main() -> None:
     """Groups what has the same text."""
     host = subprocess.run(["rustc", "--print=host-tuple"], check=True, capture_output=True, text=True).stdout.strip()
     command = ["cargo", "metadata", "--locked", "--format-version=1", f"--filter-platform={host}"]
-    command.append(f"--features=plinth/editor,plinth-jaeger-ui/{UI_SOURCE}")
+    command.append(f"--features=plinth-jaeger-ui/{UI_SOURCE}")
     metadata = json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
     holders: dict[str, list[str]] = defaultdict(list)
     shown: dict[str, str] = {}
@@ -60,9 +61,10 @@ def main() -> None:
             key = " ".join(text.split())
             holders[key].append(f"{package['name']} {package['version']}")
             shown.setdefault(key, text)
-    for name in ROCKSDB_LICENCES:
-        text = Path(sys.argv[1], name).read_text(encoding="utf-8").strip()
-        holders[text].append("RocksDB")
+    # The compression libraries that the downloaded RocksDB needs. The runtime exception of libstdc++ asks for no notice.
+    for path in sorted(Path(metadata["workspace_root"]).glob(".rocksdb/*/*.licence")):
+        text = path.read_text(encoding="utf-8").strip()
+        holders[text].append(path.stem)
         shown[text] = text
     for key, names in holders.items():
         sys.stdout.write(f"{'=' * 80}\n{', '.join(dict.fromkeys(names))}\n{'=' * 80}\n\n{shown[key]}\n\n")

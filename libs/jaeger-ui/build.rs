@@ -14,9 +14,8 @@ const FILES: &str = "files";
 const PLACEHOLDER: &str = "placeholder.html";
 
 fn main() -> Result<(), Box<dyn Error>> {
-    for input in [FILES, PLACEHOLDER] {
-        println!("cargo::rerun-if-changed={input}");
-    }
+    // Naming `FILES` would make Cargo run this script in every build for as long as that directory is missing.
+    println!("cargo::rerun-if-changed=.");
     let out = PathBuf::from(env::var("OUT_DIR")?);
     let mut list = String::new();
     for (number, (name, source)) in sources()?.iter().enumerate() {

@@ -1,47 +1,61 @@
-//! Links the compression libraries of a static RocksDB, which `librocksdb-sys` omits, and records RocksDB's version,
-//! which its C API does not expose.
+//! Records RocksDB's version, which its C API does not expose, and completes the linking of a precompiled library.
+//! See docs/adr/0011-rocksdb.md.
 
 use std::env;
+use std::error::Error;
 use std::path::{Path, PathBuf};
-
-/// The version of the source that the workspace's `librocksdb-sys` bundles.
-const BUNDLED_VERSION: &str = "7.9.2";
 
 fn main() {
     for variable in ["ROCKSDB_COMPILE", "ROCKSDB_LIB_DIR", "ROCKSDB_STATIC"] {
-        println!("cargo:rerun-if-env-changed={variable}");
+        println!("cargo::rerun-if-env-changed={variable}");
     }
+    match configure() {
+        Ok(version) => println!("cargo::rustc-env=PLINTH_ROCKSDB_VERSION={version}"),
+        Err(error) => println!("cargo::error={error}"),
+    }
+}
+
+/// Returns the version of the library that will be linked.
+fn configure() -> Result<String, Box<dyn Error>> {
+    let source = PathBuf::from(env::var("DEP_ROCKSDB_CARGO_MANIFEST_DIR")?);
+    let bundled = read_version(&source.join("rocksdb/include/rocksdb/version.h"))
+        .ok_or("cannot read the version of the RocksDB in librocksdb-sys")?;
+    let Some(directory) = library_directory() else { return Ok(bundled) };
+
+    // Another version might link, but the bindings are generated from the bundled header, and old versions lose data.
+    let installed = directory.ancestors().map(|prefix| prefix.join("include/rocksdb/version.h"));
+    let mut headers = std::iter::once(directory.join("version.h")).chain(installed);
+    let version = headers.find_map(|header| read_version(&header));
+    if version.as_ref() != Some(&bundled) {
+        let found = version.map_or("no version.h".to_owned(), |it| format!("version {it}"));
+        return Err(format!(
+            "Plinth needs RocksDB {bundled}, but {} has {found}; unset ROCKSDB_LIB_DIR, and in a checkout run `make setup`",
+            directory.display()
+        )
+        .into());
+    }
+
+    // librocksdb-sys links only the compression libraries that its features select.
+    if env::var_os("ROCKSDB_STATIC").is_some() {
+        println!("cargo::rustc-link-search=native={}", directory.display());
+        for library in ["snappy", "z", "zstd"] {
+            if directory.join(format!("lib{library}.a")).exists() {
+                println!("cargo::rustc-link-lib=static:-bundle={library}");
+            }
+        }
+    }
+    Ok(bundled)
+}
+
+/// Returns the directory of the precompiled library, by the same rule as librocksdb-sys.
+fn library_directory() -> Option<PathBuf> {
     let is_compiled = env::var("ROCKSDB_COMPILE")
         .is_ok_and(|value| value == "1" || value.eq_ignore_ascii_case("true"));
-    let version = match env::var_os("ROCKSDB_LIB_DIR").map(PathBuf::from) {
-        Some(directory) if !is_compiled => {
-            if env::var_os("ROCKSDB_STATIC").is_some() {
-                link_compression(&directory);
-            }
-            library_version(&directory).unwrap_or_else(|| "unknown".to_owned())
-        }
-        _ => BUNDLED_VERSION.to_owned(),
-    };
-    println!("cargo:rustc-env=PLINTH_ROCKSDB_VERSION={version}");
+    env::var_os("ROCKSDB_LIB_DIR").filter(|_| !is_compiled).map(PathBuf::from)
 }
 
-/// Debian's RocksDB needs all of these. The one from `tools/rocksdb` needs only LZ4, which a crate provides.
-fn link_compression(directory: &Path) {
-    println!("cargo:rustc-link-search=native={}", directory.display());
-    for library in ["snappy", "bz2", "z", "zstd"] {
-        if directory.join(format!("lib{library}.a")).exists() {
-            println!("cargo:rustc-link-lib=static={library}");
-        }
-    }
-}
-
-/// Reads the `version.h` beside the library, or in the `include` directory of its installation prefix.
-fn library_version(directory: &Path) -> Option<String> {
-    let mut names = ["librocksdb.a", "librocksdb.so"].into_iter();
-    let library = names.find_map(|name| directory.join(name).canonicalize().ok())?;
-    let installed = library.ancestors().map(|prefix| prefix.join("include/rocksdb/version.h"));
-    let mut headers = std::iter::once(directory.join("version.h")).chain(installed);
-    let header = headers.find_map(|path| std::fs::read_to_string(path).ok())?;
+fn read_version(header: &Path) -> Option<String> {
+    let header = std::fs::read_to_string(header).ok()?;
     let number = |part: &str| {
         let definition = format!("#define ROCKSDB_{part} ");
         header.lines().find_map(|line| line.strip_prefix(&definition))

@@ -70,8 +70,8 @@ impl Engine {
         })
     }
 
-    /// Refuses a write that may not find room. RocksDB must not find that out: once its log has refused a record, the
-    /// next one ends the process, or none is taken any more.
+    /// Refuses a write that might fill the disk. After a failed write to its write-ahead log, RocksDB accepts no more
+    /// until the store is opened again.
     pub(crate) fn check_room(&self, bytes: usize) -> Result<(), StoreError> {
         if self.free_bytes().is_some_and(|free| free < self.reserve + bytes as u64) {
             return Err(StoreError::Full { path: self.directory.clone() });

@@ -38,7 +38,7 @@ pub use options::RocksOptions;
 use options::Tuning;
 use store::RocksStore;
 
-/// The version of the linked RocksDB, such as `11.8.1`, or `unknown` if the build found no header for it.
+/// The version of the linked RocksDB, such as `11.8.1`.
 pub const ROCKSDB_VERSION: &str = env!("PLINTH_ROCKSDB_VERSION");
 
 /// The process that has a directory's journal open holds this lock file.

@@ -38,9 +38,9 @@ pub(crate) struct Memory {
 }
 
 impl Memory {
-    pub(crate) fn new(total: usize) -> Result<Arc<Memory>, rocksdb::Error> {
-        let (blocks, shares, used) = (Cache::new_lru_cache(total)?, 0.into(), 0.into());
-        Ok(Arc::new(Memory { total, blocks, shares, used }))
+    pub(crate) fn new(total: usize) -> Arc<Memory> {
+        let (blocks, shares, used) = (Cache::new_lru_cache(total), 0.into(), 0.into());
+        Arc::new(Memory { total, blocks, shares, used })
     }
 
     pub(crate) fn block_cache(&self) -> Cache {
@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn a_share_shrinks_with_more_data_and_more_stores() {
-        let memory = Memory::new(256 * MIB).unwrap();
+        let memory = Memory::new(256 * MIB);
         let mut share = Share::new(&memory, FileSizes::default());
         let mut capacity = |(cached, others): (u64, u64)| {
             share.resize(FileSizes { cached: cached << 20, others: others << 20 });

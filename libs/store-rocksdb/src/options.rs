@@ -1,18 +1,15 @@
-//! How RocksDB is set up.
-//!
-//! The options are given as the text of an options file, RocksDB's own format: the bindings for the release that
-//! Debian has can't set them all. The file lies in a directory of the store, and is written anew where it says
-//! anything else.
+//! RocksDB's options, and the limits that they follow from.
 
-use std::path::Path;
 use std::sync::Arc;
 
-use plinth_store::{StoreError, Table};
-use rocksdb::{ColumnFamilyDescriptor, DB, DEFAULT_COLUMN_FAMILY_NAME, Env, Options};
+use plinth_store::Table;
+use rocksdb::{
+    BlockBasedIndexType, BlockBasedOptions, DB, DBCompressionType, DBRecoveryMode, LogLevel,
+    Options,
+};
 use rustix::process::{Resource, getrlimit};
 
-use crate::engine::{classify, file_sizes};
-use crate::files;
+use crate::engine::file_sizes;
 use crate::memory::{Memory, Share};
 use crate::range_cache::RangeCache;
 
@@ -20,9 +17,6 @@ const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
 /// Enough for 2 TB in table files of 64 MiB.
 const MOST_OPEN_FILES: i32 = 32_768;
-/// The directory of the options file, and its name, below the store's directory.
-const DIRECTORY: &str = "plinth-options";
-const FILE: &str = "OPTIONS-000001";
 
 /// Limits that all stores of a [`RocksDisk`](crate::RocksDisk) keep to.
 #[derive(Clone, Debug)]
@@ -74,8 +68,7 @@ impl RocksOptions {
 /// The limits and what stores share.
 pub(crate) struct Tuning {
     options: RocksOptions,
-    /// If the cache could not be created, opening a store reports the error.
-    memory: Result<Arc<Memory>, rocksdb::Error>,
+    memory: Arc<Memory>,
 }
 
 impl Tuning {
@@ -91,141 +84,121 @@ impl Tuning {
     /// Creates the range cache of a store, if that has the table for it.
     pub(crate) fn range_cache(&self, db: &DB, tables: &[Table]) -> Option<RangeCache> {
         let table = self.options.warm_table.filter(|table| tables.contains(table))?;
-        Some(RangeCache::new(
-            table,
-            Share::new(self.memory.as_ref().ok()?, file_sizes(db, tables, table)),
-        ))
+        Some(RangeCache::new(table, Share::new(&self.memory, file_sizes(db, tables, table))))
     }
 
     pub(crate) fn segment_size(&self) -> u32 {
         self.options.segment_size
     }
 
-    /// The options of the store in a directory, and those of each of its tables.
-    ///
-    /// # Errors
-    /// The file can't be written, or RocksDB does not know an option, which another release of it may not.
-    pub(crate) fn rocksdb(
-        &self,
-        directory: &Path,
-        tables: &[Table],
-    ) -> Result<(Options, Vec<ColumnFamilyDescriptor>), StoreError> {
-        let (own, text) = (directory.join(DIRECTORY), self.text(tables));
-        if files::read(&own.join(FILE))?.as_deref() != Some(text.as_bytes()) {
-            files::create_directory(&own)?;
-            files::replace(&own.join(FILE), text.as_bytes())?;
-        }
-        let failed = |error| classify(&own.display().to_string(), error);
-        let env = Env::new().map_err(failed)?;
-        let cache = self.memory.clone().map_err(failed)?.block_cache();
-        let (mut options, families) =
-            Options::load_latest(&own, env, false, cache).map_err(failed)?;
+    /// Returns the options that apply to a whole store.
+    pub(crate) fn database(&self) -> Result<Options, rocksdb::Error> {
+        let RocksOptions { write_buffer, log_limit, open_files, .. } = self.options;
+
+        // The bindings have no setters for these.
+        let mut options = Options::default().get_options_from_string(concat!(
+            // Replayed rows stay in memory, so that a store opens on a full disk.
+            "avoid_flush_during_recovery=true;",
+            // A failed write stops the store instead of being retried. This does not apply to a full disk.
+            "max_bgerror_resume_count=0;",
+        ))?;
         options.create_if_missing(true);
         options.create_missing_column_families(true);
-        Ok((options, families))
+
+        // After a power cut, replay stops at the first incomplete record, so all tables are as they were at one moment.
+        // The module `mark` detects whether a synced write was lost.
+        options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
+        options.set_paranoid_checks(true);
+        // Report a write-ahead log that is missing, or shorter than when it was closed.
+        options.set_track_and_verify_wals_in_manifest(true);
+
+        // Only one thread writes to a store.
+        options.set_allow_concurrent_memtable_write(false);
+        options.set_enable_write_thread_adaptive_yield(false);
+
+        options.set_max_total_wal_size(log_limit);
+        options.set_db_write_buffer_size(2 * write_buffer);
+        options.set_max_open_files(open_files);
+        options.set_max_background_jobs(2);
+        options.set_max_manifest_file_size(4 * MIB);
+
+        // An idle store does no periodic work.
+        options.set_stats_dump_period_sec(0);
+        options.set_stats_persist_period_sec(0);
+        options.set_skip_stats_update_on_db_open(true);
+
+        // RocksDB's own file LOG explains write stalls and failed compactions.
+        options.set_log_level(LogLevel::Warn);
+        options.set_keep_log_file_num(2);
+        options.set_max_log_file_size(MIB);
+        Ok(options)
     }
 
-    fn text(&self, tables: &[Table]) -> String {
-        let mut text = format!(
-            "[Version]\n  rocksdb_version=7.8.3\n  options_file_version=1.1\n[DBOptions]\n{}",
-            self.database()
-        );
-        // RocksDB wants its own family first.
-        let others = tables.iter().filter(|table| **table != DEFAULT_COLUMN_FAMILY_NAME);
-        for table in [DEFAULT_COLUMN_FAMILY_NAME].iter().chain(others) {
-            let (family, blocks) = (self.family(table), BLOCKS);
-            text += &format!(
-                "[CFOptions \"{table}\"]\n{family}[TableOptions/BlockBasedTable \"{table}\"]\n{blocks}"
-            );
-        }
-        text
-    }
-
-    fn database(&self) -> String {
-        let RocksOptions { write_buffer, log_limit, open_files, .. } = self.options;
-        format!(
-            "\
-  # A power cut leaves the pages of the last records new, old or zero. Whatever it was, replay ends there, and
-  # what is opened is the store as it was at one moment: for all tables alike, or it is refused. That something
-  # synced is gone, Plinth's own mark finds out.
-  wal_recovery_mode=kPointInTimeRecovery
-  paranoid_checks=true
-  # A log file that is missing, or shorter than when it was closed, is reported too.
-  track_and_verify_wals_in_manifest=true
-  # What a log brings back stays in memory: opening after a crash writes no table files, which a full disk could
-  # not take.
-  avoid_flush_during_recovery=true
-  # A failed write is not tried again unseen: it ends the store. A full disk is another matter, and not ruled
-  # by this.
-  max_bgerror_resume_count=0
-  # fdatasync rather than fsync.
-  use_fsync=false
-  max_total_wal_size={log_limit}
-  # One thread writes to a store, so nothing is gained by what lets several of them share the work.
-  allow_concurrent_memtable_write=false
-  enable_write_thread_adaptive_yield=false
-  db_write_buffer_size={}
-  max_open_files={open_files}
-  max_background_jobs=2
-  # No periodic work on an idle store.
-  stats_dump_period_sec=0
-  stats_persist_period_sec=0
-  skip_stats_update_on_db_open=true
-  # Debian's RocksDB has its assertions: where the disk is full, its second message to its own log ends the process.
-  # So it writes there when it is opened, and no more. What fails is told by Plinth.
-  info_log_level=HEADER_LEVEL
-  keep_log_file_num=2
-  max_log_file_size={MIB}
-  max_manifest_file_size={}
-",
-            2 * write_buffer,
-            4 * MIB
-        )
-    }
-
-    fn family(&self, table: Table) -> String {
+    /// Returns the options of a table's column family.
+    pub(crate) fn family(&self, table: Table) -> Options {
         let write_buffer = self.options.write_buffer;
+        let mut options = Options::default();
+        options.set_block_based_table_factory(&self.table_files());
+
+        options.set_write_buffer_size(write_buffer);
+        options.set_max_write_buffer_number(2);
+        options.set_arena_block_size(256 * KIB);
+        // Most lookups are for keys that were not written lately. The filter saves them the search of the memtable.
+        options.set_memtable_prefix_bloom_ratio(0.02);
+        options.set_memtable_whole_key_filtering(true);
+
+        // When compactions fall too far behind, writes stop without being slowed down first. Each of the writer's
+        // attempts would count against the rate that a slowdown allows.
+        options.set_level_zero_slowdown_writes_trigger(32);
+        options.set_level_zero_stop_writes_trigger(32);
+        options.set_soft_pending_compaction_bytes_limit(COMPACTION_STOP);
+        options.set_hard_pending_compaction_bytes_limit(COMPACTION_STOP);
+
+        // Level sizes follow from the last level, which bounds dead rows to about a tenth of the data at any size.
+        options.set_level_compaction_dynamic_level_bytes(true);
+        // Each compaction of level 0 rewrites the whole next level, so twice the default halves that work. The range
+        // cache spares most reads the additional files.
+        options.set_level_zero_file_num_compaction_trigger(LEVEL_0_FILES.into());
+        // The next level is as large as level 0, so that this compaction rewrites no more than it adds.
+        options.set_max_bytes_for_level_base(u64::from(LEVEL_0_FILES) * write_buffer as u64);
+
+        // The newest levels are rewritten soon, so compressing them would be wasted work.
+        let mut compression = [DBCompressionType::Lz4; 7];
+        compression[..2].fill(DBCompressionType::None);
+        options.set_compression_per_level(&compression);
+        // The default depends on the libraries that RocksDB was compiled with, and every build must read every store.
+        options.set_compression_type(DBCompressionType::Lz4);
+
+        // A table file is compacted soon if half of it is deletions, or if many of them lie close together.
         let deletions =
             if self.options.warm_table == Some(table) { WARM_DELETIONS } else { DELETIONS };
-        format!(
-            "\
-  write_buffer_size={write_buffer}
-  max_write_buffer_number=2
-  arena_block_size={}
-  # Too far behind, writes stop until it has caught up; they are not slowed down before. The writer's attempts
-  # would each count against the rate that a slowdown allows.
-  level0_slowdown_writes_trigger=32
-  level0_stop_writes_trigger=32
-  soft_pending_compaction_bytes_limit={COMPACTION_STOP}
-  hard_pending_compaction_bytes_limit={COMPACTION_STOP}
-  # Level sizes follow from the last level, which bounds dead rows to about a tenth of the data at any size.
-  level_compaction_dynamic_level_bytes=true
-  # Each compaction of level 0 rewrites the whole next level, so twice the default halves that work. The range cache
-  # spares most reads the additional files.
-  level0_file_num_compaction_trigger={LEVEL_0_FILES}
-  # As large as level 0, so that this compaction rewrites no more than it adds.
-  max_bytes_for_level_base={}
-  # Most lookups are for keys that were not written lately. The filter saves them the search of the memtable.
-  memtable_prefix_bloom_size_ratio=0.02
-  memtable_whole_key_filtering=true
-  # No memtable_insert_with_hint_prefix_extractor: in 7.8.3 it corrupts a memtable that has deleted ranges.
-  # The newest levels are rewritten soon; compressing them is wasted work.
-  compression_per_level=kNoCompression:kNoCompression:kLZ4Compression:kLZ4Compression:kLZ4Compression:\
-kLZ4Compression:kLZ4Compression
-  # A table file of which half is deletions is compacted soon, and so is one with many of them close together.
-  table_properties_collectors={{{{id=CompactOnDeletionCollector;window_size={};deletion_trigger={deletions};\
-deletion_ratio=0.5;}}}}
-  table_factory=BlockBasedTable
-",
-            256 * KIB,
-            LEVEL_0_FILES * write_buffer,
-            2 * deletions
-        )
+        options.add_compact_on_deletion_collector_factory(2 * deletions, deletions, 0.5);
+        options
+    }
+
+    fn table_files(&self) -> BlockBasedOptions {
+        let mut options = BlockBasedOptions::default();
+        options.set_block_cache(&self.memory.block_cache());
+        options.set_block_size(4 * KIB);
+        options.set_bloom_filter(10.0, false);
+        // Earlier releases of Plinth may contain RocksDB 7.8, and must read these files after a rollback.
+        options.set_format_version(5);
+
+        // Indexes and filters are split into blocks. Whole ones grow with their file until the cache cannot hold them,
+        // and then every lookup reads megabytes. Only their small top levels stay in memory.
+        options.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+        options.set_partition_filters(true);
+        options.set_metadata_block_size(4 * KIB);
+        options.set_cache_index_and_filter_blocks(true);
+        options.set_cache_index_and_filter_blocks_with_high_priority(true);
+        options.set_pin_top_level_index_and_filter(true);
+        options.set_pin_l0_filter_and_index_blocks_in_cache(true);
+        options
     }
 }
 
 /// The files at which level 0 is compacted.
-const LEVEL_0_FILES: usize = 8;
+const LEVEL_0_FILES: u8 = 8;
 /// A table file is compacted if it has this many deletions among twice as many entries.
 const DELETIONS: usize = 1_000;
 /// The number of deletions that triggers this compaction in the table with the range cache. The compactor finds shorter
@@ -233,18 +206,3 @@ const DELETIONS: usize = 1_000;
 const WARM_DELETIONS: usize = 100_000;
 /// Bytes that wait to be compacted at which writes stop.
 const COMPACTION_STOP: usize = 64 << 30;
-
-/// Indexes and filters are split into blocks of 4 KiB. Whole ones grow with their file until the cache cannot hold
-/// them, and then every lookup reads megabytes. Only their small top levels stay in memory.
-const BLOCKS: &str = "\
-  block_size=4096
-  filter_policy=bloomfilter:10:false
-  index_type=kTwoLevelIndexSearch
-  partition_filters=true
-  metadata_block_size=4096
-  cache_index_and_filter_blocks=true
-  cache_index_and_filter_blocks_with_high_priority=true
-  pin_top_level_index_and_filter=true
-  pin_l0_filter_and_index_blocks_in_cache=true
-  format_version=5
-";

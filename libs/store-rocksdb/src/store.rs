@@ -58,8 +58,9 @@ impl RocksStore {
         let names: BTreeSet<Table> =
             tables.iter().copied().chain([DEFAULT_COLUMN_FAMILY_NAME]).collect();
         let tables: Vec<Table> = names.into_iter().collect();
-        let (options, families) = tuning.rocksdb(directory, &tables)?;
-        let db = DB::open_cf_descriptors(&options, directory, families).map_err(|error| {
+        let options = tuning.database().map_err(|error| classify(&path, error))?;
+        let families = tables.iter().map(|table| (table, tuning.family(table)));
+        let db = DB::open_cf_with_opts(&options, directory, families).map_err(|error| {
             match classify(&path, error) {
                 // It names a file of its own that is not there.
                 StoreError::Io { path, detail } if detail.contains(MISSING) => {
@@ -80,8 +81,8 @@ impl RocksStore {
         let compactor = Compactor::start(Arc::clone(&engine))?;
         let writer = Writer { engine: Arc::clone(&engine), mark, compactor: compactor.notifier() };
         let writer = GroupCommit::start(Arc::new(writer))?;
-        let disk = RocksReader::new(Arc::clone(&engine), Tier::Disk)?;
-        let cache = RocksReader::new(Arc::clone(&engine), Tier::Cache)?;
+        let disk = RocksReader::new(Arc::clone(&engine), Tier::Disk);
+        let cache = RocksReader::new(Arc::clone(&engine), Tier::Cache);
         let warm_up = WarmUp::start(&engine);
         Ok((
             RocksStore {

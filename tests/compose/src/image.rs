@@ -18,11 +18,6 @@ pub const RECORDER: &str = "plinth-test-compose:recorder";
 /// A temporary image of the build context.
 const CONTEXT: &str = "plinth-test-compose:context";
 
-/// The directories whose sources the Dockerfile's stage `build` copies.
-const COMPILED: [&str; 3] = ["libs/", "services/", "apps/"];
-/// The stage `build` downloads these files itself.
-const JAEGER_UI: &str = "libs/jaeger-ui/files";
-
 const RECORDER_FILE: &str =
     "FROM plinth-test-compose:prebuilt\nCOPY otlp-recorder /usr/local/bin/otlp-recorder\n";
 
@@ -70,22 +65,12 @@ pub fn check_build_context(recorder: &Path) -> anyhow::Result<()> {
     let root = repository()?;
     let dependencies = std::fs::read_to_string(recorder.with_file_name("plinth.d"))?;
     let (_, sources) = dependencies.split_once(": ").context("plinth.d lists no sources")?;
-    let search =
-        ". -name Cargo.toml -print -o ( -name target -o -name .venv -o -name data ) -prune";
+    let search = ". -name Cargo.toml -print -o ( -name target -o -name .venv -o -name .rocksdb -o -name data ) -prune";
     let manifests = run(Command::new("find").current_dir(&root).args(search.split(' ')))?;
     let prefix = format!("{}/", root.display());
     let sources = sources.split_whitespace().filter_map(|path| path.strip_prefix(&prefix));
-    let mut needed: Vec<&str> =
-        sources.filter(|path| !path.starts_with("target/") && *path != JAEGER_UI).collect();
-    for path in &needed {
-        let is_copied = COMPILED.iter().any(|directory| path.starts_with(directory));
-        ensure!(is_copied, "the executable needs {path}, which the stage `build` does not copy");
-    }
-    needed.extend(manifests.lines().chain([
-        "Cargo.lock",
-        ".cargo/config.toml",
-        ".cargo/image.toml",
-    ]));
+    let mut needed: Vec<&str> = sources.filter(|path| !path.starts_with("target/")).collect();
+    needed.extend(manifests.lines().chain(["Cargo.lock", ".cargo/config.toml"]));
     let scripts = scripts()?;
     needed.extend(scripts.iter().map(String::as_str));
 

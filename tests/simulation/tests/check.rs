@@ -144,7 +144,6 @@ fn damage_is_found_across_recoveries_and_repaired() {
     }
 }
 
-/// `tools/rustc-wrapper` turns the compiler's flag off and the assertions on again, which a later compiler might ignore.
 #[test]
 #[should_panic = "an invariant"]
 fn simulations_check_debug_assertions() {

@@ -61,17 +61,20 @@ fn allowed(krate: &str) -> Option<&'static [&'static str]> {
         "plinth-telemetry",
         "plinth-client",
         "plinth-jwt",
+        "plinth-os",
         "plinth-backup",
         "plinth-etcd",
     ];
     Some(match krate {
-        "plinth-types" | "plinth-journal" | "plinth-jaeger-ui" => &[],
+        "plinth-types" | "plinth-os" | "plinth-grpc" | "plinth-jaeger-ui" => &[],
+        "plinth-test-launcher" => &[],
+        "plinth-journal" => &["plinth-os"],
         "plinth-system-config" | "plinth-runtime" | "plinth-etcd" => &["plinth-types"],
         "plinth-telemetry" => &["plinth-types", "plinth-tls"],
         "plinth-tls" => &["plinth-runtime"],
         "plinth-api" | "plinth-jwt" => &["plinth-types", "plinth-system-config"],
         "plinth-store" => &["plinth-types", "plinth-runtime", "plinth-journal"],
-        "plinth-store-rocksdb" => &["plinth-store", "plinth-runtime", "plinth-journal"],
+        "plinth-store-rocksdb" => &["plinth-store", "plinth-journal", "plinth-os"],
         "plinth-simulation" => &["plinth-types", "plinth-runtime", "plinth-store"],
         "plinth-service" => &[
             "plinth-types",
@@ -104,19 +107,22 @@ fn allowed(krate: &str) -> Option<&'static [&'static str]> {
             "plinth-client",
         ],
         "plinth-trace-store" => &["plinth-runtime", "plinth-telemetry", "plinth-jaeger-ui"],
-        "plinth-load" => &["plinth-types", "plinth-api", "plinth-runtime", "plinth-client"],
+        "plinth-load" => {
+            &["plinth-types", "plinth-api", "plinth-runtime", "plinth-client", "plinth-os"]
+        }
         "plinth-dump" => &["plinth-types", "plinth-api"],
         "plinth-examples" => &["plinth-client"],
         "plinth-bench" => &[
             "plinth-types",
             "plinth-api",
             "plinth-runtime",
-            "plinth-client",
+            "plinth-grpc",
+            "plinth-test-launcher",
             "plinth-etcd",
             "plinth-load",
             "plinth-tls",
         ],
-        "plinth" | "plinth-features" | "xtask" => return None,
+        "plinth" | "xtask" => return None,
         test if test.starts_with("plinth-test-") => return None,
         _service => ALL_LIBRARIES,
     })
@@ -140,16 +146,6 @@ fn dependencies() -> anyhow::Result<()> {
             }
         }
     }
-    let features = members.get("plinth-features").map_or(&[][..], |it| &it.dependencies);
-    for used in members.values().flat_map(|package| &package.dependencies) {
-        let is_named = features.iter().any(|named| {
-            named.name == used.name && used.features.iter().all(|it| named.features.contains(it))
-        });
-        // RocksDB comes with the one crate that may name it.
-        if !is_named && used.path.is_none() && !used.optional && used.name != "rocksdb" {
-            wrong.push(format!("tools/features lacks {} {:?}", used.name, used.features));
-        }
-    }
     anyhow::ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
     println!("dependency directions: {} crates, as they should be", members.len());
     Ok(())
@@ -169,8 +165,9 @@ fn campaign() -> anyhow::Result<()> {
 
 /// Builds the executable of the simulation and runs it with these arguments.
 fn simulate(with: impl FnOnce(&mut Command)) -> anyhow::Result<()> {
-    let build = Path::new(env!("CARGO_MANIFEST_DIR")).join("../build");
-    let status = Command::new(build).arg("simulate").status()?;
+    // See `BUILD` in the Makefile.
+    let build = ["build", "--profile=test", "--workspace", "--test=executable", "--bin=simulate"];
+    let status = Command::new("cargo").args(build).status()?;
     anyhow::ensure!(status.success(), "the build ends with {status}");
     let target = MetadataCommand::new().no_deps().exec()?.target_directory.into_std_path_buf();
     let mut simulate = Command::new(target.join("debug").join("simulate"));

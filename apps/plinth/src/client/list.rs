@@ -172,7 +172,6 @@ impl<'a> Listing<'a> {
         }
     }
 
-    #[cfg(any(feature = "editor", test))]
     pub(crate) fn keys_only(self) -> Self {
         Listing { keys_only: true, ..self }
     }

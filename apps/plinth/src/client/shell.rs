@@ -1,9 +1,7 @@
 //! `plinth shell`: reads and writes keys line by line, after fdbcli.
 
 mod command;
-#[cfg(any(feature = "editor", test))]
 mod completion;
-#[cfg(feature = "editor")]
 mod editor;
 mod input;
 mod session;

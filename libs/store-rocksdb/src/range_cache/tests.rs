@@ -18,7 +18,7 @@ struct Cached {
 
 impl Cached {
     fn new(memory: usize) -> Cached {
-        let share = Share::new(&Memory::new(memory).unwrap(), FileSizes::default());
+        let share = Share::new(&Memory::new(memory), FileSizes::default());
         Cached { cache: RangeCache::new(TABLE, share), stored: BTreeMap::new() }
     }
 

@@ -4,30 +4,20 @@ use std::io::{self, IsTerminal as _, Write as _};
 
 use crate::cli::AskArgs;
 
-#[cfg(feature = "editor")]
 use super::{completion::complete, editor::Editor};
 
 /// The lines of standard input.
 pub(super) struct Input<'a> {
     is_terminal: bool,
-    #[cfg(feature = "editor")]
     editor: Option<Editor<'a>>,
-    #[cfg(not(feature = "editor"))]
-    lifetime: std::marker::PhantomData<&'a AskArgs>,
 }
 
 impl Input<'_> {
-    #[cfg(feature = "editor")]
     pub(super) fn new(ask: &AskArgs) -> Input<'_> {
         let is_terminal = io::stdin().is_terminal();
         // A terminal that can't do it has lines all the same.
         let editor = || Editor::new(Box::new(|line| complete(ask, line))).ok();
         Input { is_terminal, editor: is_terminal.then(editor).flatten() }
-    }
-
-    #[cfg(not(feature = "editor"))]
-    pub(super) fn new(_ask: &AskArgs) -> Input<'_> {
-        Input { is_terminal: io::stdin().is_terminal(), lifetime: std::marker::PhantomData }
     }
 
     /// Whether a person writes them.
@@ -37,7 +27,6 @@ impl Input<'_> {
 
     /// The next line; none at the end.
     pub(super) fn line(&mut self, prompt: &str) -> Option<String> {
-        #[cfg(feature = "editor")]
         if let Some(editor) = &mut self.editor {
             return editor.line(prompt).ok().flatten();
         }

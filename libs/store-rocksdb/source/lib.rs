@@ -1,1 +1,0 @@
-//! Empty: only the static library that the dependency compiles is used.
