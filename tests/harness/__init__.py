@@ -1,0 +1,31 @@
+"""Starts, awaits and stops real Plinth clusters, for the trials and tools that are written in Python.
+
+    cluster = Cluster(executable, directory, gateway_port=free_port())
+    with cluster.detached("--memory=1GiB"):
+        request(cluster.gateway_port, "PUT", "/v1/keys/hello", "world").require_success()
+        print(cluster.run("get", "hello"))
+
+The package uses only the standard library, so that its callers need no virtual environment. The tests of the Python
+client do not import it, because they are distributed with the client. Rust tests use tests/launcher.
+"""
+
+from .checks import CheckError, require, wait_for
+from .cluster import Cluster
+from .network import Response, StatusError, connect, exchange, free_port, request
+from .processes import kill_trees, running, spawn
+
+__all__ = [
+    "CheckError",
+    "Cluster",
+    "Response",
+    "StatusError",
+    "connect",
+    "exchange",
+    "free_port",
+    "kill_trees",
+    "request",
+    "require",
+    "running",
+    "spawn",
+    "wait_for",
+]

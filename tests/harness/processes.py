@@ -1,0 +1,71 @@
+"""Child processes. Signals go only to their ids and to those of their descendants."""
+
+import contextlib
+import os
+import signal
+import subprocess
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from pathlib import Path
+
+from .checks import wait_for
+
+Command = Sequence[str | Path]
+Process = subprocess.Popen[bytes]
+
+
+def spawn(command: Command, log: Path, env: Mapping[str, str] | None = None, pipe_stdout: bool = False) -> Process:
+    """Starts a process without input, and appends its output to `log`."""
+    with log.open("ab") as output:
+        stdout = subprocess.PIPE if pipe_stdout else output
+        return subprocess.Popen(command, env=env, stdin=subprocess.DEVNULL, stdout=stdout, stderr=output)
+
+
+@contextlib.contextmanager
+def running(command: Command, log: Path, grace_seconds: float = 10, pipe_stdout: bool = False) -> Iterator[Process]:
+    """Runs a server during a block, and prints the end of its log if the block fails.
+
+    Afterwards the server gets SIGTERM, and SIGKILL if it has not exited after `grace_seconds`.
+    """
+    process = spawn(command, log, pipe_stdout=pipe_stdout)
+    try:
+        yield process
+    except Exception:
+        print(f"{log}:", *(line[:300] for line in log.read_text(errors="replace").splitlines()[-8:]), sep="\n  ")
+        raise
+    finally:
+        process.terminate()
+        try:
+            process.wait(grace_seconds)
+        except subprocess.TimeoutExpired:
+            process.kill()
+            process.wait()
+
+
+def process_tree(pid: int) -> list[int]:
+    """Returns a process and its descendants, parents first."""
+    children: list[str] = []
+    for task in Path(f"/proc/{pid}/task").glob("*/children"):
+        with contextlib.suppress(OSError):
+            children += task.read_text().split()
+    return [pid, *(descendant for child in children for descendant in process_tree(int(child)))]
+
+
+def kill_trees(processes: Collection[Process]) -> None:
+    """Kills processes and all their descendants at one moment, and waits until they are gone."""
+    # Freeze the parents before listing their children: a running foreman could start another worker.
+    # The id of a process that has exited may belong to another one by now.
+    parents = [process.pid for process in processes if process.poll() is None]
+    for pid in parents:
+        os.kill(pid, signal.SIGSTOP)
+    pids = [pid for parent in parents for pid in process_tree(parent)]
+
+    # Freeze all before killing any, so that none can react to the death of another.
+    for number in (signal.SIGSTOP, signal.SIGKILL):
+        for pid in pids:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, number)
+
+    # Only our own children can be reaped. The others may linger as zombies, which have no executable.
+    for process in processes:
+        process.wait()
+    wait_for("all killed processes end", lambda: not any(Path(f"/proc/{pid}/exe").exists() for pid in pids))
