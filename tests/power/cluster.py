@@ -1,18 +1,18 @@
 """A cluster of three nodes on one file system, as its operator and its users see it."""
 
 import base64
+import contextlib
 import http.client
-import json
 import re
 import subprocess
-import threading
 import time
 import urllib.parse
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-GATEWAY_PORT = 4000
+import harness
+
 PAGE = 500
 # How long the cluster may take to become ready, and a request to be answered, in seconds.
 READY_WITHIN = 120
@@ -30,27 +30,27 @@ class UnreadableError(Exception):
     """What a ready cluster holds can't be read."""
 
 
-class Cluster:
+class Cluster(harness.Cluster):
     def __init__(self, executable: Path, directory: Path, log: Path) -> None:
-        self.executable, self.directory, self.log = executable, directory, log
-        self.process: subprocess.Popen[str] | None = None
+        super().__init__(executable, directory)
+        self.log = log
+        self.process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> float | None:
-        """Starts it and waits until it is ready. Answers how many seconds that took; none if it gives up."""
+        """Starts the cluster. Returns the seconds until it was ready, or None if it did not become ready."""
         began = time.monotonic()
-        # Processes of their own process-id namespace end with its first one, all at the same time.
-        alone = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"]
-        up = [str(self.executable), "up", "--nodes=3", f"--data-dir={self.directory}", "--no-jaeger", "--json"]
-        options = [f"--gateway-port={GATEWAY_PORT}", f"--ready-timeout={READY_WITHIN}"]
-        with self.log.open("w") as log:
-            self.process = subprocess.Popen([*alone, *up, *options], stdout=subprocess.PIPE, stderr=log, text=True)
-        assert self.process.stdout
-        # One that neither becomes ready nor ends is ended.
-        watchdog = threading.Timer(READY_WITHIN + 20, self.process.kill)
-        watchdog.start()
-        line = self.process.stdout.readline()
-        watchdog.cancel()
-        return time.monotonic() - began if line.startswith("{") else None
+        self.log.unlink(missing_ok=True)
+
+        # All processes of a process-id namespace end with its first one, at the same time.
+        namespace = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"]
+        up = self.up_command(f"--ready-timeout={READY_WITHIN}")
+        self.process = harness.spawn([*namespace, *up], self.log, pipe_stdout=True)
+
+        # The margin lets `plinth up` time out first, and log the cause.
+        if self.reports_ready(self.process, READY_WITHIN + 20):
+            return time.monotonic() - began
+        self.process.kill()
+        return None
 
     def kill(self) -> None:
         """Ends all of its processes at once."""
@@ -60,15 +60,12 @@ class Cluster:
             self.process = None
 
     def connect(self) -> Connection:
-        return Connection("127.0.0.1", GATEWAY_PORT, timeout=ANSWER_WITHIN)
+        return harness.connect(self.gateway_port, ANSWER_WITHIN)
 
     def request(self, method: str, path: str, body: str | None = None) -> tuple[int, Json]:
         """The status and the body of an answer, on a connection of its own."""
-        connection = self.connect()
-        try:
+        with contextlib.closing(self.connect()) as connection:
             return ask(connection, method, path, body)
-        finally:
-            connection.close()
 
     def rows(self, start: str, end: str) -> dict[str, str]:
         """All rows of a range to which nobody writes, so its pages may come from different versions."""
@@ -100,10 +97,8 @@ class Cluster:
 
 def ask(connection: Connection, method: str, path: str, body: str | None = None) -> tuple[int, Json]:
     """The status and the body of an answer."""
-    connection.request(method, path, body, {"Accept": "application/json"})
-    answer = connection.getresponse()
-    found: Json = json.loads(answer.read())
-    return answer.status, found
+    response = harness.exchange(connection, method, path, body, {"Accept": "application/json"})
+    return response.status, response.json()
 
 
 def text(value: str | Json) -> str:

@@ -11,7 +11,9 @@ import sys
 import tempfile
 from pathlib import Path
 
-from .cluster import NODES, CheckError, Cluster, require, wait_for
+from harness import CheckError, require, wait_for
+
+from .cluster import NODES, Cluster
 from .load import PREFIXES, Load, differences
 
 
@@ -24,7 +26,7 @@ def wait_for_backup(cluster: Cluster, version: int) -> None:
         latest = (cluster.insist(0, "/v1/backup")["continuous"] or {}).get("latest")
         return latest is not None and int(latest["version"]) >= version
 
-    wait_for(f"the backup of version {version}", has_version)
+    wait_for(f"the backup reaches version {version}", has_version)
 
 
 def compare(cluster: Cluster, ledger: dict[str, str], what: str) -> None:
@@ -35,51 +37,57 @@ def compare(cluster: Cluster, ledger: dict[str, str], what: str) -> None:
 
 def roll(cluster: Cluster, load: Load, new: Path) -> None:
     old_level = level(cluster)
+    cluster.executable = new
+
     for node in NODES:
         cluster.stop(node)
         load.advance()
-        cluster.start(node, new)
+        cluster.start(node)
         cluster.wait_until_ready()
         load.advance()
         if node != NODES[-1]:
-            early = cluster.run(new, "config", "raise", str(old_level + 1))
+            early = cluster.attempt("config", "raise", str(old_level + 1))
             require(early.returncode != 0, "the format level was raised beside a node of the previous release")
         require(level(cluster) == old_level, "the format level has changed by itself")
         print(f"node-{node + 1} runs the new release")
+
     # A node reports the level of its workers some moments after they have started.
-    wait_for("the raise of the format level", lambda: cluster.run(new, "config", "raise").returncode == 0)
+    wait_for("the format level can be raised", lambda: cluster.attempt("config", "raise").returncode == 0)
     load.advance()
     print(f"the format level was {old_level}, and is {level(cluster)}")
 
 
-def upgrade(cluster: Cluster, old: Path, new: Path, backup: str) -> dict[str, str]:
+def upgrade(cluster: Cluster, new: Path, backup: str) -> dict[str, str]:
     """Returns the ledger, all of which is in the backup."""
-    cluster.start_all(old)
-    cluster.plinth(old, "shards", "split", PREFIXES[1])
+    cluster.start_all()
+    cluster.run("shards", "split", PREFIXES[1])
     cluster.wait_until_ready()
-    cluster.plinth(old, "backup", "start", backup)
+    cluster.run("backup", "start", backup)
     wait_for_backup(cluster, 0)
+
     load = Load(cluster)
     try:
         load.advance()
         roll(cluster, load, new)
         cluster.crash()
-        cluster.start_all(new)
+        cluster.start_all()
         load.advance()
         ledger = load.finish()
     finally:
         load.ending.set()
+
     compare(cluster, ledger, "the upgraded cluster")
     wait_for_backup(cluster, max(map(int, ledger.values())))
     return ledger
 
 
-def restore(cluster: Cluster, new: Path, ledger: dict[str, str]) -> None:
-    cluster.start_all(new)
+def restore(cluster: Cluster, ledger: dict[str, str]) -> None:
+    cluster.start_all()
     compare(cluster, ledger, "the restored cluster")
+
     # The control: the comparison must notice a loss.
     key = PREFIXES[0] + next(iter(ledger))
-    cluster.plinth(new, "delete", key)
+    cluster.run("delete", key)
     require(differences(cluster, ledger) == [f"{key} is lost"], "the comparison has missed a deleted key")
 
 
@@ -94,10 +102,10 @@ def main() -> None:
     backup = f"file://{work}/backup"
     cluster = Cluster(work / "original", old)
     try:
-        ledger = upgrade(cluster, old, new, backup)
+        ledger = upgrade(cluster, new, backup)
         cluster.crash()
         cluster = Cluster(work / "restored", new, f"--from={backup}")
-        restore(cluster, new, ledger)
+        restore(cluster, ledger)
     except CheckError as error:
         sys.exit(f"FAILED: {error}\nthe data and logs are in {work}")
     finally:

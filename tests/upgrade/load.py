@@ -8,7 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from urllib.parse import quote
 
-from .cluster import NODES, Cluster, require, wait_for
+from harness import require, wait_for
+
+from .cluster import NODES, Cluster
 
 TRANSACTIONS = "/v1/transactions"
 # The test puts a shard boundary between these, so every transaction writes to two shards.
@@ -60,12 +62,12 @@ class Load:
                     writer.result()
             return all(len(ledger) >= goal for ledger, goal in zip(self.ledgers, goals, strict=True))
 
-        wait_for("more commits", has_advanced)
+        wait_for("each writer makes more commits", has_advanced)
 
     def finish(self) -> dict[str, str]:
         """Lets each writer complete its transaction, and returns the ledger."""
         self.ending.set()
-        wait_for("the last commits", lambda: all(writer.done() for writer in self.writers))
+        wait_for("each writer finishes", lambda: all(writer.done() for writer in self.writers))
         for writer in self.writers:
             writer.result()
         return {name: version for ledger in self.ledgers for name, version in ledger.items()}
