@@ -18,8 +18,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+from harness import CheckError
+
 from .control_plane import ControlPlane
-from .processes import Plinth, TrialError, check, etcd, eventually
+from .processes import Plinth, check, etcd, eventually
 from .quiet import quiet
 
 NAMESPACE = "/api/v1/namespaces/trial"
@@ -160,7 +162,7 @@ def main() -> int:
             work = Path(directory)
             try:
                 trials[name](Plinth(arguments.plinth, work), ControlPlane(arguments.programs, work), arguments)
-            except (TrialError, OSError) as error:
+            except (CheckError, OSError) as error:
                 print(f"FAIL: {name}: {error}")
                 return 1
         print(f"ok: {name}")

@@ -11,7 +11,9 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
-from .processes import check, eventually, running
+from harness import running
+
+from .processes import check, eventually
 
 PORT = 6443
 # Objects without their contents. The API server still reads them whole.

@@ -7,10 +7,10 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-from .processes import ETCD_PORT, GATEWAY_PORT, Plinth, check, eventually, get_json, running
+from harness import running
 
-COORDINATOR_PORT = 4400
-FOREMAN_PORT = 4500
+from .processes import TIMEOUT_SECONDS, Plinth, check, eventually
+
 CLONE_NEWNS = 0x20000
 # Large enough that free space does not limit the history.
 DISK_BYTES = 8 << 30
@@ -21,19 +21,15 @@ class Nodes:
 
     def __init__(self, plinth: Plinth) -> None:
         self.plinth = plinth
-        self.names = [f"node-{node + 1}" for node in range(plinth.nodes)]
+        self.names = plinth.names
         self.processes = [contextlib.ExitStack() for _ in self.names]
 
     def disk(self, node: int) -> Path:
-        return self.plinth.data.parent / self.names[node]
+        return self.plinth.directory.parent / self.names[node]
 
     @contextlib.contextmanager
     def up(self) -> Iterator[None]:
-        ports = enumerate(self.names, COORDINATOR_PORT)
-        members = ",".join(f"coordinator-1@{name}=http://127.0.0.1:{port}" for port, name in ports)
-        self.plinth.run(
-            "init", f"--dir={self.plinth.data}", f"--nodes={','.join(self.names)}", f"--coordinators={members}"
-        )
+        self.plinth.init()
 
         with contextlib.ExitStack() as stack:
             for node, process in enumerate(self.processes):
@@ -43,19 +39,7 @@ class Nodes:
             yield
 
     def start(self, node: int) -> None:
-        files = self.plinth.data
-        command: list[str | Path] = [
-            self.plinth.executable,
-            "node",
-            f"--node={self.names[node]}",
-            f"--data-dir={self.disk(node)}/data",
-            f"--bind=127.0.0.1:{FOREMAN_PORT + node}",
-            f"--gateway-bind=127.0.0.1:{GATEWAY_PORT + node}",
-            f"--etcd-bind=127.0.0.1:{ETCD_PORT + node}",
-            f"--cluster-file={files}/cluster.json",
-            f"--secret-file={files}/secret",
-            f"--admin-token-file={files}/admin-token",
-        ]
+        command = self.plinth.node_command(node, self.disk(node) / "data")
         # Workers outlive a foreman that is killed, so it gets time to stop them.
         self.processes[node].enter_context(running(command, self.disk(node).with_suffix(".log"), grace_seconds=90))
 
@@ -63,8 +47,7 @@ class Nodes:
         self.processes[node].close()
 
     def await_ready(self) -> None:
-        urls = [f"http://127.0.0.1:{GATEWAY_PORT + node}/v1/status" for node in range(len(self.names))]
-        eventually("every node is ready", lambda: all(get_json(url)["health"] == "ready" for url in urls))
+        self.plinth.wait_until_ready(TIMEOUT_SECONDS)
 
 
 @contextlib.contextmanager

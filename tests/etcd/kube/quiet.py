@@ -10,20 +10,21 @@ import json
 import os
 import subprocess
 import time
-import urllib.request
 from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import quote
 
+from harness import request, running
+
 from .control_plane import ControlPlane
 from .nodes import Nodes, full, memory_disk
-from .processes import GATEWAY_PORT, NO_PROXY, Plinth, check, eventually, get_json, running
+from .processes import Plinth, check, eventually, get_json
 
 CONFIG_MAPS = "/api/v1/namespaces/quiet/configmaps"
 # Feeds leave a storage when it stops, so most of them end up at the node that restarted first.
 FULL_NODE = 0
 WRITING_NODE = 1
-GATEWAY = f"http://127.0.0.1:{GATEWAY_PORT + WRITING_NODE}"
+WRITING_PORT = Plinth.gateway_port + WRITING_NODE
 # Each quiet prefix has a busy neighbour, whose changes must not be taken for its own.
 BUSY_PREFIXES = itertools.cycle(["/registry/busy/", "errands/", "notes/", "work/"])
 MARKER = "work/8-marker"
@@ -159,12 +160,8 @@ class Contenders:
 
 def send(method: str, key: str, value: bytes | None = None) -> None:
     """Changes a key that nobody watches. Such writes are only load, so they wait out recoveries and throttling."""
-
-    def attempt() -> bool:
-        NO_PROXY.open(urllib.request.Request(f"{GATEWAY}/v1/keys/{key}", value, method=method), timeout=60).close()
-        return True
-
-    eventually(f"{method} {key} succeeds", attempt)
+    path = f"/v1/keys/{key}"
+    eventually(f"{method} {key} succeeds", lambda: request(WRITING_PORT, method, path, value, timeout=60).status < 300)
 
 
 def churn(history_bytes: int) -> None:
@@ -193,7 +190,7 @@ def outlast_history(plinth: Plinth, etcdctl: Etcdctl, contenders: Contenders, mi
 
 
 def has_full_disk() -> bool:
-    return any(finding["kind"] == "disk_full" for finding in get_json(f"{GATEWAY}/v1/status")["findings"])
+    return any(finding["kind"] == "disk_full" for finding in get_json(WRITING_PORT, "/v1/status")["findings"])
 
 
 def quiet(plinth: Plinth, kube: ControlPlane, arguments: argparse.Namespace) -> None:
