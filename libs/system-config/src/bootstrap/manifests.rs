@@ -11,10 +11,11 @@ use plinth_types::{
     UserName, VERSION_GAP, Version, Zone,
 };
 
+use super::survey::newest_epoch_start;
 use super::{Doubt, EPOCH_GAP, Held, Inputs, Keeper, Manifest};
 use crate::{
     ANONYMOUS, Coordinator, Feature, Layout, LogEntry, NodeEntry, Parameters, Policies, Recorded,
-    ResolverEntry, ShardMap, StorageMember, StorageTeam, SystemConfig, User,
+    ResolverEntry, ShardMap, StorageMember, StorageTeam, SystemConfig, User, VersionMarks,
 };
 
 type Worker<'a> = (&'a Manifest, &'a Held);
@@ -71,6 +72,11 @@ pub(super) fn rebuild(
     // Every coordinator picks the same node.
     let node = coordinators.first().map_or(&inputs.me.node, |first| &first.node);
     let layout = layout(node, newest, &logs, &storages, &tags);
+
+    // If the logs then prove unusable, a second manual recovery needs this to avoid a new era.
+    let epoch_start =
+        newest_epoch_start(inputs).filter(|_| Feature::VersionMarks.is_in(format_level));
+
     let config = SystemConfig {
         cluster_id: inputs.cluster_id,
         // Of no group: the founding gives its own to the next configuration.
@@ -95,7 +101,7 @@ pub(super) fn rebuild(
         issuers: BTreeMap::new(),
         backups: Default::default(),
         sharding: Default::default(),
-        versions: Default::default(),
+        versions: VersionMarks { epoch_start, loss_floor: None },
         layout,
         shards: shards.summary(),
     };

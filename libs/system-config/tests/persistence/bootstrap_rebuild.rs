@@ -258,10 +258,11 @@ fn a_rebuilt_configuration_resumes_by_the_newest_epoch_start_if_its_level_allows
         }
         let option = recovery_option(&inputs, 100 * DAY_MS).unwrap();
         assert_eq!(option.resumption.map(Resumption::version), Some(option.floor.version));
-        option.resumption.unwrap()
+        let kept = option.recorded.unwrap().config.versions.epoch_start;
+        (option.resumption.unwrap(), kept.map(|start| start.unix_ms / DAY_MS))
     };
-    assert_eq!(resumption(16), Resumption::Floor(Version(7_100_000_000_000)));
-    assert_eq!(resumption(15), Resumption::Era(Version::ZERO.next_era()));
+    assert_eq!(resumption(16), (Resumption::Floor(Version(7_100_000_000_000)), Some(90)));
+    assert_eq!(resumption(15), (Resumption::Era(Version::ZERO.next_era()), None));
 }
 
 #[test]
