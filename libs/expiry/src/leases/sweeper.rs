@@ -2,11 +2,17 @@
 //!
 //! The leader of the lease clock reads all key lists in passes. It pauses only for the entries that it keeps, so a pass
 //! over attached keys is cheap, and a pass over detached ones keeps up with the writers.
+//!
+//! | pass | checks | purpose |
+//! |---|---|---|
+//! | frequent | long lists | finds the lists that grow |
+//! | busy | the lists that had many detached keys | keeps them short, however many other leases there are |
+//! | complete | every entry | keeps a lease from waiting for a lost shard in which it once had a key |
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures::future::{join, join_all};
+use futures::future::{join_all, join3};
 use plinth_api::leases::LeaseId;
 use plinth_api::storage::RangeRead;
 use plinth_types::{KeyRange, Mutation, Version};
@@ -21,13 +27,15 @@ use crate::{Cluster, Commit};
 
 /// The pause between two passes, and after a failure to read the lists.
 const INTERVAL: Duration = Duration::from_secs(5);
+/// The pause between two passes that check every entry.
+const COMPLETE_INTERVAL: Duration = Duration::from_secs(30);
 /// The pause for each entry that is kept after its key was checked.
 const CHECKED_PAUSE: Duration = Duration::from_millis(1);
 /// The pause for each entry of a short list.
 const SKIPPED_PAUSE: Duration = Duration::from_micros(100);
 /// Entries read by one step.
 const PAGE: usize = 1_000;
-/// A lease with fewer entries in a page is not worth the reads of its keys. Most leases have a single key.
+/// A lease with fewer entries in a page is not worth frequent reads of its keys. Most leases have a single key.
 const LONG_LIST: usize = 32;
 /// Entries per commit after the commit of a whole page has conflicted.
 const PART: usize = 16;
@@ -41,15 +49,17 @@ struct Sweeper<C> {
 
 pub(super) async fn run<C: Cluster>(cluster: C, timelines: watch::Receiver<Option<Timeline>>) {
     let sweeper = Sweeper { cluster, timelines, busy: Mutex::default() };
-    join(sweeper.sweep_all_lists(), sweeper.sweep_busy_lists()).await;
+    let frequent = sweeper.sweep_all_lists(INTERVAL, LONG_LIST);
+    let complete = sweeper.sweep_all_lists(COMPLETE_INTERVAL, 1);
+    join3(frequent, complete, sweeper.sweep_busy_lists()).await;
 }
 
 impl<C: Cluster> Sweeper<C> {
-    async fn sweep_all_lists(&self) {
-        let [_, lists] = Lease::rows_of(&[]);
+    async fn sweep_all_lists(&self, interval: Duration, min_entries: usize) {
+        let [_, all_entries] = Lease::rows_of(&[]);
         loop {
-            sleep(INTERVAL).await;
-            self.pass(lists.clone()).await;
+            sleep(interval).await;
+            self.pass(all_entries.clone(), min_entries).await;
         }
     }
 
@@ -59,17 +69,17 @@ impl<C: Cluster> Sweeper<C> {
             sleep(INTERVAL).await;
             let busy = std::mem::take(&mut *self.busy.lock().await);
             for id in busy {
-                self.pass(rows::listing(id, &KeyRange::user_keys())).await;
+                self.pass(rows::listing(id, &KeyRange::user_keys()), LONG_LIST).await;
             }
         }
     }
 
     /// Sweeps a range of entries. A pass outlasts a term as leader, so that short terms do not all sweep the same leases.
-    async fn pass(&self, mut rest: KeyRange) {
+    async fn pass(&self, mut rest: KeyRange, min_entries: usize) {
         loop {
             let (is_leader, mut pause) = (self.timelines.borrow().is_some(), INTERVAL);
             if is_leader && !self.cluster.runtime().fault("leases.never_sweep") {
-                match self.step(&rest).await {
+                match self.step(&rest, min_entries).await {
                     Ok(Some(next)) => (rest, pause) = next,
                     Ok(None) => return,
                     Err(error) => tracing::debug!(%error, "cannot read the key lists of leases"),
@@ -79,15 +89,20 @@ impl<C: Cluster> Sweeper<C> {
         }
     }
 
-    /// Sweeps the first page of `range`. Returns the range that remains, if any, and the pause before it.
-    async fn step(&self, range: &KeyRange) -> Result<Option<(KeyRange, Duration)>, C::Error> {
+    /// Sweeps the lists with at least `min_entries` in the first page of `range`. Returns the range that remains, if any,
+    /// and the pause before it.
+    async fn step(
+        &self,
+        range: &KeyRange,
+        min_entries: usize,
+    ) -> Result<Option<(KeyRange, Duration)>, C::Error> {
         let (cluster, deadline) = (&self.cluster, deadline());
         let version = cluster.read_version(deadline).await?;
         let chunk = cluster.chunk(version, range, PAGE, deadline).await?;
 
         let page: Vec<Entry> =
             chunk.items.iter().filter_map(|row| Entry::from_row(&row.key)).collect();
-        let candidates: Vec<Entry> = long_lists(&page).flatten().cloned().collect();
+        let candidates: Vec<Entry> = lists(&page, min_entries).flatten().cloned().collect();
         let (checked, skipped) = (candidates.len(), page.len() - candidates.len());
 
         // Move on after a failure, so that one unreadable shard does not stop the sweep of the others.
@@ -95,7 +110,7 @@ impl<C: Cluster> Sweeper<C> {
             tracing::debug!(%error, "cannot remove detached keys from the key lists of leases");
             Vec::new()
         });
-        self.busy.lock().await.extend(long_lists(&removed).map(|list| list[0].id));
+        self.busy.lock().await.extend(lists(&removed, LONG_LIST).map(|list| list[0].id));
 
         let pause =
             CHECKED_PAUSE * (checked - removed.len()) as u32 + SKIPPED_PAUSE * skipped as u32;
@@ -103,8 +118,8 @@ impl<C: Cluster> Sweeper<C> {
     }
 }
 
-fn long_lists(entries: &[Entry]) -> impl Iterator<Item = &[Entry]> {
-    entries.chunk_by(|a, b| a.id == b.id).filter(|list| list.len() >= LONG_LIST)
+fn lists(entries: &[Entry], min_entries: usize) -> impl Iterator<Item = &[Entry]> {
+    entries.chunk_by(|a, b| a.id == b.id).filter(move |list| list.len() >= min_entries)
 }
 
 /// Sweeps the last page of a key list, if its last entry is detached.
