@@ -25,8 +25,9 @@ struct Observations {
     /// The last time that each storage was behind, or did not respond.
     lagged: BTreeMap<Target, Instant>,
     down_since: BTreeMap<ServiceRef, Instant>,
-    /// The time since which callers have been waiting for the history of each shard's lagging replica.
-    awaited_since: BTreeMap<Tag, Instant>,
+    /// The time since which callers have been waiting for the history of a shard's lagging replica, by the shard and
+    /// the processes that serve it.
+    awaited_since: BTreeMap<(Tag, Vec<Pid>), Instant>,
 }
 
 impl ReplicaHealth {
@@ -72,11 +73,12 @@ impl ReplicaHealth {
         })
     }
 
-    /// Returns true if a replica that is behind is still worth waiting for. The first call begins the wait.
-    pub(crate) fn expects_catch_up(&self, tag: Tag) -> bool {
+    /// Returns true if one of a shard's running `replicas` that is behind is still worth waiting for. The first call begins
+    /// the wait, and so does the first after a replica has restarted.
+    pub(crate) fn expects_catch_up(&self, tag: Tag, replicas: Vec<Pid>) -> bool {
         let awaited_since = &mut self.lock().awaited_since;
         awaited_since.retain(|_, since| since.elapsed() < AVOIDANCE);
-        awaited_since.entry(tag).or_insert_with(Instant::now).elapsed() < BRIEF_OUTAGE
+        awaited_since.entry((tag, replicas)).or_insert_with(Instant::now).elapsed() < BRIEF_OUTAGE
     }
 
     /// Records that a storage has kept a watch waiting for a commit.
@@ -92,5 +94,27 @@ impl ReplicaHealth {
             replicas.sort_by_cached_key(|replica| lagged.get(&Target::from(*replica)).copied());
         }
         replicas
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use plinth_types::Incarnation;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_wait_for_a_replica_ends_and_begins_again_after_its_restart() {
+        let health = ReplicaHealth::default();
+        let is_awaited = |incarnation| {
+            let (node, address) = ("node-1".parse().unwrap(), "node-1:1".to_owned());
+            let replica = Pid { node, os_pid: 1, incarnation: Incarnation(incarnation), address };
+            health.expects_catch_up(Tag(1), vec![replica])
+        };
+
+        assert!(is_awaited(1));
+        tokio::time::advance(BRIEF_OUTAGE).await;
+        assert!(!is_awaited(1));
+        assert!(is_awaited(2));
     }
 }

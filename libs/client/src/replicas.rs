@@ -49,8 +49,9 @@ impl Database {
         is_one_behind: bool,
     ) -> ClientError {
         let Shared { runtime, replica_health, .. } = &*self.shared;
+        let replicas = || topology.storages(tag).cloned().collect();
         if refusals.iter().all(|it| it.facts.contains_key(PARTIAL_HISTORY))
-            && ((is_one_behind && replica_health.expects_catch_up(tag))
+            && ((is_one_behind && replica_health.expects_catch_up(tag, replicas()))
                 || replica_health.expects_replica(topology, tag))
             && !runtime.fault("client.ignores_absent_replica")
         {
