@@ -123,6 +123,11 @@ impl<'a> Attempts<'a> {
         self.pause = None;
     }
 
+    /// Sets the reason that is reported if the time runs out, without delaying the next attempt.
+    pub(crate) fn set_reason(&mut self, why: &str) {
+        self.last = Some(why.to_owned());
+    }
+
     pub(crate) fn failed(&mut self, why: String) {
         self.followed.doubt();
         self.last = Some(why);

@@ -10,7 +10,7 @@ use plinth_api::storage::{
 };
 use plinth_api::{CallError, ErrorCode, Target};
 use plinth_types::{Key, Pid, Row};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::attempts::{Attempts, Deadline};
 use crate::{ClientError, Database, Freshness, Read, RowRead};
@@ -21,6 +21,8 @@ const POLL: Duration = Duration::from_secs(10);
 const GRACE: Duration = Duration::from_millis(1_500);
 /// The interval between reads of the key.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
+/// A watch reports that nothing has changed only if it began, or could read the key, at most this long ago.
+const UNCONFIRMED_LIMIT: Duration = Duration::from_secs(10);
 
 impl Database {
     /// Waits until a key has another value than was seen, and that value is committed. A value that
@@ -43,7 +45,8 @@ impl Database {
     /// ```
     ///
     /// # Errors
-    /// [`ClientError::Refused`] where the cluster will never serve it.
+    /// [`ClientError::Refused`] where the cluster will never serve it. [`ClientError::Unavailable`] if the key could not
+    /// be read during the last 10 s of the wait, so that it may have changed. A shorter wait does not detect that.
     pub async fn watch(
         &self,
         key: &Key,
@@ -72,11 +75,14 @@ impl Database {
         let mut attempts = Attempts::new(&self.shared.followed, deadline);
         let mut from = seen.version;
         let mut failures = 0_usize;
+        let mut confirmed = Instant::now();
         let turn = usize::from(key.as_bytes().last().copied().unwrap_or(0));
         loop {
             let (topology, left) = match attempts.next().await {
                 Ok(next) => next,
-                Err(ClientError::Unavailable { .. }) => return Ok(None),
+                Err(ClientError::Unavailable { .. }) if confirmed.elapsed() < UNCONFIRMED_LIMIT => {
+                    return Ok(None);
+                }
                 Err(error) => return Err(error),
             };
             let epoch = topology.epoch();
@@ -106,12 +112,13 @@ impl Database {
             let over = news.wait_for(|newest| {
                 newest.as_ref().is_some_and(|topology| topology.epoch() > epoch)
             });
+            let interval = CHECK_INTERVAL.min(wait * 3 / 4);
             let answer = tokio::select! {
                 biased;
                 answer = call => answer,
                 // A storage that has not heard of the epoch might wait on in the last one.
                 _ = over => continue,
-                missed = Box::pin(self.until_missed_change(&request, CHECK_INTERVAL.min(wait * 3 / 4))) => {
+                missed = Box::pin(self.until_missed_change(&request, interval, &mut confirmed)) => {
                     self.shared.replica_health.record_lag(replica);
                     Ok(missed)
                 }
@@ -120,7 +127,10 @@ impl Database {
                 Ok(RowWatchAnswer { changed: true, row, version }) => {
                     return Ok(Some(RowRead { version, row }));
                 }
-                Ok(RowWatchAnswer { changed: false, version, .. }) => from = from.max(version),
+                Ok(RowWatchAnswer { changed: false, version, .. }) => {
+                    from = from.max(version);
+                    attempts.set_reason("no storage of the key is current; see `plinth status`");
+                }
                 Err(error) => {
                     failures += 1;
                     if let CallError::Problem(problem) = &error
@@ -135,11 +145,12 @@ impl Database {
         }
     }
 
-    /// Reads the watched key at intervals, and returns once it has changed.
+    /// Reads the watched key at intervals, and returns once it has changed. Sets `confirmed` whenever it has not.
     async fn until_missed_change(
         &self,
         request: &RowWatchRequest,
         interval: Duration,
+        confirmed: &mut Instant,
     ) -> RowWatchAnswer {
         let read = |value_limit| {
             self.get_row(&request.key, Freshness::Strict, value_limit, CHECK_INTERVAL)
@@ -160,6 +171,7 @@ impl Database {
                 None => request.seen.is_none(),
             };
             if is_unchanged || header.version <= unchanged_at {
+                *confirmed = Instant::now();
                 continue;
             }
 
@@ -173,7 +185,7 @@ impl Database {
             if answer.changed {
                 return answer;
             }
-            unchanged_at = version;
+            (unchanged_at, *confirmed) = (version, Instant::now());
         }
     }
 

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures::future::join_all;
+use plinth_client::ClientError;
 use plinth_store::{Direction, Disk as _};
 use plinth_system_config::Parameters;
 use plinth_test_simulation::Shape;
@@ -291,6 +292,41 @@ fn leases_of_other_shards_expire_while_a_shard_is_lost() {
         sleep(6 * SECOND).await;
         assert_eq!(client.send("GET /v1/keys?prefix=m/").await.json()["items"], json!([]));
         assert_eq!(client.send("GET /v1/keys/z/shared").await.status, 404);
+    });
+}
+
+#[test]
+fn a_lease_does_not_wait_for_a_lost_shard_in_which_it_once_had_a_key() {
+    with_shards(2, async |cluster| {
+        let client = &cluster.bed.anonymous;
+        let lease = client.send(r#"POST /v1/leases {"ttl": "90s"}"#).await.field("lease");
+        for key in ["lock", "m/job"] {
+            client.send(&format!("PUT /v1/keys/{key}?lease={lease} v")).await.json();
+        }
+        client.send("DELETE /v1/keys/m/job").await.json();
+
+        sleep(40 * SECOND).await;
+        cluster.lose().await;
+        assert_eq!(client.send("GET /v1/keys/lock").await.status, 200);
+
+        sleep(55 * SECOND).await;
+        assert_eq!(client.send("GET /v1/keys/lock").await.status, 404);
+    });
+}
+
+#[test]
+fn the_rust_client_does_not_take_a_lost_shard_for_a_quiet_key() {
+    with_shards(1, async |cluster| {
+        let (database, within) = (cluster.bed.database(), 20 * SECOND);
+        let seen = database.get(&"m/key".into(), within).await.expect("a read");
+        cluster.lose().await;
+
+        let keys = ["a/key", "m/key"].map(Into::into);
+        let results = join_all(keys.iter().map(|key| database.watch(key, &seen, within))).await;
+        assert!(
+            matches!(results[..], [Ok(None), Err(ClientError::Unavailable { .. })]),
+            "{results:?}"
+        );
     });
 }
 

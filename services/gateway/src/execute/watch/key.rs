@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use plinth_api::gateway::WatchEvent;
-use plinth_client::{Database, Freshness, RowRead};
+use plinth_client::{ClientError, Database, Freshness, RowRead};
 use plinth_service::Failure;
 use plinth_types::{Key, Row, VALUE_LIMIT, Value};
 use sha2::digest::Output;
@@ -88,8 +88,11 @@ impl KeyWatch {
         let (database, key) = (&self.database, &self.permit.range.from);
         let (mut is_woken, mut bytes) = (false, 0);
         if let Some(last) = self.last.take() {
-            let next = database.watch_row(key, &last, UNCOUNTED_BYTES as u32, wait).await;
-            let next = next.map_err(failed)?;
+            let next = match database.watch_row(key, &last, UNCOUNTED_BYTES as u32, wait).await {
+                // `Contact` reports this sooner, and an event stream outlasts it.
+                Err(ClientError::Unavailable { .. }) => None,
+                next => next.map_err(failed)?,
+            };
             is_woken = next.is_some();
             let next = next.unwrap_or(last);
             if !next.row.as_ref().is_some_and(Row::is_value_omitted) {
