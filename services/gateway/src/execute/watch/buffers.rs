@@ -8,6 +8,7 @@
 //! any write would evict it before a watcher had read it.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 use std::time::Duration;
 
@@ -21,6 +22,8 @@ use tokio::time::{Instant, sleep, timeout};
 const GRACE: Duration = Duration::from_secs(1);
 /// The age below which an oversized batch is not evicted by another one.
 const OVERSIZED_GRACE: Duration = Duration::from_secs(5);
+/// The longest wait for the readers of an oversized batch, so that a slow client cannot stall the others.
+const READERS_WAIT: Duration = Duration::from_secs(30);
 /// The interval between attempts to find free space.
 const RETRY: Duration = Duration::from_millis(10);
 /// The assumed size of a storage's response before it arrives. A response holds at least one whole commit.
@@ -31,16 +34,36 @@ pub(super) struct Batch {
     /// The batch is complete up to this version.
     pub(super) version: Version,
     contents: RwLock<Option<(Vec<RowChange>, HeldBytes)>>,
+    is_oversized: bool,
+    /// True if a watcher has read the batch since [`wait_for_readers`] last looked.
+    was_read: AtomicBool,
 }
 
 impl Batch {
     /// Calls `read` with the changes, unless the batch was evicted.
     pub(super) fn with<T>(&self, read: impl FnOnce(&[RowChange]) -> T) -> Option<T> {
+        self.was_read.store(true, Ordering::Relaxed);
         self.contents
             .read()
             .unwrap_or_else(PoisonError::into_inner)
             .as_ref()
             .map(|(changes, _)| read(changes))
+    }
+}
+
+/// Waits while a batch is being read, if it is one that the next oversized batch would evict.
+pub(super) async fn wait_for_readers(batch: &Weak<Batch>) {
+    let began = Instant::now();
+    let mut last_read = began;
+    while began.elapsed() < READERS_WAIT && last_read.elapsed() < OVERSIZED_GRACE {
+        match batch.upgrade().filter(|batch| batch.is_oversized) {
+            Some(batch) if batch.was_read.swap(false, Ordering::Relaxed) => {
+                last_read = Instant::now()
+            }
+            Some(_) => {}
+            None => return,
+        }
+        sleep(RETRY).await;
     }
 }
 
@@ -82,12 +105,16 @@ impl Buffers {
     /// Charges changes to the budget, evicting older batches if necessary.
     pub(super) async fn store(&self, changes: Vec<RowChange>, version: Version) -> Arc<Batch> {
         let bytes = changes.iter().map(size).sum::<usize>();
-        let pool = if bytes > self.ordinary.budget.bytes() * 3 / 4 {
-            &self.oversized
-        } else {
-            &self.ordinary
+        let is_oversized = bytes > self.ordinary.budget.bytes() * 3 / 4;
+        let pool = if is_oversized { &self.oversized } else { &self.ordinary };
+
+        let batch = |held| Batch {
+            version,
+            contents: RwLock::new(Some((changes, held))),
+            is_oversized,
+            was_read: AtomicBool::new(false),
         };
-        pool.store(changes, version, bytes.min(pool.budget.bytes())).await
+        pool.store(bytes.min(pool.budget.bytes()), batch).await
     }
 }
 
@@ -109,7 +136,7 @@ impl Pool {
         Pool { budget, grace, batches: Mutex::default(), turn: tokio::sync::Mutex::default() }
     }
 
-    async fn store(&self, changes: Vec<RowChange>, version: Version, bytes: usize) -> Arc<Batch> {
+    async fn store(&self, bytes: usize, batch: impl FnOnce(HeldBytes) -> Batch) -> Arc<Batch> {
         let _turn = self.turn.lock().await;
         let held = loop {
             match self.budget.try_hold(bytes) {
@@ -119,7 +146,7 @@ impl Pool {
             }
         };
 
-        let batch = Arc::new(Batch { version, contents: RwLock::new(Some((changes, held))) });
+        let batch = Arc::new(batch(held));
         let mut batches = self.batches.lock().unwrap_or_else(PoisonError::into_inner);
         if batches.len() == batches.capacity() {
             // Drop finished batches in amortized constant time.
@@ -186,5 +213,27 @@ mod tests {
 
         let next = buffers.store(changes(1 << 20), Version(1)).await;
         assert_eq!([&oversized, &next].map(|batch| batch.with(<[_]>::len)), [None, Some(1)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_readers_of_an_oversized_batch_are_awaited_and_not_for_ever() {
+        for (bytes, reads, waited_seconds) in
+            [(40_000, 100, 0), (1 << 20, 0, 5), (1 << 20, 18, 22), (1 << 20, 100, 30)]
+        {
+            let start = Instant::now();
+            let batch = Buffers::new(200_001).store(changes(bytes), Version(1)).await;
+            let read = async {
+                for _ in 0..reads {
+                    batch.with(<[_]>::len);
+                    sleep(Duration::from_secs(1)).await;
+                }
+            };
+            let wait = async {
+                wait_for_readers(&Arc::downgrade(&batch)).await;
+                start.elapsed().as_secs()
+            };
+
+            assert_eq!(tokio::join!(read, wait).1, waited_seconds, "{bytes} bytes, {reads} reads");
+        }
     }
 }

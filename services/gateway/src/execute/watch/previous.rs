@@ -9,7 +9,7 @@ use plinth_client::{ClientError, Database, RowOptions};
 use plinth_types::{KeyRange, KeyRow, Version};
 use tokio::sync::Mutex;
 
-use super::buffers::{Batch, Buffers};
+use super::buffers::{Batch, Buffers, wait_for_readers};
 use super::feed::FETCH_TIMEOUT;
 
 const PAGE_BYTES: usize = 2 << 20;
@@ -39,6 +39,11 @@ impl Completer {
             && let Some(count) = batch.with(<[_]>::len)
         {
             return Ok((batch, count));
+        }
+
+        // A watcher whose batch is evicted comes back here, so two of them could otherwise interrupt each other for ever.
+        if let Some((.., batch)) = latest.as_ref() {
+            wait_for_readers(batch).await;
         }
 
         let mut answer = database
