@@ -5,7 +5,7 @@
 //! | nothing in its range | resumes |
 //! | a written range inside its own | is refused |
 //! | a written range that overlaps its own | resumes if no row there, as of the floor, is newer than the watch |
-//! | a deleted range that overlaps its own | resumes only if it watches one key, whose row is not newer than the watch |
+//! | a deleted range that overlaps its own | resumes only if it watches one key, which has a row at the floor that is not newer than the watch |
 
 use plinth_api::storage::{RangeContent, RangeRead, RangeRows, RowChange, RowChanges};
 use plinth_store::{Reader, StoreError};
@@ -105,8 +105,8 @@ impl Check<'_> {
             if !has_rows || range.as_single().is_none() {
                 return Ok(false);
             }
-            let row = self.resumption.page(self.store, range.clone(), 0)?.rows.pop();
-            return Ok(row.and_then(|it| it.row.changed).is_some_and(|changed| changed <= after));
+            let exists = !self.resumption.page(self.store, range.clone(), 0)?.rows.is_empty();
+            return Ok(exists && self.has_only_older_rows(range.clone())?);
         }
 
         // Nothing was deleted, so every key that was written still has a row at the floor.
