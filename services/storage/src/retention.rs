@@ -1,5 +1,8 @@
 //! The expiry of history on disk. This module summarizes a shard's expired changes, and then makes the flush due that
 //! deletes them. It also deletes the history of former parents, which have no flushes.
+//!
+//! A merge drops the history that only one of its parents has, and has no time to read much of it. A storage with several
+//! shards therefore summarizes large segments as soon as they are closed. Their expiry then uses the cached result.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,13 +17,15 @@ use tokio::time::Instant;
 use crate::background::InFlight;
 use crate::env::{Env, disk_failed};
 use crate::history::archive::{Archive, Retention};
-use crate::history::summarizer::SummaryPlan;
+use crate::history::summarizer::{MERGE_READ_BYTES, SegmentPart, SummaryPlan};
 use crate::history::summary::Summary;
 use crate::records;
 use crate::shards::Shards;
 use crate::stream::Stream;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The size from which a segment is summarized before it expires. A merge can read all smaller ones itself.
+const EARLY_SUMMARY_BYTES: u64 = 2 << 20;
 
 /// Returns the free bytes above the disk's reserve. History takes no more than that, so it is gone
 /// before commits are refused for lack of space.
@@ -49,6 +54,8 @@ pub(crate) struct HistoryExpiry {
     /// Shards whose expired changes are waiting to be summarized. One is read at a time.
     queue: Vec<SummaryPlan>,
     is_summarizing: bool,
+    /// The segments that have been summarized early. Each is read once, even if the cache has evicted its summary.
+    summarized_early: BTreeSet<SegmentPart>,
     steps: InFlight<ExpiryStep>,
 }
 
@@ -56,6 +63,7 @@ pub(crate) struct HistoryExpiry {
 pub(crate) enum ExpiryStep {
     Summarized(SummaryPlan, Summary),
     SummaryStored(SummaryPlan, Result<(), StoreError>),
+    SummarizedEarly,
     AncestorDeleted(Tag, Result<(), StoreError>),
 }
 
@@ -67,6 +75,7 @@ impl HistoryExpiry {
             ancestors,
             queue: Vec::new(),
             is_summarizing: false,
+            summarized_early: BTreeSet::new(),
             steps: InFlight::new(),
         }
     }
@@ -102,6 +111,9 @@ impl HistoryExpiry {
             self.queue = plans;
             self.summarize_next();
         }
+        if !self.is_summarizing {
+            self.summarize_early(shards, bytes);
+        }
 
         let is_unused = |tag: &Tag| shards.streams().all(|it| !it.archive().refers_to(*tag));
         for tag in self.ancestors.extract_if(.., is_unused) {
@@ -124,6 +136,39 @@ impl HistoryExpiry {
         }));
     }
 
+    /// Begins to put the summary of one large segment into the cache, if this storage has shards that could be merged.
+    fn summarize_early(&mut self, shards: &Shards, spare_bytes: u64) {
+        let streams = || shards.streams().filter(|it| it.tag() != Tag::SYSTEM);
+        if streams().count() < 2 || self.env.fault("storage.summarizes_late") {
+            return;
+        }
+
+        let (mut done, mut next) = (BTreeSet::new(), None);
+        for stream in streams().filter(|it| it.archive().bytes() >= MERGE_READ_BYTES as u64) {
+            let retention = limits(&self.env, shards, stream.tag(), spare_bytes);
+            let archive = stream.archive();
+            for part in archive.closed_segments(stream.tag(), EARLY_SUMMARY_BYTES, &retention) {
+                if self.summarized_early.contains(&part) {
+                    done.insert(part);
+                } else {
+                    next.get_or_insert((stream, part));
+                }
+            }
+        }
+        self.summarized_early = done;
+
+        let Some((stream, part)) = next else { return };
+        self.summarized_early.insert(part);
+        self.is_summarizing = true;
+        let plan =
+            SummaryPlan { parts: vec![part], will_repeat: true, ..stream.summary_plan(part.last) };
+        let env = Arc::clone(&self.env);
+        self.steps.push(self.env.read_disk(move |store| {
+            drop(env.summarizer.summarize(store, &plan));
+            ExpiryStep::SummarizedEarly
+        }));
+    }
+
     pub(crate) async fn next_step(&mut self) -> ExpiryStep {
         self.steps.next().await
     }
@@ -141,7 +186,7 @@ impl HistoryExpiry {
                 let write = self.env.store.write(batch, Durability::Buffered);
                 self.steps.push(async move { ExpiryStep::SummaryStored(plan, write.await) });
             }
-            ExpiryStep::Summarized(..) => self.summarize_next(),
+            ExpiryStep::Summarized(..) | ExpiryStep::SummarizedEarly => self.summarize_next(),
             ExpiryStep::SummaryStored(plan, result) => {
                 match (result, shards.get_mut(plan.tag)) {
                     (Ok(()), Some(shard)) => shard.stream.expire(&plan),

@@ -84,6 +84,14 @@ struct Segment {
     last_ms: u64,
 }
 
+impl Segment {
+    /// Returns true if the segment may take more changes.
+    fn is_open(&self, retention: &Retention) -> bool {
+        self.bytes < retention.segment_bytes
+            && retention.now_ms.abs_diff(self.first_ms) < retention.limits.ms / SEGMENTS
+    }
+}
+
 /// The row that describes the archive.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Extent {
@@ -133,11 +141,8 @@ impl Extent {
 
     /// Returns the segment for changes that begin at a version.
     fn open_segment(&mut self, first: Version, retention: &Retention) -> &mut Segment {
-        let Retention { now_ms, limits, segment_bytes, .. } = *retention;
-        let is_open = |last: &Segment| {
-            last.bytes < segment_bytes && now_ms.abs_diff(last.first_ms) < limits.ms / SEGMENTS
-        };
-        if !self.segments.last().is_some_and(is_open) {
+        let now_ms = retention.now_ms;
+        if !self.segments.last().is_some_and(|last| last.is_open(retention)) {
             self.segments.push(Segment {
                 first,
                 last: first,
@@ -270,6 +275,18 @@ impl Archive {
             last: it.last.min(version),
         });
         parts.filter(|it| it.first <= it.last && self.floor() < it.last).collect()
+    }
+
+    /// Returns the closed segments that have at least `min_bytes`.
+    pub(crate) fn closed_segments(
+        &self,
+        tag: Tag,
+        min_bytes: u64,
+        retention: &Retention,
+    ) -> impl Iterator<Item = SegmentPart> {
+        let all = self.durable.with_writers(tag);
+        all.filter(move |(_, it)| it.bytes >= min_bytes && !it.is_open(retention))
+            .map(|(writer, it)| SegmentPart { writer, first: it.first, last: it.last })
     }
 
     /// Returns the size of the largest segment.

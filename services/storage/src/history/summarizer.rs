@@ -13,9 +13,11 @@ use crate::tables::{self, META, SCAN};
 
 /// The maximum number of segments whose summaries stay in memory.
 const CACHED_SEGMENTS: usize = 128;
+/// The bytes of a parent's history that a merge reads for the child's summary. Reads of the child wait meanwhile.
+pub(crate) const MERGE_READ_BYTES: usize = 32 << 20;
 
 /// The changes of a segment up to a version.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SegmentPart {
     /// The tag that wrote the segment, which may be an ancestor.
     pub(crate) writer: Tag,
@@ -65,8 +67,9 @@ impl Summarizer {
                 tracing::warn!(tag = %plan.tag, %error, "cannot read the history; older watches cannot resume at this replica");
                 None
             });
-            let segment =
-                segment.unwrap_or_else(|| Arc::new(Summary::of_unknown_changes(part.last)));
+            let segment = segment
+                .or_else(|| self.cached_beyond(*part))
+                .unwrap_or_else(|| Arc::new(Summary::of_unknown_changes(part.last)));
             summary.extend(&segment, &plan.ranges);
         }
         summary
@@ -100,6 +103,15 @@ impl Summarizer {
             .iter()
             .find(|(cached, _)| *cached == part)
             .map(|(_, summary)| Arc::clone(summary))
+    }
+
+    /// Returns a cached summary of the same segment that also has later changes. It refuses more watches than an exact
+    /// one, but far fewer than none.
+    fn cached_beyond(&self, part: SegmentPart) -> Option<Arc<Summary>> {
+        let covers = |it: &SegmentPart| {
+            (it.writer, it.first) == (part.writer, part.first) && it.last >= part.last
+        };
+        self.cache().iter().find(|(cached, _)| covers(cached)).map(|(_, it)| Arc::clone(it))
     }
 
     /// Returns the summary of one segment, or `None` if reading it would exceed the limit.

@@ -25,7 +25,7 @@ use crate::background::InFlight;
 use crate::command::{refuse, respond};
 use crate::env::{Env, FULL_PAUSE};
 use crate::history::archive::Archive;
-use crate::history::summarizer::SummaryPlan;
+use crate::history::summarizer::{MERGE_READ_BYTES, SummaryPlan};
 use crate::history::summary::Summary;
 use crate::records::{self, Position};
 use crate::refusal::Refusal;
@@ -33,9 +33,6 @@ use crate::shards::{FlushHold, Shard, Shards};
 use crate::statistics::Statistics;
 use crate::stream::Stream;
 use crate::tables::{self, USER};
-
-/// The bytes of a parent's history that a merge reads for the child's summary. Reads of the child wait meanwhile.
-const SUMMARIZED_BYTES: usize = 32 << 20;
 
 pub(crate) struct Reshaper {
     env: Arc<Env>,
@@ -266,7 +263,7 @@ fn prepare_handover(
         if !origin.parents.is_empty() {
             let (tag, ranges, floor) = (child.tag, child.ranges.clone(), archive.floor());
             let plan = |parent: &Stream| SummaryPlan {
-                read_limit: SUMMARIZED_BYTES,
+                read_limit: MERGE_READ_BYTES,
                 ..parent.summary_plan(floor)
             };
             summaries.push(ChildSummary {

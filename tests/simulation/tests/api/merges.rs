@@ -117,3 +117,48 @@ fn a_merge_that_does_not_wait_loses_history() {
         );
     }
 }
+
+/// Returns the status of a quiet watch after a merge has dropped more of its shard's history than a merge reads.
+fn quiet_watch_after_merge(control: Option<&'static str>) -> u16 {
+    let parameters = Parameters { replication: 1, history_ms: 100_000, ..Parameters::default() };
+    let status = Rc::new(Cell::new(0));
+    let outcome = Rc::clone(&status);
+    let result =
+        simulate_on(&Shape { parameters, ..Shape::default() }, 1, control, async move |bed| {
+            let admin = &bed.service;
+            admin.until(200, "PUT /v1/shards/pause").await;
+            admin.until(200, r#"POST /v1/shards/split {"keys": ["m", "n", "o"]}"#).await;
+            let home = &shards_when(admin, |shards| shards.len() == 4).await[1]["nodes"][0];
+            let away = &Value::from(if home == "node-1" { "node-2" } else { "node-1" });
+            move_shard(admin, 2, home, away).await;
+
+            // Each overwrite adds the new and the previous value to the history.
+            let quiet_since = admin.until(200, "PUT /v1/keys/m/quiet/key v").await.field("version");
+            for number in 0..24 {
+                let value = (number % 10).to_string().repeat(1 << 20);
+                admin.until(200, &format!("PUT /v1/keys/m/large {value}")).await;
+            }
+
+            // The history of the neighbour's new copy begins after this write, and so does that of the merged shard.
+            admin.until(200, "PUT /v1/keys/n/key v").await;
+            sleep(Duration::from_secs(1)).await;
+            move_shard(admin, 2, away, home).await;
+            admin.until(200, r#"POST /v1/shards/merge {"keys": ["n"]}"#).await;
+            shards_when(admin, |shards| shards.iter().all(|it| it["from"] != "n")).await;
+
+            // The parents serve watches until a commit has confirmed the new shard.
+            admin.until(200, "PUT /v1/keys/m/clock tick").await;
+            sleep(Duration::from_secs(1)).await;
+            let watch = format!("GET /v1/keys?prefix=m/quiet/&watch&wait=1s&after={quiet_since}");
+            outcome.set(admin.send(&watch).await.status);
+            Ok(())
+        });
+    result.expect("the test's own checks");
+    status.get()
+}
+
+#[test]
+fn a_quiet_watch_resumes_after_a_merge_that_drops_much_history() {
+    assert_eq!(quiet_watch_after_merge(None), 200);
+    assert_eq!(quiet_watch_after_merge(Some("storage.summarizes_late")), 410, "the control");
+}
