@@ -103,8 +103,15 @@ impl Simulation {
     }
 
     /// Turmoil's simulation: add hosts and clients to it, then run it.
+    ///
+    /// # Panics
+    /// The build lacks `--cfg tokio_unstable`. Turmoil would then neither seed the scheduler nor notice a task's panic.
     #[must_use]
     pub fn sim<'a>(&self) -> turmoil::Sim<'a> {
+        if !cfg!(tokio_unstable) {
+            panic!("simulations need `--cfg tokio_unstable`; unset RUSTFLAGS, or add that flag");
+        }
+
         turmoil::Builder::new()
             .rng_seed(self.seed)
             .epoch(SystemTime::UNIX_EPOCH + Duration::from_millis(BEGINNING_UNIX_MS))
