@@ -61,7 +61,7 @@ def main() -> None:
             key = " ".join(text.split())
             holders[key].append(f"{package['name']} {package['version']}")
             shown.setdefault(key, text)
-    # The compression libraries that the downloaded RocksDB needs. The runtime exception of libstdc++ asks for no notice.
+    # The compression libraries of the downloaded RocksDB. The runtime exception of libstdc++ asks for no notice.
     for path in sorted(Path(metadata["workspace_root"]).glob(".rocksdb/*/*.licence")):
         text = path.read_text(encoding="utf-8").strip()
         holders[text].append(path.stem)

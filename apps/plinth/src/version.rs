@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use crate::output;
 
-/// Prints one line per component. `tools/require-rocksdb` parses this output.
+/// Prints one line per component.
 pub(crate) fn print() -> ExitCode {
     output::say(&concat!("plinth ", env!("CARGO_PKG_VERSION")));
     #[cfg(feature = "rocksdb")]

@@ -44,9 +44,6 @@ impl DeletedKeys {
 }
 
 /// Compacts the files that span `key`, if it still lies in a run of deletions.
-///
-/// RocksDB 7.8 stops at the deepest level that has the key itself. If a deeper file spans the run, its deletions then stay
-/// until an ordinary compaction, or until they are half of their file.
 pub(crate) fn compact_if_in_run(db: &DB, family: &ColumnFamily, key: &[u8]) {
     let mut options = ReadOptions::default();
     options.set_max_skippable_internal_keys(RUN_ENTRIES);

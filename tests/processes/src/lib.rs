@@ -63,7 +63,7 @@ pub fn executable() -> anyhow::Result<PathBuf> {
     let above = own.ancestors().skip(1).take(2).map(|directory| directory.join("plinth"));
     let mut found = above.filter(|path| path.is_file());
     found.next().with_context(|| {
-        format!("there is no plinth beside {}: build the workspace first", own.display())
+        format!("there is no plinth beside {}: run `make build` first", own.display())
     })
 }
 

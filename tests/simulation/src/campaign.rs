@@ -289,7 +289,7 @@ impl Campaign {
                 false => format!(" {argument}"),
             })
             .collect();
-        format!("cargo run -q -p plinth-test-simulation --bin simulate -- {subcommand}{arguments}")
+        format!("target/debug/simulate {subcommand}{arguments}")
     }
 
     /// A failure for people to read: the seed, how to replay it, what was broken, what was done.

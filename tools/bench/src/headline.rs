@@ -204,7 +204,7 @@ fn status(system: &System) -> anyhow::Result<Option<StatusClient>> {
 async fn grpc_url(system: &System) -> anyhow::Result<String> {
     match system {
         System::Plinth(plinth) => Ok(plinth.etcd_url().context("no etcd port")?.to_owned()),
-        System::Etcd(_) | System::Zookeeper(_) => system.best_url().await,
+        System::Etcd(_) => system.best_url().await,
     }
 }
 
