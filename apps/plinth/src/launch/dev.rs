@@ -56,7 +56,8 @@ async fn run(
 ) -> anyhow::Result<()> {
     let (stop, mut stopped) = watch::channel(false);
     signals::stop_on_signals(stop).context("cannot install signal handlers")?;
-    let prepare::Prepared { cluster, jaeger_port, lock: _lock } = prepared;
+    let prepare::Prepared { cluster, jaeger_port, lock } = prepared;
+    let _lock = prepare::hold_directory_until_exit(lock);
     up::exclusive::check(&cluster).await?;
     let jaeger =
         up::start_jaeger(&args.start.telemetry.otlp, jaeger_port, &cluster.data_dir).await?;

@@ -10,7 +10,7 @@
 //! | `node-N/` | a node's directory, with its workers' and their logs |
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::OpenOptions;
+use std::fs::{File, OpenOptions};
 use std::io::{Seek as _, Write as _};
 use std::path::Path;
 use std::sync::Arc;
@@ -47,8 +47,17 @@ pub(crate) struct Prepared {
     pub(crate) cluster: Cluster,
     /// Where the trace store listens; none where traces go elsewhere.
     pub(crate) jaeger_port: Option<u16>,
-    /// Held as long as the cluster runs.
-    pub(crate) lock: ClusterLock,
+    /// The directory and the cluster, held as long as it runs.
+    pub(crate) lock: (File, ClusterLock),
+}
+
+/// Leaves the release of the directory's lock to the kernel, and returns the cluster's lock.
+///
+/// `plinth down` returns as soon as the directory's lock is free, and a new cluster may then start. This process has ports
+/// and files open until it exits.
+pub(crate) fn hold_directory_until_exit((directory, cluster): (File, ClusterLock)) -> ClusterLock {
+    std::mem::forget(directory);
+    cluster
 }
 
 /// Prepares for `plinth up`.
@@ -112,10 +121,10 @@ fn prepare(
     let data_dir = data_dir
         .canonicalize()
         .with_context(|| format!("--data-dir {shown} can't be used; name a writable directory"))?;
-    lock_until_exit(&data_dir)?;
+    let lock = lock(&data_dir)?;
     let named = gateway_port.into_iter().chain(etcd_port).chain(jaeger.flatten()).collect();
     let file = Arc::new(cluster_file(&data_dir, nodes, &named, source, runtime)?);
-    let lock = exclusive::lock(file.cluster, &data_dir)?;
+    let lock = (lock, exclusive::lock(file.cluster, &data_dir)?);
     let secrets = Secrets {
         cluster: Some(secret(&data_dir.join("secret"), runtime)?),
         administrator: Some(secret(&data_dir.join("admin-token"), runtime)?),
@@ -170,7 +179,7 @@ fn coordinator_ports(file: &ClusterFile) -> BTreeSet<u16> {
 }
 
 /// Takes the directory for this process.
-fn lock_until_exit(data_dir: &Path) -> anyhow::Result<()> {
+fn lock(data_dir: &Path) -> anyhow::Result<File> {
     let path = pid_path(data_dir);
     let shown = data_dir.display();
     let mut file = OpenOptions::new()
@@ -192,11 +201,7 @@ fn lock_until_exit(data_dir: &Path) -> anyhow::Result<()> {
     file.set_len(0)?;
     file.rewind()?;
     writeln!(file, "{}", std::process::id())?;
-
-    // `plinth down` returns as soon as the lock is free, and a new cluster may then start. Leave the release to the
-    // kernel, because this process has ports and files open until it exits.
-    std::mem::forget(file);
-    Ok(())
+    Ok(file)
 }
 
 /// The cluster file of the directory, made where it is missing. Its coordinators get none of the ports that are
