@@ -13,7 +13,7 @@ use serde_json::json;
 use super::escapes::escape;
 use super::keys::{Output, Stop, bytes_of, end_of, watch_path_of};
 use crate::cli::{AskArgs, KeyArgs, WatchArgs};
-use crate::connection::request::{Refused, Streamed, events};
+use crate::connection::request::{EventSource, Refused, Streamed};
 use crate::output::{FAILURE, note};
 
 /// The pause before a watch that was cut off is begun again.
@@ -47,23 +47,34 @@ trait Watched {
     fn take(&mut self, event: &str) -> Result<bool, Stop>;
 }
 
+/// Prints events across streams. Reports each outage once on standard error, so that it is not taken for quiet keys.
 fn follow(ask: &AskArgs, mut watched: impl Watched) -> Result<(), Stop> {
+    let (mut source, mut is_interrupted) = (EventSource::new(ask), false);
     loop {
         let mut stop = None;
-        let streamed = events(ask, &watched.path(), |event| {
-            let taken = watched.take(event);
-            Ok(taken.unwrap_or_else(|error| {
+        let streamed = source.read(&watched.path(), |event, is_current| {
+            if is_current && std::mem::take(&mut is_interrupted) {
+                note!("plinth: the watch has resumed");
+            }
+            watched.take(event).unwrap_or_else(|error| {
                 stop = Some(error);
                 false
-            }))
+            })
         });
-        match (stop, streamed) {
+
+        let reason = match (stop, streamed) {
             (Some(stop), _) => return Err(stop),
             (None, Ok(Streamed::Enough)) => return Ok(()),
-            // A gateway that ends is started again.
-            (None, Ok(Streamed::Cut)) => {}
-            (None, Err(refused)) if watched.has_begun() && refused.may_pass() => {}
+            (None, Ok(Streamed::Interrupted(reason))) => reason,
+            (None, Err(refused))
+                if (watched.has_begun() || is_interrupted) && refused.may_pass() =>
+            {
+                refused.message
+            }
             (None, Err(refused)) => return Err(refused.into()),
+        };
+        if !std::mem::replace(&mut is_interrupted, true) {
+            note!("plinth: the watch is interrupted, and will be retried: {reason}");
         }
         std::thread::park_timeout(AGAIN);
     }

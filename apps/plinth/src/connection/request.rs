@@ -1,8 +1,8 @@
 //! How the commands ask a cluster: with JSON, at the first of the named services that answers.
 
+mod events;
 mod pool;
 
-use std::io::{BufRead as _, BufReader};
 use std::time::Duration;
 
 use plinth_api::{ErrorCode, HEADER_TRACE};
@@ -17,14 +17,13 @@ use crate::cli::{AskArgs, GATEWAY};
 use crate::files::data_dir;
 use crate::output::{FAILURE, USAGE, note};
 
+pub(crate) use events::{EventSource, Streamed};
 pub(crate) use pool::GatewayPool;
 
 /// How long an answer may take.
 pub(crate) const ANSWER: Duration = Duration::from_secs(10);
 /// The pause before a request is sent again.
 const PAUSE: Duration = Duration::from_millis(50);
-/// A stream that is silent for longer has ended: it says at least every 10 s that it lives.
-const SILENCE: Duration = Duration::from_secs(25);
 
 /// How a command ends that got no good answer: the status, and what to say.
 pub(crate) type Failed = (u8, String);
@@ -233,51 +232,6 @@ pub(crate) fn insist(args: &AskArgs, path: &str, sent: &Sent<'_>) -> Result<Answ
 /// Shortens `limit` so that it ends no later than [`AskArgs::cutoff`].
 fn limit_before_cutoff(args: &AskArgs, limit: Duration) -> Duration {
     args.cutoff.map_or(limit, |cutoff| limit.min(cutoff.saturating_duration_since(Instant::now())))
-}
-
-/// Takes the events of a stream, each the text of a `data:` line, until `each` says that it is enough or the stream
-/// ends.
-pub(crate) fn events(
-    args: &AskArgs,
-    path: &str,
-    mut each: impl FnMut(&str) -> Result<bool, Refused>,
-) -> Result<Streamed, Refused> {
-    let asked = Asked::new(args, SILENCE)?;
-    let mut silent = None;
-    for base in &asked.bases {
-        let url = asked.url(base, path)?;
-        let request = asked.client.get(url).header("accept", "text/event-stream");
-        let answer = match asked.with_token(request).send() {
-            Ok(answer) => answer,
-            Err(error) => {
-                silent = Some(unreachable(base, false, error));
-                continue;
-            }
-        };
-        if !answer.status().is_success() {
-            let status = answer.status();
-            let text = answer.text().unwrap_or_default();
-            return Err(refusal(args, status, serde_json::from_str(&text).unwrap_or_default()));
-        }
-        for line in BufReader::new(answer).lines() {
-            let Ok(line) = line else { return Ok(Streamed::Cut) };
-            let Some(data) = line.strip_prefix("data:") else { continue };
-            if !each(data.trim_start())? {
-                return Ok(Streamed::Enough);
-            }
-        }
-        return Ok(Streamed::Cut);
-    }
-    Err(silent.unwrap_or_else(|| Refused::new(USAGE, "--url is empty".to_owned())))
-}
-
-/// Why a stream has ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Streamed {
-    /// Its reader has had enough.
-    Enough,
-    /// It was cut off: there may be more.
-    Cut,
 }
 
 /// The services to ask, and the credentials to use.

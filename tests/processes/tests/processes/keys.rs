@@ -2,6 +2,7 @@
 
 mod lock;
 mod scripting;
+mod watch_outages;
 
 use std::ffi::{OsStr, OsString};
 use std::io::{BufRead as _, BufReader, Write as _};
