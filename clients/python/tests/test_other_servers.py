@@ -87,3 +87,16 @@ def test_a_proxy_may_replace_served_by(serve: Serve, cluster: Cluster) -> None:
             db.put("page", "<h1>Welcome</h1>", lease=lease)
             assert db.get("page") == db.run(lambda tx: tx.get("page")) == b"<h1>Welcome</h1>"
         assert db.get("page") is None
+
+
+@pytest.mark.parametrize("gateways", [1, 2])
+@pytest.mark.parametrize("data", ['data: {"changes": [], "version": "1", "unavailable": "down"}', ': "down"'])
+def test_a_watch_is_not_silent_during_a_long_outage(
+    connect: Callable[..., Any], serve: Serve, gateways: int, data: str
+) -> None:
+    headers = {"Content-Type": "text/event-stream", "Served-By": "gateway-1@node-1"}
+    response = httpx.Response(200, headers=headers, content=f"event: unavailable\n{data}\n\n")
+    db = connect(*(serve(lambda *_: response) for _ in range(gateways)), timeout=0.3)
+
+    with pytest.raises(plinth.UnavailableError, match="cannot be read"):
+        next(db.watch_prefix("k", after=1, timeout=PATIENCE))

@@ -32,6 +32,8 @@ class _Connection:
         self.timeout = timeout
         request = Request("GET", gateways.urls[self.gateway] + path, "text/event-stream", timeout)
         self.stream: Stream = gateways.io.stream(request)
+        # Whether the last event was `unavailable`, which may have no data. None before the first event.
+        self.is_unavailable: bool | None = None
         self._partial_line = bytearray()
 
     def parse(self, chunk: bytes) -> list[Json]:
@@ -40,6 +42,9 @@ class _Connection:
         if b"\n" not in chunk:
             return []
         *lines, self._partial_line = self._partial_line.split(b"\n")
+        for line in lines:
+            if line.startswith(b"event:"):
+                self.is_unavailable = line.removeprefix(b"event:").strip() == b"unavailable"
         return [json.loads(line.removeprefix(b"data:")) for line in lines if line.startswith(b"data:")]
 
     def outlasts(self, seconds: float) -> bool:
@@ -57,6 +62,7 @@ class Watcher(ABC, Generic[T]):
         self._consumer = gateways.io.mutex()
         self._connection: _Connection | None = None
         self._backoff: Backoff | None = None
+        self._outage_deadline: float | None = None
         self._untrusted: set[int] = set()
         self._failure: PlinthError | None = None
         self._closed = False
@@ -132,17 +138,26 @@ class Watcher(ABC, Generic[T]):
                 if "code" in event:
                     raise AbortedError(event["code"], event["detail"])
                 self._receive(event)
-                if "unavailable" in event and len(self._gateways.urls) > 1:
-                    # This gateway has lost the cluster, and another one may not have.
-                    self._gateways.fail_over(connection.gateway)
-                    await self._disconnect()
-                    await self._gateways.io.sleep(min(FAIL_OVER_SECONDS, self._remaining()))
-                    break
+            if connection.is_unavailable:
+                await self._endure_outage(connection.gateway)
+            elif connection.is_unavailable is not None:
+                self._outage_deadline = None
             return
         await self._disconnect()
         if not self._closed and self._remaining() > 0:
             pause = FIRST_PAUSE if chunk is None else self._pause_after(chunk, connection.gateway)
             await self._gateways.io.sleep(min(pause, self._remaining()))
+
+    async def _endure_outage(self, gateway: int) -> None:
+        """Tries the next gateway, which may still reach the cluster. Raises an error after the client's timeout."""
+        self._outage_deadline = self._outage_deadline or self._gateways.deadline()
+        if time.monotonic() >= self._outage_deadline:
+            raise UnavailableError("not_ready", "the watched keys cannot be read; see `plinth status`")
+
+        if len(self._gateways.urls) > 1:
+            self._gateways.fail_over(gateway)
+            await self._disconnect()
+            await self._gateways.io.sleep(min(FAIL_OVER_SECONDS, self._remaining()))
 
     def _pause_after(self, reply: Reply, gateway: int) -> float:
         error = self._gateways.record_failure(reply, gateway, self._untrusted)
