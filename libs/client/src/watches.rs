@@ -13,7 +13,7 @@ use plinth_types::{Key, Pid, Row};
 use tokio::time::{Instant, sleep};
 
 use crate::attempts::{Attempts, Deadline};
-use crate::{ClientError, Database, Freshness, Read, RowRead};
+use crate::{ClientError, Database, Freshness, Read, RowRead, Topology};
 
 /// The longest that one storage is asked to wait; then another one may be.
 const POLL: Duration = Duration::from_secs(10);
@@ -76,7 +76,6 @@ impl Database {
         let mut from = seen.version;
         let mut failures = 0_usize;
         let mut confirmed = Instant::now();
-        let turn = usize::from(key.as_bytes().last().copied().unwrap_or(0));
         loop {
             let (topology, left) = match attempts.next().await {
                 Ok(next) => next,
@@ -86,13 +85,7 @@ impl Database {
                 Err(error) => return Err(error),
             };
             let epoch = topology.epoch();
-            let tag = topology.tag_of(key.as_bytes());
-            let replicas: Vec<&Pid> =
-                tag.map(|tag| topology.replicas(tag, turn)).unwrap_or_default();
-            let replicas = self.shared.replica_health.prefer_current(replicas);
-            let Some(replica) =
-                failures.checked_rem(replicas.len()).and_then(|index| replicas.get(index))
-            else {
+            let Some(replica) = self.replica_to_watch(&topology, key, failures) else {
                 attempts.failed("no storage of the key runs".to_owned());
                 continue;
             };
@@ -105,7 +98,7 @@ impl Database {
                 wait_ms: u64::try_from(wait.as_millis()).unwrap_or(u64::MAX),
                 value_limit,
             };
-            let target = Target::from(*replica);
+            let target = Target::from(replica);
             let has_rows = topology.serves_rows();
             let call = self.ask_to_watch(&target, request.clone(), has_rows, wait + GRACE);
             let mut news = self.shared.followed.watch();
@@ -143,6 +136,19 @@ impl Database {
                 }
             }
         }
+    }
+
+    /// Selects a running storage of a key. Keys are spread over the replicas, and each failure moves on to the next one.
+    fn replica_to_watch<'a>(
+        &self,
+        topology: &'a Topology,
+        key: &Key,
+        failures: usize,
+    ) -> Option<&'a Pid> {
+        let turn = usize::from(key.as_bytes().last().copied().unwrap_or(0));
+        let replicas = topology.replicas(topology.tag_of(key.as_bytes())?, turn);
+        let replicas = self.shared.replica_health.prefer_current(replicas);
+        replicas.get(failures.checked_rem(replicas.len())?).copied()
     }
 
     /// Reads the watched key at intervals, and returns once it has changed. Sets `confirmed` whenever it has not.

@@ -49,22 +49,24 @@ fn main() -> ExitCode {
     }
 }
 
+/// The libraries that a service may depend on.
+const ALL_LIBRARIES: &[&str] = &[
+    "plinth-types",
+    "plinth-system-config",
+    "plinth-api",
+    "plinth-runtime",
+    "plinth-store",
+    "plinth-service",
+    "plinth-telemetry",
+    "plinth-client",
+    "plinth-jwt",
+    "plinth-os",
+    "plinth-backup",
+    "plinth-etcd",
+];
+
 /// Which crates of the workspace a crate may depend on, outside of its tests.
 fn allowed(krate: &str) -> Option<&'static [&'static str]> {
-    const ALL_LIBRARIES: &[&str] = &[
-        "plinth-types",
-        "plinth-system-config",
-        "plinth-api",
-        "plinth-runtime",
-        "plinth-store",
-        "plinth-service",
-        "plinth-telemetry",
-        "plinth-client",
-        "plinth-jwt",
-        "plinth-os",
-        "plinth-backup",
-        "plinth-etcd",
-    ];
     Some(match krate {
         "plinth-types" | "plinth-os" | "plinth-grpc" | "plinth-jaeger-ui" => &[],
         "plinth-test-launcher" => &[],

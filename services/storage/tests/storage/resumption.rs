@@ -95,7 +95,8 @@ async fn quiet_keys_resume_among_thousands_of_expired_changes() {
     let (single, prefix) = (|key| KeyRange::single(&key), |key| KeyRange::of_prefix(&key));
     for (range, after, expected) in [
         (single(name("locks", 1_234)), watched, Ok(vec![name("locks", 1_234)])),
-        (single(name("locks", 1_234)), watched.minus(1), Ok(vec![name("locks", 1_234); 2])),
+        // This response has the key's creation, and ends at the floor.
+        (single(name("locks", 1_234)), watched.minus(1), Ok(vec![name("locks", 1_234)])),
         (prefix(name("nodes", 1_234)), watched, Ok(vec![])),
         (prefix("members/".into()), Version::ZERO, Ok(vec![])),
         (prefix("services/".into()), registered.minus(1), Ok(vec!["services/a".into()])),
