@@ -16,6 +16,7 @@ mod simulated;
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -169,6 +170,10 @@ pub struct ScanLimit {
 }
 
 impl ScanLimit {
+    /// The limit for one step of a pass over much data, such as a copy or a check. The store reads ahead for a scan with
+    /// exactly this limit, and keeps its rows out of the caches.
+    pub const BULK: ScanLimit = ScanLimit { rows: 16_384, bytes: 1 << 20 };
+
     /// Returns true if a scan that has read so much must stop.
     #[must_use]
     pub fn is_reached(self, rows: usize, bytes: usize) -> bool {
@@ -255,6 +260,38 @@ pub trait Store: Reader + Send + Sync {
         batch: Batch,
         durability: Durability,
     ) -> BoxFuture<'static, Result<(), StoreError>>;
+
+    /// Reports that completed writes have deleted large values of this size. The engine cannot tell that from the
+    /// deletions, and uses it to decide when to free their space.
+    fn report_garbage(&self, _bytes: u64) {}
+
+    /// Returns the damage that the engine's background work has found, also before a restart. Rows that the damage does
+    /// not affect can still be read and written.
+    fn damage(&self) -> Option<StoreError> {
+        None
+    }
+
+    /// Returns the engine's figures for metrics. Does not wait for the disk.
+    fn counters(&self) -> EngineCounters {
+        EngineCounters::default()
+    }
+}
+
+/// Figures of a store's engine. Totals count from the opening of the store.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct EngineCounters {
+    /// The total time for which writes have waited for flushes and compactions.
+    pub stalled: Duration,
+    /// The total bytes written to the write-ahead log.
+    pub log_bytes: u64,
+    /// The total bytes written by flushes of memory.
+    pub flush_bytes: u64,
+    /// The total bytes written by compactions.
+    pub compaction_bytes: u64,
+    /// The estimated bytes that compactions have yet to rewrite.
+    pub pending_compaction_bytes: u64,
+    /// The bytes of deleted large values that are still in their files.
+    pub garbage_bytes: u64,
 }
 
 /// The refusal of a table that was not named when the store was opened.

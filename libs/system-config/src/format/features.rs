@@ -91,6 +91,8 @@ features! {
     LeasedClears = 16, "leases that end on time during atomic operations on their keys";
     /// The configuration records when its epoch began, and the version below which commits may be lost.
     VersionMarks = 16, "manual recoveries that keep versions short";
+    /// Storages keep a large value under its key and version, and their history refers to it.
+    VersionedValues = 17, "large values that are written once";
 }
 
 /// The cluster's format level is too low for a feature.

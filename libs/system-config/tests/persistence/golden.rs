@@ -85,7 +85,7 @@ fn users() -> BTreeMap<UserName, User> {
     [(name("anonymous"), everybody), (name("worker"), worker)].into()
 }
 
-const CONFIGS: [&[u8]; 17] = [
+const CONFIGS: [&[u8]; 18] = [
     include_bytes!("../golden/config-level-0.json"),
     include_bytes!("../golden/config-level-1.json"),
     include_bytes!("../golden/config-level-2.json"),
@@ -103,8 +103,9 @@ const CONFIGS: [&[u8]; 17] = [
     include_bytes!("../golden/config-level-14.json"),
     include_bytes!("../golden/config-level-15.json"),
     include_bytes!("../golden/config-level-16.json"),
+    include_bytes!("../golden/config-level-17.json"),
 ];
-const RECORDED: [&[u8]; 17] = [
+const RECORDED: [&[u8]; 18] = [
     include_bytes!("../golden/recorded-level-0.json"),
     include_bytes!("../golden/recorded-level-1.json"),
     include_bytes!("../golden/recorded-level-2.json"),
@@ -122,6 +123,7 @@ const RECORDED: [&[u8]; 17] = [
     include_bytes!("../golden/recorded-level-14.json"),
     include_bytes!("../golden/recorded-level-15.json"),
     include_bytes!("../golden/recorded-level-16.json"),
+    include_bytes!("../golden/recorded-level-17.json"),
 ];
 
 #[test]
