@@ -44,11 +44,7 @@ pub fn seal<T: Serialize>(format: u8, value: &T) -> Result<Bytes, RecordError> {
 /// # Errors
 /// Any [`RecordError`].
 pub fn open<T: DeserializeOwned>(format: u8, bytes: &[u8]) -> Result<T, RecordError> {
-    let (&[found, a, b, c, d], body) =
-        bytes.split_first_chunk::<HEADER>().ok_or(RecordError::Checksum)?;
-    if checksum(found, body) != u32::from_le_bytes([a, b, c, d]) {
-        return Err(RecordError::Checksum);
-    }
+    let (found, body) = body(bytes)?;
     if found != format {
         return Err(RecordError::Format { found, known: format });
     }
@@ -57,6 +53,19 @@ pub fn open<T: DeserializeOwned>(format: u8, bytes: &[u8]) -> Result<T, RecordEr
         Ok((_, rest)) => Err(RecordError::Body(format!("{} bytes are left over", rest.len()))),
         Err(error) => Err(RecordError::Body(error.to_string())),
     }
+}
+
+/// Returns the format of a record, and its value in postcard.
+///
+/// # Errors
+/// [`RecordError::Checksum`].
+pub fn body(bytes: &[u8]) -> Result<(u8, &[u8]), RecordError> {
+    let (&[format, a, b, c, d], body) =
+        bytes.split_first_chunk::<HEADER>().ok_or(RecordError::Checksum)?;
+    if checksum(format, body) != u32::from_le_bytes([a, b, c, d]) {
+        return Err(RecordError::Checksum);
+    }
+    Ok((format, body))
 }
 
 /// The format byte is covered too: a turned bit there must not look like another release's record.

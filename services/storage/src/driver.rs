@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until};
 
+use crate::collector::Collector;
 use crate::command::{Command, refuse, respond};
 use crate::conversion::Converter;
 use crate::env::Env;
@@ -44,6 +45,7 @@ pub(crate) struct Driver {
     config_reader: ShardConfigReader,
     feed: Feed,
     expiry: HistoryExpiry,
+    collector: Collector,
     copy_source: CopySource,
     summary_source: SummarySource,
     copy_receiver: CopyReceiver,
@@ -65,6 +67,7 @@ impl Driver {
             config_reader: ShardConfigReader::new(env.clone(), found.lost),
             feed: Feed::new(env.clone()),
             expiry: HistoryExpiry::new(env.clone(), found.ancestors),
+            collector: Collector::new(env.clone(), &found.replaced),
             copy_source: CopySource::new(env.clone()),
             summary_source: SummarySource::new(env.clone()),
             copy_receiver: CopyReceiver::new(env.clone()),
@@ -130,6 +133,7 @@ impl Driver {
                 self.expiry.finish(shards, step)?;
                 self.start_writes()?;
             }
+            step = self.collector.collected() => self.collector.finish(shards, step)?,
             page = self.copy_source.read() => {
                 self.copy_source.finish(shards, page);
                 self.start_writes()?;
@@ -162,6 +166,9 @@ impl Driver {
             Command::Assign(assignment, reply) => self.assign(assignment, reply)?,
             Command::Read(query, reply) => self.reader.read(shards, query, reply),
             Command::Compare(request, reply) => self.reader.compare(shards, request, reply),
+            Command::Past(request, reply) if PastReader::is_in_window(shards, &request) => {
+                self.reader.read(shards, request.into(), reply);
+            }
             Command::Past(request, reply) => self.past_reader.start(shards, request, reply),
             Command::ShardConfig(query, reply) => self.config_reader.query(shards, query, reply),
             Command::Changes(request, reply) => self.feed.subscribe(shards, request, reply),
@@ -260,6 +267,7 @@ impl Driver {
             // The disk is full. The timer retries; an urgent flush would otherwise repeat without a pause.
             return Ok(());
         }
+        self.collector.on_flushed(&mut self.shards, durable);
         // These requests read the disk between two flushes, so they come before the next one begins.
         if durable.contains(&Tag::SYSTEM) {
             self.config_reader.on_flushed(&self.shards);
@@ -303,6 +311,7 @@ impl Driver {
             self.config_reader.deadline(&self.shards),
             self.copy_source.deadline(),
             self.expiry.deadline(),
+            self.collector.deadline(),
             self.converter.deadline(),
             self.reshaper.deadline(),
         ];
@@ -315,6 +324,7 @@ impl Driver {
         self.config_reader.on_timer(&self.shards, now);
         self.copy_source.retry(&mut self.shards);
         self.expiry.on_timer(&mut self.shards, now);
+        self.collector.on_timer(&mut self.shards, now);
         self.converter.on_timer(now);
         self.reshaper.on_timer(now);
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use plinth_api::storage::{ChangesRequest, RowChanges};
 use plinth_service::Reply;
-use plinth_store::StoreError;
+use plinth_store::{Reader, Store as _, StoreError};
 use plinth_system_config::Feature;
 use plinth_types::{Key, KeyRange, Tag, Version};
 use tokio::time::Instant;
@@ -23,6 +23,7 @@ use crate::history::resumption::Resumption;
 use crate::refusal::Refusal;
 use crate::shards::Shards;
 use crate::stream::Stream;
+use crate::tables;
 use crate::waiters::{Waiters, deadline_after};
 
 /// How long a response may be held beyond its wait, for the stream to reach the request's read version.
@@ -32,6 +33,8 @@ pub(crate) struct Feed {
     env: Arc<Env>,
     subscribers: Vec<Subscriber>,
     archive_reads: InFlight<Box<ArchivedChanges>>,
+    /// Responses whose replaced values are being read. They are sent when that is done.
+    value_reads: InFlight<()>,
     key_watches: Waiters<Key, Reply<()>>,
     /// Watches of a key that was read at a version which its shard does not yet know to be committed.
     early_watches: Waiters<(Tag, Version), Reply<()>>,
@@ -61,6 +64,7 @@ impl Feed {
             env,
             subscribers: Vec::new(),
             archive_reads: InFlight::new(),
+            value_reads: InFlight::new(),
             key_watches: Waiters::new(),
             early_watches: Waiters::new(),
         }
@@ -229,7 +233,13 @@ impl Feed {
     }
 
     pub(crate) async fn read(&mut self) -> Box<ArchivedChanges> {
-        self.archive_reads.next().await
+        loop {
+            tokio::select! {
+                biased;
+                () = self.value_reads.next() => {}
+                read = self.archive_reads.next() => return read,
+            }
+        }
     }
 
     /// Responds with changes from the archive, or begins again if a flush has invalidated the read.
@@ -258,14 +268,45 @@ impl Feed {
         }
     }
 
-    fn send(&self, reply: Reply<RowChanges>, mut result: Result<RowChanges, Refusal>) {
+    fn send(&mut self, reply: Reply<RowChanges>, mut result: Result<RowChanges, Refusal>) {
         if let Ok(answer) = &mut result
             && self.env.fault("storage.feed_skips_change")
         {
             answer.changes.pop();
         }
-        respond(reply, result);
+
+        // Changes from memory may refer to replaced values, which are read only for those who watch their keys.
+        let cache = self.env.store.cache();
+        let is_complete = result.as_mut().is_ok_and(|answer| resolve_previous(cache, answer));
+        match result {
+            Ok(mut answer) if !is_complete => {
+                self.value_reads.push(self.env.read_disk(move |store| {
+                    if !reply.is_closed() {
+                        resolve_previous(store, &mut answer);
+                        respond(reply, Ok(answer));
+                    }
+                }));
+            }
+            result => respond(reply, result),
+        }
     }
+}
+
+/// Replaces references by their rows. Returns false if it has stopped at one that is not cached.
+fn resolve_previous(store: &dyn Reader, answer: &mut RowChanges) -> bool {
+    for change in &mut answer.changes {
+        let Some(stub) = change.previous.as_ref().filter(|it| it.is_value_omitted()) else {
+            continue;
+        };
+        change.previous = match tables::whole_row(store, &change.key, stub) {
+            Err(StoreError::NotCached) => return false,
+            // Memory can keep a change for longer than the history keeps its value. A watcher that needs a missing or
+            // damaged value asks the other replicas.
+            row => row.ok().flatten(),
+        };
+        change.is_previous_lost = change.previous.is_none();
+    }
+    true
 }
 
 fn wake(watches: Vec<Reply<()>>) {

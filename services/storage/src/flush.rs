@@ -128,12 +128,13 @@ impl Flusher {
         let index_interval =
             if shards.supports(Feature::SparseHistoryIndex) { index_interval } else { 1 };
         let spare_bytes = retention::spare_bytes(&self.env);
+        let values = self.env.store.format(inline_bytes);
         for &tag in tags {
             let retention = retention::limits(&self.env, shards, tag, spare_bytes);
             let retention = Retention { index_interval, ..retention };
             let Some(shard) = shards.get_mut(tag) else { continue };
             shard.flush_due = None;
-            let flush = shard.stream.flush(limit.div_ceil(tags.len()), inline_bytes, &retention);
+            let flush = shard.stream.flush(limit.div_ceil(tags.len()), values, &retention);
             if let Some(Flush { batch: own, is_partial }) =
                 flush.map_err(|error| Exit::failure(error.to_string()))?
             {

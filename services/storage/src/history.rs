@@ -6,7 +6,7 @@
 //! | `recent` | the newest changes in memory, which serve connected watchers and feed the archive |
 //! | [`archive`] | which changes are on disk; adds to them and expires them with each flush |
 //! | `segment`, `chunk` | the rows of the archive |
-//! | [`reader`], `replaced_rows` | the change feed and old reads from those rows |
+//! | [`reader`], `replaced_rows`, `chunk_cache` | the change feed and old reads from those rows |
 //! | [`summary`], [`summarizer`] | which ranges the expired changes have touched |
 //! | [`resumption`] | lets a watch of other ranges resume below the floor |
 //! | `range_versions` | a bounded map from key ranges to versions |
@@ -17,9 +17,11 @@
 //! 2. A read or feed is exact or refused. A floor rises before the write that deletes what is below it.
 //! 3. A feed response holds whole transactions, in order, and only committed ones.
 //! 4. A summary includes every change up to its own version. It is ignored unless that version reaches the floor.
+//! 5. The [large values](crate::large_values) that a change above the floor refers to are on disk.
 
 pub mod archive;
 mod chunk;
+mod chunk_cache;
 mod feed_page;
 mod range_versions;
 pub mod reader;
@@ -31,3 +33,4 @@ pub mod summarizer;
 pub mod summary;
 
 pub(crate) use recent::Recent;
+pub(crate) use segment::SegmentPart;

@@ -32,6 +32,7 @@ use self::log_client::LogRoute;
 use self::shared_calls::SharedCalls;
 use crate::background::{InFlight, Task};
 use crate::command::{NextPull, TaskId};
+use crate::config::Limits;
 use crate::env::{Env, disk_failed};
 use crate::prefetch::Prefetched;
 use crate::shards::{Pull, Puller, Shard, Shards};
@@ -43,6 +44,8 @@ use crate::window::{Lookup, RowBudget};
 const LARGE_BYTES: usize = 2 << 20;
 /// The bytes of a cleared range that one fetch for a large transaction reads.
 const LARGE_SCAN_BYTES: usize = 32 << 20;
+/// The bytes beyond which a large transaction drops the values in its scans of headers, if it must scan again anyway.
+const HEADER_BYTES: usize = 8 << 20;
 /// The interval at which a tag tests whether the others have freed memory.
 const MEMORY_PAUSE: Duration = Duration::from_millis(200);
 
@@ -306,6 +309,8 @@ impl Ingest {
         let PendingPull { entries, prefetched, known_committed, .. } = pending;
         let (env, tag) = (&self.env, stream.tag());
         let view = prefetched.over(&env.fetcher);
+        stream.keep_references(env.store.is_versioned());
+
         // A window may exceed its limit while its changes are not known to be committed, but not by much.
         let ceiling =
             env.limits.window_bytes.saturating_add(env.limits.window_bytes / 4).max(LARGE_BYTES);
@@ -361,7 +366,7 @@ impl Ingest {
         let fetched = std::mem::take(&mut pending.prefetched);
         if !fetched.is_large() && fetched.bytes() >= LARGE_BYTES {
             // The pull waits without its rows, because their pins would keep the other shards from freeing memory.
-            let turn = env.fetcher.take_large_turn(env.limits.replaced_bytes);
+            let turn = env.fetcher.take_large_turn(env.limits.replaced_bytes, header_limit(env));
             return self
                 .suspended
                 .push(turn.map(move |prefetched| PendingPull { prefetched, ..pending }));
@@ -376,6 +381,9 @@ impl Ingest {
         let with_table = |lookup| match lookup {
             Lookup::Scan { .. } if !scans_values => {
                 (tables::headers_of(tables::table(tag)), lookup)
+            }
+            Lookup::Prefix(ref key, 0) if env.store.is_versioned() && !key.is_system() => {
+                (tables::HEADERS, lookup)
             }
             _ => (tables::table(tag), lookup),
         };
@@ -430,6 +438,18 @@ impl Ingest {
                 _ => demand.watches || demand.reads,
             }
     }
+}
+
+/// Returns the bytes up to which a large transaction keeps the small values that come with its scans of headers.
+fn header_limit(env: &Env) -> usize {
+    if !env.store.is_versioned() {
+        return HEADER_BYTES;
+    }
+    // No second scan follows, so all rows within the budget must fit. A row's header has less than 64 bytes.
+    let Limits { replaced_bytes, clear_bytes, clear_keys, .. } = env.limits;
+    [replaced_bytes, clear_bytes, clear_keys.saturating_mul(64), LARGE_SCAN_BYTES]
+        .into_iter()
+        .fold(0, usize::saturating_add)
 }
 
 /// Enters the trace of the transaction that an entry carries.

@@ -55,8 +55,12 @@ impl KeptConfig {
 
     /// Lets the store use the formats of the durable level.
     fn apply_level(&self) {
-        if self.format_level().is_some_and(|level| Feature::SeparateValues.is_in(level)) {
+        let level = self.format_level().unwrap_or(0);
+        if Feature::SeparateValues.is_in(level) {
             self.env.store.separate_above(self.env.limits.inline_bytes);
+        }
+        if Feature::VersionedValues.is_in(level) {
+            self.env.store.use_versions();
         }
     }
 

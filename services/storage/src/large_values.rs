@@ -1,48 +1,50 @@
-//! Stores large values apart from their keys, so that counting or listing keys does not read them.
+//! Stores large values apart from their keys, so that each is written once, and only those who want it read it.
 //!
-//! From format level 14 on, a row whose value exceeds [`Limits::inline_bytes`](crate::Limits) is written twice in one batch:
+//! A row whose value exceeds [`Limits::inline_bytes`](crate::Limits) has these parts, which are written in one batch:
 //!
-//! | table | key | content |
-//! |---|---|---|
-//! | [`USER`] | the key | a *stub*: the row's header and the length of its value |
-//! | [`VALUES`] | `blob/` and the key | the whole row |
+//! | table | key | content | format level |
+//! |---|---|---|---|
+//! | [`USER`] | the key | a *stub*: the row's header and the length of its value | from 14 |
+//! | [`VALUES`] | `blob/` and the key | the whole row | 14 to 16 |
+//! | [`VALUES`] | `value/`, the key and the row's version | the whole row | from 17 |
+//! | [`VALUES`] | `written/`, the key and the row's version | a *stamp*, which orders the write and its replacement | from 17 |
 //!
-//! The size limit is not part of the format: any row may be stored either way.
+//! The size limit is not part of the format: any row may be stored either way. A stub does not show where its value is,
+//! so readers try both places.
+//!
+//! From level 17 on, a later row of the key leaves the value alone. The window and the history can therefore hold a stub
+//! as a *reference*, and replacing a row never reads its value. The flush puts the value into the [`garbage`] queue instead.
+//! System keys, and rows from before level 7, have no version; nothing refers to their values.
 //!
 //! Reads of [`USER`] return whole rows, and reads of [`HEADERS`] return the stubs. A write can fall between the reads of
 //! a stub and its value. The reader notices that they do not match, and reads the key again. Each row is thus as it was
 //! at some moment of the call, which is all that callers expect of a range that they read in several scans.
-//!
-//! A write does not know whether it replaces a stub, and deleting a value for every small row would double the work. The
-//! flush, which knows the previous rows, calls `delete_value` instead.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+pub mod garbage;
+mod writer;
+
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use foldhash::HashSet;
 use futures::future::BoxFuture;
 use plinth_store::{
     Batch, Change, Direction, Durability, Reader, Rows, ScanLimit, Scanned, Store, StoreError,
-    Table,
+    Table, record,
 };
-use plinth_types::Key;
+use plinth_types::{Key, Version};
 
+use self::garbage::Garbage;
+pub(crate) use self::writer::delete_value;
+pub use self::writer::{ValueFormat, ValueWriter};
 use crate::compat::row_store::RowStore;
-use crate::row;
-use crate::tables::{HEADERS, USER, VALUES};
+use crate::tables::{self, HEADERS, META, USER, VALUES};
+use crate::{row, value_keys};
 
-/// The prefix of the keys in [`VALUES`]. It sorts before the engine's own rows, which are in every table file. A file
-/// with new, ascending keys therefore overlaps no older values.
-pub const PREFIX: &[u8] = b"blob/";
-
-fn value_key(key: &[u8]) -> Bytes {
-    [PREFIX, key].concat().into()
-}
-
-/// Adds the removal of a key's separate value, if it has one. It must precede the write of the key's new row.
-pub(crate) fn delete_value(batch: &mut Batch, key: &Key) {
-    batch.delete(VALUES, value_key(key.as_bytes()));
-}
+/// The row with the last sequence number of a stamp. A store that has it uses the form of level 17, even while its
+/// configuration is damaged. Earlier releases refuse a store with this row under `tag/`.
+pub(crate) const SEQUENCE: &[u8] = b"tag/value-sequence";
 
 /// Replaces stubs by their rows, in reads of either the disk or the cache.
 struct Joiner {
@@ -59,17 +61,13 @@ impl Joiner {
     fn resolve(&self, key: &[u8], mut stored: Bytes) -> Result<Option<Bytes>, StoreError> {
         let mut dangling = None;
         while row::is_stub(&stored) {
-            if let Some(whole) = self.stored().get(VALUES, &value_key(key))?
-                && row::value_bytes(&whole) > 0
-                && row::stub(whole.clone())? == stored
-            {
+            let stub = row::decode(stored.clone())?;
+            if let Some(whole) = tables::stored_value(self.stored(), key, &stub)? {
                 return Ok(Some(whole));
             }
             // A write that changes a value also replaces its stub.
             if dangling.as_ref() == Some(&stored) {
-                let detail =
-                    format!("the value of {} is missing or does not match", Key::from(key));
-                return Err(StoreError::Corrupt { path: "table user".to_owned(), detail });
+                return Err(tables::missing_value(key));
             }
             let Some(newer) = self.stored().get(USER, key)? else { return Ok(None) };
             dangling = Some(std::mem::replace(&mut stored, newer));
@@ -136,15 +134,34 @@ pub struct ValueStore {
     cache: Joiner,
     /// Longer values are separated.
     inline_bytes: AtomicUsize,
+    /// True from format level 17 on. It never becomes false again.
+    is_versioned: AtomicBool,
+    /// The last sequence number that was given out.
+    sequence: AtomicU64,
+    /// While garbage is being read, the keys of the stamps that have been written since that began.
+    rewritten: Mutex<Option<HashSet<Bytes>>>,
 }
 
 impl ValueStore {
-    /// Creates a store that reads separate values but writes none.
-    #[must_use]
-    pub fn new(rows: Arc<RowStore>) -> ValueStore {
-        let cache = Joiner { rows: Arc::clone(&rows), is_cache: true };
-        let inline_bytes = AtomicUsize::new(usize::MAX);
-        ValueStore { disk: Joiner { rows, is_cache: false }, cache, inline_bytes }
+    /// Opens a store that reads separate values, but separates none until it is told the format level.
+    ///
+    /// # Errors
+    /// The sequence number cannot be read.
+    pub fn open(rows: Arc<RowStore>) -> Result<ValueStore, StoreError> {
+        let sequence = rows.get(META, SEQUENCE)?.map(|it| record::open(writer::FORMAT, &it));
+        let sequence = sequence.transpose().map_err(|error| StoreError::Corrupt {
+            path: "the sequence number of large values".to_owned(),
+            detail: error.to_string(),
+        })?;
+
+        Ok(ValueStore {
+            cache: Joiner { rows: Arc::clone(&rows), is_cache: true },
+            disk: Joiner { rows, is_cache: false },
+            inline_bytes: AtomicUsize::new(usize::MAX),
+            is_versioned: AtomicBool::new(sequence.is_some()),
+            sequence: AtomicU64::new(sequence.unwrap_or(0)),
+            rewritten: Mutex::default(),
+        })
     }
 
     /// Returns the store below, whose table `user` has stubs.
@@ -159,27 +176,101 @@ impl ValueStore {
         self.inline_bytes.store(inline_bytes, Ordering::Relaxed);
     }
 
-    fn separate(&self, mut batch: Batch) -> Result<Batch, StoreError> {
+    /// Stores later values under their versions. A configuration of format level 17 must be durable in this store.
+    pub fn use_versions(&self) {
+        self.is_versioned.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns true if every later flush is [`ValueFormat::Versioned`], so that stubs may be kept as references.
+    #[must_use]
+    pub fn is_versioned(&self) -> bool {
         // The old row format has no stubs.
+        self.is_versioned.load(Ordering::Relaxed) && self.rows().is_converted()
+    }
+
+    /// Returns the format of the next write, in which values of more than `inline_bytes` are large.
+    #[must_use]
+    pub fn format(&self, inline_bytes: usize) -> ValueFormat {
+        if !self.is_versioned() {
+            return ValueFormat::Unversioned { inline_bytes };
+        }
+        let sequence = self.sequence.fetch_add(1, Ordering::Relaxed) + 1;
+        ValueFormat::Versioned(ValueWriter { inline_bytes, sequence })
+    }
+
+    /// Replaces the large rows of a batch by stubs, and adds their values.
+    fn separate(&self, mut batch: Batch) -> Result<Batch, StoreError> {
         if !self.rows().is_converted() {
             return Ok(batch);
         }
-        let (inline_bytes, mut values) = (self.inline_bytes.load(Ordering::Relaxed), Vec::new());
+        let inline_bytes = self.inline_bytes.load(Ordering::Relaxed);
+        let (format, mut values) = (self.format(inline_bytes), Batch::new());
+
         for change in &mut batch.0 {
-            match change {
-                Change::Put(USER, key, stored) if row::value_bytes(stored) > inline_bytes => {
-                    let whole = std::mem::replace(stored, row::stub(stored.clone())?);
-                    values.push(Change::Put(VALUES, value_key(key), whole));
+            let Change::Put(USER, key, stored) = change else { continue };
+            if row::is_stub(stored) || row::value_bytes(stored) <= inline_bytes {
+                continue;
+            }
+            let whole = std::mem::replace(stored, row::stub(row::decode(stored.clone())?));
+            match format {
+                ValueFormat::Unversioned { .. } => {
+                    values.put(VALUES, value_keys::unversioned(key), whole);
                 }
-                // Even if nothing is separated now, because the level is unknown while the configuration is damaged.
-                Change::DeleteRange(USER, from, to) => {
-                    values.push(Change::DeleteRange(VALUES, value_key(from), value_key(to)));
-                }
-                _ => {}
+                ValueFormat::Versioned(writer) => writer
+                    .put(&mut values, &Key(key.clone()), &row::decode(whole)?, Version::ZERO)
+                    .map_err(tables::unsealed)?,
             }
         }
-        batch.0.extend(values);
+        batch.0.extend(values.0);
+
+        if let ValueFormat::Versioned(ValueWriter { sequence, .. }) = format {
+            let sequence = record::seal(writer::FORMAT, &sequence).map_err(tables::unsealed)?;
+            batch.put(META, SEQUENCE, sequence);
+        }
         Ok(batch)
+    }
+
+    fn rewritten(&self) -> MutexGuard<'_, Option<HashSet<Bytes>>> {
+        self.rewritten.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Runs a read of garbage, deletes its values, and returns the version of the queue's next row. `read` must not begin
+    /// before it is polled. One collection runs at a time.
+    ///
+    /// # Errors
+    /// The disk fails or is full; nothing was deleted.
+    pub async fn collect(
+        &self,
+        read: impl Future<Output = Result<Garbage, StoreError>>,
+    ) -> Result<Option<Version>, StoreError> {
+        // A restore or a copy may write a value again after its old stamp was read. So later writes are recorded, and the
+        // empty write waits for the earlier ones.
+        *self.rewritten() = Some(HashSet::default());
+        let read = async {
+            self.rows().write(Batch::new(), Durability::Buffered).await?;
+            read.await
+        };
+        let garbage = read.await;
+
+        let (write, bytes, next) = {
+            let mut lock = self.rewritten();
+            let rewritten = lock.take().unwrap_or_default();
+            let Garbage { values, mut batch, unversioned_bytes: mut bytes, next, .. } = garbage?;
+            for (key, version, length) in values {
+                let stamp = value_keys::stamp(key.as_bytes(), version);
+                if !rewritten.contains(&stamp) {
+                    batch.delete(VALUES, value_keys::versioned(key.as_bytes(), version));
+                    batch.delete(VALUES, stamp);
+                    bytes += length;
+                }
+            }
+            // No sync is needed: if the write is lost, so is the removal of its entries from the queue.
+            (self.rows().write(batch, Durability::Buffered), bytes, next)
+        };
+
+        write.await?;
+        self.rows().stored().report_garbage(bytes);
+        Ok(next)
     }
 }
 
@@ -210,10 +301,22 @@ impl Store for ValueStore {
         batch: Batch,
         durability: Durability,
     ) -> BoxFuture<'static, Result<(), StoreError>> {
-        match self.separate(batch) {
-            Ok(batch) => self.rows().write(batch, durability),
-            Err(error) => Box::pin(std::future::ready(Err(error))),
+        let batch = match self.separate(batch) {
+            Ok(batch) => batch,
+            Err(error) => return Box::pin(std::future::ready(Err(error))),
+        };
+
+        // The lock is held until the write is queued, so that a collection sees either its stamps or this record.
+        let mut rewritten = self.rewritten();
+        if let Some(rewritten) = &mut *rewritten {
+            rewritten.extend(batch.0.iter().filter_map(|change| match change {
+                Change::Put(VALUES, key, _) if key.starts_with(value_keys::STAMPS) => {
+                    Some(key.clone())
+                }
+                _ => None,
+            }));
         }
+        self.rows().write(batch, durability)
     }
 }
 
@@ -223,7 +326,7 @@ mod tests {
 
     use plinth_runtime::Runtime;
     use plinth_store::{Disk as _, DiskDelays, SimulatedDisk};
-    use plinth_types::{Row, Version};
+    use plinth_types::Row;
 
     use super::*;
     use crate::tables::TABLES;
@@ -232,7 +335,7 @@ mod tests {
         let disk = SimulatedDisk::new("node", Runtime::real().random(), DiskDelays::none(), None);
         let rows = RowStore::open(disk.open(Path::new("/store"), &TABLES).await.unwrap()).unwrap();
         rows.write_page(rows.read_page(1).unwrap()).await.unwrap();
-        let store = ValueStore::new(Arc::new(rows));
+        let store = ValueStore::open(Arc::new(rows)).unwrap();
         store.separate_above(3);
         store
     }
@@ -241,7 +344,7 @@ mod tests {
     async fn write(store: &ValueStore, key: &str, value: Option<&str>) -> Option<Bytes> {
         let (key, mut batch) = (Key::from(key), Batch::new());
         let row = value.map(|value| row::encode(&Row::new(value.into(), Some(Version(1)))));
-        delete_value(&mut batch, &key);
+        delete_value(&mut batch, &key, store.format(3));
         match row.clone() {
             Some(row) => batch.put(USER, key.0, row),
             None => batch.delete(USER, key.0),
@@ -280,7 +383,7 @@ mod tests {
     #[tokio::test]
     async fn a_stub_without_its_value_is_damage() {
         let other = row::encode(&Row::new("large".into(), Some(Version(2))));
-        let key = value_key(b"a");
+        let key = value_keys::unversioned(b"a");
         for damage in [Change::Delete(VALUES, key.clone()), Change::Put(VALUES, key, other)] {
             let store = store().await;
             write(&store, "a", Some("large")).await;

@@ -28,10 +28,10 @@
 //! | modules | own |
 //! |---|---|
 //! | `driver`; `routes` | the order of events; the endpoints, which reach the driver through `command` |
-//! | `ingest`, `flush`, `read`, `feed`, `retention`, `movement`, `conversion`, `statistics`, `kept_config` | their waiting requests, tasks and disk operations |
+//! | `ingest`, `flush`, `read`, `feed`, `retention`, `collector`, `movement`, `conversion`, `statistics`, `kept_config` | their waiting requests, tasks and disk operations |
 //! | `shards` | the assignment, and one `Shard` with all state of each tag |
-//! | [`stream`], [`window`], [`history`], [`copy`] | one tag's data, without tasks or timers |
-//! | [`records`], [`large_values`], [`tables`], [`row`] | the formats on disk |
+//! | [`stream`], [`window`], [`history`], [`copy`], `counts` | one tag's data, without tasks or timers |
+//! | [`records`], [`large_values`], [`tables`], [`value_keys`], [`row`] | the formats on disk |
 //!
 //! # Invariants
 //!
@@ -44,6 +44,7 @@
 //!   meanwhile;
 //! - a transaction keeps the rows that it replaces, up to fixed [`Limits`] that do not depend on the load. Beyond them, older
 //!   reads of its keys are refused as too old, and never answered wrongly;
+//! - a large value is deleted only when no row, window or history refers to it;
 //! - a log is told to drop only what is durable here;
 //! - a tag that was split or merged is applied to its end before any of its children, and nothing on disk changes for
 //!   the children until a commit under their shard map is known;
@@ -57,12 +58,14 @@
 
 mod background;
 mod cleared;
+mod collector;
 mod command;
 pub mod compat;
 mod config;
 mod conversion;
 pub mod copy;
 pub mod copy_pages;
+mod counts;
 mod delivery;
 mod driver;
 mod env;
@@ -91,6 +94,8 @@ mod startup;
 mod statistics;
 pub mod stream;
 pub mod tables;
+pub mod value_keys;
+mod versioned_key;
 mod waiters;
 pub mod window;
 

@@ -18,7 +18,10 @@ pub struct RangePage {
     direction: Direction,
     content: RangeContent,
     rows: Vec<KeyRow>,
+    /// The number of rows that were read.
     count: usize,
+    /// The number of keys that were counted without reading them.
+    skipped: u64,
     limit: usize,
     bytes: usize,
     limit_bytes: usize,
@@ -43,6 +46,7 @@ impl RangePage {
             content,
             rows: Vec::new(),
             count: 0,
+            skipped: 0,
             limit: limit as usize,
             bytes: 0,
             limit_bytes,
@@ -76,7 +80,36 @@ impl RangePage {
     /// Returns the most rows that may still be added.
     pub(crate) fn free_rows(&self) -> usize {
         let is_full = self.bytes >= self.limit_bytes || self.omitted >= OMITTED_BYTES;
-        if is_full { 0 } else { self.limit - self.count }
+        if is_full { 0 } else { self.limit.saturating_sub(self.count) }
+    }
+
+    /// Returns true if the page would take a row's value, and the row is only a reference to it.
+    pub(crate) fn lacks_value(&self, row: &Row) -> bool {
+        let RangeContent::Rows { value_limit } = self.content else { return false };
+        row.is_value_omitted() && row.value_bytes() <= value_limit as usize && self.free_rows() > 0
+    }
+
+    /// Returns true if the page only counts keys, in ascending order.
+    pub(crate) fn is_forward_count(&self) -> bool {
+        self.content == RangeContent::Count && self.direction == Direction::Forward
+    }
+
+    /// Creates a page that counts at most `rows` keys.
+    pub(crate) fn counting(range: KeyRange, rows: usize) -> RangePage {
+        let read = RangeRead { range, limit: 0, reverse: false };
+        RangePage { limit: rows, ..RangePage::new(&read, RangeContent::Count, 0) }
+    }
+
+    /// Adds the count of a part of the range. The work that it took counts towards this page's limits.
+    pub(crate) fn add_counted(&mut self, part: RangePage) -> RangeRows {
+        self.count += part.count;
+        self.omitted += part.omitted;
+        part.finish()
+    }
+
+    /// Adds keys whose number is known.
+    pub(crate) fn add_skipped(&mut self, keys: u64) {
+        self.skipped += keys;
     }
 
     /// Makes room for up to `rows` more rows.
@@ -124,6 +157,6 @@ impl RangePage {
     /// Returns the response.
     #[must_use]
     pub fn finish(self) -> RangeRows {
-        RangeRows { rows: self.rows, count: self.count as u64, rest: self.rest }
+        RangeRows { rows: self.rows, count: self.count as u64 + self.skipped, rest: self.rest }
     }
 }

@@ -10,7 +10,7 @@
 
 pub(crate) mod fetcher;
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -31,9 +31,6 @@ use crate::window::Lookup;
 /// A value that is cut short keeps at least this many bytes.
 const KEPT_BYTES: usize = 256;
 
-/// Once a request holds this many bytes, its scans of headers drop the values that come with them.
-const HEADER_BYTES: usize = 8 << 20;
-
 /// The values that a fetch leaves out, because its request already holds too many.
 #[derive(Clone, Copy, Default)]
 struct Cuts {
@@ -48,6 +45,8 @@ struct LargeTurn {
     _permit: OwnedSemaphorePermit,
     /// Beyond this many bytes of single rows, the transaction's budget is spent.
     row_limit: usize,
+    /// Beyond this many bytes in all, scans of headers drop the values that come with them.
+    header_limit: usize,
 }
 
 type Row = Result<Option<Bytes>, StoreError>;
@@ -110,7 +109,8 @@ impl Prefetched {
 
     fn cuts(&self) -> Cuts {
         let rows = self.large_turn.as_ref().is_some_and(|turn| self.row_bytes > turn.row_limit);
-        Cuts { rows, headers: self.is_large() && self.bytes > HEADER_BYTES }
+        let headers = self.large_turn.as_ref().is_some_and(|turn| self.bytes > turn.header_limit);
+        Cuts { rows, headers }
     }
 
     /// The number of rows that scans have fetched.
@@ -119,7 +119,9 @@ impl Prefetched {
     }
 
     fn row(&self, table: Table, key: &[u8]) -> Option<&Row> {
-        self.rows.get(table)?.get(key)
+        let row = |table: Table| self.rows.get(table)?.get(key);
+        // A whole row also answers a lookup of its header.
+        row(table).or_else(|| if table == tables::HEADERS { row(tables::USER) } else { None })
     }
 
     /// Adds what another thread has read.
@@ -248,7 +250,7 @@ impl Span {
     fn without_values(mut self) -> Result<(Span, usize), StoreError> {
         for (key, row) in &mut self.rows {
             // A scanned key shares its buffer with the values.
-            (*key, *row) = (Bytes::copy_from_slice(key), row::truncate(row.clone(), 0)?);
+            (*key, *row) = (Bytes::copy_from_slice(key), row::truncate(row.clone(), 1)?);
         }
         let bytes = tables::stored_bytes(&self.rows);
         Ok((Span { is_stripped: true, ..self }, bytes))
@@ -277,7 +279,7 @@ pub(crate) struct View<'a> {
     prefetched: &'a Prefetched,
     cache: Option<&'a dyn Reader>,
     memory: &'a ResponseMemory,
-    miss: Cell<Option<(Table, Lookup)>>,
+    misses: RefCell<Vec<(Table, Lookup)>>,
 }
 
 impl View<'_> {
@@ -286,9 +288,14 @@ impl View<'_> {
         View { cache: None, ..self }
     }
 
-    /// The lookup that failed with [`StoreError::NotCached`], if any did.
+    /// Returns the first lookup that failed with [`StoreError::NotCached`], if any did.
     pub(crate) fn into_miss(self) -> Option<(Table, Lookup)> {
-        self.miss.into_inner()
+        self.into_misses().next()
+    }
+
+    /// Returns all such lookups, in order.
+    pub(crate) fn into_misses(self) -> impl Iterator<Item = (Table, Lookup)> + use<> {
+        self.misses.into_inner().into_iter()
     }
 
     /// Reserves memory for a response that has grown to `bytes`. If there is none, that is the miss.
@@ -300,7 +307,7 @@ impl View<'_> {
         if !self.prefetched.has_timed_out && !wait.is_zero() {
             // A read of many keys may need yet more. Doubling keeps the attempts few.
             let bytes = bytes.max(2 * reservation.bytes());
-            self.miss.set(Some((tables::USER, Lookup::Memory { bytes, wait })));
+            self.misses.borrow_mut().push((tables::USER, Lookup::Memory { bytes, wait }));
         }
         Err(Refusal::NoMemory)
     }
@@ -319,7 +326,7 @@ impl View<'_> {
     ) -> Result<T, StoreError> {
         let result = self.cache.map_or(Err(StoreError::NotCached), read);
         if matches!(result, Err(StoreError::NotCached)) {
-            self.miss.set(Some(miss()));
+            self.misses.borrow_mut().push(miss());
         }
         result
     }
@@ -374,6 +381,7 @@ mod tests {
 
     use super::*;
     use crate::history::archive::Retention;
+    use crate::large_values::ValueFormat;
     use crate::page::RangePage;
     use crate::records::{Position, TABLES, USER};
     use crate::window::RowBudget;
@@ -397,7 +405,7 @@ mod tests {
     }
 
     fn without_cache<'a>(prefetched: &'a Prefetched, memory: &'a ResponseMemory) -> View<'a> {
-        View { prefetched, cache: None, memory, miss: Cell::new(None) }
+        View { prefetched, cache: None, memory, misses: RefCell::default() }
     }
 
     #[tokio::test]
@@ -480,7 +488,11 @@ mod tests {
                 Cuts::default(),
             );
             let flush = stream
-                .flush(usize::MAX, usize::MAX, &Retention::new(Default::default(), 0))
+                .flush(
+                    usize::MAX,
+                    ValueFormat::Unversioned { inline_bytes: usize::MAX },
+                    &Retention::new(Default::default(), 0),
+                )
                 .unwrap()
                 .unwrap();
             store.write(flush.batch, Durability::Synced).await.unwrap();

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::compat::row_store::CURSOR;
 use crate::history::archive::Archive;
+use crate::large_values::{SEQUENCE, garbage};
 use crate::tables::{Base as _, OnDisk, SCAN, split};
 pub use crate::tables::{META, SYSTEM, TABLES, USER};
 
@@ -74,6 +75,8 @@ pub struct Found {
     pub archives: BTreeMap<Tag, Archive>,
     /// Former parents whose history is still on disk.
     pub ancestors: BTreeSet<Tag>,
+    /// The first version in each queue of replaced values.
+    pub replaced: BTreeMap<Tag, Version>,
     /// Tags that an assignment has left out since their copy was begun.
     pub released: BTreeSet<Tag>,
     /// The copies that are not whole.
@@ -101,12 +104,18 @@ pub fn read(store: &dyn Store) -> Result<Found, ReadError> {
     let archives = archives.collect::<Result<_, StoreError>>()?;
     let ancestors = rows_of_tags(store, ANCESTORS)?.into_keys().collect();
     let released = rows_of_tags(store, RELEASED)?.into_keys().collect();
+    let replaced = match garbage::queues(store) {
+        // This costs only space, and the replica check deals with the damage.
+        Err(StoreError::Corrupt { .. }) => BTreeMap::new(),
+        result => result?,
+    };
     let format_level = read_level(store)?;
     let epoch_start = read_epoch_start(store)?;
     Ok(Found {
         tags,
         archives,
         ancestors,
+        replaced,
         released,
         copies,
         kept,
@@ -272,7 +281,8 @@ fn rows_of_tags(store: &dyn Store, prefix: &[u8]) -> Result<BTreeMap<Tag, Bytes>
         Ok(number) => Ok((Tag(u32::from_be_bytes(number)), value)),
         Err(_) => Err(ReadError::Stray { row: key.escape_ascii().to_string() }),
     };
-    rows_below(store, prefix)?.into_iter().filter(|(key, _)| key != CURSOR).map(by_tag).collect()
+    let rows = rows_below(store, prefix)?.into_iter();
+    rows.filter(|(key, _)| key != CURSOR && key != SEQUENCE).map(by_tag).collect()
 }
 
 /// Returns each tag's position. A tag that was only assigned is at the beginning.

@@ -16,8 +16,9 @@ use tokio::time::Instant;
 
 use crate::background::InFlight;
 use crate::env::{Env, disk_failed};
+use crate::history::SegmentPart;
 use crate::history::archive::{Archive, Retention};
-use crate::history::summarizer::{MERGE_READ_BYTES, SegmentPart, SummaryPlan};
+use crate::history::summarizer::{MERGE_READ_BYTES, SummaryPlan};
 use crate::history::summary::Summary;
 use crate::records;
 use crate::shards::Shards;

@@ -80,18 +80,19 @@ pub fn decode(mut bytes: Bytes) -> Result<Row, StoreError> {
 
 /// Cuts a stored row's value to at most `bytes`, and frees the rest.
 pub(crate) fn truncate(stored: Bytes, bytes: usize) -> Result<Bytes, StoreError> {
+    assert!(bytes > 0, "the row would look like a stub");
     let mut row = decode(stored)?;
     row.omitted_bytes += row.value.0.len().saturating_sub(bytes) as u32;
     row.value.0.truncate(bytes);
     Ok(encode(&row))
 }
 
-/// Returns the stub of a stored row, which has the length of the value instead of the value.
-pub(crate) fn stub(stored: Bytes) -> Result<Bytes, StoreError> {
-    let mut stub = Vec::from(encode(&decode(stored)?.limited(0)));
+/// Returns the stored stub of a row, which has the length of the value instead of the value.
+pub(crate) fn stub(row: Row) -> Bytes {
+    let mut stub = Vec::from(encode(&row.limited(0)));
     assert!(stub[0] & OMITTED != 0, "an empty value would be separated");
     stub[0] ^= OMITTED | SEPARATE;
-    Ok(stub.into())
+    stub.into()
 }
 
 pub(crate) fn is_stub(stored: &[u8]) -> bool {
@@ -125,7 +126,7 @@ mod tests {
             assert_eq!(encode(&row), [header.concat(), b"v".to_vec()].concat());
             assert_eq!(value_bytes(&encode(&row)), 1);
             assert_eq!(decode(encode(&row.clone().limited(0))), Ok(row.clone().limited(0)));
-            let stub = stub(encode(&row)).unwrap();
+            let stub = stub(row.clone());
             assert_eq!(stub[0], header[0][0] | 32);
             assert_eq!(stub[1..], [&header.concat()[1..], &[0, 0, 0, 1]].concat());
             assert_eq!((value_bytes(&stub), decode(stub)), (1, Ok(row.clone().limited(0))));

@@ -302,6 +302,8 @@ impl Shards {
         stream.faults = Faults {
             no_range_floors: env.fault("storage.clear_without_floor"),
             short_history: env.fault("storage.short_history"),
+            small_blocks: env.fault("storage.short_history"),
+            counts_deleted_keys: env.fault("storage.counts_deleted_keys"),
             serves_retired: end.is_some() && env.fault("storage.parent_serves"),
             skips_old_header: env.fault("storage.skips_old_header"),
             summary_forgets_deletions: env.fault("storage.summary_forgets_deletions"),

@@ -119,7 +119,7 @@ async fn open(
         }
     };
     let read = || {
-        let store = Arc::new(ValueStore::new(Arc::new(RowStore::open(store)?)));
+        let store = Arc::new(ValueStore::open(Arc::new(RowStore::open(store)?))?);
         Ok((Arc::clone(&store), records::read(&*store)?))
     };
     let (store, mut found) = read().map_err(|error| {

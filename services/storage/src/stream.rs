@@ -7,10 +7,14 @@
 //! While a copy of the tag is taken from another storage ([`crate::copy`]), none of that holds:
 //! nothing is read until the copy is whole, and then from the version on that made it so.
 
+mod counts;
 mod flush;
 mod history;
 mod reads;
 mod shard;
+mod values;
+
+use std::cell::RefCell;
 
 use plinth_api::log::{Entry, Generation, PullAnswer};
 use plinth_api::storage::TagStatus;
@@ -20,6 +24,7 @@ use plinth_types::{Epoch, KeyRange, Mutation, Tag, VERSIONS_SINCE, Version};
 pub use self::flush::{Flush, Urgency};
 use self::shard::Load;
 use crate::copy::Copying;
+use crate::counts::KeyCounts;
 use crate::history::Recent;
 use crate::history::archive::Archive;
 use crate::mutations::{KeptRows, Scope, applied};
@@ -43,6 +48,10 @@ pub struct Faults {
     pub serves_retired: bool,
     /// A write ignores the header of the row that it replaces.
     pub skips_old_header: bool,
+    /// The known counts ignore deletions.
+    pub counts_deleted_keys: bool,
+    /// No fault: the blocks of known counts have only a few keys.
+    pub small_blocks: bool,
     /// No fault: few changes stay in memory, and the archive has small segments and chunks.
     pub short_history: bool,
 }
@@ -121,6 +130,14 @@ pub struct Stream {
     archive: Archive,
     /// Some history has expired, so a flush is due even without new versions.
     must_expire: bool,
+    /// As of the durable version. Reads add to them.
+    counts: RefCell<KeyCounts>,
+    /// True if the window may hold references to large values.
+    keeps_references: bool,
+    /// The large values that transactions after this version have written are stored under their versions.
+    values_since: Option<Version>,
+    /// The first row that flushes have added to the queue of replaced values, until the collector takes it.
+    replaced_from: Option<Version>,
     /// Set only by tests.
     pub faults: Faults,
     pub(crate) load: Load,
@@ -150,6 +167,10 @@ impl Stream {
             recent: Recent::since(durable.version),
             archive: Archive::empty(durable.version),
             must_expire: false,
+            counts: RefCell::default(),
+            keeps_references: false,
+            values_since: None,
+            replaced_from: None,
             faults: Faults::default(),
             recorded: durable.version,
             rows: None,
@@ -187,7 +208,7 @@ impl Stream {
         let (applied, newest) = (copy.record().applied, copy.record().newest.version);
         self.durable = if copy.has_everything() { applied } else { Position::default() };
         self.writing = None;
-        self.pins = Pins::default();
+        (self.pins, self.counts, self.values_since) = Default::default();
         self.version = self.durable.version;
         self.known_committed = self.durable.version;
         self.oldest = newest;
@@ -463,6 +484,7 @@ impl Stream {
                 lease_rows: lease_rows.as_ref(),
                 records_system_keys: rows.backups,
                 may_end_flush: version == last,
+                keeps_references: self.keeps_references,
             };
             let applied = self.window.apply(&base, commit, budget);
             applied.inspect_err(|_| self.window.drop_above(self.version))?;

@@ -1,9 +1,11 @@
 //! The tables of a storage's store, and typed reads of the keys in them.
 
+use bytes::Bytes;
+use plinth_store::record::RecordError;
 use plinth_store::{Batch, Direction, Reader, Rows, ScanLimit, Scanned, StoreError, Table};
-use plinth_types::{KEY_LIMIT, Key, KeyRange, Row, Tag, Value};
+use plinth_types::{KEY_LIMIT, Key, KeyRange, Row, Tag, Value, Version};
 
-use crate::row;
+use crate::{row, value_keys};
 
 /// Keys of the system shard, with bare values.
 pub const SYSTEM: Table = "system";
@@ -40,9 +42,61 @@ pub(crate) fn end_of(range: &KeyRange) -> Key {
     range.to.clone().unwrap_or_else(|| Key::from(vec![0xff; KEY_LIMIT + 1]))
 }
 
-/// Adds the removal of a range of a tag's keys.
+/// Adds the removal of a range of a tag's keys, with all their large values. No history may refer to those any more.
 pub(crate) fn delete_keys(batch: &mut Batch, tag: Tag, range: &KeyRange) {
     batch.delete_range(table(tag), range.from.0.clone(), end_of(range).0);
+    if table(tag) == USER {
+        delete_values(batch, range);
+    }
+}
+
+/// Adds the removal of the large values of a range of keys, current and replaced.
+pub(crate) fn delete_values(batch: &mut Batch, range: &KeyRange) {
+    let end = end_of(range);
+    let bounds = [range.from.as_bytes(), end.as_bytes()];
+    for [from, to] in [
+        bounds.map(value_keys::unversioned),
+        bounds.map(|key| value_keys::versioned(key, Version::ZERO)),
+        bounds.map(|key| value_keys::stamp(key, Version::ZERO)),
+    ] {
+        batch.delete_range(VALUES, from, to);
+    }
+}
+
+/// Returns the stored form of the whole row that a stub stands for, or `None` if its value is gone.
+pub(crate) fn stored_value(
+    store: &dyn Reader,
+    key: &[u8],
+    stub: &Row,
+) -> Result<Option<Bytes>, StoreError> {
+    let whole =
+        match store.get(VALUES, &value_keys::versioned(key, value_keys::version_of(key, stub)))? {
+            None => store.get(VALUES, &value_keys::unversioned(key))?,
+            found => found,
+        };
+    let Some(whole) = whole else { return Ok(None) };
+    Ok((row::decode(whole.clone())?.limited(0) == *stub).then_some(whole))
+}
+
+/// Returns the whole row that a stub stands for, or `None` if its value is gone.
+pub(crate) fn whole_row(
+    store: &dyn Reader,
+    key: &Key,
+    stub: &Row,
+) -> Result<Option<Row>, StoreError> {
+    stored_value(store, key.as_bytes(), stub)?.map(row::decode).transpose()
+}
+
+/// Returns the error for a stub whose value must exist, and does not.
+pub(crate) fn missing_value(key: &[u8]) -> StoreError {
+    let detail = format!("the value of {} is missing or does not match", Key::from(key));
+    StoreError::Corrupt { path: "table user".to_owned(), detail }
+}
+
+/// Returns the error for a record that cannot be encoded, which is a bug.
+#[expect(clippy::needless_pass_by_value, reason = "it is passed to `map_err`")]
+pub(crate) fn unsealed(error: RecordError) -> StoreError {
+    StoreError::Io { path: "a new record".to_owned(), detail: error.to_string() }
 }
 
 /// Adds the write of one of a tag's keys.
@@ -59,6 +113,22 @@ pub trait Base {
     /// # Errors
     /// The disk fails.
     fn get(&self, key: &[u8]) -> Result<Option<Row>, StoreError>;
+
+    /// Returns a key's row, or its stub if the value is large.
+    ///
+    /// # Errors
+    /// The disk fails.
+    fn get_header(&self, key: &[u8]) -> Result<Option<Row>, StoreError> {
+        self.get(key)
+    }
+
+    /// Returns the whole row that a stub stands for.
+    ///
+    /// # Errors
+    /// The disk fails, or does not have the value.
+    fn resolve(&self, key: &Key, _stub: &Row) -> Result<Row, StoreError> {
+        Err(missing_value(key.as_bytes()))
+    }
 
     /// Returns the first rows of a range: up to `limit`, and fewer if they are large.
     ///
@@ -90,7 +160,7 @@ pub struct OnDisk<'a> {
 }
 
 impl OnDisk<'_> {
-    fn row(&self, bytes: bytes::Bytes) -> Result<Row, StoreError> {
+    fn row(&self, bytes: Bytes) -> Result<Row, StoreError> {
         match self.table {
             USER | HEADERS => row::decode(bytes),
             _ => Ok(Row::new(Value(bytes), None)),
@@ -101,6 +171,14 @@ impl OnDisk<'_> {
 impl Base for OnDisk<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Row>, StoreError> {
         self.store.get(self.table, key)?.map(|bytes| self.row(bytes)).transpose()
+    }
+
+    fn get_header(&self, key: &[u8]) -> Result<Option<Row>, StoreError> {
+        OnDisk { table: headers_of(self.table), ..*self }.get(key)
+    }
+
+    fn resolve(&self, key: &Key, stub: &Row) -> Result<Row, StoreError> {
+        whole_row(self.store, key, stub)?.ok_or_else(|| missing_value(key.as_bytes()))
     }
 
     fn scan(

@@ -8,6 +8,8 @@
 //! - The clear of a range with many keys hides the disk instead of giving each key a chain: see `cleared`.
 //! - If the [`RowBudget`] is spent, the first row is left on disk, and can be read until a flush replaces it.
 //!
+//! The first row of a chain may be a [reference](crate::large_values) to a large value.
+//!
 //! Each transaction is a *step* of the window, so a read can fall between two transactions of one batch.
 
 mod apply;
@@ -173,6 +175,20 @@ impl Window {
             }
         };
         Changes { rows: keys.into_iter().map(changed).collect(), ..changes }
+    }
+
+    /// Returns a changed key's row at `from`, and its later ones up to `to`, each with the version from which it holds.
+    /// That is 0 for a row that came from the disk. A row that was left there is `None`, as an absent one is.
+    pub(crate) fn rows_between(
+        &self,
+        key: &Key,
+        from: Version,
+        to: Version,
+    ) -> impl Iterator<Item = (Version, Option<&Row>)> + use<'_> {
+        let chain = self.chains.get(key).unwrap_or_default();
+        let first = chain.partition_point(|item| item.version <= from).saturating_sub(1);
+        let items = chain[first..].iter().take_while(move |item| item.version <= to);
+        items.map(|item| (item.version, item.row()))
     }
 
     /// Whether anything changed after `from`, up to `to`.

@@ -9,6 +9,8 @@
 
 mod inheritance;
 
+use std::sync::Arc;
+
 use plinth_api::storage::{HistoryLimits, RowChange};
 use plinth_store::record::{self, RecordError};
 use plinth_store::{Batch, Reader, StoreError};
@@ -16,9 +18,9 @@ use plinth_types::{Key, KeyRange, Tag, Version};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::chunk_cache::ChunkCache;
 use super::range_versions::RangeVersions;
-use super::segment::SegmentKeys;
-use super::summarizer::SegmentPart;
+use super::segment::{Layout, SegmentKeys, SegmentPart};
 use crate::tables::{self, META};
 
 const EXTENT: &[u8] = b"retained/";
@@ -79,6 +81,7 @@ struct Segment {
     /// The version of its first change, which names it.
     first: Version,
     last: Version,
+    /// The size of its rows, and of the replaced large values that they keep on disk.
     bytes: u64,
     first_ms: u64,
     last_ms: u64,
@@ -169,6 +172,7 @@ pub struct Archive {
     has_garbage: bool,
     /// This process has summarized the expired changes up to here. The next flush raises the floor to this version.
     summarized: Version,
+    chunks: Arc<ChunkCache>,
 }
 
 fn row_key(prefix: &[u8], tag: Tag) -> Vec<u8> {
@@ -260,10 +264,30 @@ impl Archive {
         self.extent().bytes()
     }
 
-    /// Returns the tag and name of each segment with changes after a version. Those of each key come oldest first.
-    pub(crate) fn segments_after(&self, tag: Tag, version: Version) -> Vec<(Tag, Version)> {
-        let all = self.extent().with_writers(tag);
-        all.filter(|(_, it)| it.last > version).map(|(tag, it)| (tag, it.first)).collect()
+    /// Returns a version up to which no change can be read, even after a power cut.
+    pub(crate) fn durable_start(&self) -> Version {
+        let first = self.durable.all_segments().map(|segment| segment.first).min();
+        first.map_or(Version(u64::MAX), |first| first.minus(1)).max(self.durable.floor)
+    }
+
+    pub(crate) fn chunk_cache(&self) -> Arc<ChunkCache> {
+        Arc::clone(&self.chunks)
+    }
+
+    /// Returns the segments with changes after a version. Those of each key come oldest first.
+    pub(crate) fn segments_after(&self, tag: Tag, version: Version) -> Vec<SegmentPart> {
+        let all = self.extent().with_writers(tag).filter(|(_, it)| it.last > version);
+        let part = |(writer, it): (Tag, Segment)| {
+            // The flush in flight may have added changes that are not on disk yet.
+            let durable = self.durable.segments.last().filter(|open| open.first == it.first);
+            let last = match durable {
+                _ if it.last <= self.durable.through => it.last,
+                Some(open) => open.last,
+                None => Version::ZERO,
+            };
+            SegmentPart { writer, first: it.first, last }
+        };
+        all.map(part).collect()
     }
 
     /// Returns the segments with changes between the floor and a durable version. They end at changes that are on disk.
@@ -343,7 +367,7 @@ impl Archive {
         flush: &Flushed<'_>,
         retention: &Retention,
     ) -> Result<(), RecordError> {
-        let Flushed { tag, through, changes, window_floor } = *flush;
+        let Flushed { tag, through, changes, is_linked, window_floor } = *flush;
         let mut extent = Extent { through, ..self.durable.clone() };
         let mut rows = Batch::new();
         // A deletion must be able to free a disk that has no space for its replaced rows.
@@ -354,7 +378,11 @@ impl Archive {
                 let segment = extent.open_segment(first.version, retention);
                 let keys = SegmentKeys::new(tag, segment.first);
                 let Retention { chunk_bytes, index_interval, .. } = *retention;
-                segment.bytes += keys.write(&mut rows, changes, chunk_bytes, index_interval)?;
+                let after = is_linked.then(|| segment.last.min(first.version.minus(1)));
+                segment.bytes +=
+                    keys.write(&mut rows, changes, Layout { chunk_bytes, index_interval, after })?;
+                let replaced = changes.iter().filter_map(|change| change.previous.as_ref());
+                segment.bytes += replaced.map(|row| u64::from(row.omitted_bytes)).sum::<u64>();
                 (segment.last, segment.last_ms) = (last.version, retention.now_ms);
             } else {
                 extent.floor = extent.floor.max(last.version);
@@ -397,7 +425,12 @@ impl Archive {
 
     pub(crate) fn end_flush(&mut self, is_durable: bool) {
         match self.writing.take() {
-            Some(extent) if is_durable => (self.durable, self.has_garbage) = (extent, false),
+            Some(extent) if is_durable => {
+                if extent.floor > self.durable.floor {
+                    self.chunks.clear();
+                }
+                (self.durable, self.has_garbage) = (extent, false);
+            }
             _ => self.floors_changed = true,
         }
     }
@@ -411,6 +444,8 @@ pub(crate) struct Flushed<'a> {
     pub(crate) through: Version,
     /// Every change since the previous flush.
     pub(crate) changes: &'a [&'a RowChange],
+    /// True from format level 17 on. The changes may then have references.
+    pub(crate) is_linked: bool,
     /// The oldest version that the window serves. Its reads obey the range floors too.
     pub(crate) window_floor: Version,
 }

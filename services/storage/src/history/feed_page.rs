@@ -45,19 +45,30 @@ impl FeedPage<'_> {
 
     /// Adds the next change. Returns false, and adds nothing, if the page is full and the change begins a new version.
     pub(super) fn add(&mut self, change: &RowChange) -> bool {
-        if self.budget == 0 && self.answer.version < change.version {
-            self.answer.more = true;
+        if !self.pass(change.version) {
             return false;
         }
-        self.answer.version = change.version;
+        // References count as their values, which the response will have.
+        let rows = change.row.iter().chain(&change.previous);
+        let referenced: usize = rows.map(|row| row.omitted_bytes as usize).sum();
         for mut event in self.ranges.iter().filter_map(|range| within(change, range)) {
-            self.budget = self.budget.saturating_sub(memory(change));
-            self.bytes += event.size();
+            self.budget = self.budget.saturating_sub(memory(change) + referenced);
+            self.bytes += event.size() + referenced;
             if self.bytes > MOST_BYTES {
                 event.is_previous_lost |= event.previous.take().is_some();
             }
             self.answer.changes.push(event);
         }
+        true
+    }
+
+    /// As [`FeedPage::add`], for a change of other keys.
+    pub(super) fn pass(&mut self, version: Version) -> bool {
+        if self.budget == 0 && self.answer.version < version {
+            self.answer.more = true;
+            return false;
+        }
+        self.answer.version = version;
         true
     }
 

@@ -19,14 +19,16 @@
 //! key had at v or later.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use plinth_api::storage::{RangeRows, RowChanges};
 use plinth_store::{Direction, Reader, Scanned, StoreError, Table};
 use plinth_types::{Key, KeyRange, Row, Tag, Version};
 
+use super::chunk_cache::ChunkCache;
 use super::feed_page::FeedPage;
 use super::replaced_rows::{ReplacedRows, SCAN_COST};
-use super::segment::{SegmentKeys, open_chunk};
+use super::segment::{ChunkName, Chunks, SegmentKeys, SegmentPart, damaged};
 use crate::page::RangePage;
 use crate::tables::{self, Base as _, META, OnDisk, SCAN};
 
@@ -40,25 +42,44 @@ const ROW_COST: usize = 128;
 const CHUNKS: usize = 16;
 
 /// The segments that a read of one tag needs.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct ArchiveRead {
     pub(crate) tag: Tag,
     /// The version to read at, or after which to return changes.
     pub(crate) version: Version,
-    /// Each segment with the tag that wrote it, which may be an ancestor.
-    pub(crate) segments: Vec<(Tag, Version)>,
+    pub(crate) segments: Vec<SegmentPart>,
+    pub(crate) cache: Arc<ChunkCache>,
+    pub(crate) cache_bytes: usize,
     /// A deliberate fault: rows that were written after the version are returned.
     pub(crate) is_unchecked: bool,
 }
 
-/// The key of the chunk with each key's first indexed change after the read's version.
-type Replaced = BTreeMap<Key, Key>;
+/// Two reads are equal if they consult the same segments of the same copy, even if the last one has grown.
+impl PartialEq for ArchiveRead {
+    fn eq(&self, other: &ArchiveRead) -> bool {
+        let name = |it: &SegmentPart| (it.writer, it.first);
+        (self.tag, self.version) == (other.tag, other.version)
+            && Arc::ptr_eq(&self.cache, &other.cache)
+            && self.segments.iter().map(name).eq(other.segments.iter().map(name))
+    }
+}
+
+impl Eq for ArchiveRead {}
+
+/// The chunk with each key's first indexed change after the read's version.
+type Replaced = BTreeMap<Key, (SegmentPart, ChunkName)>;
+
+/// Replaces a reference by its row. Returns the bytes that this has read.
+fn resolve(store: &dyn Reader, key: &Key, row: &mut Row) -> Result<usize, StoreError> {
+    if !row.is_value_omitted() {
+        return Ok(0);
+    }
+    *row =
+        tables::whole_row(store, key, row)?.ok_or_else(|| damaged("a large value is missing"))?;
+    Ok(row.value_bytes())
+}
 
 impl ArchiveRead {
-    fn segment_keys(&self) -> impl Iterator<Item = SegmentKeys> {
-        self.segments.iter().map(|(tag, segment)| SegmentKeys::new(*tag, *segment))
-    }
-
     /// Returns the next changes of some ranges, up to the durable version `through`.
     ///
     /// # Errors
@@ -71,14 +92,19 @@ impl ArchiveRead {
     ) -> Result<RowChanges, StoreError> {
         // The parents of a merge wrote at the same time, so each writer's segments are read separately.
         let mut segments = self.segments.clone();
-        segments.sort_by_key(|(_, first)| *first);
+        segments.sort_by_key(|it| it.first);
         let mut answer = RowChanges { version: through.max(self.version), ..RowChanges::default() };
-        while let Some(&(writer, _)) =
-            segments.first().filter(|(_, first)| *first <= answer.version)
+        while let Some(&SegmentPart { writer, .. }) =
+            segments.first().filter(|it| it.first <= answer.version)
         {
-            let own = segments.extract_if(.., |(tag, _)| *tag == writer).collect();
-            let read = ArchiveRead { segments: own, ..*self };
-            answer = answer.merge(read.changes_of_writer(store, ranges, through)?);
+            let own: Vec<_> = segments.extract_if(.., |it| it.writer == writer).collect();
+            let mut page = self.changes_of_writer(store, &own, ranges, through)?;
+            for change in &mut page.changes {
+                for row in change.row.iter_mut().chain(&mut change.previous) {
+                    resolve(store, &change.key, row)?;
+                }
+            }
+            answer = answer.merge(page);
             answer.limit(2 * RESPONSE_BYTES);
         }
         Ok(answer)
@@ -87,26 +113,27 @@ impl ArchiveRead {
     fn changes_of_writer(
         &self,
         store: &dyn Reader,
+        segments: &[SegmentPart],
         ranges: &[KeyRange],
         through: Version,
     ) -> Result<RowChanges, StoreError> {
         let (mut page, mut work) = (FeedPage::new(ranges, self.version, RESPONSE_BYTES), 0);
-        for keys in self.segment_keys() {
-            let mut rest = Some(keys.chunks_after(self.version));
-            while let Some(range) = rest {
-                let chunks = tables::scan(store, META, &range, Direction::Forward, CHUNKS)?;
-                rest = tables::split(&range, &chunks, Direction::Forward).1;
-                for (_, chunk) in chunks.rows {
-                    for change in open_chunk(&chunk)?.iter().filter(|it| it.version > self.version)
-                    {
-                        if change.version > through || !page.add(change) {
-                            return Ok(page.finish(through));
-                        }
+        for &segment in segments {
+            let mut chunks = Chunks::new(store, segment, self.version, CHUNKS);
+            while let Some((_, chunk)) = chunks.next()? {
+                for change in chunk.changes_after(self.version) {
+                    let is_taken = match change.version() {
+                        version if version > through => false,
+                        _ if change.may_concern(ranges) => page.add(&change.to_change()),
+                        version => page.pass(version),
+                    };
+                    if !is_taken {
+                        return Ok(page.finish(through));
                     }
-                    work += chunk.len();
-                    if work > WORK_BYTES {
-                        page.exhaust();
-                    }
+                }
+                work += chunk.size();
+                if work > WORK_BYTES {
+                    page.exhaust();
                 }
             }
         }
@@ -121,21 +148,28 @@ impl ArchiveRead {
         let direction = page.direction();
         let table = page.table(self.tag);
         let mut scan = PastScan { read: self, store, table, direction, work: 0 };
-        let mut replaced = ReplacedRows::new(store, &self.segments, self.version);
+        let ArchiveRead { version, ref segments, ref cache, cache_bytes, .. } = *self;
+        let mut replaced = ReplacedRows { store, segments, version, cache, cache_bytes, work: 0 };
+
         let mut rest = Some(page.range().clone()).filter(|range| !range.is_empty());
-        while let Some(range) = rest.take_if(|_| scan.work + replaced.work() < WORK_BYTES) {
+        while let Some(range) = rest.take_if(|_| scan.work + replaced.work < WORK_BYTES) {
             let (candidates, next) = scan.candidates(&range)?;
             rest = next.filter(|rest| !rest.is_empty());
             for (key, candidate) in candidates {
                 let row = match candidate {
                     Candidate::Current(row) => Some(row),
-                    Candidate::Replaced(chunk) => replaced.indexed(&key, chunk)?,
+                    Candidate::Replaced((segment, name)) => {
+                        replaced.indexed(&key, segment, name)?
+                    }
                 };
-                let row = if self.is_unchecked { row } else { replaced.rewind(&key, row)? };
+                let mut row = if self.is_unchecked { row } else { replaced.rewind(&key, row)? };
+                if let Some(stub) = row.as_mut().filter(|row| page.lacks_value(row)) {
+                    scan.work += resolve(store, &key, stub)?;
+                }
                 if row.is_some_and(|row| !page.add(key.clone(), row)) {
                     return Ok(page.finish());
                 }
-                if page.free_rows() == 0 || scan.work + replaced.work() >= WORK_BYTES {
+                if page.free_rows() == 0 || scan.work + replaced.work >= WORK_BYTES {
                     page.stop_before(tables::split_after(&range, &key, direction).1);
                     return Ok(page.finish());
                 }
@@ -149,7 +183,7 @@ impl ArchiveRead {
 enum Candidate {
     Current(Row),
     /// The row before the key's first later change, which is in this chunk.
-    Replaced(Key),
+    Replaced((SegmentPart, ChunkName)),
 }
 
 /// Keys with their candidates in the order of the scan, and the remainder of the range.
@@ -183,9 +217,9 @@ impl PastScan<'_> {
                 .sum::<usize>();
         let (mut part, mut rest) = tables::split(range, &current, self.direction);
         let mut replaced = Replaced::new();
-        for keys in self.read.segment_keys() {
+        for &segment in &self.read.segments {
             // A segment with many entries here shortens the part, so that it is read only once.
-            if let Some(last) = self.scan_index(&keys, &part, &mut replaced)? {
+            if let Some(last) = self.scan_index(segment, &part, &mut replaced)? {
                 let (shorter, later) = tables::split_after(range, &last, self.direction);
                 (part, rest) = (shorter, Some(later));
             }
@@ -206,10 +240,11 @@ impl PastScan<'_> {
     /// reach the end of `part`.
     fn scan_index(
         &mut self,
-        keys: &SegmentKeys,
+        segment: SegmentPart,
         part: &KeyRange,
         replaced: &mut Replaced,
     ) -> Result<Option<Key>, StoreError> {
+        let keys = SegmentKeys::new(segment.writer, segment.first);
         let Scanned { rows: mut entries, is_cut } =
             tables::scan(self.store, META, &keys.entries(part), self.direction, 2 * SCAN)?;
         self.work += SCAN_COST + entries.len() * ROW_COST;
@@ -231,7 +266,7 @@ impl PastScan<'_> {
         for (entry, chunk) in entries {
             let (key, version) = keys.parse_entry(&entry)?;
             if version > self.read.version {
-                replaced.entry(key).or_insert_with(|| keys.chunk(&chunk));
+                replaced.entry(key).or_insert((segment, ChunkName::decode(&chunk)?));
             }
         }
         Ok(last)

@@ -14,20 +14,126 @@
 //! An index entry costs as much as the write of the row itself, so most changes have none. A row names the version that
 //! wrote it, and that leads to the chunk with the row before. `is_indexed` lists the changes that need an entry.
 
+use std::collections::VecDeque;
+
 use bytes::Bytes;
 use plinth_api::storage::RowChange;
 use plinth_store::record::RecordError;
-use plinth_store::{Batch, StoreError};
+use plinth_store::{Batch, Direction, Reader, StoreError};
 use plinth_types::{Key, KeyRange, Row, Tag, Version};
 
-use super::chunk;
-use crate::tables::META;
+use super::chunk::{self, Chunk};
+use crate::tables::{self, META};
+use crate::versioned_key;
 
 const PREFIX: &[u8] = b"history/";
 const CHUNK: u8 = 0;
 const INDEX: u8 = 1;
 /// The stored size of a change beside its keys and values, about.
 const CHANGE_OVERHEAD: usize = 24;
+
+/// The changes of a segment up to a version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct SegmentPart {
+    /// The tag that wrote the segment, which may be an ancestor.
+    pub(crate) writer: Tag,
+    pub(crate) first: Version,
+    /// The disk has the segment's changes up to here.
+    pub(crate) last: Version,
+}
+
+/// Identifies a chunk within its segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ChunkName {
+    /// The version of its last change.
+    pub(super) last: Version,
+    /// Its position among the chunks of one flush.
+    pub(super) number: u32,
+}
+
+impl ChunkName {
+    fn encode(self) -> Vec<u8> {
+        [&self.last.0.to_be_bytes()[..], &self.number.to_be_bytes()].concat()
+    }
+
+    /// Parses the value of an index entry, or the end of a chunk's key.
+    pub(super) fn decode(bytes: &[u8]) -> Result<ChunkName, StoreError> {
+        let parts = bytes.split_last_chunk().and_then(|(rest, it)| Some((rest.last_chunk()?, it)));
+        let (last, number) = parts.ok_or_else(|| damaged("the name of a chunk is malformed"))?;
+        Ok(ChunkName {
+            last: Version(u64::from_be_bytes(*last)),
+            number: u32::from_be_bytes(*number),
+        })
+    }
+}
+
+/// Reads a segment's chunks in order, and notices if one is missing.
+pub(super) struct Chunks<'a> {
+    store: &'a dyn Reader,
+    /// The number of chunks to read at a time.
+    step: usize,
+    rest: Option<KeyRange>,
+    rows: VecDeque<(Bytes, Bytes)>,
+    /// Every change up to here has been returned, or was not wanted.
+    reached: Version,
+    previous: Option<ChunkName>,
+    /// The version that the chunks must reach.
+    last: Version,
+}
+
+impl Chunks<'_> {
+    /// Begins at the first chunk with a change after a version.
+    pub(super) fn new(
+        store: &dyn Reader,
+        part: SegmentPart,
+        after: Version,
+        step: usize,
+    ) -> Chunks<'_> {
+        Chunks {
+            store,
+            step,
+            rest: Some(SegmentKeys::new(part.writer, part.first).chunks_after(after)),
+            rows: VecDeque::new(),
+            reached: after.max(part.first.minus(1)),
+            previous: None,
+            last: part.last,
+        }
+    }
+
+    /// Returns the next chunk. Blocks. The chunks of a segment that expires meanwhile appear to be missing.
+    pub(super) fn next(&mut self) -> Result<Option<(ChunkName, Chunk)>, StoreError> {
+        if let Some(range) = self.rest.as_ref().filter(|_| self.rows.is_empty()) {
+            let scanned = tables::scan(self.store, META, range, Direction::Forward, self.step)?;
+            self.rest = tables::split(range, &scanned, Direction::Forward).1;
+            self.rows = scanned.rows.into();
+        }
+        let Some((key, bytes)) = self.rows.pop_front() else {
+            return if self.reached < self.last {
+                Err(damaged("a chunk is missing"))
+            } else {
+                Ok(None)
+            };
+        };
+
+        let (name, chunk) = (ChunkName::decode(&key)?, open_chunk(&bytes)?);
+        let skips_number =
+            self.previous.is_some_and(|it| ![0, it.number + 1].contains(&name.number));
+        if skips_number || chunk.after.is_some_and(|after| after > self.reached) {
+            return Err(damaged("a chunk is missing"));
+        }
+        (self.reached, self.previous) = (chunk.last(), Some(name));
+        Ok(Some((name, chunk)))
+    }
+}
+
+/// The layout of the rows that a flush adds to a segment.
+#[derive(Clone, Copy)]
+pub(super) struct Layout {
+    pub(super) chunk_bytes: usize,
+    pub(super) index_interval: u64,
+    /// From format level 17 on, the segment's last version so far, or the one before its first.
+    pub(super) after: Option<Version>,
+}
 
 /// Builds the keys of one segment's rows.
 pub(super) struct SegmentKeys(Vec<u8>);
@@ -42,32 +148,19 @@ impl SegmentKeys {
         self.0.into()
     }
 
-    /// Returns the key of the chunk that an index entry names.
-    pub(super) fn chunk(&self, name: &[u8]) -> Key {
-        Key::from([&self.0[..], &[CHUNK], name].concat())
+    pub(super) fn chunk(&self, name: ChunkName) -> Key {
+        Key::from([&self.0[..], &[CHUNK], &name.encode()].concat())
     }
 
     /// Returns the range of the chunks with changes after a version.
-    pub(super) fn chunks_after(&self, version: Version) -> KeyRange {
+    fn chunks_after(&self, version: Version) -> KeyRange {
         let end = Key::from([&self.0[..], &[INDEX]].concat());
-        KeyRange::new(self.chunk(&version.plus(1).0.to_be_bytes()), end)
+        KeyRange::new(self.chunk(ChunkName { last: version.plus(1), number: 0 }), end)
     }
 
-    /// Returns the key of an index entry. In the user's key, 0 is escaped as `0, 255` and the end is marked by `0, 0`.
-    /// Otherwise the entries of `a` would mix with those of `a\0`.
+    /// Returns the key of an index entry.
     pub(super) fn entry(&self, key: &Key, version: Version) -> Key {
-        let mut entry = Vec::with_capacity(self.0.len() + key.0.len() + 11);
-        entry.extend_from_slice(&self.0);
-        entry.push(INDEX);
-        for byte in key.as_bytes() {
-            entry.push(*byte);
-            if *byte == 0 {
-                entry.push(0xff);
-            }
-        }
-        entry.extend_from_slice(&[0, 0]);
-        entry.extend_from_slice(&version.0.to_be_bytes());
-        Key::from(entry)
+        Key::from(versioned_key::encode(&[&self.0, &[INDEX]], key.as_bytes(), version))
     }
 
     /// Returns the range of the index entries for a range of users' keys.
@@ -79,17 +172,8 @@ impl SegmentKeys {
 
     /// Returns the user's key and the version of an index entry.
     pub(super) fn parse_entry(&self, entry: &[u8]) -> Result<(Key, Version), StoreError> {
-        let parts = entry.get(self.0.len() + 1..).and_then(<[u8]>::split_last_chunk);
-        let parts = parts.and_then(|(key, version)| Some((key.strip_suffix(&[0, 0])?, version)));
-        let (escaped, version) = parts.ok_or_else(|| damaged("an index entry is malformed"))?;
-        let (mut key, mut bytes) = (Vec::with_capacity(escaped.len()), escaped.iter());
-        while let Some(byte) = bytes.next() {
-            key.push(*byte);
-            if *byte == 0 {
-                bytes.next();
-            }
-        }
-        Ok((Key::from(key), Version(u64::from_be_bytes(*version))))
+        let parsed = entry.get(self.0.len() + 1..).and_then(versioned_key::decode);
+        parsed.ok_or_else(|| damaged("an index entry is malformed"))
     }
 
     /// Adds the rows for the changes of one flush, and returns their size.
@@ -97,8 +181,7 @@ impl SegmentKeys {
         &self,
         batch: &mut Batch,
         changes: &[&RowChange],
-        chunk_bytes: usize,
-        index_interval: u64,
+        Layout { chunk_bytes, index_interval, after }: Layout,
     ) -> Result<u64, RecordError> {
         let (first_row, mut index, mut rest) = (batch.0.len(), Vec::new(), changes);
         let mut previous_last = None;
@@ -111,14 +194,14 @@ impl SegmentKeys {
             let length = rest.iter().position(is_full).map_or(rest.len(), |last| last + 1);
             let (chunk, later) = rest.split_at(length);
             let Some(last) = chunk.last() else { break };
-            let name =
-                Bytes::from([&last.version.0.to_be_bytes()[..], &number.to_be_bytes()].concat());
-            batch.put(META, self.chunk(&name).0, chunk::seal(chunk)?);
+            let name = ChunkName { last: last.version, number };
+            let after = after.map(|after| previous_last.unwrap_or(after));
+            batch.put(META, self.chunk(name).0, chunk::seal(chunk, after)?);
             // A search by version finds only the first chunk of a transaction.
             let interval =
                 |version| if Some(version) == previous_last { 1 } else { index_interval.max(1) };
             let indexed = chunk.iter().filter(|it| is_indexed(it, interval(it.version)));
-            index.extend(indexed.map(|it| (&it.key, it.version, name.clone())));
+            index.extend(indexed.map(|it| (&it.key, it.version, name)));
             previous_last = Some(last.version);
             rest = later;
         }
@@ -134,7 +217,7 @@ impl SegmentKeys {
             is_same_chunk
         });
         for (key, version, name) in index {
-            batch.put(META, self.entry(key, version).0, name);
+            batch.put(META, self.entry(key, version).0, name.encode());
         }
         Ok(batch.0[first_row..].iter().map(|row| row.size() as u64).sum())
     }
@@ -161,8 +244,8 @@ fn is_indexed(change: &RowChange, interval: u64) -> bool {
     }
 }
 
-pub(super) fn open_chunk(bytes: &[u8]) -> Result<Vec<RowChange>, StoreError> {
-    chunk::open(bytes).map_err(|error| damaged(&format!("a chunk is unreadable: {error}")))
+pub(super) fn open_chunk(bytes: &[u8]) -> Result<Chunk, StoreError> {
+    Chunk::open(bytes).map_err(|error| damaged(&format!("a chunk is unreadable: {error}")))
 }
 
 pub(super) fn damaged(detail: &str) -> StoreError {

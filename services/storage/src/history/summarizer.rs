@@ -4,26 +4,17 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use plinth_store::{Direction, Reader, StoreError};
+use plinth_store::{Reader, StoreError};
 use plinth_types::{KeyRange, Tag, Version};
 
-use super::segment::{SegmentKeys, open_chunk};
+use super::segment::{Chunks, SegmentPart};
 use super::summary::Summary;
-use crate::tables::{self, META, SCAN};
+use crate::tables::SCAN;
 
 /// The maximum number of segments whose summaries stay in memory.
 const CACHED_SEGMENTS: usize = 128;
 /// The bytes of a parent's history that a merge reads for the child's summary. Reads of the child wait meanwhile.
 pub(crate) const MERGE_READ_BYTES: usize = 32 << 20;
-
-/// The changes of a segment up to a version.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct SegmentPart {
-    /// The tag that wrote the segment, which may be an ancestor.
-    pub(crate) writer: Tag,
-    pub(crate) first: Version,
-    pub(crate) last: Version,
-}
 
 /// The reads that extend a tag's summary. Their result is valid if the archive still has the same floor afterwards.
 #[derive(Clone, Debug)]
@@ -126,27 +117,19 @@ impl Summarizer {
             return Ok(Some(cached));
         }
 
-        let (mut summary, mut reached) = (Summary::new(part.last), Version::ZERO);
-        let mut rest = Some(SegmentKeys::new(part.writer, part.first).chunks_after(Version::ZERO));
-        while let Some(range) = rest.filter(|_| reached <= part.last) {
+        let mut summary = Summary::new(part.last);
+        let mut chunks = Chunks::new(store, part, Version::ZERO, SCAN);
+        while let Some((_, chunk)) = chunks.next()?.filter(|(_, it)| it.first() <= part.last) {
             if *read_limit == 0 {
                 return Ok(None);
             }
-            let chunks = tables::scan(store, META, &range, Direction::Forward, SCAN)?;
-            rest = tables::split(&range, &chunks, Direction::Forward).1;
-            *read_limit = read_limit.saturating_sub(tables::stored_bytes(&chunks.rows));
-            for (_, chunk) in chunks.rows {
-                for change in open_chunk(&chunk)? {
-                    reached = change.version;
-                    if reached <= part.last && (change.row.is_some() || !plan.forgets_deletions) {
-                        summary.record(&change);
-                    }
+            *read_limit = read_limit.saturating_sub(chunk.size());
+            let changes = chunk.changes_after(Version::ZERO).map(|it| it.to_change());
+            for change in changes.take_while(|it| it.version <= part.last) {
+                if change.row.is_some() || !plan.forgets_deletions {
+                    summary.record(&change);
                 }
             }
-        }
-        // The segment was deleted during the read, or its end is missing.
-        if reached < part.last {
-            return Ok(None);
         }
 
         let summary = Arc::new(summary);

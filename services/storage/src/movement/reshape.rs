@@ -154,6 +154,7 @@ impl Reshaper {
         let assigned: RangeSet = shards.orders().tags().iter().flat_map(|it| &it.ranges).collect();
         for gap in assigned.gaps(&KeyRange::all()) {
             batch.delete_range(USER, gap.from.0.clone(), tables::end_of(&gap).0);
+            tables::delete_values(&mut batch, &gap);
         }
         for tag in &tags {
             records::delete_tag(&mut batch, *tag);

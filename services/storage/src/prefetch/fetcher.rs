@@ -1,6 +1,6 @@
 //! Divides a fetch among threads, by how long recent lookups took.
 
-use std::cell::Cell;
+use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicIsize, AtomicU64, Ordering};
 use std::time::Duration;
@@ -37,7 +37,7 @@ impl Prefetched {
     /// Returns a reader of the fetched rows and, behind them, the store's cache.
     pub(crate) fn over<'a>(&'a self, fetcher: &'a Fetcher) -> View<'a> {
         let cache = (!fetcher.runtime.fault("storage.cache_miss")).then(|| fetcher.store.cache());
-        View { prefetched: self, cache, memory: &fetcher.memory, miss: Cell::new(None) }
+        View { prefetched: self, cache, memory: &fetcher.memory, misses: RefCell::default() }
     }
 }
 
@@ -63,17 +63,19 @@ impl Fetcher {
         Fetcher { runtime, store, threads, reserved_threads, large_turn, memory, lookup_ns }
     }
 
-    /// Waits until no other shard is fetching a large transaction. Values are fetched whole up to `value_bytes`.
+    /// Waits until no other shard is fetching a large transaction. Values are fetched whole up to `value_bytes`, and
+    /// come with scans of headers up to `header_limit`.
     pub(crate) fn take_large_turn(
         &self,
         value_bytes: usize,
+        header_limit: usize,
     ) -> impl Future<Output = Prefetched> + use<> {
         let turn = Arc::clone(&self.large_turn);
         // Fetched rows also have headers, which the budget does not count.
         let row_limit = value_bytes.saturating_add(READ_AHEAD_BYTES);
         async move {
-            let large_turn =
-                turn.acquire_owned().await.ok().map(|_permit| LargeTurn { _permit, row_limit });
+            let permit = turn.acquire_owned().await.ok();
+            let large_turn = permit.map(|_permit| LargeTurn { _permit, row_limit, header_limit });
             Prefetched { large_turn, ..Prefetched::default() }
         }
     }

@@ -104,7 +104,8 @@ impl Reader {
         let view = if query.bypasses_cache { view.without_cache() } else { view };
         let result = shards.orders().serves(query.epoch);
         let result = result.and_then(|()| query::run(shards.streams(), &view, query, env.limits));
-        if let Some(mut miss) = view.into_miss() {
+        let mut misses = view.into_misses();
+        if let Some(mut miss) = misses.next() {
             if read.reply.is_closed() {
                 return;
             }
@@ -113,7 +114,7 @@ impl Reader {
                 let stream = shards.serving(key).ok()?;
                 Some((tables::table(stream.tag()), stream.lookup_to_read(key)?))
             });
-            let likely = likely.collect();
+            let likely = likely.chain(misses).collect();
             return self.suspend(shards, Request::Read(read), prefetched, miss, likely);
         }
         let mut result = match result {

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use plinth_api::storage::{RangeRows, RangeRowsRequest};
+use plinth_api::storage::{RangeContent, RangeRead, RangeRows, RangeRowsRequest};
 use plinth_service::Reply;
 use plinth_store::{Direction, Reader, ScanLimit, Scanned, Store, StoreError, Table};
-use plinth_types::{KeyRow, Version};
+use plinth_types::{KeyRange, KeyRow, Version};
 
 use crate::background::InFlight;
 use crate::command::{refuse, respond};
+use crate::counts::Run;
 use crate::delivery::Delivery;
 use crate::env::Env;
 use crate::history::reader::ArchiveRead;
@@ -38,6 +39,13 @@ impl PastReader {
         PastReader { env, reads: InFlight::new() }
     }
 
+    /// Returns true if the history has a request's version, and the window does too. The window is far cheaper to read.
+    pub(crate) fn is_in_window(shards: &Shards, request: &RangeRowsRequest) -> bool {
+        let stream = shards.serving(&request.read.range.from);
+        stream.is_ok_and(|it| it.readable(request.version).is_ok() && !it.faults.short_history)
+            && plan(shards, request).is_ok()
+    }
+
     pub(crate) fn start(
         &mut self,
         shards: &Shards,
@@ -53,10 +61,16 @@ impl PastReader {
         };
         let is_unchecked = self.env.fault("storage.old_row_unchecked");
         self.env.mark("storage.past_read");
+
+        // A count scans only up to the next keys whose number is known.
+        let RangeRead { range, reverse, .. } = &request.read;
+        let counted = shards.serving(&range.from).ok();
+        let counted = counted.filter(|_| request.content == RangeContent::Count && !reverse);
+        let known = counted.and_then(|stream| stream.known_run(range, plan.version));
+
         self.reads.push(self.env.read_archive(move |store| {
-            let page = RangePage::new(&request.read, request.content, request.limit_bytes as usize);
-            let result =
-                ArchiveRead { is_unchecked, ..plan.clone() }.range(&CacheFirst(store), page);
+            let read = ArchiveRead { is_unchecked, ..plan.clone() };
+            let result = read_range(&read, &CacheFirst(store), &request, known);
             Box::new(ArchivedRows { request, reply, plan, result })
         }));
     }
@@ -82,6 +96,23 @@ impl PastReader {
         let found = Found { version, rows: Vec::new(), ranges: vec![part], bytes, memory };
         Ok(Delivery::new(found, self.env.context.scope()))
     }
+}
+
+fn read_range(
+    archive: &ArchiveRead,
+    store: &dyn Reader,
+    request: &RangeRowsRequest,
+    known: Option<Run>,
+) -> Result<RangeRows, StoreError> {
+    let page =
+        |read: &RangeRead| RangePage::new(read, request.content, request.limit_bytes as usize);
+    let Some(run) = known else { return archive.range(store, page(&request.read)) };
+
+    let KeyRange { from, to } = request.read.range.clone();
+    let before = RangeRead { range: KeyRange::new(from, run.from), ..request.read };
+    let RangeRows { rows, count, rest } = archive.range(store, page(&before))?;
+    let (count, from) = rest.map_or((count + run.keys, run.to), |rest| (count, rest.from));
+    Ok(RangeRows { rows, count, rest: Some(KeyRange { from, to }).filter(|it| !it.is_empty()) })
 }
 
 /// Scans current rows in the store's cache if it has them.

@@ -9,8 +9,9 @@ use axum::extract::State;
 use plinth_api::check::{
     CHECKSUM_ROWS, Checkpoint, Checksum, ChecksumRequest, DataSize, Estimate, EstimateRequest,
 };
-use plinth_service::{Answer, Json};
-use plinth_types::Version;
+use plinth_api::storage::{RangeContent, RangeRead};
+use plinth_service::{Answer, Failure, Json};
+use plinth_types::{KeyRange, Version};
 use tokio::time::{Instant, sleep};
 
 use crate::command::{Command, Handle};
@@ -30,7 +31,32 @@ pub(super) async fn checksum(
 ) -> Answer<Checksum> {
     let ChecksumRequest { epoch, version, range, limit } = request;
     let query = Query { bypasses_cache: true, ..Query::new(epoch, version) };
-    super::checksum::checksum(&handle, &query, range, limit).await.map(Json)
+    let mut checksum = super::checksum::checksum(&handle, &query, range.clone(), limit).await?;
+
+    // A wrong count makes the replica differ from the others, and so has it rebuilt.
+    let covered = KeyRange { to: checksum.next.clone().or(range.to), ..range };
+    let counted = count(&handle, Query::new(epoch, version), covered).await?;
+    if counted != checksum.size.rows {
+        tracing::error!(
+            counted,
+            scanned = checksum.size.rows,
+            "the known counts of keys are wrong"
+        );
+        checksum.crc = crc32c::crc32c_append(checksum.crc, &counted.to_be_bytes());
+    }
+    Ok(Json(checksum))
+}
+
+/// Counts a range as clients do, with the known counts of its blocks.
+async fn count(handle: &Handle, base: Query, range: KeyRange) -> Result<u64, Failure> {
+    let (mut keys, mut rest) = (0, Some(range));
+    while let Some(range) = rest {
+        let ranges = vec![RangeRead { range, limit: 0, reverse: false }];
+        let query = Query { ranges, content: RangeContent::Count, ..base.clone() };
+        let part = super::rows::read(handle, query).await?.into_range();
+        (keys, rest) = (keys + part.count, part.rest);
+    }
+    Ok(keys)
 }
 
 /// Counts users' keys if they are few, and otherwise estimates their number and size from a sample. Fails with

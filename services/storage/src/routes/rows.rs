@@ -72,8 +72,8 @@ pub(super) async fn read_each(
 
 /// Reads or counts the first part of a range.
 ///
-/// A past read tries the archive first, because that expires by the clock. The window is measured in versions, so on a
-/// quiet cluster it would keep deleted values readable indefinitely.
+/// The archive decides whether a past read is still allowed, because it expires by the clock. The window is measured in
+/// versions, so on a quiet cluster it would keep deleted values readable indefinitely.
 pub(super) async fn range_rows(
     handle: &Handle,
     request: RangeRowsRequest,
@@ -88,11 +88,12 @@ pub(super) async fn range_rows(
     }
     let found = match archived().await {
         // The version is not durable yet.
-        Err(Failure(it)) if it.code == ErrorCode::FutureVersion => match recent().await {
-            // It has been flushed and evicted meanwhile.
-            Err(Failure(it)) if it.code == ErrorCode::TransactionTooOld => archived().await,
-            result => result,
-        },
+        Err(Failure(it)) if it.code == ErrorCode::FutureVersion => recent().await,
+        result => result,
+    };
+    let found = match found {
+        // The read may have begun in the window, which has evicted the version meanwhile.
+        Err(Failure(it)) if it.code == ErrorCode::TransactionTooOld => archived().await,
         result => result,
     };
     found.map(Found::into_range)

@@ -2,14 +2,15 @@
 
 use plinth_store::Batch;
 use plinth_store::record::RecordError;
-use plinth_types::{Epoch, RangeSet, Tag, Version};
+use plinth_types::{Epoch, KeyRange, RangeSet, Tag, Version};
 
 use super::{Stream, Term};
 use crate::history::archive::{Flushed, Retention};
-use crate::large_values;
+use crate::large_values::{self, ValueFormat, ValueWriter};
 use crate::records::{self, Position};
-use crate::tables;
-use crate::window::ChangedRow;
+use crate::row;
+use crate::tables::{self, USER};
+use crate::window::{ChangedRow, Changes};
 
 /// A step of the durable state.
 #[derive(Clone, Debug)]
@@ -76,15 +77,14 @@ impl Stream {
     }
 
     /// Begins the next step of the durable state, of about `limit` bytes; one at a time.
-    /// [`Stream::flushed`] or [`Stream::unflushed`] follows. Stored values of up to `inline_bytes` are known not to be
-    /// [separate](large_values).
+    /// [`Stream::flushed`] or [`Stream::unflushed`] follows.
     ///
     /// # Errors
     /// The record can't be written, which is a bug.
     pub fn flush(
         &mut self,
         limit: usize,
-        inline_bytes: usize,
+        values: ValueFormat,
         retention: &Retention,
     ) -> Result<Option<Flush>, RecordError> {
         if self.urgency() == Urgency::None {
@@ -97,27 +97,25 @@ impl Stream {
             version <= self.known_committed,
             "only what is known to be committed is made durable"
         );
+
+        // The system shard has a table of its own, without large values or history.
+        let writer = values.writer().filter(|_| self.tag != Tag::SYSTEM);
         let mut batch = Batch::new();
-        for range in &changes.cleared {
-            tables::delete_keys(&mut batch, self.tag, range);
+        if let Some(writer) = writer {
+            self.values_since.get_or_insert(self.durable.version);
+            let first = self.put_values(&mut batch, &changes, writer)?;
+            self.replaced_from = self.replaced_from.into_iter().chain(first).min();
+        } else {
+            assert!(!self.keeps_references || self.tag == Tag::SYSTEM, "references would dangle");
         }
-        let cleared: RangeSet = changes.cleared.iter().collect();
-        let rows =
-            changes.rows.into_iter().filter(|it| it.row.is_some() || !cleared.contains(&it.key));
-        for ChangedRow { key, row, replaced_bytes } in rows {
-            if self.tag != Tag::SYSTEM && replaced_bytes.is_none_or(|bytes| bytes > inline_bytes) {
-                large_values::delete_value(&mut batch, &key);
-            }
-            match row {
-                Some(row) => tables::put_row(&mut batch, self.tag, key, row),
-                None => drop(batch.delete(tables::table(self.tag), key.0)),
-            }
-        }
+
         // From now on the disk may have lost rows that older reads would need.
         for (range, version) in changes.floors.iter().filter(|_| !self.faults.no_range_floors) {
             self.archive.raise_range_floor(range, *version);
         }
-        self.archive_changes(&mut batch, version, retention)?;
+        self.put_rows(&mut batch, changes, values)?;
+        self.archive_changes(&mut batch, version, writer, retention)?;
+
         match &mut self.copy {
             Some(copy) => {
                 copy.applied(position);
@@ -129,10 +127,56 @@ impl Stream {
         Ok(Some(Flush { batch, is_partial: version < self.committed() }))
     }
 
+    /// Adds the net changes of the rows, and removes the replaced large values to which nothing can refer.
+    fn put_rows(
+        &self,
+        batch: &mut Batch,
+        changes: Changes,
+        values: ValueFormat,
+    ) -> Result<(), RecordError> {
+        let (table, writer) = (tables::table(self.tag), values.writer());
+        let unreferenced = match writer {
+            _ if table != USER => None,
+            Some(_) => Some(KeyRange { from: tables::end_of(&KeyRange::user_keys()), to: None }),
+            None => Some(KeyRange::all()),
+        };
+
+        for range in &changes.cleared {
+            batch.delete_range(table, range.from.0.clone(), tables::end_of(range).0);
+            if let Some(part) = unreferenced.as_ref().and_then(|it| it.intersection(range)) {
+                tables::delete_values(batch, &part);
+            }
+        }
+
+        let cleared: RangeSet = changes.cleared.iter().collect();
+        let rows =
+            changes.rows.into_iter().filter(|it| it.row.is_some() || !cleared.contains(&it.key));
+        for ChangedRow { key, row, replaced_bytes } in rows {
+            // Deleting a value for every small row would double the work.
+            let is_unreferenced =
+                unreferenced.as_ref().is_some_and(|it| it.contains(key.as_bytes()));
+            if is_unreferenced && replaced_bytes.is_none_or(|bytes| bytes > values.inline_bytes()) {
+                large_values::delete_value(batch, &key, values);
+            }
+            match (row, writer) {
+                (Some(row), Some(writer)) if table == USER && writer.is_large(&row) => {
+                    if is_unreferenced {
+                        writer.put(batch, &key, &row, changes.version)?;
+                    }
+                    batch.put(USER, key.0, row::stub(row));
+                }
+                (Some(row), _) => tables::put_row(batch, self.tag, key, row),
+                (None, _) => drop(batch.delete(table, key.0)),
+            }
+        }
+        Ok(())
+    }
+
     fn archive_changes(
         &mut self,
         batch: &mut Batch,
         through: Version,
+        writer: Option<ValueWriter>,
         retention: &Retention,
     ) -> Result<(), RecordError> {
         self.must_expire = false;
@@ -144,9 +188,22 @@ impl Stream {
             true => &Retention { segment_bytes: 8 << 10, chunk_bytes: 200, ..*retention },
             false => retention,
         };
-        let changes: Vec<_> = self.recent.between(self.durable.version, through).collect();
-        let flushed =
-            Flushed { tag: self.tag, through, changes: &changes, window_floor: self.oldest };
+
+        let mut changes: Vec<_> = self.recent.between(self.durable.version, through).collect();
+        let referring = changes
+            .iter()
+            .enumerate()
+            .filter_map(|(index, change)| Some((index, self.with_references(change, writer?)?)));
+        let referring: Vec<_> = referring.collect();
+        referring.iter().for_each(|(index, change)| changes[*index] = change);
+
+        let flushed = Flushed {
+            tag: self.tag,
+            through,
+            changes: &changes,
+            is_linked: writer.is_some(),
+            window_floor: self.oldest,
+        };
         self.archive.begin_flush(batch, &flushed, retention)
     }
 
@@ -160,6 +217,7 @@ impl Stream {
     /// The step that was under way is durable.
     pub fn flushed(&mut self, window_bytes: usize) {
         if let Some(position) = self.writing.take() {
+            self.advance_counts(position.version);
             self.durable = position;
             self.archive.end_flush(true);
             self.window.flushed();

@@ -124,7 +124,7 @@ impl Stream {
         }
     }
 
-    /// Returns the committed changes of ranges after a version, from memory.
+    /// Returns the committed changes of ranges after a version, from memory. Replaced rows may be references.
     ///
     /// # Errors
     /// There is no whole copy here, or some changes are not in memory: try [`Stream::archived_changes`].
@@ -149,7 +149,14 @@ impl Stream {
             return Err(self.history_gone(after));
         }
         let segments = self.archive.segments_after(self.tag, after);
-        Ok(ArchiveRead { tag: self.tag, version: after, segments, is_unchecked: false })
+        Ok(ArchiveRead {
+            tag: self.tag,
+            version: after,
+            segments,
+            cache: self.archive.chunk_cache(),
+            cache_bytes: if self.faults.short_history { 1 << 10 } else { self.recent_bytes / 2 },
+            is_unchecked: false,
+        })
     }
 
     /// Prepares a read of users' keys at an older version from the disk. Its result is valid if this returns the same

@@ -124,6 +124,13 @@ impl Stream {
         let base = OnDisk { store, table: page.table(self.tag) };
         // Prefetched rows lack the flushes since their pin was taken.
         let durable = self.pins.lower_bound().unwrap_or(self.durable.version);
-        Ok(self.window.range(&base, range, version, durable, page)?)
+        let scan = |range: &KeyRange, page: &mut RangePage| {
+            self.window.range(&base, range, version, durable, page)
+        };
+        Ok(if page.is_forward_count() {
+            self.count(range, version, page, scan)
+        } else {
+            scan(range, page)
+        }?)
     }
 }

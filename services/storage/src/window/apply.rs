@@ -11,6 +11,7 @@ use super::budget::{ClearedRows, RowBudget};
 use super::chains::{Content, Item};
 use super::{Step, Window, range_bytes};
 use crate::tables::Base;
+use crate::value_keys::{is_reference, is_stub};
 
 /// Ranges of system keys have no watchers and no older reads, so a transaction reads only this much of them.
 const SYSTEM_BUDGET: RowBudget =
@@ -50,17 +51,21 @@ pub struct Commit<'a> {
     pub records_system_keys: bool,
     /// True if a flush may end after it. Below format level 16 that holds only for the last of a batch.
     pub may_end_flush: bool,
+    /// True if replaced large values stay on disk, so that their stubs can stand for them.
+    pub keeps_references: bool,
 }
 
 /// How much a mutation must know of the row that it replaces.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Need {
     /// Nothing. The row is read for the history while the budget lasts.
     Nothing,
     /// Whether there is one. A damaged row counts as one.
     Existence,
-    /// The row. A damaged one is an error.
-    Row,
+    /// The row's header. A damaged row is an error.
+    Header,
+    /// The value too.
+    Value,
 }
 
 /// A key's state before a mutation.
@@ -111,13 +116,13 @@ impl Applier<'_> {
             Mutation::SetLeased { key, value, lease } => self.set(key, value, Some(*lease))?,
             Mutation::Clear { key } => self.clear(key)?,
             Mutation::ClearLeased { key, lease } => {
-                let previous = self.previous(key, Need::Row)?;
+                let previous = self.previous(key, Need::Header)?;
                 if previous.row.as_ref().is_some_and(|row| row.lease == Some(*lease)) {
                     self.write(key, previous, None);
                 }
             }
             Mutation::Atomic { key, op, operand } => {
-                let previous = self.previous(key, Need::Row)?;
+                let previous = self.previous(key, Need::Value)?;
                 let old = previous.row.as_ref();
                 // A prefetched value may have been cut short, but never to a length that changes the result.
                 let is_enough = |row: &Row| {
@@ -152,7 +157,7 @@ impl Applier<'_> {
     }
 
     fn set(&mut self, key: &Key, value: &Value, lease: Option<LeaseId>) -> Result<(), StoreError> {
-        let previous = self.previous(key, self.need_for_header(key, Need::Row))?;
+        let previous = self.previous(key, self.need_for_header(key, Need::Header))?;
         let row = self.row(key, previous.row.as_ref(), value.clone(), lease);
         self.write(key, previous, Some(row));
         Ok(())
@@ -202,10 +207,10 @@ impl Applier<'_> {
         let is_cleared = self.window.cleared.at(key.as_bytes()).is_some();
         let need = if is_cleared { Need::Nothing } else { need };
         let is_read = need != Need::Nothing || self.budget.value_bytes > 0;
-        let read = is_read.then(|| self.base.get(key.as_bytes()));
+        let read = is_read.then(|| self.read(key, need));
         let stored = match read {
             None => Content::OnDisk,
-            Some(Err(StoreError::Corrupt { path, detail })) if need != Need::Row => {
+            Some(Err(StoreError::Corrupt { path, detail })) if need < Need::Header => {
                 tracing::error!(%key, path, detail, "a damaged value is overwritten");
                 Content::OnDisk
             }
@@ -214,12 +219,23 @@ impl Applier<'_> {
         Ok(Previous { row: stored.row().filter(|_| !is_cleared).cloned(), stored: Some(stored) })
     }
 
+    /// Reads a key's stored row, without its large value if a reference to that will do.
+    fn read(&self, key: &Key, need: Need) -> Result<Option<Row>, StoreError> {
+        if self.commit.keeps_references && need < Need::Value && !key.is_system() {
+            let row = self.base.get_header(key.as_bytes())?;
+            if row.as_ref().is_none_or(|row| !is_stub(row) || is_reference(key, row)) {
+                return Ok(row);
+            }
+        }
+        self.base.get(key.as_bytes())
+    }
+
     /// Begins a key's chain with its stored row, or leaves that on disk if it exceeds the budget. Returns true if the
     /// chain then ends with the key's newest row.
     fn keep(&mut self, key: &Key, mut stored: Content) -> bool {
-        let bytes = stored.row().map_or(0, Row::value_bytes);
-        let is_too_large = |row: &Row| bytes > self.budget.value_bytes || row.is_value_omitted();
-        if stored.row().is_some_and(is_too_large) {
+        let charged = stored.row().filter(|row| !is_reference(key, row));
+        let bytes = charged.map_or(0, Row::value_bytes);
+        if charged.is_some_and(|row| bytes > self.budget.value_bytes || row.is_value_omitted()) {
             // Spend the rest too, so that later mutations do not read rows only to drop them.
             (stored, self.budget.value_bytes) = (Content::OnDisk, 0);
         }
@@ -281,7 +297,7 @@ impl Applier<'_> {
         let budget =
             if range.from.is_system() { &mut self.system_budget } else { &mut *self.budget };
         let visible = self.window.cleared.uncleared(range, self.commit.version);
-        let stored = budget.read_cleared(self.base, &visible)?;
+        let stored = budget.read_cleared(self.base, &visible, self.commit.keeps_references)?;
         let mut keys: Vec<Key> = self.window.chains.present(range).cloned().collect();
 
         let (is_hidden, lacks_values) =
@@ -295,7 +311,7 @@ impl Applier<'_> {
             ClearedRows::TooMany => Vec::new(),
         };
         let value_bytes: usize =
-            contents.iter().filter_map(|(_, it)| it.row()).map(Row::value_bytes).sum();
+            contents.iter().filter_map(|(_, it)| it.row()).map(|row| row.value.0.len()).sum();
         if lacks_values || contents.len() > BULK_KEYS || value_bytes > BULK_BYTES {
             self.step().emptied.push(range.clone());
         }
@@ -341,7 +357,7 @@ impl Applier<'_> {
 }
 
 fn unshared(row: Row) -> Row {
-    if row.value_bytes() < SHARED_VALUE_BYTES {
+    if row.value.0.len() < SHARED_VALUE_BYTES {
         Row { value: Value::from(row.value.as_bytes()), ..row }
     } else {
         row

@@ -4,6 +4,7 @@ use plinth_store::{Direction, StoreError};
 use plinth_types::{Key, KeyRange, Row};
 
 use crate::tables::{Base, SCAN, split};
+use crate::value_keys::{is_reference, is_stub};
 
 /// A cleared range counts as this many bytes beside its keys, which bounds the scans of one transaction.
 const RANGE_COST: usize = 4 << 10;
@@ -15,13 +16,13 @@ pub struct RowBudget {
     pub cleared_keys: usize,
     /// The bytes of those keys.
     pub cleared_bytes: usize,
-    /// The bytes of all replaced values.
+    /// The bytes of all replaced values, apart from those that are kept as references.
     pub value_bytes: usize,
 }
 
 /// The stored rows of a range that is being cleared.
 pub(super) enum ClearedRows {
-    /// The range is within the budget.
+    /// The range is within the budget. Large values may be references.
     Whole(Vec<(Key, Row)>),
     /// The values exceed the budget.
     Keys(Vec<Key>),
@@ -50,6 +51,7 @@ impl RowBudget {
         &mut self,
         base: &dyn Base,
         ranges: &[KeyRange],
+        keeps_references: bool,
     ) -> Result<ClearedRows, StoreError> {
         // The headers show the size of the values, so no large value is read only to be dropped.
         let mut rows = Vec::new();
@@ -74,13 +76,21 @@ impl RowBudget {
             }
         }
 
-        let value_bytes: usize = rows.iter().map(|(_, row)| row.value_bytes()).sum();
-        if value_bytes > self.value_bytes {
+        // If any large value must be read, the second scan below reads them all.
+        let keeps_stubs = keeps_references
+            && rows.iter().all(|(key, row)| !is_stub(row) || is_reference(key, row));
+        let needed =
+            || rows.iter().map(|(_, row)| row).filter(|row| !(keeps_stubs && is_stub(row)));
+        let value_bytes: usize = needed().map(Row::value_bytes).sum();
+        let is_incomplete = needed().any(Row::is_value_omitted);
+
+        // A prefetch cuts small values short only once they exceed the budget.
+        if value_bytes > self.value_bytes || (keeps_stubs && is_incomplete) {
             return Ok(ClearedRows::Keys(rows.into_iter().map(|(key, _)| key).collect()));
         }
         self.value_bytes -= value_bytes;
 
-        if rows.iter().any(|(_, row)| row.is_value_omitted()) {
+        if is_incomplete {
             rows = whole_rows(base, ranges)?;
         }
         Ok(ClearedRows::Whole(rows))

@@ -65,6 +65,7 @@ fn commit(version: Version, mutations: &[Mutation]) -> Commit<'_> {
         lease_rows: None,
         records_system_keys: false,
         may_end_flush: true,
+        keeps_references: false,
     }
 }
 

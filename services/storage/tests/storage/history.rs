@@ -208,7 +208,11 @@ async fn index_entries_and_reads(index_interval: u64) -> (usize, usize) {
                 .unwrap();
         }
         replica.stream.advance(truth.end, truth.end, usize::MAX);
-        let flush = replica.stream.flush(usize::MAX, usize::MAX, &retention).unwrap().unwrap();
+        let flush = replica
+            .stream
+            .flush(usize::MAX, replica.store.format(usize::MAX), &retention)
+            .unwrap()
+            .unwrap();
         replica.store.write(flush.batch, Durability::Synced).await.unwrap();
         replica.stream.flushed(usize::MAX);
     }

@@ -17,12 +17,14 @@ use plinth_storage::compat::row_store::RowStore;
 use plinth_storage::copy::Copying;
 use plinth_storage::history::archive::Retention;
 use plinth_storage::history::summarizer::Summarizer;
-use plinth_storage::large_values::{PREFIX, ValueStore};
+use plinth_storage::large_values::ValueStore;
+use plinth_storage::large_values::garbage::{self, Garbage};
 use plinth_storage::page::RangePage;
 use plinth_storage::records::{self, Position, TABLES};
 use plinth_storage::row;
 use plinth_storage::stream::{Stream, Unusable, Urgency};
 use plinth_storage::tables::{HEADERS, VALUES};
+use plinth_storage::value_keys::{STAMPS, UNVERSIONED, VERSIONED};
 use plinth_storage::window::RowBudget;
 use plinth_store::{
     Batch, Change, Direction, Disk, DiskDelays, Durability, Reader, ScanLimit, Scanned,
@@ -133,6 +135,10 @@ enum Op {
     Convert,
     /// So many milliseconds pass.
     Wait(u64),
+    /// The cluster reaches format level 17.
+    Raise,
+    /// Up to so many replaced values are deleted.
+    Collect(usize),
 }
 
 fn key() -> impl Strategy<Value = Key> {
@@ -165,6 +171,8 @@ fn op() -> impl Strategy<Value = Op> {
         1 => Just(Op::PowerLoss),
         1 => Just(Op::Convert),
         1 => (0..700_u64).prop_map(Op::Wait),
+        1 => Just(Op::Raise),
+        2 => (1..4_usize).prop_map(Op::Collect),
     ]
 }
 
@@ -345,11 +353,11 @@ pub(crate) struct Replica {
 impl Replica {
     pub(crate) async fn open(disk: SimulatedDisk) -> Replica {
         let store = disk.open(Path::new("/data"), &TABLES).await.unwrap();
-        let store = Arc::new(ValueStore::new(Arc::new(RowStore::open(store).unwrap())));
+        let store = Arc::new(ValueStore::open(Arc::new(RowStore::open(store).unwrap())).unwrap());
         store.separate_above(INLINE_BYTES);
         let mut found = records::read(&*store).unwrap();
         let durable = found.tags.get(&TAG).copied().unwrap_or_default();
-        let stream = match found.copies.get(&TAG) {
+        let mut stream = match found.copies.get(&TAG) {
             Some(copy) => Stream::copied(TAG, Copying::restore(copy.clone())),
             None => found
                 .archives
@@ -357,6 +365,7 @@ impl Replica {
                 .into_iter()
                 .fold(Stream::restore(TAG, durable), Stream::with_archive),
         };
+        stream.faults.small_blocks = true;
         Replica {
             disk,
             store,
@@ -374,6 +383,7 @@ impl Replica {
 
     pub(crate) fn pull(&mut self, truth: &Truth, limit: usize) {
         let answer = truth.pull(self.stream.version(), limit);
+        self.stream.keep_references(self.store.is_versioned());
         match self.stream.accept(answer) {
             Ok(mut accepted) => {
                 for entry in accepted.entries {
@@ -432,7 +442,9 @@ impl Replica {
                 .unwrap();
             self.stream.expire(&plan);
         }
-        if let Some(flush) = self.stream.flush(limit, INLINE_BYTES, &retention).unwrap() {
+        if let Some(flush) =
+            self.stream.flush(limit, self.store.format(INLINE_BYTES), &retention).unwrap()
+        {
             for change in &flush.batch.0 {
                 // Except for the removal of all history, no expiry covers an earlier one.
                 if let Change::DeleteRange(records::META, from, to) = change
@@ -468,15 +480,29 @@ impl Replica {
         }
     }
 
-    /// Checks that the disk has a separate value for each stub, and no other.
+    /// Deletes some of the values that the collector may delete. Returns true if more remain in the queue.
+    pub(crate) async fn collect(&mut self, limit: usize) -> bool {
+        let through = self.stream.unreferenced_through();
+        self.stream.refuse_reads_below(through);
+        let read = async { Garbage::read(&*self.store, TAG, (Version::ZERO, through), limit) };
+        self.store.collect(read).await.unwrap().is_some_and(|next| next <= through)
+    }
+
+    /// Checks that each stub on disk has its value, and that there is no other unless it is queued for deletion.
     pub(crate) fn check_values(&self) {
         let all =
             |table| self.store.scan(table, b"", None, Direction::Forward, usize::MAX).unwrap();
-        let stubs = all(HEADERS).into_iter().filter_map(|(key, stored)| {
-            row::decode(stored).unwrap().is_value_omitted().then(|| [PREFIX, &key].concat())
-        });
-        let values: Vec<_> = all(VALUES).into_iter().map(|(key, _)| key).collect();
-        assert_eq!(values, stubs.collect::<Vec<_>>());
+        assert_eq!(all(records::USER).len(), all(HEADERS).len());
+
+        let stubs = all(HEADERS).into_iter().map(|(_, stored)| row::decode(stored).unwrap());
+        let values = |prefix| all(VALUES).iter().filter(|(key, _)| key.starts_with(prefix)).count();
+        assert_eq!(values(VERSIONED), values(STAMPS));
+        if garbage::queues(&*self.store).unwrap().is_empty() {
+            assert_eq!(
+                values(VERSIONED) + values(UNVERSIONED),
+                stubs.filter(Row::is_value_omitted).count()
+            );
+        }
     }
 
     fn check(&self, truth: &Truth) {
@@ -544,6 +570,9 @@ async fn run(ops: Vec<Op>, seed: u64, row_fields_from: u64) {
         replica.convert().await;
         replica.flushed().await;
     }
+    if seed.is_multiple_of(4) {
+        replica.store.use_versions();
+    }
     for op in ops {
         match op {
             Op::Log(mutations) => truth.append(mutations),
@@ -558,6 +587,8 @@ async fn run(ops: Vec<Op>, seed: u64, row_fields_from: u64) {
                 }
             }
             Op::Convert => replica.convert().await,
+            Op::Raise => replica.store.use_versions(),
+            Op::Collect(limit) => drop(replica.collect(limit).await),
             Op::Wait(ms) => replica.now_ms += ms,
             Op::PowerLoss => {
                 let (promised, now_ms) = (replica.stream.durable(), replica.now_ms);
@@ -589,6 +620,15 @@ async fn run(ops: Vec<Op>, seed: u64, row_fields_from: u64) {
     let expected = Position { epoch: truth.generation.epoch, version: truth.end };
     assert_eq!(replica.stream.durable(), expected);
     replica.check(&truth);
+
+    // Once the history has expired, only the values of current rows remain.
+    replica.now_ms += 10_000;
+    replica.flush(1_000);
+    replica.flushed().await;
+    while replica.collect(2).await {}
+    assert_eq!(garbage::queues(&*replica.store).unwrap(), BTreeMap::new());
+    replica.check(&truth);
+
     let disk = replica.disk.clone();
     drop(replica);
     let mut reopened = Replica::open(disk).await;

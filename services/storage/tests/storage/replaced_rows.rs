@@ -13,6 +13,11 @@ fn name(number: usize) -> Key {
     format!("key/{number:05}").as_str().into()
 }
 
+/// Returns limits with a small window, under which even long values stay in their rows and count towards the budget.
+fn inline_values() -> Limits {
+    Limits { window_bytes: 1 << 20, inline_bytes: usize::MAX, ..Limits::default() }
+}
+
 /// Returns a storage whose keys are only on disk, and their version.
 async fn filled(keys: usize, value_bytes: usize, limits: Limits) -> (Log, Running, Version) {
     let (disk, first) = (new_disk(), generation(1, Version::ZERO));
@@ -63,7 +68,7 @@ async fn value_bytes(
 
 #[tokio::test]
 async fn a_batch_that_replaces_more_than_the_window_waits_for_flushes() {
-    let limits = Limits { window_bytes: 1 << 20, replaced_bytes: 1 << 20, ..Limits::default() };
+    let limits = Limits { replaced_bytes: 1 << 20, ..inline_values() };
     let (log, storage, full) = filled(10, 600_000, limits).await;
     let last =
         log.push(USER, (0..10).map(|number| Mutation::Clear { key: name(number) }).collect());
@@ -86,7 +91,7 @@ async fn a_batch_that_replaces_more_than_the_window_waits_for_flushes() {
 
 #[tokio::test]
 async fn a_range_deletion_loses_first_its_values_and_then_its_keys() {
-    let usual = Limits { window_bytes: 1 << 20, ..Limits::default() };
+    let usual = inline_values();
     for (limits, events, with_previous) in [
         (Limits { clear_keys: 2_000, replaced_bytes: 2_000 * 3_000, ..usual }, 2_000, 2_000),
         (Limits { replaced_bytes: 2_000 * 3_000 - 1, ..usual }, 2_000, 0),
@@ -103,6 +108,21 @@ async fn a_range_deletion_loses_first_its_values_and_then_its_keys() {
             (with_previous > 0).then_some(3_000)
         );
         assert_eq!(value_bytes(&storage, 2_000, full).await, Ok(3_000));
+    }
+}
+
+#[tokio::test]
+async fn large_values_need_no_budget() {
+    let limits = Limits { replaced_bytes: 0, ..Limits::default() };
+    let (log, storage, full) = filled(200, 3_000, limits).await;
+    log.push(USER, vec![Mutation::ClearRange(KeyRange::new(name(0), name(100)))]);
+    log.push(USER, (100..200).flat_map(|number| set(name(number), "small")).collect());
+
+    let changes = commit(&log, &storage, full).await;
+    let previous = changes.iter().map(|it| it.previous.as_ref().map(|row| row.value.0.len()));
+    assert!(previous.eq([Some(3_000); 200]));
+    for number in [0, 199] {
+        assert_eq!(value_bytes(&storage, number, full).await, Ok(3_000));
     }
 }
 

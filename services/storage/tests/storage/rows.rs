@@ -183,8 +183,11 @@ async fn counts_and_key_listings_skip_large_values_from_level_14_on() {
         for is_past in [false, true] {
             for content in [RangeContent::Count, RangeContent::Rows { value_limit: 0 }] {
                 let (rows, requests) = count(&storage, version, content, is_past).await;
+                // The second count knows the result of the first.
+                let is_repeated = is_past && content == RangeContent::Count;
                 assert!(
-                    rows == 9 && expected.contains(&requests),
+                    rows == 9
+                        && if is_repeated { requests == 1 } else { expected.contains(&requests) },
                     "{rows} rows, {requests} requests"
                 );
             }
@@ -210,7 +213,12 @@ async fn large_values_are_read_counted_and_replaced_in_bounded_parts() {
     for is_past in [false, true] {
         for content in [RangeContent::Count, RangeContent::Rows { value_limit: 0 }] {
             let (rows, requests) = count(&storage, old, content, is_past).await;
-            assert!(rows == 40 && requests >= 40, "{rows} rows in {requests} requests");
+            // The second count knows the result of the first.
+            let is_repeated = is_past && content == RangeContent::Count;
+            assert!(
+                rows == 40 && (requests >= 40) != is_repeated,
+                "{rows} rows in {requests} requests"
+            );
         }
     }
 
