@@ -12,7 +12,7 @@
 //!
 //! A single row is admitted when it misses for the second time within a while. In a store that is much larger than the
 //! cache, most rows are read only once, and to admit and evict them would cost more than the cache saves. For the same
-//! reason, a full cache admits only some scans.
+//! reason, a full cache admits only some scans, and keeps out a bulk load that does not fit.
 
 mod packed;
 mod pages;
@@ -41,6 +41,11 @@ const BYTES_PER_MISS: usize = 2 << 10;
 const CHANGES_PER_TRIM: usize = 64;
 /// The pages of a range that are removed at a time.
 const PAGES_PER_LOCK: usize = 64;
+
+/// Ascending puts of this size are a bulk load, if the cache has next to nothing between their keys.
+const BULK_BYTES: usize = 256 << 10;
+/// A bulk load overlaps at most this many pages: one at each end, and one for the absence of its keys.
+const BULK_PAGES: usize = 3;
 
 /// The number of writes that had ended when a read of the store began.
 #[derive(Clone, Copy)]
@@ -251,20 +256,44 @@ impl RangeCache {
         let changes = batches.iter().flat_map(|batch| &batch.0);
         let changes: Vec<_> = changes.filter(|change| change.table() == self.table).collect();
         if changes.is_empty() {
+            self.trim();
             return write();
         }
         let number = self.writes_begun.fetch_add(1, SeqCst) + 1;
         assert_eq!(number, self.ticket().0 + 1, "two writes overlap");
-        for changes in changes.chunks(CHANGES_PER_TRIM) {
-            changes.iter().for_each(|change| self.apply(change, number));
-            self.trim();
+        let runs = changes.chunk_by(|a, b| match (a, b) {
+            (Change::Put(_, a, _), Change::Put(_, b, _)) => a < b,
+            _ => false,
+        });
+        for (index, change) in runs.filter(|run| !self.bypass(run)).flatten().enumerate() {
+            self.apply(change, number);
+            if (index + 1).is_multiple_of(CHANGES_PER_TRIM) {
+                self.trim();
+            }
         }
+        self.trim();
+
         let outcome = write();
         if outcome.is_err() {
             changes.iter().for_each(|change| self.discard(change));
         }
         self.writes_ended.store(number, SeqCst);
         outcome
+    }
+
+    /// Makes a gap for a run of ascending puts, if it is a bulk load that would evict other rows. Returns true if so.
+    fn bypass(&self, run: &[&Change]) -> bool {
+        let [Change::Put(_, first, _), .., Change::Put(_, last, _)] = run else { return false };
+        let bytes: usize = run.iter().map(|change| change.size()).sum();
+        if bytes < BULK_BYTES {
+            return false;
+        }
+        // An eighth is left for the rows that are read meanwhile.
+        let capacity = self.capacity();
+        if self.pages().bytes() + bytes <= capacity - capacity / 8 {
+            return false;
+        }
+        self.pages_mut().remove_if_few((first, &successor(last)), BULK_PAGES)
     }
 
     /// Removes the pages that show a change.

@@ -13,6 +13,9 @@ use crate::row_buffer::RowBuffer;
 /// A scan of the cache gives up after stepping over this many deleted rows, since that can take as long as a disk read.
 const SKIPPED_ROWS: u64 = 1_000;
 
+/// A bulk scan reads this much of each table file at once.
+const READ_AHEAD_BYTES: usize = 128 << 10;
+
 /// How far a read may go.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tier {
@@ -51,6 +54,13 @@ fn options(tier: Tier) -> ReadOptions {
     options
 }
 
+/// Adapts options to a pass over much data, whose blocks and values will not be read again soon.
+pub(crate) fn bulk(mut options: ReadOptions) -> ReadOptions {
+    options.set_readahead_size(READ_AHEAD_BYTES);
+    options.fill_cache(false);
+    options
+}
+
 impl Reader for RocksReader {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let engine = &self.engine;
@@ -85,8 +95,12 @@ impl Reader for RocksReader {
         {
             return Ok(scanned);
         }
-        let offer = cache.map(|cache| (cache, cache.ticket()));
-        let scanned = scan(self.engine.db(), family, options(self.tier), range, direction, limit);
+
+        let (options, offer) = match limit {
+            ScanLimit::BULK => (bulk(options(self.tier)), None),
+            _ => (options(self.tier), cache.map(|cache| (cache, cache.ticket()))),
+        };
+        let scanned = scan(self.engine.db(), family, options, range, direction, limit);
         let scanned = scanned.map_err(|error| self.error(error))?;
         if let Some((cache, ticket)) = offer {
             cache.offer(ticket, range, direction, &scanned);

@@ -59,9 +59,7 @@ fn fill(engine: &Engine, cache: &RangeCache, is_stopped: &AtomicBool) {
             thread::park_timeout(POLL);
             continue;
         }
-        let mut options = ReadOptions::default();
-        options.set_readahead_size(STEP.bytes);
-        options.fill_cache(false);
+        let options = reader::bulk(ReadOptions::default());
         let scanned = reader::scan(engine.db(), family, options, range, Direction::Forward, STEP);
         let Ok(scanned) = scanned else { return };
         attempts += 1;

@@ -291,6 +291,16 @@ impl Pages {
         removed.inspect(|(start, page)| *self.bytes.get_mut() -= page.memory(start)).count()
     }
 
+    /// Removes the pages that overlap a range that is not empty, unless they are more than `limit`. Returns true if so.
+    pub(super) fn remove_if_few(&mut self, (from, to): (&[u8], &[u8]), limit: usize) -> bool {
+        let pages = self.map.range::<[u8], _>((Unbounded, Excluded(to))).rev();
+        let are_few = pages.take_while(|(_, page)| page.ends_after(from)).nth(limit).is_none();
+        if are_few {
+            self.remove_within((from, Some(to)), Overlap::Any, limit);
+        }
+        are_few
+    }
+
     /// Removes one page, preferably one that has not been read since the clock's hand last passed it.
     pub(super) fn evict(&mut self) {
         let onward = self.map.range::<[u8], _>((Excluded(&*self.hand), Unbounded));

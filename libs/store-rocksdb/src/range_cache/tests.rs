@@ -220,3 +220,22 @@ fn a_full_cache_keeps_the_rows_that_are_read_often() {
     }
     cached.pages();
 }
+
+#[test]
+fn a_bulk_load_leaves_the_other_rows_in_the_cache() {
+    let key = |prefix: &str, number: usize| Bytes::from(format!("{prefix}/{number:08}"));
+    let puts = |prefix, numbers: std::ops::Range<usize>, fill: u8| -> Vec<Change> {
+        numbers.map(|it| Change::Put(TABLE, key(prefix, it), vec![fill; 100].into())).collect()
+    };
+    let mut cached = Cached::complete(2 << 20);
+    cached.write(puts("hot", 0..6_000, 0), true, |_| {});
+    for first in (0..30_000).step_by(10_000) {
+        cached.write(puts("load", first..first + 10_000, 0), true, |_| {});
+    }
+    // Ascending puts among cached rows are no bulk load.
+    cached.write(puts("hot", 0..6_000, 1), true, |_| {});
+
+    // The last page of the hot rows has bordered on the load.
+    assert!((0..5_900).all(|number| cached.get(&key("hot", number))));
+    assert!((0..30_000).step_by(100).all(|number| !cached.get(&key("load", number))));
+}
