@@ -16,7 +16,10 @@ fn main() -> ExitCode {
     purge::start();
     plinth::main(|memory| {
         purge::set_engine_share(memory);
-        let warm_table = Some(plinth_storage::tables::USER);
-        Arc::new(RocksDisk::new(RocksOptions { warm_table, ..RocksOptions::with_memory(memory) }))
+        Arc::new(RocksDisk::new(RocksOptions {
+            warm_table: Some(plinth_storage::tables::USER),
+            blob_table: Some(plinth_storage::tables::VALUES),
+            ..RocksOptions::with_memory(memory)
+        }))
     })
 }

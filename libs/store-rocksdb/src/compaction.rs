@@ -4,7 +4,7 @@
 //! further writes, the disk would stay as full as it was. The compactor therefore works in [rounds](schedule). Each
 //! flushes the memtables, and then compacts the [large deleted ranges](crate::deleted_ranges). A flush is enough for single
 //! deletions, because RocksDB compacts a file that has many (see `options`). It also empties the write-ahead log, which
-//! then cannot be damaged and need not be replayed.
+//! then cannot be damaged and need not be replayed. The round ends with the garbage in [blob files](crate::blobs).
 //!
 //! A busy store skips the table with the range cache, whose compactions cost most. That table is included if a large range
 //! was deleted from it, and in every tenth round. Its [runs of deletions](crate::deleted_runs) are compacted then.
@@ -19,6 +19,7 @@ mod schedule;
 use std::mem::take;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
 use bytes::Bytes;
 use plinth_store::{Batch, Change, StoreError, Table};
@@ -27,9 +28,10 @@ use rocksdb::properties::NUM_DELETES_ACTIVE_MEM_TABLE;
 use tokio::time::Instant;
 
 use self::schedule::{Conditions, Outcome, Pending, QUIET, Scope};
+use crate::blobs::Progress;
 use crate::deleted_ranges::DeletedRange;
 use crate::deleted_runs::compact_if_in_run;
-use crate::engine::Engine;
+use crate::engine::{BLOB_BYTES, Engine};
 use crate::range_cache::RangeCache;
 
 const RANGES_PER_ROUND: usize = 1_000;
@@ -48,6 +50,14 @@ impl Shared {
     fn is_closed(&self) -> bool {
         self.lock().is_closed
     }
+
+    fn note_garbage(&self) {
+        let mut pending = self.lock();
+        pending.has_garbage = true;
+        if !std::mem::replace(&mut pending.is_unflushed, true) {
+            self.changed.notify_one();
+        }
+    }
 }
 
 /// The deletions in one write.
@@ -59,13 +69,17 @@ pub(crate) struct Deletions {
     cached_keys: Vec<Bytes>,
     /// The table of each deleted range, large or small.
     range_tables: Vec<Table>,
+    /// True if the table with blob files changes. A put there may replace a value.
+    has_garbage: bool,
 }
 
 impl Deletions {
     /// Examines the batches of a write, before it is made.
     pub(crate) fn of(engine: &Engine, batches: &[&Batch]) -> Deletions {
         let mut found = Deletions::default();
+        let blob_table = engine.blobs.as_ref().map(|blobs| blobs.table);
         for change in batches.iter().flat_map(|batch| &batch.0) {
+            found.has_garbage |= Some(change.table()) == blob_table;
             match change {
                 Change::Put(..) => {}
                 Change::Delete(table, key) => {
@@ -93,10 +107,15 @@ impl Deletions {
 pub(crate) struct Notifier(Arc<Shared>);
 
 impl Notifier {
+    pub(crate) fn garbage_reported(&self) {
+        self.0.note_garbage();
+    }
+
     pub(crate) fn written(&self, deletions: Deletions) {
         let mut pending = self.0.lock();
         pending.writes += 1;
         pending.singles += deletions.singles;
+        pending.has_garbage |= deletions.has_garbage;
         deletions.cached_keys.iter().for_each(|key| pending.deleted_keys.add(key));
         pending.has_ranges |= !deletions.large_ranges.is_empty();
         for table in deletions.range_tables {
@@ -121,6 +140,7 @@ impl Compactor {
     pub(crate) fn start(engine: Arc<Engine>) -> Result<Self, StoreError> {
         let pending = Pending {
             has_ranges: !DeletedRange::read(&engine, 1).is_empty(),
+            has_garbage: engine.blobs.iter().any(|it| engine.property(it.table, BLOB_BYTES) > 0),
             singles: replayed_deletions(&engine),
             is_unflushed: true,
             ..Pending::default()
@@ -173,10 +193,15 @@ fn run(shared: &Shared, engine: &Engine) {
         let (started, has_deletions) = (Instant::now(), shared.lock().has_many_deletions());
         let has_failed_compaction = run_round(shared, engine, scope);
         if has_deletions || has_failed_compaction {
-            let outcome = Outcome { duration: started.elapsed(), has_failed_compaction };
+            let outcome = Outcome { duration: elapsed(engine, started), has_failed_compaction };
             previous = Some((outcome, Instant::now()));
         }
     }
+}
+
+/// Returns the time since `start` as the schedule counts it.
+fn elapsed(engine: &Engine, start: Instant) -> Duration {
+    start.elapsed() * engine.speed_up
 }
 
 /// Waits until a round is due. Returns `None` once the store is closed.
@@ -191,23 +216,23 @@ fn await_round(
     let mut quiet_since = started;
     loop {
         let is_calm = |it: &mut Pending| !it.is_closed && it.crowded_table().is_none();
-        let waited = shared.changed.wait_timeout_while(shared.lock(), QUIET, is_calm);
+        let waited =
+            shared.changed.wait_timeout_while(shared.lock(), QUIET / engine.speed_up, is_calm);
         let pending = waited.unwrap_or_else(PoisonError::into_inner).0;
-        let now = Instant::now();
         if pending.is_closed {
             return None;
         }
         if pending.writes != writes {
-            (writes, quiet_since) = (pending.writes, now);
+            (writes, quiet_since) = (pending.writes, Instant::now());
         }
         drop(pending);
         flush_crowded_table(shared, engine);
         let conditions = Conditions {
-            quiet_for: now - quiet_since,
+            quiet_for: elapsed(engine, quiet_since),
             is_short_of_space: engine.is_short_of_space(),
-            waited: now - started,
+            waited: elapsed(engine, started),
             is_first,
-            previous: previous.map(|(outcome, ended)| (outcome, ended.elapsed())),
+            previous: previous.map(|(outcome, ended)| (outcome, elapsed(engine, ended))),
         };
         if let Some(scope) = shared.lock().due(conditions) {
             return Some(scope);
@@ -215,7 +240,7 @@ fn await_round(
     }
 }
 
-/// Returns true if the compaction of a range has failed.
+/// Returns true if a compaction has failed.
 fn run_round(shared: &Shared, engine: &Engine, scope: Scope) -> bool {
     // Cleared before the rows are read, so that a range which is recorded meanwhile sets it again.
     shared.lock().has_ranges = false;
@@ -245,11 +270,22 @@ fn run_round(shared: &Shared, engine: &Engine, scope: Scope) -> bool {
     for range in ranges.iter().take_while(|_| goes_on()) {
         has_failed |= !range.compact(engine, errors, || shared.is_closed());
     }
-    if let Some(family) = cached.and_then(|table| engine.db().cf_handle(table)) {
+    if let Some(table) = cached
+        && let Ok(family) = engine.table(table)
+    {
+        let goes_on = || goes_on() && !engine.damage().affects(table);
         for key in round.deleted_keys.keys().iter().take_while(|_| goes_on()) {
             compact_if_in_run(engine.db(), family, key);
         }
     }
+    if let Some(blobs) = engine.blobs.as_ref().filter(|_| goes_on()) {
+        let progress = blobs.reclaim(engine, errors, goes_on);
+        if progress != Progress::Complete {
+            shared.note_garbage();
+        }
+        has_failed |= progress == Progress::Failed;
+    }
+
     if has_failed {
         shared.lock().restore(round, true);
     }

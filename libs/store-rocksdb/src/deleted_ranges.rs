@@ -4,7 +4,7 @@
 //! These rows are the only list of them, so a restart or a failed compaction loses none.
 
 use plinth_store::{Table, record};
-use rocksdb::{Direction, IteratorMode, ReadOptions, WriteBatch, WriteOptions};
+use rocksdb::{IteratorMode, PrefixRange, ReadOptions, WriteBatch, WriteOptions};
 
 use crate::engine::Engine;
 
@@ -50,8 +50,10 @@ impl DeletedRange {
 
     /// Reads the first `limit` ranges.
     pub(crate) fn read(engine: &Engine, limit: usize) -> Vec<DeletedRange> {
-        let rows = engine.db().iterator(IteratorMode::From(ROW_PREFIX, Direction::Forward));
-        let rows = rows.map_while(Result::ok).take_while(|(row, _)| row.starts_with(ROW_PREFIX));
+        // Without bounds, the iterator would read the large values that follow.
+        let mut options = ReadOptions::default();
+        options.set_iterate_range(PrefixRange(ROW_PREFIX));
+        let rows = engine.db().iterator_opt(IteratorMode::Start, options).map_while(Result::ok);
         let ranges = rows.filter_map(|(row, value)| {
             let (table, from, to) = record::open(FORMAT, &value).ok()?;
             Some(DeletedRange { row: row.into(), table, from, to })
@@ -69,6 +71,9 @@ impl DeletedRange {
         errors_before: u64,
         is_closing: impl Fn() -> bool,
     ) -> bool {
+        if engine.damage().affects(&self.table) {
+            return false;
+        }
         if let Some(family) = engine.db().cf_handle(&self.table) {
             engine.db().compact_range_cf(family, Some(&self.from), Some(&self.to));
         }
@@ -86,6 +91,7 @@ impl DeletedRange {
     }
 }
 
+/// Reads at most `LARGE_BYTES` and one value. The sizes in RocksDB's index would omit the memtables and the blob files.
 fn is_large(engine: &Engine, table: Table, from: &[u8], to: &[u8]) -> bool {
     let Some(family) = engine.db().cf_handle(table) else { return false };
     let mut options = ReadOptions::default();
@@ -122,6 +128,9 @@ mod tests {
         Engine {
             db: DB::open_cf(&options, directory.path(), ["t"]).unwrap(),
             ranges: None,
+            blobs: None,
+            jobs: Default::default(),
+            speed_up: 1,
             tables: vec!["t"],
             directory: directory.path().display().to_string(),
             reserve: 0,

@@ -1,22 +1,34 @@
 //! The RocksDB handle that readers, the writer and the compactor share, and its errors.
 
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use plinth_store::{StoreError, Table};
 use rocksdb::properties::{BACKGROUND_ERRORS, LIVE_SST_FILES_SIZE};
-use rocksdb::{ColumnFamily, DB, ErrorKind};
+use rocksdb::{CStrLike, ColumnFamily, DB, ErrorKind};
 
+use crate::blobs::Blobs;
+use crate::damage::Damage;
+use crate::ffi::Jobs;
 use crate::memory::FileSizes;
 use crate::range_cache::RangeCache;
+
+/// The property for the size of a table's blob files, including their garbage.
+pub(crate) const BLOB_BYTES: &str = "rocksdb.live-blob-file-size";
+/// The property for the garbage that compactions have found in them.
+pub(crate) const GARBAGE_BYTES: &str = "rocksdb.live-blob-file-garbage-size";
 
 /// RocksDB and whether it can still be trusted. Shared by the store and its writer.
 pub(crate) struct Engine {
     pub(crate) db: DB,
     pub(crate) ranges: Option<RangeCache>,
+    pub(crate) blobs: Option<Blobs>,
+    pub(crate) jobs: Arc<Jobs>,
     pub(crate) tables: Vec<Table>,
     pub(crate) directory: String,
     /// Bytes that must be free for a write.
     pub(crate) reserve: u64,
+    /// Divides the waiting times of background work.
+    pub(crate) speed_up: u32,
     pub(crate) failed: OnceLock<StoreError>,
 }
 
@@ -41,6 +53,14 @@ impl Engine {
         self.ranges.as_ref().filter(|cache| cache.table() == table)
     }
 
+    pub(crate) fn damage(&self) -> &Damage {
+        &self.jobs.damage
+    }
+
+    pub(crate) fn property(&self, table: Table, name: impl CStrLike) -> u64 {
+        property(&self.db, table, name)
+    }
+
     pub(crate) fn file_sizes(&self, cached: Table) -> FileSizes {
         file_sizes(&self.db, &self.tables, cached)
     }
@@ -59,6 +79,11 @@ impl Engine {
     fn free_bytes(&self) -> Option<u64> {
         let disk = rustix::fs::statvfs(&self.directory).ok()?;
         Some(disk.f_bavail.saturating_mul(disk.f_frsize))
+    }
+
+    /// Returns the bytes that can be used before writes are refused.
+    pub(crate) fn spare_bytes(&self) -> u64 {
+        self.free_bytes().unwrap_or(u64::MAX).saturating_sub(self.reserve)
     }
 
     /// Returns true if the disk is close to the point at which the cluster refuses commits.
@@ -103,12 +128,20 @@ impl Engine {
     }
 }
 
-/// Measures a store's table files. A size that RocksDB does not report counts as 0.
+/// Returns a figure of a table, or 0 if RocksDB does not report it.
+fn property(db: &DB, table: Table, name: impl CStrLike) -> u64 {
+    db.cf_handle(table).and_then(|it| db.property_int_value_cf(it, name).ok()?).unwrap_or(0)
+}
+
+/// Returns true if RocksDB's message says that a file which it wants to read does not exist.
+pub(crate) fn is_missing_file(error: &str) -> bool {
+    error.contains("No such file or directory") && !error.contains("for appending")
+}
+
+/// Measures a store's table files and blob files.
 pub(crate) fn file_sizes(db: &DB, tables: &[Table], cached: Table) -> FileSizes {
-    let size = |table: &Table| {
-        let size = db.cf_handle(table).map(|it| db.property_int_value_cf(it, LIVE_SST_FILES_SIZE));
-        size.and_then(Result::ok).flatten().unwrap_or(0)
-    };
+    let size =
+        |table: &Table| property(db, table, LIVE_SST_FILES_SIZE) + property(db, table, BLOB_BYTES);
     let others = tables.iter().filter(|table| **table != cached).map(size).sum();
     FileSizes { cached: size(&cached), others }
 }
@@ -120,6 +153,7 @@ pub(crate) fn classify(path: &str, error: rocksdb::Error) -> StoreError {
     let detail = error.into_string();
     match kind {
         ErrorKind::Corruption => StoreError::Corrupt { path, detail },
+        _ if is_missing_file(&detail) => StoreError::Corrupt { path, detail },
         // Incomplete: it is told so as well when the error was there before the write.
         ErrorKind::IOError | ErrorKind::Incomplete
             if detail.contains("No space left on device")

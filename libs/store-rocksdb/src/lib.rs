@@ -6,11 +6,16 @@
 //! After a power cut a store opens with everything that was synced; what was not may be gone. One that has
 //! lost something synced is refused as damaged, once: the next open takes what is left, which is
 //! all of it as it was at an earlier moment. One that can't tell even that is refused each time.
+//!
+//! Damage to a table file or a blob file fails the reads that meet it. Other reads and all writes continue.
 
+mod blobs;
 mod compaction;
+mod damage;
 mod deleted_ranges;
 mod deleted_runs;
 mod engine;
+mod ffi;
 mod files;
 mod log_file;
 mod mark;

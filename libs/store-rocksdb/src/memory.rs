@@ -6,12 +6,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use rocksdb::Cache;
+use rocksdb::{Cache, LruCacheOptions};
 
 /// The block cache keeps this fraction of the size of the cached table's files: about three times their indexes and
 /// filters, if rows are small.
 const CACHED_FRACTION: u64 = 16;
-/// The block cache also keeps this fraction of the other tables' size. Their rows are large or seldom read.
+/// The block cache also keeps this fraction of the other tables' size. Their rows are large or seldom read, and it also
+/// holds the values from blob files.
 const OTHERS_FRACTION: u64 = 128;
 /// The block cache keeps this much, or half of a smaller share, for the pinned indexes and filters of level 0.
 const LEAST_BLOCK_BYTES: usize = 16 << 20;
@@ -20,7 +21,11 @@ const LEAST_FRACTION: usize = 8;
 /// The block cache follows in steps of at most this size.
 const STEP_BYTES: usize = 1 << 20;
 
-/// The bytes of a store's table files.
+/// The block cache has a shard for every so many bytes. A value that exceeds its shard is never cached.
+const SHARD_BYTES: usize = 8 << 20;
+const MOST_SHARDS: usize = 64;
+
+/// The bytes of a store's table files and blob files.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct FileSizes {
     /// The size of the table that has the range cache.
@@ -39,7 +44,10 @@ pub(crate) struct Memory {
 
 impl Memory {
     pub(crate) fn new(total: usize) -> Arc<Memory> {
-        let (blocks, shares, used) = (Cache::new_lru_cache(total), 0.into(), 0.into());
+        let mut options = LruCacheOptions::default();
+        options.set_capacity(total);
+        options.set_num_shard_bits((total / SHARD_BYTES).clamp(1, MOST_SHARDS).ilog2() as i32);
+        let (blocks, shares, used) = (Cache::new_lru_cache_opts(&options), 0.into(), 0.into());
         Arc::new(Memory { total, blocks, shares, used })
     }
 

@@ -1,6 +1,7 @@
 //! RocksDB's options, and the limits that they follow from.
 
 use std::sync::Arc;
+use std::thread;
 
 use plinth_store::Table;
 use rocksdb::{
@@ -9,6 +10,7 @@ use rocksdb::{
 };
 use rustix::process::{Resource, getrlimit};
 
+use crate::blobs::Blobs;
 use crate::engine::file_sizes;
 use crate::memory::{Memory, Share};
 use crate::range_cache::RangeCache;
@@ -27,13 +29,17 @@ pub struct RocksOptions {
     pub write_buffer: usize,
     /// Bytes of write-ahead log that a store keeps at most, and so has to read when it is opened.
     pub log_limit: u64,
-    /// Files that one store keeps open.
+    /// Table files and blob files that one store keeps open.
     pub open_files: i32,
     /// Bytes of a journal's segment.
     pub segment_size: u32,
     /// The table that most reads are for. Its rows are cached in key order, and are read after a store is opened if
     /// most of them fit. Of the other tables, only blocks are cached.
     pub warm_table: Option<Table>,
+    /// The table for large values. Those of 1 KiB or more are kept in blob files, which ordinary compactions do not rewrite.
+    pub blob_table: Option<Table>,
+    /// Divides the waiting times of background work, such as the minute before space is freed. Above 1 only in tests.
+    pub speed_up: u32,
 }
 
 impl Default for RocksOptions {
@@ -45,6 +51,8 @@ impl Default for RocksOptions {
             open_files: 256,
             segment_size: 16 * MIB as u32,
             warm_table: None,
+            blob_table: None,
+            speed_up: 1,
         }
     }
 }
@@ -87,6 +95,16 @@ impl Tuning {
         Some(RangeCache::new(table, Share::new(&self.memory, file_sizes(db, tables, table))))
     }
 
+    /// Returns the state of a store's blob files, if it has the table for them.
+    pub(crate) fn blobs(&self, tables: &[Table]) -> Option<Blobs> {
+        let table = self.options.blob_table.filter(|table| tables.contains(table))?;
+        Some(Blobs::new(table, self.options.write_buffer as u64))
+    }
+
+    pub(crate) fn speed_up(&self) -> u32 {
+        self.options.speed_up.max(1)
+    }
+
     pub(crate) fn segment_size(&self) -> u32 {
         self.options.segment_size
     }
@@ -101,6 +119,8 @@ impl Tuning {
             "avoid_flush_during_recovery=true;",
             // A failed write stops the store instead of being retried. This does not apply to a full disk.
             "max_bgerror_resume_count=0;",
+            // A file's writer waits for its previous `SYNC_BYTES`, so it cannot run ahead of the disk.
+            "strict_bytes_per_sync=true;",
         ))?;
         options.create_if_missing(true);
         options.create_missing_column_families(true);
@@ -116,16 +136,24 @@ impl Tuning {
         options.set_allow_concurrent_memtable_write(false);
         options.set_enable_write_thread_adaptive_yield(false);
 
+        // A file that is synced only when it is complete holds up every other sync on the disk, including the commit log's.
+        options.set_bytes_per_sync(SYNC_BYTES);
+        options.set_wal_bytes_per_sync(SYNC_BYTES);
+        // Otherwise a reader removes the obsolete files that its scan was the last to use.
+        options.set_avoid_unnecessary_blocking_io(true);
+
+        // A quarter of the jobs are flushes. Two compactions are the minimum, so that a long one leaves a thread for level 0.
+        let cores = thread::available_parallelism().map_or(1, usize::from);
+        options.set_max_background_jobs(cores.clamp(3, 8) as i32);
+
         options.set_max_total_wal_size(log_limit);
         options.set_db_write_buffer_size(2 * write_buffer);
         options.set_max_open_files(open_files);
-        options.set_max_background_jobs(2);
         options.set_max_manifest_file_size(4 * MIB);
 
         // An idle store does no periodic work.
         options.set_stats_dump_period_sec(0);
         options.set_stats_persist_period_sec(0);
-        options.set_skip_stats_update_on_db_open(true);
 
         // RocksDB's own file LOG explains write stalls and failed compactions.
         options.set_log_level(LogLevel::Warn);
@@ -169,11 +197,34 @@ impl Tuning {
         // The default depends on the libraries that RocksDB was compiled with, and every build must read every store.
         options.set_compression_type(DBCompressionType::Lz4);
 
+        if self.options.blob_table == Some(table) {
+            self.add_blob_files(&mut options);
+            return options;
+        }
+
         // A table file is compacted soon if half of it is deletions, or if many of them lie close together.
         let deletions =
-            if self.options.warm_table == Some(table) { WARM_DELETIONS } else { DELETIONS };
+            if self.options.warm_table == Some(table) { MANY_DELETIONS } else { DELETIONS };
         options.add_compact_on_deletion_collector_factory(2 * deletions, deletions, 0.5);
         options
+    }
+
+    /// RocksDB's own collection of garbage stays off, because it moves old values in every compaction. See `blobs`.
+    fn add_blob_files(&self, options: &mut Options) {
+        let write_buffer = self.options.write_buffer as u64;
+        options.set_enable_blob_files(true);
+        options.set_min_blob_size(KIB as u64);
+        options.set_blob_file_size(2 * write_buffer);
+        options.set_blob_compression_type(DBCompressionType::Lz4);
+        options.set_blob_compaction_readahead_size(64 * KIB as u64);
+        // Values enter the cache with the lowest priority, so they do not displace indexes and filters.
+        options.set_blob_cache(&self.memory.block_cache());
+
+        // The files of level 0 hold only references, so the next level must be small too.
+        options.set_max_bytes_for_level_base(write_buffer);
+        options.set_target_file_size_base(write_buffer / 2);
+        // When values are replaced, half of every new file is deletions. That is no reason to compact it.
+        options.add_compact_on_deletion_collector_factory(2 * MANY_DELETIONS, MANY_DELETIONS, 0.0);
     }
 
     fn table_files(&self) -> BlockBasedOptions {
@@ -197,12 +248,14 @@ impl Tuning {
     }
 }
 
+/// A file is handed to the disk in pieces of this size while it is written.
+const SYNC_BYTES: u64 = MIB as u64;
 /// The files at which level 0 is compacted.
 const LEVEL_0_FILES: u8 = 8;
 /// A table file is compacted if it has this many deletions among twice as many entries.
 const DELETIONS: usize = 1_000;
-/// The number of deletions that triggers this compaction in the table with the range cache. The compactor finds shorter
-/// runs there itself: see `deleted_runs`.
-const WARM_DELETIONS: usize = 100_000;
+/// The number of deletions that triggers this compaction in the tables where the compactor handles fewer itself: see
+/// `deleted_runs` and `blobs`.
+const MANY_DELETIONS: usize = 100_000;
 /// Bytes that wait to be compacted at which writes stop.
 const COMPACTION_STOP: usize = 64 << 30;

@@ -2,19 +2,23 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use plinth_store::{
-    Batch, Direction, DirectoryLock, Durability, GroupCommit, Reader, ScanLimit, Scanned, Store,
-    StoreError, Table,
+    Batch, Direction, DirectoryLock, Durability, EngineCounters, GroupCommit, Reader, ScanLimit,
+    Scanned, Store, StoreError, Table,
 };
+use rocksdb::properties::ESTIMATE_PENDING_COMPACTION_BYTES;
 use rocksdb::{DB, DEFAULT_COLUMN_FAMILY_NAME};
 
 use crate::compaction::Compactor;
-use crate::engine::{Engine, classify};
+use crate::damage::DamageMonitor;
+use crate::engine::{Engine, GARBAGE_BYTES, classify};
+use crate::ffi::{self, Jobs};
 use crate::files::{self, STORE_LOCK};
 use crate::log_file::{self, WRITE_AHEAD_LOG};
 use crate::mark::Mark;
@@ -23,15 +27,14 @@ use crate::reader::{RocksReader, Tier};
 use crate::warm_up::WarmUp;
 use crate::writer::Writer;
 
-/// How the system says that a file is missing.
-const MISSING: &str = "No such file or directory";
-
 /// An open store. Dropping it writes what was queued and closes it.
 pub(crate) struct RocksStore {
-    // The writer goes first, then the compactor: they end their threads, which hold the engine too.
-    writer: GroupCommit,
+    // The threads end in this order. The writer and the compactor may wait for a stall that only the monitor ends.
+    queue: GroupCommit,
+    writer: Arc<Writer>,
     _warm_up: Option<WarmUp>,
-    _compactor: Compactor,
+    compactor: Compactor,
+    _monitor: DamageMonitor,
     disk: RocksReader,
     cache: RocksReader,
     engine: Arc<Engine>,
@@ -52,50 +55,47 @@ impl RocksStore {
         files::sync_files(directory, WRITE_AHEAD_LOG)?;
         log_file::repair_manifest(directory)?;
         log_file::mark_gaps(directory)?;
-        let path = directory.display().to_string();
+
         // The family that is always there would otherwise come with RocksDB's defaults, whose large
         // buffers it would want to see free on the disk before it recovers from a full one.
         let names: BTreeSet<Table> =
             tables.iter().copied().chain([DEFAULT_COLUMN_FAMILY_NAME]).collect();
         let tables: Vec<Table> = names.into_iter().collect();
-        let options = tuning.database().map_err(|error| classify(&path, error))?;
         let families = tables.iter().map(|table| (table, tuning.family(table)));
-        let db = DB::open_cf_with_opts(&options, directory, families).map_err(|error| {
-            match classify(&path, error) {
-                // It names a file of its own that is not there.
-                StoreError::Io { path, detail } if detail.contains(MISSING) => {
-                    StoreError::Corrupt { path, detail }
-                }
-                error => error,
-            }
-        })?;
+
+        let (path, jobs) = (directory.display().to_string(), Arc::<Jobs>::default());
+        let mut options = tuning.database().map_err(|error| classify(&path, error))?;
+        ffi::listen(&mut options, Arc::clone(&jobs));
+        let db = DB::open_cf_with_opts(&options, directory, families)
+            .map_err(|error| classify(&path, error))?;
         let (mark, lost) = Mark::open(directory, &db)?;
         let engine = Arc::new(Engine {
             ranges: tuning.range_cache(&db, &tables),
+            blobs: tuning.blobs(&tables),
             db,
+            jobs,
             tables,
             directory: path,
             reserve: tuning.reserve(),
+            speed_up: tuning.speed_up(),
             failed: OnceLock::new(),
         });
+
+        let monitor = DamageMonitor::start(Arc::clone(&engine))?;
         let compactor = Compactor::start(Arc::clone(&engine))?;
-        let writer = Writer { engine: Arc::clone(&engine), mark, compactor: compactor.notifier() };
-        let writer = GroupCommit::start(Arc::new(writer))?;
-        let disk = RocksReader::new(Arc::clone(&engine), Tier::Disk);
-        let cache = RocksReader::new(Arc::clone(&engine), Tier::Cache);
-        let warm_up = WarmUp::start(&engine);
-        Ok((
-            RocksStore {
-                writer,
-                _warm_up: warm_up,
-                _compactor: compactor,
-                disk,
-                cache,
-                engine,
-                _lock: lock,
-            },
-            lost,
-        ))
+        let writer = Arc::new(Writer::new(Arc::clone(&engine), mark, compactor.notifier()));
+        let store = RocksStore {
+            queue: GroupCommit::start(Arc::clone(&writer))?,
+            writer,
+            _warm_up: WarmUp::start(&engine),
+            compactor,
+            _monitor: monitor,
+            disk: RocksReader::new(Arc::clone(&engine), Tier::Disk),
+            cache: RocksReader::new(Arc::clone(&engine), Tier::Cache),
+            engine,
+            _lock: lock,
+        };
+        Ok((store, lost))
     }
 
     fn accepts(&self, batch: &Batch) -> Result<(), StoreError> {
@@ -137,6 +137,34 @@ impl Store for RocksStore {
         if let Err(error) = self.accepts(&batch) {
             return futures::future::ready(Err(error)).boxed();
         }
-        self.writer.write(batch, durability)
+        self.queue.write(batch, durability)
+    }
+
+    fn report_garbage(&self, bytes: u64) {
+        if let Some(blobs) = self.engine.blobs.as_ref().filter(|_| bytes > 0) {
+            blobs.report(bytes);
+            self.compactor.notifier().garbage_reported();
+        }
+    }
+
+    fn damage(&self) -> Option<StoreError> {
+        let detail = self.engine.damage().describe()?;
+        Some(StoreError::Corrupt { path: self.engine.directory.clone(), detail })
+    }
+
+    fn counters(&self) -> EngineCounters {
+        let engine = &self.engine;
+        let pending = |table: &Table| engine.property(table, ESTIMATE_PENDING_COMPACTION_BYTES);
+        // Compactions may have found any part of the reported garbage, so the sum could count it twice.
+        let garbage = (engine.blobs.as_ref())
+            .map(|blobs| engine.property(blobs.table, GARBAGE_BYTES).max(blobs.reported()));
+        EngineCounters {
+            stalled: self.writer.stalled(),
+            log_bytes: self.writer.log_bytes(),
+            flush_bytes: engine.jobs.flush_bytes.load(Relaxed),
+            compaction_bytes: engine.jobs.compaction_bytes.load(Relaxed),
+            pending_compaction_bytes: engine.tables().iter().map(pending).sum(),
+            garbage_bytes: garbage.unwrap_or(0),
+        }
     }
 }

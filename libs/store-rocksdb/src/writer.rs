@@ -1,12 +1,15 @@
 //! How a group of batches is written to RocksDB.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 use std::time::Duration;
 
 use plinth_store::{Batch, Change, StoreError};
 use rocksdb::properties::IS_WRITE_STOPPED;
 use rocksdb::{ErrorKind, WriteBatch, WriteOptions};
+use tokio::time::Instant;
 
 use crate::compaction::{Deletions, Notifier};
 use crate::engine::Engine;
@@ -17,17 +20,46 @@ const STALL_RETRY: Duration = Duration::from_millis(1);
 /// A stalled write is attempted at least after this many pauses, because only an attempt reports that a flush has failed.
 const STALL_PAUSES: usize = 100;
 
+/// The type, table and lengths of a change in RocksDB's batch take at most this many bytes.
+const CHANGE_OVERHEAD: usize = 10;
+/// Enough for the header of RocksDB's batch and for the mark.
+const WRITE_OVERHEAD: usize = 64;
+
 /// Writes to a store. One thread does.
 pub(crate) struct Writer {
-    pub(crate) engine: Arc<Engine>,
-    pub(crate) mark: Mark,
-    pub(crate) compactor: Notifier,
+    engine: Arc<Engine>,
+    mark: Mark,
+    compactor: Notifier,
+    /// The number of flushes and compactions that had ended when the files were last measured.
+    measured_at: AtomicU64,
+    log_bytes: AtomicU64,
+    stalled_micros: AtomicU64,
+}
+
+impl Writer {
+    pub(crate) fn new(engine: Arc<Engine>, mark: Mark, compactor: Notifier) -> Writer {
+        let (measured_at, log_bytes, stalled_micros) = Default::default();
+        Writer { engine, mark, compactor, measured_at, log_bytes, stalled_micros }
+    }
+
+    pub(crate) fn log_bytes(&self) -> u64 {
+        self.log_bytes.load(Relaxed)
+    }
+
+    pub(crate) fn stalled(&self) -> Duration {
+        Duration::from_micros(self.stalled_micros.load(Relaxed))
+    }
 }
 
 impl plinth_store::Engine for Writer {
     fn write(&self, batches: &[&Batch], is_synced: bool) -> Result<(), StoreError> {
         let Some(cache) = &self.engine.ranges else { return write(self, batches, is_synced) };
-        cache.resize(self.engine.file_sizes(cache.table()));
+
+        // Measuring visits every blob file, which is too slow for each write.
+        let jobs = self.engine.jobs.ended.load(Relaxed);
+        if self.measured_at.swap(jobs, Relaxed) != jobs {
+            cache.resize(self.engine.file_sizes(cache.table()));
+        }
         cache.write(batches, || write(self, batches, is_synced))
     }
 
@@ -37,7 +69,7 @@ impl plinth_store::Engine for Writer {
 }
 
 fn write(writer: &Writer, batches: &[&Batch], is_synced: bool) -> Result<(), StoreError> {
-    let Writer { engine, mark, compactor } = writer;
+    let Writer { engine, mark, compactor, .. } = writer;
     let mut options = WriteOptions::default();
     options.set_sync(is_synced);
     // A write that waits inside RocksDB for memory to be written out blocks RocksDB's
@@ -52,16 +84,22 @@ fn write(writer: &Writer, batches: &[&Batch], is_synced: bool) -> Result<(), Sto
         if is_synced {
             mark.put(engine.db(), number, &mut together);
         }
-        engine.check_room(together.size_in_bytes())?;
+        let bytes = together.size_in_bytes();
+        engine.check_room(bytes)?;
         match engine.db().write_opt(together, &options) {
             Ok(()) => {
                 if is_synced {
                     mark.synced(number);
                 }
+                writer.log_bytes.fetch_add(bytes as u64, Relaxed);
                 compactor.written(deletions);
                 return Ok(());
             }
-            Err(error) if is_stalled(&error) => wait_while_stalled(engine),
+            Err(error) if is_stalled(&error) => {
+                let started = Instant::now();
+                wait_while_stalled(engine);
+                writer.stalled_micros.fetch_add(started.elapsed().as_micros() as u64, Relaxed);
+            }
             Err(error) => return Err(engine.write_failed(error)),
         }
     }
@@ -82,7 +120,8 @@ fn is_stalled(error: &rocksdb::Error) -> bool {
 }
 
 fn merge(engine: &Engine, batches: &[&Batch]) -> Result<WriteBatch, StoreError> {
-    let mut together = WriteBatch::default();
+    let sizes = batches.iter().flat_map(|batch| &batch.0).map(|it| it.size() + CHANGE_OVERHEAD);
+    let mut together = WriteBatch::with_capacity_bytes(sizes.sum::<usize>() + WRITE_OVERHEAD);
     for changes in batches.iter().flat_map(|batch| batch.0.chunk_by(|a, b| a.table() == b.table()))
     {
         let family = engine.table(changes[0].table())?;

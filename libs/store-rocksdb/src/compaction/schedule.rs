@@ -9,6 +9,8 @@
 //! | has many deletions, and is short of space | after the rest |
 //! | has many deletions | after a minute and the rest |
 //!
+//! Any change to the table with blob files counts as many deletions, because a single one can free much space.
+//!
 //! A load that comes in bursts thus counts as busy. Its expired records would otherwise cause compactions in every gap.
 //!
 //! The rest is a multiple of the previous round's duration. Compacting 1 MiB of a large store can rewrite gigabytes, and
@@ -39,6 +41,8 @@ const REST_FACTOR: u32 = 4;
 pub(super) struct Pending {
     /// True if a [large range](crate::deleted_ranges) may be recorded.
     pub(super) has_ranges: bool,
+    /// True if the table with [blob files](crate::blobs) may have new garbage.
+    pub(super) has_garbage: bool,
     pub(super) singles: usize,
     /// The single deletions in the table with the range cache.
     pub(super) deleted_keys: DeletedKeys,
@@ -83,6 +87,7 @@ pub(super) enum Scope {
 pub(super) struct Round {
     /// A table that is not flushed.
     pub(super) skipped: Option<Table>,
+    has_garbage: bool,
     singles: usize,
     pub(super) deleted_keys: DeletedKeys,
 }
@@ -94,7 +99,9 @@ impl Pending {
     }
 
     pub(super) fn has_many_deletions(&self) -> bool {
-        self.has_ranges || self.singles.max(self.deleted_keys.count()) >= MANY_KEYS
+        self.has_ranges
+            || self.has_garbage
+            || self.singles.max(self.deleted_keys.count()) >= MANY_KEYS
     }
 
     /// Returns the scope of the round that is due now, if any is.
@@ -129,13 +136,15 @@ impl Pending {
         let takes_keys = is_complete && self.deleted_keys.count() >= MANY_KEYS;
         let deleted_keys =
             if takes_keys { take(&mut self.deleted_keys) } else { DeletedKeys::default() };
-        Round { skipped, singles: take(&mut self.singles), deleted_keys }
+        let (has_garbage, singles) = (take(&mut self.has_garbage), take(&mut self.singles));
+        Round { skipped, has_garbage, singles, deleted_keys }
     }
 
     /// Takes back the work of a round that could not be done.
     pub(super) fn restore(&mut self, round: Round, has_ranges: bool) {
         self.is_unflushed = true;
         self.has_ranges |= has_ranges;
+        self.has_garbage |= round.has_garbage;
         self.singles += round.singles;
         if round.deleted_keys.count() > self.deleted_keys.count() {
             self.deleted_keys = round.deleted_keys;

@@ -6,10 +6,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use plinth_store::{Batch, Direction, Disk as _, Durability, Reader, Rows, Store, StoreError};
+use plinth_store::{
+    Batch, Direction, Disk as _, Durability, Reader, Rows, ScanLimit, Store, StoreError,
+};
 use plinth_store_rocksdb::{RocksDisk, RocksOptions};
 
-use super::{files, fresh, open};
+use super::{files, fresh, noise, open};
 
 const KEYS: u64 = 2_000;
 
@@ -92,6 +94,35 @@ async fn readers_see_whole_batches_in_order_while_pages_change() {
             completed.store(round, Ordering::SeqCst);
         }
         readers.into_iter().for_each(|reader| reader.join().expect("the reads were right"));
+    }
+}
+
+#[tokio::test]
+async fn a_bulk_scan_fills_no_cache() {
+    let (_, path, _scratch) = fresh();
+    let (warm_table, blob_table) = (Some("t"), Some("other"));
+    // The table is too large to be read when the store opens.
+    let options = RocksOptions { cache: 1 << 20, warm_table, blob_table, ..Default::default() };
+    let (disk, tables) = (RocksDisk::new(options), ["t", "other"]);
+    let mut batch = Batch::new();
+    for number in 0..KEYS {
+        batch.put("t", key(number), noise(number, 600));
+    }
+    batch.put("other", key(0), noise(0, 2_000)).put("other", key(1), "small");
+    let store = disk.open(&path, &tables).await.expect("it opens");
+    store.write(batch, Durability::Synced).await.expect("the write succeeds");
+    drop(store);
+
+    let store = disk.open(&path, &tables).await.expect("it opens");
+    // This caches the block with the large value's reference.
+    store.get("other", key(1).as_bytes()).expect("the read succeeds");
+    for table in tables {
+        for (limit, is_cached) in
+            [(ScanLimit::BULK, false), (ScanLimit { rows: 1, bytes: 1 }, true)]
+        {
+            store.scan_part(table, b"", None, Direction::Forward, limit).expect("it succeeds");
+            assert_eq!(store.cache().get(table, key(0).as_bytes()).is_ok(), is_cached, "{table}");
+        }
     }
 }
 

@@ -2,8 +2,10 @@
 
 #![expect(clippy::expect_used, reason = "a failed expectation fails the test")]
 
+mod blobs;
 mod cache;
 mod damage;
+mod flips;
 mod full;
 mod lookups;
 mod power;
@@ -13,9 +15,12 @@ mod version;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
+use bytes::Bytes;
 use plinth_store::{Batch, Disk, Durability, Store};
 use plinth_store_rocksdb::{RocksDisk, RocksOptions};
+use tokio::time::{Instant, sleep};
 
 fn fresh() -> (Arc<dyn Disk>, PathBuf, tempfile::TempDir) {
     let scratch = tempfile::tempdir().expect("a temporary directory");
@@ -50,6 +55,24 @@ async fn put(store: &dyn Store, key: &str, value: impl Into<Vec<u8>>) {
     let mut batch = Batch::new();
     batch.put("t", key.to_owned(), value.into());
     store.write(batch, Durability::Synced).await.expect("the write succeeds");
+}
+
+/// Returns a value that cannot be compressed.
+fn noise(mut seed: u64, size: usize) -> Bytes {
+    let mut bytes = Vec::with_capacity(size + 8);
+    while bytes.len() < size {
+        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        bytes.extend_from_slice(&seed.to_be_bytes());
+    }
+    Bytes::from(bytes).slice(..size)
+}
+
+async fn until(what: &str, is_reached: impl Fn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while !is_reached() {
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
+        sleep(Duration::from_millis(10)).await;
+    }
 }
 
 /// The files of a directory that end so, oldest first.

@@ -8,10 +8,9 @@ use plinth_store::{Batch, Durability, Store, Table};
 use plinth_store_rocksdb::{RocksDisk, RocksOptions};
 use tokio::time::{Instant, sleep};
 
-use crate::{files, fresh, open};
+use crate::{files, fresh, noise, open};
 
 const ROWS: u32 = 3_000;
-/// Random to RocksDB, which would compress it otherwise.
 const VALUE: usize = 10_000;
 
 /// Bytes of a store's files.
@@ -22,15 +21,9 @@ fn size(directory: &Path) -> u64 {
 }
 
 async fn fill(store: &dyn Store) {
-    let mut state = 1_u64;
     for number in 0..ROWS {
-        let value = std::iter::repeat_with(|| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            state.to_be_bytes()
-        });
-        let value: Vec<u8> = value.take(VALUE / 8).flatten().collect();
         let mut batch = Batch::new();
-        batch.put("t", number.to_be_bytes().to_vec(), value);
+        batch.put("t", number.to_be_bytes().to_vec(), noise(number.into(), VALUE));
         store.write(batch, Durability::Buffered).await.expect("the write succeeds");
     }
 }
