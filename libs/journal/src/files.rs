@@ -4,7 +4,8 @@ use std::fs::{self, File as SystemFile};
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
+use std::thread;
 
 /// A file of a fixed size.
 pub trait File: Send + Sync {
@@ -53,7 +54,7 @@ pub trait Files: Send + Sync {
     /// It can't be renamed.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
 
-    /// Removes a file. After the loss of power it may be there again.
+    /// Removes a file. Its space may become free a little later. After the loss of power it may be there again.
     ///
     /// # Errors
     /// It can't be removed.
@@ -64,13 +65,19 @@ pub trait Files: Send + Sync {
 #[derive(Clone, Debug)]
 pub struct SystemFiles {
     directory: PathBuf,
+    /// Passes removed files to the thread that closes them.
+    closer: mpsc::Sender<SystemFile>,
 }
 
 impl SystemFiles {
     /// The files of a directory, which must exist.
     #[must_use]
     pub fn new(directory: &Path) -> SystemFiles {
-        SystemFiles { directory: directory.to_path_buf() }
+        // The thread ends with the last sender. If it cannot start, sending fails, and `remove` closes the file itself.
+        let (closer, removed) = mpsc::channel();
+        let thread = thread::Builder::new().name("journal-closer".to_owned());
+        let _ = thread.spawn(move || removed.into_iter().for_each(drop));
+        SystemFiles { directory: directory.to_path_buf(), closer }
     }
 }
 
@@ -101,7 +108,15 @@ impl Files for SystemFiles {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        fs::remove_file(self.directory.join(name))
+        // The system frees a file's pages and blocks when it is both unlinked and closed. That takes milliseconds for each
+        // segment, and a storage that catches up releases many at once, so commits must not wait for it.
+        let path = self.directory.join(name);
+        let file = SystemFile::open(&path);
+        fs::remove_file(&path)?;
+        if let Ok(file) = file {
+            let _ = self.closer.send(file);
+        }
+        Ok(())
     }
 }
 
