@@ -22,14 +22,21 @@ use crate::format::{FIRST_RECORD, HeaderError, Place, RecordHeader, SegmentHeade
 use crate::replay::{End, Followers, Scan, scan};
 
 pub use files::{File, Files, SystemFiles};
-pub use paged::{PagedFiles, Saved};
+pub use paged::{PagedFiles, Saved, Traffic};
 
 /// A segment that is being made has this name.
 const UNFINISHED: &str = "unfinished";
 const ENDING: &str = ".segment";
-/// Zeros are written this far ahead of the records. A sync then has no change of the file's extents to
-/// write: on ext4 that is one flush of the disk instead of two.
+/// While syncs are small, zeros are written this far ahead of the records. A sync then has no change of the file's
+/// extents to write: on ext4 that is one flush of the disk instead of two.
 const ZEROS_AHEAD: u32 = 1 << 20;
+/// From this mean size of a sync, in bytes, no zeros are written: they would double the traffic to save few flushes.
+///
+/// Zeros only save time. A segment has its final size and reads as zeros before it gets its name, so a power cut leaves
+/// the same states with and without them. `docs/journal-format.md` lists the cases.
+const LARGE_SYNC: u64 = 16 << 10;
+/// The mean size of a sync follows about this many of the latest syncs.
+const RECENT_SYNCS: u64 = 16;
 
 /// What went wrong.
 #[derive(Debug, thiserror::Error)]
@@ -116,8 +123,13 @@ pub struct Journal {
     released: Vec<(u32, u64)>,
     /// Where the next record goes in the last segment.
     offset: u32,
-    /// Up to here the last segment was written to, be it with zeros.
+    /// The end of the zeros in the last segment. Below `offset` if records have overtaken them.
     zeroed: u32,
+    /// Bytes of the records written since the last sync.
+    unsynced_bytes: u64,
+    /// The moving average of `unsynced_bytes` at a sync. The size of a single write would mislead, because small
+    /// records, such as confirmations, come between the large ones.
+    mean_sync_bytes: u64,
     /// Up to here a write that failed may have left something behind.
     leftover: u32,
     /// The sequence of the next record.
@@ -159,6 +171,8 @@ impl Journal {
             released: Vec::new(),
             offset: FIRST_RECORD,
             zeroed: FIRST_RECORD,
+            unsynced_bytes: 0,
+            mean_sync_bytes: 0,
             leftover: 0,
             sequence: 1,
             synced: 1,
@@ -295,23 +309,32 @@ impl Journal {
             bytes.extend_from_slice(entry);
             bytes.resize(bytes.len().next_multiple_of(format::ALIGNMENT as usize), 0);
         }
+
         let end = begin + size;
-        let file = Arc::clone(&self.last().file);
-        let mut written = Ok(());
-        if end > self.zeroed {
-            let to = end.saturating_add(ZEROS_AHEAD).min(self.last().size);
-            written = file.write_at(end, &vec![0; (to - end) as usize]);
-            self.zeroed = if written.is_ok() { to } else { self.zeroed };
-        }
-        // The zeros go first: they may not cover what was written.
-        if let Err(source) = written.and_then(|()| file.write_at(begin, &bytes)) {
+        let written = self.zero_ahead(end).and_then(|()| self.last().file.write_at(begin, &bytes));
+        if let Err(source) = written {
+            // A full disk may have taken some whole records, which a restart would find. Erasing them needs no new
+            // space. If it fails, it is repeated before the next append.
             self.leftover = end;
+            let _ = self.erase_leftover();
             return Err(JournalError::Io { file: segment_name(segment), source });
         }
+
         self.offset = end;
+        self.unsynced_bytes += u64::from(size);
         self.sequence += entries.len() as u64;
         self.confirmed = self.synced;
         Ok(positions)
+    }
+
+    /// Writes zeros from `end` on, if the records are about to overtake the earlier zeros and syncs are small.
+    fn zero_ahead(&mut self, end: u32) -> io::Result<()> {
+        if end > self.zeroed && self.mean_sync_bytes < LARGE_SYNC {
+            let to = end.saturating_add(ZEROS_AHEAD).min(self.last().size);
+            self.last().file.write_at(end, &vec![0; (to - end) as usize])?;
+            self.zeroed = to;
+        }
+        Ok(())
     }
 
     /// Makes durable all that was appended.
@@ -326,6 +349,8 @@ impl Journal {
             return Err(JournalError::Io { file: segment_name(self.newest), source });
         }
         self.synced = self.sequence;
+        let bytes = std::mem::take(&mut self.unsynced_bytes);
+        self.mean_sync_bytes = (self.mean_sync_bytes * (RECENT_SYNCS - 1) + bytes) / RECENT_SYNCS;
         self.remove_released();
         Ok(())
     }
@@ -462,8 +487,10 @@ impl Journal {
             return Ok(());
         }
         let zeros = vec![0; (self.leftover - self.offset) as usize];
-        let file = Arc::clone(&self.last().file);
-        let erased = file.write_at(self.offset, &zeros).and_then(|()| file.sync());
+        let erased = self.last().file.write_at(self.offset, &zeros);
+        // On a full disk the zeros stop where the failed write did, so sync even a part of them. If the sync fails, the
+        // journal stops, because earlier unsynced records may have been lost with it.
+        self.sync()?;
         erased.map_err(|source| JournalError::Io { file: segment_name(self.newest), source })?;
         self.leftover = 0;
         Ok(())

@@ -20,6 +20,24 @@ struct Content {
     /// The disk's content of pages that a failed sync left clean in the cache without writing them.
     stale: BTreeMap<usize, Vec<u8>>,
     fails_next_sync: bool,
+    /// Writes fail from this offset on.
+    full_from: Option<usize>,
+    traffic: Traffic,
+}
+
+/// The bytes that were passed to and from files.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Traffic {
+    /// Bytes read.
+    pub read: u64,
+    /// Bytes written.
+    pub written: u64,
+}
+
+impl Traffic {
+    fn plus(self, other: Traffic) -> Traffic {
+        Traffic { read: self.read + other.read, written: self.written + other.written }
+    }
 }
 
 #[derive(Default)]
@@ -31,6 +49,8 @@ struct Directory {
     /// Removed since the directory was synced last: the loss of power may bring them back.
     removed: BTreeMap<String, Arc<PagedFile>>,
     is_full: bool,
+    /// The traffic of the files that were removed.
+    past_traffic: Traffic,
 }
 
 /// A directory in memory. A clone is the same one.
@@ -127,6 +147,20 @@ impl PagedFiles {
         self.lock().is_full = is_full;
     }
 
+    /// Makes the writes to each existing file stop at an offset, as on a full file system that does not reserve space.
+    /// `None` lifts the limit.
+    pub fn set_full_from(&self, offset: Option<usize>) {
+        self.lock().files.values().for_each(|file| file.lock().full_from = offset);
+    }
+
+    /// The traffic of all files so far, including removed ones.
+    #[must_use]
+    pub fn traffic(&self) -> Traffic {
+        let directory = self.lock();
+        let files = directory.files.values().map(|file| file.lock().traffic);
+        files.fold(directory.past_traffic, Traffic::plus)
+    }
+
     fn lock(&self) -> MutexGuard<'_, Directory> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -165,6 +199,8 @@ impl Files for PagedFiles {
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut directory = self.lock();
         let file = directory.files.remove(name).ok_or(ErrorKind::NotFound)?;
+        let traffic = std::mem::take(&mut file.lock().traffic);
+        directory.past_traffic = directory.past_traffic.plus(traffic);
         directory.removed.insert(name.to_owned(), file);
         Ok(())
     }
@@ -178,19 +214,28 @@ impl PagedFile {
 
 impl File for PagedFile {
     fn read_at(&self, offset: u32, length: u32) -> io::Result<Vec<u8>> {
-        let content = self.lock();
+        let mut content = self.lock();
+        content.traffic.read += u64::from(length);
         let rest = content.bytes.get(offset as usize..);
         let bytes = rest.and_then(|rest| rest.get(..length as usize));
         Ok(bytes.ok_or(ErrorKind::UnexpectedEof)?.to_vec())
     }
 
     fn write_at(&self, offset: u32, written: &[u8]) -> io::Result<()> {
-        let (begin, end) = (offset as usize, offset as usize + written.len());
         let mut content = self.lock();
+        let begin = offset as usize;
+        let free = content.full_from.map_or(usize::MAX, |from| from.saturating_sub(begin));
+        let (written, result) = match written.get(..free) {
+            Some(part) if free < written.len() => (part, Err(ErrorKind::StorageFull.into())),
+            _ => (written, Ok(())),
+        };
+        content.traffic.written += written.len() as u64;
+
+        let end = begin + written.len();
         let Content { bytes, unsynced, stale, .. } = &mut *content;
         let target = bytes.get(begin..end).ok_or(ErrorKind::StorageFull)?;
         if target == written && stale.is_empty() {
-            return Ok(());
+            return result;
         }
         for page in begin / PAGE..end.div_ceil(PAGE) {
             let versions = unsynced.entry(page).or_default();
@@ -200,7 +245,7 @@ impl File for PagedFile {
             }
         }
         bytes[begin..end].copy_from_slice(written);
-        Ok(())
+        result
     }
 
     fn sync(&self) -> io::Result<()> {

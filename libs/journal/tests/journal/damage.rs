@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use plinth_journal::{Files as _, Journal, JournalError, Options, PagedFiles, Saved};
 
-use super::{Entries, OPTIONS, entry, open};
+use super::{Entries, OPTIONS, entry, open, open_sized, stop_zeros};
 
 /// A journal of several segments whose last entry is confirmed, as it is on an idle machine.
 fn journal() -> (Saved, Entries) {
@@ -90,6 +90,32 @@ fn a_page_of_zeros_is_reported_or_harmless() {
         }
     }
     assert!(reported > 5, "{reported}");
+}
+
+#[test]
+fn a_lost_page_of_a_large_entry_is_damage_once_confirmed_and_a_torn_end_before() {
+    let files = PagedFiles::default();
+    let (mut journal, ..) = open_sized(&files, 64 << 10).unwrap();
+    let first = stop_zeros(&mut journal);
+    journal.append(&[&entry(1, 20_000)]).unwrap();
+    journal.sync().unwrap();
+    let unconfirmed = files.save();
+    journal.confirm().unwrap();
+    journal.sync().unwrap();
+
+    let open_without = |saved: &Saved, page: u32| {
+        let files = PagedFiles::restore(saved);
+        let (file, _) = files.open(&files.list().unwrap().pop().unwrap()).unwrap();
+        file.write_at(page * 4096, &[0; 4096]).unwrap();
+        open(&files)
+    };
+    // The first page has the record's header. The fifth has the confirmation.
+    for page in 1..5 {
+        let (_, opened, found) = open_without(&unconfirmed, page).unwrap();
+        assert!(opened.torn && found.len() == 1 && found[0] == first, "page {page}");
+        let confirmed = open_without(&files.save(), page);
+        assert!(matches!(confirmed, Err(JournalError::Damaged { .. })), "page {page}");
+    }
 }
 
 #[test]

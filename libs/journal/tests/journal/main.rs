@@ -16,8 +16,15 @@ type Entries = Vec<Vec<u8>>;
 fn open(
     files: &(impl Files + Clone + 'static),
 ) -> Result<(Journal, Opened, Entries), JournalError> {
-    let mut entries = Vec::new();
-    let (journal, opened) = Journal::open(Arc::new(files.clone()), OPTIONS, |entry| {
+    open_sized(files, OPTIONS.segment_size)
+}
+
+fn open_sized(
+    files: &(impl Files + Clone + 'static),
+    segment_size: u32,
+) -> Result<(Journal, Opened, Entries), JournalError> {
+    let (mut entries, options) = (Vec::new(), Options { segment_size, ..OPTIONS });
+    let (journal, opened) = Journal::open(Arc::new(files.clone()), options, |entry| {
         if entry.is_damaged {
             return Err("an entry does not match its checksum".to_owned());
         }
@@ -32,6 +39,70 @@ fn entry(number: u64, length: usize) -> Vec<u8> {
     let mut bytes = number.to_le_bytes().to_vec();
     bytes.extend((0..length).map(|at| (number as usize * 31 + at) as u8 | 1));
     bytes
+}
+
+/// Syncs an entry so large that the next 25 syncs or more go without zeros, and returns it. It fills its segment, so
+/// the next entry begins one that has no zeros at all.
+fn stop_zeros(journal: &mut Journal) -> Vec<u8> {
+    let large = vec![1; 2 << 20];
+    journal.append(&[&large]).unwrap();
+    journal.sync().unwrap();
+    large
+}
+
+#[test]
+fn zeros_are_written_only_while_syncs_are_small() {
+    let files = PagedFiles::default();
+    let (mut journal, ..) = open_sized(&files, 16 << 20).unwrap();
+    // Returns the bytes that were written beside the records.
+    let mut commit = |count: u64, length: u64| {
+        let before = files.traffic().written;
+        for _ in 0..count {
+            journal.append(&[&vec![1; length as usize]]).unwrap();
+            journal.sync().unwrap();
+            journal.confirm().unwrap();
+        }
+        files.traffic().written - before - count * (length + 2 * 32)
+    };
+    assert_eq!(commit(100, 4_096), 1 << 20);
+    assert_eq!(commit(200, 32_000), 0);
+    assert_eq!(commit(30, 102_400), 0);
+    assert_eq!(commit(50, 128), 1 << 20);
+}
+
+#[test]
+fn an_append_that_fills_the_disk_leaves_none_of_its_entries() {
+    for seed in 0..4 {
+        let files = PagedFiles::default();
+        let (mut journal, ..) = open_sized(&files, 256 << 10).unwrap();
+        let mut kept = vec![stop_zeros(&mut journal), entry(1, 30_000)];
+        journal.append(&[&kept[1]]).unwrap();
+        journal.sync().unwrap();
+
+        // The first entry fits, and the second does not.
+        files.set_full_from(Some(80_000));
+        journal.append(&[&entry(2, 30_000), &entry(3, 30_000)]).unwrap_err();
+        if seed > 1 {
+            files.set_full_from(None);
+            kept.push(entry(4, 30_000));
+            journal.append(&[&kept[2]]).unwrap();
+            journal.sync().unwrap();
+        }
+        files.lose_power(&mut || seed);
+        let (_, opened, found) = open(&files).unwrap();
+        assert!(!opened.torn && found == kept, "{} entries, {opened:?}", found.len());
+    }
+}
+
+#[test]
+fn a_removed_file_loses_its_name_at_once_and_stays_readable() {
+    let directory = tempfile::tempdir().unwrap();
+    let files = SystemFiles::new(directory.path());
+    let file = files.create("old", 4096).unwrap();
+    file.write_at(0, b"row").unwrap();
+    files.remove("old").unwrap();
+    assert!(files.list().unwrap().is_empty() && files.remove("old").is_err());
+    assert_eq!(file.read_at(0, 3).unwrap(), b"row");
 }
 
 #[test]

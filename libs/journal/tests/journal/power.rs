@@ -3,11 +3,13 @@
 use plinth_journal::{Journal, PagedFiles};
 use proptest::prelude::*;
 
-use super::{Entries, entry, open};
+use super::{Entries, entry, open, open_sized};
 
 #[derive(Clone, Debug)]
 enum Step {
     Append(Vec<usize>),
+    /// The disk has no space for a new segment, nor from this offset of the old one.
+    AppendToFullDisk(Vec<usize>, usize),
     Sync,
     Confirm,
     Release,
@@ -17,11 +19,27 @@ enum Step {
     LosePower(u64),
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
+/// Segments that hold several syncs which are too large for zeros.
+const LARGE_SEGMENT: u32 = 256 << 10;
+
+fn small_lengths() -> impl Strategy<Value = usize> + Clone {
     // Many that fill a page: what is left of them can stand just where a later one ends.
-    let length = prop_oneof![6 => 1..600_usize, 2 => 600..9_000_usize, 6 => Just(4096 - 32 - 8)];
+    prop_oneof![6 => 1..600_usize, 2 => 600..9_000_usize, 6 => Just(4096 - 32 - 8)]
+}
+
+fn large_lengths() -> impl Strategy<Value = usize> + Clone {
+    prop_oneof![1 => 1..600_usize, 2 => 20_000..70_000_usize, 2 => Just(8 * 4096 - 32 - 8)]
+}
+
+fn steps(
+    length: impl Strategy<Value = usize> + Clone + 'static,
+    segment_size: u32,
+) -> impl Strategy<Value = Vec<Step>> {
+    let lengths = prop::collection::vec(length, 1..4);
     let step = prop_oneof![
-        8 => prop::collection::vec(length, 1..4).prop_map(Step::Append),
+        8 => lengths.clone().prop_map(Step::Append),
+        1 => (lengths, 0..segment_size as usize)
+            .prop_map(|(lengths, offset)| Step::AppendToFullDisk(lengths, offset)),
         5 => Just(Step::Sync),
         2 => Just(Step::Confirm),
         1 => Just(Step::Release),
@@ -35,6 +53,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 #[derive(Default)]
 struct Model {
     written: Entries,
+    /// The segment of each of these.
+    segments: Vec<u32>,
     /// Of these all are synced.
     synced: usize,
     /// Those before may be gone, with their segments.
@@ -43,6 +63,18 @@ struct Model {
 }
 
 impl Model {
+    /// Returns true if the journal took the entries.
+    fn append(&mut self, journal: &mut Journal, lengths: &[usize]) -> bool {
+        let entries: Entries =
+            (self.next..).zip(lengths).map(|(number, length)| entry(number, *length)).collect();
+        self.next += lengths.len() as u64;
+        let given: Vec<&[u8]> = entries.iter().map(Vec::as_slice).collect();
+        let Ok(positions) = journal.append(&given) else { return false };
+        self.segments.extend(positions.iter().map(|position| position.segment));
+        self.written.extend(entries);
+        true
+    }
+
     /// Nothing was lost at all: the last entry is there, unless all of them were released.
     fn check_whole(&mut self, found: Entries) {
         let is_released = found.is_empty() && self.written.len() <= self.released;
@@ -61,26 +93,26 @@ impl Model {
         assert!(first + found.len() >= self.synced, "only {} of {}", found.len(), self.synced);
         assert_eq!(found, self.written[first..first + found.len()]);
         self.written.truncate(first + found.len());
+        self.segments.truncate(self.written.len());
         self.synced = self.written.len();
         self.released = first.min(self.synced);
     }
 }
 
-fn run(steps: Vec<Step>) {
+fn run(steps: Vec<Step>, segment_size: u32) {
+    let open = |files: &PagedFiles| open_sized(files, segment_size);
     let mut files = PagedFiles::default();
     let (mut journal, ..) = open(&files).unwrap();
     let mut model = Model::default();
     for step in steps {
         match step {
-            Step::Append(lengths) => {
-                let entries: Entries = (model.next..)
-                    .zip(&lengths)
-                    .map(|(number, length)| entry(number, *length))
-                    .collect();
-                model.next += lengths.len() as u64;
-                let entries_given: Vec<&[u8]> = entries.iter().map(Vec::as_slice).collect();
-                journal.append(&entries_given).unwrap();
-                model.written.extend(entries);
+            Step::Append(lengths) => assert!(model.append(&mut journal, &lengths)),
+            Step::AppendToFullDisk(lengths, offset) => {
+                files.set_full(true);
+                files.set_full_from(Some(offset));
+                model.append(&mut journal, &lengths);
+                files.set_full(false);
+                files.set_full_from(None);
             }
             Step::Sync => {
                 journal.sync().unwrap();
@@ -120,9 +152,8 @@ fn run(steps: Vec<Step>) {
 fn release(journal: &mut Journal, model: &mut Model) {
     let oldest = journal.segments().next().map(|(number, _)| number).unwrap();
     if journal.segments().count() > 1 {
-        let gone = journal.entries(oldest).unwrap();
-        if let Some((_, last)) = gone.last() {
-            model.released = 1 + model.written.iter().position(|entry| entry == last).unwrap();
+        if let Some(last) = model.segments.iter().rposition(|segment| *segment == oldest) {
+            model.released = last + 1;
         }
         journal.release_oldest();
     }
@@ -132,8 +163,19 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1_000, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_was_synced_outlives_the_loss_of_power(steps in steps()) {
-        run(steps);
+    fn what_was_synced_outlives_the_loss_of_power(steps in steps(small_lengths(), 16 << 10)) {
+        run(steps, 16 << 10);
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 60, ..ProptestConfig::default() })]
+
+    #[test]
+    fn large_syncs_outlive_the_loss_of_power(steps in steps(large_lengths(), LARGE_SEGMENT)) {
+        // The first sync stops the zeros. They begin again after a restart.
+        let first = [Step::Append(vec![400_000]), Step::Sync];
+        run(first.into_iter().chain(steps).collect(), LARGE_SEGMENT);
     }
 }
 
