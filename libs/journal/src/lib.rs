@@ -403,20 +403,6 @@ impl Journal {
         self.segments.iter().map(|(number, segment)| (*number, segment.size))
     }
 
-    /// The entries of a segment, as they stand there.
-    ///
-    /// # Errors
-    /// They can't be read any more.
-    pub fn entries(&self, segment: u32) -> Result<Vec<(Position, Vec<u8>)>, JournalError> {
-        let loaded = self.load(segment, None)?;
-        let mut entries = Vec::new();
-        loaded.show(&mut |entry| {
-            entries.push((entry.position, entry.bytes.to_vec()));
-            Ok(())
-        })?;
-        Ok(entries)
-    }
-
     /// Gives up the oldest segment. It is removed once that is durable, which takes a later record and its sync.
     /// The last segment stays.
     pub fn release_oldest(&mut self) {

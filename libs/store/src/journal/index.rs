@@ -1,5 +1,6 @@
 //! Where each row of a store is in its journal. The rows' values stay on the disk.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -16,6 +17,13 @@ pub(super) struct Row {
     pub(super) position: Position,
     pub(super) length: u32,
     pub(super) checksum: u32,
+}
+
+impl Row {
+    /// The bytes that the row takes in its segment, approximately.
+    pub(super) fn size(self) -> u64 {
+        u64::from(self.length) + ROW_OVERHEAD
+    }
 }
 
 /// A segment of the journal, as far as rows are concerned.
@@ -38,15 +46,6 @@ impl Index {
     pub(super) fn new(tables: &[Table]) -> Index {
         let tables = tables.iter().map(|table| (*table, BTreeMap::new())).collect();
         Index { tables, segments: BTreeMap::new() }
-    }
-
-    /// A declared table by its name.
-    pub(super) fn table(&self, name: &str) -> Option<Table> {
-        self.tables.get_key_value(name).map(|(table, _)| *table)
-    }
-
-    pub(super) fn has_table(&self, table: Table) -> bool {
-        self.tables.contains_key(table)
     }
 
     /// Takes up a change of the entry at a position.
@@ -88,7 +87,7 @@ impl Index {
 
     fn count(&mut self, row: Row, is_added: bool) {
         if let Some(segment) = self.segments.get_mut(&row.position.segment) {
-            let bytes = u64::from(row.length) + ROW_OVERHEAD;
+            let bytes = row.size();
             segment.live =
                 if is_added { segment.live + bytes } else { segment.live.saturating_sub(bytes) };
         }
@@ -140,10 +139,15 @@ impl Index {
         self.segments.get(&row.position.segment).map(|segment| (row, Arc::clone(&segment.file)))
     }
 
-    /// Whether this is where a row's value is.
-    pub(super) fn is_live(&self, table: Table, key: &[u8], position: Position) -> bool {
-        let row = self.tables.get(table).and_then(|rows| rows.get(key));
-        row.is_some_and(|row| row.position == position)
+    /// The keys of a segment's rows, from its last row to its first. Visits every row of the index.
+    pub(super) fn keys_in(&self, segment: u32) -> Vec<(Table, Bytes)> {
+        let mut found = Vec::new();
+        for (table, rows) in &self.tables {
+            let rows = rows.iter().filter(|(_, row)| row.position.segment == segment);
+            found.extend(rows.map(|(key, row)| (row.position.offset, *table, key.clone())));
+        }
+        found.sort_unstable_by_key(|(offset, ..)| Reverse(*offset));
+        found.into_iter().map(|(_, table, key)| (table, key)).collect()
     }
 }
 

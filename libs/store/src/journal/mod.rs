@@ -2,11 +2,13 @@
 //!
 //! Each batch is an entry of the journal. Memory has where each row's value is, and no values. Rows that
 //! still count in an old segment whose others are gone are written once more at the end, so that the segment
-//! can go: at most as much as is written anyhow.
+//! can go. They are found by the index, and copied in small steps between writes.
 
 mod codec;
 mod index;
 mod store;
+#[cfg(test)]
+mod tests;
 
 use std::io::{self, ErrorKind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -16,20 +18,33 @@ use plinth_journal::{Files, Journal, JournalError, Options, Position};
 
 pub use self::store::JournalStore;
 
-use self::codec::Recorded;
 use self::index::{Index, Row};
 use crate::{Batch, Change, Direction, Rows, StoreError, Table, undeclared_table};
 
-/// A segment whose rows that count take less than this part of it is emptied.
-const EMPTIED_BELOW: u64 = 4;
+/// A segment whose live rows take less than this part of it is emptied at once. The part is small because a log's rows
+/// die in order: each segment is nearly empty for a moment, and copying its rest then would be wasted.
+const EMPTIED_BELOW: u64 = 64;
+/// One step copies this part of a segment, beyond the bytes that were written since the last step.
+const COPY_STEPS: u64 = 16;
 /// So many times what counts, and as many segments beside, may be on the disk.
 const MOST_GARBAGE: u64 = 4;
 
 /// The rows of a journal. Calls that write come from one thread at a time, and block.
 pub struct JournalEngine {
     directory: String,
-    journal: Mutex<Journal>,
+    /// Kept outside the index, so that queueing a write takes no lock that the writer's thread holds.
+    tables: Vec<Table>,
+    writer: Mutex<Box<Writer>>,
     index: RwLock<Index>,
+}
+
+/// The state that only writing calls use.
+struct Writer {
+    journal: Journal,
+    /// Bytes of the batches written since the last [`JournalEngine::tidy`].
+    written: u64,
+    /// Keys to copy out of the oldest segment, the next one last. Only a hint: the index decides which are still there.
+    to_copy: Vec<(Table, Bytes)>,
 }
 
 impl JournalEngine {
@@ -67,7 +82,8 @@ impl JournalEngine {
         })?;
         let engine = JournalEngine {
             directory: directory.to_owned(),
-            journal: Mutex::new(journal),
+            tables: tables.to_vec(),
+            writer: Mutex::new(Box::new(Writer { journal, written: 0, to_copy: Vec::new() })),
             index: RwLock::new(index),
         };
         Ok((engine, opened.torn))
@@ -76,8 +92,7 @@ impl JournalEngine {
     /// The name of the first table of a batch that was not declared.
     #[must_use]
     pub fn undeclared(&self, batch: &Batch) -> Option<Table> {
-        let index = self.index();
-        batch.0.iter().map(Change::table).find(|table| !index.has_table(table))
+        batch.0.iter().map(Change::table).find(|table| !self.tables.contains(table))
     }
 
     /// Writes batches, each whole or not at all, and syncs them where it is asked to.
@@ -85,9 +100,10 @@ impl JournalEngine {
     /// # Errors
     /// No batch has happened: the disk is full, or refuses.
     pub fn write(&self, batches: &[&Batch], is_synced: bool) -> Result<(), StoreError> {
-        let mut journal = self.journal();
+        let Writer { journal, written, .. } = &mut **self.writer();
         let entries: Vec<Vec<u8>> = batches.iter().map(|batch| codec::encode(batch)).collect();
-        self.append(&mut journal, &entries)?;
+        self.append(journal, &entries)?;
+        *written += entries.iter().map(|entry| entry.len() as u64).sum::<u64>();
         if is_synced {
             journal.sync().map_err(|error| self.failed(error))?;
         }
@@ -120,21 +136,26 @@ impl JournalEngine {
     /// # Errors
     /// The disk refuses. A full one may have room later.
     pub fn tidy(&self, is_idle: bool) -> Result<(), StoreError> {
-        let mut journal = self.journal();
-        // Writes wait for this call, so it copies about one segment of rows at most, and leaves the rest to later calls.
-        // Otherwise the whole backlog of a lost shard would be copied at once to reach the garbage behind it.
-        let mut budget = journal.segments().next().map_or(0, |(_, size)| u64::from(size) / 2);
-        while let Some(oldest) = self.reclaimable(&journal).filter(|_| budget > 0) {
-            budget = budget.saturating_sub(self.index().live(oldest));
-            let rows = self.live_rows(&journal, oldest)?;
-            if !rows.is_empty() {
-                self.append(&mut journal, &[codec::encode(&rows)])?;
+        let writer = &mut **self.writer();
+
+        // Writes wait for this call, so it copies little and leaves the rest to later calls. The budget grows with the
+        // writes, or large ones would add garbage faster than it is reached.
+        let size = writer.journal.segments().next().map_or(0, |(_, size)| u64::from(size));
+        let mut budget = size / COPY_STEPS + std::mem::take(&mut writer.written);
+        while let Some(oldest) = self.reclaimable(&writer.journal) {
+            if budget > 0 && self.index().live(oldest) > 0 {
+                budget = budget.saturating_sub(self.copy_rows(writer, oldest, budget)?);
             }
-            journal.release_oldest();
+            if self.index().live(oldest) > 0 {
+                break;
+            }
+            writer.journal.release_oldest();
+            writer.to_copy = Vec::new();
             self.index_mut().remove_segment(oldest);
         }
+
         if is_idle {
-            journal.settle().map_err(|error| self.failed(error))?;
+            writer.journal.settle().map_err(|error| self.failed(error))?;
         }
         Ok(())
     }
@@ -150,33 +171,27 @@ impl JournalEngine {
         (is_mostly_gone || on_disk > allowed).then_some(oldest)
     }
 
-    /// The rows that count in a segment, as they were written.
-    fn live_rows(&self, journal: &Journal, segment: u32) -> Result<Batch, StoreError> {
-        let mut rows = Batch::new();
-        let index = self.index();
-        if index.live(segment) == 0 {
-            return Ok(rows);
+    /// Appends live rows of a segment again until they reach `budget` bytes, and returns their bytes.
+    fn copy_rows(&self, writer: &mut Writer, segment: u32, budget: u64) -> Result<u64, StoreError> {
+        // The keys that a failed step has taken are found again here.
+        if writer.to_copy.is_empty() {
+            writer.to_copy = self.index().keys_in(segment);
         }
-        for (entry, bytes) in journal.entries(segment).map_err(|error| self.failed(error))? {
-            for change in codec::decode(&bytes) {
-                let Recorded::Put { table, key, value, checksum } =
-                    change.map_err(|it| self.io(it))?
-                else {
-                    continue;
-                };
-                let position = Position { offset: entry.offset + value.start, ..entry };
-                if let Some(table) = index.table(table)
-                    && index.is_live(table, key, position)
-                {
-                    let value = bytes.get(value.start as usize..value.end as usize);
-                    let value = Bytes::copy_from_slice(value.unwrap_or_default());
-                    // A damaged value would get a checksum that matches it. It stays where it is.
-                    self.check(table, &value, position, checksum)?;
-                    rows.put(table, Bytes::copy_from_slice(key), value);
-                }
+
+        let (mut rows, mut bytes) = (Batch::new(), 0);
+        while bytes < budget
+            && let Some((table, key)) = writer.to_copy.pop()
+        {
+            let row = self.index().row(table, &key);
+            if let Some((row, file)) = row.filter(|(row, _)| row.position.segment == segment) {
+                // A damaged value fails the step and stays where it is. A copy would get a checksum that matches it.
+                rows.put(table, key, self.value(table, row, &*file)?);
+                bytes += row.size();
             }
         }
-        Ok(rows)
+
+        self.append(&mut writer.journal, &[codec::encode(&rows)])?;
+        Ok(bytes)
     }
 
     /// The value of a key.
@@ -184,13 +199,10 @@ impl JournalEngine {
     /// # Errors
     /// It can't be read back.
     pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        let row = {
-            let index = self.index();
-            if !index.has_table(table) {
-                return Err(undeclared_table(&self.directory, table));
-            }
-            index.row(table, key)
-        };
+        if !self.tables.contains(&table) {
+            return Err(undeclared_table(&self.directory, table));
+        }
+        let row = self.index().row(table, key);
         row.map(|(row, file)| self.value(table, row, &*file)).transpose()
     }
 
@@ -205,13 +217,10 @@ impl JournalEngine {
         direction: Direction,
         limit: usize,
     ) -> Result<Rows, StoreError> {
-        let rows = {
-            let index = self.index();
-            if !index.has_table(table) {
-                return Err(undeclared_table(&self.directory, table));
-            }
-            index.rows(table, range, direction, limit)
-        };
+        if !self.tables.contains(&table) {
+            return Err(undeclared_table(&self.directory, table));
+        }
+        let rows = self.index().rows(table, range, direction, limit);
         let read = |(key, row, file): (Bytes, Row, Arc<dyn plinth_journal::File>)| {
             Ok((key, self.value(table, row, &*file)?))
         };
@@ -226,19 +235,8 @@ impl JournalEngine {
     ) -> Result<Bytes, StoreError> {
         let read = file.read_at(row.position.offset, row.length);
         let value = read.map_err(|error| self.io(error.to_string()))?;
-        self.check(table, &value, row.position, row.checksum)?;
-        Ok(value.into())
-    }
-
-    fn check(
-        &self,
-        table: Table,
-        value: &[u8],
-        position: Position,
-        checksum: u32,
-    ) -> Result<(), StoreError> {
-        if crc32c::crc32c(value) != checksum {
-            let Position { segment, offset } = position;
+        if crc32c::crc32c(&value) != row.checksum {
+            let Position { segment, offset } = row.position;
             return Err(StoreError::Corrupt {
                 path: self.directory.clone(),
                 detail: format!(
@@ -246,7 +244,7 @@ impl JournalEngine {
                 ),
             });
         }
-        Ok(())
+        Ok(value.into())
     }
 
     /// Where a row's value is: the name of its file, and its first byte there. Used to inject damage.
@@ -270,8 +268,8 @@ impl JournalEngine {
     }
 
     // A panic under one of these locks is a bug that ends the process' writer; what it left is whole.
-    fn journal(&self) -> MutexGuard<'_, Journal> {
-        self.journal.lock().unwrap_or_else(PoisonError::into_inner)
+    fn writer(&self) -> MutexGuard<'_, Box<Writer>> {
+        self.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn index(&self) -> RwLockReadGuard<'_, Index> {
@@ -294,36 +292,4 @@ fn failed(directory: &str, error: JournalError) -> StoreError {
 
 fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
-}
-
-#[cfg(test)]
-mod tests {
-    use plinth_journal::PagedFiles;
-
-    use super::*;
-
-    const TABLE: Table = "rows";
-    const SEGMENT: u32 = 64 << 10;
-
-    #[test]
-    fn backlog_in_front_of_garbage_is_copied_in_small_steps() {
-        let options = Options { segment_size: SEGMENT, id: 1, drops_damage: false };
-        let files = Arc::new(PagedFiles::default());
-        let (engine, _) = JournalEngine::open("", files, options, &[TABLE]).unwrap();
-        let numbers = || engine.journal().segments().map(|(number, _)| number).collect::<Vec<_>>();
-        // Returns the number of segments that tidying has begun.
-        let put = |key: u32| {
-            let mut batch = Batch::new();
-            batch.put(TABLE, key.to_be_bytes().to_vec(), vec![7; 4_000]);
-            engine.write(&[&batch], true).unwrap();
-            let before = numbers().pop().unwrap();
-            engine.tidy(false).unwrap();
-            numbers().pop().unwrap() - before
-        };
-        // About ten segments of rows that stay, then sixty of one row that is overwritten.
-        let most = (1..=150).chain([0; 900]).map(put).max().unwrap();
-        assert!((1..=2).contains(&most), "one call wrote {most} segments");
-        assert!(numbers().len() <= 48, "the garbage was not reclaimed: {:?}", numbers());
-        assert!((1..=150_u32).all(|key| engine.get(TABLE, &key.to_be_bytes()).unwrap().is_some()));
-    }
 }
