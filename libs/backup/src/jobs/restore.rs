@@ -12,8 +12,9 @@
 //! | `undo` | saves what is replaced, and puts it back after a failure or cancellation |
 //! | `sweep` | removes the rows that an earlier release has orphaned |
 //! | `ttl` | grants leases with the time that the originals had left |
-//! | `direct`, `mapping` | replay a backup without staging, as a new cluster does |
+//! | `direct`, `batches`, `mapping` | replay a backup without staging, as a new cluster does |
 
+mod batches;
 mod difference;
 mod direct;
 mod mapping;

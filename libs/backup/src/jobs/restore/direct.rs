@@ -4,11 +4,11 @@
 //! A new cluster is restored this way, because it has nothing to lose. A prefix is restored this way only while processes
 //! of a release without staged restores run, since their gateways can take the job over, or if such a release began it.
 
-use futures::TryStreamExt as _;
 use plinth_api::backup::TtlKeys;
 use plinth_system_config::backup::{Restore, Target};
 use plinth_types::Mutation;
 
+use super::batches::{Batch, Batcher, write_reading_ahead};
 use super::snapshot::Snapshot;
 use super::source::Source;
 use super::undo::{self, Marker};
@@ -61,49 +61,47 @@ pub(super) async fn load(
 ) -> Result<(), Error> {
     let store = env.open(&restore.location).await?;
     let replay = Replay::new(&store, restore, &mapping::ranges(restore)).await?;
-    let (first, skipped) = claim.job().await.position;
-    if (first, skipped) != (0, 0) {
+    let start = claim.job().await.position;
+    if start != (0, 0) {
         env.runtime.mark("backup.restore_resumed");
     }
-    let mut steps = replay.steps(first);
-    // Small segments share a commit.
-    let (mut mutations, mut size, mut read) = (Vec::new(), 0, 0);
-    let commit = async |mutations: Vec<Mutation>, position: (usize, usize), bytes: u64| {
-        let (rows, percent) = (mutations.len() as u64, replay.percent(position.0));
-        let advance = |record: &mut Record<Restoring>| {
-            let job = &mut record.job;
-            (job.position, job.percent, job.rows, job.bytes) =
-                (position, percent, job.rows + rows, job.bytes + bytes);
-            record.error = None;
-        };
-        claim.commit(mutations, advance).await.map(drop)
-    };
-    while let Some(Step { position, bytes, entries }) = steps.try_next().await? {
-        for (index, entry) in
-            entries.into_iter().enumerate().skip(if position == first { skipped } else { 0 })
-        {
-            let entry_size = entry.size();
-            let Some(mutation) = mapping::mutation(restore, entry)? else { continue };
-            mutations.push(mutation);
-            size += entry_size;
-            if size >= env.limits.commit_bytes {
-                commit(
-                    std::mem::take(&mut mutations),
-                    (position, index + 1),
-                    std::mem::take(&mut read),
-                )
-                .await?;
-                size = 0;
+
+    let (replay, mut batcher) = (&replay, Batcher::new(restore, start, env.limits.commit_bytes));
+    let write = |step: Step| {
+        let (percent, batches) = (replay.percent(step.position + 1), batcher.push(step));
+        async move {
+            for batch in batches? {
+                commit(claim, replay, batch).await?;
             }
+            claim.edit(|job| job.percent = percent).await;
+            Ok(())
         }
-        read += bytes;
-        claim.edit(|job| job.percent = replay.percent(position + 1)).await;
-    }
-    commit(mutations, (usize::MAX, 0), read).await?;
+    };
+    write_reading_ahead(replay.steps(start.0), write).await?;
+    commit(claim, replay, batcher.finish()).await?;
+
     match &restore.target {
         Some(target) => drop_leased_keys(env, claim, target).await,
         None => undo_unfinished(env, claim, &store, restore).await,
     }
+}
+
+/// Commits a batch together with the job's position after it.
+///
+/// One commit is in flight, because each must read the row that its predecessor wrote. The storages apply it while the next
+/// ones are committed.
+async fn commit(
+    claim: &Claim<'_, Restoring>,
+    replay: &Replay<'_>,
+    Batch { mutations, position, rows, bytes }: Batch,
+) -> Result<(), Error> {
+    let advance = |record: &mut Record<Restoring>| {
+        let job = &mut record.job;
+        (job.position, job.percent) = (position, replay.percent(position.0));
+        (job.rows, job.bytes) = (job.rows + rows, job.bytes + bytes);
+        record.error = None;
+    };
+    claim.commit(mutations, advance).await.map(drop)
 }
 
 /// Puts back the target of a restore that the original cluster had not finished at the restored version.
