@@ -39,6 +39,7 @@ test: build ## run the tests; CRATE=log for one crate
 	$(if $(CRATE),,cargo test --quiet --workspace --doc)
 
 # What `cargo clippy` sets. With the same values, `cargo doc` does not check the workspace's crates a second time.
+# `--examples` gives it the same features, by including the dependencies of tests.
 AS_CLIPPY = RUSTC_WORKSPACE_WRAPPER="$$(rustc --print sysroot)/bin/clippy-driver" \
   CLIPPY_ARGS=-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__
 check: setup-test ## check formatting, lints, types, docs and house rules
@@ -49,7 +50,7 @@ check: setup-test ## check formatting, lints, types, docs and house rules
 	tools/promtool check rules monitoring/alerts.yml
 	tools/promtool test rules monitoring/alerts.test.yml
 	cargo clippy --workspace --all-targets -- -D warnings
-	$(AS_CLIPPY) RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps --quiet
+	$(AS_CLIPPY) RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps --quiet --lib --examples
 	$(BUILD) --bin xtask
 	target/debug/xtask deps
 	target/debug/xtask openapi --check

@@ -264,7 +264,11 @@ impl Feed {
             }
             Ok(Some(it)) => self.send(reply, Ok(RowChanges { more: true, ..it })),
             Ok(None) => refuse(reply, stream.history_gone(request.after)),
-            Err(error) => refuse(reply, error.into()),
+            Err(error) => {
+                let refusal = Refusal::from(error);
+                refusal.mark_if_inconsistent(self.env.context.runtime());
+                refuse(reply, refusal);
+            }
         }
     }
 

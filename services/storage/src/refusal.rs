@@ -2,10 +2,13 @@
 
 use plinth_api::storage::{OLDEST_VERSION, PARTIAL_HISTORY};
 use plinth_api::{ErrorCode, FenceError, Problem};
+use plinth_runtime::Runtime;
 use plinth_service::Failure;
 use plinth_store::StoreError;
 use plinth_system_config::EncodeError;
 use plinth_types::{Epoch, Key, StoreId, Tag, Version};
+
+use crate::tables::{DAMAGED_HISTORY, DAMAGED_ROWS};
 
 /// Why a request is refused. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
@@ -151,6 +154,15 @@ pub enum Refusal {
 }
 
 impl Refusal {
+    /// Tells a simulation if this is due to rows that contradict each other. There, only a bug causes that.
+    pub(crate) fn mark_if_inconsistent(&self, runtime: &Runtime) {
+        if let Refusal::Store(StoreError::Corrupt { path, .. }) = self
+            && [DAMAGED_ROWS, DAMAGED_HISTORY].contains(&path.as_str())
+        {
+            runtime.mark("storage.inconsistent_rows");
+        }
+    }
+
     /// The code that says it on the wire.
     #[must_use]
     pub fn code(&self) -> ErrorCode {

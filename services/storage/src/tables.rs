@@ -21,6 +21,11 @@ pub const TABLES: [Table; 4] = [SYSTEM, USER, META, VALUES];
 /// A read-only view of [`USER`] whose rows may lack their values. Only a `ValueStore` has it.
 pub const HEADERS: Table = "user headers";
 
+/// The `path` of an error about users' rows that the disk has read without complaint.
+pub(crate) const DAMAGED_ROWS: &str = "table user";
+/// The same for the history.
+pub(crate) const DAMAGED_HISTORY: &str = "the history";
+
 /// Rows that one scan of the disk asks for.
 pub(crate) const SCAN: usize = 128;
 /// A scan of the disk stops after the row with which it reaches this size.
@@ -90,7 +95,7 @@ pub(crate) fn whole_row(
 /// Returns the error for a stub whose value must exist, and does not.
 pub(crate) fn missing_value(key: &[u8]) -> StoreError {
     let detail = format!("the value of {} is missing or does not match", Key::from(key));
-    StoreError::Corrupt { path: "table user".to_owned(), detail }
+    StoreError::Corrupt { path: DAMAGED_ROWS.to_owned(), detail }
 }
 
 /// Returns the error for a record that cannot be encoded, which is a bug.

@@ -1,7 +1,7 @@
 //! The rare paths that a campaign has to take. What it never takes, it has not tested.
 
 /// Every mark that is expected to be passed in some seed of a long campaign.
-pub const ALL: [&str; 121] = [
+pub const ALL: [&str; 122] = [
     "backup.expired",
     "backup.half_restore_undone",
     "backup.interrupted",
@@ -116,6 +116,7 @@ pub const ALL: [&str; 121] = [
     "quiet_ranges.served",
     "shards.ordered",
     "storage.answers.damaged",
+    "storage.collects_values",
     "storage.copy_again",
     "storage.copy_resumed",
     "storage.dropped_back",

@@ -142,6 +142,11 @@ controls! {
     kept_history {
         a_storage_that_keeps_no_history: "storage.keeps_no_history" by ["history_is_kept"];
     }
+    large_values {
+        a_storage_that_deletes_values_which_its_history_needs:
+            "storage.collects_early" by ["replicas_are_identical"];
+        a_storage_whose_known_counts_ignore_deletions: "storage.counts_deleted_keys" by ["model: "];
+    }
     planned_move {
         a_move_that_does_not_wait_for_history: "director.hurries_moves" by ["history_is_kept"];
     }

@@ -249,7 +249,7 @@ pub(super) fn open_chunk(bytes: &[u8]) -> Result<Chunk, StoreError> {
 }
 
 pub(super) fn damaged(detail: &str) -> StoreError {
-    StoreError::Corrupt { path: "the history".to_owned(), detail: detail.to_owned() }
+    StoreError::Corrupt { path: tables::DAMAGED_HISTORY.to_owned(), detail: detail.to_owned() }
 }
 
 #[cfg(test)]

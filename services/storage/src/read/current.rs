@@ -138,6 +138,7 @@ impl Reader {
             result = Err(Refusal::Waiting(self.waiters.len()));
         }
         env.meters.count_read(result.is_ok());
+        let result = result.inspect_err(|it| it.mark_if_inconsistent(env.context.runtime()));
         respond(read.reply, result.map(|found| Delivery::new(found, env.context.scope())));
     }
 

@@ -85,7 +85,11 @@ impl PastReader {
         match plan(shards, &request) {
             // A row that was just replaced may be in a segment that the read did not know.
             Ok(now) if now != consulted && !reply.is_closed() => self.start(shards, request, reply),
-            now => respond(reply, now.and_then(|_| self.admit(request.version, result?))),
+            now => {
+                let result = now.and_then(|_| self.admit(request.version, result?));
+                let runtime = self.env.context.runtime();
+                respond(reply, result.inspect_err(|it| it.mark_if_inconsistent(runtime)));
+            }
         }
     }
 

@@ -13,7 +13,7 @@ const ANY_VERSION: Version = Version(u64::MAX);
 
 impl Stream {
     fn block_keys(&self) -> u64 {
-        if self.faults.small_blocks { 2 } else { BLOCK_KEYS }
+        if self.faults.small_blocks || self.faults.counts_deleted_keys { 2 } else { BLOCK_KEYS }
     }
 
     /// Counts a range at a readable version until the page ends. `scan` adds the rows of a part of it to another page.

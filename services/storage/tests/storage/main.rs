@@ -8,6 +8,7 @@ mod copies;
 mod damage;
 mod fixture;
 mod history;
+mod large_values;
 mod model;
 mod newcomers;
 mod pull_pauses;

@@ -1,16 +1,27 @@
 //! Every golden data directory starts, with its data and its configuration, and can be raised to the
 //! newest format level.
 
+use std::slice;
+use std::sync::Arc;
+
 use anyhow::{Context as _, ensure};
 use plinth_api::Problem;
 use plinth_api::coordinator::Nodes;
 use plinth_api::director::LiveLayout;
 use plinth_api::gateway::ClusterStatus;
+use plinth_api::storage::{RangeContent, RangeRead};
+use plinth_storage::compat::row_store::RowStore;
+use plinth_storage::large_values::ValueStore;
+use plinth_storage::page::RangePage;
+use plinth_storage::records::{self, TABLES};
+use plinth_storage::stream::Stream;
+use plinth_store::Disk as _;
+use plinth_store_rocksdb::RocksDisk;
 use plinth_system_config::{Envelope, FORMAT_LEVEL, NodeState, Parameters, SystemConfig};
 use plinth_test_processes::added::operate;
 use plinth_test_processes::golden::Expected;
 use plinth_test_processes::{Cluster, eventually, golden, signal, stores};
-use plinth_types::ServiceRef;
+use plinth_types::{KeyRange, LARGE_VALUE_LIMIT, ServiceRef, Tag};
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -94,7 +105,7 @@ fn every_golden_directory_starts_with_its_data_and_configuration() -> Outcome {
     for known in [
         "level-1", "level-3", "level-4", "journal", "level-5", "level-6", "level-7", "level-8",
         "level-9", "level-10", "level-11", "level-12", "level-13", "level-14", "level-15",
-        "level-16",
+        "level-16", "level-17",
     ] {
         ensure!(archives.contains_key(known), "{known} is missing: {archives:?}");
     }
@@ -134,6 +145,40 @@ fn every_golden_directory_starts_with_its_data_and_configuration() -> Outcome {
             epoch = config.epoch;
             cluster.kill_all()?;
         }
+    }
+    Ok(())
+}
+
+/// A running storage would expire this history at once, so the test reads the store itself.
+#[tokio::test]
+async fn the_history_in_golden_directories_is_readable() -> Outcome {
+    // The directory of level 15 is that of release 0.2.0.
+    for level in [15, FORMAT_LEVEL] {
+        let directory = tempfile::tempdir()?;
+        let (at, _) = golden::unpack(&golden::of_level(level), directory.path())?;
+        let path = stores::store(&at, "storage-1", "node-1");
+        let rows = RowStore::open(RocksDisk::default().open(&path, &TABLES).await?)?;
+        let store = ValueStore::open(Arc::new(rows))?;
+        let found = records::read(&store)?;
+
+        // The first round wrote this key before any split, so every shard has inherited that change.
+        let range = KeyRange::single(&"largest".into());
+        let mut values = Vec::new();
+        for (tag, position) in found.tags.iter().filter(|(tag, _)| **tag != Tag::SYSTEM) {
+            let stream = Stream::restore(*tag, *position).with_archive(found.archives[tag].clone());
+            let feed = stream.archived_changes(stream.archive().floor())?;
+            let changes = feed.changes(&store, slice::from_ref(&range), position.version)?.changes;
+            let Some(first) = changes.into_iter().next() else { continue };
+
+            let read = RangeRead { range: range.clone(), limit: 1, reverse: false };
+            let page = RangePage::new(&read, RangeContent::Rows { value_limit: u32::MAX }, 1);
+            let old = stream.archived_range(&range, first.version)?.range(&store, page)?.rows.pop();
+            values.extend(old.map(|it| it.row).filter(|row| first.row.as_ref() == Some(row)));
+        }
+
+        let expected = "0".repeat(LARGE_VALUE_LIMIT);
+        ensure!(!values.is_empty(), "level {level}: no shard reads the replaced value");
+        ensure!(values.iter().all(|row| row.value.0 == expected), "level {level}: another value");
     }
     Ok(())
 }

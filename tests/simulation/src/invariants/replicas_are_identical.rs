@@ -23,10 +23,14 @@ pub fn check(replicas: &BTreeMap<String, Vec<KeyValue>>) -> Option<String> {
     })
 }
 
-/// Reports a difference that the cluster's own check has found. No simulated fault changes data silently, so it is either
+/// Reports a difference that the cluster's own check has found, or rows that contradict each other. No simulated fault changes data silently, so it is either
 /// a false alarm or a bug that the repair would hide from the final comparison.
 #[must_use]
 pub fn check_alarms(marks: &BTreeMap<String, u64>) -> Option<String> {
+    if marks.contains_key("storage.inconsistent_rows") {
+        return Some("a storage lacks a large value or a part of its history".to_owned());
+    }
+
     let alarms = ["director.check.differs", "director.check.no_majority"];
     let alarm = alarms.into_iter().find(|alarm| marks.contains_key(*alarm))?;
     Some(format!("the replica check found a difference: {alarm}"))

@@ -1,0 +1,116 @@
+//! Large values from format level 17 on: written once, and deleted once nothing refers to them.
+
+use plinth_api::storage::HistoryLimits;
+use plinth_storage::history::archive::Retention;
+use plinth_storage::large_values::garbage::Garbage;
+use plinth_storage::tables::{USER, VALUES};
+use plinth_storage::window::RowBudget;
+use plinth_store::{Batch, Change, Direction, Durability, Reader as _, Store as _};
+use plinth_types::{Key, KeyRange, Mutation, Row, Version};
+
+use crate::model::{Replica, TAG, Truth};
+use crate::service::{new_disk, set};
+
+const VALUE_BYTES: usize = 100_000;
+const BUDGET: RowBudget = RowBudget::of(usize::MAX);
+
+struct Cluster {
+    truth: Truth,
+    replica: Replica,
+    history: HistoryLimits,
+}
+
+impl Cluster {
+    async fn new(history_ms: u64) -> Cluster {
+        let truth = Truth { row_fields_from: 0, ..Truth::new() };
+        let mut replica = Replica::open(new_disk()).await;
+        replica.assign(truth.generation);
+        replica.convert().await;
+        replica.flushed().await;
+        replica.store.use_versions();
+        Cluster { truth, replica, history: HistoryLimits { ms: history_ms, bytes: 1 << 30 } }
+    }
+
+    /// Applies a transaction, and returns its flush. The rows then leave the window.
+    fn apply(&mut self, mutations: Vec<Mutation>, mut budget: RowBudget) -> Batch {
+        // The model of the data knows no restores, so the mutations go straight into the entry.
+        self.truth.append(set("other", ""));
+        let mut entry = self.truth.log.pop().unwrap();
+        entry.messages[0].mutations = mutations;
+
+        let Replica { stream, store, .. } = &mut self.replica;
+        stream.keep_references(true);
+        stream.apply(&entry, &stream.unapplied(&entry), &**store, &mut budget).unwrap();
+        stream.advance(entry.version, entry.version, 0);
+        let retention = Retention::new(self.history, 0);
+        let flush = stream.flush(usize::MAX, store.format(2 << 10), &retention).unwrap().unwrap();
+        stream.flushed(0);
+        flush.batch
+    }
+
+    /// Returns the bytes that the transaction's flush has written.
+    async fn commit(&mut self, mutations: Vec<Mutation>) -> usize {
+        let batch = self.apply(mutations, BUDGET);
+        let bytes = batch.0.iter().map(Change::size).sum();
+        self.replica.store.write(batch, Durability::Synced).await.unwrap();
+        bytes
+    }
+
+    async fn stored_values(&mut self) -> usize {
+        while self.replica.collect(3).await {}
+        self.replica.check_values();
+        let rows = self.replica.store.scan(VALUES, b"", None, Direction::Forward, usize::MAX);
+        rows.unwrap().iter().filter(|(_, value)| value.len() > VALUE_BYTES).count()
+    }
+}
+
+fn set_large(key: &str, letter: &str) -> Vec<Mutation> {
+    set(key, &letter.repeat(VALUE_BYTES))
+}
+
+#[tokio::test]
+async fn a_value_is_written_once_and_kept_while_the_history_refers_to_it() {
+    let mut cluster = Cluster::new(1_000).await;
+    for letter in ["a", "b", "c"] {
+        assert!(cluster.commit(set_large("key", letter)).await < VALUE_BYTES + 1_000);
+    }
+    assert!(cluster.commit(vec![Mutation::Clear { key: "key".into() }]).await < 1_000);
+    assert_eq!(cluster.stored_values().await, 3);
+
+    cluster.history.ms = 0;
+    cluster.commit(set("small", "")).await;
+    assert_eq!(cluster.stored_values().await, 0);
+}
+
+#[tokio::test]
+async fn the_values_of_a_range_that_was_removed_unread_are_deleted_in_steps() {
+    let mut cluster = Cluster::new(0).await;
+    cluster.commit((0..10).flat_map(|it| set_large(&format!("key {it}"), "a")).collect()).await;
+    let mutations = [vec![Mutation::ClearRange(KeyRange::user_keys())], set_large("key 5", "b")];
+    let batch = cluster.apply(mutations.concat(), RowBudget { cleared_keys: 0, ..BUDGET });
+    cluster.replica.store.write(batch, Durability::Synced).await.unwrap();
+    assert_eq!(cluster.stored_values().await, 1);
+}
+
+#[tokio::test]
+async fn a_restored_value_survives_the_collection_of_its_earlier_life() {
+    for is_during_collection in [false, true] {
+        let (mut cluster, key) = (Cluster::new(0).await, Key::from("key"));
+        cluster.commit(set_large("key", "a")).await;
+        let row = Row::new("a".repeat(VALUE_BYTES).as_str().into(), Some(cluster.truth.end));
+        cluster.commit(vec![Mutation::Clear { key: key.clone() }]).await;
+
+        let versions = (Version::ZERO, cluster.truth.end);
+        let restore = cluster.apply(vec![Mutation::restore(key, row)], BUDGET);
+        let store = &cluster.replica.store;
+        let read = async {
+            let early = Garbage::read(&**store, TAG, versions, 9);
+            store.write(restore, Durability::Synced).await.unwrap();
+            if is_during_collection { early } else { Garbage::read(&**store, TAG, versions, 9) }
+        };
+        assert_eq!(store.collect(read).await, Ok(None));
+
+        assert!(store.get(USER, b"key").unwrap().is_some());
+        assert_eq!(cluster.stored_values().await, 1);
+    }
+}
