@@ -29,6 +29,9 @@ use crate::waiters::{Waiters, deadline_after};
 /// How long a response may be held beyond its wait, for the stream to reach the request's read version.
 const CATCH_UP: Duration = Duration::from_millis(500);
 
+/// The driver copies up to this many bytes of replaced values from the cache for one response. More take another thread.
+const CACHED_BYTES: usize = 64 << 10;
+
 pub(crate) struct Feed {
     env: Arc<Env>,
     subscribers: Vec<Subscriber>,
@@ -280,19 +283,28 @@ impl Feed {
         }
 
         // Changes from memory may refer to replaced values, which are read only for those who watch their keys.
-        let cache = self.env.store.cache();
-        let is_complete = result.as_mut().is_ok_and(|answer| resolve_previous(cache, answer));
-        match result {
-            Ok(mut answer) if !is_complete => {
-                self.value_reads.push(self.env.read_disk(move |store| {
-                    if !reply.is_closed() {
-                        resolve_previous(store, &mut answer);
-                        respond(reply, Ok(answer));
-                    }
-                }));
-            }
-            result => respond(reply, result),
+        let mut answer = match result {
+            Ok(answer) => answer,
+            Err(refusal) => return refuse(reply, refusal),
+        };
+        let previous = answer.changes.iter().filter_map(|change| change.previous.as_ref());
+        let bytes: usize = previous.map(|row| row.omitted_bytes as usize).sum();
+        if bytes == 0
+            || (bytes <= CACHED_BYTES && resolve_previous(self.env.store.cache(), &mut answer))
+        {
+            return respond(reply, Ok(answer));
         }
+
+        let waiting = self.value_reads.len();
+        if waiting >= self.env.limits.waiting / 2 {
+            return refuse(reply, Refusal::Waiting(waiting));
+        }
+        self.value_reads.push(self.env.read_archive(move |store| {
+            if !reply.is_closed() {
+                resolve_previous(store, &mut answer);
+                respond(reply, Ok(answer));
+            }
+        }));
     }
 }
 

@@ -135,9 +135,10 @@ impl Flusher {
             let Some(shard) = shards.get_mut(tag) else { continue };
             shard.flush_due = None;
             let flush = shard.stream.flush(limit.div_ceil(tags.len()), values, &retention);
-            if let Some(Flush { batch: own, is_partial }) =
+            if let Some(Flush { batch: own, is_partial, unread }) =
                 flush.map_err(|error| Exit::failure(error.to_string()))?
             {
+                shard.stream.charge_history(statistics.large_bytes(&unread, inline_bytes));
                 batch.0.extend(own.0);
                 flushed.push((tag, is_partial));
             }

@@ -378,13 +378,16 @@ impl Ingest {
         // A clear reads its headers first. Once one needs large values too, the following ones probably do.
         let scans_values = matches!(miss, (tables::USER, Lookup::Scan { .. }))
             && fetched.bytes() < env.limits.replaced_bytes;
+        // Likewise for single keys. Only an atomic operation, or a large value without a version, needs more than a header.
+        let is_plain = |it: &Lookup| matches!(it, Lookup::Prefix(key, 0) if !key.is_system());
+        let lacks_version = miss.0 == tables::USER
+            && likely.iter().flatten().any(|it| is_plain(it) && it.starts_like(&miss.1));
+        let reads_headers = env.store.is_versioned() && !lacks_version;
         let with_table = |lookup| match lookup {
             Lookup::Scan { .. } if !scans_values => {
                 (tables::headers_of(tables::table(tag)), lookup)
             }
-            Lookup::Prefix(ref key, 0) if env.store.is_versioned() && !key.is_system() => {
-                (tables::HEADERS, lookup)
-            }
+            _ if reads_headers && is_plain(&lookup) => (tables::HEADERS, lookup),
             _ => (tables::table(tag), lookup),
         };
         let likely = likely.into_iter().flatten().map(with_table).collect();

@@ -107,6 +107,11 @@ impl RangePage {
         part.finish()
     }
 
+    /// Makes a count end after the first part in which it reads a row.
+    pub(crate) fn end_soon(&mut self) {
+        self.limit = 1;
+    }
+
     /// Adds keys whose number is known.
     pub(crate) fn add_skipped(&mut self, keys: u64) {
         self.skipped += keys;

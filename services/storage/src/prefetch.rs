@@ -288,6 +288,11 @@ impl View<'_> {
         View { cache: None, ..self }
     }
 
+    /// Returns the number of scans that were fetched for this request.
+    pub(crate) fn fetched_scans(&self) -> usize {
+        self.prefetched.spans.len()
+    }
+
     /// Returns the first lookup that failed with [`StoreError::NotCached`], if any did.
     pub(crate) fn into_miss(self) -> Option<(Table, Lookup)> {
         self.into_misses().next()

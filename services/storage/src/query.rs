@@ -19,6 +19,9 @@ use crate::window::Lookup;
 /// How long a read waits for memory. Each attempt reads its rows once in vain, so a short wait would add to an overload.
 const MEMORY_WAIT: Duration = Duration::from_secs(5);
 
+/// A count responds after this many fetches from the disk.
+const COUNT_FETCHES: usize = 8;
+
 /// All streams of a storage.
 pub(crate) trait Streams<'a>: Iterator<Item = &'a Stream> + Clone {}
 
@@ -145,6 +148,11 @@ pub(crate) fn run<'a>(
     for read in &query.ranges {
         let free = query.range_bytes.min(limits.read_bytes).saturating_sub(found.bytes);
         let mut page = RangePage::new(read, query.content, free);
+        // A count turns what it scans into blocks, which its next attempt passes for free. Its limits alone would
+        // therefore never end it.
+        if page.is_forward_count() && view.fetched_scans() >= COUNT_FETCHES {
+            page.end_soon();
+        }
         // Each range of a full response would still get a row, and 10,000 large rows are too many.
         if found.bytes > limits.response_bytes {
             return Err(Refusal::TooLarge(limits.response_bytes));

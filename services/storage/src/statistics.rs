@@ -73,6 +73,12 @@ impl Statistics {
         Some(total)
     }
 
+    /// Estimates the bytes of the rows in some ranges that are longer than `inline_bytes`, as far as the scan has come.
+    pub(crate) fn large_bytes(&self, ranges: &[KeyRange], inline_bytes: usize) -> u64 {
+        let Some(sample) = &self.sample else { return 0 };
+        ranges.iter().map(|range| sample.bytes_above(range, inline_bytes as u64)).sum()
+    }
+
     /// Returns the size and load of each shard that the scan has passed.
     pub(crate) fn measure(
         &mut self,

@@ -423,6 +423,13 @@ impl Archive {
         Ok(())
     }
 
+    /// Adds to the size of the segment that the flush in flight writes. The next flush stores that size.
+    pub(crate) fn charge(&mut self, bytes: u64) {
+        if let Some(segment) = self.writing.as_mut().and_then(|it| it.segments.last_mut()) {
+            segment.bytes += bytes;
+        }
+    }
+
     pub(crate) fn end_flush(&mut self, is_durable: bool) {
         match self.writing.take() {
             Some(extent) if is_durable => {

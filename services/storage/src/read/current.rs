@@ -22,7 +22,6 @@ use crate::query::{self, Found, Query};
 use crate::refusal::Refusal;
 use crate::shards::{Shard, Shards};
 use crate::stream::Stream;
-use crate::tables;
 use crate::waiters::Waiters;
 use crate::window::Lookup;
 
@@ -110,11 +109,13 @@ impl Reader {
                 return;
             }
             query.widen(&mut miss.1, &prefetched);
-            let likely = query.keys.iter().filter_map(|key| {
-                let stream = shards.serving(key).ok()?;
-                Some((tables::table(stream.tag()), stream.lookup_to_read(key)?))
-            });
-            let likely = likely.chain(misses).collect();
+            let mut likely = Vec::with_capacity(query.keys.len());
+            for key in &query.keys {
+                if let Ok(stream) = shards.serving(key) {
+                    stream.lookups_to_read(key, query.version, &mut likely);
+                }
+            }
+            likely.extend(misses);
             return self.suspend(shards, Request::Read(read), prefetched, miss, likely);
         }
         let mut result = match result {

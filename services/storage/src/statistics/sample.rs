@@ -156,6 +156,11 @@ impl Sample {
         DataSize { keys: keys as u64, bytes, rows: keys as u64 }
     }
 
+    /// Returns the bytes of a range's rows that are longer than `least`.
+    pub(super) fn bytes_above(&self, range: &KeyRange, least: u64) -> u64 {
+        self.entries(range).filter(|(_, size, _)| *size > least).map(|(.., weight)| weight).sum()
+    }
+
     /// Returns the shortest keys that divide a range of `bytes` into equal pieces.
     pub(super) fn cuts(&self, range: &KeyRange, bytes: u64, pieces: u64) -> Vec<Key> {
         let (mut cuts, mut before, mut previous) = (Vec::new(), 0, None::<&Key>);

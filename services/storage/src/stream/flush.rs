@@ -19,6 +19,8 @@ pub struct Flush {
     pub batch: Batch,
     /// Whether the limit left committed changes for the next step.
     pub is_partial: bool,
+    /// Ranges whose rows it removes unread. Their large values stay on disk for the history.
+    pub unread: Vec<KeyRange>,
 }
 
 /// How soon the durable state is to follow.
@@ -113,6 +115,8 @@ impl Stream {
         for (range, version) in changes.floors.iter().filter(|_| !self.faults.no_range_floors) {
             self.archive.raise_range_floor(range, *version);
         }
+        let unread =
+            changes.floors.iter().filter(|_| writer.is_some()).map(|it| it.0.clone()).collect();
         self.put_rows(&mut batch, changes, values)?;
         self.archive_changes(&mut batch, version, writer, retention)?;
 
@@ -124,7 +128,7 @@ impl Stream {
             None => records::put_position(&mut batch, self.tag, position)?,
         }
         self.writing = Some(position);
-        Ok(Some(Flush { batch, is_partial: version < self.committed() }))
+        Ok(Some(Flush { batch, is_partial: version < self.committed(), unread }))
     }
 
     /// Adds the net changes of the rows, and removes the replaced large values to which nothing can refer.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use plinth_api::FenceError;
 use plinth_api::log::{Entry, Generation};
-use plinth_store::Reader;
+use plinth_store::{Reader, Table};
 use plinth_types::{AtomicOp, Epoch, Key, KeyRange, Mutation, Row, Tag, VALUE_LIMIT, Version};
 
 use super::Stream;
@@ -26,9 +26,14 @@ impl Stream {
         self.pins.contains(pin)
     }
 
-    /// Returns the lookup that reading a key is likely to need.
-    pub(crate) fn lookup_to_read(&self, key: &Key) -> Option<Lookup> {
-        self.window.lookup_to_read(key)
+    /// Adds the lookups that reading a key at a version is likely to need.
+    pub(crate) fn lookups_to_read(
+        &self,
+        key: &Key,
+        version: Version,
+        lookups: &mut Vec<(Table, Lookup)>,
+    ) {
+        self.window.lookups_to_read((tables::table(self.tag), key), version, lookups);
     }
 
     /// Returns the lookups that applying the next entries, up to a version, is likely to need.

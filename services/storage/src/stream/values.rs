@@ -81,6 +81,11 @@ impl Stream {
             && self.window.rows_between(key, version, version).any(is_stored)
     }
 
+    /// Counts the large values that the flush in flight has removed unread towards the limits of the history.
+    pub(crate) fn charge_history(&mut self, bytes: u64) {
+        self.archive.charge(bytes);
+    }
+
     /// Returns the version of the first row that flushes have added to the queue of replaced values since the last call.
     pub(crate) fn take_replaced(&mut self) -> Option<Version> {
         self.replaced_from.take()

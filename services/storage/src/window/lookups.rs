@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
-use plinth_store::Direction;
-use plinth_types::{Key, KeyRange, Mutation};
+use plinth_store::{Direction, Table};
+use plinth_types::{Key, KeyRange, Mutation, Version};
 
 use super::Window;
-use crate::tables::SCAN;
+use super::chains::at;
+use crate::tables::{SCAN, VALUES};
+use crate::value_keys;
 
 /// The rows and bytes that the first fetch for a range clear reads.
 const CLEARED_ROWS: usize = 16 << 10;
@@ -50,9 +52,21 @@ impl Lookup {
 }
 
 impl Window {
-    /// Returns the lookup that reading a key is likely to need.
-    pub(crate) fn lookup_to_read(&self, key: &Key) -> Option<Lookup> {
-        self.chains.get(key).is_none().then(|| Lookup::Row(key.clone()))
+    /// Adds the lookups that reading a key of a table at a version is likely to need.
+    pub(crate) fn lookups_to_read(
+        &self,
+        (table, key): (Table, &Key),
+        version: Version,
+        lookups: &mut Vec<(Table, Lookup)>,
+    ) {
+        let Some(chain) = self.chains.get(key) else {
+            return lookups.push((table, Lookup::Row(key.clone())));
+        };
+        if let Some(stub) = at(chain, version).flatten().filter(|row| row.is_value_omitted()) {
+            let (key, stored) = (key.as_bytes(), value_keys::version_of(key.as_bytes(), stub));
+            let places = [value_keys::versioned(key, stored), value_keys::unversioned(key)];
+            lookups.extend(places.map(|place| (VALUES, Lookup::Row(Key(place)))));
+        }
     }
 
     /// Returns the lookup that applying a mutation is likely to need. `prefix` returns the bytes of a key's value

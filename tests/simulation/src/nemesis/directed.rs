@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use plinth_runtime::Random;
 use plinth_storage::tables::{USER, VALUES};
+use plinth_storage::value_keys::STAMPS;
 use plinth_store::DiskDelays;
 use plinth_types::{NodeId, ServiceKind, ServiceRef};
 use turmoil::Sim;
@@ -125,7 +126,8 @@ impl Nemesis {
         for _ in 0..DRAWS {
             cluster.put_back(storage, &intact);
             let random = InValues { random: &*self.random, draws: AtomicU32::new(0) };
-            if matches!(node.disk.corrupt_block(&store, &random, noticed)?.0, USER | VALUES) {
+            let (table, first, _) = node.disk.corrupt_block(&store, &random, noticed)?;
+            if table == USER || (table == VALUES && !first.starts_with(STAMPS)) {
                 return Some(());
             }
         }
