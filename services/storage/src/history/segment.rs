@@ -100,6 +100,22 @@ impl Chunks<'_> {
         }
     }
 
+    /// Continues after a chunk that an earlier reader has returned, even within a transaction.
+    pub(super) fn resume(
+        store: &dyn Reader,
+        part: SegmentPart,
+        previous: ChunkName,
+        step: usize,
+    ) -> Chunks<'_> {
+        let keys = SegmentKeys::new(part.writer, part.first);
+        let from = keys.chunk(previous).successor();
+        Chunks {
+            rest: Some(KeyRange { from, ..keys.chunks_after(previous.last) }),
+            previous: Some(previous),
+            ..Chunks::new(store, part, previous.last, step)
+        }
+    }
+
     /// Returns the next chunk. Blocks. The chunks of a segment that expires meanwhile appear to be missing.
     pub(super) fn next(&mut self) -> Result<Option<(ChunkName, Chunk)>, StoreError> {
         if let Some(range) = self.rest.as_ref().filter(|_| self.rows.is_empty()) {
