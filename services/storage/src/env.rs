@@ -14,7 +14,7 @@ use crate::command::Command;
 use crate::config::{Config, Limits};
 use crate::history::summarizer::Summarizer;
 use crate::large_values::ValueStore;
-use crate::meters::Meters;
+use crate::meters::{self, Meters};
 use crate::prefetch::fetcher::Fetcher;
 
 /// The pause before a write is retried on a full disk.
@@ -48,6 +48,7 @@ impl Env {
     ) -> Arc<Env> {
         let fetcher = Fetcher::new(context.runtime().clone(), store.clone(), limits.response_bytes);
         let meters = Meters::new(context.metrics());
+        meters::export_engine(&context, &store);
         let archive_threads = Arc::new(Semaphore::new(ARCHIVE_THREADS));
         let env = Env {
             context,

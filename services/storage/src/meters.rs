@@ -1,7 +1,13 @@
 //! What a storage shows at `/metrics`.
 
+use std::sync::{Arc, Mutex};
+
+use futures::FutureExt as _;
+use plinth_service::Context;
+use plinth_store::EngineCounters;
 use plinth_telemetry::{Counter, CounterVec, Gauge, MetricError, Metrics};
 
+use crate::large_values::ValueStore;
 use crate::stream::Stream;
 
 /// The metrics; `None` if they could not be registered, which is logged and otherwise ignored.
@@ -84,4 +90,64 @@ impl Meters {
             .lag_versions
             .set(lags.max().map_or(0, |lag| i64::try_from(lag).unwrap_or(i64::MAX)));
     }
+}
+
+struct EngineMeters {
+    stalled: Counter,
+    written: CounterVec,
+    pending_compaction: Gauge,
+    garbage: Gauge,
+}
+
+impl EngineMeters {
+    fn new(metrics: &Metrics) -> Result<EngineMeters, MetricError> {
+        Ok(EngineMeters {
+            stalled: metrics.counter(
+                "storage_stalled_milliseconds_total",
+                "Time for which writes have waited for the engine's flushes and compactions",
+            )?,
+            written: metrics.counter_vec(
+                "storage_written_bytes_total",
+                "Bytes that the engine has written, by source: log, flush or compaction",
+                &["source"],
+            )?,
+            pending_compaction: metrics.gauge(
+                "storage_pending_compaction_bytes",
+                "Estimated bytes that compactions have yet to rewrite",
+            )?,
+            garbage: metrics.gauge(
+                "storage_garbage_bytes",
+                "Bytes of deleted large values that are still in their files",
+            )?,
+        })
+    }
+
+    fn show(&self, engine: EngineCounters) {
+        let raise = |it: &Counter, total: u64| it.inc_by(total.saturating_sub(it.get()));
+        raise(&self.stalled, engine.stalled.as_millis() as u64);
+        raise(&self.written.with_label_values(&["log"]), engine.log_bytes);
+        raise(&self.written.with_label_values(&["flush"]), engine.flush_bytes);
+        raise(&self.written.with_label_values(&["compaction"]), engine.compaction_bytes);
+
+        let set = |it: &Gauge, bytes: u64| it.set(i64::try_from(bytes).unwrap_or(i64::MAX));
+        set(&self.pending_compaction, engine.pending_compaction_bytes);
+        set(&self.garbage, engine.garbage_bytes);
+    }
+}
+
+/// Reads the engine's figures before each scrape, and at no other time.
+pub(crate) fn export_engine(context: &Context, store: &Arc<ValueStore>) {
+    let meters = match EngineMeters::new(context.metrics()) {
+        Ok(meters) => Mutex::new(meters),
+        Err(error) => return tracing::error!(%error, "cannot export the engine's metrics"),
+    };
+    // The context keeps the callback, which must not keep the store open.
+    let store = Arc::downgrade(store);
+    context.before_metrics(move || {
+        // Without the lock, concurrent scrapes could add the same increase twice.
+        if let (Some(store), Ok(meters)) = (store.upgrade(), meters.try_lock()) {
+            meters.show(store.rows().stored().counters());
+        }
+        std::future::ready(()).boxed()
+    });
 }
