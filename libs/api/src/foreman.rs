@@ -1,6 +1,7 @@
 //! The foreman: a node's workers.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use plinth_system_config::{FORMAT_LEVEL, NodeEntry, NodeState, NodeSupply, Stamp};
 use plinth_types::{ClusterId, Epoch, NodeId, Pid, ServiceKind, ServiceName, StoreId, Zone};
@@ -8,6 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::coordinator::CoordinatorContact;
 use crate::{Endpoint, Nothing};
+
+/// The time over which [`Worker::restarts`] counts exits.
+pub const RESTART_WINDOW: Duration = Duration::from_secs(15 * 60);
 
 /// The state of a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -38,6 +42,9 @@ pub struct Worker {
     pub exits: u32,
     /// The exit reason of the previous process.
     pub last_exit: Option<String>,
+    /// Present while the worker keeps restarting: its unexpected exits in the 15 minutes up to the last one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restarts: Option<u32>,
     /// The highest format level that the running process supports, if it reports one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format_level: Option<u32>,

@@ -235,6 +235,7 @@ mod tests {
                 announced: true,
                 exits: 0,
                 last_exit: None,
+                restarts: None,
                 format_level: None,
             })
             .collect();

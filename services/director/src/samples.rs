@@ -48,6 +48,7 @@ pub(crate) fn worker(name: &str, store: Option<StoreId>, pid: Option<Pid>) -> Wo
         announced: false,
         exits: 0,
         last_exit: None,
+        restarts: None,
         format_level: Some(FORMAT_LEVEL),
     }
 }

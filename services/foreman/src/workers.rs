@@ -9,6 +9,7 @@
 mod entry;
 mod records;
 mod refusal;
+mod restarts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,6 +20,7 @@ use plinth_types::{ClusterId, Epoch, Incarnation, NodeId, ServiceKind, ServiceNa
 use self::entry::{Entry, Life, Ours};
 pub use self::records::{ProcessId, WorkerRecord};
 pub use self::refusal::Refusal;
+use self::restarts::{is_orderly, serves_one_epoch};
 
 /// A process that ends sooner than this after its start died young.
 const YOUNG: Duration = Duration::from_secs(2);
@@ -61,6 +63,8 @@ pub struct Workers {
     processes: u64,
     stopping: bool,
     commands: Vec<Command>,
+    /// The time of the latest announcement, which each worker makes every second.
+    announced_at: Duration,
 }
 
 impl Workers {
@@ -76,6 +80,7 @@ impl Workers {
             processes: 0,
             stopping: false,
             commands: Vec::new(),
+            announced_at: Duration::ZERO,
         }
     }
 
@@ -263,6 +268,7 @@ impl Workers {
         now: Duration,
         given: &Announcement,
     ) -> Result<Option<StoreId>, Refusal> {
+        self.announced_at = now;
         let name = given.name;
         if given.pid.node != self.node {
             let node = given.pid.node.clone();
@@ -297,6 +303,11 @@ impl Workers {
                 if let Some((known, given)) = another.filter(|_| !is_replacement) {
                     return Err(Refusal::OtherStore { name, known, given });
                 }
+                // A supervisor can restart a worker before its silence is noticed.
+                if matches!(entry.life, Life::Foreign { .. }) && !serves_one_epoch(name.kind) {
+                    entry.restarts.record(now);
+                    entry.last_exit = Some("another process took its place".to_owned());
+                }
                 entry.life = Life::Foreign { pid: given.pid.clone(), heard: now };
             }
         }
@@ -325,6 +336,11 @@ impl Workers {
         if entry.removed {
             self.entries.remove(&name);
             return;
+        }
+        let ends_epoch =
+            serves_one_epoch(name.kind) && ours.pid.is_some() && is_orderly(&last_words);
+        if !ours.ending && !ends_epoch {
+            entry.restarts.record(now);
         }
         entry.exits = entry.exits.saturating_add(1);
         entry.last_exit = Some(last_words);
@@ -363,6 +379,9 @@ impl Workers {
                         entry.life = Life::Down;
                         entry.exits = entry.exits.saturating_add(1);
                         entry.last_exit = Some("it no longer announces itself".to_owned());
+                        if !serves_one_epoch(name.kind) {
+                            entry.restarts.record(now);
+                        }
                         if entry.keep {
                             to_start.push(*name);
                         }
@@ -442,6 +461,7 @@ impl Workers {
                 announced: matches!(entry.life, Life::Foreign { .. }),
                 exits: entry.exits,
                 last_exit: entry.last_exit.clone(),
+                restarts: entry.restarts.count(self.announced_at),
                 // What the process before has said says nothing about this one.
                 format_level: entry.pid().and(entry.format_level),
             })

@@ -88,6 +88,7 @@ fn report(number: u32) -> NodeReport {
         announced: false,
         exits: 0,
         last_exit: None,
+        restarts: None,
         format_level: None,
     };
     let kinds =

@@ -32,6 +32,7 @@ fn report(foreman: &Played, store: Option<StoreId>) -> NodeReport {
         announced: false,
         exits: 0,
         last_exit: None,
+        restarts: None,
         format_level: Some(FORMAT_LEVEL),
     };
     NodeReport {

@@ -239,6 +239,7 @@ impl World {
             announced: true,
             exits: 0,
             last_exit: None,
+            restarts: None,
             format_level: Some(FORMAT_LEVEL),
         };
         let on = played.service.node.clone();

@@ -295,6 +295,7 @@ impl World {
             announced: false,
             exits: 0,
             last_exit: None,
+            restarts: None,
             format_level: Some(FORMAT_LEVEL),
         }
     }

@@ -6,6 +6,7 @@ use plinth_api::foreman::WorkerState;
 use plinth_types::{Incarnation, Pid, ServiceKind, StoreId};
 
 use super::ProcessId;
+use super::restarts::Restarts;
 
 /// A process that this foreman or the one before it started.
 #[derive(Debug)]
@@ -51,6 +52,7 @@ pub(super) struct Entry {
     pub(super) exits: u32,
     pub(super) last_exit: Option<String>,
     pub(super) short_lives: u32,
+    pub(super) restarts: Restarts,
 }
 
 impl Entry {
@@ -64,6 +66,7 @@ impl Entry {
             exits: 0,
             last_exit: None,
             short_lives: 0,
+            restarts: Restarts::default(),
         }
     }
 

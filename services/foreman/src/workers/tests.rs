@@ -377,3 +377,39 @@ fn a_durable_worker_is_forgotten_only_by_its_store_and_once_it_has_ended_for_goo
     let refused = Refusal::Foreign { name: name("storage-2") };
     assert_eq!(workers.retire(name("storage-2"), StoreId(9)), Err(refused));
 }
+
+/// Runs a worker for three lives of a minute each, and returns its restarts after these times in the fourth.
+fn restarts_after(who: &str, last_words: &str, times: [u64; 2]) -> [Option<u32>; 2] {
+    let mut workers = workers();
+    workers.want(at(0), name(who));
+    for life in 1..=3 {
+        let number = to_start(&mut workers);
+        workers.announce(at(60_000 * life - 1), &announcement(who, life, 10, None)).unwrap();
+        assert_eq!(workers.list()[0].restarts, None);
+        workers.ended(at(60_000 * life), name(who), number, last_words.to_owned());
+    }
+    times.map(|ms| {
+        workers.announce(at(180_000 + ms), &announcement(who, 4, 10, None)).unwrap();
+        workers.list()[0].restarts
+    })
+}
+
+#[test]
+fn a_worker_keeps_restarting_until_it_has_outlived_its_rhythm() {
+    let times = [119_000, 120_000];
+    assert_eq!(
+        restarts_after("storage-1", "exited with status 1: a cause", times),
+        [Some(3), None]
+    );
+    assert_eq!(restarts_after("director-1", "exited with status 101", times), [Some(3), None]);
+    assert_eq!(restarts_after("director-1", "exited with status 1: a split", times), [None, None]);
+}
+
+#[test]
+fn restarts_by_a_supervisor_count_too() {
+    let mut workers = workers();
+    for life in 1..=4 {
+        workers.announce(at(1_000 * life), &announcement("gateway-1", life, 1, None)).unwrap();
+    }
+    assert_eq!(workers.list()[0].restarts, Some(3));
+}

@@ -9,6 +9,7 @@ use plinth_api::config_change::ReportedNodes;
 use plinth_api::coordinator::{self, ClusterHealth, Nodes};
 use plinth_api::diagnosis::{Census, Finding};
 use plinth_api::director;
+use plinth_api::foreman::{NodeReport, RESTART_WINDOW};
 use plinth_api::gateway::ClusterStatus;
 use plinth_client::Topology;
 use plinth_system_config::{NodeState, RecoveryPhase};
@@ -45,7 +46,7 @@ pub(crate) struct Observation {
     pub(crate) backups: Vec<Finding>,
     /// True while the whole cluster is being restored, and therefore serves no data.
     pub(crate) is_restoring: bool,
-    /// The nodes' reports and drains, which only remedies and notices need. None if they were not fetched.
+    /// The nodes' reports and drains, for restarts, remedies and notices. None if they were not fetched.
     pub(crate) nodes: Option<Nodes>,
     /// The newest layout and configuration that the gateway has received.
     pub(crate) topology: Option<Arc<Topology>>,
@@ -165,6 +166,8 @@ impl Observation {
         findings.extend(self.missing());
         let is_explained = !findings.is_empty();
         let blamed: Vec<NodeId> = findings.iter().flat_map(|it| &it.nodes).cloned().collect();
+        findings
+            .extend(self.nodes.iter().flat_map(|it| &it.nodes).flat_map(|it| self.restarts(it)));
         findings.extend(self.unavailable_shards());
         findings.extend(self.last_copies());
         findings.extend(self.recovery());
@@ -262,6 +265,23 @@ impl Observation {
         let kind = if census.down.is_empty() { "service_down" } else { "node_down" };
         let effect = self.serves().then(|| self.remaining_safety(census));
         Some(Finding { effect, ..self.finding(kind, WARNING, cause).action(action) })
+    }
+
+    /// Reports the services of a node that keep restarting. They may be running at this moment.
+    fn restarts(&self, NodeReport { node, workers, .. }: &NodeReport) -> Vec<Finding> {
+        let minutes = RESTART_WINDOW.as_secs() / 60;
+        let findings = workers.iter().filter_map(|worker| {
+            let (count, service) = (worker.restarts?, ServiceRef::new(worker.name, node.clone()));
+            let reason = worker.last_exit.as_deref().unwrap_or("unknown");
+            let cause = format!(
+                "{service} keeps restarting: {count} exits within {minutes} minutes (the last: {reason})"
+            );
+            // The reason may name other nodes.
+            let finding = self.finding("service_restarting", WARNING, cause);
+            let finding = Finding { nodes: vec![node.clone()], ..finding };
+            Some(finding.action("read its log, and remove the cause"))
+        });
+        findings.collect()
     }
 
     /// Returns the clause that says how to replace one of the nodes that are down.
@@ -391,7 +411,7 @@ self.finding("shard_unavailable", CRITICAL, shards.join("; "))
         (!damaged.is_empty()).then(|| {
             self.finding("replica_damaged", CRITICAL, damaged.join("; "))
                 .effect("the replica is rebuilt if a verified copy exists")
-                .action("check the node's hardware, then run `plinth check`")
+                .action("check the node's hardware, then run `plinth check`; if no other copy is left, restore from a backup")
         })
     }
 

@@ -44,6 +44,13 @@ impl Observer {
         status
     }
 
+    /// Returns an observation with all that the findings depend on.
+    pub(crate) async fn observe_with_nodes(&self) -> Observation {
+        let (seen, nodes) =
+            futures::future::join(self.observe(), self.coordinators.ask(&coordinator::NODES)).await;
+        Observation { nodes: nodes.ok().map(|response| response.body), ..seen }
+    }
+
     /// Queries the coordinators and the director, and tries a read. Every step has a time limit.
     pub(crate) async fn observe(&self) -> Observation {
         let ((coordinator, director), health) =

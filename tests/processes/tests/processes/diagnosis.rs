@@ -200,8 +200,10 @@ fn a_service_that_cannot_start_is_reported_with_its_reason() -> Outcome {
     std::fs::rename(&data, &away)?;
     std::fs::write(&data, "")?;
     signal(storage.os_pid, Signal::KILL)?;
-    operator.expect("degraded", &["service_down"], r#"kind="service_down""#)?;
+    let kinds = ["service_down", "service_restarting"];
+    operator.expect("degraded", &kinds, r#"kind="service_restarting""#)?;
     operator.sees("status", &["storage-1@node-3 is not running", "run `plinth nodes`"])?;
+    operator.sees("status", &["storage-1@node-3 keeps restarting"])?;
     operator.sees("nodes", &[&data.display().to_string()])?;
 
     std::fs::remove_file(&data)?;
