@@ -54,6 +54,25 @@ pub struct Checksum {
     pub next: Option<Key>,
 }
 
+/// Asks a storage for one step of its *scrub*, which verifies the data that checksums do not cover.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ScrubRequest {
+    /// The caller's epoch.
+    pub epoch: Epoch,
+    /// The storage's directory. Another one under its name refuses.
+    pub store: StoreId,
+    /// Identifies the pass. The storage continues its scrub, or begins again if that was for another pass. With null it
+    /// reads nothing, and reports only the damage that it already knows of.
+    pub pass: Option<u64>,
+}
+
+/// The result of a step that has found no damage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ScrubProgress {
+    /// True if the pass needs no further step.
+    pub is_done: bool,
+}
+
 /// Asks a storage how much data it holds.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct EstimateRequest {
@@ -97,8 +116,24 @@ pub struct ReplicaDamage {
     pub tag: Tag,
     /// The most serious kind of damage found.
     pub kind: DamageKind,
-    /// The first range that contains such damage.
+    /// The first range that contains such damage. Empty if no comparison has failed, and the damage is elsewhere in the
+    /// storage, such as in its history; `tag` is then any of its teams.
     pub range: KeyRange,
+}
+
+impl ReplicaDamage {
+    /// Describes damage that a scrub has found. It has no kind of its own, which earlier releases could not parse.
+    #[must_use]
+    pub fn of_store(service: ServiceRef, store: StoreId, tag: Tag) -> ReplicaDamage {
+        let range = KeyRange::new(Key::default(), Key::default());
+        ReplicaDamage { service, store, tag, kind: DamageKind::Unreadable, range }
+    }
+
+    /// Returns true if the replica has failed a comparison of its rows.
+    #[must_use]
+    pub fn is_in_rows(&self) -> bool {
+        !self.range.is_empty()
+    }
 }
 
 /// Names no keys, because status is visible to callers who may not read them.
@@ -106,6 +141,7 @@ impl fmt::Display for ReplicaDamage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ReplicaDamage { service, tag, .. } = self;
         match self.kind {
+            _ if !self.is_in_rows() => write!(f, "{service} cannot read part of its store"),
             DamageKind::Unreadable => write!(f, "{service} cannot read part of tag {tag}"),
             DamageKind::Differs => write!(f, "{service} differs from the majority of tag {tag}"),
             DamageKind::NoMajority => {
@@ -143,9 +179,12 @@ pub struct CheckPass {
     pub checked: DataSize,
     /// The storages' estimate of the data when the pass started.
     pub expected: Option<DataSize>,
-    /// Replicas that have passed every comparison since the pass started.
+    /// Replicas whose rows have passed every comparison since the pass started.
     pub verified: BTreeSet<StoreId>,
-    /// Replicas that failed a comparison.
+    /// Replicas that have yet to verify their history and other internal data. Empty until all keys are compared.
+    #[serde(default)]
+    pub unscrubbed: BTreeSet<StoreId>,
+    /// Replicas that failed a comparison, or found damage in their other data.
     pub damaged: Vec<ReplicaDamage>,
     /// Replicas that were down, too far behind, or running a release without checksums.
     pub skipped: Vec<SkippedReplica>,
@@ -183,6 +222,8 @@ pub struct CheckSpeed {
 /// `POST /v1/checksums` at a storage. A change to the hash or to the rows that it covers needs a new path, or replicas
 /// would appear to differ during a rolling upgrade.
 pub const CHECKSUM: Endpoint<ChecksumRequest, Checksum> = Endpoint::post("/v1/row_checksums");
+/// `POST /v1/scrubs` at a storage. Release 0.2.0 does not have it.
+pub const SCRUB: Endpoint<ScrubRequest, ScrubProgress> = Endpoint::post("/v1/scrubs");
 /// `POST /v1/estimates` at a storage.
 pub const ESTIMATE: Endpoint<EstimateRequest, Estimate> = Endpoint::post("/v1/estimates");
 /// `PUT /v1/checkpoint` at a storage, which keeps and returns the newer of this checkpoint and its own.

@@ -1,7 +1,7 @@
 //! The messages that routes and background tasks send to the driver, and its responses to the tasks.
 
 use plinth_api::Nothing;
-use plinth_api::check::{Checkpoint, DataSize};
+use plinth_api::check::{Checkpoint, DataSize, ScrubProgress, ScrubRequest};
 use plinth_api::log::{KeepRequest, Kept, PullAnswer};
 use plinth_api::shards::{MeasureRequest, Measurement, SweepRequest};
 use plinth_api::storage::{
@@ -36,6 +36,7 @@ pub(crate) enum Command {
     Kept(Reply<Kept>),
     Status(Reply<Status>),
     Checkpoint(Box<Checkpoint>, Reply<Checkpoint>),
+    Scrub(ScrubRequest, Reply<ScrubProgress>),
     /// Returns the size of the ranges, or `None` while the sample does not cover them.
     Estimate(Vec<KeyRange>, Reply<Option<DataSize>>),
     Measure(MeasureRequest, Reply<Measurement>),
@@ -68,6 +69,7 @@ impl Command {
             Command::Kept(reply) => refuse(reply, refusal),
             Command::Status(reply) => refuse(reply, refusal),
             Command::Checkpoint(_, reply) => refuse(reply, refusal),
+            Command::Scrub(_, reply) => refuse(reply, refusal),
             Command::Estimate(_, reply) => refuse(reply, refusal),
             Command::Measure(_, reply) => refuse(reply, refusal),
             Command::Page(_, reply) => refuse(reply, refusal),

@@ -67,6 +67,8 @@ pub struct Limits {
     pub page_bytes: usize,
     /// Newcomers that may wait for a page.
     pub pages: usize,
+    /// The bytes that one step of the replica check's scrub reads, about.
+    pub scrub_bytes: usize,
     /// The pause after every log has failed; it grows up to sixteenfold.
     pub retry_delay: Duration,
 }
@@ -97,6 +99,7 @@ impl Default for Limits {
             peer_timeout: Duration::from_secs(1),
             page_bytes: 1 << 20,
             pages: 64,
+            scrub_bytes: 4 << 20,
             retry_delay: Duration::from_millis(50),
         }
     }

@@ -26,6 +26,7 @@ use crate::movement::{CopyReceiver, CopySource, Reshaped, Reshaper, SummarySourc
 use crate::read::{PastReader, Reader, ShardConfigReader};
 use crate::records::Found;
 use crate::retention::HistoryExpiry;
+use crate::scrub::Scrubber;
 use crate::shards::Shards;
 use crate::statistics::Statistics;
 use crate::stream::Stream;
@@ -52,6 +53,7 @@ pub(crate) struct Driver {
     reshaper: Reshaper,
     kept_config: KeptConfig,
     statistics: Statistics,
+    scrubber: Scrubber,
 }
 
 impl Driver {
@@ -73,6 +75,7 @@ impl Driver {
             copy_receiver: CopyReceiver::new(env.clone()),
             reshaper: Reshaper::new(env.clone()),
             statistics: Statistics::new(env.clone()),
+            scrubber: Scrubber::new(env.clone()),
             env,
         }
     }
@@ -147,6 +150,7 @@ impl Driver {
             read = self.feed.read() => self.feed.finish(shards, *read),
             read = self.summary_source.read() => self.summary_source.finish(shards, *read)?,
             page = self.statistics.scanned() => self.statistics.finish(page),
+            step = self.scrubber.scrubbed() => self.scrubber.finish(shards, *step),
             () = timer, if deadline.is_some() => {
                 self.on_timer(Instant::now());
                 self.start_writes()?;
@@ -181,6 +185,9 @@ impl Driver {
             }
             Command::Checkpoint(offered, reply) => {
                 respond(reply, Ok(statistics.exchange_checkpoint(*offered)));
+            }
+            Command::Scrub(request, reply) => {
+                self.scrubber.start(shards, self.ingest.damage(), request, reply);
             }
             Command::Estimate(ranges, reply) => respond(reply, Ok(statistics.estimate(&ranges))),
             Command::Measure(request, reply) => {

@@ -9,6 +9,7 @@
 //! | [`reader`], `replaced_rows`, `chunk_cache` | the change feed and old reads from those rows |
 //! | [`summary`], [`summarizer`] | which ranges the expired changes have touched |
 //! | [`resumption`] | lets a watch of other ranges resume below the floor |
+//! | `scrub` | verifies those rows for the replica check |
 //! | `range_versions` | a bounded map from key ranges to versions |
 //!
 //! Invariants:
@@ -28,6 +29,7 @@ pub mod reader;
 mod recent;
 mod replaced_rows;
 pub mod resumption;
+pub(crate) mod scrub;
 mod segment;
 pub mod summarizer;
 pub mod summary;

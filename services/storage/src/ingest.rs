@@ -5,6 +5,9 @@
 //!
 //! Every transaction keeps the rows that it replaces, within a fixed budget. If memory is short, ingestion waits for a flush
 //! before the next transaction. The storage then falls behind, which makes the ratekeeper slow the writers.
+//!
+//! A transaction that needs a damaged row cannot be applied, since its result would differ from that of the other replicas.
+//! Its tag stops there and is reported as lost, so that the director rebuilds the storage. The other tags continue.
 
 mod budgets;
 mod log_client;
@@ -48,6 +51,8 @@ const LARGE_SCAN_BYTES: usize = 32 << 20;
 const HEADER_BYTES: usize = 8 << 20;
 /// The interval at which a tag tests whether the others have freed memory.
 const MEMORY_PAUSE: Duration = Duration::from_millis(200);
+/// The pause before a damaged row is read again.
+const DAMAGE_PAUSE: Duration = Duration::from_secs(1);
 
 pub(crate) struct Ingest {
     env: Arc<Env>,
@@ -60,6 +65,8 @@ pub(crate) struct Ingest {
     deferred: Vec<Tag>,
     suspended: InFlight<PendingPull>,
     budgets: Budgets,
+    /// The tags whose next transaction needs a damaged row.
+    damaged: BTreeMap<Tag, StoreError>,
 }
 
 /// The reason why a pass over a pull's entries has ended.
@@ -71,6 +78,8 @@ enum Stop {
     NoMemory,
     /// A large transaction has been applied. Its rows must be dropped before the next pass.
     AfterLarge,
+    /// The next transaction needs a row that is damaged.
+    Damage(StoreError),
 }
 
 /// The limits of one pass.
@@ -124,6 +133,7 @@ impl Ingest {
             shared_calls,
             deferred,
             suspended: InFlight::new(),
+            damaged: BTreeMap::new(),
         }
     }
 
@@ -132,6 +142,12 @@ impl Ingest {
         self.tasks.clear();
         self.shared_calls.clear();
         self.deferred.clear();
+        self.damaged.clear();
+    }
+
+    /// Returns the damage that keeps a tag from advancing, if there is any.
+    pub(crate) fn damage(&self) -> Option<StoreError> {
+        self.damaged.values().next().cloned()
     }
 
     /// Follows a tag now, or after the system transaction if a recovery is waiting for that.
@@ -262,17 +278,20 @@ impl Ingest {
         if stream.version() > applied_before {
             // Rows of applied entries would pile up, and their pins would keep the window from shrinking.
             pending.prefetched = Prefetched::default();
+            self.damaged.remove(&tag);
         }
         let end = if pending.entries.is_empty() { pending.end } else { stream.version() };
         stream.advance(end, known_committed, limit);
         let advance = Advance { tag, applied: stream.version(), committed_before };
-        pull.has_lost_data = false;
+        let is_damaged = matches!(stop, Stop::Damage(_)) || self.damaged.contains_key(&tag);
+        pull.has_lost_data = is_damaged;
         if env.fault("storage.pop_above_durable") {
             pull.pop(stream.committed());
         }
 
         match stop {
             Stop::Miss(through, miss) => self.fetch(shards, pending, through, miss),
+            Stop::Damage(error) => self.suspend_damaged(pending, error),
             // The rest of the pull is pulled again after the flush.
             _ if stream.is_congested(limit) => pull.block(pending.puller),
             Stop::AfterLarge => self.suspended.push(std::future::ready(pending)),
@@ -295,8 +314,20 @@ impl Ingest {
             }
             Stop::Finished => pull.proceed(pending.puller, stream),
         }
-        shards.set_stall(tag, None);
+        shards.set_stall(tag, is_damaged.then(|| "a commit needs a damaged row".to_owned()));
         Ok(Some(advance))
+    }
+
+    /// Suspends a pull that has met a damaged row. It is retried, in case the error was transient.
+    fn suspend_damaged(&mut self, mut pending: PendingPull, error: StoreError) {
+        let tag = pending.task.tag;
+        if !self.damaged.contains_key(&tag) {
+            tracing::error!(%tag, %error, "a commit needs a damaged row; this replica of the tag stops");
+        }
+        self.damaged.insert(tag, error);
+
+        pending.prefetched = Prefetched::default();
+        self.suspended.push(sleep(DAMAGE_PAUSE).map(|()| pending));
     }
 
     /// Applies transactions for as long as their rows are at hand and there is memory.
@@ -339,6 +370,9 @@ impl Ingest {
                     available
                 };
                 if let Err(error) = stream.apply(entry, transactions, &view, &mut budget) {
+                    if matches!(error, StoreError::Corrupt { .. }) {
+                        return Ok(Stop::Damage(error));
+                    }
                     let miss = view.into_miss().filter(|_| error == StoreError::NotCached);
                     return miss
                         .map(|miss| Stop::Miss(version, miss))

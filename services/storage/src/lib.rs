@@ -28,7 +28,7 @@
 //! | modules | own |
 //! |---|---|
 //! | `driver`; `routes` | the order of events; the endpoints, which reach the driver through `command` |
-//! | `ingest`, `flush`, `read`, `feed`, `retention`, `collector`, `movement`, `conversion`, `statistics`, `kept_config` | their waiting requests, tasks and disk operations |
+//! | `ingest`, `flush`, `read`, `feed`, `retention`, `collector`, `movement`, `conversion`, `statistics`, `scrub`, `kept_config` | their waiting requests, tasks and disk operations |
 //! | `shards` | the assignment, and one `Shard` with all state of each tag |
 //! | [`stream`], [`window`], [`history`], [`copy`], `counts` | one tag's data, without tasks or timers |
 //! | [`records`], [`large_values`], [`tables`], [`value_keys`], [`row`] | the formats on disk |
@@ -89,6 +89,7 @@ mod response_memory;
 mod retention;
 mod routes;
 pub mod row;
+mod scrub;
 mod shards;
 mod startup;
 mod statistics;

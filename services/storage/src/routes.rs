@@ -62,6 +62,7 @@ fn routes() -> Routes<Handle> {
         ]))
         .service(reading(routes!(check::checksum)))
         .service(reading(routes!(check::estimate_size)))
+        .service(reading(routes!(check::scrub)))
         .service(routes!(check::checkpoint).fails(&[ErrorCode::NotReady]))
         .service(routes!(measure).fails(FENCED).fails(&[ErrorCode::NotReady]))
         .service(routes!(sweep).fails(FENCED).fails(STORED).fails(&[ErrorCode::NotReady]))

@@ -1,4 +1,4 @@
-//! The storage's part of the replica check: checksums, size estimates, and the director's checkpoint.
+//! The storage's part of the replica check: checksums, scrubs, size estimates, and the director's checkpoint.
 //!
 //! Rows are fetched from the driver as ordinary reads of small pages, so a check never holds up the driver for long. It
 //! bypasses the cache of rows, which would hide damage to the files.
@@ -8,6 +8,7 @@ use std::time::Duration;
 use axum::extract::State;
 use plinth_api::check::{
     CHECKSUM_ROWS, Checkpoint, Checksum, ChecksumRequest, DataSize, Estimate, EstimateRequest,
+    ScrubProgress, ScrubRequest,
 };
 use plinth_api::storage::{RangeContent, RangeRead};
 use plinth_service::{Answer, Failure, Json};
@@ -57,6 +58,17 @@ async fn count(handle: &Handle, base: Query, range: KeyRange) -> Result<u64, Fai
         (keys, rest) = (keys + part.count, part.rest);
     }
     Ok(keys)
+}
+
+/// Verifies the next part of the data that checksums do not cover, such as the history. Fails with `damaged` if that part
+/// is damaged, or if the storage already knows of damage.
+#[utoipa::path(post, path = "/v1/scrubs", tag = "storage", request_body = ScrubRequest,
+    responses((status = 200, body = ScrubProgress)))]
+pub(super) async fn scrub(
+    State(handle): State<Handle>,
+    Json(request): Json<ScrubRequest>,
+) -> Answer<ScrubProgress> {
+    handle.answer(|reply| Command::Scrub(request, reply)).await
 }
 
 /// Counts users' keys if they are few, and otherwise estimates their number and size from a sample. Fails with

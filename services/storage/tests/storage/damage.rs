@@ -1,5 +1,7 @@
 //! Stores that are damaged, or have lost something that was durable.
 
+mod scrub;
+
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use plinth_api::ErrorCode;
+use plinth_api::check::{SCRUB, ScrubRequest};
 use plinth_api::log::{KEEP, KeepRequest};
 use plinth_api::storage::{
     ASSIGN, ChangesRequest, KeyRowsRead, KeyRowsRequest, READ_KEY_ROWS, READ_RANGE_ROWS,
@@ -13,13 +14,13 @@ use plinth_api::storage::{
 use plinth_runtime::{Faults, Runtime};
 use plinth_storage::{Limits, records};
 use plinth_store::SimulatedDisk;
-use plinth_system_config::Feature;
+use plinth_system_config::{Feature, keys};
 use plinth_types::{
-    AtomicOp, Epoch, Key, KeyRange, LARGE_VALUE_LIMIT, LeaseId, Mutation, Row, Value, Version,
+    AtomicOp, Epoch, Key, KeyRange, LARGE_VALUE_LIMIT, LeaseId, Mutation, Row, Tag, Value, Version,
 };
 
 use crate::fixture::{Log, generation};
-use crate::service::{PATIENCE, Running, USER, assignment, new_disk, recorded, set, start_in};
+use crate::service::{Running, USER, assignment, new_disk, recorded, set, start_in};
 
 /// Makes every read wait for the disk.
 struct NoCache;
@@ -145,7 +146,7 @@ async fn clearing_an_absent_key_is_no_change_although_the_budget_is_spent() {
 }
 
 #[tokio::test]
-async fn a_damaged_row_can_be_cleared_but_setting_it_stops_the_storage() {
+async fn a_damaged_row_can_be_cleared_but_setting_it_stops_its_tag() {
     let (disk, log, storage, _) =
         stored([set("a", "1"), set("b", "1")].concat(), Limits::default()).await;
     for key in [b"a", b"b"] {
@@ -155,9 +156,18 @@ async fn a_damaged_row_can_be_cleared_but_setting_it_stops_the_storage() {
         commit(&log, &storage, [vec![Mutation::Clear { key: "a".into() }], set("a", "2")].concat())
             .await;
     assert_eq!(row(&storage, "a".into(), version).await, Row::new("2".into(), Some(version)));
+
+    // The director rebuilds a member that lacks a tag, and reports the damage if it cannot.
     log.push(USER, set("b", "2"));
-    let exit = tokio::time::timeout(PATIENCE, storage.exit).await.unwrap().unwrap();
-    assert!(format!("{exit:?}").contains("damaged"), "{exit:?}");
+    let status = storage.status_when(|status| status.lacks.contains(&USER)).await;
+    assert_eq!((status.lacks.len(), status.tags[1].version), (1, version));
+    let poll = ScrubRequest { epoch: Epoch(1), store: status.store, pass: None };
+    assert_eq!(storage.ask(SCRUB, &poll).await, Err(ErrorCode::Damaged));
+
+    let later = log.push(Tag::SYSTEM, set(keys::CONFIG, "config 2"));
+    log.commit();
+    assert_eq!(storage.shard_config(later).await.config, Some("config 2".into()));
+    assert!(!storage.exit.is_finished());
 }
 
 #[tokio::test]

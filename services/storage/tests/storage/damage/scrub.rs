@@ -1,0 +1,151 @@
+//! The scrub finds damage outside the rows, and none in a healthy store.
+
+use std::path::Path;
+
+use bytes::Bytes;
+use plinth_api::ErrorCode;
+use plinth_api::check::{SCRUB, ScrubRequest};
+use plinth_api::storage::{ASSIGN, Assignment, HistoryLimits};
+use plinth_storage::Limits;
+use plinth_storage::tables::{META, TABLES, VALUES};
+use plinth_storage::value_keys::{STAMPS, VERSIONED};
+use plinth_store::{Batch, Direction, Disk as _, Durability, SimulatedDisk, Table};
+use plinth_types::{Epoch, Mutation, Version};
+
+use crate::fixture::{Log, generation};
+use crate::service::{Running, USER, assignment, new_disk, set, start_assigned, start_with};
+
+const STORE: &str = "/data/storage-1/store";
+
+/// Makes each step end after one chunk or value.
+fn limits() -> Limits {
+    Limits { scrub_bytes: 1, ..Limits::default() }
+}
+
+async fn commit(log: &Log, storage: &Running, mutations: Vec<Mutation>) -> Version {
+    let version = log.push(USER, mutations);
+    log.commit();
+    storage.status_when(|status| status.tags[1].durable == version).await;
+    version
+}
+
+/// Overwrites a large value, and creates or deletes enough small ones for several chunks.
+fn transaction(number: u8) -> Vec<Mutation> {
+    let small = (0..20).map(|it| vec![b's', it].into()).map(|key| match number % 2 {
+        0 => Mutation::Set { key, value: vec![number; 1_000].into() },
+        _ => Mutation::Clear { key },
+    });
+    small
+        .chain([Mutation::Set { key: "large".into(), value: vec![number; 5_000].into() }])
+        .collect()
+}
+
+async fn start(history: HistoryLimits) -> (SimulatedDisk, Log, Assignment, Running) {
+    let (disk, first) = (new_disk(), generation(1, Version::ZERO));
+    let log = Log::start("log-1@node-1", first).await;
+    log.held.send_modify(|held| held.row_fields = true);
+    let assigned = Assignment { history, ..assignment(first, &[&log]) };
+    let storage = start_assigned(&disk, limits(), &assigned).await;
+    commit(&log, &storage, set("a", "the rows are converted meanwhile")).await;
+    (disk, log, assigned, storage)
+}
+
+/// Runs a whole pass, and returns the number of its steps.
+async fn scrub(storage: &Running, pass: u64) -> Result<usize, ErrorCode> {
+    let store = storage.status_when(|_| true).await.store;
+    let request = ScrubRequest { epoch: Epoch(1), store, pass: Some(pass) };
+    let mut steps = 1;
+    while !storage.ask(SCRUB, &request).await?.is_done {
+        steps += 1;
+    }
+    Ok(steps)
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Harm {
+    Delete,
+    Garble,
+    FailReads,
+}
+
+/// Harms one of the rows with a prefix, and expects the next pass to find that.
+async fn expect_damage(table: Table, prefix: &[u8], position: usize, harm: Harm) {
+    let (disk, log, assigned, storage) = start(HistoryLimits { ms: 300_000, bytes: 1 << 30 }).await;
+    for number in 0..3 {
+        commit(&log, &storage, transaction(number)).await;
+    }
+    assert!(scrub(&storage, 1).await.unwrap() > 10);
+    drop(storage);
+    disk.process_crash();
+
+    let store = disk.open(Path::new(STORE), &TABLES).await.unwrap();
+    let rows = store.scan(table, prefix, None, Direction::Forward, position + 1).unwrap();
+    let (key, mut batch) = (rows[position].0.clone(), Batch::new());
+    assert!(key.starts_with(prefix), "{key:?}");
+    match harm {
+        Harm::Delete => _ = batch.delete(table, key),
+        Harm::Garble => _ = batch.put(table, key, Bytes::from_static(b"not a record")),
+        Harm::FailReads => assert!(disk.corrupt_row(Path::new(STORE), table, &key)),
+    }
+    store.write(batch, Durability::Synced).await.unwrap();
+    drop(store);
+
+    let storage = start_with(&disk, limits()).await;
+    storage.ask(ASSIGN, &assigned).await.unwrap();
+    for _ in 0..2 {
+        assert_eq!(scrub(&storage, 2).await, Err(ErrorCode::Damaged), "{harm:?} at {position}");
+    }
+}
+
+#[tokio::test]
+async fn a_missing_or_damaged_chunk_is_found() {
+    tokio::join!(
+        expect_damage(META, b"history/", 0, Harm::Delete),
+        expect_damage(META, b"history/", 2, Harm::Delete),
+        expect_damage(META, b"history/", 3, Harm::Garble),
+        expect_damage(META, b"history/", 3, Harm::FailReads),
+    );
+}
+
+#[tokio::test]
+async fn an_index_entry_without_its_chunk_is_found() {
+    // The segment has ten chunks, and the garbled entry is a well-formed name.
+    expect_damage(META, b"history/", 15, Harm::Garble).await;
+}
+
+#[tokio::test]
+async fn a_missing_or_damaged_value_that_only_the_history_refers_to_is_found() {
+    tokio::join!(
+        expect_damage(VALUES, VERSIONED, 0, Harm::Delete),
+        expect_damage(VALUES, VERSIONED, 1, Harm::FailReads),
+    );
+}
+
+#[tokio::test]
+async fn damage_in_stamps_and_queues_is_found() {
+    tokio::join!(
+        expect_damage(VALUES, STAMPS, 0, Harm::Garble),
+        expect_damage(META, b"replaced/", 0, Harm::FailReads),
+    );
+}
+
+#[tokio::test]
+async fn history_that_expires_during_a_pass_is_no_damage() {
+    let (_disk, log, _, storage) = start(HistoryLimits { ms: 300_000, bytes: 60_000 }).await;
+    let writes = async {
+        let first = commit(&log, &storage, transaction(0)).await;
+        for number in 1..12 {
+            commit(&log, &storage, transaction(number)).await;
+        }
+        storage.status_when(|status| status.tags[1].history > first).await;
+    };
+    let passes = async {
+        for pass in 1.. {
+            scrub(&storage, pass).await.unwrap();
+        }
+    };
+    tokio::select! {
+        () = writes => {}
+        () = passes => {}
+    }
+}
