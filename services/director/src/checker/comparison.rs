@@ -17,13 +17,13 @@ use super::vote::{ChunkOutcome, Member, Response, vote};
 use crate::config::{PROBE_LIMIT, RETRY};
 use crate::epoch::context::EpochContext;
 
-const CHECKSUM_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const CHECKSUM_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a chunk is retried before the pass continues without an unavailable replica.
-const PATIENCE: Duration = Duration::from_secs(8);
+pub(super) const PATIENCE: Duration = Duration::from_secs(8);
 /// How long a skipped replica is not called, so that its timeouts do not slow every chunk.
 const SKIP_TIME: Duration = Duration::from_secs(30);
 /// Delay before damage is confirmed by a second comparison, which rules out a transient I/O error.
-const CONFIRMATION_DELAY: Duration = Duration::from_millis(500);
+pub(super) const CONFIRMATION_DELAY: Duration = Duration::from_millis(500);
 const MIN_ROWS: u32 = 16;
 
 /// The state carried from one chunk to the next.

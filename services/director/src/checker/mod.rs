@@ -3,6 +3,7 @@
 //! A *pass* walks the key space in chunks. For each chunk, all members of its team compute a checksum at the same
 //! committed version ([`comparison`]), and the results are put to a vote ([`vote`]). The checker only records the
 //! outcome ([`passes`]); [`crate::distributor`] decides whether a damaged replica can be rebuilt.
+//! After the last chunk, each storage verifies the rest of its data by itself ([`scrub`]).
 //!
 //! A background pass is paced to about 1% of one core and can outlast many epochs, so its state is handed from one
 //! director to the next ([`checkpoint`]).
@@ -12,13 +13,14 @@ mod comparison;
 pub(crate) mod http;
 mod metrics;
 mod passes;
+mod scrub;
 mod sizes;
 mod vote;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_api::check::{CheckPass, CheckStatus};
+use plinth_api::check::{CheckPass, CheckStatus, ReplicaDamage};
 use plinth_api::commit_proxy::Peer;
 use plinth_types::{KeyRange, ServiceRef};
 use tokio::time::{sleep, timeout};
@@ -44,6 +46,7 @@ pub(crate) fn start(ctx: &EpochContext, current: &CurrentPlan) {
         ctx.check.send_replace(Some(restored));
         futures::join!(
             run_passes(&ctx, &current),
+            scrub::poll(&ctx, &current),
             forget_former_members(&ctx, &current),
             checkpoint::save_changes(&ctx, &current),
             sizes::refresh(&ctx, &current),
@@ -63,6 +66,7 @@ async fn run_passes(ctx: &EpochContext, current: &CurrentPlan) {
         update(ctx, |status| passes::start_if_due(status, ctx.service.runtime().unix_ms()));
         let pass = running(&ctx.check.borrow()).cloned();
         pause = match pass {
+            Some(pass) if !pass.unscrubbed.is_empty() => scrub_step(ctx, current, &pass).await,
             Some(pass) => step(ctx, current, &mut comparer, &pass).await,
             None => IDLE_PAUSE,
         };
@@ -94,18 +98,40 @@ async fn step(
         // Keep the position. A shard is given up only if an operator is waiting, or if there are others to check.
         return IDLE_PAUSE;
     }
-    for damage in outcome.damaged.iter().filter(|damage| !passes::includes(&pass.damaged, damage)) {
-        tracing::error!(%damage, store = %damage.store, "a replica failed the check");
-        ctx.mark(format_args!("director.check.{}", metrics::label(damage.kind)));
-    }
+    let news = outcome.damaged.iter().filter(|damage| !passes::includes(&pass.damaged, damage));
+    news.for_each(|damage| report(ctx, damage));
+    record(ctx, current, |status, now_ms| passes::record(status, pass, outcome, now_ms));
+    pace(pass, work, team.len()).await
+}
+
+/// Advances the storages' scrubs. Returns the pause that a background pass must take afterwards.
+async fn scrub_step(ctx: &EpochContext, current: &CurrentPlan, pass: &CheckPass) -> Duration {
+    let plan = Arc::clone(&current.borrow());
+    let (outcome, work) = scrub::step(ctx, &plan, pass).await;
+    outcome.damaged.iter().for_each(|damage| report(ctx, damage));
+    record(ctx, current, |status, now_ms| passes::record_scrub(status, pass, outcome, now_ms));
+    pace(pass, work, pass.unscrubbed.len()).await
+}
+
+fn report(ctx: &EpochContext, damage: &ReplicaDamage) {
+    tracing::error!(%damage, store = %damage.store, "a replica failed the check");
+    ctx.mark(format_args!("director.check.{}", metrics::label(damage.kind)));
+}
+
+/// Records a step, apart from the damage of replicas that have left the layout during it.
+fn record(ctx: &EpochContext, current: &CurrentPlan, step: impl FnOnce(&mut CheckStatus, u64)) {
     let (now_ms, members) = (ctx.service.runtime().unix_ms(), current.borrow().members());
     update(ctx, |status| {
-        passes::record(status, pass, outcome, now_ms);
+        step(status, now_ms);
         status.damaged.retain(|damage| members.contains_key(&damage.store));
     });
+}
+
+/// Takes a fast pass's pause after some storages have done this much work in all, and returns that of a background pass.
+async fn pace(pass: &CheckPass, work: Duration, storages: usize) -> Duration {
     if pass.fast {
         // Leave each storage at least half of its time for clients.
-        sleep(work / team.len().max(1) as u32).await;
+        sleep(work / storages.max(1) as u32).await;
     }
     (work * BACKGROUND_PAUSE_FACTOR).min(MAX_PAUSE)
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use plinth_api::check::{CheckPass, CheckStatus, DataSize, ReplicaDamage};
+use plinth_api::check::{CheckPass, CheckStatus, DataSize, ReplicaDamage, SkippedReplica};
 use plinth_types::StoreId;
 
 use super::vote::ChunkOutcome;
@@ -45,47 +45,103 @@ pub(super) fn prepare(
     }
 }
 
+/// The result of one step of the storages' scrubs.
+#[derive(Debug, Default)]
+pub(super) struct ScrubOutcome {
+    /// The storages that need another step.
+    pub(super) remaining: BTreeSet<StoreId>,
+    pub(super) damaged: Vec<ReplicaDamage>,
+    pub(super) skipped: Vec<SkippedReplica>,
+}
+
 /// Records a chunk of the pass `of`, unless another pass has replaced it meanwhile.
 pub(super) fn record(status: &mut CheckStatus, of: &CheckPass, outcome: ChunkOutcome, now_ms: u64) {
-    let running = status.running.as_mut();
-    let Some(pass) = running.filter(|pass| pass.started_unix_ms == of.started_unix_ms) else {
-        return;
-    };
-    let is_news = outcome.damaged.iter().any(|damage| !includes(&status.damaged, damage));
-    for damage in &outcome.damaged {
-        pass.verified.remove(&damage.store);
-        add(&mut pass.damaged, damage);
-        add(&mut status.damaged, damage);
-    }
-    for skipped in outcome.skipped {
-        pass.verified.remove(&skipped.store);
-        if pass.skipped.iter().all(|known| known.store != skipped.store) {
-            pass.skipped.push(skipped);
-        }
-    }
-    pass.checked += outcome.size;
-    if is_news && !pass.fast {
-        // A replica is rebuilt only after a whole pass has verified another one, so get that done quickly.
-        start(status, true, now_ms);
-    } else if let Some(next) = outcome.next {
+    let ChunkOutcome { size, next, damaged, skipped } = outcome;
+    let failed = damaged.iter().map(|it| it.store).chain(skipped.iter().map(|it| it.store));
+    let failed: BTreeSet<StoreId> = failed.collect();
+    let Some(pass) = record_failures(status, of, &damaged, skipped, now_ms) else { return };
+    pass.verified.retain(|store| !failed.contains(store));
+    pass.checked += size;
+
+    if let Some(next) = next {
         pass.position = next;
         let percent = pass
             .expected
             .and_then(|all| pass.checked.rows.saturating_mul(100).checked_div(all.rows));
         pass.percent = percent.unwrap_or(0).min(99) as u32;
     } else {
-        (pass.percent, pass.finished_unix_ms) = (100, Some(now_ms));
-        // Damage disappears if its rows are overwritten, but only a pass that compared every replica can show that.
-        if pass.skipped.is_empty() {
-            status.damaged.clone_from(&pass.damaged);
-        }
-        status.last = status.running.take();
+        // A replica may have been skipped because damage holds it up.
+        let skipped = pass.skipped.iter().map(|it| it.store);
+        pass.unscrubbed = pass.verified.iter().copied().chain(skipped).collect();
+        pass.percent = 99;
+        finish_if_scrubbed(status, now_ms);
     }
+}
+
+/// Records a step of the scrubs. A replica stays verified whatever they find, since its rows can still be copied.
+pub(super) fn record_scrub(
+    status: &mut CheckStatus,
+    of: &CheckPass,
+    ScrubOutcome { remaining, damaged, skipped }: ScrubOutcome,
+    now_ms: u64,
+) {
+    if let Some(pass) = record_failures(status, of, &damaged, skipped, now_ms) {
+        pass.unscrubbed = remaining;
+        finish_if_scrubbed(status, now_ms);
+    }
+}
+
+/// Records damage that a storage has found by itself. A fast pass then establishes whether it can be rebuilt.
+pub(super) fn suspect(status: &mut CheckStatus, damage: &ReplicaDamage, now_ms: u64) {
+    if !includes(&status.damaged, damage) {
+        add(&mut status.damaged, damage);
+        set_speed(status, true, now_ms);
+    }
+}
+
+/// Returns the pass `of`, unless it has been replaced, now or earlier.
+fn record_failures<'a>(
+    status: &'a mut CheckStatus,
+    of: &CheckPass,
+    damaged: &[ReplicaDamage],
+    skipped: Vec<SkippedReplica>,
+    now_ms: u64,
+) -> Option<&'a mut CheckPass> {
+    let pass = status.running.as_mut().filter(|it| it.started_unix_ms == of.started_unix_ms)?;
+    let is_news = damaged.iter().any(|damage| !includes(&status.damaged, damage));
+    for damage in damaged {
+        add(&mut pass.damaged, damage);
+        add(&mut status.damaged, damage);
+    }
+    for skipped in skipped {
+        if pass.skipped.iter().all(|known| known.store != skipped.store) {
+            pass.skipped.push(skipped);
+        }
+    }
+
+    if is_news && !pass.fast {
+        // A replica is rebuilt only after a whole pass has verified another one, so get that done quickly.
+        start(status, true, now_ms);
+        return None;
+    }
+    status.running.as_mut()
+}
+
+fn finish_if_scrubbed(status: &mut CheckStatus, now_ms: u64) {
+    let Some(mut pass) = status.running.take_if(|pass| pass.unscrubbed.is_empty()) else { return };
+    (pass.percent, pass.finished_unix_ms) = (100, Some(now_ms));
+
+    // Damage disappears if its rows are overwritten, but only a pass that compared every replica can show that.
+    if pass.skipped.is_empty() {
+        status.damaged.clone_from(&pass.damaged);
+    }
+    status.last = Some(pass);
 }
 
 /// Returns true if `known` has damage of the same replica that is at least as serious.
 pub(super) fn includes(known: &[ReplicaDamage], damage: &ReplicaDamage) -> bool {
-    known.iter().any(|known| known.store == damage.store && known.kind >= damage.kind)
+    let severity = |it: &ReplicaDamage| (it.kind, it.is_in_rows());
+    known.iter().any(|known| known.store == damage.store && severity(known) >= severity(damage))
 }
 
 fn add(known: &mut Vec<ReplicaDamage>, damage: &ReplicaDamage) {
@@ -97,10 +153,34 @@ fn add(known: &mut Vec<ReplicaDamage>, damage: &ReplicaDamage) {
 
 #[cfg(test)]
 mod tests {
+    use plinth_types::Tag;
+
     use super::*;
     use crate::checker::vote::tests::outcome;
+    use crate::samples::service;
 
     fn run(status: &mut CheckStatus, fast: bool, chunks: &[&str]) {
+        compare(status, fast, chunks);
+        scrub(status, &[], &[]);
+    }
+
+    fn damage(store: u128) -> ReplicaDamage {
+        ReplicaDamage::of_store(service("storage-1@node-1"), StoreId(store), Tag(1))
+    }
+
+    fn scrub(status: &mut CheckStatus, remaining: &[u128], damaged: &[u128]) {
+        let Some(pass) = status.running.clone().filter(|it| !it.unscrubbed.is_empty()) else {
+            return;
+        };
+        let outcome = ScrubOutcome {
+            remaining: remaining.iter().copied().map(StoreId).collect(),
+            damaged: damaged.iter().copied().map(damage).collect(),
+            skipped: Vec::new(),
+        };
+        record_scrub(status, &pass, outcome, 0);
+    }
+
+    fn compare(status: &mut CheckStatus, fast: bool, chunks: &[&str]) {
         start(status, fast, 0);
         prepare(status, (0..3).map(StoreId).collect(), None);
         let pass = status.running.clone().unwrap();
@@ -127,6 +207,29 @@ mod tests {
         assert_eq!(status.damaged.len(), 1);
         run(&mut status, false, &["zzz"]);
         assert_eq!(status.damaged, []);
+    }
+
+    #[test]
+    fn a_pass_ends_with_the_last_scrub_and_damage_in_the_history_leaves_the_rows_verified() {
+        let mut status = CheckStatus::default();
+        compare(&mut status, true, &["zzz"]);
+        scrub(&mut status, &[2], &[1]);
+        assert_eq!((&status.last, &status.damaged), (&None, &vec![damage(1)]));
+
+        scrub(&mut status, &[], &[]);
+        let last = status.last.unwrap();
+        assert_eq!((last.verified.len(), last.damaged), (3, vec![damage(1)]));
+    }
+
+    #[test]
+    fn damage_that_a_storage_reports_starts_a_fast_pass_which_may_find_it_in_the_rows() {
+        let mut status = CheckStatus::default();
+        suspect(&mut status, &damage(1), 0);
+        assert!(status.running.as_ref().unwrap().fast && !status.damaged[0].is_in_rows());
+
+        compare(&mut status, true, &["a!a"]);
+        suspect(&mut status, &damage(1), 0);
+        assert!(status.damaged.len() == 1 && status.damaged[0].is_in_rows());
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! `plinth check`, the rebuilding of damaged replicas, and the size of the data in status.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, ensure};
@@ -116,6 +116,77 @@ fn a_replica_with_a_wrong_value_is_found_and_rebuilt_without_a_spare_node() -> O
     })?;
     three_replicas_agree(&cluster)?;
     ensure!(cluster.get(cluster.gateway()?, "00/500")?.as_deref() == Some("good"));
+    cluster.until_healthy()?;
+    cluster.stop()
+}
+
+/// Returns text that does not compress, so that it can be found in a file.
+fn noise(bytes: usize) -> String {
+    (0..bytes).map(|_| char::from(b'0' + rand::random::<u8>() % 64)).collect()
+}
+
+/// Returns a store's file with this extension that has the start of a value, its content, and the value's offset.
+fn find(store: &Path, extension: &str, value: &str) -> anyhow::Result<(PathBuf, Vec<u8>, usize)> {
+    let start = &value.as_bytes()[..32];
+    for entry in std::fs::read_dir(store)? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|it| it == extension) {
+            let content = std::fs::read(&path)?;
+            if let Some(offset) = content.windows(start.len()).position(|it| it == start) {
+                return Ok((path, content, offset));
+            }
+        }
+    }
+    anyhow::bail!("no .{extension} file of {} has the value", store.display())
+}
+
+#[test]
+fn a_flipped_bit_that_only_the_history_uses_is_found_and_repaired() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    let store = |node| stores::store(directory.path(), "storage-1", node);
+    let cluster = Cluster::start(directory.path())?;
+    cluster.until_healthy()?;
+    let put = |key: &str, value: &str| cluster.put(cluster.gateway()?, key, value);
+
+    // The padding keeps the rows that a storage reads at its start out of the damaged block.
+    let (small, large, last) = (noise(1_000), noise(10_000), noise(100));
+    let pad = || (0..20).try_for_each(|_| put("padding", &noise(2_000)));
+    pad()?;
+    put("small", &small)?;
+    put("large", &large)?;
+    put("small", "new")?;
+    put("large", "new")?;
+    pad()?;
+    put("last", &last)?;
+    for node in ["node-2", "node-3"] {
+        eventually("a durable write", || find(&store(node), "log", &last))?;
+    }
+    cluster.stop()?;
+
+    for (node, extension, value) in [("node-2", "sst", &small), ("node-3", "blob", &large)] {
+        let (path, mut content, offset) = find(&store(node), extension, value)?;
+        content[offset] ^= 1;
+        std::fs::write(path, content)?;
+    }
+
+    let cluster = Cluster::start(directory.path())?;
+    eventually("both replicas are dropped", || {
+        // Fails unless the background pass has found the damage first.
+        let _ = plinth(&cluster, &["check"]);
+        let all: Recoveries = cluster.get_json("/v1/recoveries")?;
+        for node in ["node-2", "node-3"] {
+            let phrase = format!("storage-1@{node} cannot read part of its store");
+            let mut changes = all.recoveries.iter().flat_map(|recovery| &recovery.changes);
+            ensure!(changes.any(|change| change.what.contains(&phrase)), "{node} is not");
+        }
+        Ok(())
+    })?;
+    eventually("a check of three intact replicas", || {
+        let pass: CheckPass = serde_json::from_str(&plinth(&cluster, &["check", "--json"])?)?;
+        ensure!(pass.verified.len() == 3, "{pass:?}");
+        Ok(())
+    })?;
+    ensure!(stores::store(directory.path(), "storage-2", "node-2").is_dir());
     cluster.until_healthy()?;
     cluster.stop()
 }

@@ -1,4 +1,6 @@
+use plinth_api::check::ReplicaDamage;
 use plinth_api::director::RateStatus;
+use plinth_types::{StoreId, Tag};
 use serde_json::json;
 
 use super::*;
@@ -74,6 +76,16 @@ fn fill(seen: &mut Observation, node: u32) {
     degrade(seen, &disk);
 }
 
+fn restart(seen: &mut Observation) {
+    let pid =
+        json!({"node": "node-2", "os_pid": 1, "incarnation": "00000000000000ff", "address": "a:1"});
+    let worker = json!({"name": "storage-1", "state": "up", "pid": pid, "store": null,
+        "announced": false, "exits": 9, "restarts": 4, "last_exit": "node-3 is to blame"});
+    let report = json!({"node": "node-2", "zone": "a", "foreman": pid, "cluster": null, "kinds": [],
+        "workers": [worker], "settled": true});
+    seen.nodes.as_mut().unwrap().nodes.push(serde_json::from_value(report).unwrap());
+}
+
 fn recover(seen: &mut Observation, ms: u64) {
     census(seen).recovering_ms = Some(ms);
     let coordinator = seen.coordinator.as_mut().unwrap();
@@ -143,6 +155,23 @@ const SITUATIONS: &[Situation] = &[
         "degraded",
         &["warning service_down node-2"],
         "storage-1@node-2 is not running; commits continue; run `plinth nodes`",
+    ),
+    (
+        "storage that keeps restarting, and runs at the moment",
+        restart,
+        "ready",
+        &["warning service_restarting node-2"],
+        "storage-1@node-2 keeps restarting: 4 exits within 15 minutes (the last: node-3 is to blame)",
+    ),
+    (
+        "damaged history",
+        |seen| {
+            let service = "storage-1@node-2".parse().unwrap();
+            degrade(seen, &ReplicaDamage::of_store(service, StoreId(1), Tag(1)).to_string());
+        },
+        "degraded",
+        &["critical replica_damaged node-2"],
+        "storage-1@node-2 cannot read part of its store",
     ),
     (
         "slow disk",
