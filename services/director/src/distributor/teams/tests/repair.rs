@@ -2,7 +2,7 @@
 
 use plinth_api::check::DamageKind::{self, Differs, NoMajority, Unreadable};
 use plinth_api::check::{CheckPass, ReplicaDamage};
-use plinth_types::KeyRange;
+use plinth_types::{Key, KeyRange};
 
 use super::*;
 
@@ -49,6 +49,55 @@ fn nothing_is_dropped_without_a_verified_source() {
     let mut unfinished = checked(&[(13, Differs)]);
     unfinished.check.running = unfinished.check.last.take();
     assert_eq!(unfinished.next(), None);
+}
+
+/// Adds damage outside the rows of some members.
+fn damage_history(scene: &mut Scene, stores: &[u128], is_in_pass: bool) {
+    for &number in stores {
+        let service = service(&format!("storage-1@node-{}", number - 10));
+        let damage = ReplicaDamage::of_store(service, StoreId(number), Tag(1));
+        scene.check.last.as_mut().unwrap().damaged.extend(is_in_pass.then(|| damage.clone()));
+        scene.check.damaged.push(damage);
+    }
+}
+
+#[test]
+fn a_member_with_damage_only_in_its_history_is_rebuilt_last_and_serves_as_a_source() {
+    let mut scene = checked(&[]);
+    damage_history(&mut scene, &[11, 12, 13], true);
+    assert!(scene.step().starts_with("storage-1@node-1 is dropped"));
+    assert_eq!(scene.next(), Some(Step::Make(service("storage-2@node-1"))));
+
+    let mut scene = checked(&[(13, Unreadable)]);
+    damage_history(&mut scene, &[11, 12], true);
+    scene.check.last.as_mut().unwrap().damaged.reverse();
+    assert!(scene.step().starts_with("storage-1@node-3 is dropped"));
+
+    let mut scene = checked(&[(13, Unreadable)]);
+    damage_history(&mut scene, &[11, 12], false);
+    assert_eq!(scene.next(), None);
+}
+
+#[test]
+fn a_replica_with_several_shards_is_rebuilt_in_a_new_directory() {
+    let mut scene = checked(&[(13, Unreadable)]);
+    scene.recorded.config.sharding.splits = ["g", "p"].map(Key::from).into_iter().collect();
+    scene.recorded.reshape();
+    let config = &mut scene.recorded.config;
+    config.layout.storage_teams.retain(|team| !config.sharding.is_retired(team.tag));
+    scene.recorded.prune_sharding();
+    let tags: Vec<_> =
+        scene.recorded.current_teams().map(|it| tag_status(it.tag.0, None)).collect();
+    scene.statuses.values_mut().for_each(|status| status.tags.clone_from(&tags));
+
+    let Some(Step::Change(drop @ Change::Drop { .. })) = scene.next() else { panic!("no drop") };
+    scene.recorded = drop.apply(&scene.recorded, &BTreeMap::new());
+    scene.check.damaged.clear();
+
+    // The old storage still runs. Without a sweep it never becomes blank, so it is not recruited again.
+    assert!(!scene.recorded.config.layout.names_store(StoreId(13)));
+    assert_eq!(scene.look(|view| view.unswept()), []);
+    assert_eq!(scene.next(), Some(Step::Make(service("storage-2@node-3"))));
 }
 
 #[test]
