@@ -111,11 +111,9 @@ impl Scrubber {
         };
         match result {
             Err(error) if !is_stale() => {
-                // Simulated disks notice their own damage, so a seed that takes this path has found a bug.
-                if matches!(&error, StoreError::Corrupt { path, .. } if path == "the history") {
-                    self.env.mark("storage.history_is_inconsistent");
-                }
-                refuse(reply, error.into());
+                let refusal = Refusal::from(error);
+                refusal.mark_if_inconsistent(self.env.context.runtime());
+                refuse(reply, refusal);
             }
             _ => respond(reply, Ok(ScrubProgress { is_done: cursor.is_done() })),
         }
