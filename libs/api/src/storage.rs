@@ -1,5 +1,6 @@
 //! The storage: applies the logs and serves reads at a version.
 
+mod copies;
 mod history;
 mod row_watch;
 mod rows;
@@ -17,6 +18,7 @@ use crate::commit_proxy::{LogPeer, Peer};
 use crate::log::Generation;
 use crate::{Endpoint, Nothing, Problem};
 
+pub use copies::{PACKED_PAGE, PackedResponse};
 pub use history::{OLDEST_VERSION, PARTIAL_HISTORY, SUMMARY, SummaryRequest, SummaryResponse};
 pub use row_watch::{RowWatchAnswer, RowWatchRequest, WATCH_ROW};
 pub use rows::{

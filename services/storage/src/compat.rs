@@ -3,11 +3,9 @@
 //! | module | needed for | until |
 //! |---|---|---|
 //! | [`row_store`], `version_rows` | data written at format levels up to 8 | such stores need not open any more |
-//! | `stored_rows` | copies between storages below format level 9 | a cluster need not run at such a level any more |
 //!
 //! The reads of plain values that earlier releases send are translated in `routes::compat`. The driver's part `conversion`
 //! decides when [`row_store`] converts its next page.
 
 pub mod row_store;
-pub(crate) mod stored_rows;
 mod version_rows;

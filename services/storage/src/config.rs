@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use plinth_api::Target;
+use plinth_store::ScanLimit;
 
 /// How a storage is run.
 #[derive(Clone, Debug)]
@@ -63,7 +64,7 @@ pub struct Limits {
     pub pull_bytes: u64,
     /// How long a log may take, beyond what it was asked to wait.
     pub peer_timeout: Duration,
-    /// Bytes of a page of a copy, about, given or taken.
+    /// Bytes of a page of a copy, about, given or taken. Only pages of the default size bypass the source's caches.
     pub page_bytes: usize,
     /// Newcomers that may wait for a page.
     pub pages: usize,
@@ -97,7 +98,7 @@ impl Default for Limits {
             // Applying more at once would hold up reads.
             pull_bytes: 1 << 20,
             peer_timeout: Duration::from_secs(1),
-            page_bytes: 1 << 20,
+            page_bytes: ScanLimit::BULK.bytes,
             pages: 64,
             scrub_bytes: 4 << 20,
             retry_delay: Duration::from_millis(50),

@@ -23,21 +23,25 @@
 //! it whole replaces the one by the other, atomically. After a restart the copy goes on from the last
 //! page that is durable.
 //!
-//! From format level 9 on a page has each key's version beside its value. Below that level pages hold the rows as they
-//! are stored, version rows included, which earlier releases understand. One copy never mixes the two. A page has whole
-//! rows instead if some of them have fields of level 13.
+//! A page holds the rows as they are stored, with their large values. Below format level 9 that includes the version rows.
+//! One copy never mixes the two formats.
 //!
-//! Memory is bounded: one page is under way at a time, and of a page only its first key and version
-//! are kept, of pages as of one version only the first one's.
+//! The next page is fetched while one is written. It is taken only once that write is durable, and only if it is still the
+//! page that the copy needs, so fetching ahead changes nothing above. Memory is bounded: two pages are in flight at a time,
+//! and of a page only its first key and version are kept, of pages as of one version only the first one's.
 
-use plinth_api::storage::{CopyStatus, KeyValue, Page};
-use plinth_store::Batch;
+mod json_page;
+mod stored_page;
+
+use plinth_api::storage::CopyStatus;
 use plinth_store::record::RecordError;
-use plinth_types::{Key, KeyRange, KeyRow, Row, StoreId, Tag, Value, Version};
+use plinth_store::{Batch, Change};
+use plinth_types::{Key, KeyRange, Tag, Version};
 
+pub use self::json_page::checksum;
+pub use self::stored_page::{PageFault, PageHeader, StoredPage};
 use crate::history::archive::Archive;
 use crate::records::{self, CopyRecord, Position, StoredCopy};
-use crate::row;
 use crate::tables;
 
 /// What is to be asked for next.
@@ -51,20 +55,12 @@ pub struct Want {
     pub with_versions: bool,
 }
 
-/// Why a page is not taken.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum PageFault {
-    /// Its bytes are not those that were sent.
-    #[error("its checksum is {found:#010x}, and its content has {expected:#010x}")]
-    Checksum {
-        /// What it says.
-        found: u32,
-        /// What it should say.
-        expected: u32,
-    },
-    /// It is not what was asked for.
-    #[error("it is not the page that was asked for: {0}")]
-    Other(&'static str),
+impl Want {
+    /// Returns the request that follows a page, unless that page ends its range.
+    pub(crate) fn after(&self, page: &PageHeader) -> Option<Want> {
+        let range = KeyRange { from: page.range.to.clone()?, to: self.range.to.clone() };
+        (!range.is_empty()).then_some(Want { range, at_least: page.position.version, ..*self })
+    }
 }
 
 /// A copy while it is taken.
@@ -159,12 +155,11 @@ impl Copying {
     /// The copy with one page more.
     ///
     /// # Errors
-    /// The page is damaged, or not the one that was asked for.
-    pub fn with(&self, page: &Page) -> Result<Copying, PageFault> {
-        let expected = checksum(page);
-        if page.checksum != expected {
-            return Err(PageFault::Checksum { found: page.checksum, expected });
-        }
+    /// The page is not the one that was asked for.
+    pub fn with(
+        &self,
+        StoredPage { header: page, rows, bytes }: &StoredPage,
+    ) -> Result<Copying, PageFault> {
         let want = self.want().ok_or(PageFault::Other("everything has come"))?;
         if page.range.from != want.range.from {
             return Err(PageFault::Other("it begins at another key"));
@@ -172,21 +167,15 @@ impl Copying {
         if page.range.is_empty() || !want.range.covers(&page.range) {
             return Err(PageFault::Other("it ends where it must not"));
         }
-        let versions = want.with_versions && page.rows.is_none();
-        if page.versions.as_ref().map(Vec::len) != versions.then_some(page.items.len()) {
-            return Err(PageFault::Other("its versions do not match its keys"));
+        if page.with_versions != want.with_versions {
+            return Err(PageFault::Other("its rows have another format"));
         }
-        let position = Position { epoch: page.epoch, version: page.version };
+        let position = page.position;
         let newest = self.record.newest;
         if position.version < newest.version || position.epoch < newest.epoch {
             return Err(PageFault::Other("it is as of an earlier version than the page before"));
         }
-        let keys = || entries(page).map(|(key, _)| key);
-        if !keys().all(|key| page.range.contains(key.as_bytes()))
-            || !keys().is_sorted_by(|a, b| a < b)
-        {
-            return Err(PageFault::Other("its keys are not those of its range in their order"));
-        }
+
         let mut next = self.clone();
         if self.parts.is_empty() {
             next.record.applied = position;
@@ -195,8 +184,8 @@ impl Copying {
             next.parts.push((page.range.from.clone(), position.version));
         }
         next.record.newest = position;
-        next.record.keys += keys().count() as u64;
-        next.record.bytes += size(page) as u64;
+        next.record.keys += rows.len() as u64;
+        next.record.bytes += *bytes as u64;
         next.record.next = match &page.range.to {
             Some(to) if Some(to) != want.range.to.as_ref() => Some(to.clone()),
             _ => self.range_after(&want.range.from),
@@ -214,7 +203,7 @@ impl Copying {
     ///
     /// # Errors
     /// The record can't be written, which is a bug.
-    pub fn batch(&self, tag: Tag, page: Page, next: &Copying) -> Result<Batch, RecordError> {
+    pub fn batch(&self, tag: Tag, page: StoredPage, next: &Copying) -> Result<Batch, RecordError> {
         let mut batch = Batch::new();
         if self.parts.is_empty() {
             for range in &self.record.ranges {
@@ -224,26 +213,16 @@ impl Copying {
             batch.delete(records::META, records::released_key(tag));
             records::delete_parts(&mut batch, tag);
         }
-        let mut versions = page.versions.into_iter().flatten();
-        for KeyValue { key, value } in page.items {
-            match versions.next() {
-                Some(version) => {
-                    let changed = Some(version).filter(|version| *version > Version::ZERO);
-                    tables::put_row(&mut batch, tag, key, Row::new(value, changed));
-                }
-                None => drop(batch.put(tables::table(tag), key.0, value.0)),
-            }
-        }
-        for KeyRow { key, row } in page.rows.into_iter().flatten() {
-            tables::put_row(&mut batch, tag, key, row);
-        }
+
+        let table = tables::table(tag);
+        batch.0.extend(page.rows.into_iter().map(|(key, row)| Change::Put(table, key, row)));
         if let Some((from, as_of)) = next.parts.get(self.parts.len()) {
             batch.put(records::META, records::part_key(tag, from), records::part_value(*as_of)?);
         }
         // A quiet shard may not flush for a long time. If a restart forgot how far back its history reaches, its move
         // would wait for history that it already has. A copy whose pages have different versions still does so.
         let applied = next.record.applied.version;
-        if let Some(floor) = page.unchanged_since.filter(|_| next.is_whole_at(applied)) {
+        if let Some(floor) = page.header.unchanged_since.filter(|_| next.is_whole_at(applied)) {
             Archive::put_empty(&mut batch, tag, floor, applied)?;
         }
         next.put(&mut batch, tag)?;
@@ -277,55 +256,5 @@ impl Copying {
             batch.put(records::META, records::copy_key(tag), records::copy_value(&self.record)?);
         }
         Ok(())
-    }
-}
-
-fn entries(page: &Page) -> impl Iterator<Item = (&Key, &Value)> {
-    let rows = page.rows.iter().flatten().map(|it| (&it.key, &it.row.value));
-    page.items.iter().map(|it| (&it.key, &it.value)).chain(rows)
-}
-
-/// Returns the bytes of a page's keys and values.
-pub(crate) fn size(page: &Page) -> usize {
-    entries(page).map(|(key, value)| key.0.len() + value.0.len()).sum()
-}
-
-/// The checksum that a page must bear.
-#[must_use]
-pub fn checksum(page: &Page) -> u32 {
-    let Page { source, newcomer, tag, version, epoch, range, items, versions, rows, .. } = page;
-    let mut sum = Checksum(0);
-    let StoreId(source) = source;
-    let StoreId(newcomer) = newcomer;
-    sum.add(&source.to_be_bytes()).add(&newcomer.to_be_bytes()).add(&tag.0.to_be_bytes());
-    sum.add(&version.0.to_be_bytes()).add(&epoch.0.to_be_bytes());
-    sum.bytes(range.from.as_bytes());
-    match &range.to {
-        Some(to) => sum.add(&[1]).bytes(to.as_bytes()),
-        None => sum.add(&[0]),
-    };
-    for KeyValue { key, value } in items {
-        sum.bytes(key.as_bytes()).bytes(value.as_bytes());
-    }
-    for version in versions.iter().flatten() {
-        sum.add(&version.0.to_be_bytes());
-    }
-    for KeyRow { key, row } in rows.iter().flatten() {
-        sum.bytes(key.as_bytes()).bytes(&row::encode(row));
-    }
-    sum.0
-}
-
-/// CRC-32C over parts, each that has no length of its own with its length.
-struct Checksum(u32);
-
-impl Checksum {
-    fn add(&mut self, bytes: &[u8]) -> &mut Self {
-        self.0 = crc32c::crc32c_append(self.0, bytes);
-        self
-    }
-
-    fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
-        self.add(&(bytes.len() as u64).to_be_bytes()).add(bytes)
     }
 }

@@ -1,26 +1,29 @@
 //! Pages of what is on disk, for a storage that takes a copy.
 
-use plinth_api::storage::{KeyValue, Page, PageRequest};
-use plinth_store::{Direction, Scanned, StoreError};
-use plinth_types::{Key, KeyRange, KeyRow, Row, StoreId, Version};
+use bytes::Bytes;
+use plinth_api::storage::PageRequest;
+use plinth_store::{Direction, Reader, ScanLimit, Scanned, StoreError, Table};
+use plinth_types::{Key, KeyRange, StoreId, Version};
 
-use crate::compat::stored_rows;
 use crate::config::Limits;
-use crate::copy::checksum;
+use crate::copy::PageHeader;
 use crate::history::reader::ArchiveRead;
 use crate::large_values::ValueStore;
 use crate::refusal::Refusal;
+use crate::row;
 use crate::stream::Stream;
-use crate::tables::{self, Base as _, OnDisk, SCAN};
+use crate::tables::{self, HEADERS, USER};
 
-type KeyRows = Vec<(Key, Row)>;
+/// The first rows of a page, which show whether its values are large.
+const PROBE: ScanLimit = ScanLimit { rows: 8, bytes: 4 << 10 };
+/// So many large values fill a page.
+const LARGE_ROWS: usize = 512;
 
 /// A page that may be read now.
 pub struct PageRead {
-    /// The page without its rows.
-    page: Page,
+    /// Its range is the requested one.
+    header: PageHeader,
     limit: usize,
-    with_rows: bool,
     /// Present if the page may be the copy's last.
     last_change: Option<LastChange>,
 }
@@ -54,37 +57,52 @@ impl LastChange {
 }
 
 impl PageRead {
-    /// Reads the rows. Blocks. No write of the tag may begin until this returns.
+    /// Returns the version that the page is as of.
+    pub(crate) fn version(&self) -> Version {
+        self.header.position.version
+    }
+
+    /// Reads and packs the page. Blocks. No write of the tag may begin until this returns.
     ///
     /// # Errors
     /// The disk fails, or rows in the old format were requested and have been converted.
-    pub fn read(self, store: &ValueStore) -> Result<Page, Refusal> {
-        let PageRead { mut page, limit, with_rows, last_change } = self;
-        let (table, is_raw) = (tables::table(page.tag), page.versions.is_none());
-        let scan = |range: &KeyRange| match is_raw {
-            true => stored_rows::scan(store.rows(), table, range),
-            false => OnDisk { store, table }.scan(range, Direction::Forward, SCAN),
-        };
-        let (rows, end) = rows(scan, &page.range, limit)?;
-        if is_raw && !stored_rows::are_available(store.rows(), table) {
-            return Err(Refusal::NoCopy(page.tag));
+    pub fn read(self, store: &ValueStore) -> Result<Bytes, Refusal> {
+        let PageRead { mut header, limit, last_change } = self;
+        let (table, range) = (tables::table(header.tag), &header.range);
+
+        let mut limit = ScanLimit { bytes: limit, ..ScanLimit::BULK };
+        let reader: &dyn Reader = if header.with_versions { store } else { store.rows().stored() };
+        if header.with_versions && table == USER && has_large_values(store, range)? {
+            // A bulk scan would read thousands of stubs, of which the page takes a few.
+            limit.rows = LARGE_ROWS;
         }
-        let last_change = last_change.filter(|_| end == page.range.to);
-        page.unchanged_since = last_change.map(|it| it.find(store, page.version));
-        page.range.to = end;
-        if with_rows && !rows.iter().all(|(_, row)| row.has_default_fields()) {
-            page.rows = Some(rows.into_iter().map(|(key, row)| KeyRow { key, row }).collect());
-            page.versions = None;
-        } else {
-            if let Some(versions) = &mut page.versions {
-                versions.extend(rows.iter().map(|(_, row)| row.changed.unwrap_or_default()));
-            }
-            let item = |(key, row): (Key, Row)| KeyValue { key, value: row.value };
-            page.items = rows.into_iter().map(item).collect();
+        let scanned = scan(reader, table, range, limit)?;
+        if !header.with_versions && table == USER && !store.rows().is_unconverted() {
+            return Err(Refusal::NoCopy(header.tag));
         }
-        page.checksum = checksum(&page);
-        Ok(page)
+
+        let covered = tables::split(range, &scanned, Direction::Forward).0;
+        let last_change = last_change.filter(|_| covered == *range);
+        header.unchanged_since = last_change.map(|it| it.find(store, header.position.version));
+        header.range = covered;
+        Ok(header.pack(scanned.rows).map_err(tables::unsealed)?)
     }
+}
+
+fn scan(
+    store: &dyn Reader,
+    table: Table,
+    range: &KeyRange,
+    limit: ScanLimit,
+) -> Result<Scanned, StoreError> {
+    let (from, to) = (range.from.as_bytes(), range.to.as_ref().map(Key::as_bytes));
+    store.scan_part(table, from, to, Direction::Forward, limit)
+}
+
+/// Returns true if most of the first rows of a range are stubs.
+fn has_large_values(store: &ValueStore, range: &KeyRange) -> Result<bool, StoreError> {
+    let rows = scan(store, HEADERS, range, PROBE)?.rows;
+    Ok(2 * rows.iter().filter(|(_, stored)| row::is_stub(stored)).count() > rows.len())
 }
 
 /// Prepares the read of a page. No write of the tag may be in flight, so that the whole page is as of the durable
@@ -113,51 +131,16 @@ pub fn page(
     if durable.version < *at_least || stream.is_writing() {
         return Err(Refusal::Future { asked: *at_least, at: durable.version });
     }
-    let limit = usize::try_from(*limit_bytes).unwrap_or(usize::MAX).min(limits.page_bytes);
-    let page = Page {
+    let limit = usize::try_from(*limit_bytes).unwrap_or(usize::MAX).min(limits.page_bytes).max(1);
+    let header = PageHeader {
         source: here,
         newcomer: *newcomer,
         tag: *tag,
-        version: durable.version,
-        epoch: durable.epoch,
+        position: durable,
         range: range.clone(),
-        items: Vec::new(),
-        versions: request.with_versions.then(Vec::new),
-        rows: None,
-        checksum: 0,
+        with_versions: request.with_versions,
         unchanged_since: None,
     };
     let is_last_range = stream.ranges().iter().all(|held| held.from <= range.from);
-    Ok(PageRead {
-        page,
-        limit,
-        with_rows: request.with_rows,
-        last_change: is_last_range.then(|| LastChange::of(stream)),
-    })
-}
-
-/// The rows of a range up to about `limit` bytes, at least one, and where they end.
-fn rows(
-    scan: impl Fn(&KeyRange) -> Result<Scanned<(Key, Row)>, StoreError>,
-    range: &KeyRange,
-    limit: usize,
-) -> Result<(KeyRows, Option<Key>), StoreError> {
-    let mut items = Vec::new();
-    let mut bytes = 0;
-    let mut rest = range.clone();
-    loop {
-        let Scanned { rows, is_cut } = scan(&rest)?;
-        for (key, row) in rows {
-            let size = key.0.len() + row.value.0.len();
-            if bytes + size > limit && !items.is_empty() {
-                return Ok((items, Some(key)));
-            }
-            bytes += size;
-            rest.from = key.successor();
-            items.push((key, row));
-        }
-        if !is_cut {
-            return Ok((items, range.to.clone()));
-        }
-    }
+    Ok(PageRead { header, limit, last_change: is_last_range.then(|| LastChange::of(stream)) })
 }

@@ -4,7 +4,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_api::storage::{CopySource, Joining, PAGE, Page, PageRequest, SUMMARY, SummaryRequest};
+use futures::future::{OptionFuture, join};
+use plinth_api::storage::{
+    CopySource, Joining, PACKED_PAGE, PAGE, PageRequest, SUMMARY, SummaryRequest,
+};
 use plinth_api::{ErrorCode, Target};
 use plinth_types::{Epoch, Tag, Version};
 use tokio::sync::oneshot;
@@ -12,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::background::backoff;
 use crate::command::{Command, FetchedPage, NextPage, TaskId};
-use crate::copy::{self, Want};
+use crate::copy::{PageHeader, StoredPage, Want};
 use crate::env::Env;
 use crate::history::summary::Summary;
 
@@ -30,9 +33,77 @@ const LONGEST_YIELD: Duration = Duration::from_millis(500);
 /// The longest that a copy waits for the summary.
 const SUMMARY_TIMEOUT: Duration = Duration::from_secs(20);
 
-fn move_pause(bytes: usize, bytes_per_second: u64, took: Duration) -> Duration {
+/// Returns the size of the pages of a copy with or without a speed limit.
+pub(super) fn page_bytes(env: &Env, bytes_per_second: Option<u64>) -> u64 {
+    let page_bytes = env.limits.page_bytes as u64;
+    bytes_per_second.map_or(page_bytes, |rate| MOVE_PAGE_BYTES.min(rate).min(page_bytes))
+}
+
+/// Returns the pause of a voluntary move after a page.
+pub(super) fn move_pause(bytes: usize, bytes_per_second: u64, took: Duration) -> Duration {
     let allowed = Duration::from_secs_f64(bytes as f64 / bytes_per_second.max(1) as f64);
     allowed.saturating_sub(took).max((took * MOVE_PAUSE_FACTOR).min(LONGEST_YIELD))
+}
+
+/// Requests pages from one member.
+struct PageClient<'a> {
+    env: &'a Env,
+    epoch: Epoch,
+    tag: Tag,
+    source: &'a CopySource,
+    limit_bytes: u64,
+    /// False once the member is known to run a release without packed pages.
+    is_packed: bool,
+}
+
+impl PageClient<'_> {
+    /// Returns a page whose rows are checked, or the reason why there is none.
+    async fn get(&mut self, want: Want) -> Result<StoredPage, String> {
+        let PageClient { env, epoch, tag, source, limit_bytes, .. } = *self;
+        let Want { range, at_least, with_versions } = want;
+        let request = PageRequest {
+            epoch,
+            source: source.store,
+            newcomer: env.id,
+            tag,
+            range,
+            at_least,
+            limit_bytes,
+            wait_ms: u64::try_from(env.limits.pull_wait.as_millis()).unwrap_or(u64::MAX),
+            with_versions,
+            with_rows: with_versions,
+        };
+        let (peers, runtime) = (env.context.peers(), env.context.runtime());
+        let target = &Target::from(&source.peer.pid);
+        let time_limit = env.limits.pull_wait + env.limits.peer_timeout;
+
+        let mut packed = None;
+        if self.is_packed {
+            match peers.call(target, &PACKED_PAGE, &request, Some(epoch), time_limit).await {
+                Ok(response) => packed = Some(response.record.0),
+                Err(error) if error.code() == Some(ErrorCode::NotFound) => self.is_packed = false,
+                Err(error) => return Err(error.to_string()),
+            }
+        }
+        let page = match packed {
+            Some(packed) => runtime.unblock(move || StoredPage::unpack(&packed)).await,
+            None => {
+                let page = peers.call(target, &PAGE, &request, Some(epoch), time_limit).await;
+                let page = page.map_err(|error| error.to_string())?;
+                runtime.unblock(move || StoredPage::from_json(page, with_versions)).await
+            }
+        };
+
+        let page = page.map_err(|fault| {
+            tracing::error!(%tag, source = %source.store, %fault, "a page of a copy is refused");
+            fault.to_string()
+        })?;
+        let header = &page.header;
+        if (header.source, header.newcomer, header.tag) != (source.store, env.id, tag) {
+            return Err(format!("{} answers instead of {}", header.source, source.store));
+        }
+        Ok(page)
+    }
 }
 
 /// Fetches pages until the driver stops responding. The sources are tried in turn; there must be at least one.
@@ -43,44 +114,37 @@ pub(super) async fn fetch(
     Joining { sources, bytes_per_second, timeout_ms }: Joining,
     mut want: Want,
 ) {
-    let (Env { context, limits, commands, .. }, newcomer, tag) = (&*env, env.id, task.tag);
-    let page_bytes = limits.page_bytes as u64;
-    let limit_bytes =
-        bytes_per_second.map_or(page_bytes, |rate| MOVE_PAGE_BYTES.min(rate).min(page_bytes));
-    let wait_ms = u64::try_from(limits.pull_wait.as_millis()).unwrap_or(u64::MAX);
-    let time_limit = limits.pull_wait + limits.peer_timeout;
+    let (Env { limits, commands, .. }, tag) = (&*env, task.tag);
+    let limit_bytes = page_bytes(&env, bytes_per_second);
     let mut failures = 0;
-    for CopySource { store: source, peer } in sources.iter().cycle() {
-        let target = &Target::from(&peer.pid);
+    for source in sources.iter().cycle() {
+        let mut client = PageClient { env: &env, epoch, tag, source, limit_bytes, is_packed: true };
+        let mut fetched_ahead = None;
         let detail = loop {
             let started = Instant::now();
-            let request = PageRequest {
-                epoch,
-                source: *source,
-                newcomer,
-                tag,
-                range: want.range.clone(),
-                at_least: want.at_least,
-                limit_bytes,
-                wait_ms,
-                with_versions: want.with_versions,
-                with_rows: want.with_versions,
+            let page = match fetched_ahead.take() {
+                Some(result) => result,
+                None => client.get(want.clone()).await,
             };
-            let peers = context.peers();
-            let page = match peers.call(target, &PAGE, &request, Some(epoch), time_limit).await {
-                Ok(page) if page.source == *source && page.newcomer == newcomer => page,
-                Ok(page) => break format!("{} answers instead of {source}", page.source),
-                Err(error) => break error.to_string(),
+            let page = match page {
+                Ok(page) => page,
+                Err(detail) => break detail,
             };
-            let bytes = copy::size(&page);
-            let summary = fetch_summary(&env, epoch, &sources, &page, timeout_ms).await;
-            let page = Box::new(FetchedPage { page, summary });
+            let summary = fetch_summary(&env, epoch, &sources, &page.header, timeout_ms).await;
+
+            // A repair fetches the next page while this one is written. A voluntary move is in no hurry.
+            let following = want.after(&page.header).filter(|_| bytes_per_second.is_none());
+            let (bytes, page) = (page.bytes, Box::new(FetchedPage { page, summary }));
             let (taken, next) = oneshot::channel();
             if commands.send(Command::Fetched(task, page, taken)).await.is_err() {
                 return;
             }
-            match next.await {
+            let ahead = OptionFuture::from(following.clone().map(|it| client.get(it)));
+            let (next, ahead) = join(next, ahead).await;
+
+            match next {
                 Ok(NextPage::Continue(next)) => {
+                    fetched_ahead = ahead.filter(|_| following.as_ref() == Some(&next));
                     (want, failures) = (next, 0);
                     if let Some(rate) = bytes_per_second {
                         sleep(move_pause(bytes, rate, started.elapsed())).await;
@@ -103,7 +167,7 @@ pub(super) async fn fetch(
         failures += 1;
         // Each member is tried once before there is a pause.
         if failures >= sources.len() {
-            tracing::warn!(source = target.address, %tag, detail, "no member gives a page");
+            tracing::warn!(source = source.peer.pid.address, %tag, detail, "no member gives a page");
             if commands.send(Command::Stalled(task, detail)).await.is_err() {
                 return;
             }
@@ -118,12 +182,12 @@ async fn fetch_summary(
     env: &Env,
     epoch: Epoch,
     sources: &[CopySource],
-    page: &Page,
+    page: &PageHeader,
     copy_timeout_ms: Option<u64>,
 ) -> Option<Summary> {
     // Only the last page has this field, and the system shard has no history.
     page.unchanged_since.filter(|_| page.tag != Tag::SYSTEM)?;
-    let request = SummaryRequest { epoch, tag: page.tag, through: page.version };
+    let request = SummaryRequest { epoch, tag: page.tag, through: page.position.version };
 
     // The director sees no progress while the summary is read.
     let timeout = copy_timeout_ms

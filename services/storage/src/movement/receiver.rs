@@ -1,5 +1,5 @@
 //! Takes the copy of a tag whose team this storage is joining. Each page is written together with the copy's progress,
-//! and the next one is fetched only when that write is durable.
+//! and the next one is taken only when that write is durable.
 
 use std::sync::Arc;
 
@@ -95,7 +95,7 @@ impl CopyReceiver {
         let mut progress = match copy.with(&page) {
             Ok(progress) => progress,
             Err(fault) => {
-                tracing::error!(%tag, source = %page.source, %fault, "a page of a copy is refused");
+                tracing::error!(%tag, source = %page.header.source, %fault, "a page of a copy is refused");
                 let _ = next.send(NextPage::SwitchSource(want));
                 return Ok(());
             }
@@ -103,7 +103,7 @@ impl CopyReceiver {
         if env.fault("storage.whole_too_early") {
             progress.pretend_whole();
         }
-        let unchanged_since = page.unchanged_since;
+        let unchanged_since = page.header.unchanged_since;
         let batch = copy
             .batch(tag, page, &progress)
             .and_then(|mut batch| {

@@ -5,8 +5,10 @@
 
 use std::sync::Arc;
 
-use plinth_api::storage::{Page, PageRequest};
+use bytes::Bytes;
+use plinth_api::storage::{PackedResponse, PageRequest};
 use plinth_service::Reply;
+use plinth_types::{Tag, Value, Version};
 use tokio::time::Instant;
 
 use crate::background::InFlight;
@@ -23,14 +25,16 @@ const SMALL_PAGE: u64 = 500;
 pub(crate) struct CopySource {
     env: Arc<Env>,
     /// Requests that wait for a flush, with their deadlines.
-    waiting: Vec<(PageRequest, Reply<Page>, Instant)>,
+    waiting: Vec<(PageRequest, Reply<PackedResponse>, Instant)>,
     reads: InFlight<ReadPage>,
 }
 
 /// A page that has been read.
 pub(crate) struct ReadPage {
-    result: Result<Page, Refusal>,
-    reply: Reply<Page>,
+    tag: Tag,
+    version: Version,
+    result: Result<Bytes, Refusal>,
+    reply: Reply<PackedResponse>,
     hold: Option<FlushHold>,
 }
 
@@ -51,7 +55,7 @@ impl CopySource {
         &mut self,
         shards: &mut Shards,
         mut request: PageRequest,
-        reply: Reply<Page>,
+        reply: Reply<PackedResponse>,
     ) {
         if self.env.fault("storage.small_pages") {
             request.limit_bytes = SMALL_PAGE;
@@ -71,7 +75,7 @@ impl CopySource {
         &mut self,
         shards: &mut Shards,
         request: PageRequest,
-        reply: Reply<Page>,
+        reply: Reply<PackedResponse>,
         deadline: Instant,
     ) {
         let (env, tag) = (&self.env, request.tag);
@@ -79,9 +83,11 @@ impl CopySource {
         match plan.and_then(|()| copy_pages::page(env.id, shards.stream(tag), &request, env.limits))
         {
             Ok(plan) => {
-                let hold = shards.get(tag).map(Shard::hold_flushes);
+                let (hold, version) = (shards.get(tag).map(Shard::hold_flushes), plan.version());
                 let read = env.read_disk(move |store| plan.read(store));
-                self.reads.push(async { ReadPage { result: read.await, reply, hold } });
+                self.reads.push(async move {
+                    ReadPage { tag, version, result: read.await, reply, hold }
+                });
             }
             Err(Refusal::Future { .. }) if Instant::now() < deadline => {
                 // Only a later batch reports a version as committed, so that it can be flushed.
@@ -101,15 +107,20 @@ impl CopySource {
     }
 
     /// Sends a page, and lets the tag's flushes continue.
-    pub(crate) fn finish(&self, shards: &Shards, ReadPage { result, reply, hold }: ReadPage) {
+    pub(crate) fn finish(&self, shards: &Shards, page: ReadPage) {
+        let ReadPage { tag, version, result, reply, hold } = page;
         // Flushes were held back, but the shard may have been deleted, or have begun a new copy itself.
-        let check = |page: Page| {
-            let is_unchanged = shards.get(page.tag).zip(hold).is_some_and(|(shard, hold)| {
+        let check = |record| {
+            let is_unchanged = shards.get(tag).zip(hold).is_some_and(|(shard, hold)| {
                 shard.is_held_by(&hold)
                     && shard.stream.copy().is_none()
-                    && shard.stream.durable().version == page.version
+                    && shard.stream.durable().version == version
             });
-            if is_unchanged { Ok(page) } else { Err(Refusal::NoCopy(page.tag)) }
+            if is_unchanged {
+                Ok(PackedResponse { record: Value(record) })
+            } else {
+                Err(Refusal::NoCopy(tag))
+            }
         };
         respond(reply, result.and_then(check));
     }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use futures::future::BoxFuture;
-use plinth_api::storage::{Page, PageRequest};
-use plinth_storage::copy::{Copying, PageFault, checksum};
-use plinth_storage::records;
+use plinth_api::storage::PageRequest;
+use plinth_storage::copy::{Copying, PageFault, PageHeader, StoredPage};
+use plinth_storage::records::{self, Position};
 use plinth_storage::tables::{Base as _, OnDisk, USER};
 use plinth_storage::{Limits, Refusal, copy_pages};
 use plinth_store::{Batch, Direction, DiskDelays, Durability, SimulatedDisk, Store, StoreError};
@@ -51,7 +51,7 @@ fn op() -> impl Strategy<Value = Op> {
         8 => prop::collection::vec(mutation(), 0..4).prop_map(Op::Log),
         4 => Just(Op::Commit),
         4 => (0..2_usize).prop_map(Op::Advance),
-        6 => (0..2_usize, 0..6_u64).prop_map(|(source, bytes)| Op::Page(source, bytes)),
+        6 => (0..2_usize, 0..30_u64).prop_map(|(source, bytes)| Op::Page(source, bytes)),
         6 => Just(Op::Paged),
         4 => (1..5_usize).prop_map(Op::Pull),
         3 => Just(Op::Flush),
@@ -122,7 +122,7 @@ impl Newcomer {
     }
 
     /// A page of an earlier epoch than the one before is refused, and another source asked.
-    fn take(&mut self, page: Page) -> Result<(), PageFault> {
+    fn take(&mut self, page: StoredPage) -> Result<(), PageFault> {
         let Some(copy) = self.replica.stream.copy() else { return Ok(()) };
         let next = copy.with(&page)?;
         let batch: Batch = copy.batch(TAG, page, &next).unwrap();
@@ -200,9 +200,24 @@ fn request(
     }
 }
 
-fn give(index: usize, source: &Replica, request: &PageRequest) -> Result<Page, Refusal> {
-    copy_pages::page(SOURCES[index], Some(&source.stream), request, Limits::default())?
-        .read(&source.store)
+/// The second source runs a release without packed pages.
+fn give(index: usize, source: &Replica, request: &PageRequest) -> Result<StoredPage, Refusal> {
+    let read = copy_pages::page(SOURCES[index], Some(&source.stream), request, Limits::default())?;
+    let packed = read.read(&source.store)?;
+    let page = StoredPage::unpack(&packed).unwrap();
+
+    let mut damaged = packed.to_vec();
+    damaged[packed.len() / 2] ^= 1;
+    assert!(StoredPage::unpack(&damaged.into()).is_err());
+    if index == 0 {
+        return Ok(page);
+    }
+
+    let mut json = page.into_json(request.with_rows).unwrap();
+    let page = StoredPage::from_json(json.clone(), request.with_versions).unwrap();
+    json.version = json.version.plus(1);
+    assert!(StoredPage::from_json(json, request.with_versions).is_err());
+    Ok(page)
 }
 
 async fn run(ops: Vec<Op>, seed: u64, with_versions: bool) {
@@ -310,22 +325,17 @@ proptest! {
     }
 }
 
-fn page(from: u8, to: Option<u8>, version: u64) -> Page {
-    let mut page = Page {
+fn page(from: u8, to: Option<u8>, version: u64) -> StoredPage {
+    let header = PageHeader {
         source: SOURCES[0],
         newcomer: NEWCOMER,
         tag: TAG,
-        version: Version(version),
-        epoch: Epoch(1),
+        position: Position { epoch: Epoch(1), version: Version(version) },
         range: KeyRange { from: Key::from(vec![from]), to: to.map(|to| Key::from(vec![to])) },
-        items: vec![],
-        versions: None,
-        rows: None,
-        checksum: 0,
+        with_versions: false,
         unchanged_since: None,
     };
-    page.checksum = checksum(&page);
-    page
+    StoredPage::new(header, Vec::new()).unwrap()
 }
 
 #[tokio::test(start_paused = true)]
@@ -334,8 +344,9 @@ async fn the_copy_of_a_quiet_shard_keeps_its_history_through_a_restart() {
         let random = Arc::new(Seeded(AtomicU64::new(1)));
         let disk = SimulatedDisk::new("newcomer", random, DiskDelays::default(), None);
         let newcomer = Replica::open(disk).await;
-        let last = Page { unchanged_since, ..page(1, Some(9), 70) };
-        let copy = Copying::begin(vec![last.range.clone()], false);
+        let mut last = page(1, Some(9), 70);
+        last.header.unchanged_since = unchanged_since;
+        let copy = Copying::begin(vec![last.header.range.clone()], false);
         let whole = copy.with(&last).unwrap();
         let batch = copy.batch(TAG, last, &whole).unwrap();
         newcomer.store.write(batch, Durability::Synced).await.unwrap();
@@ -360,8 +371,10 @@ fn only_the_page_that_was_asked_for_is_taken() {
     ] {
         assert_eq!(first.with(&wrong), Err(PageFault::Other(why)));
     }
-    let damaged = Page { version: Version(71), ..page(4, Some(6), 70) };
-    assert!(matches!(first.with(&damaged), Err(PageFault::Checksum { .. })));
+    for keys in [[5, 4], [4, 4], [3, 4], [5, 6]] {
+        let rows = keys.map(|key| (vec![key].into(), "v".into())).to_vec();
+        assert!(StoredPage::new(page(4, Some(6), 70).header, rows).is_err(), "{keys:?}");
+    }
     let last = first.with(&page(4, Some(9), 90)).unwrap();
     assert_eq!(last.want(), None);
     // F is the first page's version, and the copy is whole at the last one's.

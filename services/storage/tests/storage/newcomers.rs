@@ -227,7 +227,7 @@ async fn a_page_is_served_only_for_this_directory_and_this_epoch() {
         wait_ms: 0,
     };
     let page = storage.ask(PAGE, &good).await.unwrap();
-    assert_eq!((page.items.len(), page.range.to.clone()), (1, Some("key 0002".into())));
+    assert_eq!((page.items.len(), page.range.to.clone()), (1, Some("key 0001\0".into())));
     assert_eq!(page.checksum, plinth_storage::copy::checksum(&page));
     for (bad, code) in [
         (PageRequest { source: StoreId(6), ..good.clone() }, ErrorCode::WrongShard),
