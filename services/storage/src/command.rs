@@ -5,15 +5,16 @@ use plinth_api::check::{Checkpoint, DataSize, ScrubProgress, ScrubRequest};
 use plinth_api::log::{KeepRequest, Kept, PullAnswer};
 use plinth_api::shards::{MeasureRequest, Measurement, SweepRequest};
 use plinth_api::storage::{
-    Assignment, ChangesRequest, Page, PageRequest, RangeRowsRequest, RowChanges, RowWatchAnswer,
-    RowWatchRequest, ShardConfig, ShardConfigQuery, Status, SummaryRequest, SummaryResponse,
+    Assignment, ChangesRequest, PackedResponse, PageRequest, RangeRowsRequest, RowChanges,
+    RowWatchAnswer, RowWatchRequest, ShardConfig, ShardConfigQuery, Status, SummaryRequest,
+    SummaryResponse,
 };
 use plinth_service::{Mailbox, Reply};
 use plinth_types::{Epoch, Key, KeyRange, Tag, Version};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::copy::Want;
+use crate::copy::{StoredPage, Want};
 use crate::delivery::Delivery;
 use crate::history::summary::Summary;
 use crate::query::Query;
@@ -41,7 +42,7 @@ pub(crate) enum Command {
     Estimate(Vec<KeyRange>, Reply<Option<DataSize>>),
     Measure(MeasureRequest, Reply<Measurement>),
     Sweep(SweepRequest, Reply<Nothing>),
-    Page(PageRequest, Reply<Page>),
+    Page(PageRequest, Reply<PackedResponse>),
     Summary(SummaryRequest, Reply<SummaryResponse>),
     /// A log has responded to a pull. The puller exits if the sender is dropped.
     Pulled(TaskId, PullAnswer, oneshot::Sender<NextPull>),
@@ -128,7 +129,7 @@ pub(crate) enum NextPull {
 
 /// A page of a copy. The last one comes with the summary of the tag's earlier changes, if a member had one.
 pub(crate) struct FetchedPage {
-    pub(crate) page: Page,
+    pub(crate) page: StoredPage,
     pub(crate) summary: Option<Summary>,
 }
 

@@ -3,6 +3,7 @@
 mod check;
 mod checksum;
 mod compat;
+mod copies;
 mod key_watch;
 mod rows;
 
@@ -54,6 +55,7 @@ fn routes() -> Routes<Handle> {
         .service(reading(routes!(range_rows)))
         .service(reading(routes!(row_changes)).fails(&[ErrorCode::HistoryGone]))
         .service(reading(routes!(page)))
+        .service(reading(routes!(copies::packed_page)))
         .service(reading(routes!(summary)))
         .service(routes!(shard_config).fails(STORED).fails(&[
             ErrorCode::NotReady,
@@ -75,6 +77,7 @@ fn routes() -> Routes<Handle> {
         .linked(&storage::READ_KEY_ROWS, |handle, request| key_rows(State(handle), Json(request)))
         .linked(&storage::READ_RANGE_ROWS, |handle, it| range_rows(State(handle), Json(it)))
         .linked(&storage::ROW_CHANGES, |handle, request| row_changes(State(handle), Json(request)))
+        .linked(&storage::PACKED_PAGE, |handle, it| copies::packed_page(State(handle), Json(it)))
         .linked(&storage::READ, |handle, request| read(State(handle), Json(request)))
         .linked(&storage::PAST_READ, |handle, request| past_read(State(handle), Json(request)))
         .linked(&storage::READ_BATCH, |handle, batch| read_batch(State(handle), Json(batch)))
@@ -194,7 +197,7 @@ async fn range_rows(
 #[utoipa::path(post, path = "/v1/pages", tag = "storage", request_body = PageRequest,
     responses((status = 200, body = Page)))]
 async fn page(State(handle): State<Handle>, Json(request): Json<PageRequest>) -> Answer<Page> {
-    handle.answer(|reply| Command::Page(request, reply)).await
+    copies::json_page(&handle, request).await.map(Json)
 }
 
 /// Summarizes which keys of a tag have changed, so that quiet watches can resume at a new copy.
