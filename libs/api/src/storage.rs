@@ -18,7 +18,7 @@ use crate::commit_proxy::{LogPeer, Peer};
 use crate::log::Generation;
 use crate::{Endpoint, Nothing, Problem};
 
-pub use copies::{PACKED_PAGE, PackedResponse};
+pub use copies::{HISTORY_PAGE, HistoryRequest, PACKED_PAGE, PackedResponse};
 pub use history::{OLDEST_VERSION, PARTIAL_HISTORY, SUMMARY, SummaryRequest, SummaryResponse};
 pub use row_watch::{RowWatchAnswer, RowWatchRequest, WATCH_ROW};
 pub use rows::{
@@ -405,6 +405,9 @@ pub struct TagStatus {
     /// The oldest version that its history covers.
     #[serde(default)]
     pub history: Version,
+    /// True while a new copy fetches earlier history from the members.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_copying_history: bool,
     /// True if the tag waits at a log for its next mutation. It has then applied every commit, whatever `version` says.
     #[serde(default)]
     pub is_idle: bool,

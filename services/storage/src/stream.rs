@@ -7,6 +7,7 @@
 //! While a copy of the tag is taken from another storage ([`crate::copy`]), none of that holds:
 //! nothing is read until the copy is whole, and then from the version on that made it so.
 
+mod backfill;
 mod counts;
 mod flush;
 mod history;
@@ -128,7 +129,7 @@ pub struct Stream {
     recent_bytes: usize,
     recorded: Version,
     archive: Archive,
-    /// Some history has expired, so a flush is due even without new versions.
+    /// Some history has expired or arrived, so a flush is due even without new versions.
     must_expire: bool,
     /// As of the durable version. Reads add to them.
     counts: RefCell<KeyCounts>,
@@ -294,6 +295,7 @@ impl Stream {
             known_committed: self.known_committed,
             copying: self.copy.as_ref().map(Copying::status),
             history: self.archive.floor(),
+            is_copying_history: self.archive.is_backfilling(),
             is_idle: false,
             flushed: self.flushed_through(),
         }

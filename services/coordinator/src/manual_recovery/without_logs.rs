@@ -298,6 +298,7 @@ mod tests {
             version,
             durable,
             history: Version::ZERO,
+            is_copying_history: false,
             is_idle: false,
             flushed: Version::ZERO,
             durable_epoch,

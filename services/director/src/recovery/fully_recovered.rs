@@ -66,6 +66,7 @@ mod tests {
     fn a_storage_is_past_when_all_tags_that_it_holds_are() {
         let tag = |tag, version, durable| TagStatus {
             history: Version::ZERO,
+            is_copying_history: false,
             is_idle: false,
             flushed: Version::ZERO,
             tag: Tag(tag),

@@ -12,6 +12,8 @@ use crate::tables::{self, USER};
 
 const FORMAT: u8 = 1;
 
+type BorrowedRows<'a> = Vec<(&'a [u8], &'a [u8])>;
+
 /// Why a page is not taken.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PageFault {
@@ -98,7 +100,7 @@ impl StoredPage {
         if found != FORMAT {
             return Err(RecordError::Format { found, known: FORMAT }.into());
         }
-        let (header, rows): (PageHeader, Vec<(&[u8], &[u8])>) =
+        let (header, rows): (PageHeader, BorrowedRows<'_>) =
             postcard::from_bytes(body).map_err(|error| RecordError::Body(error.to_string()))?;
 
         let share = |(key, row)| (packed.slice_ref(key), packed.slice_ref(row));

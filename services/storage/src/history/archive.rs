@@ -5,8 +5,11 @@
 //!
 //! Segments expire in two steps: their changes are added to the tag's summary, and then the next flush deletes them.
 //!
-//! After a split or merge, the archive also refers to the segments of the tag's ancestors until they expire.
+//! After a split or merge, the archive also refers to the segments of the tag's ancestors until they expire. A new copy
+//! gets the segments from before it by [`export`] and [`backfill`].
 
+pub mod backfill;
+pub mod export;
 mod inheritance;
 
 use std::sync::Arc;
@@ -18,6 +21,7 @@ use plinth_types::{Key, KeyRange, Tag, Version};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use self::backfill::Backfill;
 use super::chunk_cache::ChunkCache;
 use super::range_versions::RangeVersions;
 use super::segment::{Layout, SegmentKeys, SegmentPart};
@@ -105,6 +109,9 @@ struct Extent {
     /// The segments of ancestors, by their last version. They are stored once, in a row of their own.
     #[serde(skip)]
     inherited: Vec<(Tag, Segment)>,
+    /// This process has deleted all segments with a lower name.
+    #[serde(skip)]
+    deleted_below: Version,
 }
 
 impl Extent {
@@ -173,6 +180,7 @@ pub struct Archive {
     /// This process has summarized the expired changes up to here. The next flush raises the floor to this version.
     summarized: Version,
     chunks: Arc<ChunkCache>,
+    backfill: Backfill,
 }
 
 fn row_key(prefix: &[u8], tag: Tag) -> Vec<u8> {
@@ -239,7 +247,8 @@ impl Archive {
     /// Returns the oldest version that can be read, and after which all changes are kept.
     #[must_use]
     pub fn floor(&self) -> Version {
-        self.extent().floor
+        // A flush that lowers the floor counts only once it is durable.
+        self.extent().floor.max(self.durable.floor)
     }
 
     /// Returns a version after which the archive has no change and refuses no read.
@@ -347,6 +356,7 @@ impl Archive {
     /// Lets the next flush delete the changes up to a version.
     pub(crate) fn set_summarized(&mut self, through: Version) {
         self.summarized = self.summarized.max(through);
+        self.backfill.end();
     }
 
     /// Returns true if a version is known to have expired here. Other replicas are then unlikely to have it.
@@ -373,14 +383,19 @@ impl Archive {
         // A deletion must be able to free a disk that has no space for its replaced rows.
         let size: u64 = changes.iter().map(|change| change.size() as u64).sum();
         let is_kept = retention.keeps_history() && size <= retention.spare_bytes;
+        if !is_kept {
+            self.backfill.end();
+        }
+        self.put_periods(batch, tag, &mut extent)?;
+
         if let Some((first, last)) = changes.first().zip(changes.last()) {
             if is_kept {
                 let segment = extent.open_segment(first.version, retention);
                 let keys = SegmentKeys::new(tag, segment.first);
                 let Retention { chunk_bytes, index_interval, .. } = *retention;
                 let after = is_linked.then(|| segment.last.min(first.version.minus(1)));
-                segment.bytes +=
-                    keys.write(&mut rows, changes, Layout { chunk_bytes, index_interval, after })?;
+                let layout = Layout { chunk_bytes, index_interval, indexes_all: false, after };
+                segment.bytes += keys.write(&mut rows, changes, layout, &mut None)?;
                 let replaced = changes.iter().filter_map(|change| change.previous.as_ref());
                 segment.bytes += replaced.map(|row| u64::from(row.omitted_bytes)).sum::<u64>();
                 (segment.last, segment.last_ms) = (last.version, retention.now_ms);
@@ -394,15 +409,16 @@ impl Archive {
         extent.floor = dropped.fold(extent.floor.max(self.summarized), Version::max);
         extent.inherited.retain(|(_, segment)| segment.last > extent.floor);
 
-        // The names of the own segments that expire. Leftovers of a discarded archive can have any name.
+        // The names of the own segments that expire. Leftovers of a discarded archive can have any name, and those of a
+        // backfill any lower one.
         let own: Vec<_> =
             extent.segments.extract_if(.., |segment| segment.last <= extent.floor).collect();
         let expired = match self.has_garbage {
             true => Some(Version::ZERO..Version(u64::MAX)),
-            false => own
-                .first()
-                .zip(own.last())
-                .map(|(oldest, newest)| oldest.first..newest.first.plus(1)),
+            false => own.last().map(|newest| {
+                let end = newest.first.plus(1);
+                std::mem::replace(&mut extent.deleted_below, end)..end
+            }),
         };
         // Deletions must not cover earlier ones again: the engine's work for nested ranges grows with their square.
         if let Some(names) = expired {
@@ -413,7 +429,8 @@ impl Archive {
         batch.0.append(&mut rows.0);
 
         // The flush may fail, so range floors are compared with the floor before it.
-        self.floors_changed |= self.range_floors.forget(self.durable.floor.min(window_floor));
+        let lowest = self.durable.floor.min(extent.floor).min(window_floor);
+        self.floors_changed |= self.range_floors.forget(lowest);
         if std::mem::take(&mut self.floors_changed) {
             self.range_floors.shrink_to(MAX_RANGE_FLOORS);
             batch.put(META, row_key(RANGE_FLOORS, tag), record::seal(FORMAT, &self.range_floors)?);
@@ -436,6 +453,7 @@ impl Archive {
                 if extent.floor > self.durable.floor {
                     self.chunks.clear();
                 }
+                self.backfill.flushed(extent.floor);
                 (self.durable, self.has_garbage) = (extent, false);
             }
             _ => self.floors_changed = true,

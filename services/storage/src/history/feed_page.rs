@@ -14,7 +14,7 @@ pub(super) fn memory(change: &RowChange) -> usize {
 }
 
 /// Returns the part of a change that concerns a watcher of `range`.
-fn within(change: &RowChange, range: &KeyRange) -> Option<RowChange> {
+pub(super) fn within(change: &RowChange, range: &KeyRange) -> Option<RowChange> {
     let Some(to) = &change.to else {
         return range.contains(change.key.as_bytes()).then(|| change.clone());
     };

@@ -35,11 +35,11 @@ use crate::tables::{self, Base as _, META, OnDisk, SCAN};
 /// Bytes of changes in one response, about.
 const RESPONSE_BYTES: usize = 1 << 20;
 /// Bytes that one request reads from the disk, about.
-const WORK_BYTES: usize = 8 << 20;
+pub(super) const WORK_BYTES: usize = 8 << 20;
 /// A row counts as this many bytes beside its key and value.
 const ROW_COST: usize = 128;
 /// Chunks that the feed reads at a time.
-const CHUNKS: usize = 16;
+pub(super) const CHUNKS: usize = 16;
 
 /// The segments that a read of one tag needs.
 #[derive(Clone, Debug)]
@@ -70,7 +70,7 @@ impl Eq for ArchiveRead {}
 type Replaced = BTreeMap<Key, (SegmentPart, ChunkName)>;
 
 /// Replaces a reference by its row. Returns the bytes that this has read.
-fn resolve(store: &dyn Reader, key: &Key, row: &mut Row) -> Result<usize, StoreError> {
+pub(super) fn resolve(store: &dyn Reader, key: &Key, row: &mut Row) -> Result<usize, StoreError> {
     if !row.is_value_omitted() {
         return Ok(0);
     }

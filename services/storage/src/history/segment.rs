@@ -21,6 +21,7 @@ use plinth_api::storage::RowChange;
 use plinth_store::record::RecordError;
 use plinth_store::{Batch, Direction, Reader, StoreError};
 use plinth_types::{Key, KeyRange, Row, Tag, Version};
+use serde::{Deserialize, Serialize};
 
 use super::chunk::{self, Chunk};
 use crate::tables::{self, META};
@@ -33,7 +34,7 @@ const INDEX: u8 = 1;
 const CHANGE_OVERHEAD: usize = 24;
 
 /// The changes of a segment up to a version.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct SegmentPart {
     /// The tag that wrote the segment, which may be an ancestor.
     pub(crate) writer: Tag,
@@ -43,11 +44,11 @@ pub(crate) struct SegmentPart {
 }
 
 /// Identifies a chunk within its segment.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ChunkName {
     /// The version of its last change.
     pub(super) last: Version,
-    /// Its position among the chunks of one flush.
+    /// Its position among the chunks of one flush, or of one copied segment.
     pub(super) number: u32,
 }
 
@@ -116,6 +117,19 @@ impl Chunks<'_> {
         }
     }
 
+    /// Begins at a chunk that an earlier read has returned.
+    pub(super) fn starting_at(
+        store: &dyn Reader,
+        part: SegmentPart,
+        name: ChunkName,
+        step: usize,
+    ) -> Chunks<'_> {
+        let mut chunks = Chunks::new(store, part, name.last, step);
+        let from = SegmentKeys::new(part.writer, part.first).chunk(name);
+        chunks.rest = chunks.rest.map(|rest| KeyRange { from, ..rest });
+        chunks
+    }
+
     /// Returns the next chunk. Blocks. The chunks of a segment that expires meanwhile appear to be missing.
     pub(super) fn next(&mut self) -> Result<Option<(ChunkName, Chunk)>, StoreError> {
         if let Some(range) = self.rest.as_ref().filter(|_| self.rows.is_empty()) {
@@ -147,6 +161,8 @@ impl Chunks<'_> {
 pub(super) struct Layout {
     pub(super) chunk_bytes: usize,
     pub(super) index_interval: u64,
+    /// Gives every write an index entry, because the rows may not show their real versions.
+    pub(super) indexes_all: bool,
     /// From format level 17 on, the segment's last version so far, or the one before its first.
     pub(super) after: Option<Version>,
 }
@@ -192,16 +208,18 @@ impl SegmentKeys {
         parsed.ok_or_else(|| damaged("an index entry is malformed"))
     }
 
-    /// Adds the rows for the changes of one flush, and returns their size.
+    /// Adds the rows for some changes, and returns their size. `previous` is the chunk that they continue, if they may
+    /// begin inside a transaction. It becomes the last chunk written.
     pub(super) fn write(
         &self,
         batch: &mut Batch,
         changes: &[&RowChange],
-        Layout { chunk_bytes, index_interval, after }: Layout,
+        Layout { chunk_bytes, index_interval, indexes_all, after }: Layout,
+        previous: &mut Option<ChunkName>,
     ) -> Result<u64, RecordError> {
         let (first_row, mut index, mut rest) = (batch.0.len(), Vec::new(), changes);
-        let mut previous_last = None;
-        for number in 0_u32.. {
+        for number in previous.map_or(0, |it| it.number + 1).. {
+            let previous_last = previous.map(|it| it.last);
             let mut bytes = 0;
             let is_full = |change: &&RowChange| {
                 bytes += change.size() + CHANGE_OVERHEAD;
@@ -216,9 +234,12 @@ impl SegmentKeys {
             // A search by version finds only the first chunk of a transaction.
             let interval =
                 |version| if Some(version) == previous_last { 1 } else { index_interval.max(1) };
-            let indexed = chunk.iter().filter(|it| is_indexed(it, interval(it.version)));
+            let indexed = chunk.iter().filter(|it| {
+                is_indexed(it, interval(it.version))
+                    || (indexes_all && it.row.is_some() && !it.key.is_system())
+            });
             index.extend(indexed.map(|it| (&it.key, it.version, name)));
-            previous_last = Some(last.version);
+            *previous = Some(name);
             rest = later;
         }
         // The sort is stable. Of a key's changes at one version the first counts, since it has the row before. Of those

@@ -19,6 +19,8 @@ use crate::copy::{PageHeader, StoredPage, Want};
 use crate::env::Env;
 use crate::history::summary::Summary;
 
+/// Bytes of a page with the fault `storage.small_pages`, so that a simulation's little data makes many pages.
+pub(super) const SMALL_PAGE: u64 = 500;
 /// The pause between two pages, where a simulation wants something to happen between them.
 const SLOW_PAGE: Duration = Duration::from_millis(100);
 

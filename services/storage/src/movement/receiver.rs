@@ -8,6 +8,7 @@ use plinth_store::{Durability, StoreError};
 use plinth_types::{Tag, Version};
 use tokio::sync::oneshot;
 
+use super::history_client::HistoryClient;
 use super::page_client;
 use crate::background::{InFlight, Task};
 use crate::command::{FetchedPage, NextPage, TaskId};
@@ -22,6 +23,8 @@ pub(crate) struct CopyReceiver {
     /// The fetchers of the current assignment.
     tasks: Vec<Task>,
     writes: InFlight<Box<PageWrite>>,
+    /// The number of tasks that were started to fetch history.
+    backfills: u64,
 }
 
 /// The write of a page that has finished.
@@ -38,7 +41,7 @@ pub(crate) struct PageWrite {
 
 impl CopyReceiver {
     pub(crate) fn new(env: Arc<Env>) -> CopyReceiver {
-        CopyReceiver { env, tasks: Vec::new(), writes: InFlight::new() }
+        CopyReceiver { env, tasks: Vec::new(), writes: InFlight::new(), backfills: 0 }
     }
 
     /// Stops the fetchers of the previous assignment. A page that is being written still counts.
@@ -50,6 +53,7 @@ impl CopyReceiver {
     pub(crate) fn fetch(&mut self, shards: &mut Shards, tag: Tag) -> bool {
         let Some(shard) = shards.get(tag) else { return false };
         let Some(copy) = shard.stream.copy().filter(|it| !it.has_everything()) else {
+            self.fetch_history(shards, tag);
             return false;
         };
         let Some((joining, want)) = shard.joining().zip(copy.want()) else { return true };
@@ -66,6 +70,21 @@ impl CopyReceiver {
         let fetch = page_client::fetch(env, epoch, task, joining.clone(), want);
         self.tasks.push(Task::spawn(&self.env.context, "fetching", fetch));
         true
+    }
+
+    /// Starts to fetch a joining tag's earlier history. The task outlives the assignment, and exits when the archive
+    /// refuses it.
+    fn fetch_history(&mut self, shards: &mut Shards, tag: Tag) {
+        let Some(shard) = shards.get_mut(tag).filter(|_| tag != Tag::SYSTEM) else { return };
+        let Some(joining) = shard.joining().cloned() else { return };
+        self.backfills += 1;
+        if !self.env.fault("storage.copies_no_history")
+            && shard.stream.begin_backfill(self.backfills)
+        {
+            let client =
+                HistoryClient { env: Arc::clone(&self.env), tag, task: self.backfills, joining };
+            drop(self.env.context.scope().spawn("fetching history", client.run()));
+        }
     }
 
     /// Checks a page that has arrived, and begins to write it.
@@ -128,7 +147,7 @@ impl CopyReceiver {
 
     /// Asks for the next page. After the last one it returns the tag, which must then follow the logs.
     pub(crate) fn finish(
-        &self,
+        &mut self,
         shards: &mut Shards,
         write: PageWrite,
     ) -> Result<Option<Tag>, Exit> {
@@ -154,6 +173,7 @@ impl CopyReceiver {
             stream.backdate_history(version);
         }
         tracing::info!(%tag, keys, bytes, "a copy has come, and follows the logs now");
+        self.fetch_history(shards, tag);
         Ok(Some(tag))
     }
 

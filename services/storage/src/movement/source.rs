@@ -11,6 +11,7 @@ use plinth_service::Reply;
 use plinth_types::{Tag, Value, Version};
 use tokio::time::Instant;
 
+use super::page_client::SMALL_PAGE;
 use crate::background::InFlight;
 use crate::command::{refuse, respond};
 use crate::copy_pages;
@@ -18,9 +19,6 @@ use crate::env::Env;
 use crate::refusal::Refusal;
 use crate::shards::{FlushHold, Shard, Shards};
 use crate::waiters::deadline_after;
-
-/// Bytes of a page with the fault `storage.small_pages`, so that a simulation's little data makes many pages.
-const SMALL_PAGE: u64 = 500;
 
 pub(crate) struct CopySource {
     env: Arc<Env>,

@@ -2,7 +2,7 @@
 
 use axum::extract::State;
 use plinth_api::ErrorCode;
-use plinth_api::storage::{PackedResponse, Page, PageRequest};
+use plinth_api::storage::{HistoryRequest, PackedResponse, Page, PageRequest};
 use plinth_service::{Answer, Failure, Json};
 
 use crate::command::{Command, Handle};
@@ -27,4 +27,14 @@ pub(super) async fn json_page(handle: &Handle, request: PageRequest) -> Result<P
         Failure::new(ErrorCode::Damaged, format!("cannot convert the page: {fault}"))
     })?;
     Ok(page.into_json(with_rows).map_err(Refusal::from)?)
+}
+
+/// Returns a part of a tag's history, for a new copy of it.
+#[utoipa::path(post, path = "/v1/history_pages", tag = "storage", request_body = HistoryRequest,
+    responses((status = 200, body = PackedResponse)))]
+pub(super) async fn history_page(
+    State(handle): State<Handle>,
+    Json(request): Json<HistoryRequest>,
+) -> Answer<PackedResponse> {
+    handle.answer(|reply| Command::History(request, reply)).await
 }

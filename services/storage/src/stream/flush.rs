@@ -188,10 +188,7 @@ impl Stream {
             // An incomplete copy is no state that the cluster ever had.
             return Ok(());
         }
-        let retention = match self.faults.short_history {
-            true => &Retention { segment_bytes: 8 << 10, chunk_bytes: 200, ..*retention },
-            false => retention,
-        };
+        let retention = &self.adapted(retention);
 
         let mut changes: Vec<_> = self.recent.between(self.durable.version, through).collect();
         let referring = changes
@@ -209,6 +206,14 @@ impl Stream {
             window_floor: self.oldest,
         };
         self.archive.begin_flush(batch, &flushed, retention)
+    }
+
+    /// Returns the sizes of segments and chunks that this stream uses.
+    pub(crate) fn adapted(&self, retention: &Retention) -> Retention {
+        match self.faults.short_history {
+            true => Retention { segment_bytes: 8 << 10, chunk_bytes: 200, ..*retention },
+            false => *retention,
+        }
     }
 
     fn epoch_at(&self, version: Version) -> Epoch {
@@ -234,5 +239,6 @@ impl Stream {
     pub fn unflushed(&mut self) {
         self.writing = None;
         self.archive.end_flush(false);
+        self.must_expire |= self.archive.has_copied_periods();
     }
 }

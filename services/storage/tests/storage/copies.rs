@@ -5,8 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use futures::future::BoxFuture;
-use plinth_api::storage::PageRequest;
+use plinth_api::storage::{HistoryLimits, PageRequest};
 use plinth_storage::copy::{Copying, PageFault, PageHeader, StoredPage};
+use plinth_storage::history::archive::backfill::PeriodWriter;
+use plinth_storage::history::archive::{Archive, Retention};
 use plinth_storage::records::{self, Position};
 use plinth_storage::tables::{Base as _, OnDisk, USER};
 use plinth_storage::{Limits, Refusal, copy_pages};
@@ -44,6 +46,8 @@ enum Op {
     Again,
     /// A source or the newcomer converts some rows, if the cluster has format level 9.
     Convert(usize),
+    /// A source gives a page of history of about so many bytes.
+    History(usize, usize),
 }
 
 fn op() -> impl Strategy<Value = Op> {
@@ -59,6 +63,7 @@ fn op() -> impl Strategy<Value = Op> {
         1 => Just(Op::PowerLoss),
         1 => Just(Op::Again),
         4 => (0..3_usize).prop_map(Op::Convert),
+        8 => (0..2_usize, 0..900_usize).prop_map(|(source, bytes)| Op::History(source, bytes)),
     ]
 }
 
@@ -75,6 +80,8 @@ struct Newcomer {
     page: Option<(Copying, BoxFuture<'static, Result<(), StoreError>>)>,
     random: Arc<Seeded>,
     with_versions: bool,
+    /// The source of the period in flight, its writer, and its cursor.
+    period: Option<(usize, PeriodWriter, Vec<u8>)>,
 }
 
 impl Newcomer {
@@ -85,7 +92,7 @@ impl Newcomer {
         with_versions: bool,
     ) -> Newcomer {
         let replica = Replica::open(disk).await;
-        let mut newcomer = Newcomer { replica, page: None, random, with_versions };
+        let mut newcomer = Newcomer { replica, page: None, random, with_versions, period: None };
         newcomer.check_disk(truth);
         if newcomer.replica.stream.copy().is_none()
             && newcomer.replica.stream.durable().version == Version::ZERO
@@ -155,6 +162,57 @@ impl Newcomer {
         }
     }
 
+    /// Copies a page of history. Returns false if there is none to be had now.
+    async fn backfill(&mut self, index: usize, source: &Replica, limit: usize) -> bool {
+        let Replica { stream, store, .. } = &mut self.replica;
+        let period = self.period.take().filter(|(from, ..)| *from == index);
+        if period.is_none() {
+            stream.begin_backfill(1);
+        }
+        let through = stream.archive().backfill_through(1);
+        let Some(through) = through.filter(|_| stream.prepare_backfill()) else { return false };
+        let (mut writer, cursor) = match period {
+            Some((_, writer, cursor)) => (writer, Some(cursor)),
+            None => {
+                store
+                    .write(Archive::discard_period(TAG, through), Durability::Buffered)
+                    .await
+                    .unwrap();
+                let usual = Retention::new(HistoryLimits { ms: 1_000, bytes: 4_000 }, 0);
+                (
+                    PeriodWriter::new(
+                        TAG,
+                        Retention { chunk_bytes: 60, index_interval: 8, ..usual },
+                    ),
+                    None,
+                )
+            }
+        };
+
+        let Ok(read) = source.stream.export_history(through, cursor.as_deref(), 0) else {
+            return false;
+        };
+        let (batch, next) = writer.add(&read.read(&*source.store, limit).unwrap()).unwrap();
+        store.write(batch, Durability::Buffered).await.unwrap();
+        if let Some(cursor) = next {
+            self.period = Some((index, writer, cursor));
+            return true;
+        }
+        let period = writer.finish().unwrap();
+        let has_more = !period.is_empty();
+        stream.add_period(1, period);
+        has_more
+    }
+
+    /// As a member, it would serve exactly the history above its floor.
+    fn check_history(&self, truth: &Truth) {
+        let mut member = self.replica.stream.clone();
+        if member.copy().is_none() {
+            member.assign(truth.generation, ranges(), WINDOW, false).unwrap();
+            crate::history::check(&member, &*self.replica.store, truth);
+        }
+    }
+
     fn check(&self, truth: &Truth) {
         let stream = &self.replica.stream;
         for version in [stream.durable().version, stream.version()] {
@@ -220,6 +278,13 @@ fn give(index: usize, source: &Replica, request: &PageRequest) -> Result<StoredP
     Ok(page)
 }
 
+/// Makes an empty source's history refer to large values, as at format level 17.
+async fn use_references(source: &mut Replica) {
+    source.convert().await;
+    source.flushed().await;
+    source.store.use_versions();
+}
+
 async fn run(ops: Vec<Op>, seed: u64, with_versions: bool) {
     let random = Arc::new(Seeded(AtomicU64::new(seed)));
     let disk = |name: &str| SimulatedDisk::new(name, random.clone(), DiskDelays::default(), None);
@@ -229,6 +294,9 @@ async fn run(ops: Vec<Op>, seed: u64, with_versions: bool) {
     let mut sources = [Replica::open(disk("one")).await, Replica::open(disk("two")).await];
     for source in &mut sources {
         source.assign(truth.generation);
+        if with_versions && seed % 4 < 2 {
+            use_references(source).await;
+        }
     }
     truth.append(vec![Mutation::Set { key: vec![1].into(), value: "first".into() }]);
     truth.known_committed = truth.end;
@@ -245,11 +313,8 @@ async fn run(ops: Vec<Op>, seed: u64, with_versions: bool) {
                 if let Some((range, at_least)) =
                     newcomer.wants().filter(|_| newcomer.page.is_none())
                 {
-                    match give(
-                        index,
-                        &sources[index],
-                        &request(index, range, at_least, bytes, with_versions),
-                    ) {
+                    let request = request(index, range, at_least, bytes, with_versions);
+                    match give(index, &sources[index], &request) {
                         Ok(page) => drop(newcomer.take(page)),
                         // The other source was further when the last page was given.
                         Err(Refusal::Future { .. }) => {}
@@ -262,6 +327,10 @@ async fn run(ops: Vec<Op>, seed: u64, with_versions: bool) {
             Op::Flush => {
                 newcomer.replica.flush(4);
                 newcomer.replica.flushed().await;
+                newcomer.check_history(&truth);
+            }
+            Op::History(index, bytes) => {
+                newcomer.backfill(index, &sources[index], bytes).await;
             }
             Op::Recover(dropped) => {
                 truth.recover(dropped);
@@ -272,6 +341,7 @@ async fn run(ops: Vec<Op>, seed: u64, with_versions: bool) {
                 newcomer.replica.disk.power_loss(&*newcomer.random);
                 let Newcomer { replica, random, .. } = newcomer;
                 newcomer = Newcomer::open(replica.disk, random, &truth, with_versions).await;
+                newcomer.check_history(&truth);
             }
             Op::Convert(index) if with_versions && newcomer.page.is_none() => {
                 let replica = sources.get_mut(index).unwrap_or(&mut newcomer.replica);
@@ -282,6 +352,7 @@ async fn run(ops: Vec<Op>, seed: u64, with_versions: bool) {
             Op::Again => {
                 newcomer.paged().await;
                 newcomer.replica.stream.begin_copy(ranges(), with_versions);
+                newcomer.period = None;
                 newcomer.assign(&truth);
             }
         }
@@ -313,6 +384,22 @@ async fn finish(mut newcomer: Newcomer, source: &mut Replica, mut truth: Truth) 
     newcomer.check(&truth);
     newcomer.check_disk(&truth);
     assert_eq!(newcomer.on_disk(), rows(truth.at(truth.end), &KeyRange::all()));
+
+    // It gets all of the source's history, unless some of its own has expired.
+    newcomer.replica.stream.prepare_backfill();
+    newcomer.period = None;
+    for limit in [1, 400].into_iter().cycle() {
+        newcomer.replica.flush(1_000);
+        newcomer.replica.flushed().await;
+        if !newcomer.backfill(0, source, limit).await {
+            break;
+        }
+    }
+    let archive = newcomer.replica.stream.archive();
+    assert!(
+        archive.floor() <= source.stream.archive().floor() || archive.backfill_through(1).is_none()
+    );
+    newcomer.check_history(&truth);
 }
 
 proptest! {

@@ -11,6 +11,7 @@ mod history;
 mod large_values;
 mod model;
 mod newcomers;
+mod newcomers_history;
 mod pull_pauses;
 mod replaced_rows;
 mod resumption;

@@ -45,13 +45,13 @@ impl Faults for Marks {
 }
 
 impl Running {
-    async fn source(&self) -> CopySource {
+    pub(crate) async fn source(&self) -> CopySource {
         let store = self.ask(STATUS, &Nothing {}).await.unwrap().store;
         let service = "storage-1@node-1".parse().unwrap();
         CopySource { store, peer: Peer { service, pid: self.pid.clone() } }
     }
 
-    async fn whole_when(&self) -> Status {
+    pub(crate) async fn whole_when(&self) -> Status {
         let is_whole = |status: &Status| {
             status.tags.len() == 2 && status.tags.iter().all(|tag| tag.copying.is_none())
         };

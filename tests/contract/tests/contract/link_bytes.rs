@@ -165,6 +165,16 @@ fn add_rows(table: &mut Table) {
     );
 }
 
+fn add_copies(table: &mut Table) {
+    let page = json!({
+        "epoch": 1, "source": format!("{:032x}", 2), "newcomer": format!("{:032x}", 3), "tag": 4, "range": range("a", "b"),
+        "at_least": "5", "limit_bytes": 6, "wait_ms": 7, "with_versions": true, "with_rows": false,
+    });
+    table.add(&storage::PACKED_PAGE, &[page], json!({"record": "r"}));
+    let history = json!({"epoch": 1, "tag": 2, "through": "3", "cursor": "c", "limit_bytes": 4});
+    table.add(&storage::HISTORY_PAGE, &[history], json!({"record": "r"}));
+}
+
 /// Never edit the snapshot of a released level: raise `LINK_LEVEL`, and replace the file with the new level's.
 #[test]
 fn messages_have_the_bytes_of_their_link_level() {
@@ -173,6 +183,7 @@ fn messages_have_the_bytes_of_their_link_level() {
     add_logs(&mut table);
     add_storages(&mut table);
     add_rows(&mut table);
+    add_copies(&mut table);
     let Table(bytes) = table;
     insta::assert_snapshot!(format!("level-{LINK_LEVEL}"), bytes);
 }

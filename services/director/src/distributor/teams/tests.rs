@@ -40,6 +40,7 @@ fn tag_status(tag: u32, copying: Option<CopyStatus>) -> TagStatus {
     TagStatus {
         tag: Tag(tag),
         history: Version::ZERO,
+        is_copying_history: false,
         is_idle: false,
         flushed: Version::ZERO,
         version: Version(10_000_000),

@@ -123,6 +123,7 @@ mod tests {
     fn has(tag: Tag, version: u64, known: u64, durable: u64) -> TagStatus {
         TagStatus {
             history: Version::ZERO,
+            is_copying_history: false,
             is_idle: false,
             flushed: Version::ZERO,
             tag,

@@ -237,6 +237,7 @@ impl World {
             ("GET", "/v1/status") => {
                 let tag = TagStatus {
                     history: Version::ZERO,
+                    is_copying_history: false,
                     is_idle: false,
                     flushed: Version::ZERO,
                     tag: Tag(0),

@@ -57,7 +57,7 @@ impl Archive {
         inherited.sort_by_key(|(tag, segment)| (segment.last, *tag));
         inherited.dedup_by_key(|(tag, segment)| (segment.last, *tag));
         inherited.iter_mut().for_each(|(_, it)| it.bytes = it.bytes.div_ceil(siblings as u64));
-        child.durable = Extent { floor, through, segments: Vec::new(), inherited };
+        child.durable = Extent { floor, through, inherited, ..Extent::default() };
         child
     }
 

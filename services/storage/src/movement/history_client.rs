@@ -1,0 +1,235 @@
+//! The task that fetches a tag's earlier history for a new copy, and the driver's part of each of its steps.
+//!
+//! The task begins when the rows are whole, and continues after the storage has become a member, so it never holds up a
+//! repair. It takes what each member has below the floor, and gives up on one that keeps failing. A restart ends it, unless
+//! the storage is still joining.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use plinth_api::storage::{CopySource, HISTORY_PAGE, HistoryRequest, Joining};
+use plinth_api::{ErrorCode, Target};
+use plinth_store::{Batch, Durability, Store as _, StoreError};
+use plinth_system_config::Feature;
+use plinth_types::{Epoch, Tag, Value, Version};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep};
+
+use super::page_client::{SMALL_PAGE, move_pause, page_bytes};
+use crate::background::backoff;
+use crate::command::Command;
+use crate::env::Env;
+use crate::history::archive::backfill::{CopiedPeriod, PeriodWriter};
+use crate::history::archive::{Archive, Retention};
+use crate::retention;
+use crate::shards::Shards;
+
+/// The failures in a row after which a member is not asked again. They take longer than a recovery usually does.
+const ATTEMPTS: usize = 8;
+
+/// A step that the driver takes for the task, so that it is ordered with flushes and with the deletion of the tag.
+pub(crate) struct BackfillStep {
+    tag: Tag,
+    task: u64,
+    action: Action,
+    /// `None` tells the task to wait. It exits if this is dropped.
+    reply: oneshot::Sender<Option<(Progress, Write)>>,
+}
+
+type Write = BoxFuture<'static, Result<(), StoreError>>;
+
+enum Action {
+    /// Deletes the rows of an unfinished period.
+    Discard,
+    Write(Batch),
+    Add(Box<CopiedPeriod>),
+    Stop,
+}
+
+/// The terms for the task's next request.
+#[derive(Clone, Copy)]
+struct Progress {
+    epoch: Epoch,
+    /// The end of the next period.
+    through: Version,
+    retention: Retention,
+    /// The size up to which that period fits into the history.
+    free_bytes: u64,
+}
+
+impl BackfillStep {
+    /// Takes the step. A flush may be due afterwards.
+    pub(crate) fn run(self, env: &Env, shards: &mut Shards) {
+        let BackfillStep { tag, task, action, reply } = self;
+        let mut retention = retention::limits(env, shards, tag, retention::spare_bytes(env));
+        let epoch = shards.orders().epoch();
+        // Every cluster with copies has the first feature, so without it the configuration has yet to arrive.
+        let knows_level = shards.supports(Feature::StorageReplacement);
+        let is_unsupported = knows_level && !shards.supports(Feature::VersionedValues);
+
+        let Some(stream) = shards.get_mut(tag).map(|shard| &mut shard.stream) else { return };
+        let Some(through) = stream.archive().backfill_through(task) else { return };
+        let has_left = stream.generation().is_none() || stream.is_retired();
+        if is_unsupported || has_left {
+            return stream.stop_backfill();
+        }
+        if !knows_level || !stream.prepare_backfill() {
+            let _ = reply.send(None);
+            return;
+        }
+
+        let batch = match action {
+            Action::Discard => Archive::discard_period(tag, through),
+            Action::Write(batch) => batch,
+            Action::Add(period) => {
+                stream.add_period(task, *period);
+                Batch::new()
+            }
+            Action::Stop => return stream.stop_backfill(),
+        };
+        let write = env.store.write(batch, Durability::Buffered);
+
+        retention.index_interval = env.limits.index_interval;
+        let progress = Progress {
+            epoch,
+            through: stream.archive().backfill_through(task).unwrap_or(through),
+            retention: stream.adapted(&retention),
+            free_bytes: retention
+                .limits
+                .bytes
+                .saturating_sub(stream.archive().bytes_with_periods()),
+        };
+        let _ = reply.send(Some((progress, write)));
+    }
+}
+
+/// The reason why a period was not copied.
+enum Failure {
+    /// This storage takes no more history.
+    Ended,
+    /// The member will not give any.
+    Refused(String),
+    /// The member may give it later.
+    Transient(String),
+}
+
+/// Fetches the history of one tag.
+pub(super) struct HistoryClient {
+    pub(super) env: Arc<Env>,
+    pub(super) tag: Tag,
+    pub(super) task: u64,
+    pub(super) joining: Joining,
+}
+
+impl HistoryClient {
+    pub(super) async fn run(self) {
+        if self.copy_all().await.is_err() {
+            // The history may be full, with a part of a period written.
+            let _ = self.step(Action::Discard).await;
+        }
+        let _ = self.step(Action::Stop).await;
+    }
+
+    async fn copy_all(&self) -> Result<(), Failure> {
+        let (env, tag) = (&self.env, self.tag);
+        let mut progress = loop {
+            match self.step(Action::Discard).await {
+                Err(Failure::Transient(_)) => sleep(env.limits.retry_delay).await,
+                result => break result?,
+            }
+        };
+
+        let mut sources: VecDeque<_> = self.joining.sources.iter().map(|it| (it, 0)).collect();
+        while progress.through > Version::ZERO
+            && let Some((source, failures)) = sources.pop_front()
+        {
+            match self.copy_period(source, progress).await {
+                Ok(None) => continue,
+                Ok(Some(next)) => {
+                    env.mark("storage.history_copied");
+                    progress = next;
+                    sources.push_front((source, 0));
+                    continue;
+                }
+                Err(Failure::Ended) => return Err(Failure::Ended),
+                Err(Failure::Transient(_)) if failures + 1 < ATTEMPTS => {
+                    sources.push_back((source, failures + 1));
+                    sleep(backoff(env.limits.retry_delay, failures)).await;
+                }
+                Err(Failure::Transient(detail) | Failure::Refused(detail)) => {
+                    tracing::info!(%tag, source = %source.store, detail, "a member does not give its history");
+                }
+            }
+            progress = self.step(Action::Discard).await?;
+        }
+        Ok(())
+    }
+
+    /// Copies the next period from a member. Returns `None` if that has no earlier history.
+    async fn copy_period(
+        &self,
+        source: &CopySource,
+        mut progress: Progress,
+    ) -> Result<Option<Progress>, Failure> {
+        let (env, tag, rate) = (&self.env, self.tag, self.joining.bytes_per_second);
+        let (peers, runtime) = (env.context.peers(), env.context.runtime());
+        let target = &Target::from(&source.peer.pid);
+        let time_limit = env.limits.pull_wait + env.limits.peer_timeout;
+        let limit_bytes =
+            if env.fault("storage.small_pages") { SMALL_PAGE } else { page_bytes(env, rate) };
+
+        let mut writer =
+            PeriodWriter::new(tag, Retention { now_ms: runtime.unix_ms(), ..progress.retention });
+        let mut cursor = None;
+        loop {
+            let (started, Progress { epoch, through, .. }) = (Instant::now(), progress);
+            let request = HistoryRequest { epoch, tag, through, cursor, limit_bytes };
+            let response =
+                peers.call(target, &HISTORY_PAGE, &request, Some(epoch), time_limit).await;
+            let packed = response.map(|it| it.record.0).map_err(|error| match error.code() {
+                // The member runs an earlier release, or has left the team.
+                Some(ErrorCode::NotFound | ErrorCode::WrongShard) => {
+                    Failure::Refused(error.to_string())
+                }
+                _ => Failure::Transient(error.to_string()),
+            })?;
+
+            let bytes = packed.len();
+            let added;
+            (added, writer) = runtime.unblock(move || (writer.add(&packed), writer)).await;
+            let (batch, next) = added.map_err(|error| Failure::Transient(error.to_string()))?;
+            if writer.bytes() > progress.free_bytes {
+                return Err(Failure::Ended);
+            }
+            progress = self.step(Action::Write(batch)).await?;
+
+            if let Some(rate) = rate {
+                sleep(move_pause(bytes, rate, started.elapsed())).await;
+            }
+            cursor = next.map(Value::from);
+            if cursor.is_none() {
+                break;
+            }
+        }
+
+        let Some(mut period) = writer.finish().filter(|it| !it.is_empty()) else { return Ok(None) };
+        let period = env.read_disk(move |store| {
+            period.choose_summary(store, tag);
+            Box::new(period)
+        });
+        self.step(Action::Add(period.await)).await.map(Some)
+    }
+
+    /// Has the driver take a step, and waits for its write. After a failed write, the next flush reports the disk.
+    async fn step(&self, action: Action) -> Result<Progress, Failure> {
+        let (reply, response) = oneshot::channel();
+        let step = BackfillStep { tag: self.tag, task: self.task, action, reply };
+        self.env.commands.send(Command::Backfill(step)).await.map_err(|_| Failure::Ended)?;
+
+        let response = response.await.map_err(|_| Failure::Ended)?;
+        let (progress, write) =
+            response.ok_or_else(|| Failure::Transient("the copy is not whole".to_owned()))?;
+        write.await.map(|()| progress).map_err(|_| Failure::Ended)
+    }
+}
