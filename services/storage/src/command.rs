@@ -5,9 +5,9 @@ use plinth_api::check::{Checkpoint, DataSize, ScrubProgress, ScrubRequest};
 use plinth_api::log::{KeepRequest, Kept, PullAnswer};
 use plinth_api::shards::{MeasureRequest, Measurement, SweepRequest};
 use plinth_api::storage::{
-    Assignment, ChangesRequest, PackedResponse, PageRequest, RangeRowsRequest, RowChanges,
-    RowWatchAnswer, RowWatchRequest, ShardConfig, ShardConfigQuery, Status, SummaryRequest,
-    SummaryResponse,
+    Assignment, ChangesRequest, HistoryRequest, PackedResponse, PageRequest, RangeRowsRequest,
+    RowChanges, RowWatchAnswer, RowWatchRequest, ShardConfig, ShardConfigQuery, Status,
+    SummaryRequest, SummaryResponse,
 };
 use plinth_service::{Mailbox, Reply};
 use plinth_types::{Epoch, Key, KeyRange, Tag, Version};
@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use crate::copy::{StoredPage, Want};
 use crate::delivery::Delivery;
 use crate::history::summary::Summary;
+use crate::movement::BackfillStep;
 use crate::query::Query;
 use crate::refusal::Refusal;
 
@@ -43,6 +44,8 @@ pub(crate) enum Command {
     Measure(MeasureRequest, Reply<Measurement>),
     Sweep(SweepRequest, Reply<Nothing>),
     Page(PageRequest, Reply<PackedResponse>),
+    History(HistoryRequest, Reply<PackedResponse>),
+    Backfill(BackfillStep),
     Summary(SummaryRequest, Reply<SummaryResponse>),
     /// A log has responded to a pull. The puller exits if the sender is dropped.
     Pulled(TaskId, PullAnswer, oneshot::Sender<NextPull>),
@@ -73,10 +76,11 @@ impl Command {
             Command::Scrub(_, reply) => refuse(reply, refusal),
             Command::Estimate(_, reply) => refuse(reply, refusal),
             Command::Measure(_, reply) => refuse(reply, refusal),
-            Command::Page(_, reply) => refuse(reply, refusal),
+            Command::Page(_, reply) | Command::History(_, reply) => refuse(reply, refusal),
             Command::Summary(_, reply) => refuse(reply, refusal),
             Command::Pulled(..)
             | Command::Fetched(..)
+            | Command::Backfill(_)
             | Command::Stalled(..)
             | Command::Dropped(..) => {}
         }

@@ -22,7 +22,7 @@ use crate::feed::Feed;
 use crate::flush::Flusher;
 use crate::ingest::{Advance, Demand, Ingest};
 use crate::kept_config::KeptConfig;
-use crate::movement::{CopyReceiver, CopySource, Reshaped, Reshaper, SummarySource};
+use crate::movement::{CopyReceiver, CopySource, Reshaped, Reshaper, SummarySource, serve_history};
 use crate::read::{PastReader, Reader, ShardConfigReader};
 use crate::records::Found;
 use crate::retention::HistoryExpiry;
@@ -197,6 +197,11 @@ impl Driver {
                 self.reshaper.sweep(shards, statistics, &request, reply)
             }
             Command::Page(request, reply) => self.copy_source.serve(shards, request, reply),
+            Command::History(request, reply) => serve_history(&self.env, shards, &request, reply),
+            Command::Backfill(step) => {
+                step.run(&self.env, shards);
+                self.start_writes()?;
+            }
             Command::Summary(request, reply) => self.summary_source.serve(shards, request, reply),
             Command::Fetched(task, page, next) => {
                 self.copy_receiver.on_fetched(shards, statistics, converter, task, *page, next)?;

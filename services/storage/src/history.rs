@@ -4,7 +4,7 @@
 //! | module | job |
 //! |---|---|
 //! | `recent` | the newest changes in memory, which serve connected watchers and feed the archive |
-//! | [`archive`] | which changes are on disk; adds to them and expires them with each flush |
+//! | [`archive`] | which changes are on disk; adds to them and expires them with each flush, and carries them to new copies |
 //! | `segment`, `chunk` | the rows of the archive |
 //! | [`reader`], `replaced_rows`, `chunk_cache` | the change feed and old reads from those rows |
 //! | [`summary`], [`summarizer`] | which ranges the expired changes have touched |
@@ -15,7 +15,8 @@
 //! Invariants:
 //!
 //! 1. Rows, history and the durable position change in one atomic write, at the end of a batch.
-//! 2. A read or feed is exact or refused. A floor rises before the write that deletes what is below it.
+//! 2. A read or feed is exact or refused. A floor rises before the write that deletes what is below it, and falls
+//!    only once the rows above it are durable.
 //! 3. A feed response holds whole transactions, in order, and only committed ones.
 //! 4. A summary includes every change up to its own version. It is ignored unless that version reaches the floor.
 //! 5. The [large values](crate::large_values) that a change above the floor refers to are on disk.

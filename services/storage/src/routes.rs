@@ -56,6 +56,7 @@ fn routes() -> Routes<Handle> {
         .service(reading(routes!(row_changes)).fails(&[ErrorCode::HistoryGone]))
         .service(reading(routes!(page)))
         .service(reading(routes!(copies::packed_page)))
+        .service(reading(routes!(copies::history_page)).fails(&[ErrorCode::HistoryGone]))
         .service(reading(routes!(summary)))
         .service(routes!(shard_config).fails(STORED).fails(&[
             ErrorCode::NotReady,
@@ -78,6 +79,7 @@ fn routes() -> Routes<Handle> {
         .linked(&storage::READ_RANGE_ROWS, |handle, it| range_rows(State(handle), Json(it)))
         .linked(&storage::ROW_CHANGES, |handle, request| row_changes(State(handle), Json(request)))
         .linked(&storage::PACKED_PAGE, |handle, it| copies::packed_page(State(handle), Json(it)))
+        .linked(&storage::HISTORY_PAGE, |handle, it| copies::history_page(State(handle), Json(it)))
         .linked(&storage::READ, |handle, request| read(State(handle), Json(request)))
         .linked(&storage::PAST_READ, |handle, request| past_read(State(handle), Json(request)))
         .linked(&storage::READ_BATCH, |handle, batch| read_batch(State(handle), Json(batch)))
