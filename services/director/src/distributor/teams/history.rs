@@ -1,7 +1,8 @@
 //! Decides whether planned work must wait for history. Pure.
 //!
-//! A new copy has no history of earlier changes, so watches and backups would lose theirs if all members of a team were
-//! replaced in quick succession. A move or a drain therefore keeps its source until another copy has a minute of history.
+//! A new copy fetches the history of earlier changes once its rows are whole, and a move or a drain keeps its source until
+//! that is done. The copy can end without that history, and always does below format level 17. The source then stays until
+//! another copy has a minute of it, or watches and backups would lose theirs if all members were replaced in quick succession.
 
 use std::time::Duration;
 
@@ -22,6 +23,11 @@ impl View<'_> {
         else {
             return false;
         };
+        // The newcomer gives up by itself if no member provides the history.
+        if self.status(newcomer.store, team.tag).is_some_and(|status| status.is_copying_history) {
+            return self.is_planned(team, newcomer, leaver);
+        }
+
         let wait_ms = planned_ms(&self.recorded.config.parameters);
         // Versions stand still without commits, so the director's clock limits the wait too.
         let has_waited =

@@ -75,6 +75,17 @@ fn a_copy_with_as_much_history_as_its_source_does_not_wait() {
 }
 
 #[test]
+fn a_move_waits_while_history_is_copied_unless_its_source_is_gone() {
+    let mut scene = replacement(false);
+    scene.age(110, 0);
+    scene.statuses.get_mut(&StoreId(12)).unwrap().tags[1].is_copying_history = true;
+    assert!(!scene.completes());
+    scene.statuses.remove(&StoreId(11));
+    scene.gone.insert(StoreId(11), Duration::from_secs(5));
+    assert!(scene.completes());
+}
+
+#[test]
 fn fewer_copies_keep_the_one_with_the_longest_history() {
     let mut scene = Scene::new();
     fewer_copies(&mut scene, 1, 3);
