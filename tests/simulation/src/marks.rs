@@ -120,6 +120,7 @@ pub const ALL: [&str; 122] = [
     "storage.copy_again",
     "storage.copy_resumed",
     "storage.dropped_back",
+    "storage.history_copied",
     "storage.resumes_below_floor",
     "storage.succession",
     "storage.swept",

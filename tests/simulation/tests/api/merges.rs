@@ -1,9 +1,10 @@
-//! A merge keeps the history that its parents have on different storages.
+//! A merge keeps the history that its parents have on different storages. That happens if moves could not copy it.
 
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use plinth_simulation::When;
 use plinth_system_config::Parameters;
 use plinth_test_simulation::Shape;
 use plinth_test_simulation::campaign::control_seeds;
@@ -47,6 +48,7 @@ fn old_read_after_merge(seed: u64, control: Option<&'static str>, has_outage: bo
     let outcome = Rc::clone(&status);
     let result =
         simulate_on(&Shape { parameters, ..Shape::default() }, seed, control, async move |bed| {
+            bed.world.faults().switch_on("storage.copies_no_history", When::Always);
             let admin = &bed.service;
             admin.until(200, "PUT /v1/shards/pause").await;
             admin.until(200, r#"POST /v1/shards/split {"keys": ["m", "n", "o"]}"#).await;
@@ -125,6 +127,7 @@ fn quiet_watch_after_merge(control: Option<&'static str>) -> u16 {
     let outcome = Rc::clone(&status);
     let result =
         simulate_on(&Shape { parameters, ..Shape::default() }, 1, control, async move |bed| {
+            bed.world.faults().switch_on("storage.copies_no_history", When::Always);
             let admin = &bed.service;
             admin.until(200, "PUT /v1/shards/pause").await;
             admin.until(200, r#"POST /v1/shards/split {"keys": ["m", "n", "o"]}"#).await;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_backup::MemoryBucket;
+use plinth_simulation::When;
 use plinth_system_config::{FORMAT_LEVEL, Parameters, SHARDS_LEVEL, ShardMap};
 use plinth_test_simulation::Shape;
 use plinth_types::Tag;
@@ -220,6 +221,7 @@ fn the_other_shards_survive_the_loss_of_all_founding_nodes() {
 fn a_shard_survives_on_the_destination_of_an_unfinished_move() {
     with_shards(FORMAT_LEVEL, 3, 1, &["", "m", "n"], async |bed| {
         let (admin, client) = (&bed.service, &bed.anonymous);
+        bed.world.faults().switch_on("storage.copies_no_history", When::Always);
         put(client, "m/key").await;
         // A move waits only for history that its source had on disk before the copy.
         sleep(3 * SECOND).await;
