@@ -34,8 +34,9 @@ COPY tools/install-packages tools/rocksdb /plinth/tools/
 RUN tools/rocksdb
 
 COPY . .
+# Link-time optimisation would make the first `docker compose up` much slower. The packages have it.
 RUN tools/jaeger-ui \
- && cargo install --locked --path apps/plinth --root /usr/local \
+ && CARGO_PROFILE_RELEASE_LTO=off cargo install --locked --path apps/plinth --root /usr/local \
  && rm -r target "$CARGO_HOME/registry"
 
 FROM runtime AS final
