@@ -10,6 +10,7 @@
 //! | [`summary`], [`summarizer`] | which ranges the expired changes have touched |
 //! | [`resumption`] | lets a watch of other ranges resume below the floor |
 //! | `scrub` | verifies those rows for the replica check |
+//! | `writer_ranges` | the keys for which inherited segments count |
 //! | `range_versions` | a bounded map from key ranges to versions |
 //!
 //! Invariants:
@@ -34,6 +35,7 @@ pub(crate) mod scrub;
 mod segment;
 pub mod summarizer;
 pub mod summary;
+mod writer_ranges;
 
 pub(crate) use recent::Recent;
 pub(crate) use segment::SegmentPart;

@@ -25,11 +25,13 @@ use self::backfill::Backfill;
 use super::chunk_cache::ChunkCache;
 use super::range_versions::RangeVersions;
 use super::segment::{Layout, SegmentKeys, SegmentPart};
+use super::writer_ranges::WriterRanges;
 use crate::tables::{self, META};
 
 const EXTENT: &[u8] = b"retained/";
 const RANGE_FLOORS: &[u8] = b"range-floors/";
 const INHERITED: &[u8] = b"segments/";
+const WRITER_RANGES: &[u8] = b"segment-ranges/";
 const FORMAT: u8 = 1;
 /// A segment spans this fraction of the limits. History expires a segment at a time, and an old read consults each.
 const SEGMENTS: u64 = 8;
@@ -180,6 +182,7 @@ pub struct Archive {
     /// This process has summarized the expired changes up to here. The next flush raises the floor to this version.
     summarized: Version,
     chunks: Arc<ChunkCache>,
+    writer_ranges: Arc<WriterRanges>,
     backfill: Backfill,
 }
 
@@ -233,7 +236,9 @@ impl Archive {
         Ok(match extent.zip(read_row(store, &row_key(RANGE_FLOORS, tag))?) {
             Some((mut durable, range_floors)) => {
                 durable.read_inherited(store, tag)?;
-                Archive { durable, range_floors, ..Archive::default() }
+                let writer_ranges = read_row(store, &row_key(WRITER_RANGES, tag))?;
+                let writer_ranges = Arc::new(writer_ranges.unwrap_or_default());
+                Archive { durable, range_floors, writer_ranges, ..Archive::default() }
             }
             None => Archive::empty(durable),
         })
@@ -277,6 +282,10 @@ impl Archive {
     pub(crate) fn durable_start(&self) -> Version {
         let first = self.durable.all_segments().map(|segment| segment.first).min();
         first.map_or(Version(u64::MAX), |first| first.minus(1)).max(self.durable.floor)
+    }
+
+    pub(crate) fn writer_ranges(&self) -> Arc<WriterRanges> {
+        Arc::clone(&self.writer_ranges)
     }
 
     pub(crate) fn chunk_cache(&self) -> Arc<ChunkCache> {
@@ -427,6 +436,10 @@ impl Archive {
             batch.delete_range(META, from, to);
         }
         batch.0.append(&mut rows.0);
+        if self.has_garbage {
+            // Once a backfill has lowered the floor, a restart would take an earlier copy's ancestors for this one's.
+            batch.delete(META, row_key(INHERITED, tag)).delete(META, row_key(WRITER_RANGES, tag));
+        }
 
         // The flush may fail, so range floors are compared with the floor before it.
         let lowest = self.durable.floor.min(extent.floor).min(window_floor);

@@ -29,6 +29,7 @@ use super::chunk_cache::ChunkCache;
 use super::feed_page::FeedPage;
 use super::replaced_rows::{ReplacedRows, SCAN_COST};
 use super::segment::{ChunkName, Chunks, SegmentKeys, SegmentPart, damaged};
+use super::writer_ranges::WriterRanges;
 use crate::page::RangePage;
 use crate::tables::{self, Base as _, META, OnDisk, SCAN};
 
@@ -48,6 +49,7 @@ pub struct ArchiveRead {
     /// The version to read at, or after which to return changes.
     pub(crate) version: Version,
     pub(crate) segments: Vec<SegmentPart>,
+    pub(crate) writer_ranges: Arc<WriterRanges>,
     pub(crate) cache: Arc<ChunkCache>,
     pub(crate) cache_bytes: usize,
     /// A deliberate fault: rows that were written after the version are returned.
@@ -98,7 +100,8 @@ impl ArchiveRead {
             segments.first().filter(|it| it.first <= answer.version)
         {
             let own: Vec<_> = segments.extract_if(.., |it| it.writer == writer).collect();
-            let mut page = self.changes_of_writer(store, &own, ranges, through)?;
+            let ranges = self.writer_ranges.restrict(writer, ranges);
+            let mut page = self.changes_of_writer(store, &own, &ranges, through)?;
             for change in &mut page.changes {
                 for row in change.row.iter_mut().chain(&mut change.previous) {
                     resolve(store, &change.key, row)?;
@@ -148,8 +151,11 @@ impl ArchiveRead {
         let direction = page.direction();
         let table = page.table(self.tag);
         let mut scan = PastScan { read: self, store, table, direction, work: 0 };
-        let ArchiveRead { version, ref segments, ref cache, cache_bytes, .. } = *self;
-        let mut replaced = ReplacedRows { store, segments, version, cache, cache_bytes, work: 0 };
+        let ArchiveRead {
+            version, ref segments, ref writer_ranges, ref cache, cache_bytes, ..
+        } = *self;
+        let mut replaced =
+            ReplacedRows { store, segments, writer_ranges, version, cache, cache_bytes, work: 0 };
 
         let mut rest = Some(page.range().clone()).filter(|range| !range.is_empty());
         while let Some(range) = rest.take_if(|_| scan.work + replaced.work < WORK_BYTES) {
@@ -265,7 +271,9 @@ impl PastScan<'_> {
         }
         for (entry, chunk) in entries {
             let (key, version) = keys.parse_entry(&entry)?;
-            if version > self.read.version {
+            if version > self.read.version
+                && self.read.writer_ranges.contains(segment.writer, key.as_bytes())
+            {
                 replaced.entry(key).or_insert((segment, ChunkName::decode(&chunk)?));
             }
         }

@@ -8,6 +8,7 @@ use plinth_types::{Key, Row, Tag, Version};
 use super::chunk::Chunk;
 use super::chunk_cache::ChunkCache;
 use super::segment::{ChunkName, Chunks, SegmentKeys, SegmentPart, damaged, open_chunk};
+use super::writer_ranges::WriterRanges;
 use crate::tables::META;
 
 /// A scan counts as reading this many bytes beside its rows.
@@ -19,6 +20,7 @@ pub(super) struct ReplacedRows<'a> {
     pub(super) store: &'a dyn Reader,
     /// The segments with later changes. Those of one tag ascend.
     pub(super) segments: &'a [SegmentPart],
+    pub(super) writer_ranges: &'a WriterRanges,
     pub(super) version: Version,
     pub(super) cache: &'a ChunkCache,
     pub(super) cache_bytes: usize,
@@ -85,7 +87,8 @@ impl ReplacedRows<'_> {
         // The parents of a merge wrote at the same time, so each writer has one segment that can span the version.
         let mut tried: Vec<Tag> = Vec::new();
         for &segment in self.segments.iter().rev() {
-            if segment.first > version || tried.contains(&segment.writer) {
+            let is_candidate = segment.first <= version && !tried.contains(&segment.writer);
+            if !is_candidate || !self.writer_ranges.contains(segment.writer, key.as_bytes()) {
                 continue;
             }
             if let Some(chunk) = self.first_chunk_from(segment, version)? {

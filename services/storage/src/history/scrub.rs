@@ -14,6 +14,7 @@ use plinth_types::{Key, KeyRange, Tag, Version};
 use super::archive::Archive;
 use super::chunk_cache::ChunkCache;
 use super::segment::{ChunkName, Chunks, SegmentKeys, SegmentPart, damaged};
+use super::writer_ranges::WriterRanges;
 use crate::tables::{self, META, SCAN, VALUES};
 use crate::value_keys;
 
@@ -22,6 +23,7 @@ use crate::value_keys;
 pub(crate) struct ArchiveView {
     tag: Tag,
     ranges: Vec<KeyRange>,
+    writer_ranges: Arc<WriterRanges>,
     floor: Version,
     segments: Vec<SegmentPart>,
     /// Identifies the copy of the tag: each has a cache of its own.
@@ -35,7 +37,8 @@ impl ArchiveView {
         // The flush in flight may have begun a segment that is not on disk yet.
         segments.retain(|it| it.first <= it.last);
         let copy = Arc::downgrade(&archive.chunk_cache());
-        ArchiveView { tag, ranges: ranges.to_vec(), floor, segments, copy }
+        let writer_ranges = archive.writer_ranges();
+        ArchiveView { tag, ranges: ranges.to_vec(), writer_ranges, floor, segments, copy }
     }
 
     /// Returns true if nothing that this view refers to can have been deleted before the later one was taken.
@@ -69,10 +72,16 @@ impl ArchiveView {
     }
 
     /// Reads the large values that a change refers to, and returns their size.
-    fn read_values(&self, store: &dyn Reader, change: &RowChange) -> Result<usize, StoreError> {
+    fn read_values(
+        &self,
+        store: &dyn Reader,
+        writer: Tag,
+        change: &RowChange,
+    ) -> Result<usize, StoreError> {
         // An inherited segment also has the changes of sibling shards, whose values may have moved away.
         let key = change.key.as_bytes();
-        if change.version <= self.floor || !self.ranges.iter().any(|it| it.contains(key)) {
+        let is_own = self.ranges.iter().any(|it| it.contains(key));
+        if change.version <= self.floor || !is_own || !self.writer_ranges.contains(writer, key) {
             return Ok(0);
         }
 
@@ -141,7 +150,8 @@ impl SegmentScrub {
                 if *budget == 0 {
                     return Ok(false);
                 }
-                *budget = budget.saturating_sub(archive.read_values(store, &change.to_change())?);
+                let bytes = archive.read_values(store, self.part.writer, &change.to_change())?;
+                *budget = budget.saturating_sub(bytes);
                 self.verified_changes += 1;
             }
 

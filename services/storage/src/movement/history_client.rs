@@ -45,6 +45,8 @@ enum Action {
     Write(Batch),
     Add(Box<CopiedPeriod>),
     Stop,
+    /// Stops for good, because the history is full or the disk fails.
+    End,
 }
 
 /// The terms for the task's next request.
@@ -87,6 +89,7 @@ impl BackfillStep {
                 Batch::new()
             }
             Action::Stop => return stream.stop_backfill(),
+            Action::End => return stream.end_backfill(),
         };
         let write = env.store.write(batch, Durability::Buffered);
 
@@ -124,11 +127,14 @@ pub(super) struct HistoryClient {
 
 impl HistoryClient {
     pub(super) async fn run(self) {
-        if self.copy_all().await.is_err() {
+        let result = self.copy_all().await;
+        if result.is_err() {
             // The history may be full, with a part of a period written.
             let _ = self.step(Action::Discard).await;
         }
-        let _ = self.step(Action::Stop).await;
+        // Otherwise each new assignment would fetch the period that does not fit again.
+        let is_over = matches!(result, Err(Failure::Ended));
+        let _ = self.step(if is_over { Action::End } else { Action::Stop }).await;
     }
 
     async fn copy_all(&self) -> Result<(), Failure> {

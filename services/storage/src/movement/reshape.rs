@@ -256,7 +256,8 @@ fn prepare_handover(
         let origins = shards.waiting_children().iter().flat_map(|it| &it.origin);
         let siblings = origins.filter(|it| it.parents == origin.parents).count();
         let streams = origin.parents.iter().filter_map(|parent| shards.stream(*parent));
-        let archives: Vec<_> = streams.clone().map(|it| (it.tag(), it.archive())).collect();
+        let archives: Vec<_> =
+            streams.clone().map(|it| (it.tag(), it.ranges(), it.archive())).collect();
         let position = Position { epoch: origin.epoch, version: origin.recovery_version };
         let archive = Archive::inherit(&archives, position.version, siblings);
         archive.put_inherited(&mut batch, child.tag)?;

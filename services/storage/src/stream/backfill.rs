@@ -46,6 +46,10 @@ impl Stream {
         self.must_expire |= self.archive.has_copied_periods();
     }
 
+    pub(crate) fn end_backfill(&mut self) {
+        self.archive.refuse_backfills();
+    }
+
     pub(crate) fn stop_backfill(&mut self) {
         self.archive.stop_backfill();
     }

@@ -153,6 +153,7 @@ impl Stream {
             tag: self.tag,
             version: after,
             segments,
+            writer_ranges: self.archive.writer_ranges(),
             cache: self.archive.chunk_cache(),
             cache_bytes: if self.faults.short_history { 1 << 10 } else { self.recent_bytes / 2 },
             is_unchecked: false,

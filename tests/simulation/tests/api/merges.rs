@@ -123,39 +123,41 @@ fn a_merge_that_does_not_wait_loses_history() {
 /// Returns the status of a quiet watch after a merge has dropped more of its shard's history than a merge reads.
 fn quiet_watch_after_merge(control: Option<&'static str>) -> u16 {
     let parameters = Parameters { replication: 1, history_ms: 100_000, ..Parameters::default() };
+    let mut shape = Shape { parameters, ..Shape::default() };
+    // Only values that are in the history itself make it large.
+    shape.tuning.storage.inline_bytes = usize::MAX;
     let status = Rc::new(Cell::new(0));
     let outcome = Rc::clone(&status);
-    let result =
-        simulate_on(&Shape { parameters, ..Shape::default() }, 1, control, async move |bed| {
-            bed.world.faults().switch_on("storage.copies_no_history", When::Always);
-            let admin = &bed.service;
-            admin.until(200, "PUT /v1/shards/pause").await;
-            admin.until(200, r#"POST /v1/shards/split {"keys": ["m", "n", "o"]}"#).await;
-            let home = &shards_when(admin, |shards| shards.len() == 4).await[1]["nodes"][0];
-            let away = &Value::from(if home == "node-1" { "node-2" } else { "node-1" });
-            move_shard(admin, 2, home, away).await;
+    let result = simulate_on(&shape, 1, control, async move |bed| {
+        bed.world.faults().switch_on("storage.copies_no_history", When::Always);
+        let admin = &bed.service;
+        admin.until(200, "PUT /v1/shards/pause").await;
+        admin.until(200, r#"POST /v1/shards/split {"keys": ["m", "n", "o"]}"#).await;
+        let home = &shards_when(admin, |shards| shards.len() == 4).await[1]["nodes"][0];
+        let away = &Value::from(if home == "node-1" { "node-2" } else { "node-1" });
+        move_shard(admin, 2, home, away).await;
 
-            // Each overwrite adds the new and the previous value to the history.
-            let quiet_since = admin.until(200, "PUT /v1/keys/m/quiet/key v").await.field("version");
-            for number in 0..24 {
-                let value = (number % 10).to_string().repeat(1 << 20);
-                admin.until(200, &format!("PUT /v1/keys/m/large {value}")).await;
-            }
+        // Each overwrite adds the new and the previous value to the history.
+        let quiet_since = admin.until(200, "PUT /v1/keys/m/quiet/key v").await.field("version");
+        for number in 0..24 {
+            let value = (number % 10).to_string().repeat(1 << 20);
+            admin.until(200, &format!("PUT /v1/keys/m/large {value}")).await;
+        }
 
-            // The history of the neighbour's new copy begins after this write, and so does that of the merged shard.
-            admin.until(200, "PUT /v1/keys/n/key v").await;
-            sleep(Duration::from_secs(1)).await;
-            move_shard(admin, 2, away, home).await;
-            admin.until(200, r#"POST /v1/shards/merge {"keys": ["n"]}"#).await;
-            shards_when(admin, |shards| shards.iter().all(|it| it["from"] != "n")).await;
+        // The history of the neighbour's new copy begins after this write, and so does that of the merged shard.
+        admin.until(200, "PUT /v1/keys/n/key v").await;
+        sleep(Duration::from_secs(1)).await;
+        move_shard(admin, 2, away, home).await;
+        admin.until(200, r#"POST /v1/shards/merge {"keys": ["n"]}"#).await;
+        shards_when(admin, |shards| shards.iter().all(|it| it["from"] != "n")).await;
 
-            // The parents serve watches until a commit has confirmed the new shard.
-            admin.until(200, "PUT /v1/keys/m/clock tick").await;
-            sleep(Duration::from_secs(1)).await;
-            let watch = format!("GET /v1/keys?prefix=m/quiet/&watch&wait=1s&after={quiet_since}");
-            outcome.set(admin.send(&watch).await.status);
-            Ok(())
-        });
+        // The parents serve watches until a commit has confirmed the new shard.
+        admin.until(200, "PUT /v1/keys/m/clock tick").await;
+        sleep(Duration::from_secs(1)).await;
+        let watch = format!("GET /v1/keys?prefix=m/quiet/&watch&wait=1s&after={quiet_since}");
+        outcome.set(admin.send(&watch).await.status);
+        Ok(())
+    });
     result.expect("the test's own checks");
     status.get()
 }
@@ -164,4 +166,38 @@ fn quiet_watch_after_merge(control: Option<&'static str>) -> u16 {
 fn a_quiet_watch_resumes_after_a_merge_that_drops_much_history() {
     assert_eq!(quiet_watch_after_merge(None), 200);
     assert_eq!(quiet_watch_after_merge(Some("storage.summarizes_late")), 410, "the control");
+}
+
+#[test]
+fn a_shard_that_returns_with_its_history_and_is_merged_has_each_change_once() {
+    let parameters = Parameters { replication: 1, ..Parameters::default() };
+    let result = simulate_on(&Shape { parameters, ..Shape::default() }, 1, None, async |bed| {
+        let admin = &bed.service;
+        admin.until(200, "PUT /v1/shards/pause").await;
+        let mut versions = Vec::new();
+        for value in ["small".to_owned(), "a".repeat(5_000), "b".repeat(5_000)] {
+            versions.push(
+                admin.until(200, &format!("PUT /v1/keys/n/key {value}")).await.field("version"),
+            );
+        }
+
+        // The first shard keeps referring to the common parent's history, which has these changes too.
+        admin.until(200, r#"POST /v1/shards/split {"keys": ["m", "n", "o"]}"#).await;
+        let home = &shards_when(admin, |shards| shards.len() == 4).await[2]["nodes"][0];
+        let away = &Value::from(if home == "node-1" { "node-2" } else { "node-1" });
+        move_shard(admin, 2, home, away).await;
+        sleep(Duration::from_secs(3)).await;
+        move_shard(admin, 2, away, home).await;
+        admin.until(200, r#"POST /v1/shards/merge {"keys": ["n"]}"#).await;
+        shards_when(admin, |shards| shards.iter().all(|it| it["from"] != "n")).await;
+        admin.until(200, "PUT /v1/keys/m/clock tick").await;
+        sleep(Duration::from_secs(1)).await;
+
+        let watch = format!("GET /v1/keys?prefix=n/&watch&wait=1s&after={}", versions[0]);
+        let changes = admin.until(200, &watch).await.json();
+        assert_eq!(changes["changes"].as_array().map(Vec::len), Some(2), "{changes}");
+        admin.until(200, &format!("GET /v1/keys/n/key?at={}", versions[1])).await;
+        Ok(())
+    });
+    result.expect("the test's own checks");
 }

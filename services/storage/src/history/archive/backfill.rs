@@ -168,6 +168,11 @@ impl Archive {
         self.backfill.task = None;
     }
 
+    /// Takes no more periods from any task. Those that await a flush stay.
+    pub(crate) fn refuse_backfills(&mut self) {
+        (self.backfill.task, self.backfill.is_over) = (None, true);
+    }
+
     /// Returns true while earlier history is being fetched, or awaits a flush.
     pub(crate) fn is_backfilling(&self) -> bool {
         self.backfill.task.is_some() || self.has_copied_periods()

@@ -8,6 +8,7 @@
 //! cursor names the position in each of its segments.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use plinth_api::storage::RowChange;
@@ -22,6 +23,7 @@ use crate::history::range_versions::RangeVersions;
 use crate::history::reader::{CHUNKS, WORK_BYTES, resolve};
 use crate::history::segment::{ChunkName, Chunks, SegmentKeys, SegmentPart, damaged};
 use crate::history::summary::Summary;
+use crate::history::writer_ranges::WriterRanges;
 use crate::tables::{self, META};
 
 const FORMAT: u8 = 1;
@@ -73,6 +75,7 @@ impl HistoryPage {
 pub struct HistoryRead {
     tag: Tag,
     ranges: Vec<KeyRange>,
+    writer_ranges: Arc<WriterRanges>,
     floor: Version,
     period: Option<Period>,
     cursor: Cursor,
@@ -101,7 +104,15 @@ impl Archive {
             Some(cursor) => (None, record::open(FORMAT, cursor).ok()?),
         };
         let is_kept = cursor.after == after && cursor.rest.iter().all(|(it, _)| parts.contains(it));
-        is_kept.then(|| HistoryRead { tag, ranges: ranges.to_vec(), floor, period, cursor })
+        let writer_ranges = self.writer_ranges();
+        is_kept.then(|| HistoryRead {
+            tag,
+            ranges: ranges.to_vec(),
+            writer_ranges,
+            floor,
+            period,
+            cursor,
+        })
     }
 
     fn period(&self, ranges: &[KeyRange], after: Version, through: Version, now_ms: u64) -> Period {
@@ -126,11 +137,26 @@ impl HistoryRead {
     /// # Errors
     /// The disk fails, or the period is damaged or has just expired.
     pub fn read(self, store: &dyn Reader, limit: usize) -> Result<Bytes, StoreError> {
-        let HistoryRead { tag, ranges, floor, mut period, cursor: Cursor { after, rest } } = self;
+        let HistoryRead {
+            tag,
+            ranges,
+            writer_ranges,
+            floor,
+            mut period,
+            cursor: Cursor { after, rest },
+        } = self;
         if let Some(period) = period.as_mut().filter(|it| it.after == floor) {
             period.summary = Some(Summary::read(store, tag, floor));
         }
-        let open = |(part, position)| SegmentReader::open(store, &ranges, after, part, position);
+        let open = |(part, position): (SegmentPart, _)| {
+            SegmentReader::open(
+                store,
+                writer_ranges.restrict(part.writer, &ranges),
+                after,
+                part,
+                position,
+            )
+        };
         let mut readers = rest.into_iter().map(open).collect::<Result<Vec<_>, _>>()?;
 
         let mut page =
@@ -170,7 +196,7 @@ impl HistoryRead {
 /// Reads the changes that one segment has of a period and of some ranges.
 struct SegmentReader<'a> {
     store: &'a dyn Reader,
-    ranges: &'a [KeyRange],
+    ranges: Vec<KeyRange>,
     after: Version,
     part: SegmentPart,
     chunks: Chunks<'a>,
@@ -183,7 +209,7 @@ struct SegmentReader<'a> {
 impl<'a> SegmentReader<'a> {
     fn open(
         store: &'a dyn Reader,
-        ranges: &'a [KeyRange],
+        ranges: Vec<KeyRange>,
         after: Version,
         part: SegmentPart,
         position: Option<ChunkPosition>,
@@ -236,7 +262,7 @@ impl<'a> SegmentReader<'a> {
         };
 
         let wanted = chunk.changes_after(self.after).take_while(|it| it.version() <= last);
-        for change in wanted.filter(|it| it.may_concern(self.ranges)).map(|it| it.to_change()) {
+        for change in wanted.filter(|it| it.may_concern(&self.ranges)).map(|it| it.to_change()) {
             self.changes.extend(self.ranges.iter().filter_map(|range| within(&change, range)));
         }
         (self.position, self.is_old_chunk) = (Some((name, 0)), chunk.after.is_none());

@@ -6,9 +6,13 @@ use plinth_store::record::{self, RecordError};
 use plinth_store::{Batch, Reader, StoreError};
 use plinth_types::{KeyRange, Tag, Version};
 
-use super::{Archive, EXTENT, Extent, FORMAT, INHERITED, RANGE_FLOORS, Segment, read_row, row_key};
+use super::{
+    Archive, EXTENT, Extent, FORMAT, INHERITED, RANGE_FLOORS, Segment, WRITER_RANGES, read_row,
+    row_key,
+};
 use crate::history::segment::SegmentKeys;
 use crate::history::summary::Summary;
+use crate::history::writer_ranges::WriterRanges;
 use crate::tables::META;
 
 impl Extent {
@@ -37,15 +41,18 @@ impl Extent {
 impl Archive {
     /// Creates the archive of a child that begins at `through`. Each of the `siblings` counts its share of the bytes.
     pub(crate) fn inherit(
-        parents: &[(Tag, &Archive)],
+        parents: &[(Tag, &[KeyRange], &Archive)],
         through: Version,
         siblings: usize,
     ) -> Archive {
-        let floors = parents.iter().map(|(_, archive)| archive.floor().min(through));
+        let floors = parents.iter().map(|(.., archive)| archive.floor().min(through));
         let floor = floors.max().unwrap_or(through);
         let mut child = Archive::default();
-        let mut inherited = Vec::new();
-        for (tag, Archive { durable, range_floors, .. }) in parents {
+        let (mut inherited, mut child_ranges) = (Vec::new(), WriterRanges::default());
+        for (tag, ranges, Archive { durable, range_floors, writer_ranges, .. }) in parents {
+            for (writer, _) in durable.inherited.iter().filter(|(_, it)| it.last > floor) {
+                child_ranges.add(*writer, &writer_ranges.restrict(*writer, ranges));
+            }
             inherited.extend(&durable.inherited);
             inherited.extend(durable.segments.iter().map(|segment| (*tag, *segment)));
             for (from, to, version) in range_floors.overlapping(&KeyRange::all()) {
@@ -58,6 +65,7 @@ impl Archive {
         inherited.dedup_by_key(|(tag, segment)| (segment.last, *tag));
         inherited.iter_mut().for_each(|(_, it)| it.bytes = it.bytes.div_ceil(siblings as u64));
         child.durable = Extent { floor, through, inherited, ..Extent::default() };
+        child.writer_ranges = child_ranges.into();
         child
     }
 
@@ -66,6 +74,7 @@ impl Archive {
         batch.put(META, row_key(EXTENT, tag), record::seal(FORMAT, &self.durable)?);
         batch.put(META, row_key(RANGE_FLOORS, tag), record::seal(FORMAT, &self.range_floors)?);
         batch.put(META, row_key(INHERITED, tag), record::seal(FORMAT, &self.durable.inherited)?);
+        batch.put(META, row_key(WRITER_RANGES, tag), record::seal(FORMAT, &*self.writer_ranges)?);
         Ok(())
     }
 
@@ -76,7 +85,7 @@ impl Archive {
 
     /// Removes the rows that describe a tag's archive.
     pub(crate) fn delete_extent(batch: &mut Batch, tag: Tag) {
-        for prefix in [EXTENT, RANGE_FLOORS, INHERITED] {
+        for prefix in [EXTENT, RANGE_FLOORS, INHERITED, WRITER_RANGES] {
             batch.delete(META, row_key(prefix, tag));
         }
     }
