@@ -16,7 +16,8 @@ use plinth_store::{Batch, Direction, DiskDelays, Durability, SimulatedDisk, Stor
 use plinth_types::{Epoch, Key, KeyRange, KeyRow, Mutation, StoreId, Version};
 use proptest::prelude::*;
 
-use crate::model::{Replica, Seeded, TAG, Truth, keys, mutation, rows};
+use crate::model::{Replica, Seeded, mutation, rows};
+use crate::truth::{TAG, Truth, keys};
 
 const SOURCES: [StoreId; 2] = [StoreId(1), StoreId(2)];
 const NEWCOMER: StoreId = StoreId(9);

@@ -21,8 +21,9 @@ use plinth_store::{
 use plinth_types::{Epoch, Key, KeyRange, Mutation, Row, VERSIONS_SINCE, Version};
 
 use crate::fixture::{Log, generation};
-use crate::model::{Replica, Truth, check_pages, keys, rows};
+use crate::model::{Replica, check_pages, rows};
 use crate::service::{Running, USER, assignment, new_disk, set, start};
+use crate::truth::{Truth, keys};
 
 /// Checks every read and feed that the archive accepts against the truth.
 pub(crate) fn check(stream: &Stream, store: &dyn Reader, truth: &Truth) {

@@ -8,8 +8,9 @@ use plinth_storage::window::RowBudget;
 use plinth_store::{Batch, Change, Direction, Durability, Reader as _, Store as _};
 use plinth_types::{Key, KeyRange, Mutation, Row, Version};
 
-use crate::model::{Replica, TAG, Truth};
+use crate::model::Replica;
 use crate::service::{new_disk, set};
+use crate::truth::{TAG, Truth};
 
 const VALUE_BYTES: usize = 100_000;
 const BUDGET: RowBudget = RowBudget::of(usize::MAX);

@@ -19,4 +19,5 @@ mod rows;
 mod service;
 mod statistics;
 mod succession;
+mod truth;
 mod watches;

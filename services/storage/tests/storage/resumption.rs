@@ -9,8 +9,9 @@ use plinth_store::{Reader, SimulatedDisk};
 use plinth_types::{Epoch, Key, KeyRange, Mutation, Version};
 
 use crate::fixture::{Log, generation};
-use crate::model::{Truth, keys, rows};
+use crate::model::rows;
 use crate::service::{Running, USER, assignment, new_disk, set, start_assigned};
+use crate::truth::{Truth, keys};
 
 /// Checks for `model.rs` that no resumption hides a change, and that a range which no mutation has named always resumes.
 pub(crate) fn check(stream: &Stream, store: &dyn Reader, truth: &Truth) {
