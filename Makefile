@@ -4,7 +4,7 @@ SHELL := /bin/bash
 .PHONY: help setup setup-test up down build test check fix deny sim soak test-power test-compose test-image test-upgrade \
   test-kubernetes test-large bench cost profile scale release package test-package
 
-# Builds the optimised target/debug/plinth that the tests run. Selecting the workspace and a test gives the dependencies
+# Builds the target/debug/plinth that the tests run. Selecting the workspace and a test gives the dependencies
 # the same features as in `make test`, so nothing is compiled twice.
 BUILD := cargo build --profile test --workspace --test executable
 PYTHON := env PYTHONPATH=tests:tests/etcd PYTHONDONTWRITEBYTECODE=1 python3 -u

@@ -64,6 +64,8 @@ services:
     build:
       context: .
       target: final
+      args:
+        PLINTH_CONDA_MIRROR:
     pull_policy: if_not_present
     restart: "no"
     environment:
