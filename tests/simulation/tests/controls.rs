@@ -130,7 +130,8 @@ controls! {
     old_reads {
         a_storage_that_returns_rows_newer_than_an_old_read:
             "storage.old_row_unchecked" by ["model: old read"];
-        a_storage_whose_large_clears_raise_no_floor: "storage.clear_without_floor" by ["model: old read"];
+        a_storage_whose_large_clears_raise_no_floor:
+            "storage.clear_without_floor" by ["model: old read", "model: count"];
     }
     leases {
         a_lease_clock_that_runs_fast: "leases.fast_clock" by ["model: early lease"];

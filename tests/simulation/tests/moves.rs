@@ -21,6 +21,10 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(20);
 const ROUND_TRIPS: usize = 3;
 const PAUSE: Endpoint<Nothing, ShardsChanged> = Endpoint::put(shards::PAUSE_PATH);
+/// The fault points that make an earlier copy look complete. A copy that fetches history flushes afterwards. That leaves
+/// the earlier copy behind the logs, and the director would reject it for that reason alone.
+const LATE_RETURN: [&str; 3] =
+    ["director.late_join", "director.postpones_sweeps", "storage.copies_no_history"];
 
 struct Operator {
     gateway: Gateway,
@@ -104,13 +108,12 @@ fn survives_round_trips(faults: &[&str]) -> bool {
 
 #[test]
 fn a_shard_survives_moving_back_with_a_late_assignment() {
-    assert!(survives_round_trips(&["director.late_join", "director.postpones_sweeps"]));
+    assert!(survives_round_trips(&LATE_RETURN));
 }
 
 /// The negative control.
 #[test]
 fn a_director_that_trusts_stale_reports_loses_the_shard() {
-    let faults =
-        ["director.late_join", "director.postpones_sweeps", "director.trusts_stale_reports"];
+    let faults = [&LATE_RETURN[..], &["director.trusts_stale_reports"]].concat();
     assert!(!survives_round_trips(&faults));
 }

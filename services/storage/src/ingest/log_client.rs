@@ -125,7 +125,9 @@ pub(super) async fn pull(
             let detail = last_error
                 .as_ref()
                 .map_or("no answer that can be applied".to_owned(), ToString::to_string);
-            if dropped >= logs.len() {
+            // The logs learn that a member has left its team a moment before the member does, and drop what it has not
+            // pulled. That is no loss, so the first round of refusals only counts as a stall.
+            if dropped > logs.len() {
                 let (retry, retried) = oneshot::channel();
                 let command = Command::Dropped(task, detail, retry);
                 // If the driver restarts the copy, it drops `retry` and later spawns a new puller, so this one exits.

@@ -320,6 +320,29 @@ async fn a_release_is_reported_and_survives_restarts_until_a_new_copy_begins() {
     assert_eq!(storage.status_when(|_| true).await.tags[1].copying, None);
 }
 
+/// The logs refuse a member that has just left its team, until it receives the assignment that says so.
+#[tokio::test]
+async fn a_member_asks_the_logs_again_before_it_reports_a_loss() {
+    let (first, disk) = (generation(1, Version::ZERO), new_disk());
+    let log = Log::start("log-1@node-1", first).await;
+    log.push(USER, set("a", "lost"));
+    log.commit();
+    log.drop_all();
+
+    let limits = Limits { retry_delay: Duration::from_millis(500), ..Limits::default() };
+    let storage = start_as("storage-1@node-1", &disk, limits).await;
+    storage.ask(ASSIGN, &assignment(first, &[&log])).await.unwrap();
+    let status = storage.status_when(|status| !status.lacks.is_empty()).await;
+
+    let mut pulls = 0;
+    log.wait_for(|held| {
+        pulls = held.pulls;
+        true
+    })
+    .await;
+    assert!(pulls > status.tags.len(), "{pulls} pulls");
+}
+
 #[tokio::test]
 async fn a_member_with_an_incomplete_copy_reports_it_and_serves_its_other_tags() {
     let (first, disk) = (generation(1, Version::ZERO), new_disk());
