@@ -9,8 +9,8 @@ use plinth_api::storage::{
     RowWatchAnswer, RowWatchRequest, WATCH, WATCH_ROW, WatchAnswer, WatchRequest,
 };
 use plinth_api::{CallError, ErrorCode, Target};
-use plinth_types::{Key, Pid, Row};
-use tokio::time::{Instant, sleep};
+use plinth_types::{Key, Pid, Row, Version};
+use tokio::time::{Instant, sleep_until};
 
 use crate::attempts::{Attempts, Deadline};
 use crate::{ClientError, Database, Freshness, Read, RowRead, Topology};
@@ -23,6 +23,17 @@ const GRACE: Duration = Duration::from_millis(1_500);
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// A watch reports that nothing has changed only if it began, or could read the key, at most this long ago.
 const UNCONFIRMED_LIMIT: Duration = Duration::from_secs(10);
+
+/// The times of a watch's own reads of its key.
+///
+/// They outlast a request to a storage. Each new epoch ends that request, so frequent recoveries would otherwise postpone
+/// the next read for ever.
+struct Checks {
+    /// The end of the last read, whatever its outcome.
+    finished: Instant,
+    /// The end of the last read that found the key unchanged.
+    confirmed: Instant,
+}
 
 impl Database {
     /// Waits until a key has another value than was seen, and that value is committed. A value that
@@ -75,11 +86,13 @@ impl Database {
         let mut attempts = Attempts::new(&self.shared.followed, deadline);
         let mut from = seen.version;
         let mut failures = 0_usize;
-        let mut confirmed = Instant::now();
+        let mut checks = Checks { finished: Instant::now(), confirmed: Instant::now() };
         loop {
             let (topology, left) = match attempts.next().await {
                 Ok(next) => next,
-                Err(ClientError::Unavailable { .. }) if confirmed.elapsed() < UNCONFIRMED_LIMIT => {
+                Err(ClientError::Unavailable { .. })
+                    if checks.confirmed.elapsed() < UNCONFIRMED_LIMIT =>
+                {
                     return Ok(None);
                 }
                 Err(error) => return Err(error),
@@ -111,7 +124,7 @@ impl Database {
                 answer = call => answer,
                 // A storage that has not heard of the epoch might wait on in the last one.
                 _ = over => continue,
-                missed = Box::pin(self.until_missed_change(&request, interval, &mut confirmed)) => {
+                missed = Box::pin(self.until_missed_change(&request, interval, &mut checks)) => {
                     self.shared.replica_health.record_lag(replica);
                     Ok(missed)
                 }
@@ -151,48 +164,52 @@ impl Database {
         replicas.get(failures.checked_rem(replicas.len())?).copied()
     }
 
-    /// Reads the watched key at intervals, and returns once it has changed. Sets `confirmed` whenever it has not.
+    /// Reads the watched key at intervals, and returns once it has changed.
     async fn until_missed_change(
         &self,
         request: &RowWatchRequest,
         interval: Duration,
-        confirmed: &mut Instant,
+        checks: &mut Checks,
     ) -> RowWatchAnswer {
+        let mut unchanged_at = request.from;
+        loop {
+            sleep_until(checks.finished + interval.max(Duration::from_millis(10))).await;
+            match self.check_key(request, unchanged_at).await {
+                Some(answer) if answer.changed => return answer,
+                Some(answer) => (unchanged_at, checks.confirmed) = (answer.version, Instant::now()),
+                None => {}
+            }
+            checks.finished = Instant::now();
+        }
+    }
+
+    /// Reads the watched key, which still had the value seen at `unchanged_at`. Returns `None` if it cannot be read.
+    async fn check_key(
+        &self,
+        request: &RowWatchRequest,
+        unchanged_at: Version,
+    ) -> Option<RowWatchAnswer> {
+        if self.shared.runtime.fault("client.feed_trusts_stalled_replica") {
+            return None;
+        }
         let read = |value_limit| {
             self.get_row(&request.key, Freshness::Strict, value_limit, CHECK_INTERVAL)
         };
-        let mut unchanged_at = request.from;
-        loop {
-            sleep(interval.max(Duration::from_millis(10))).await;
-            if self.shared.runtime.fault("client.feed_trusts_stalled_replica") {
-                continue;
-            }
 
-            // The value may be large, so it is read only if the header does not rule out a change.
-            let Ok(header) = read(0).await else { continue };
-            let is_unchanged = match &header.row {
-                Some(row) => {
-                    request.seen.is_some() && row.changed.is_some_and(|it| it <= unchanged_at)
-                }
-                None => request.seen.is_none(),
-            };
-            if is_unchanged || header.version <= unchanged_at {
-                *confirmed = Instant::now();
-                continue;
-            }
-
-            // A value that is longer than the one seen differs from it, so it need not be read either.
-            let seen_bytes = request.seen.as_ref().map_or(0, |row| row.value.0.len() as u32);
-            let Ok(RowRead { version, row }) = read(request.value_limit.max(seen_bytes)).await
-            else {
-                continue;
-            };
-            let answer = request.answer(row, version);
-            if answer.changed {
-                return answer;
-            }
-            (unchanged_at, *confirmed) = (version, Instant::now());
+        // The value may be large, so it is read only if the header does not rule out a change.
+        let header = read(0).await.ok()?;
+        let is_unchanged = match &header.row {
+            Some(row) => request.seen.is_some() && row.changed.is_some_and(|it| it <= unchanged_at),
+            None => request.seen.is_none(),
+        };
+        if is_unchanged || header.version <= unchanged_at {
+            return Some(RowWatchAnswer { changed: false, row: None, version: unchanged_at });
         }
+
+        // A value that is longer than the one seen differs from it, so it need not be read either.
+        let seen_bytes = request.seen.as_ref().map_or(0, |row| row.value.0.len() as u32);
+        let RowRead { version, row } = read(request.value_limit.max(seen_bytes)).await.ok()?;
+        Some(request.answer(row, version))
     }
 
     /// Storages of releases before format level 13 know only values, so the row of their response has no header.

@@ -217,6 +217,33 @@ async fn a_watch_answers_what_has_changed_or_that_nothing_has() {
 }
 
 #[tokio::test]
+async fn a_watch_reads_its_key_although_epochs_change_more_often_than_it_checks() {
+    let world = World::new().await;
+    world.first.script(|script| script.director_ends_polls = true);
+    world.appoint(Epoch(5), 0);
+    let storages = [&world.first, &world.second];
+    storages.iter().for_each(|it| it.script(|script| script.watches_silent = true));
+
+    let (key, seen) = (Key::from("k"), Read { version: Version(7), value: None });
+    let watch = world.database.watch(&key, &seen, Duration::from_secs(30));
+    let recoveries = async {
+        for epoch in 6.. {
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            world.appoint(Epoch(epoch), 0);
+        }
+    };
+    let changed = tokio::select! {
+        changed = timeout(Duration::from_secs(15), watch) => changed,
+        () = recoveries => unreachable!("the recoveries go on"),
+    };
+
+    let changed = changed.expect("long before the deadline").unwrap();
+    assert_eq!(changed.unwrap().value, Some("v".into()));
+    let epochs = storages.map(|it| it.script(|script| script.watched_epochs.clone())).concat();
+    assert!(epochs.len() > 1, "the watch was requested only in {epochs:?}");
+}
+
+#[tokio::test]
 async fn snapshots_need_no_question_for_a_version_and_stale_reads_no_proxy() {
     let world = World::new().await;
     world.appoint(Epoch(5), 0);

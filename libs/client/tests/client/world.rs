@@ -45,9 +45,15 @@ pub(crate) struct Script {
     pub(crate) layout: Option<LiveLayout>,
     /// The director answers no poll.
     pub(crate) director_silent: bool,
+    /// A poll for news fails after a moment, so that the client asks the coordinator for the latest epoch.
+    pub(crate) director_ends_polls: bool,
     /// The proxy and the storage answer nothing.
     pub(crate) proxy_silent: bool,
     pub(crate) storage_silent: bool,
+    /// Watches get no response, as from a storage that stands still. Reads are served, as by another replica.
+    pub(crate) watches_silent: bool,
+    /// The epoch of each watch that was requested.
+    pub(crate) watched_epochs: Vec<Epoch>,
     /// How long the proxy's responses take to arrive.
     pub(crate) proxy_delay: Duration,
     /// What the proxy answers to the next commits, before it commits.
@@ -119,6 +125,10 @@ async fn layout(
 ) -> Answer<LiveLayout> {
     silence(played.script(|script| script.director_silent)).await;
     let layout = played.script(|script| script.layout.clone()).ok_or_else(not_ready)?;
+    if query.index == Some(layout.index) && played.script(|script| script.director_ends_polls) {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        return Err(not_ready());
+    }
     // Nothing changes in a played layout: a poll for news waits for ever.
     silence(query.index == Some(layout.index)).await;
     Ok(Json(layout))
@@ -226,7 +236,8 @@ async fn watch(
     State(played): State<Played>,
     Json(request): Json<WatchRequest>,
 ) -> Answer<WatchAnswer> {
-    silence(played.script(|script| script.storage_silent)).await;
+    played.script(|script| script.watched_epochs.push(request.epoch));
+    silence(played.script(|script| script.storage_silent || script.watches_silent)).await;
     let version = request.from.plus(1);
     let value = (request.key.as_bytes() != b"none").then(|| Value::from("v"));
     let changed = value != request.seen;
