@@ -4,7 +4,7 @@
 //! history, so no value leaks if that is switched off, dropped or damaged.
 //!
 //! An entry names a value, or a range of keys whose rows the storage did not read. It applies only to values with an
-//! earlier [`Stamp`] than its own.
+//! earlier `Stamp` than its own.
 
 use std::collections::BTreeMap;
 
