@@ -143,7 +143,7 @@ pub struct ValueStore {
 }
 
 impl ValueStore {
-    /// Opens a store that reads separate values, but separates none until it is told the format level.
+    /// Opens the store. It reads references at once, but writes large values inline until it knows the format level.
     ///
     /// # Errors
     /// The sequence number cannot be read.

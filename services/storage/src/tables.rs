@@ -23,7 +23,7 @@ pub const HEADERS: Table = "user headers";
 
 /// The `path` of an error about users' rows that the disk has read without complaint.
 pub(crate) const DAMAGED_ROWS: &str = "table user";
-/// The same for the history.
+/// The `path` of an error about history that the disk has read without complaint.
 pub(crate) const DAMAGED_HISTORY: &str = "the history";
 
 /// Rows that one scan of the disk asks for.

@@ -234,7 +234,7 @@ async fn a_watch_reads_its_key_although_epochs_change_more_often_than_it_checks(
     };
     let changed = tokio::select! {
         changed = timeout(Duration::from_secs(15), watch) => changed,
-        () = recoveries => unreachable!("the recoveries go on"),
+        () = recoveries => unreachable!("the loop never ends"),
     };
 
     let changed = changed.expect("long before the deadline").unwrap();
