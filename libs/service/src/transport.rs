@@ -16,9 +16,9 @@ use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use plinth_api::{
-    HEADER_CLUSTER, HEADER_EPOCH, HEADER_FROM, HEADER_INCARNATION, HEADER_REQUEST_ID,
-    HEADER_SECRET, LINK_LEVEL, LINK_PATH, LINK_PROTOCOL, LinkedAnswer, LinkedCall, Links, Route,
-    Target, TimeLimit, TransportError,
+    ErrorCode, HEADER_CLUSTER, HEADER_EPOCH, HEADER_FROM, HEADER_INCARNATION, HEADER_REQUEST_ID,
+    HEADER_SECRET, LINK_LEVEL, LINK_PATH, LINK_PROTOCOL, LinkedAnswer, LinkedCall, Links, Problem,
+    Route, Target, TimeLimit, TransportError,
 };
 use plinth_runtime::{Runtime, Scope};
 use plinth_telemetry::ClientCall;
@@ -122,8 +122,11 @@ impl Transport {
             let body = Limited::new(body, ANSWER_LIMIT).collect();
             match timeout_at(limit.deadline, body).await {
                 Ok(Ok(body)) => {
-                    self.pool.park(&peer, connection);
-                    Ok(Response::from_parts(head, body.to_bytes()))
+                    let response = Response::from_parts(head, body.to_bytes());
+                    if !may_be_misdirected(&response) {
+                        self.pool.park(&peer, connection);
+                    }
+                    Ok(response)
                 }
                 Ok(Err(error)) => Err(broken(&peer, body_detail(&*error))),
                 Err(_) => Err(limit.timeout(&peer)),
@@ -386,6 +389,20 @@ fn address(uri: &Uri) -> String {
         Some(authority) => format!("{authority}:80"),
         None => String::new(),
     }
+}
+
+/// Returns true if a response suggests that it comes from another process than the intended one.
+///
+/// The peer's name may have moved to another address, as when containers are reconnected. Only a new connection resolves
+/// it again, and a caller that keeps retrying would never let the old one become idle.
+fn may_be_misdirected(response: &Response<Bytes>) -> bool {
+    use ErrorCode::{InvalidRequest, NotFound, WrongCluster, WrongGroup, WrongIncarnation};
+
+    // Another kind of service lacks the route, and another node's foreman finds an announcement invalid.
+    let codes = [WrongIncarnation, WrongCluster, WrongGroup, NotFound, InvalidRequest];
+    response.status().is_client_error()
+        && serde_json::from_slice::<Problem>(response.body())
+            .is_ok_and(|problem| codes.contains(&problem.code))
 }
 
 fn broken(peer: &str, detail: String) -> TransportError {

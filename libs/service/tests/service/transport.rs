@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::Request;
 use plinth_api::common::INFO;
-use plinth_api::{Nothing, Target, TransportError};
+use plinth_api::{ErrorCode, Nothing, Problem, Target, TransportError};
 use plinth_runtime::{Runtime, Scope, ScopeGuard, Stream};
 use plinth_service::{Secrets, Sender};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -147,6 +147,35 @@ async fn connections_are_kept_and_a_dead_one_is_replaced() {
             assert_eq!(polite.accepted.load(Ordering::SeqCst), connections);
         }
         within(was_closed.recv()).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_connection_that_reaches_another_process_is_not_used_again() {
+    let cases =
+        [(ErrorCode::WrongIncarnation, 3), (ErrorCode::WrongGroup, 3), (ErrorCode::Conflict, 1)];
+    for (code, connections) in cases {
+        let body = serde_json::to_string(&Problem::new(code, "refused")).unwrap();
+        let response =
+            format!("HTTP/1.1 409 Conflict\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+        let refusing = peer(move |stream: Stream| {
+            let response = response.clone();
+            async move {
+                let mut stream = BufReader::new(stream);
+                loop {
+                    request_head(&mut stream).await?;
+                    stream.write_all(response.as_bytes()).await?;
+                    stream.flush().await?;
+                }
+            }
+        })
+        .await;
+
+        let asker = Asker::anonymous();
+        for _ in 0..3 {
+            assert_eq!(asker.get(refusing.url.clone()).await.status(), 409);
+        }
+        assert_eq!(refusing.accepted.load(Ordering::SeqCst), connections, "{code:?}");
     }
 }
 
