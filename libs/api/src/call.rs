@@ -57,10 +57,20 @@ struct LinkCodec<Req, Resp> {
 impl<Req: Serialize, Resp: DeserializeOwned> LinkCodec<Req, Resp> {
     const fn new() -> Self {
         LinkCodec {
-            encode: |request| postcard::to_allocvec(request).map_err(|error| error.to_string()),
+            encode: |request| encode_linked(request).map_err(|error| error.to_string()),
             decode: |answer| postcard::from_bytes(answer).map_err(|error| error.to_string()),
         }
     }
+}
+
+/// Encodes a request or a response for a link.
+///
+/// # Errors
+/// The type has a form that postcard cannot express, which is a bug.
+pub fn encode_linked<T: Serialize>(message: &T) -> Result<Vec<u8>, postcard::Error> {
+    // Measure first. A buffer that grows would copy large values again each time it doubles.
+    let bytes = postcard::serialize_with_flavor(message, postcard::ser_flavors::Size::default())?;
+    postcard::to_extend(message, Vec::with_capacity(bytes))
 }
 
 impl<Req, Resp> Endpoint<Req, Resp> {

@@ -33,7 +33,7 @@ pub mod users;
 pub use call::{
     Answered, CallError, Client, Endpoint, HEADER_CLUSTER, HEADER_EPOCH, HEADER_FROM,
     HEADER_INCARNATION, HEADER_REQUEST_ID, HEADER_SECRET, HEADER_SERVED_BY, HEADER_TRACE,
-    HEADER_VERSION, Nothing, Route, Target, TimeLimit, TransportError,
+    HEADER_VERSION, Nothing, Route, Target, TimeLimit, TransportError, encode_linked,
 };
 pub use epoch_fence::{Acceptance, EpochFence, FenceError};
 pub use error::{ErrorCode, Outcome, Problem, Retry};

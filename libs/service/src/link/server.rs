@@ -88,7 +88,7 @@ impl<S: Clone + Send + Sync + 'static> LinkRoutes<S> {
                     Failure::new(ErrorCode::InvalidRequest, detail)
                 })?;
                 let Json(answer) = handler(state, request).await?;
-                postcard::to_allocvec(&answer).map_err(|error| {
+                plinth_api::encode_linked(&answer).map_err(|error| {
                     Failure::new(
                         ErrorCode::Internal,
                         format!("cannot encode the response: {error}"),
