@@ -28,7 +28,7 @@ impl View<'_> {
     pub(super) fn holders<'t>(&'t self, team: &'t Team) -> BTreeSet<&'t NodeId> {
         let is_replaced = |store| team.joining.iter().any(|it| it.replaces == Some(store));
         let staying = team.everybody().filter(|(store, _)| !is_replaced(*store));
-        let alive = staying.filter(|(store, _)| self.gone(*store) < self.patience());
+        let alive = staying.filter(|(store, _)| !self.is_lost(*store));
         let mut nodes: BTreeSet<&NodeId> = alive.map(|(_, service)| &service.node).collect();
         if let Some(order) = self.recorded.config.sharding.move_of(team.tag) {
             nodes.remove(&order.from);
@@ -68,8 +68,8 @@ impl View<'_> {
     fn join(&self, need: Need<'_>, node: &NodeId) -> Option<Step> {
         let (tag, joining) = (need.team.tag, self.joining());
         // A storage that is only restarting will be back. A second one would split the node's memory for good.
-        let is_alive = |store: &StoreId| self.gone(*store) < self.patience();
-        let is_here = |(store, it): &(StoreId, ServiceRef)| it.node == *node && is_alive(store);
+        let is_here =
+            |(store, it): &(StoreId, ServiceRef)| it.node == *node && !self.is_lost(*store);
         let (store, service) = match self.members().into_iter().chain(joining.clone()).find(is_here)
         {
             None => match self.blank_storage(node) {
@@ -135,8 +135,7 @@ impl View<'_> {
         let leaver = need.replaces.map(|member| &member.service.node);
         let others = || need.team.members.iter().filter(|it| Some(*it) != need.replaces);
         let is_free = |node: &&NodeId| {
-            let is_leaver_alive =
-                || need.replaces.is_some_and(|it| self.gone(it.store) < self.patience());
+            let is_leaver_alive = || need.replaces.is_some_and(|it| !self.is_lost(it.store));
             others().all(|it| it.service.node != **node)
                 && !(Some(*node) == leaver && is_leaver_alive())
         };

@@ -452,6 +452,25 @@ fn logs_that_share_a_zone_are_told_and_a_zone_that_is_back_gets_one_of_its_own()
 }
 
 #[test]
+fn a_member_is_replaced_at_once_only_if_its_foreman_knows_that_its_directory_is_gone() {
+    let is_replaced = |report: NodeReport| {
+        let mut scene = Scene::new();
+        scene.lose();
+        scene.gone.insert(StoreId(13), Duration::ZERO);
+        scene.reports.push(report);
+        scene.next().is_some()
+    };
+    let empty = || report("node-3", vec![]);
+    assert!(is_replaced(empty()));
+    assert!(is_replaced(report("node-3", vec![storage(1, 33)])));
+
+    // The member is only silent, is still starting, or runs in a container of its own.
+    assert!(!is_replaced(report("node-3", vec![storage(1, 13)])));
+    assert!(!is_replaced(NodeReport { settled: false, ..empty() }));
+    assert!(!is_replaced(node("node-3", "node-3", &[ServiceKind::Log])));
+}
+
+#[test]
 fn a_member_whose_disk_was_wiped_is_not_given_its_own_name_again() {
     let mut scene = Scene::new();
     scene.reports.retain(|report| report.node.as_str() != "node-4");

@@ -221,10 +221,40 @@ impl View<'_> {
         self.whole.get(&store).is_some_and(|whole| *whole >= self.patience())
     }
 
-    /// Why a member should have a successor.
+    /// Returns true if a storage of the layout is not expected back.
+    pub(super) fn is_lost(&self, store: StoreId) -> bool {
+        self.gone(store) >= self.patience() || self.is_wiped(store)
+    }
+
+    /// Returns true if a member is silent, its foreman reports that its directory is gone, and its node can take a new copy.
+    ///
+    /// Newcomers are not included. Their copy then stalls, which keeps further ones away from a node that loses its data.
+    fn is_wiped(&self, store: StoreId) -> bool {
+        if !self.gone.contains_key(&store) || self.statuses.contains_key(&store) {
+            return false;
+        }
+        let mut members = self.teams().flat_map(|team| &team.members);
+        let Some(member) = members.find(|member| member.store == store) else { return false };
+        let ServiceRef { name, node } = &member.service;
+
+        // A storage in a container of its own is unknown to the foreman until it has started.
+        let report = self.nodes.node(node);
+        let report = report.filter(|it| it.settled && it.kinds.contains(&ServiceKind::Storage));
+        let is_gone = report.is_some_and(|report| {
+            let worker = report.workers.iter().find(|worker| worker.name == *name);
+            worker.is_none_or(|worker| worker.store.is_some_and(|successor| successor != store))
+        });
+
+        // Otherwise the copy could go beside another replica, and would later have to move back.
+        is_gone && self.sites().any(|site| site == node)
+    }
+
+    /// Returns the reason why a storage of the layout [is lost](View::is_lost), if it is.
     pub(super) fn should_leave(&self, store: StoreId) -> Option<String> {
-        let gone = self.gone(store);
-        (gone >= self.patience()).then(|| format!("has been gone for {} s", gone.as_secs()))
+        self.is_lost(store).then(|| match self.is_wiped(store) {
+            true => "has lost its directory".to_owned(),
+            false => format!("has been gone for {} s", self.gone(store).as_secs()),
+        })
     }
 
     /// Whether a member is on a node that is being drained.
