@@ -227,16 +227,12 @@ impl Model {
 
     /// Takes leases and uses each a few times, often at about its expiry.
     async fn holder(self) {
-        let leased = |write: &Write| {
-            let value = Value::from(&*format!("{LEASED}{}", write.number));
-            (key(PLAIN + self.below(NAMES.len() - PLAIN)), value)
-        };
         while self.world.is_working() {
             let seconds = 1 + self.world.random() % LONGEST_TTL.as_secs();
             let ttl = Ttl::new(seconds).unwrap_or(Ttl::SHORTEST);
             let mut grant = self.new_write(Route::Single);
             let is_shared = self.one_in(2);
-            let (key, value) = leased(&grant);
+            let (key, value) = self.leased_row(&grant);
             grant.condition =
                 (!is_shared && self.one_in(2)).then(|| (key.clone(), Condition::Absent));
             grant.mutations.push(match is_shared {
@@ -253,7 +249,7 @@ impl Model {
                     0 | 1 => {
                         let route = [Route::Single, Route::Receipted][self.below(2)];
                         let mut attach = self.new_write(route);
-                        let (key, value) = leased(&attach);
+                        let (key, value) = self.leased_row(&attach);
                         attach.mutations.push(Mutation::SetWithLease(key, value, lease));
                         self.write(attach).await;
                     }
@@ -266,10 +262,25 @@ impl Model {
         }
     }
 
+    /// Returns a key that may have a lease, and the value for a write that gives it one.
+    fn leased_row(&self, write: &Write) -> (Key, Value) {
+        let value = Value::from(&*format!("{LEASED}{}", write.number));
+        (key(PLAIN + self.below(NAMES.len() - PLAIN)), value)
+    }
+
     /// Reads the final state and some old ones, and then settles every write with an unknown outcome.
     pub(super) async fn conclude(&self) -> Result<End, Anomaly> {
         let (healthy, lease_slack) = (self.log().now(), self.options.lease_slack);
-        let overdue = healthy + LONGEST_TTL + lease_slack + RETRY;
+
+        // A late lease shows only by its key, and the writers may have overwritten all of those.
+        if self.options.leases {
+            let mut grant = self.new_write(Route::Single);
+            let (key, value) = self.leased_row(&grant);
+            grant.mutations.push(Mutation::SetWithTtl(key, value, Ttl::SHORTEST));
+            self.write(grant).await;
+        }
+
+        let overdue = self.log().now() + LONGEST_TTL + lease_slack + RETRY;
         let version = loop {
             let began = self.log().now();
             let last = persist("a listing", async || self.page(&whole(None)).await).await?;
