@@ -146,6 +146,8 @@ controls! {
     large_values {
         a_storage_that_deletes_values_which_its_history_needs:
             "storage.collects_early" by ["replicas_are_identical"];
+    }
+    counts {
         a_storage_whose_known_counts_ignore_deletions: "storage.counts_deleted_keys" by ["model: "];
     }
     planned_move {
