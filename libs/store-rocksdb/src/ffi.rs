@@ -3,6 +3,7 @@
 #![expect(unsafe_code, reason = "listeners and the relocation of blobs have no safe bindings")]
 
 use std::ffi::{CStr, c_char, c_int, c_void};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -14,6 +15,7 @@ use rocksdb::{
 };
 
 use crate::damage::{Damage, is_damage};
+use crate::log_file::mark_manifest;
 
 /// `BackgroundErrorReason::kCompaction`.
 const COMPACTION: u32 = 1;
@@ -74,6 +76,9 @@ unsafe extern "C" fn flush_ended(
         let path = text(|size| sys::rocksdb_flushjobinfo_file_path(flush, size));
         (&*jobs.cast::<Jobs>(), path, blob_bytes.sum::<u64>())
     };
+    // If this fails, as on a full disk, the previous mark stays true.
+    let _ = Path::new(&path).parent().map(mark_manifest);
+
     let table_bytes = fs::metadata(path).map_or(0, |file| file.len());
     jobs.flush_bytes.fetch_add(table_bytes + blob_bytes, Relaxed);
     jobs.ended.fetch_add(1, Relaxed);

@@ -18,6 +18,7 @@ mod engine;
 mod ffi;
 mod files;
 mod log_file;
+mod manifest_mark;
 mod mark;
 mod memory;
 mod options;

@@ -17,7 +17,7 @@ use std::path::Path;
 
 use plinth_store::StoreError;
 
-use crate::files;
+use crate::{files, manifest_mark};
 
 const BLOCK: usize = 32 << 10;
 /// The smallest unit that a disk writes entirely or not at all.
@@ -68,6 +68,10 @@ pub(crate) fn repair_manifest(directory: &Path) -> Result<(), StoreError> {
     let failed = |error| files::failed(&path, &error);
     let bytes = std::fs::read(&path).map_err(failed)?;
     let sound = examine(&bytes[..]).map_err(failed)?;
+    if let Some(length) = manifest_mark::read(directory, name).filter(|it| sound.whole < *it) {
+        let whole = sound.whole;
+        return Err(corrupt(format!("{name} had {length} bytes, of which {whole} are intact")));
+    }
     let Some(flaw) = sound.flaw else { return Ok(()) };
     // The first records are synced before the manifest is named.
     if sound.whole == 0 || !is_torn(&bytes, flaw as usize) {
@@ -77,6 +81,18 @@ pub(crate) fn repair_manifest(directory: &Path) -> Result<(), StoreError> {
     tracing::warn!(path = %path.display(), at = sound.whole, "the manifest was being written when the power went: its end is cut off");
     let file = File::options().write(true).open(&path).map_err(failed)?;
     file.set_len(sound.whole).and_then(|()| file.sync_all()).map_err(failed)
+}
+
+/// Records the durable length of an open store's manifest. Must follow each flush, before its write-ahead log is deleted.
+pub(crate) fn mark_manifest(directory: &Path) -> io::Result<()> {
+    let current = std::fs::read_to_string(directory.join(CURRENT))?;
+    let name = current.trim_ascii_end();
+    let manifest = File::open(directory.join(name))?;
+
+    // Another job may be appending a record. Whatever has been read is durable after the sync.
+    let length = examine(&manifest)?.whole;
+    manifest.sync_data()?;
+    manifest_mark::write(directory, name, length)
 }
 
 /// Returns true if a power cut explains a manifest's first flaw. The first row that applies decides.

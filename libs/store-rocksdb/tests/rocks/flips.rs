@@ -6,7 +6,7 @@ use plinth_store::{Batch, Direction, Disk, Durability, Rows, Store, StoreError};
 use plinth_store_rocksdb::{RocksDisk, RocksOptions};
 
 use crate::power::{Image, image, restore};
-use crate::{fresh, noise};
+use crate::{files, fresh, noise, put, until};
 
 fn disk() -> RocksDisk {
     RocksDisk::new(RocksOptions { blob_table: Some("t"), ..RocksOptions::default() })
@@ -36,6 +36,10 @@ async fn sample(directory: &Path) -> (Image, Rows) {
         }
         batch.delete_range("t", key(round + 1), key(round + 2));
         store.write(batch, Durability::Synced).await.expect("the write succeeds");
+
+        // RocksDB deletes the previous manifest in the background. Damage to that one would be harmless.
+        let is_manifest = |name: &&String| name.starts_with("MANIFEST");
+        until("one manifest", || image(directory).keys().filter(is_manifest).count() == 1).await;
         sample = Some((image(directory), read(&*store).expect("it is readable")));
     }
     sample.expect("there was a round")
@@ -115,4 +119,32 @@ async fn a_missing_or_truncated_file_is_reported() {
             assert!(is_reported || name.ends_with(".log"), "{case}");
         }
     }
+}
+
+/// A power cut can shorten only the records after the last flush. Without that flush, rows would be missing although a
+/// later write is there.
+#[tokio::test]
+async fn a_manifest_that_has_lost_a_flush_is_reported() {
+    let (_, directory, _guard) = fresh();
+    let eager = RocksDisk::new(RocksOptions { speed_up: 20, ..RocksOptions::default() });
+    let store = eager.open(&directory, &["t"]).await.expect("the store opens");
+    let opened = image(&directory);
+    let name = String::from_utf8_lossy(opened["CURRENT"].trim_ascii_end()).into_owned();
+    let before = opened[&name].len();
+
+    // The compactor flushes a quiet store, after which RocksDB deletes the write-ahead log.
+    let first_log = files(&directory, ".log").remove(0);
+    put(&*store, &key(0), "flushed").await;
+    until("the flush", || !first_log.exists()).await;
+    put(&*store, "last", "small").await;
+    let (whole, rows) = (image(&directory), read(&*store).expect("it is readable"));
+    drop(store);
+
+    let (mut reported, length) = (0, whole[&name].len());
+    for length in (before..length).step_by((length - before) / 24 + 1) {
+        let mut damaged = whole.clone();
+        damaged.get_mut(&name).expect("it is there").truncate(length);
+        reported += usize::from(is_reported(&directory, &damaged, &rows, "a short manifest").await);
+    }
+    assert!(reported > 0);
 }
