@@ -261,8 +261,10 @@ impl RangeCache {
         }
         let number = self.writes_begun.fetch_add(1, SeqCst) + 1;
         assert_eq!(number, self.ticket().0 + 1, "two writes overlap");
+        // A run ends where the first byte changes. The system's rows come last in most writes, and would otherwise extend
+        // a bulk load over all the keys that it has yet to write.
         let runs = changes.chunk_by(|a, b| match (a, b) {
-            (Change::Put(_, a, _), Change::Put(_, b, _)) => a < b,
+            (Change::Put(_, a, _), Change::Put(_, b, _)) => a < b && a.first() == b.first(),
             _ => false,
         });
         for (index, change) in runs.filter(|run| !self.bypass(run)).flatten().enumerate() {

@@ -291,14 +291,26 @@ impl Pages {
         removed.inspect(|(start, page)| *self.bytes.get_mut() -= page.memory(start)).count()
     }
 
-    /// Removes the pages that overlap a range that is not empty, unless they are more than `limit`. Returns true if so.
+    /// Turns a range that is not empty into a gap, unless more than `limit` pages overlap it. Returns true if it has.
+    ///
+    /// The keys after the range stay cached. A bulk load looks up the next of them, and finds here that they are absent.
     pub(super) fn remove_if_few(&mut self, (from, to): (&[u8], &[u8]), limit: usize) -> bool {
         let pages = self.map.range::<[u8], _>((Unbounded, Excluded(to))).rev();
-        let are_few = pages.take_while(|(_, page)| page.ends_after(from)).nth(limit).is_none();
-        if are_few {
-            self.remove_within((from, Some(to)), Overlap::Any, limit);
+        if pages.take_while(|(_, page)| page.ends_after(from)).nth(limit).is_some() {
+            return false;
         }
-        are_few
+
+        let last = self.at_or_before(to).filter(|(start, page)| *start < to && page.ends_after(to));
+        let last = last.map(|(start, _)| Start::from(start));
+        if let Some((page, start)) = last.and_then(|start| Some((self.remove(&start)?, start))) {
+            let packed = page.rows();
+            let rows = packed.unpack(&start, to, None);
+            let rows: Vec<_> = borrow(&rows).collect();
+            self.pack(Vec::new(), (to, page.end()), &rows, packed.written, true);
+        }
+
+        self.remove_within((from, Some(to)), Overlap::Any, limit);
+        true
     }
 
     /// Removes one page, preferably one that has not been read since the clock's hand last passed it.

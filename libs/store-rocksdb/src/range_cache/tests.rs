@@ -213,7 +213,10 @@ fn a_full_cache_keeps_the_rows_that_are_read_often() {
     let hot = || (0..100).map(|number| key(number * 499));
     let hits = |cached: &Cached| hot().filter(|key| cached.get(key)).count();
     // A second miss admits a row, unless another key has taken its slot since the first.
-    hot().for_each(|key| assert_eq!([(); 3].map(|()| cached.get(&key)), [false, false, true]));
+    // The marks are short random hashes, so in about one run of a thousand a key's first miss passes for its second.
+    let lookups: Vec<_> = hot().map(|key| [(); 3].map(|()| cached.get(&key))).collect();
+    assert!(lookups.iter().all(|hits| matches!(hits, [false, _, true])), "{lookups:?}");
+    assert!(lookups.iter().filter(|hits| hits[1]).count() <= 2, "{lookups:?}");
     for first in (0..50_000).step_by(100) {
         cached.scan((&key(first), None), Direction::Forward, ScanLimit { rows: 100, ..ALL });
         assert!(hits(&cached) >= 95, "after {first} rows");
@@ -230,7 +233,9 @@ fn a_bulk_load_leaves_the_other_rows_in_the_cache() {
     let mut cached = Cached::complete(2 << 20);
     cached.write(puts("hot", 0..6_000, 0), true, |_| {});
     for first in (0..30_000).step_by(10_000) {
-        cached.write(puts("load", first..first + 10_000, 0), true, |_| {});
+        let changes = [puts("load", first..first + 10_000, 0), puts("system", 0..1, 0)].concat();
+        cached.write(changes, true, |_| {});
+        assert!(cached.get(&key("load", first + 10_000)), "the next key is known to be absent");
     }
     // Ascending puts among cached rows are no bulk load.
     cached.write(puts("hot", 0..6_000, 1), true, |_| {});
