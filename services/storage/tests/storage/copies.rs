@@ -286,24 +286,32 @@ async fn use_references(source: &mut Replica) {
     source.store.use_versions();
 }
 
-async fn run(ops: Vec<Op>, seed: u64, with_versions: bool) {
-    let random = Arc::new(Seeded(AtomicU64::new(seed)));
-    let disk = |name: &str| SimulatedDisk::new(name, random.clone(), DiskDelays::default(), None);
+/// Returns two members that have one key on their disks, and the log that they follow.
+async fn team(disks: [SimulatedDisk; 2], seed: u64, with_versions: bool) -> ([Replica; 2], Truth) {
     // Only pages with versions are used at level 13, which begins with the first or second epoch.
     let row_fields_from = if with_versions { 1 + seed % 2 } else { u64::MAX };
     let mut truth = Truth { row_fields_from, ..Truth::new() };
-    let mut sources = [Replica::open(disk("one")).await, Replica::open(disk("two")).await];
+    let [one, two] = disks;
+    let mut sources = [Replica::open(one).await, Replica::open(two).await];
     for source in &mut sources {
         source.assign(truth.generation);
         if with_versions && seed % 4 < 2 {
             use_references(source).await;
         }
     }
+
     truth.append(vec![Mutation::Set { key: vec![1].into(), value: "first".into() }]);
     truth.known_committed = truth.end;
     for source in &mut sources {
         advance(source, &truth).await;
     }
+    (sources, truth)
+}
+
+async fn run(ops: Vec<Op>, seed: u64, with_versions: bool) {
+    let random = Arc::new(Seeded(AtomicU64::new(seed)));
+    let disk = |name: &str| SimulatedDisk::new(name, random.clone(), DiskDelays::default(), None);
+    let (mut sources, mut truth) = team(["one", "two"].map(disk), seed, with_versions).await;
     let mut newcomer = Newcomer::open(disk("new"), random.clone(), &truth, with_versions).await;
     for op in ops {
         match op {
@@ -359,16 +367,21 @@ async fn run(ops: Vec<Op>, seed: u64, with_versions: bool) {
         }
         newcomer.check(&truth);
     }
-    finish(newcomer, &mut sources[0], truth).await;
+    finish(&mut newcomer, &mut sources[0], &mut truth).await;
+
+    // A copy of the copy is as good, so replacing every replica in turn loses nothing.
+    newcomer.replica.stream.assign(truth.generation, ranges(), WINDOW, false).unwrap();
+    let mut second = Newcomer::open(disk("second"), random.clone(), &truth, with_versions).await;
+    finish(&mut second, &mut newcomer.replica, &mut truth).await;
 }
 
 /// Whatever happened, the copy ends whole, and where the cluster is.
-async fn finish(mut newcomer: Newcomer, source: &mut Replica, mut truth: Truth) {
+async fn finish(newcomer: &mut Newcomer, source: &mut Replica, truth: &mut Truth) {
     let with_versions = newcomer.with_versions;
     newcomer.paged().await;
     truth.append(Vec::new());
     truth.known_committed = truth.end;
-    advance(source, &truth).await;
+    advance(source, truth).await;
     while let Some((range, at_least)) = newcomer.wants() {
         newcomer
             .take(give(0, source, &request(0, range, at_least, 3, with_versions)).unwrap())
@@ -376,14 +389,14 @@ async fn finish(mut newcomer: Newcomer, source: &mut Replica, mut truth: Truth) 
         newcomer.paged().await;
     }
     while newcomer.replica.stream.durable().version < truth.end {
-        newcomer.pull(&truth, 2);
-        newcomer.pull(&truth, 2);
+        newcomer.pull(truth, 2);
+        newcomer.pull(truth, 2);
         newcomer.replica.flush(1_000);
         newcomer.replica.flushed().await;
     }
     assert_eq!(newcomer.replica.stream.copy(), None);
-    newcomer.check(&truth);
-    newcomer.check_disk(&truth);
+    newcomer.check(truth);
+    newcomer.check_disk(truth);
     assert_eq!(newcomer.on_disk(), rows(truth.at(truth.end), &KeyRange::all()));
 
     // It gets all of the source's history, unless some of its own has expired.
@@ -400,7 +413,7 @@ async fn finish(mut newcomer: Newcomer, source: &mut Replica, mut truth: Truth) 
     assert!(
         archive.floor() <= source.stream.archive().floor() || archive.backfill_through(1).is_none()
     );
-    newcomer.check_history(&truth);
+    newcomer.check_history(truth);
 }
 
 proptest! {

@@ -120,7 +120,8 @@ impl PeriodWriter {
             chunk_bytes,
             index_interval,
             indexes_all: has_old_chunks,
-            after: Some(segment.last),
+            // Old changes keep their chunk format, or the next copy of this one would not know to index them all.
+            after: (!has_old_chunks).then_some(segment.last),
         };
         segment.bytes +=
             keys.write(&mut batch, &Vec::from_iter(&changes), layout, &mut self.previous)?;
