@@ -8,7 +8,7 @@ use serde_json::Value;
 use utoipa::openapi::OpenApi;
 
 /// The types of [`LINK_LEVEL`], as a checksum over their schemas.
-const TYPES: (u32, u32) = (7, 4_163_390_843);
+const TYPES: (u32, u32) = (7, 1_524_801_022);
 
 /// Follows a schema to everything that it is made of.
 fn gather(document: &Value, schema: &Value, found: &mut BTreeSet<String>) {
@@ -82,6 +82,8 @@ fn a_change_of_what_travels_on_links_raises_their_level() {
         types(&storage, &storage::READ_KEY_ROWS),
         types(&storage, &storage::READ_RANGE_ROWS),
         types(&storage, &storage::ROW_CHANGES),
+        types(&storage, &storage::PACKED_PAGE),
+        types(&storage, &storage::HISTORY_PAGE),
     ];
     let text = serde_json::to_vec(&all).expect("text");
     let now = (LINK_LEVEL, crc32c::crc32c(&text));

@@ -137,7 +137,8 @@ fn every_golden_directory_starts_with_its_data_and_configuration() -> Outcome {
             {
                 let watch =
                     format!("{}/v1/keys?prefix={prefix}&watch&after=1&wait=0s", cluster.gateway()?);
-                ensure!(cluster.http().get(watch).send()?.status() == status, "{name}: {prefix}");
+                let response = cluster.http().get(watch).send()?;
+                ensure!(response.status() == status, "{name}: {prefix}: {}", response.text()?);
             }
             is_complete(&cluster, &expected)?;
             advises_to_raise(&cluster, level)?;
