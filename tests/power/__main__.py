@@ -3,7 +3,8 @@
 A recording is one cluster on one disk: it starts, and clients write to it. Each round takes a moment of that, makes the
 disk one that lost its power then, starts the cluster there and checks that it becomes ready by itself, with everything
 that was acknowledged and nothing else. A disk may lose any of the 4 KiB blocks that were written since it was last
-flushed, and may hold any of what they held since. So a round costs a start, and no second load.
+flushed, and may hold any of what they held since. So a round costs a start, and no second load. In some
+recordings a storage is wiped first. The power is then cut during its rebuild, and the replicas must agree afterwards.
 
 Needs root, loop devices, FUSE and a C compiler, and runs in namespaces of its own: no port, process or mount of the
 machine is touched, and nothing is left when it ends.
@@ -21,10 +22,13 @@ import subprocess
 import sys
 from pathlib import Path
 
+from harness import CheckError
+
 from .disk import FORMAT
 from .trial import Options, Trial
 
 ISOLATED = "PLINTH_POWER_ISOLATED"
+PHASES = ["load", "recovery", "rebuild", "first"]
 SIOCSIFFLAGS, IFF_UP = 0x8914, 1
 
 
@@ -49,7 +53,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--seed", type=int, help="of everything but the time that things take")
     parser.add_argument("--seconds", type=float, default=3, help="how long clients write, about")
     parser.add_argument("--states", type=int, default=10, help="how many rounds a recording is good for")
-    parser.add_argument("--only", choices=["load", "recovery", "first"], help="during what every cut is")
+    parser.add_argument("--only", choices=PHASES, help="during what every cut is")
     parser.add_argument("--again", type=Path, metavar="KEPT", help="start on a disk that was kept, with a shell beside")
     return parser.parse_args()
 
@@ -83,7 +87,7 @@ def main() -> int:
         trial.run()
         print(f"power: {trial.report.summary()}", flush=True)
         return 1 if trial.report.failures() else 0
-    except RuntimeError as error:
+    except (RuntimeError, CheckError) as error:
         print(f"power: {error}", file=sys.stderr)
         return 1
     finally:

@@ -3,7 +3,9 @@
 import base64
 import contextlib
 import http.client
+import os
 import re
+import shutil
 import subprocess
 import time
 import urllib.parse
@@ -18,9 +20,16 @@ PAGE = 500
 READY_WITHIN = 120
 ANSWER_WITHIN = 20
 READ_WITHIN = 30
+# The directories of the storages that are wiped and rebuilt.
+REBUILT = "node-3/storage-*/"
+# A rebuild has begun about this many seconds before a poll shows it.
+POLL_MARGIN = 0.1
 
 # The store's directory, below that of the cluster, and what is said of it.
 DAMAGE = re.compile(r"(node-\d+/[a-z]+-\d+\S*)[^\"]*\b(damage|Corruption)[^\"]*")
+
+# A starting cluster fails requests, or responds with a problem instead of the expected fields.
+UNANSWERED = (OSError, http.client.HTTPException, KeyError)
 
 Connection = http.client.HTTPConnection
 Json = Mapping[str, Any]
@@ -58,6 +67,43 @@ class Cluster(harness.Cluster):
             self.process.kill()
             self.process.communicate()
             self.process = None
+
+    def wipe_storage(self) -> None:
+        """Durably removes one node's copy of the data. The cluster must not be running."""
+        for path in self.directory.glob(REBUILT):
+            shutil.rmtree(path)
+        os.sync()
+
+    def time_rebuild(self) -> tuple[float, float]:
+        """Waits for the rebuild of the wiped storage. Returns the times of its start and its end."""
+
+        def has_begun() -> bool:
+            return any(team.get("joining") for team in self.teams()) or self.has_all_replicas()
+
+        harness.wait_for("a storage joins", has_begun, READY_WITHIN, 0.03, UNANSWERED)
+        began = time.monotonic()
+        harness.wait_for("the rebuild ends", self.has_all_replicas, READY_WITHIN, ignoring=UNANSWERED)
+        return began - POLL_MARGIN, time.monotonic()
+
+    def teams(self) -> list[Json]:
+        teams: list[Json] = self.request("GET", "/v1/config")[1]["layout"]["storage_teams"]
+        return teams
+
+    def has_all_replicas(self) -> bool:
+        """Returns true if every member of every team has its directory, and no copy is in progress."""
+        teams, nodes = self.teams(), self.request("GET", "/v1/nodes")[1]["nodes"]
+        existing = {worker.get("store") for node in nodes for worker in node["workers"]}
+        is_complete = all(member["store"] in existing for team in teams for member in team["members"])
+        return is_complete and not any(team.get("joining") for team in teams)
+
+    def verify_replicas(self) -> str | None:
+        """Lets an interrupted rebuild finish, and compares all replicas. Returns the failure, if there is one."""
+        try:
+            harness.wait_for("the rebuild ends", self.has_all_replicas, READY_WITHIN, ignoring=UNANSWERED)
+            self.run("check")
+        except harness.CheckError as error:
+            return str(error)
+        return None
 
     def connect(self) -> Connection:
         return harness.connect(self.gateway_port, ANSWER_WITHIN)

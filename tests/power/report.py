@@ -13,7 +13,7 @@ class Round:
 
     number: int
     filesystem: str
-    cut_during: str  # load, recovery, first: the start of a new cluster
+    cut_during: str  # load, recovery, rebuild, first: the start of a new cluster
     loss: str
     blocks_lost: int
     blocks_written: int

@@ -4,6 +4,7 @@ import http.client
 import random
 import shutil
 import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,6 +18,8 @@ from .workload import END, PREFIX, Range, State, load
 FLUSH_MICROSECONDS = [0, 500, 2_000, 5_000]
 # How many recordings begin with the first start of a cluster.
 NEW_DISKS = 0.25
+# The share of the other recordings in which a node has lost its storage, which is rebuilt under the load.
+REBUILDS = 0.4
 # Of what earlier recordings have written so many ranges stay.
 KEPT_RANGES = 10
 # Of so many failures the disk is kept.
@@ -46,8 +49,11 @@ class Recording:
     began: float
     ready: float
     ended: float
+    rebuild: tuple[float, float] | None  # the start and the end of the copy to a new storage
 
     def phase(self, kind: str) -> tuple[float, float]:
+        if self.rebuild and kind == "rebuild":
+            return self.rebuild
         return (self.ready, self.ended) if kind == "load" else (self.began, self.ready)
 
 
@@ -76,26 +82,36 @@ class Trial:
 
     def record(self) -> Recording:
         """Starts the cluster where the last round has left it, or a new one, and has it written to."""
-        is_new = self.ranges is None or self.options.only == "first" or self.dice.random() < NEW_DISKS
+        only = self.options.only
+        is_new = self.ranges is None or only == "first" or (only != "rebuild" and self.dice.random() < NEW_DISKS)
         if is_new:
             self.disk.format()
         ranges = [] if is_new or self.ranges is None else self.ranges
         trace = self.work / "recorded"
         self.disk.on(trace, self.flush_time())
-        began = time.monotonic()
-        if self.cluster.start() is None:
-            said = self.cluster.log.read_text().splitlines()[-1:]
-            raise RuntimeError(f"a cluster whose disk has lost nothing does not become ready: {' '.join(said)}")
-        ready = time.monotonic()
-        for old in ranges[:-KEPT_RANGES]:
-            old.clear(self.cluster)
-        name = f"{len(self.report.rounds):04}"
-        ranges = ranges + load(self.cluster, name, self.options.seconds * self.dice.uniform(0.5, 1.5), self.dice)
+        rebuilds = not is_new and (only == "rebuild" if only else self.dice.random() < REBUILDS)
+        if rebuilds:
+            self.cluster.wipe_storage()
+
+        with ThreadPoolExecutor(1) as observer:
+            began = time.monotonic()
+            timing = observer.submit(self.cluster.time_rebuild) if rebuilds else None
+            if self.cluster.start() is None:
+                said = self.cluster.log.read_text().splitlines()[-1:]
+                raise RuntimeError(f"a cluster that has lost no commit does not become ready: {' '.join(said)}")
+            ready = time.monotonic()
+
+            for old in ranges[:-KEPT_RANGES]:
+                old.clear(self.cluster)
+            name = f"{len(self.report.rounds):04}"
+            ranges = ranges + load(self.cluster, name, self.options.seconds * self.dice.uniform(0.5, 1.5), self.dice)
+            rebuild = timing.result() if timing else None
         ended = time.monotonic()
         self.off()
+
         # It is what it was written last until a round goes on from another state.
         self.ranges = None
-        return Recording(Trace(trace), ranges, "first" if is_new else "recovery", began, ready, ended)
+        return Recording(Trace(trace), ranges, "first" if is_new else "recovery", began, ready, ended, rebuild)
 
     def off(self) -> None:
         self.cluster.kill()
@@ -108,6 +124,8 @@ class Trial:
         kind = "load" if self.options.only == "load" else recording.start
         if not self.options.only and self.dice.random() < 0.65:
             kind = "load"
+        if recording.rebuild:
+            kind = "rebuild"
         moments = trace.moments(*recording.phase(kind))
         # Much is lost only where much was not flushed, which is rare.
         moment = max(self.dice.choices(moments, k=self.dice.choice([1, 4])), key=trace.since_flush)
@@ -142,6 +160,9 @@ class Trial:
             one.keys, one.details = len(rows), check.wrong(rows, ranges, cut)
             if one.details:
                 one.failure = f"{len(one.details)} keys are lost or invented"
+                return None
+            if one.cut_during == "rebuild" and (failure := self.cluster.verify_replicas()):
+                one.failure = failure
                 return None
             return check.split(rows, ranges)[0] if self.serves(one) else None
         except (OSError, http.client.HTTPException, UnreadableError) as error:
