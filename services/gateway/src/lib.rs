@@ -21,15 +21,14 @@
 mod access;
 mod cluster;
 mod config;
+mod core;
+mod errors;
 mod etcd;
-mod execute;
-mod parse;
-mod request;
-mod respond;
-mod routes;
+mod gateway;
+mod http;
 
 pub use config::{Config, DownloadJwks, EtcdPort, Handshake};
-pub use routes::openapi;
+pub use http::routes::openapi;
 
 use plinth_client::Database;
 use plinth_service::{Exit, Host, Serving, announce};
@@ -61,12 +60,12 @@ async fn run(host: Host, mut config: Config, etcd: Option<EtcdPort>) -> Exit {
         context.peers().clone(),
         config.coordinators.clone(),
     );
-    let gateway =
-        match routes::state::Gateway::start(context.clone(), database, config, etcd.as_ref()) {
-            Ok(gateway) => gateway,
-            Err(error) => return Exit::failure(format!("cannot register metrics: {error}")),
-        };
-    let routes = routes::ROUTES.clone().with_state(gateway.clone());
+    let gateway = match gateway::Gateway::start(context.clone(), database, config, etcd.as_ref()) {
+        Ok(gateway) => gateway,
+        Err(error) => return Exit::failure(format!("cannot register metrics: {error}")),
+    };
+    let routes =
+        http::routes::ROUTES.clone().with_state(http::state::HttpGateway::start(gateway.clone()));
     let main = |shell| async move {
         let etcd = etcd.map(|port| etcd::serve(&gateway, shell, port));
         context.stopping().await;

@@ -8,7 +8,7 @@ use plinth_types::{KeyRange, UserName};
 
 use super::owner::Owner;
 use super::quota::Stored;
-use crate::request::{Plan, range_of, system_key};
+use crate::errors::system_key;
 
 /// An authenticated caller.
 #[derive(Clone, Debug)]
@@ -122,13 +122,16 @@ impl Principal {
         }
     }
 
-    /// Requires write grants for all mutations of a plan.
-    pub(crate) fn may_change(&self, plan: &Plan) -> Result<(), Failure> {
+    /// Requires write grants for all ranges.
+    pub(crate) fn may_write(
+        &self,
+        mut ranges: impl Iterator<Item = KeyRange>,
+    ) -> Result<(), Failure> {
         // Avoid building the ranges. The transaction itself refuses writes to system keys.
         if self.restricted().is_none() && matches!(self.fence, Fence::None) {
             return Ok(());
         }
-        plan.write_ranges().try_for_each(|range| self.may(Permission::Write, &range))
+        ranges.try_for_each(|range| self.may(Permission::Write, &range))
     }
 
     /// Requires free space in the storage quota.
@@ -172,13 +175,13 @@ impl Principal {
     /// Returns the ranges of user keys that the caller may not write.
     pub(crate) fn unwritable(&self) -> Vec<KeyRange> {
         let Some(known) = self.restricted() else { return Vec::new() };
-        let (mut gaps, mut start) = (Vec::new(), None);
+        let (mut gaps, mut rest) = (Vec::new(), KeyRange::user_keys());
         // The writable ranges are sorted and disjoint.
         for range in known.user.writable() {
-            gaps.push(range_of(start, Some(range.from)));
-            start = range.to;
+            gaps.push(KeyRange::new(rest.from, range.from));
+            rest.from = range.to.unwrap_or_default();
         }
-        gaps.push(range_of(start, None));
+        gaps.push(rest);
         gaps.retain(|gap| !gap.is_empty());
         gaps
     }
@@ -207,7 +210,6 @@ fn refused(name: &UserName, permission: Permission, keys: &str) -> Failure {
 mod tests {
     use std::sync::Arc;
 
-    use plinth_api::gateway::Action;
     use plinth_system_config::{Grant, User};
 
     use super::*;
@@ -223,28 +225,14 @@ mod tests {
         )
     }
 
-    fn may_change(actions: Vec<Action>) -> bool {
-        let mut plan = Plan::of_changes(vec![], vec![]);
-        plan.actions = actions;
-        writer(&["jobs/"]).may_change(&plan).is_ok()
-    }
-
     #[test]
-    fn a_stamp_leads_no_key_out_of_its_prefix() {
-        let stamped =
-            |offset| vec![Action::StampedKey("jobs/xxxxxxxxxx".into(), offset, "v".into())];
-        assert_eq!([0, 4, 5].map(|offset| may_change(stamped(offset))), [false, false, true]);
-    }
-
-    #[test]
-    fn every_action_of_a_request_is_checked() {
-        let inside = Action::Clear("jobs/1".into());
-        assert!(may_change(vec![inside.clone()]));
-        assert!(!may_change(vec![inside, Action::Clear("x".into())]));
-        assert!(!may_change(vec![Action::ClearRange(KeyRange::new(
-            "jobs/".into(),
-            "jobs1".into()
-        ))]));
+    fn every_range_of_a_request_is_checked() {
+        let may_write =
+            |ranges: &[KeyRange]| writer(&["jobs/"]).may_write(ranges.iter().cloned()).is_ok();
+        let single = |key: &str| KeyRange::single(&key.into());
+        assert!(may_write(&[single("jobs/1")]));
+        assert!(!may_write(&[single("jobs/1"), single("x")]));
+        assert!(!may_write(&[KeyRange::new("jobs/".into(), "jobs1".into())]));
     }
 
     #[test]

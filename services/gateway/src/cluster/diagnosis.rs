@@ -16,13 +16,10 @@ use plinth_system_config::{NodeState, RecoveryPhase};
 use plinth_types::{Epoch, NodeId, ServiceRef};
 
 use super::remedies::{Inventory, in_order};
+use super::wording::{CRITICAL, INFO, WARNING, are, list};
 
 /// A recovery is routine for this many milliseconds. After that, status reports what it is waiting for.
 const ROUTINE_MS: u64 = 5_000;
-
-const CRITICAL: &str = "critical";
-pub(super) const WARNING: &str = "warning";
-pub(super) const INFO: &str = "info";
 
 const STOPPED: &str = "commits are not accepted";
 
@@ -470,20 +467,6 @@ impl Advice for Finding {
 
 fn is_ready_phase(phase: &str) -> bool {
     phase.parse().is_ok_and(RecoveryPhase::is_ready)
-}
-
-/// Formats names as `a, b and c`.
-pub(super) fn list(names: &[impl ToString]) -> String {
-    let names: Vec<String> = names.iter().map(ToString::to_string).collect();
-    match names.split_last() {
-        Some((last, others)) if !others.is_empty() => format!("{} and {last}", others.join(", ")),
-        _ => names.concat(),
-    }
-}
-
-/// Formats names as `a is` or `a and b are`.
-pub(super) fn are(names: &[impl ToString]) -> String {
-    format!("{} {}", list(names), if names.len() == 1 { "is" } else { "are" })
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use plinth_api::foreman::NodeReport;
 use plinth_system_config::{FORMAT_LEVEL, Feature, LevelError, Recorded};
 use plinth_types::NodeId;
 
-use super::diagnosis::{INFO, WARNING, list};
+use super::wording::{INFO, WARNING, list};
 
 /// Returns a notice unless the cluster has the newest level. `reports` is none if the coordinators did not respond.
 pub(super) fn notice(recorded: &Recorded, reports: Option<&[NodeReport]>) -> Option<Finding> {

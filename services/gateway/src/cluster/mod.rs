@@ -12,6 +12,7 @@ mod releases;
 mod remedies;
 mod traffic;
 mod version_digits;
+mod wording;
 
 pub(crate) use backups::start_backups;
 pub(crate) use coordinators::{ASK, CHANGE, Coordinators};

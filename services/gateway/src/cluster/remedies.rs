@@ -9,7 +9,7 @@ use plinth_api::nodes::ListedNode;
 use plinth_system_config::{Coordinator, NodeState, NodeStateError};
 use plinth_types::{NodeId, ServiceKind, ServiceRef};
 
-use super::diagnosis::{INFO, are};
+use super::wording::{INFO, are};
 
 /// The smallest group of coordinators that survives a failure.
 const TOLERANT_GROUP: usize = 3;

@@ -5,7 +5,7 @@
 use plinth_api::diagnosis::Finding;
 use plinth_types::{VERSIONS_PER_SECOND, Version};
 
-use super::diagnosis::WARNING;
+use super::wording::WARNING;
 
 /// The first version with 15 digits.
 const LIMIT: Version = Version(100_000_000_000_000);

@@ -5,7 +5,8 @@ use plinth_etcd::{
     AuthStatusRequest, AuthStatusResponse, AuthenticateRequest, AuthenticateResponse, Status,
 };
 
-use super::{Call, Error};
+use super::call::Call;
+use super::error::Error;
 
 /// The user name that goes with the administrator's token.
 const ADMINISTRATOR: &str = "root";

@@ -10,11 +10,12 @@ use plinth_etcd::{Code, ResponseHeader, Status};
 use plinth_service::{Caller, Context, KnownUser};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::Error;
+use super::error::Error;
 use super::server::{Peer, Server};
 use crate::access::{Credentials, Principal};
-use crate::execute::{Reservation, Scoped};
-use crate::routes::write_gate::WritePermit;
+use crate::core::admission::WritePermit;
+use crate::core::engine::Scoped;
+use crate::core::memory::Reservation;
 
 /// The term in every header. Patroni rejects a member whose term is below one that it has seen, also after a restore.
 pub(super) const RAFT_TERM: u64 = 1;
@@ -141,6 +142,11 @@ impl Call {
     pub(super) fn header(&self, revision: i64) -> Option<ResponseHeader> {
         let Server { cluster_id, member_id, .. } = *self.server();
         Some(ResponseHeader { cluster_id, member_id, revision, raft_term: RAFT_TERM })
+    }
+
+    /// Adds the cluster's and the member's identity to a header that has only its revision.
+    pub(super) fn complete(&self, header: Option<ResponseHeader>) -> Option<ResponseHeader> {
+        self.header(header.unwrap_or_default().revision)
     }
 
     /// Keeps `reservation` until the next response message has been encoded. The encoded form has its own budget.

@@ -9,10 +9,12 @@ use plinth_service::Caller;
 use serde_json::{Value, json};
 
 use super::call::RAFT_TERM;
+use super::call::{Call, Effect};
+use super::error::Error;
 use super::server::{Server, member_id};
-use super::{Call, Effect, Error};
 use crate::cluster::EtcdSurvey;
-use crate::request::failed;
+use crate::core::import::has_unfinished_import;
+use crate::errors::failed;
 
 /// The release whose behaviour is served. Kubernetes requests progress only from 3.5.13 on.
 const VERSION: &str = "3.5.16";
@@ -67,7 +69,7 @@ pub(super) async fn status(call: &Call, _: StatusRequest) -> Result<StatusRespon
         .read_version(server.gateway.config().deadline)
         .await
         .map_err(failed)?;
-    if admission.has_unfinished_import(version).await {
+    if has_unfinished_import(&admission, version).await {
         status.errors.push(UNFINISHED_IMPORT.to_owned());
     }
     let bytes = server.survey().await.data_bytes.cast_signed();

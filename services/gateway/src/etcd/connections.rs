@@ -21,7 +21,7 @@ use super::cork::Cork;
 use super::dispatch::Dispatcher;
 use super::server::{Peer, Server};
 use crate::config::{EtcdPort, Handshake};
-use crate::routes::state::Gateway;
+use crate::gateway::Gateway;
 
 /// Connections served at a time; more wait in the system's queue.
 const CONNECTIONS: u32 = 4_096;

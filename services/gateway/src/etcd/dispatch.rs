@@ -14,11 +14,13 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::Instrument as _;
 
+use super::call::{Call, Responses};
+use super::cluster;
+use super::error::Error;
 use super::input::Input;
 use super::methods::{self, METHODS, Method};
 use super::output::{Body, Output, error_response, http_status, json_response};
 use super::server::Peer;
-use super::{Call, Error, Responses, cluster};
 
 /// The time limit of a short call whose client has set none, as in the HTTP API.
 const SHORT_CALL_LIMIT: Duration = Duration::from_secs(60);

@@ -7,10 +7,11 @@ use plinth_etcd::{
     ProclaimRequest, ProclaimResponse, PutRequest, Request, ResignRequest, ResignResponse, Status,
 };
 
+use super::call::{Call, Responses};
+use super::convert::etcd_revision;
+use super::error::Error;
 use super::lock::follow::Follower;
 use super::lock::queue::{Queue, Turn, deletion, revision_of, write_if};
-use super::{Call, Error, Responses};
-use crate::execute::etcd_revision;
 
 pub(super) async fn campaign(
     call: &Call,

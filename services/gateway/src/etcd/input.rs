@@ -10,7 +10,8 @@ use plinth_etcd::{Code, Encoding, Message, Status, StreamDecoder};
 use plinth_service::Share;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::{Call, Error, Requests};
+use super::call::{Call, Requests};
+use super::error::Error;
 
 /// The time in which a message must arrive once it has begun.
 const MESSAGE_TIME: Duration = Duration::from_secs(30);

@@ -3,9 +3,11 @@
 use futures::future::BoxFuture;
 use plinth_etcd::{Code, Encoding, Status};
 
+use super::call::Call;
+use super::error::Error;
 use super::input::Input;
 use super::output::Output;
-use super::{Call, Error, auth, cluster, election, kv, lease, lock, watch};
+use super::{auth, cluster, election, kv, lease, lock, watch};
 
 /// A method of the API.
 pub(super) struct Method {

@@ -1,4 +1,4 @@
-//! etcd's v3 API: a second front end of `execute`, on a port of its own.
+//! etcd's v3 API: a second front end of `core`, on a port of its own.
 //!
 //! | module | job |
 //! |---|---|
@@ -15,20 +15,21 @@ mod authority;
 mod call;
 mod cluster;
 mod connections;
+mod convert;
 mod cork;
 mod dispatch;
 mod election;
+mod error;
 mod input;
 mod kv;
 mod lease;
 mod lock;
 mod methods;
 mod output;
+mod patience;
 mod server;
+mod turns;
 mod unsent;
 mod watch;
 
-use call::{Call, Effect, Requests, Responses};
 pub(crate) use connections::serve;
-
-use crate::request::EtcdError as Error;

@@ -13,8 +13,10 @@ use plinth_etcd::{Encoding, Message, Status};
 use plinth_service::HeldBytes;
 use serde_json::json;
 
+use super::call::{Call, Responses};
+use super::error::Error;
 use super::unsent::UNCOUNTED_BYTES;
-use super::{Call, Error, Responses};
+use crate::core::memory::Reservation;
 
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 /// Carries Plinth's explanation of an error whose text etcd has fixed.
@@ -252,4 +254,16 @@ fn typed(encoding: Encoding, body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     response.headers_mut().insert(header::CONTENT_TYPE, kind);
     response
+}
+
+/// Makes a part of a response ready to be sent. `memory` covers the rows from which it was encoded.
+pub(super) async fn piece(
+    call: &Call,
+    encoded: Vec<u8>,
+    memory: Reservation,
+) -> Result<Bytes, Error> {
+    let (peer, unsent) = (call.peer(), &call.server().unsent);
+    let held = unsent.reserve(encoded.len()).await.ok_or(Status::TIMEOUT)?;
+    drop(memory);
+    Ok(unsent.track(encoded, held, peer.address, peer.abort.clone()))
 }

@@ -13,10 +13,11 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use super::turns::Turns;
 use super::unsent::UnsentBudget;
 use crate::cluster::{EtcdMembers, EtcdSurvey};
 use crate::config::EtcdPort;
-use crate::routes::state::Gateway;
+use crate::gateway::Gateway;
 
 /// The pause between two probes of the cluster.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,6 +35,7 @@ pub(super) struct Server {
     pub(super) cluster_id: u64,
     pub(super) member_id: u64,
     members: EtcdMembers,
+    pub(super) turns: Turns,
     /// Permits for short calls, including those whose request is still arriving.
     pub(super) calls: Arc<Semaphore>,
     /// Permits for streams, and for calls that wait for a lock or an election.
@@ -67,6 +69,7 @@ impl Server {
             cluster_id: context.cluster().map_or(1, |cluster| short_id(&cluster.to_string())),
             member_id: member_id(context.service()),
             members: EtcdMembers::default(),
+            turns: Turns::default(),
             calls: Arc::new(Semaphore::new(2 * config.requests)),
             streams: Arc::new(Semaphore::new(STREAMS_PER_WATCH * config.watches)),
             unsent: UnsentBudget::new(context.scope().clone(), config.answer_bytes),

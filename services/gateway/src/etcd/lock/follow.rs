@@ -8,9 +8,10 @@ use plinth_service::Failure;
 use plinth_types::{KeyRange, Version};
 use tokio::time::{sleep, timeout};
 
-use crate::etcd::watch::patience::{PATIENCE, RETRY, cut_off, patiently};
-use crate::etcd::{Call, Effect, Error};
-use crate::execute::{PreviousRows, RangeWatch, WatchGroup};
+use crate::core::watch::{PreviousRows, RangeWatch, WatchGroup};
+use crate::etcd::call::{Call, Effect};
+use crate::etcd::error::Error;
+use crate::etcd::patience::{PATIENCE, RETRY, cut_off, patiently};
 
 /// How often a waiting call checks its caller's grant.
 const CHECK: Duration = Duration::from_secs(5);
@@ -28,7 +29,8 @@ impl Follower {
     ) -> Result<Follower, Error> {
         let after = Version(revision.unsigned_abs());
         let scoped = patiently(|| call.admit(Effect::Read)).await?;
-        Ok(Follower(scoped.watch_in_group(
+        Ok(Follower(scoped.watches().in_group(
+            scoped.principal(),
             &WatchGroup::default(),
             range,
             after,

@@ -8,7 +8,9 @@ use plinth_etcd::{
     DeleteRangeRequest, LockRequest, LockResponse, Status, UnlockRequest, UnlockResponse,
 };
 
-use super::{Call, Error, kv};
+use super::call::Call;
+use super::error::Error;
+use super::kv;
 use queue::Queue;
 
 pub(super) async fn lock(call: &Call, request: LockRequest) -> Result<LockResponse, Error> {

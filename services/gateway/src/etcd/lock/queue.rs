@@ -16,9 +16,12 @@ use plinth_etcd::{
 use plinth_types::KeyRange;
 
 use super::follow::Follower;
-use crate::etcd::watch::patience::patiently;
-use crate::etcd::{Call, Effect, Error};
-use crate::execute::etcd_key_range;
+use crate::etcd::call::{Call, Effect};
+use crate::etcd::convert::etcd_key_range;
+use crate::etcd::error::Error;
+use crate::etcd::kv::{range, txn};
+use crate::etcd::lease::requests;
+use crate::etcd::patience::patiently;
 
 /// The TTL of the lease for a contender that names none, in seconds. Nobody renews it. As in etcd.
 const DEFAULT_TTL: i64 = 60;
@@ -60,7 +63,7 @@ impl Queue {
     ) -> Result<Option<Turn>, Error> {
         if lease == 0 {
             let request = LeaseGrantRequest { ttl: DEFAULT_TTL, id: 0 };
-            lease = self.call.admit(Effect::Write).await?.etcd_lease_grant(request).await?.id;
+            lease = requests::grant(&*self.call.admit(Effect::Write).await?, request).await?.id;
         }
         let key = contender_key(&self.prefix, lease);
         // The write may commit after the client has left. Its task then drops the ticket, which withdraws it.
@@ -99,8 +102,14 @@ impl Queue {
     /// Writes the contender's key even if it exists, which keeps its place. The new mod revision protects it from the
     /// withdrawal of an earlier call with the same lease, which could otherwise release a lock that this one grants.
     async fn join(self, request: PutRequest) -> Result<Ticket, Error> {
-        let put =
-            || async { self.call.admit(Effect::Write).await?.etcd_put(request.clone()).await };
+        let put = || async {
+            txn::put(
+                &*self.call.admit(Effect::Write).await?,
+                &self.call.server().turns,
+                request.clone(),
+            )
+            .await
+        };
         let (response, _) = patiently(put).await?;
         let mod_revision = revision_of(response.header);
         let create_revision = response.prev_kv.map_or(mod_revision, |it| it.create_revision);
@@ -134,7 +143,7 @@ impl Queue {
 
     async fn read(&self, request: RangeRequest) -> Result<(Vec<KeyValue>, i64), Error> {
         let read =
-            || async { self.call.admit(Effect::Read).await?.etcd_range(request.clone()).await };
+            || async { range::run(&*self.call.admit(Effect::Read).await?, request.clone()).await };
         let (response, _) = patiently(read).await?;
         Ok((response.kvs, revision_of(response.header)))
     }
@@ -241,7 +250,7 @@ async fn write_if_all(
 ) -> Result<TxnResponse, Error> {
     let success = vec![RequestOp { request: Some(write) }];
     let request = TxnRequest { compare, success, failure: Vec::new() };
-    Ok(call.admit(Effect::Write).await?.etcd_txn(request).await?.0)
+    Ok(txn::run(&*call.admit(Effect::Write).await?, &call.server().turns, request).await?.0)
 }
 
 #[cfg(test)]

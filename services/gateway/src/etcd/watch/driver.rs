@@ -20,11 +20,12 @@ use tokio::time::{Instant, sleep_until};
 
 use super::machine::{Faults, Machine};
 use super::open::{Command, cancel_reason, prepare};
-use super::patience::{PATIENCE, cut_off};
 use super::slot::{Slot, Stop, Woken};
+use crate::core::watch::WatchGroup;
+use crate::etcd::call::{Call, Requests};
+use crate::etcd::error::Error;
 use crate::etcd::output::Room;
-use crate::etcd::{Call, Error, Requests};
-use crate::execute::WatchGroup;
+use crate::etcd::patience::{PATIENCE, cut_off};
 
 /// Requests that are prepared at a time.
 const REQUESTS: usize = 64;

@@ -6,7 +6,7 @@ use std::collections::btree_map::Entry;
 use plinth_api::storage::RowChange;
 use plinth_etcd::{Event, EventType, FilterType, KeyValue, WatchCreateRequest};
 
-use crate::execute::{etcd_key_value, etcd_revision};
+use crate::etcd::convert::{etcd_key_value, etcd_revision};
 
 /// Which events a watch wants, and in which form.
 #[derive(Clone, Copy, Debug, Default)]

@@ -22,7 +22,7 @@ use plinth_types::Version;
 use prost::Message as _;
 
 use super::events::{Options, events};
-use crate::execute::etcd_revision;
+use crate::etcd::convert::etcd_revision;
 
 /// The watch id of a response that belongs to no single watch.
 const NO_WATCH: i64 = -1;

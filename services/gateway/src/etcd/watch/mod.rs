@@ -12,7 +12,6 @@ mod driver;
 mod events;
 mod machine;
 mod open;
-pub(super) mod patience;
 mod slot;
 
 use bytes::Bytes;
@@ -20,8 +19,9 @@ use futures::{StreamExt as _, stream};
 use plinth_etcd::{Encoding, WatchRequest};
 use tokio::sync::mpsc;
 
+use super::call::{Call, Effect, Requests, Responses};
+use super::error::Error;
 use super::output::Streamed;
-use super::{Call, Effect, Error, Requests, Responses};
 use driver::Driver;
 use patience::patiently;
 

@@ -10,9 +10,12 @@ use tokio::time::{Instant, timeout};
 
 use super::events::Options;
 use super::machine::NewWatch;
-use super::patience::patiently;
-use crate::etcd::{Call, Effect, Error};
-use crate::execute::{PreviousRows, RangeWatch, WatchGroup, etcd_key_range};
+use crate::core::watch::{PreviousRows, RangeWatch, WatchGroup};
+use crate::etcd::call::{Call, Effect};
+use crate::etcd::convert::etcd_key_range;
+use crate::etcd::error::Error;
+use crate::etcd::kv::compaction::compaction_floor;
+use crate::etcd::patience::patiently;
 
 const NO_FLOOR: &str =
     "plinth: cannot read the compacted revision; retry, or watch from the current revision";
@@ -82,7 +85,7 @@ impl Opener<'_> {
         // Each attempt takes a new read version, because a recovery makes the last one too old.
         let read = || async move {
             let scoped = call.admit(Effect::Read).await?;
-            Ok(scoped.compaction_floor(scoped.read_version().await?).await?)
+            Ok(compaction_floor(&scoped, scoped.read_version().await?).await?)
         };
 
         let mut floor = patiently(read).await;
@@ -123,13 +126,22 @@ impl Opener<'_> {
             () if request.prev_kv => (new.position(), fresh, PreviousRows::All),
             () => (new.position(), fresh, PreviousRows::AtHand),
         };
-        Ok(match scoped.watch_in_group(self.group, range, position, fresh, previous) {
-            Ok(watch) if is_compacted => {
-                Command::Compacted(new, Box::pin(oldest_start(watch)).await)
-            }
-            Ok(watch) => Command::Create(new, Box::new(watch)),
-            Err(failure) => Command::Refuse(cancel_reason(self.call, failure), latest),
-        })
+        Ok(
+            match scoped.watches().in_group(
+                scoped.principal(),
+                self.group,
+                range,
+                position,
+                fresh,
+                previous,
+            ) {
+                Ok(watch) if is_compacted => {
+                    Command::Compacted(new, Box::pin(oldest_start(watch)).await)
+                }
+                Ok(watch) => Command::Create(new, Box::new(watch)),
+                Err(failure) => Command::Refuse(cancel_reason(self.call, failure), latest),
+            },
+        )
     }
 }
 

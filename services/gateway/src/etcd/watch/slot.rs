@@ -8,8 +8,8 @@ use plinth_types::Version;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep};
 
-use super::patience::RETRY;
-use crate::execute::RangeWatch;
+use crate::core::watch::RangeWatch;
+use crate::etcd::patience::RETRY;
 
 /// The interval of `progress_notify`. A quiet watch also checks its caller's grant this often.
 const TICK: Duration = Duration::from_secs(5);

@@ -1,0 +1,157 @@
+//! The state shared by all requests, and the handle that scopes it to one caller.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use plinth_client::{Database, LeaseExpiry, Topology, Transaction, expire_leases, forget_outcomes};
+use plinth_service::{Context, Failure};
+use plinth_system_config::Permission;
+use plinth_types::{KeyRange, Version};
+
+use super::counts::Counts;
+use super::large_keys::LargeKeys;
+use super::memory::{Reservation, ResponseBudget};
+use super::watch::Watches;
+use crate::access::{Gatekeeper, Principal};
+use crate::config::Config;
+use crate::errors::failed;
+
+/// The database and the resources that requests share.
+pub(crate) struct Engine {
+    context: Context,
+    database: Database,
+    deadline: Duration,
+    expiry: LeaseExpiry,
+    large_keys: LargeKeys,
+    watches: Watches,
+    counts: Counts,
+    gatekeeper: Arc<Gatekeeper>,
+    responses: ResponseBudget,
+}
+
+impl Engine {
+    /// Starts the background tasks that expire leases and idempotency keys, and that feed watches.
+    pub(crate) fn start(
+        context: Context,
+        database: Database,
+        gatekeeper: Arc<Gatekeeper>,
+        config: &Config,
+    ) -> Engine {
+        forget_outcomes(context.scope(), database.clone());
+        Engine {
+            deadline: config.deadline,
+            expiry: expire_leases(context.scope(), database.clone()),
+            large_keys: LargeKeys::default(),
+            watches: Watches::start(
+                context.scope(),
+                database.clone(),
+                Arc::clone(&gatekeeper),
+                config,
+            ),
+            counts: Counts::default(),
+            gatekeeper,
+            responses: ResponseBudget::new(config.answer_bytes),
+            context,
+            database,
+        }
+    }
+
+    pub(crate) fn scoped(&self, principal: Principal) -> Scoped<'_> {
+        Scoped { engine: self, principal }
+    }
+}
+
+/// Access to data on behalf of one authenticated caller.
+pub(crate) struct Scoped<'a> {
+    engine: &'a Engine,
+    principal: Principal,
+}
+
+impl<'a> Scoped<'a> {
+    pub(crate) fn principal(&self) -> &Principal {
+        &self.principal
+    }
+
+    pub(crate) fn context(&self) -> &'a Context {
+        &self.engine.context
+    }
+
+    /// Returns the database, which checks no grants. Authorize the keys first.
+    pub(crate) fn database(&self) -> &'a Database {
+        &self.engine.database
+    }
+
+    /// Returns the time limit of one request to the cluster.
+    pub(crate) fn deadline(&self) -> Duration {
+        self.engine.deadline
+    }
+
+    pub(crate) fn expiry(&self) -> &'a LeaseExpiry {
+        &self.engine.expiry
+    }
+
+    pub(crate) fn watches(&self) -> &'a Watches {
+        &self.engine.watches
+    }
+
+    pub(super) fn counts(&self) -> &'a Counts {
+        &self.engine.counts
+    }
+
+    pub(super) fn large_keys(&self) -> &'a LargeKeys {
+        &self.engine.large_keys
+    }
+
+    /// Returns the topology, waiting for it if the gateway has just started.
+    pub(crate) async fn topology(&self) -> Result<Arc<Topology>, Failure> {
+        self.engine.gatekeeper.topology(self.engine.deadline).await
+    }
+
+    /// Returns the latest committed version, which needs no grant.
+    pub(crate) async fn read_version(&self) -> Result<Version, Failure> {
+        self.engine.database.read_version(self.engine.deadline).await.map_err(failed)
+    }
+
+    pub(crate) fn authorize_writes(
+        &self,
+        ranges: impl Iterator<Item = KeyRange>,
+    ) -> Result<(), Failure> {
+        match self.principal.may_write(ranges) {
+            Err(_) if self.engine.context.runtime().fault("gateway.write_unchecked") => Ok(()),
+            result => result,
+        }
+    }
+
+    pub(crate) fn authorize_read(&self, range: &KeyRange) -> Result<(), Failure> {
+        match self.principal.may(Permission::Read, range) {
+            Err(_) if self.engine.context.runtime().fault("gateway.read_unchecked") => Ok(()),
+            result => result,
+        }
+    }
+
+    pub(crate) fn new_transaction(&self, within: Duration) -> Transaction {
+        let transaction = self.engine.database.begin(within);
+        if self.principal.reads_system_keys() {
+            transaction.read_system_keys();
+        }
+        transaction
+    }
+
+    /// Reserves memory for a response with up to `bytes` of keys and values.
+    pub(crate) async fn reserve(&self, bytes: usize) -> Result<Reservation, Failure> {
+        self.engine.responses.take(bytes, self.engine.deadline).await
+    }
+
+    /// As [`Scoped::reserve`], for a response that cannot be made smaller. One that exceeds the budget takes all of it.
+    pub(crate) async fn reserve_indivisible(&self, bytes: usize) -> Result<Reservation, Failure> {
+        self.reserve(bytes.min(self.engine.responses.limit())).await
+    }
+
+    /// As [`Scoped::reserve`], and starts the deadline that all steps of a read share.
+    pub(crate) async fn begin_read(&self, bytes: usize) -> Result<Reservation, Failure> {
+        let mut reservation = self.reserve(0).await?;
+        reservation.start_deadline();
+        reservation.grow_to(bytes).await?;
+        Ok(reservation)
+    }
+}

@@ -1,0 +1,48 @@
+//! The forms of a lease's id. No I/O.
+//!
+//! A lease that was granted through etcd's API has this id:
+//!
+//! ```text
+//! owner's tag, or zeros (6 bytes) | LEASE_MARKER (2 bytes) | etcd's id (8 bytes)
+//! ```
+
+use plinth_api::leases::LeaseId;
+use sha2::{Digest as _, Sha256};
+
+use crate::access::Owner;
+
+const LEASE_MARKER: u16 = u16::from_be_bytes(*b"e3");
+
+/// Returns a number that tells leases apart, but cannot be used to renew one.
+pub(crate) fn lease_hash(id: LeaseId) -> u64 {
+    let digest = Sha256::digest(id.0.to_be_bytes());
+    digest.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
+}
+
+/// Returns the id that etcd's clients see. A lease of the HTTP API appears as its hash, which cannot be used to renew it.
+pub(crate) fn etcd_lease_id(id: LeaseId) -> i64 {
+    let is_from_etcd = (id.0 >> 64) as u16 == LEASE_MARKER;
+    if is_from_etcd { id.0 as i64 } else { lease_hash(id) as i64 }
+}
+
+/// Returns the id under which an owner's lease is stored.
+pub(crate) fn stored_lease_id(owner: Option<Owner<'_>>, id: i64) -> LeaseId {
+    let unowned = LeaseId(u128::from(LEASE_MARKER) << 64 | u128::from(id as u64));
+    owner.map_or(unowned, |owner| owner.claim(unowned))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lease_keeps_its_etcd_id_under_every_owner() {
+        assert_eq!(stored_lease_id(None, 7).to_string(), "00000000000065330000000000000007");
+        for id in [1, -1, i64::MAX, i64::MIN] {
+            let owned = stored_lease_id(Some(Owner("abc")), id);
+            assert!(Owner("abc").owns(owned));
+            assert_eq!([owned, stored_lease_id(None, id)].map(etcd_lease_id), [id, id]);
+        }
+        assert_ne!(etcd_lease_id(LeaseId(7)), 7, "the id of another lease must stay secret");
+    }
+}

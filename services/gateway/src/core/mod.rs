@@ -1,0 +1,24 @@
+//! Access to data, for both front ends. Nothing here depends on a protocol's messages.
+//!
+//! | module | job |
+//! |---|---|
+//! | `engine` | owns the database, and scopes it to an authenticated caller |
+//! | `admission` | holds writes back before a stop |
+//! | `memory` | bounds the memory of responses |
+//! | `point_read`, `reader` | read one key, or rows, pages and counts at a version, within that bound |
+//! | `large_keys`, `counts` | remember sizes between reads |
+//! | `leases`, `lease_ids` | decide who may use a lease, and revoke it |
+//! | `watch` | shares each shard's changes among its watchers |
+//! | `import` | stores keys with the revisions that they had in etcd |
+
+pub(crate) mod admission;
+mod counts;
+pub(crate) mod engine;
+pub(crate) mod import;
+mod large_keys;
+pub(crate) mod lease_ids;
+pub(crate) mod leases;
+pub(crate) mod memory;
+pub(crate) mod point_read;
+pub(crate) mod reader;
+pub(crate) mod watch;

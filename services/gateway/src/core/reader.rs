@@ -1,0 +1,213 @@
+//! Reads rows at a version, and reserves the memory of one response as it grows.
+
+use std::collections::BTreeMap;
+use std::slice;
+use std::time::Duration;
+
+use plinth_api::ErrorCode;
+use plinth_client::{ClientError, RowOptions, RowPage};
+use plinth_service::Failure;
+use plinth_types::{KEY_LIMIT, Key, KeyRange, KeyRow, LARGE_VALUE_LIMIT, Row, Version};
+
+use super::engine::Scoped;
+use super::memory::{Reservation, UNCOUNTED_BYTES};
+use crate::errors::failed;
+
+/// The memory that a row takes in a response beside its key and value.
+pub(crate) const ROW_OVERHEAD: usize = 96;
+/// The rows of one page.
+pub(crate) const PAGE_ROWS: usize = 4_096;
+/// The bytes after which a page ends.
+const PAGE_BYTES: usize = 1 << 20;
+/// The time limit for counting a range, which may have gigabytes.
+const COUNT_TIME: Duration = Duration::from_secs(60);
+
+/// The version that a read sees.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum At {
+    /// A version that the gateway chose a moment ago.
+    Recent(Version),
+    /// A revision that the client named.
+    Past(Version),
+}
+
+impl At {
+    fn version(self) -> Version {
+        let (At::Recent(version) | At::Past(version)) = self;
+        version
+    }
+
+    /// A client that named no revision must not be told that it was compacted.
+    fn explain(self, error: ClientError) -> ClientError {
+        match (self, error) {
+            (At::Recent(_), ClientError::Refused(it)) if it.code == ErrorCode::HistoryGone => {
+                ClientError::TooOld
+            }
+            (_, error) => error,
+        }
+    }
+}
+
+/// The reads of one request. Callers must have authorized them.
+pub(crate) struct Reader<'a> {
+    scoped: &'a Scoped<'a>,
+    memory: Reservation,
+    /// The memory of the results so far.
+    kept: usize,
+    /// Rows that are valid at every [`At::Recent`] of this request. Large values are left out.
+    known: BTreeMap<Key, Option<Row>>,
+}
+
+impl<'a> Reader<'a> {
+    pub(crate) async fn new(scoped: &'a Scoped<'a>) -> Result<Reader<'a>, Failure> {
+        Ok(Reader { scoped, memory: scoped.reserve(0).await?, kept: 0, known: BTreeMap::new() })
+    }
+
+    /// Returns the reservation for the results.
+    pub(crate) fn finish(mut self) -> Reservation {
+        self.release_surplus();
+        self.memory
+    }
+
+    /// Returns the memory that was reserved for reads and that their results do not need.
+    pub(crate) fn release_surplus(&mut self) {
+        self.memory.shrink_to(self.kept);
+    }
+
+    /// Counts memory that the response takes.
+    pub(crate) async fn keep(&mut self, bytes: usize) -> Result<(), Failure> {
+        self.kept += bytes;
+        self.memory.grow_to(self.kept).await
+    }
+
+    /// Returns the longest value that the next read of one key may return. Most values need no memory, so this does not
+    /// wait for any.
+    pub(crate) fn single_value_limit(&mut self) -> u32 {
+        let has_memory = self.kept == 0
+            && self.memory.grow_if_idle(LARGE_VALUE_LIMIT + KEY_LIMIT + ROW_OVERHEAD);
+        if has_memory { u32::MAX } else { UNCOUNTED_BYTES as u32 }
+    }
+
+    /// Answers later reads of a key from `row`. The caller must make sure that the key does not change between the
+    /// request's recent versions.
+    pub(crate) fn learn(&mut self, key: Key, row: Option<Row>) {
+        self.known.insert(key, row);
+    }
+
+    /// Reads several keys with one request, and [learns](Reader::learn) them.
+    pub(crate) async fn prefetch(
+        &mut self,
+        mut keys: Vec<Key>,
+        version: Version,
+    ) -> Result<(), Failure> {
+        keys.retain(|key| !self.known.contains_key(key));
+        let Some(value_limit) = UNCOUNTED_BYTES.checked_div(keys.len()) else { return Ok(()) };
+        let rows = self
+            .scoped
+            .database()
+            .rows_at(&keys, version, value_limit as u32, self.scoped.deadline())
+            .await
+            .map_err(failed)?;
+        if !self.known.is_empty() {
+            self.keep(rows.iter().flatten().map(|row| row.value.0.len()).sum()).await?;
+        }
+        self.known.extend(keys.into_iter().zip(rows));
+        Ok(())
+    }
+
+    /// Returns a key's row. Without `with_value`, the value may be left out.
+    pub(crate) async fn row(
+        &mut self,
+        key: &Key,
+        at: At,
+        with_value: bool,
+    ) -> Result<Option<Row>, Failure> {
+        Ok(self
+            .page(&KeyRange::single(key), at, 1, false, with_value, 0)
+            .await?
+            .rows
+            .pop()
+            .map(|it| it.row))
+    }
+
+    /// Saves the next page of a listing from counting `range` again.
+    pub(crate) fn remember_count(&self, at: At, range: KeyRange, count: u64) {
+        self.scoped.counts().remember(at.version(), range, count);
+    }
+
+    /// Counts the keys of `range`, of which `seen` lie outside `rest`.
+    pub(crate) async fn count(
+        &self,
+        range: &KeyRange,
+        seen: u64,
+        rest: &KeyRange,
+        at: At,
+    ) -> Result<u64, ClientError> {
+        let (database, version) = (self.scoped.database(), at.version());
+        let count = async |range: &KeyRange| database.count_as_of(range, version, COUNT_TIME).await;
+        let total = match self.scoped.counts().nearest(version, range) {
+            Some((from, known)) if from == range.from => Ok(known),
+            Some((from, known)) => count(&KeyRange::new(from, range.from.clone()))
+                .await
+                .map(|skipped| known.saturating_sub(skipped)),
+            None => count(rest).await.map(|unseen| seen + unseen),
+        };
+        total.map_err(|error| at.explain(error))
+    }
+
+    /// Reads up to `rows` rows from one end of a range. The caller holds `pending` bytes that are not kept yet.
+    pub(crate) async fn page(
+        &mut self,
+        range: &KeyRange,
+        at: At,
+        rows: usize,
+        reverse: bool,
+        with_values: bool,
+        pending: usize,
+    ) -> Result<RowPage, Failure> {
+        let (database, within) = (self.scoped.database(), self.scoped.deadline());
+        let key = range.as_single();
+        if let (Some(key), At::Recent(_)) = (key, at)
+            && let Some(row) = self.known.get(key)
+            && !(with_values && row.as_ref().is_some_and(Row::is_value_omitted))
+        {
+            return Ok(single_page(key, row.clone()));
+        }
+        let limit = if key.is_some() { 1 } else { rows.min(PAGE_ROWS) };
+        let value_limit = if with_values { LARGE_VALUE_LIMIT } else { 0 };
+        let most = (limit * (KEY_LIMIT + value_limit)).min(PAGE_BYTES + KEY_LIMIT + value_limit);
+        self.memory.grow_to(self.kept + pending + most + limit * ROW_OVERHEAD).await?;
+
+        let value_limit = value_limit as u32;
+        let options = RowOptions {
+            limit,
+            limit_bytes: PAGE_BYTES,
+            reverse,
+            value_limit,
+            ..RowOptions::default()
+        };
+        let recent = match (key, at) {
+            (_, At::Past(_)) => Err(ClientError::TooOld),
+            (None, At::Recent(version)) => {
+                Box::pin(database.range_rows_at(range, version, options, within)).await
+            }
+            (Some(key), At::Recent(version)) => {
+                let rows =
+                    database.rows_at(slice::from_ref(key), version, value_limit, within).await;
+                rows.map(|mut rows| single_page(key, rows.pop().flatten()))
+            }
+        };
+        // A long scan outlasts the storages' window of 5 s, and continues in their history.
+        let page = match recent {
+            Err(ClientError::TooOld) => {
+                Box::pin(database.rows_as_of(range, at.version(), options, within)).await
+            }
+            recent => recent,
+        };
+        page.map_err(|error| failed(at.explain(error)))
+    }
+}
+
+fn single_page(key: &Key, row: Option<Row>) -> RowPage {
+    RowPage { rows: Vec::from_iter(row.map(|row| KeyRow { key: key.clone(), row })), rest: None }
+}

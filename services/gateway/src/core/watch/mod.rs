@@ -1,0 +1,109 @@
+//! Watches of keys and ranges.
+
+mod buffers;
+mod contact;
+mod cover;
+mod delivery;
+mod feed;
+mod feeds;
+mod index;
+mod permit;
+mod previous;
+mod range;
+mod watchers;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use plinth_client::Database;
+use plinth_runtime::Scope;
+use plinth_service::Failure;
+use plinth_types::{Key, KeyRange, Version};
+
+use buffers::Buffers;
+pub(crate) use contact::Contact;
+use contact::ContactMonitor;
+pub(crate) use delivery::Fragment;
+use feeds::Feeds;
+pub(crate) use permit::WatchPermit;
+use permit::WatchPermits;
+pub(crate) use range::{PreviousRows, RangeWatch, WatchGroup};
+
+use crate::access::{Gatekeeper, Principal};
+use crate::config::Config;
+use crate::errors::failed;
+
+/// The limit on watches in groups, as a multiple of [`Config::watches`]. They share their connections and their
+/// requests to storages, so each costs only a few kilobytes.
+const GROUPED_PER_WATCH: usize = 16;
+
+/// Authorizes and opens watches.
+pub(crate) struct Watches {
+    database: Database,
+    deadline: Duration,
+    permits: WatchPermits,
+    grouped_permits: WatchPermits,
+    feeds: Arc<Feeds>,
+}
+
+impl Watches {
+    pub(super) fn start(
+        scope: &Scope,
+        database: Database,
+        gatekeeper: Arc<Gatekeeper>,
+        config: &Config,
+    ) -> Watches {
+        let buffers = Buffers::new(config.watch_bytes);
+        let contact = ContactMonitor::default();
+        drop(scope.spawn("probing watched shards", contact.clone().run(database.clone())));
+        let feeds = Arc::new(Feeds::new(scope.clone(), database.clone(), buffers, contact));
+        let permits = WatchPermits::new(Arc::clone(&gatekeeper), config.watches);
+        let grouped_permits = WatchPermits::new(gatekeeper, config.watches * GROUPED_PER_WATCH);
+        Watches { database, deadline: config.deadline, permits, grouped_permits, feeds }
+    }
+
+    /// Admits a watch of one key. The caller reads the key itself, and checks the permit after each read.
+    pub(crate) fn key(
+        &self,
+        principal: &Principal,
+        key: &Key,
+    ) -> Result<(WatchPermit, Contact), Failure> {
+        let permit = self.permits.issue(principal, KeyRange::single(key))?;
+        let contact = self.feeds.monitor.subscribe(permit.range.clone());
+        Ok((permit, contact))
+    }
+
+    /// Watches the changes to a range after a version, by default the latest. `previous` adds the replaced values.
+    pub(crate) async fn range(
+        &self,
+        principal: &Principal,
+        range: KeyRange,
+        after: Option<Version>,
+        previous: bool,
+    ) -> Result<RangeWatch, Failure> {
+        let permit = self.permits.issue(principal, range)?;
+        let after = match after {
+            Some(after) => after,
+            None => self.database.read_version(self.deadline).await.map_err(failed)?,
+        };
+        let (feeds, group) = (Arc::clone(&self.feeds), WatchGroup::default());
+        let previous = if previous { PreviousRows::All } else { PreviousRows::None };
+        Ok(RangeWatch::new(permit, feeds, group, after, previous))
+    }
+
+    /// Watches the changes to a range after a committed version. `latest` is a read version, if the caller has just taken one.
+    pub(crate) fn in_group(
+        &self,
+        principal: &Principal,
+        group: &WatchGroup,
+        range: KeyRange,
+        after: Version,
+        latest: Option<Version>,
+        previous: PreviousRows,
+    ) -> Result<RangeWatch, Failure> {
+        let Watches { grouped_permits, feeds, .. } = self;
+        let permit = grouped_permits.issue(principal, range)?;
+        Ok(RangeWatch::new(permit, Arc::clone(feeds), group.clone(), after, previous)
+            .skipping_catch_up(latest))
+    }
+}

@@ -1,0 +1,57 @@
+//! Limits the number of watches, and keeps checking their callers' grants.
+
+use std::sync::Arc;
+
+use plinth_api::ErrorCode;
+use plinth_service::Failure;
+use plinth_system_config::Permission;
+use plinth_types::KeyRange;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::access::{Gatekeeper, Principal};
+
+pub(super) struct WatchPermits {
+    gatekeeper: Arc<Gatekeeper>,
+    slots: Arc<Semaphore>,
+}
+
+/// One caller's permission to watch one range.
+pub(crate) struct WatchPermit {
+    gatekeeper: Arc<Gatekeeper>,
+    principal: Principal,
+    pub(crate) range: KeyRange,
+    _slot: OwnedSemaphorePermit,
+}
+
+impl WatchPermits {
+    pub(super) fn new(gatekeeper: Arc<Gatekeeper>, watches: usize) -> WatchPermits {
+        WatchPermits { gatekeeper, slots: Arc::new(Semaphore::new(watches)) }
+    }
+
+    pub(super) fn issue(
+        &self,
+        principal: &Principal,
+        range: KeyRange,
+    ) -> Result<WatchPermit, Failure> {
+        principal.may(Permission::Watch, &range)?;
+        let slot = Arc::clone(&self.slots).try_acquire_owned().map_err(|_| {
+            Failure::new(
+                ErrorCode::Overloaded,
+                "too many watches are open at this gateway; retry shortly, or use another gateway",
+            )
+        })?;
+        Ok(WatchPermit {
+            gatekeeper: Arc::clone(&self.gatekeeper),
+            principal: principal.clone(),
+            range,
+            _slot: slot,
+        })
+    }
+}
+
+impl WatchPermit {
+    /// Fails if the caller's token or grant is no longer valid. Call it after waiting, before returning data.
+    pub(crate) fn check(&self) -> Result<(), Failure> {
+        self.gatekeeper.refresh(&self.principal)?.may(Permission::Watch, &self.range)
+    }
+}

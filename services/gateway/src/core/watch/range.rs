@@ -1,0 +1,340 @@
+//! Watches of a range, which report every committed change once and in order.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use plinth_api::storage::{OLDEST_VERSION, RowChange};
+use plinth_api::{ErrorCode, Problem};
+use plinth_service::Failure;
+use plinth_types::Version;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
+
+use super::buffers::size;
+use super::contact::Contact;
+use super::delivery::{Delivery, Fragment};
+use super::feed::{FETCH_TIMEOUT, Subscription, Update};
+use super::feeds::Feeds;
+use super::permit::WatchPermit;
+use super::previous;
+use crate::errors::failed;
+
+/// The batches of past changes that one group may be fetching or have left unread.
+const GROUP_BATCHES: usize = 4;
+/// The longest wait for a lost shard, a fetch permit or a read version.
+const WITHIN: Duration = Duration::from_secs(5);
+
+/// The replaced rows that a watcher gets with its changes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PreviousRows {
+    None,
+    /// The rows that the feed includes. The others are marked as lost, which still shows that the key existed.
+    AtHand,
+    /// All that the history has, even if they must be read separately.
+    All,
+}
+
+/// Watches that one client reads. Only a few of them catch up at a time, so that a client which opens thousands and
+/// reads slowly does not fill the buffers of all others.
+#[derive(Clone)]
+pub(crate) struct WatchGroup(Arc<Semaphore>);
+
+impl Default for WatchGroup {
+    fn default() -> WatchGroup {
+        WatchGroup(Arc::new(Semaphore::new(GROUP_BATCHES)))
+    }
+}
+
+/// Alternate between waiting and reading until nothing is left. Poll a wait until it ends, or drop it: it may hold
+/// permits that other watches need.
+pub(crate) struct RangeWatch {
+    permit: WatchPermit,
+    contact: Contact,
+    feeds: Arc<Feeds>,
+    group: WatchGroup,
+    /// The version after which the watch began.
+    start: Version,
+    /// All changes up to this version have been read.
+    at: Version,
+    previous: PreviousRows,
+    subscription: Option<Subscription>,
+    pending: Option<Delivery>,
+    /// Held while `pending` is a batch of past changes.
+    group_permit: Option<OwnedSemaphorePermit>,
+    /// True if only some changes of the next version have been read.
+    is_mid_version: bool,
+    /// True if the next changes are known to lack previous rows that the watcher needs.
+    needs_completion: bool,
+}
+
+impl RangeWatch {
+    pub(super) fn new(
+        permit: WatchPermit,
+        feeds: Arc<Feeds>,
+        group: WatchGroup,
+        at: Version,
+        previous: PreviousRows,
+    ) -> RangeWatch {
+        RangeWatch {
+            contact: feeds.monitor.subscribe(permit.range.clone()),
+            permit,
+            feeds,
+            group,
+            start: at,
+            at,
+            previous,
+            subscription: None,
+            pending: None,
+            group_permit: None,
+            is_mid_version: false,
+            needs_completion: false,
+        }
+    }
+
+    /// Joins the feed at once if the watch begins near its position or near `latest`, which saves a request to a
+    /// storage. The first wait then no longer finds out how far the range is unchanged.
+    pub(super) fn skipping_catch_up(mut self, latest: Option<Version>) -> RangeWatch {
+        self.subscription = self.feeds.subscribe_if_near(&self.permit.range, self.at, latest);
+        self
+    }
+
+    /// Returns a signal for a stream to report that part of the range cannot be read.
+    pub(crate) fn contact(&self) -> Contact {
+        self.contact.clone()
+    }
+
+    /// Returns the version after which a new watch would resume this one.
+    pub(crate) fn version(&self) -> Version {
+        self.at
+    }
+
+    /// Returns true if changes are ready to read.
+    pub(crate) fn has_pending(&self) -> bool {
+        self.pending.is_some()
+    }
+
+    /// Returns the size of the changes that are ready to read.
+    pub(crate) fn pending_bytes(&self) -> usize {
+        self.pending.as_ref().map_or(0, |delivery| delivery.bytes(&self.permit.range))
+    }
+
+    /// Returns the oldest version whose changes a new watch can get, after this one has failed with `history_gone`.
+    pub(crate) async fn oldest_start(&self, refusal: &Problem) -> Version {
+        let oldest = match refusal.oldest_version() {
+            Some(after) => after.plus(1),
+            // Storages of earlier releases do not report it.
+            None => self.feeds.database.read_version(WITHIN).await.unwrap_or_default(),
+        };
+        oldest.max(self.at.plus(2))
+    }
+
+    /// Waits up to `within` for changes, and returns true if there are some to read.
+    ///
+    /// # Errors
+    /// `history_gone` if the watch is too far behind, or a refusal if the caller has lost access.
+    pub(crate) async fn wait(&mut self, within: Duration) -> Result<bool, Failure> {
+        self.wait_until(None, within).await
+    }
+
+    /// Waits like [`RangeWatch::wait`], but also returns once the watch has reached `goal`, a committed version. The
+    /// feed then does not wait for further changes.
+    pub(crate) async fn wait_until(
+        &mut self,
+        goal: Option<Version>,
+        within: Duration,
+    ) -> Result<bool, Failure> {
+        while self.pending.is_none() && goal.is_none_or(|goal| self.at < goal) {
+            let Some(subscription) = &mut self.subscription else {
+                // Boxed, because most watches are waiting for the feed and need not carry this future.
+                Box::pin(self.catch_up()).await?;
+                continue;
+            };
+            match timeout(within, subscription.next(goal)).await {
+                Ok(Update::Changes(delivery)) => self.accept(delivery),
+                Ok(Update::Reached(version)) => self.at = self.at.max(version),
+                Ok(Update::Dropped) => self.subscription = None,
+                Err(_) => {
+                    self.at = self.at.max(subscription.progress().unwrap_or_default());
+                    break;
+                }
+            }
+        }
+        self.check_valid()?;
+        Ok(self.pending.is_some())
+    }
+
+    /// Takes the next changes, unless they lack previous rows that the watcher needs. It then fetches them again.
+    fn accept(&mut self, delivery: Delivery) {
+        if self.previous == PreviousRows::All
+            && delivery.any(&self.permit.range, previous::is_missing)
+        {
+            // The range had no change before these, however long it has been quiet.
+            self.at = self.at.max(delivery.next_version().unwrap_or_default().minus(1));
+            (self.subscription, self.needs_completion) = (None, true);
+        } else {
+            self.pending = Some(delivery);
+        }
+    }
+
+    /// Checks the caller's access and the cluster's origin. Discards the changes on a refusal, so that they cannot be read.
+    fn check_valid(&mut self) -> Result<(), Failure> {
+        self.permit.check().and_then(|()| self.check_origin()).inspect_err(|_| {
+            (self.pending, self.group_permit, self.subscription) = (None, None, None);
+        })
+    }
+
+    /// Fails if the cluster was restored after the watch began. Restored keys have no changes, and the feed may have
+    /// passed the end of the restore before this gateway hears of it.
+    fn check_origin(&self) -> Result<(), Failure> {
+        let topology = self.feeds.database.topology();
+        match topology.as_ref().and_then(|it| it.backups().origin.as_ref()) {
+            Some(origin) if self.start < origin.completed => {
+                let detail = "the cluster was restored after this watch began: read the keys again";
+                Err(Failure::new(ErrorCode::HistoryGone, detail)
+                    .with(OLDEST_VERSION, origin.completed.0))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns about `limit` bytes of the changes that are ready.
+    ///
+    /// # Errors
+    /// `overloaded` if the rest of a partly read version was evicted. Replicas may describe a commit differently, so
+    /// the caller must discard that version's fragments and open a new watch.
+    pub(crate) fn read(&mut self, limit: usize) -> Result<Option<Fragment>, Failure> {
+        let Some(mut delivery) = self.pending.take() else { return Ok(None) };
+        let group_permit = self.group_permit.take();
+        let Some(mut fragment) = delivery.read(&self.permit.range, limit) else {
+            // The queue continues after the evicted batch, so catch up from a storage instead.
+            self.subscription = None;
+            return if self.is_mid_version { Err(overloaded()) } else { Ok(None) };
+        };
+        debug_assert!(self.at < fragment.version, "a version was delivered twice");
+        self.is_mid_version = !fragment.is_last;
+        if fragment.is_last {
+            self.at = fragment.version;
+        }
+        if delivery.is_finished() {
+            self.at = delivery.batch.version;
+        } else {
+            (self.pending, self.group_permit) = (Some(delivery), group_permit);
+        }
+        if self.previous == PreviousRows::None {
+            fragment.changes.iter_mut().for_each(|change| change.previous = None);
+        }
+        Ok(Some(fragment))
+    }
+
+    /// Returns about `limit` bytes of whole versions without waiting, none of them above `through`, and their size.
+    /// That is at most `room`, which must cover [`RangeWatch::pending_bytes`].
+    ///
+    /// # Errors
+    /// A refusal if the caller has lost access.
+    pub(crate) fn read_versions(
+        &mut self,
+        through: Option<Version>,
+        limit: usize,
+        room: usize,
+    ) -> Result<(Vec<RowChange>, usize), Failure> {
+        self.check_valid()?;
+        let (mut changes, mut bytes) = (Vec::new(), 0);
+        while bytes < limit {
+            if self.pending.is_none() {
+                if let Some(delivery) = self.subscription.as_mut().and_then(Subscription::try_next)
+                {
+                    self.accept(delivery);
+                }
+                if bytes + self.pending_bytes() > room {
+                    break;
+                }
+            }
+            if let Some(next) = self.pending.as_ref().and_then(Delivery::next_version)
+                && let Some(through) = through.filter(|through| *through < next)
+            {
+                self.at = self.at.max(through);
+                break;
+            }
+            let Some(fragment) = self.read(usize::MAX)? else { break };
+            bytes += fragment.changes.iter().map(size).sum::<usize>();
+            changes.extend(fragment.changes);
+        }
+        Ok((changes, bytes))
+    }
+
+    /// Fetches one batch of past changes, and subscribes to the feed if it was the last.
+    async fn catch_up(&mut self) -> Result<(), Failure> {
+        // Every new watch needs one of a few fetch permits, so no permit may be held while waiting for a lost shard.
+        if timeout(WITHIN, self.until_readable()).await.is_err() {
+            return Err(unavailable(self.contact.lost()));
+        }
+        if self.needs_completion {
+            return self.fetch_with_previous_rows().await;
+        }
+
+        let (range, Feeds { database, buffers, .. }) = (&self.permit.range, &*self.feeds);
+        let fetch = async {
+            let group_permit = Arc::clone(&self.group.0).acquire_owned().await.ok();
+            let permit = buffers.fetch_permit(WITHIN).await.ok_or_else(overloaded)?;
+            let ranges = std::slice::from_ref(range);
+            let answer = database
+                .row_changes(ranges, self.at, Duration::ZERO, FETCH_TIMEOUT)
+                .await
+                .map_err(failed)?;
+            Ok::<_, Failure>((group_permit, permit, answer))
+        };
+        let (group_permit, _permit, answer) = tokio::select! {
+            biased;
+            fetched = fetch => fetched?,
+            () = self.contact.until_lost() => return Err(unavailable(self.contact.lost())),
+        };
+
+        if self.previous == PreviousRows::All && answer.changes.iter().any(previous::is_missing) {
+            (self.at, self.needs_completion) = (answer.changes[0].version.minus(1), true);
+            return Ok(());
+        }
+
+        if answer.changes.is_empty() {
+            self.at = answer.version;
+        } else {
+            let count = answer.changes.len();
+            let batch = buffers.store(answer.changes, answer.version).await;
+            (self.pending, self.group_permit) = (Some(Delivery::whole(batch, count)), group_permit);
+        }
+        if !answer.more {
+            self.subscription = Some(self.feeds.subscribe(range.clone(), answer.version));
+        }
+        Ok(())
+    }
+
+    async fn fetch_with_previous_rows(&mut self) -> Result<(), Failure> {
+        let Feeds { database, buffers, completer, .. } = &*self.feeds;
+        let (batch, count) = completer
+            .fetch(database, buffers, &self.permit.range, self.at)
+            .await
+            .map_err(failed)?;
+        if count == 0 {
+            self.at = batch.version;
+        } else {
+            self.pending = Some(Delivery::whole(batch, count));
+        }
+        self.needs_completion = false;
+        Ok(())
+    }
+
+    /// Waits while a shard of the range is known to be lost. The layout also shows a loss that the monitor has not
+    /// noticed because nobody was watching the shard.
+    async fn until_readable(&mut self) {
+        self.contact.until_established().await;
+        self.feeds.database.until_served(&self.permit.range).await;
+    }
+}
+
+fn unavailable(reason: Option<String>) -> Failure {
+    let unserved = || "a shard of the range has no running storage; see `plinth status`".to_owned();
+    Failure::new(ErrorCode::NotReady, reason.unwrap_or_else(unserved))
+}
+
+fn overloaded() -> Failure {
+    Failure::new(ErrorCode::Overloaded, "the watch buffers of this gateway are full: retry shortly")
+}

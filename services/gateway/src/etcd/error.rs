@@ -1,0 +1,111 @@
+//! Translates Plinth's errors into etcd's.
+
+use plinth_api::ErrorCode;
+use plinth_client::ClientError;
+use plinth_etcd::{Code, Status};
+use plinth_service::Failure;
+
+use crate::errors::failed;
+
+/// The error of a call of etcd's API.
+#[derive(Clone, Debug)]
+pub(crate) struct Error {
+    status: Status,
+    /// The original error. Most of etcd's texts are fixed, so its detail travels beside the status.
+    cause: Option<Failure>,
+}
+
+impl Error {
+    /// Reports a failure with another status than its code would give.
+    pub(crate) fn caused(status: Status, cause: Failure) -> Error {
+        Error { status, cause: Some(cause) }
+    }
+
+    /// Turns "no leader" into a timeout, for a gateway that reaches the cluster. A request also counts as not served if
+    /// conflicts, queues or throttling have used up its time.
+    pub(crate) fn with_leader(self) -> Error {
+        if self.status == Status::NO_LEADER && self.cause.is_some() {
+            return Error { status: Status::TIMEOUT, ..self };
+        }
+        self
+    }
+
+    pub(crate) fn status(&self) -> &Status {
+        &self.status
+    }
+
+    pub(crate) fn cause(&self) -> Option<&Failure> {
+        self.cause.as_ref()
+    }
+
+    pub(crate) fn has_cause(&self, code: ErrorCode) -> bool {
+        self.cause().is_some_and(|cause| cause.0.code == code)
+    }
+}
+
+impl From<ClientError> for Error {
+    fn from(error: ClientError) -> Error {
+        failed(error).into()
+    }
+}
+
+impl From<Status> for Error {
+    fn from(status: Status) -> Error {
+        Error { status, cause: None }
+    }
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Error {
+        let with_detail = |code| Status::new(code, format!("plinth: {}", failure.0.detail));
+        let status = match failure.0.code {
+            ErrorCode::InvalidRequest | ErrorCode::UnsupportedMediaType => {
+                with_detail(Code::InvalidArgument)
+            }
+            ErrorCode::Unauthenticated => Status::INVALID_AUTH_TOKEN,
+            ErrorCode::Forbidden | ErrorCode::SystemKey => Status::PERMISSION_DENIED,
+            ErrorCode::KeyNotFound => Status::KEY_NOT_FOUND,
+            ErrorCode::NotFound => with_detail(Code::NotFound),
+            ErrorCode::HistoryGone => Status::COMPACTED,
+            ErrorCode::FutureVersion => Status::FUTURE_REVISION,
+            ErrorCode::LimitExceeded if failure.0.facts.contains_key("quota") => Status::NO_SPACE,
+            ErrorCode::LimitExceeded
+                if failure.0.facts.get("field").is_some_and(|it| it == "response") =>
+            {
+                with_detail(Code::ResourceExhausted)
+            }
+            ErrorCode::LimitExceeded => Status::REQUEST_TOO_LARGE,
+            ErrorCode::DiskFull => Status::NO_SPACE,
+            ErrorCode::Overloaded => Status::TOO_MANY_REQUESTS,
+            ErrorCode::Damaged => Status::CORRUPT,
+            ErrorCode::NotImplemented | ErrorCode::MethodNotAllowed => {
+                with_detail(Code::Unimplemented)
+            }
+            ErrorCode::CheckFailed
+            | ErrorCode::PreconditionFailed
+            | ErrorCode::PreconditionRequired
+            | ErrorCode::Unsatisfiable
+            | ErrorCode::IdempotencyMismatch => with_detail(Code::FailedPrecondition),
+            // Clients take a timeout to mean that the write may have happened. It is also the only safe way to report
+            // a transaction that used up its time in retries: etcd has no conflicts.
+            ErrorCode::CommitUnknownResult
+            | ErrorCode::DeadlineExceeded
+            | ErrorCode::Conflict
+            | ErrorCode::TransactionTooOld
+            | ErrorCode::TransactionEnded => Status::TIMEOUT,
+            // Nothing was committed, and another gateway may succeed.
+            ErrorCode::NotReady
+            | ErrorCode::NoQuorum
+            | ErrorCode::PeerUnavailable
+            | ErrorCode::StaleEpoch
+            | ErrorCode::Superseded
+            | ErrorCode::WrongShard
+            | ErrorCode::WrongIncarnation => Status::NO_LEADER,
+            ErrorCode::WrongCluster
+            | ErrorCode::WrongGroup
+            | ErrorCode::DuplicateName
+            | ErrorCode::Internal => with_detail(Code::Internal),
+        };
+        Error { status, cause: Some(failure) }
+    }
+}

@@ -1,0 +1,68 @@
+//! Compact. It stores a floor below which revisions are refused, and frees nothing: history expires by its age.
+
+use plinth_client::ClientError;
+use plinth_etcd::{CompactionRequest, CompactionResponse, Status};
+use plinth_service::Failure;
+use plinth_system_config::Permission;
+use plinth_types::{COMPACTED_KEY, Key, KeyRange, Mutation, Version};
+use tokio::time::Instant;
+
+use crate::core::engine::Scoped;
+use crate::errors::failed;
+use crate::etcd::convert::header;
+use crate::etcd::error::Error;
+
+/// The floor affects all users, so raising it needs a write grant on this key. Kubernetes' compactor has one, because it
+/// keeps its state there.
+const GUARD_KEY: &str = "compact_rev_key";
+
+pub(crate) async fn run(
+    scoped: &Scoped<'_>,
+    request: CompactionRequest,
+) -> Result<CompactionResponse, Error> {
+    scoped.principal().may(Permission::Write, &KeyRange::single(&GUARD_KEY.into()))?;
+    let wanted = Version(u64::try_from(request.revision).map_err(|_| Status::COMPACTED)?);
+    let (database, within) = (scoped.database(), scoped.deadline());
+    let (began, key) = (Instant::now(), Key::from_static(COMPACTED_KEY));
+    let mut may_have_committed = false;
+    while began.elapsed() < within {
+        let latest = scoped.read_version().await?;
+        let floor = compaction_floor(scoped, latest).await?;
+        if wanted > latest {
+            return Err(Status::FUTURE_REVISION.into());
+        }
+        if wanted <= floor {
+            let is_done = may_have_committed || floor == Version::ZERO;
+            return if is_done {
+                Ok(CompactionResponse { header: header(latest) })
+            } else {
+                Err(Status::COMPACTED.into())
+            };
+        }
+        let raise = Mutation::Set { key: key.clone(), value: wanted.to_value() };
+        match database.commit_raw(latest, vec![KeyRange::single(&key)], vec![raise], within).await {
+            Ok(version) => return Ok(CompactionResponse { header: header(version) }),
+            Err(ClientError::CommitInDoubt(_)) => may_have_committed = true,
+            Err(ClientError::Conflict | ClientError::TooOld) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Err(Status::TIMEOUT.into())
+}
+
+/// Returns the oldest revision that clients may use, given a fresh read version.
+///
+/// Revisions from before a restore or a loss of commits count as compacted. Clients then list their keys again, and
+/// drop the writes that the cluster no longer has.
+pub(crate) async fn compaction_floor(
+    scoped: &Scoped<'_>,
+    latest: Version,
+) -> Result<Version, Failure> {
+    let (database, key) = (scoped.database(), Key::from_static(COMPACTED_KEY));
+    let stored = database.get_raw(&key, latest, scoped.deadline()).await.map_err(failed)?;
+    let compacted = stored.as_ref().and_then(Version::from_value).unwrap_or_default();
+    let restored =
+        database.topology().and_then(|now| Some(now.backups().origin.as_ref()?.completed));
+    let lost = database.topology().and_then(|now| now.live.recorded.config.versions.loss_floor);
+    Ok(compacted.max(restored.max(lost).unwrap_or_default()).max(latest.era_start()))
+}

@@ -1,0 +1,148 @@
+//! Txn, and Put and DeleteRange as Txns of one operation.
+//!
+//! A request takes effect at most once, because an attempt is repeated only after the client library has proved that
+//! it did not commit. From the commit on, every error is reported as an unknown outcome.
+
+use plinth_api::ErrorCode;
+use plinth_client::Transaction;
+use plinth_etcd::{
+    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, Request, RequestOp, Response,
+    Status, TxnRequest, TxnResponse,
+};
+use plinth_service::Failure;
+use plinth_system_config::Permission;
+use plinth_types::{Key, KeyRange};
+use tokio::time::{Instant, timeout_at};
+
+use super::plan::Plan;
+use super::validate::Footprint;
+use crate::core::engine::Scoped;
+use crate::core::memory::Reservation;
+use crate::etcd::error::Error;
+use crate::etcd::turns::Turns;
+
+/// The conflicts after which a Txn waits for its turn. One is normal: a lost compare-and-swap then fails its compare.
+const CONTENDED: u32 = 2;
+
+pub(crate) async fn put(
+    scoped: &Scoped<'_>,
+    turns: &Turns,
+    request: PutRequest,
+) -> Result<(PutResponse, Reservation), Error> {
+    match run_alone(scoped, turns, Request::Put(request)).await? {
+        (Some(Response::Put(response)), memory) => Ok((response, memory)),
+        _ => Err(mismatch()),
+    }
+}
+
+pub(crate) async fn delete_range(
+    scoped: &Scoped<'_>,
+    turns: &Turns,
+    request: DeleteRangeRequest,
+) -> Result<(DeleteRangeResponse, Reservation), Error> {
+    match run_alone(scoped, turns, Request::DeleteRange(request)).await? {
+        (Some(Response::DeleteRange(response)), memory) => Ok((response, memory)),
+        _ => Err(mismatch()),
+    }
+}
+
+async fn run_alone(
+    scoped: &Scoped<'_>,
+    turns: &Turns,
+    request: Request,
+) -> Result<(Option<Response>, Reservation), Error> {
+    let txn =
+        TxnRequest { success: vec![RequestOp { request: Some(request) }], ..TxnRequest::default() };
+    let (mut response, memory) = run(scoped, turns, txn).await?;
+    Ok((response.responses.pop().and_then(|operation| operation.response), memory))
+}
+
+pub(crate) async fn run(
+    scoped: &Scoped<'_>,
+    turns: &Turns,
+    request: TxnRequest,
+) -> Result<(TxnResponse, Reservation), Error> {
+    let footprint = Footprint::of(&request)?;
+    for (permission, range) in footprint.accesses.iter().filter(|(_, range)| !range.is_empty()) {
+        match permission {
+            Permission::Read => scoped.authorize_read(range)?,
+            _ => scoped.principal().may(*permission, range)?,
+        }
+    }
+    let plan = decide(scoped, turns, &request, &footprint).await?;
+    let has_committed = plan.writes();
+    plan.respond()
+        .await
+        .map_err(|error| if has_committed { unknown_outcome(&error) } else { error })
+}
+
+/// Returns a plan that has committed, or that writes nothing and has read at the latest version.
+async fn decide<'a, 'r>(
+    scoped: &'a Scoped<'a>,
+    turns: &Turns,
+    request: &'r TxnRequest,
+    footprint: &Footprint,
+) -> Result<Plan<'a, 'r>, Error> {
+    let database = scoped.database();
+    let deadline = Instant::now() + scoped.deadline();
+    let left = || deadline.saturating_duration_since(Instant::now());
+    if let Some(others) = turns.ahead_of(footprint.written_keys()) {
+        Box::pin(timeout_at(deadline, others)).await.map_err(|_| Status::TIMEOUT)?;
+    }
+    let mut cached =
+        footprint.suits_cached_version().then(|| database.begin_cached(left())).flatten();
+    let (mut conflicts, mut turn) = (0, None);
+    loop {
+        let is_cached = cached.is_some();
+        let transaction = cached.take().unwrap_or_else(|| database.begin(left()));
+        match attempt(scoped, transaction, request, turn.is_some()).await {
+            // Only a commit proves that reads at a cached version were current.
+            Ok(plan) if is_cached && !plan.writes() => {}
+            Err(error) if is_cached && error.cause().is_none() => {}
+            Err(error) if is_conflict(&error) && !left().is_zero() => {
+                conflicts += u32::from(!is_cached);
+            }
+            result => return result,
+        }
+        if conflicts >= CONTENDED && turn.is_none() {
+            scoped.context().runtime().mark("gateway.etcd_contended");
+            // A caller must not be able to delay the writers of keys that it may only read.
+            let is_writable = |key: &&Key| {
+                scoped.principal().may(Permission::Write, &KeyRange::single(key)).is_ok()
+            };
+            let keys: Vec<&Key> = footprint.guards.iter().filter(is_writable).collect();
+            let taken = Box::pin(timeout_at(deadline, turns.take(keys))).await;
+            turn = Some(taken.map_err(|_| Status::TIMEOUT)?);
+        }
+    }
+}
+
+async fn attempt<'a, 'r>(
+    scoped: &'a Scoped<'a>,
+    transaction: Transaction,
+    request: &'r TxnRequest,
+    is_contended: bool,
+) -> Result<Plan<'a, 'r>, Error> {
+    let plan = Plan::new(scoped, transaction.clone(), request, is_contended).await?;
+    if plan.writes() {
+        // With time of its own, since a commit that is cut short has an unknown outcome.
+        transaction.commit_within(scoped.deadline()).await?;
+    }
+    Ok(plan)
+}
+
+/// Returns true if an attempt did not commit, and another may.
+fn is_conflict(error: &Error) -> bool {
+    error.has_cause(ErrorCode::Conflict) || error.has_cause(ErrorCode::TransactionTooOld)
+}
+
+/// Clients take any other error to mean that nothing was written.
+fn unknown_outcome(error: &Error) -> Error {
+    let why = error.cause().map_or(&*error.status().message, |cause| &cause.0.detail);
+    let detail = format!("the transaction was committed, but its results could not be read: {why}");
+    Failure::new(ErrorCode::CommitUnknownResult, detail).into()
+}
+
+fn mismatch() -> Error {
+    Failure::new(ErrorCode::Internal, "the response does not match the operation").into()
+}

@@ -1,0 +1,287 @@
+//! Refuses malformed requests as etcd does, and lists the keys that a Txn may use. No I/O.
+
+use std::collections::BTreeSet;
+
+use plinth_etcd::{
+    PutRequest, RangeRequest, Request, RequestOp, SortOrder, SortTarget, Status, TxnRequest,
+};
+use plinth_system_config::Permission;
+use plinth_types::{Key, KeyRange, RangeSet};
+
+use crate::etcd::convert::{etcd_key_range, requested_version};
+
+/// The limit on a Txn's longest list. A nested Txn gets what its parents leave, as with etcd's `--max-txn-ops`.
+const LIST_LIMIT: usize = 128;
+/// The limit on the compares and operations of all levels together.
+const TOTAL_LIMIT: usize = 10_000;
+
+/// The keys that a Txn may use, whichever branches it takes.
+#[derive(Debug, Default)]
+pub(super) struct Footprint {
+    /// The grants that the caller needs.
+    pub(super) accesses: Vec<(Permission, KeyRange)>,
+    /// The keys that decide what is written. A range counts as its first key.
+    pub(super) guards: BTreeSet<Key>,
+    /// True if something is read before the commit.
+    reads_first: bool,
+    /// True if that includes a range, which would be costly to read twice, or the compaction floor, which the commit
+    /// does not check.
+    needs_latest: bool,
+    parts: usize,
+}
+
+impl Footprint {
+    /// Validates a Txn and returns its footprint.
+    pub(super) fn of(txn: &TxnRequest) -> Result<Footprint, Status> {
+        let mut footprint = Footprint::default();
+        footprint.add_txn(txn, LIST_LIMIT)?;
+        for branch in [&txn.success, &txn.failure] {
+            // Nearly every branch has a single plain operation.
+            if branch.len() > 1
+                || branch.iter().any(|op| matches!(op.request, Some(Request::Txn(_))))
+            {
+                written_by(branch)?;
+            }
+        }
+        Ok(footprint)
+    }
+
+    /// Returns the first key of each range that may be written.
+    pub(super) fn written_keys(&self) -> impl Iterator<Item = &Key> {
+        let writes =
+            self.accesses.iter().filter(|(permission, _)| *permission == Permission::Write);
+        writes.map(|(_, range)| &range.from)
+    }
+
+    /// Returns true if the first attempt should read at a cached version, and let its commit check what it read.
+    pub(super) fn suits_cached_version(&self) -> bool {
+        self.reads_first && !self.needs_latest && self.written_keys().next().is_some()
+    }
+
+    fn add_txn(&mut self, txn: &TxnRequest, limit: usize) -> Result<(), Status> {
+        let lengths = [txn.compare.len(), txn.success.len(), txn.failure.len()];
+        self.parts += lengths.iter().sum::<usize>();
+        let left = limit.checked_sub(lengths.into_iter().max().unwrap_or(0));
+        let left = left.filter(|_| self.parts <= TOTAL_LIMIT).ok_or(Status::TOO_MANY_OPS)?;
+        for compare in &txn.compare {
+            let range = self.add_early_read(&compare.key, &compare.range_end)?;
+            self.guards.insert(range.from.clone());
+            self.accesses.push((Permission::Read, range));
+        }
+        for operation in txn.success.iter().chain(&txn.failure) {
+            // etcd gives this error for an empty operation.
+            match operation.request.as_ref().ok_or(Status::KEY_NOT_FOUND)? {
+                Request::Range(range) => {
+                    self.accesses.push((Permission::Read, validate_range(range)?));
+                    self.needs_latest |= requested_version(range.revision).is_some();
+                }
+                Request::Put(put) => self.add_put(put)?,
+                Request::DeleteRange(delete) => {
+                    let range = self.add_early_read(&delete.key, &delete.range_end)?;
+                    self.add_write(range, delete.prev_kv);
+                }
+                Request::Txn(nested) => self.add_txn(nested, left)?,
+            }
+        }
+        Ok(())
+    }
+
+    fn add_put(&mut self, put: &PutRequest) -> Result<(), Status> {
+        require_key(&put.key)?;
+        if put.ignore_value && !put.value.is_empty() {
+            return Err(Status::VALUE_PROVIDED);
+        }
+        if put.ignore_lease && put.lease != 0 {
+            return Err(Status::LEASE_PROVIDED);
+        }
+        let key = Key(put.key.clone());
+        self.add_write(KeyRange::single(&key), put.prev_kv);
+        if put.ignore_value || put.ignore_lease {
+            self.guards.insert(key);
+        }
+        self.reads_first |= put.ignore_value || put.ignore_lease || put.lease != 0;
+        Ok(())
+    }
+
+    fn add_early_read(&mut self, key: &[u8], range_end: &[u8]) -> Result<KeyRange, Status> {
+        require_key(key)?;
+        self.reads_first = true;
+        self.needs_latest |= !range_end.is_empty();
+        Ok(etcd_key_range(key, range_end))
+    }
+
+    fn add_write(&mut self, range: KeyRange, returns_previous: bool) {
+        if returns_previous {
+            self.accesses.push((Permission::Read, range.clone()));
+        }
+        self.accesses.push((Permission::Write, range));
+    }
+}
+
+/// Returns true if any branch of a Txn has a put or a delete.
+pub(crate) fn etcd_may_write(txn: &TxnRequest) -> bool {
+    txn.success.iter().chain(&txn.failure).any(|operation| match &operation.request {
+        Some(Request::Put(_) | Request::DeleteRange(_)) => true,
+        Some(Request::Txn(nested)) => etcd_may_write(nested),
+        Some(Request::Range(_)) | None => false,
+    })
+}
+
+/// Validates a Range and returns its keys.
+pub(super) fn validate_range(request: &RangeRequest) -> Result<KeyRange, Status> {
+    require_key(&request.key)?;
+    if SortOrder::try_from(request.sort_order).is_err()
+        || SortTarget::try_from(request.sort_target).is_err()
+    {
+        return Err(Status::INVALID_SORT_OPTION);
+    }
+    Ok(etcd_key_range(&request.key, &request.range_end))
+}
+
+fn require_key(key: &[u8]) -> Result<(), Status> {
+    if key.is_empty() { Err(Status::EMPTY_KEY) } else { Ok(()) }
+}
+
+/// The keys that some operations may put or delete.
+#[derive(Default)]
+struct WrittenKeys {
+    puts: BTreeSet<Key>,
+    deletes: RangeSet,
+}
+
+impl WrittenKeys {
+    fn overlaps(&self, other: &WrittenKeys) -> bool {
+        other.puts.iter().any(|key| self.puts.contains(key) || self.deletes.contains(key))
+            || other
+                .deletes
+                .within(&KeyRange::all())
+                .any(|range| self.puts.range::<Key, _>(range.bounds()).next().is_some())
+    }
+
+    fn extend(&mut self, other: WrittenKeys) {
+        self.puts.extend(other.puts);
+        other.deletes.into_iter().for_each(|range| self.deletes.insert(&range));
+    }
+}
+
+/// Returns what a branch may write, unless one run of it could put a key and also put or delete it. A revision thus
+/// has at most one event for each key. Deletes may overlap each other.
+fn written_by(branch: &[RequestOp]) -> Result<WrittenKeys, Status> {
+    let mut all = WrittenKeys::default();
+    for operation in branch {
+        let mut own = WrittenKeys::default();
+        match &operation.request {
+            Some(Request::Put(put)) => own.puts = [Key(put.key.clone())].into(),
+            Some(Request::DeleteRange(delete)) => {
+                own.deletes.insert(&etcd_key_range(&delete.key, &delete.range_end));
+            }
+            // Only one of the two branches runs, so they may write the same keys.
+            Some(Request::Txn(nested)) => {
+                own = written_by(&nested.success)?;
+                own.extend(written_by(&nested.failure)?);
+            }
+            Some(Request::Range(_)) | None => {}
+        }
+        if all.overlaps(&own) {
+            return Err(Status::DUPLICATE_KEY);
+        }
+        all.extend(own);
+    }
+    Ok(all)
+}
+
+#[cfg(test)]
+mod tests {
+    use plinth_etcd::{Compare, DeleteRangeRequest};
+
+    use super::*;
+
+    fn put(key: &'static str) -> Request {
+        Request::Put(PutRequest { key: key.into(), ..PutRequest::default() })
+    }
+
+    fn get(key: &'static str) -> Request {
+        Request::Range(RangeRequest { key: key.into(), ..RangeRequest::default() })
+    }
+
+    fn delete(key: &'static str, end: &'static str) -> Request {
+        Request::DeleteRange(DeleteRangeRequest {
+            key: key.into(),
+            range_end: end.into(),
+            prev_kv: false,
+        })
+    }
+
+    fn txn(success: Vec<Request>, failure: Vec<Request>) -> TxnRequest {
+        let list =
+            |all: Vec<Request>| all.into_iter().map(|it| RequestOp { request: Some(it) }).collect();
+        TxnRequest { compare: Vec::new(), success: list(success), failure: list(failure) }
+    }
+
+    fn nested(success: Vec<Request>, failure: Vec<Request>) -> Request {
+        Request::Txn(txn(success, failure))
+    }
+
+    fn error(success: Vec<Request>) -> Option<Status> {
+        Footprint::of(&txn(success, Vec::new())).err()
+    }
+
+    #[test]
+    fn a_key_is_written_at_most_once_on_any_path() {
+        for duplicate in [
+            vec![put("a"), get("a"), put("a")],
+            vec![put("b"), delete("a", "c")],
+            vec![delete("a", "\0"), put("b")],
+            vec![put("a"), nested(vec![], vec![put("a")])],
+            vec![nested(vec![put("a")], vec![]), nested(vec![], vec![delete("a", "")])],
+            vec![nested(vec![put("a"), put("a")], vec![])],
+        ] {
+            assert_eq!(error(duplicate.clone()), Some(Status::DUPLICATE_KEY), "{duplicate:?}");
+        }
+        for allowed in [
+            vec![delete("a", "c"), delete("b", "d"), put("d")],
+            vec![nested(vec![put("a"), put("b")], vec![put("a"), delete("b", "")])],
+            vec![put("b"), delete("c", "a")],
+        ] {
+            assert_eq!(error(allowed.clone()), None, "{allowed:?}");
+        }
+    }
+
+    #[test]
+    fn nested_lists_share_the_limit_on_operations() {
+        assert_eq!(error(vec![get("a"); 128]), None);
+        assert_eq!(error(vec![get("a"); 129]), Some(Status::TOO_MANY_OPS));
+        let with_nested = |length| vec![get("a"), nested(vec![get("a"); length], vec![])];
+        assert_eq!(error(with_nested(126)), None);
+        assert_eq!(error(with_nested(127)), Some(Status::TOO_MANY_OPS));
+        let wide = vec![nested(vec![nested(vec![get("a"); 30], vec![]); 30], vec![]); 30];
+        assert_eq!(error(wide), Some(Status::TOO_MANY_OPS));
+    }
+
+    #[test]
+    fn both_branches_need_their_grants() {
+        let previous = PutRequest { key: "p".into(), prev_kv: true, ..PutRequest::default() };
+        let mut request =
+            txn(vec![Request::Put(previous)], vec![nested(vec![get("g")], vec![delete("d", "")])]);
+        request.compare.push(Compare { key: "c".into(), ..Compare::default() });
+        let (read, write) = (Permission::Read, Permission::Write);
+        let expected = [(read, "c"), (read, "p"), (write, "p"), (read, "g"), (write, "d")];
+        let expected =
+            expected.map(|(permission, key)| (permission, KeyRange::single(&key.into())));
+        assert_eq!(Footprint::of(&request).unwrap().accesses, expected);
+    }
+
+    #[test]
+    fn only_a_conditional_write_of_single_keys_starts_at_a_cached_version() {
+        let suits = |compares: usize, success| {
+            let compare = vec![Compare { key: "a".into(), ..Compare::default() }; compares];
+            Footprint::of(&TxnRequest { compare, ..txn(success, vec![get("a")]) })
+                .unwrap()
+                .suits_cached_version()
+        };
+        assert!(suits(1, vec![put("a")]) && suits(0, vec![delete("a", "")]));
+        assert!(
+            !suits(0, vec![put("a")]) && !suits(1, vec![]) && !suits(1, vec![delete("a", "b")])
+        );
+    }
+}

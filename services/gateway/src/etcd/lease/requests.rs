@@ -1,0 +1,257 @@
+//! Authorizes and runs the requests of the Lease service.
+//!
+//! A lease is stored under its owner and its 64-bit id. A caller's id names its own lease, or else one without an owner.
+//! For a caller whose grants are not restricted, it may also name the lease of any other owner.
+//!
+//! No two owners may choose the same id: a lock's key is named by its lease, so both would hold the lock.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use plinth_api::ErrorCode;
+use plinth_api::leases::{LeaseId, Ttl};
+use plinth_client::{ClientError, Isolation, Lease, Transaction};
+use plinth_etcd::{
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveResponse, LeaseLeasesResponse,
+    LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
+    LeaseTimeToLiveResponse, Status,
+};
+use plinth_service::Failure;
+use plinth_system_config::Permission;
+use plinth_types::{Key, KeyRange, Version};
+
+use crate::access::Owner;
+use crate::core::engine::Scoped;
+use crate::core::lease_ids::{etcd_lease_id, stored_lease_id};
+use crate::core::leases::revoke_lease;
+use crate::core::memory::Reservation;
+use crate::core::reader::Reader;
+use crate::errors::BodyError;
+use crate::etcd::convert::header;
+use crate::etcd::error::Error;
+
+/// Shorter TTLs are raised to this, as etcd does with its default settings.
+const LEAST_TTL: i64 = 2;
+
+pub(crate) async fn grant(
+    scoped: &Scoped<'_>,
+    request: LeaseGrantRequest,
+) -> Result<LeaseGrantResponse, Error> {
+    scoped.principal().may_somewhere(Permission::Write)?;
+    scoped.principal().may_store()?;
+    let seconds = request.ttl.max(LEAST_TTL);
+    let ttl = Ttl::new(seconds.unsigned_abs()).ok_or(Status::LEASE_TTL_TOO_LARGE)?;
+    scoped.expiry().admit(1).await?;
+    let id = match request.id {
+        0 => (scoped.context().runtime().random_u64() >> 1).max(1) as i64,
+        chosen => chosen,
+    };
+    let stored = stored_lease_id(scoped.principal().owner(), id);
+    let granted = scoped.database().run(scoped.deadline(), async |transaction: Transaction| {
+        if request.id != 0 && is_lease_id_taken(scoped, &transaction, id).await? {
+            return Ok(None);
+        }
+        transaction.grant_lease(stored, ttl)?;
+        Ok::<_, ClientError>(Some(transaction))
+    });
+    let version = version_of(&granted.await?.ok_or(Status::LEASE_EXISTS)?);
+    scoped.expiry().granted();
+    Ok(LeaseGrantResponse { header: header(version), id, ttl: seconds, error: String::new() })
+}
+
+pub(crate) async fn revoke(
+    scoped: &Scoped<'_>,
+    request: LeaseRevokeRequest,
+) -> Result<LeaseRevokeResponse, Error> {
+    scoped.principal().may_somewhere(Permission::Write)?;
+    let found = scoped.database().run(scoped.deadline(), async |transaction: Transaction| {
+        find_lease(scoped, &transaction, request.id).await
+    });
+    let (stored, _) = found.await?.ok_or(Status::LEASE_NOT_FOUND)?;
+    match revoke_lease(scoped, stored).await {
+        Err(failure) if failure.0.code == ErrorCode::NotFound => {
+            return Err(Status::LEASE_NOT_FOUND.into());
+        }
+        revoked => revoked?,
+    }
+    let version = scoped.read_version().await;
+    let version =
+        version.map_err(|it| Failure::new(ErrorCode::CommitUnknownResult, it.0.detail))?;
+    Ok(LeaseRevokeResponse { header: header(version) })
+}
+
+/// Renews leases in one transaction. A lease that has ended has a TTL of 0. A lease whose keys are being removed gets
+/// no response, because the others could expire while waiting for it.
+pub(crate) async fn keep_alive(
+    scoped: &Scoped<'_>,
+    ids: &BTreeSet<i64>,
+) -> Result<BTreeMap<i64, LeaseKeepAliveResponse>, Error> {
+    scoped.principal().may_somewhere(Permission::Write)?;
+    let (database, within) = (scoped.database(), scoped.deadline());
+    let renewed = database.run(within, async |transaction: Transaction| {
+        transaction.read_version().await?;
+        let renewals = ids.iter().map(|id| renew(scoped, &transaction, *id));
+        let mut ttls = Vec::new();
+        for (id, result) in ids.iter().zip(futures::future::join_all(renewals).await) {
+            // Before the commit, a conflict can only mean that the lease's keys are being removed.
+            if !matches!(result, Err(ClientError::Conflict)) {
+                ttls.push((*id, result?.map_or(0, seconds)));
+            }
+        }
+        Ok::<_, ClientError>((transaction, ttls))
+    });
+
+    let (transaction, ttls) = renewed.await?;
+    let version = version_of(&transaction);
+    let respond = |(id, ttl)| (id, LeaseKeepAliveResponse { header: header(version), id, ttl });
+    Ok(ttls.into_iter().map(respond).collect())
+}
+
+async fn renew(
+    scoped: &Scoped<'_>,
+    transaction: &Transaction,
+    id: i64,
+) -> Result<Option<Ttl>, ClientError> {
+    if let Some(ttl) =
+        transaction.renew_lease(stored_lease_id(scoped.principal().owner(), id)).await?
+    {
+        return Ok(Some(ttl));
+    }
+    match find_foreign_lease(scoped, transaction, id).await? {
+        Some(stored) => transaction.renew_lease(stored).await,
+        None => Ok(None),
+    }
+}
+
+/// A lease that has ended has a TTL of −1. Only the keys that the caller may read are listed.
+pub(crate) async fn time_to_live(
+    scoped: &Scoped<'_>,
+    request: LeaseTimeToLiveRequest,
+) -> Result<(LeaseTimeToLiveResponse, Reservation), Error> {
+    scoped.principal().may_somewhere(Permission::Read)?;
+    let (database, within) = (scoped.database(), scoped.deadline());
+    let read = database.run(within, async |transaction: Transaction| {
+        let (version, mut reader) = (transaction.read_version().await?, Reader::new(scoped).await?);
+        let mut response = LeaseTimeToLiveResponse {
+            header: header(version),
+            id: request.id,
+            ttl: -1,
+            ..Default::default()
+        };
+        let Some((stored, lease)) = find_lease(scoped, &transaction, request.id).await? else {
+            return Ok((response, reader.finish()));
+        };
+        response.granted_ttl = seconds(lease.ttl);
+        response.ttl = database.lease_remaining(lease, version, within).await?.as_secs() as i64;
+        let mut rest = request.keys.then(KeyRange::user_keys);
+        while let Some(range) = rest {
+            let (mut keys, more) = transaction.keys_of_lease_in(stored, &range).await?;
+            rest = keys
+                .last()
+                .filter(|_| more)
+                .map(|last| KeyRange { from: last.successor(), ..range });
+            keys.retain(|key| scoped.authorize_read(&KeyRange::single(key)).is_ok());
+            reader.keep(keys.iter().map(|key| key.0.len() + size_of::<Key>()).sum()).await?;
+            response.keys.extend(keys.into_iter().map(|key| key.0));
+        }
+        Ok::<_, BodyError>((response, reader.finish()))
+    });
+    Ok(read.await.map_err(Failure::from)?)
+}
+
+/// Lists the leases that were granted through etcd's API: the caller's, or all if its grants are not restricted.
+pub(crate) async fn leases(
+    scoped: &Scoped<'_>,
+) -> Result<(LeaseLeasesResponse, Reservation), Error> {
+    scoped.principal().may_somewhere(Permission::Read)?;
+    let (version, mut reader) = (scoped.read_version().await?, Reader::new(scoped).await?);
+    let mut firsts = vec![stored_lease_id(scoped.principal().owner(), 0)];
+    if may_use_all_leases(scoped) {
+        firsts.extend(foreign_lease_ids(scoped, 0));
+    }
+    let mut leases = Vec::new();
+    for LeaseId(mut from) in firsts {
+        let last = LeaseId(from | u128::from(u64::MAX));
+        while from <= last.0 {
+            let ids = scoped
+                .database()
+                .lease_ids(LeaseId(from)..=last, version, scoped.deadline())
+                .await?;
+            from = ids.last().unwrap_or(&last).0 + 1;
+            reader.keep(ids.len() * size_of::<LeaseId>()).await?;
+            leases.extend(ids.into_iter().map(|id| LeaseStatus { id: etcd_lease_id(id) }));
+        }
+    }
+    Ok((LeaseLeasesResponse { header: header(version), leases }, reader.finish()))
+}
+
+/// Returns the lease that `id` names for the caller. The transaction conflicts with the lease's renewal or end.
+pub(crate) async fn find_lease(
+    scoped: &Scoped<'_>,
+    transaction: &Transaction,
+    id: i64,
+) -> Result<Option<(LeaseId, Lease)>, ClientError> {
+    let own = stored_lease_id(scoped.principal().owner(), id);
+    if let Some(lease) = transaction.lease(own).await? {
+        return Ok(Some((own, lease)));
+    }
+    let Some(stored) = find_foreign_lease(scoped, transaction, id).await? else { return Ok(None) };
+    Ok(transaction.lease(stored).await?.map(|lease| (stored, lease)))
+}
+
+async fn find_foreign_lease(
+    scoped: &Scoped<'_>,
+    transaction: &Transaction,
+    id: i64,
+) -> Result<Option<LeaseId>, ClientError> {
+    transaction.first_lease(&foreign_lease_ids(scoped, id), Isolation::Snapshot).await
+}
+
+/// Returns true if any owner has a lease with this id. The transaction conflicts with every other grant of it.
+/// It is retried while such a lease's keys are being removed, because a new lease would save them from removal.
+async fn is_lease_id_taken(
+    scoped: &Scoped<'_>,
+    transaction: &Transaction,
+    id: i64,
+) -> Result<bool, ClientError> {
+    let mut ids = other_owners_ids(scoped, id, true);
+    ids.push(stored_lease_id(scoped.principal().owner(), id));
+    Ok(transaction.first_lease(&ids, Isolation::Serializable).await?.is_some())
+}
+
+/// Returns the stored ids, other than the caller's own, that `id` may name for the caller.
+fn foreign_lease_ids(scoped: &Scoped<'_>, id: i64) -> Vec<LeaseId> {
+    other_owners_ids(scoped, id, may_use_all_leases(scoped))
+}
+
+/// Returns the stored id of an unowned lease, and with `of_users` those of all owners, except the caller's own.
+fn other_owners_ids(scoped: &Scoped<'_>, id: i64, of_users: bool) -> Vec<LeaseId> {
+    let (mut owners, topology) = (vec![None], scoped.database().topology());
+    if of_users {
+        let users = topology.iter().flat_map(|now| now.live.recorded.config.users.keys());
+        owners
+            .extend(users.map(|name| Owner(name.as_str())).chain([Owner::ADMINISTRATOR]).map(Some));
+    }
+    owners.retain(|owner| *owner != scoped.principal().owner());
+    owners.into_iter().map(|owner| stored_lease_id(owner, id)).collect()
+}
+
+/// A caller that may use the administrator's leases may use everybody's.
+fn may_use_all_leases(scoped: &Scoped<'_>) -> bool {
+    scoped
+        .principal()
+        .may_use_lease(stored_lease_id(Some(Owner::ADMINISTRATOR), 0), std::iter::empty())
+        .is_ok()
+}
+
+fn seconds(ttl: Ttl) -> i64 {
+    ttl.seconds() as i64
+}
+
+/// Returns the version at which a finished transaction committed, or read if it wrote nothing.
+fn version_of(transaction: &Transaction) -> Version {
+    transaction
+        .versionstamp()
+        .map(|stamp| stamp.version)
+        .or(transaction.known_read_version())
+        .unwrap_or_default()
+}

@@ -1,0 +1,43 @@
+//! How long calls that wait bear with a cluster that they cannot reach.
+
+use std::time::Duration;
+
+use plinth_etcd::{Code, Status};
+use tokio::time::{Instant, sleep};
+
+use super::error::Error;
+
+/// Longer than a recovery, so that none ends a call. After this, the client should try another gateway.
+pub(super) const PATIENCE: Duration = Duration::from_secs(15);
+/// The pause before a retry.
+pub(super) const RETRY: Duration = Duration::from_millis(250);
+
+/// Returns the error that sends a client elsewhere. Go's client resumes its watches after any `Unavailable` except
+/// "no leader", which it passes to the application.
+pub(super) fn cut_off() -> Error {
+    let message =
+        "plinth: this gateway cannot serve the watched keys; retry, or use another gateway";
+    Status::new(Code::Unavailable, message).into()
+}
+
+/// Repeats a step while it fails for a passing reason. The step must be safe to repeat after an unknown outcome.
+pub(super) async fn patiently<T, F>(mut step: impl FnMut() -> F) -> Result<T, Error>
+where
+    F: Future<Output = Result<T, Error>>,
+{
+    let began = Instant::now();
+    loop {
+        let error = match step().await {
+            Ok(result) => return Ok(result),
+            Err(error) => error,
+        };
+        let status = error.status();
+        if ![Status::NO_LEADER, Status::TIMEOUT, Status::TOO_MANY_REQUESTS].contains(status) {
+            return Err(error);
+        }
+        if began.elapsed() >= PATIENCE {
+            return Err(if *status == Status::NO_LEADER { cut_off() } else { error });
+        }
+        sleep(RETRY).await;
+    }
+}

@@ -1,0 +1,148 @@
+//! The state that both front ends share. It gives no access to the database except through [`Engine::scoped`].
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use plinth_api::backup::BackupStopped;
+use plinth_backup::Agent;
+use plinth_client::{Database, Topology};
+use plinth_service::{Context, Failure};
+use plinth_telemetry::MetricError;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
+
+use crate::access::Gatekeeper;
+use crate::cluster::{
+    Coordinators, Observer, Readiness, ReleaseCache, export_diagnosis, start_backups,
+};
+use crate::config::{Config, EtcdPort};
+use crate::core::admission::WriteGate;
+use crate::core::engine::Engine;
+
+/// How long an administrative request waits for a starting gateway to learn the configuration.
+const START: Duration = Duration::from_secs(1);
+/// How long an exiting gateway waits for the backup. Its foreman keeps the node's other workers running a little longer.
+const ON_EXIT: Duration = Duration::from_millis(1_500);
+
+#[derive(Clone)]
+pub(crate) struct Gateway(Arc<Inner>);
+
+struct Inner {
+    context: Context,
+    config: Config,
+    etcd_url: Option<String>,
+    gatekeeper: Arc<Gatekeeper>,
+    engine: Engine,
+    observer: Arc<Observer>,
+    requests: Arc<Semaphore>,
+    write_gate: WriteGate,
+}
+
+impl Gateway {
+    pub(crate) fn start(
+        context: Context,
+        database: Database,
+        config: Config,
+        etcd: Option<&EtcdPort>,
+    ) -> Result<Gateway, MetricError> {
+        let etcd_url = etcd.map(|port| port.url.clone());
+        // Both ports serve the same keys, so protecting only one would protect nothing.
+        let is_closed = etcd.is_some_and(|port| port.requires_credentials);
+        let gatekeeper = Arc::new(Gatekeeper::start(
+            &context,
+            database.clone(),
+            config.download_jwks,
+            is_closed,
+        ));
+        let engine =
+            Engine::start(context.clone(), database.clone(), Arc::clone(&gatekeeper), &config);
+        let tokens = Arc::clone(&gatekeeper);
+        let observer = Arc::new(Observer {
+            context: context.clone(),
+            coordinators: Coordinators::new(context.peers().clone(), config.coordinators.clone()),
+            backups: start_backups(&context, &database, &config)?,
+            readiness: Readiness::start(context.clone(), database),
+            issuers: Box::new(move || tokens.signed_tokens().problems()),
+            releases: ReleaseCache::default(),
+        });
+        export_diagnosis(&observer);
+        Ok(Gateway(Arc::new(Inner {
+            engine,
+            observer,
+            requests: Arc::new(Semaphore::new(config.requests)),
+            write_gate: WriteGate::default(),
+            gatekeeper,
+            context,
+            config,
+            etcd_url,
+        })))
+    }
+
+    pub(crate) fn context(&self) -> &Context {
+        &self.0.context
+    }
+
+    pub(crate) fn config(&self) -> &Config {
+        &self.0.config
+    }
+
+    pub(crate) fn etcd_url(&self) -> Option<&str> {
+        self.0.etcd_url.as_deref()
+    }
+
+    pub(crate) fn gatekeeper(&self) -> &Gatekeeper {
+        &self.0.gatekeeper
+    }
+
+    pub(crate) fn engine(&self) -> &Engine {
+        &self.0.engine
+    }
+
+    pub(crate) fn coordinators(&self) -> &Coordinators {
+        &self.0.observer.coordinators
+    }
+
+    pub(crate) fn backups(&self) -> &Agent {
+        &self.0.observer.backups
+    }
+
+    pub(crate) fn readiness(&self) -> &Readiness {
+        &self.0.observer.readiness
+    }
+
+    pub(crate) fn observer(&self) -> &Observer {
+        &self.0.observer
+    }
+
+    /// Returns a permit for one request for data, unless too many are in flight.
+    pub(crate) fn request_permit(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.0.requests).try_acquire_owned().ok()
+    }
+
+    pub(crate) fn write_gate(&self) -> &WriteGate {
+        &self.0.write_gate
+    }
+
+    /// Stops acknowledging writes, and waits until the backup has the earlier ones. Takes at most `limit`. Does nothing
+    /// and returns `None` if the continuous backup is off.
+    pub(crate) async fn finish_backup(&self, limit: Duration) -> Option<BackupStopped> {
+        if !self.backups().is_continuous() {
+            return None;
+        }
+        let began = Instant::now();
+        let is_drained = self.write_gate().close(limit / 2).await;
+        let flushed = self.backups().flush(limit.saturating_sub(began.elapsed())).await?;
+        // A write that was still in flight may be acknowledged after the upload.
+        Some(BackupStopped { complete: flushed.complete && is_drained, ..flushed })
+    }
+
+    /// Finishes the backup before this gateway exits, unless whoever stops it has asked for that already.
+    pub(crate) async fn finish_backup_on_exit(&self) -> Option<BackupStopped> {
+        if self.write_gate().is_closed() { None } else { self.finish_backup(ON_EXIT).await }
+    }
+
+    /// Returns the topology, waiting briefly if the gateway has just started.
+    pub(crate) async fn started(&self) -> Result<Arc<Topology>, Failure> {
+        self.0.gatekeeper.topology(START).await
+    }
+}

@@ -1,0 +1,148 @@
+//! Looks up and stores the outcomes of requests with an idempotency key.
+//!
+//! Each owner has its own namespace of keys. Callers without an owner use the shared namespace, as every caller did
+//! in earlier releases, so lookups read both. Without [`Feature::OwnedIdempotency`] a retry may reach an older gateway, which reads
+//! only the shared namespace. The record is then copied there, marked so that other owners ignore it.
+
+use plinth_api::ErrorCode;
+use plinth_api::gateway::{ReadResult, TransactionAnswer};
+use plinth_api::leases::LeaseId;
+use plinth_client::{ClientError, Outcome, OutcomeRecord, Transaction};
+use plinth_service::Failure;
+use plinth_system_config::{Feature, Permission};
+
+use crate::access::Owner;
+use crate::core::engine::Scoped;
+use crate::errors::BodyError;
+use crate::http::request::{IdempotencyKey, ended, outcome_unknown};
+
+/// Stored in place of a response if an interactive transaction ended without committing.
+const GIVEN_UP: serde_json::Value = serde_json::Value::Null;
+
+/// The state of an idempotency key, as one transaction sees it.
+pub(super) struct Lookup<'a> {
+    key: &'a IdempotencyKey,
+    /// The form of the key's fingerprint that is stored.
+    fingerprint: &'a str,
+    owner: Option<Owner<'a>>,
+    /// True if the request's record is, or will be, in the shared namespace.
+    is_shared: bool,
+    /// The response to an earlier attempt that committed.
+    pub(super) earlier: Option<TransactionAnswer>,
+}
+
+/// # Errors
+/// `idempotency_mismatch` if another request used the key, `transaction_ended` if this one was given up.
+pub(super) async fn look_up<'a>(
+    scoped: &'a Scoped<'a>,
+    transaction: &Transaction,
+    key: &'a IdempotencyKey,
+) -> Result<Lookup<'a>, BodyError> {
+    let owner = scoped.principal().owner();
+    // During an upgrade, a retry may reach a gateway that knows only the legacy form.
+    let is_legacy = |_: &&String| {
+        let topology = scoped.database().topology();
+        topology.is_some_and(|now| now.live.recorded.config.has_legacy_versionstamps())
+    };
+    let fingerprint = key.legacy_fingerprint.as_ref().filter(is_legacy).unwrap_or(&key.fingerprint);
+    let Some(Owner(name)) = owner else {
+        let [shared] = transaction.outcome_records([&key.id]).await?;
+        return Ok(Lookup {
+            key,
+            fingerprint,
+            owner,
+            is_shared: true,
+            earlier: replay(shared, key)?,
+        });
+    };
+    let [own, shared] = transaction.outcome_records([&key.id.owned_by(name), &key.id]).await?;
+    let is_free = shared.as_ref().is_none_or(|record| record.outcome.answer == GIVEN_UP);
+    let shared_stamp = shared.as_ref().map(|record| record.versionstamp);
+    let earlier = match replay(own, key)? {
+        None => replay(shared.filter(|record| !record.is_copy), key)?,
+        earlier => earlier,
+    };
+    let is_shared = match &earlier {
+        Some(earlier) => earlier.versionstamp == shared_stamp,
+        None => is_free && !scoped.database().supports(Feature::OwnedIdempotency),
+    };
+    Ok(Lookup { key, fingerprint, owner, is_shared, earlier })
+}
+
+/// Returns true if the outcome of a request without mutations may be stored. If not, a retry reads again.
+pub(super) fn may_record_reads(scoped: &Scoped<'_>) -> bool {
+    scoped.principal().may_somewhere(Permission::Write).is_ok()
+        && scoped.principal().may_store().is_ok()
+}
+
+impl Lookup<'_> {
+    /// Returns the id of the lease that the request grants. An older gateway that replays a shared record reports the
+    /// id without an owner, so such a lease must have none.
+    pub(super) fn lease(&self) -> LeaseId {
+        let id = self.key.lease();
+        self.owner.filter(|_| !self.is_shared).map_or(id, |owner| owner.claim(id))
+    }
+
+    /// Stores the request's results when the transaction commits.
+    pub(super) fn record(
+        &self,
+        transaction: &Transaction,
+        reads: &[ReadResult],
+    ) -> Result<(), ClientError> {
+        self.store(transaction, serde_json::to_value(reads).unwrap_or_default())
+    }
+
+    /// Stores that the request has not committed and never will.
+    pub(super) fn give_up(&self, transaction: &Transaction) -> Result<(), ClientError> {
+        self.store(transaction, GIVEN_UP)
+    }
+
+    fn store(
+        &self,
+        transaction: &Transaction,
+        answer: serde_json::Value,
+    ) -> Result<(), ClientError> {
+        let (id, outcome) =
+            (&self.key.id, Outcome { fingerprint: self.fingerprint.to_owned(), answer });
+        let Some(Owner(name)) = self.owner else { return transaction.set_outcome(id, &outcome) };
+        if self.is_shared {
+            transaction.copy_outcome(id, &outcome)?;
+        }
+        transaction.set_outcome(&id.owned_by(name), &outcome)
+    }
+}
+
+/// Returns the stored response, or `None` if the key is unused or was given up by another request.
+fn replay(
+    record: Option<OutcomeRecord>,
+    key: &IdempotencyKey,
+) -> Result<Option<TransactionAnswer>, Failure> {
+    let Some(OutcomeRecord { versionstamp, outcome, .. }) = record else { return Ok(None) };
+    let is_same = key.matches(&outcome.fingerprint);
+    if outcome.answer == GIVEN_UP {
+        return if is_same { Err(ended()) } else { Ok(None) };
+    }
+    if !is_same {
+        return Err(Failure::new(
+            ErrorCode::IdempotencyMismatch,
+            "the idempotency key was used for a different request; use a new one for each transaction",
+        ));
+    }
+    let reads = serde_json::from_value(outcome.answer).map_err(|_| {
+        Failure::new(ErrorCode::Damaged, "the record of the idempotency id is unreadable")
+    })?;
+    Ok(Some(TransactionAnswer {
+        version: versionstamp.version,
+        versionstamp: Some(versionstamp),
+        reads,
+    }))
+}
+
+/// Maps a failure that occurs before the idempotency key is looked up. A temporary one does not rule out that an
+/// earlier attempt has committed.
+pub(super) fn before_lookup(key: Option<&IdempotencyKey>) -> impl Fn(Failure) -> Failure {
+    move |failure| match key {
+        Some(_) if failure.0.retryable => outcome_unknown(failure),
+        _ => failure,
+    }
+}

@@ -1,0 +1,119 @@
+//! Grants, renews and shows leases.
+
+use std::collections::BTreeSet;
+
+use plinth_api::gateway::Action;
+use plinth_api::leases::{KeyLease, LeaseAnswer, LeaseId, LeaseStatus, Ttl};
+use plinth_client::Transaction;
+use plinth_service::Failure;
+use plinth_system_config::{Feature, Permission};
+use plinth_types::{Key, KeyRange};
+
+use super::idempotency::{before_lookup, look_up};
+use crate::core::engine::Scoped;
+use crate::core::leases::{authorize_lease, claim, ended, new_lease};
+use crate::errors::{BodyError, failed};
+use crate::http::request::{IdempotencyKey, outcome_unknown};
+
+pub(crate) async fn grant_lease(
+    scoped: &Scoped<'_>,
+    ttl: Ttl,
+    key: Option<&IdempotencyKey>,
+) -> Result<LeaseAnswer, Failure> {
+    scoped.principal().may_somewhere(Permission::Write)?;
+    scoped.principal().may_store()?;
+    require_lease_level(scoped)?;
+    if let Some(topology) = scoped.database().topology() {
+        let level = topology.live.recorded.config.format_level;
+        ttl.check_level(level).map_err(|problem| Failure::from(*problem))?;
+    }
+    scoped.expiry().admit(1).await.map_err(failed).map_err(before_lookup(key))?;
+    let lease = key.map_or_else(|| new_lease(scoped), |key| claim(scoped, key.lease()));
+    let granted = scoped.database().run(scoped.deadline(), async |transaction: Transaction| {
+        if let Some(key) = key {
+            let lookup = look_up(scoped, &transaction, key).await?;
+            if let Some(earlier) = lookup.earlier {
+                return Ok((transaction, earlier.versionstamp));
+            }
+            lookup.record(&transaction, &[])?;
+        }
+        transaction.grant_lease(lease, ttl)?;
+        Ok::<_, BodyError>((transaction, None))
+    });
+    let granted = granted.await.map_err(Failure::from);
+    let (transaction, earlier) =
+        if key.is_some() { granted.map_err(outcome_unknown)? } else { granted? };
+    scoped.expiry().granted();
+    Ok(LeaseAnswer {
+        lease,
+        ttl,
+        version: earlier.or(transaction.versionstamp()).unwrap_or_default().version,
+    })
+}
+
+pub(crate) async fn renew_lease(scoped: &Scoped<'_>, id: LeaseId) -> Result<LeaseAnswer, Failure> {
+    authorize_lease(scoped, Permission::Write, id)?;
+    require_lease_level(scoped)?;
+    let renewed = scoped.database().run(scoped.deadline(), async |transaction: Transaction| {
+        let ttl = transaction.renew_lease(id).await?.ok_or_else(|| ended(id))?;
+        Ok::<_, BodyError>((transaction, ttl))
+    });
+    let (transaction, ttl) = renewed.await?;
+    Ok(LeaseAnswer {
+        lease: id,
+        ttl,
+        version: transaction.versionstamp().unwrap_or_default().version,
+    })
+}
+
+/// Returns a lease with a page of the keys that the caller may read. The page is empty only if it is the last.
+pub(crate) async fn lease(
+    scoped: &Scoped<'_>,
+    id: LeaseId,
+    after: Option<Key>,
+) -> Result<LeaseStatus, Failure> {
+    authorize_lease(scoped, Permission::Read, id)?;
+    let read = scoped.database().run(scoped.deadline(), async |transaction: Transaction| {
+        let lease = transaction.lease(id).await?.ok_or_else(|| ended(id))?;
+        let mut rest = KeyRange::user_keys();
+        rest.from = after.as_ref().map(Key::successor).unwrap_or_default();
+        loop {
+            let (mut keys, more) = transaction.keys_of_lease_in(id, &rest).await?;
+            rest.from = keys.last().map(Key::successor).unwrap_or_default();
+            keys.retain(|key| scoped.authorize_read(&KeyRange::single(key)).is_ok());
+            if !more || !keys.is_empty() {
+                let (ttl, renewed) = (lease.ttl, lease.renewed.version);
+                return Ok::<_, BodyError>(LeaseStatus { lease: id, ttl, renewed, keys, more });
+            }
+        }
+    });
+    Ok(read.await?)
+}
+
+/// Refuses to attach keys to leases that have ended or belong to another user.
+pub(super) async fn check_leases(
+    scoped: &Scoped<'_>,
+    transaction: &Transaction,
+    actions: &[Action],
+) -> Result<(), BodyError> {
+    let mut checked = BTreeSet::new();
+    for action in actions {
+        let Action::SetLeased(_, _, lease) = action else { continue };
+        require_lease_level(scoped)?;
+        if let KeyLease::Granted(id) = *lease
+            && checked.insert(id)
+        {
+            authorize_lease(scoped, Permission::Write, id)?;
+            Box::pin(transaction.lease(id)).await?.ok_or_else(|| ended(id))?;
+        }
+    }
+    Ok(())
+}
+
+/// Refuses leases while some storages may not support them.
+fn require_lease_level(scoped: &Scoped<'_>) -> Result<(), Failure> {
+    scoped
+        .database()
+        .require(Feature::Leases)
+        .map_err(|error| plinth_api::Problem::from(error).into())
+}

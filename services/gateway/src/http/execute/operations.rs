@@ -1,0 +1,197 @@
+//! Checks, reads and mutations on a transaction. Callers must have authorized them.
+
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use plinth_api::gateway::{Action, DeletePreview, Operand, ReadResult};
+use plinth_api::leases::{KeyLease, LeaseId};
+use plinth_api::{ErrorCode, Problem};
+use plinth_client::{ClientError, Isolation, RowOptions, RowRead, Transaction};
+use plinth_service::Failure;
+use plinth_system_config::Feature;
+use plinth_types::{AtomicOp, Key, KeyRange, LARGE_VALUE_LIMIT, Row, VALUE_LIMIT, Value};
+
+use super::pages::{self, Content};
+use super::rows::{Presenter, check_read_size, read_many};
+use crate::core::memory::Reservation;
+use crate::errors::{BodyError, failed};
+use crate::http::request::{ANSWER_BYTES, Expected, Listing, MAX_ROWS, ReadSpec, max_range_bytes};
+
+/// Ranges of one transaction that are read concurrently.
+const CONCURRENT: usize = 16;
+
+/// Buffers mutations in the transaction. `new_lease` supplies the id for each key written with a TTL.
+pub(super) fn change(
+    transaction: &Transaction,
+    actions: &[Action],
+    new_lease: impl Fn() -> LeaseId,
+) -> Result<(), ClientError> {
+    let apply = |action: &Action| match action {
+        Action::Set(key, value) => transaction.set(key, value),
+        Action::SetLeased(key, value, KeyLease::Granted(lease)) => {
+            transaction.set_with_lease(key, value, *lease)
+        }
+        Action::SetLeased(key, value, KeyLease::New { id, ttl }) => {
+            let id = id.unwrap_or_else(&new_lease);
+            transaction.grant_lease(id, *ttl)?;
+            transaction.set_with_lease(key, value, id)
+        }
+        Action::Clear(key) => transaction.clear(key),
+        Action::ClearRange(range) => transaction.clear_range(range),
+        Action::Atomic(key, op, operand) => transaction.atomic(key, *op, operand),
+        Action::StampedKey(key, offset, value) => {
+            transaction.set_versionstamped_key(key, *offset, value)
+        }
+        Action::StampedValue(key, value, offset) => {
+            transaction.set_versionstamped_value(key, value, *offset)
+        }
+    };
+    actions.iter().try_for_each(|action| apply(action).map_err(|error| with_advice(error, action)))
+}
+
+/// Names the command that raises the format level, if a higher level would accept the refused value.
+fn with_advice(error: ClientError, action: &Action) -> ClientError {
+    let is_append = matches!(action, Action::Atomic(_, AtomicOp::AppendIfFits, _));
+    match error {
+        ClientError::Limit { limit: VALUE_LIMIT, actual: ..=LARGE_VALUE_LIMIT, .. }
+            if !is_append =>
+        {
+            let (mut problem, level) = (Problem::from(error), Feature::LargeValues.level());
+            problem.detail = format!(
+                "{} below format level {level}: run `plinth config raise {level}`",
+                problem.detail
+            );
+            ClientError::Refused(Box::new(problem))
+        }
+        _ => error,
+    }
+}
+
+/// Performs reads concurrently and returns their results in the requested order. Afterwards `reservation` covers the
+/// results.
+pub(super) async fn read(
+    transaction: &Transaction,
+    wanted: &[ReadSpec],
+    presenter: Presenter,
+    reservation: &mut Reservation,
+) -> Result<Vec<ReadResult>, BodyError> {
+    if wanted.is_empty() {
+        return Ok(Vec::new());
+    }
+    let range_bytes = max_range_bytes(wanted);
+    reservation.grow_to(range_bytes).await?;
+    // The concurrent reads must not request a version each.
+    transaction.read_version().await?;
+    let keys: Vec<Key> = wanted.iter().filter_map(ReadSpec::key).cloned().collect();
+    let ranges = wanted.iter().filter(|wanted| wanted.key().is_none()).cloned();
+    let share = ANSWER_BYTES / wanted.len();
+    let ranges = stream::iter(ranges.collect::<Vec<_>>())
+        .map(|wanted| read_range(transaction.clone(), wanted, share, presenter))
+        .buffered(CONCURRENT)
+        .map_err(BodyError::from)
+        .try_fold((Vec::new(), 0), async |(mut results, mut bytes), result| {
+            bytes += result.as_ref().map_or(0, ReadResult::size);
+            check_read_size(bytes)?;
+            results.push(result);
+            Ok((results, bytes))
+        });
+    let rows = read_many(transaction, &keys, |_, _| true, (reservation, range_bytes));
+    let (rows, ranges) = tokio::join!(rows, ranges);
+    let (mut rows, mut ranges) = (rows?.into_iter(), ranges?.0.into_iter().flatten());
+    let in_order = wanted.iter().filter_map(|wanted| {
+        let Some(key) = wanted.key() else { return ranges.next() };
+        let row = rows.next()?;
+        let fields = row.as_ref().map(|row| presenter.fields(row)).unwrap_or_default();
+        Some(ReadResult::Key { key: key.clone(), value: row.map(|row| row.value), fields })
+    });
+    Ok(in_order.collect())
+}
+
+async fn read_range(
+    transaction: Transaction,
+    wanted: ReadSpec,
+    limit_bytes: usize,
+    presenter: Presenter,
+) -> Result<Option<ReadResult>, ClientError> {
+    let ReadSpec::Range { range, limit, reverse } = wanted else { return Ok(None) };
+    // One row more than requested shows whether there are more.
+    let rows = usize::try_from(limit).unwrap_or(usize::MAX);
+    let options = RowOptions { limit: rows + 1, limit_bytes, reverse, ..RowOptions::default() };
+    let page = presenter.read_range(&transaction, &range, options).await?;
+    let more = page.rows.len() > rows || page.rest.is_some();
+    let items = page.rows.into_iter().take(rows).map(|row| presenter.item(row)).collect();
+    let KeyRange { from, to } = range;
+    Ok(Some(ReadResult::Range { from, to, items, more }))
+}
+
+/// Fails with `check_failed` at the first check that does not hold. `reservation` grows to cover the keys' values.
+pub(super) async fn check(
+    transaction: &Transaction,
+    checks: &[(Key, Expected)],
+    reservation: &mut Reservation,
+) -> Result<(), BodyError> {
+    let keys: Vec<Key> = checks.iter().map(|(key, _)| key.clone()).collect();
+    // An error shows a value of moderate size, and the entity tag of a row without a version is a hash of its value.
+    let needs_value = |index: usize, row: &Row| {
+        checks[index].1.compares_bytes()
+            || row.value_bytes() <= VALUE_LIMIT
+            || row.changed.is_none()
+    };
+    let rows = read_many(transaction, &keys, needs_value, (reservation, 0)).await?;
+    for (index, ((key, expected), row)) in checks.iter().zip(&rows).enumerate() {
+        let row = row.as_ref();
+        if !expected.holds(row.map(|row| &row.value), row.and_then(|row| row.changed)) {
+            return Err(check_failed(index, key, expected, row).into());
+        }
+    }
+    Ok(())
+}
+
+/// The error contains the key's value, or only its length if it is large: errors are outside the response budget.
+fn check_failed(index: usize, key: &Key, expected: &Expected, row: Option<&Row>) -> Failure {
+    let failure = |shown: &str| {
+        Failure::new(ErrorCode::CheckFailed, format!("checks[{index}]: key {key} has {shown}"))
+            .with("check", index)
+            .with("key", serde_json::to_string(key).unwrap_or_default())
+    };
+    if let Expected::Changed(..) = expected {
+        let version = row.and_then(|row| row.changed).unwrap_or_default();
+        return failure(&format!("mod_version {version}")).with("actual", version);
+    }
+    if let Some(bytes) = row.map(Row::value_bytes).filter(|bytes| *bytes > VALUE_LIMIT) {
+        return failure(&format!("a value of {bytes} bytes")).with("actual_bytes", bytes);
+    }
+    let value = row.map(|row| &row.value);
+    let actual = serde_json::to_string(&value).unwrap_or_default();
+    let is_numeric = matches!(expected, Expected::Compared(_, Operand::Number(_)));
+    match value.and_then(Value::as_counter).filter(|_| is_numeric) {
+        Some(number) => failure(&number.to_string()),
+        None => failure(&actual),
+    }
+    .with("actual", actual)
+}
+
+/// Reads a key as the transaction sees it.
+pub(super) async fn get(
+    transaction: &Transaction,
+    key: &Key,
+    reservation: &mut Reservation,
+) -> Result<RowRead, BodyError> {
+    let version = transaction.read_version().await?;
+    let rows = read_many(transaction, std::slice::from_ref(key), |_, _| true, (reservation, 0));
+    Ok(RowRead { version, row: rows.await?.pop().flatten() })
+}
+
+/// Counts the keys that deleting a range would remove, without adding a read conflict.
+pub(super) async fn preview(
+    transaction: &Transaction,
+    range: &KeyRange,
+    presenter: Presenter,
+    reservation: &mut Reservation,
+) -> Result<DeletePreview, Failure> {
+    let listing = Listing::new(Some(range.clone()), Some(MAX_ROWS), false, None)?;
+    let (content, isolation) = (Content::KeysOnly, Isolation::Snapshot);
+    let page =
+        pages::in_transaction(transaction, &listing, content, isolation, presenter, reservation)
+            .await?;
+    let (would_delete, more) = (page.rows.len() as u64, page.cursor.is_some());
+    Ok(DeletePreview { would_delete, more, version: page.version })
+}

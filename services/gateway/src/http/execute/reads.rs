@@ -1,0 +1,187 @@
+//! Reads and watches outside transactions.
+
+use std::time::Duration;
+
+use plinth_api::ErrorCode;
+use plinth_api::gateway::{
+    DeletePreview, KeyAnswer, KeyCount, KeyPage, Page, RangeChanges, WatchedChange,
+};
+use plinth_api::storage::RowChange;
+use plinth_client::{Database, Freshness, Isolation};
+use plinth_service::Failure;
+use plinth_types::{Key, KeyRange, Version};
+use tokio::time::Instant;
+
+use super::operations;
+use super::pages::{self, Content, ListedRows};
+use super::rows::Presenter;
+use crate::core::engine::Scoped;
+use crate::core::memory::{Reservation, UNCOUNTED_BYTES};
+use crate::core::point_read;
+use crate::core::watch::RangeWatch;
+use crate::errors::failed;
+use crate::http::request::Listing;
+
+pub(crate) async fn get(
+    scoped: &Scoped<'_>,
+    key: Key,
+    freshness: Freshness,
+) -> Result<(KeyAnswer, Reservation), Failure> {
+    let presenter = Presenter::of(scoped.database());
+    let (found, reservation) = point_read::latest(scoped, &key, freshness).await?;
+    Ok((presenter.answer(key, found)?, reservation))
+}
+
+/// Reads a key as it was at a version.
+pub(crate) async fn get_at(
+    scoped: &Scoped<'_>,
+    key: Key,
+    version: Version,
+) -> Result<(KeyAnswer, Reservation), Failure> {
+    let presenter = Presenter::of(scoped.database());
+    let (found, reservation) = point_read::at(scoped, &key, version).await?;
+    Ok((presenter.answer(key, found)?, reservation))
+}
+
+/// Reads a page at its cursor's version, at `at`, or else at the latest version.
+pub(crate) async fn list(
+    scoped: &Scoped<'_>,
+    listing: Listing,
+    at: Option<Version>,
+) -> Result<(Page, Reservation), Failure> {
+    let presenter = Presenter::of(scoped.database());
+    let (rows, reservation) = list_rows(scoped, &listing, at, Content::Values).await?;
+    Ok((rows.with_values(presenter), reservation))
+}
+
+/// As [`list`], but the values stay in the storages.
+pub(crate) async fn list_keys(
+    scoped: &Scoped<'_>,
+    listing: Listing,
+    at: Option<Version>,
+) -> Result<(KeyPage, Reservation), Failure> {
+    let presenter = Presenter::of(scoped.database());
+    let (rows, reservation) = list_rows(scoped, &listing, at, Content::KeysOnly).await?;
+    Ok((rows.keys_only(presenter), reservation))
+}
+
+async fn list_rows(
+    scoped: &Scoped<'_>,
+    listing: &Listing,
+    at: Option<Version>,
+    content: Content,
+) -> Result<(ListedRows, Reservation), Failure> {
+    scoped.authorize_read(&listing.range)?;
+    let database = scoped.database();
+    let mut reservation = scoped.begin_read(0).await?;
+    let has_history = KeyRange::user_keys().covers(&listing.range);
+    if let Some(version) = at.or(listing.version.filter(|_| has_history)) {
+        let read = |range: KeyRange, options, within| async move {
+            database.rows_as_of(&range, version, options, within).await.map_err(failed)
+        };
+        match pages::read_page(listing, content, &mut reservation, read).await {
+            // The ordinary read below works with storages that keep no history, and reports an expired cursor with
+            // the code that clients expect.
+            Err(Failure(problem)) if at.is_none() && problem.code == ErrorCode::HistoryGone => {}
+            page => return Ok((pages::with_cursor(listing, page?, version), reservation)),
+        }
+    }
+    let transaction = scoped.new_transaction(reservation.time_left());
+    if let Some(version) = listing.version {
+        transaction.set_read_version(version);
+    }
+    let (isolation, presenter) = (Isolation::Snapshot, Presenter::of(scoped.database()));
+    let rows = pages::in_transaction(
+        &transaction,
+        listing,
+        content,
+        isolation,
+        presenter,
+        &mut reservation,
+    );
+    Ok((rows.await?, reservation))
+}
+
+/// Counts the keys of a range at `at`, or else at the latest version.
+pub(crate) async fn count(
+    scoped: &Scoped<'_>,
+    range: &KeyRange,
+    at: Option<Version>,
+) -> Result<KeyCount, Failure> {
+    scoped.authorize_read(range)?;
+    let (database, within) = (scoped.database(), scoped.deadline());
+    let (version, count) = match at {
+        Some(version) => (version, database.count_as_of(range, version, within).await),
+        None => {
+            let began = Instant::now();
+            let version = scoped.read_version().await?;
+            let left = within.saturating_sub(began.elapsed());
+            (version, database.count_at(range, version, left).await)
+        }
+    };
+    Ok(KeyCount { count: count.map_err(failed)?, version })
+}
+
+/// Counts the keys that deleting a range would remove.
+pub(crate) async fn preview(
+    scoped: &Scoped<'_>,
+    range: &KeyRange,
+) -> Result<DeletePreview, Failure> {
+    scoped.authorize_read(range)?;
+    let transaction = scoped.new_transaction(scoped.deadline());
+    operations::preview(
+        &transaction,
+        range,
+        Presenter::of(scoped.database()),
+        &mut scoped.begin_read(0).await?,
+    )
+    .await
+}
+
+/// Waits up to `wait` for the next changes of a watch, and returns them as one response.
+pub(crate) async fn poll(
+    scoped: &Scoped<'_>,
+    mut watch: RangeWatch,
+    wait: Duration,
+) -> Result<(RangeChanges, Reservation), Failure> {
+    watch.wait(wait).await?;
+    // A version cannot be divided, so refusing a large one would end the watch for good.
+    let reservation = scoped.reserve_indivisible(watch.pending_bytes()).await?;
+    let (presenter, mut changes) = (Presenter::of(scoped.database()), Vec::new());
+    while let Some(fragment) = watch.read(usize::MAX)? {
+        changes.extend(fragment.changes.into_iter().map(|it| presenter.change(it)));
+    }
+    Ok((RangeChanges { changes, version: watch.version() }, reservation))
+}
+
+/// Returns the memory for the events of one stream, which outlives the request.
+pub(crate) async fn event_buffer(scoped: &Scoped<'_>) -> Result<EventBuffer, Failure> {
+    let database = scoped.database().clone();
+    Ok(EventBuffer { database, reservation: scoped.reserve(0).await? })
+}
+
+/// The part of the response budget that a stream holds while it sends a large value.
+pub(crate) struct EventBuffer {
+    database: Database,
+    reservation: Reservation,
+}
+
+impl EventBuffer {
+    /// Waits for the memory to encode `changes`, which stays reserved until [`EventBuffer::release`].
+    pub(crate) async fn admit(
+        &mut self,
+        changes: Vec<RowChange>,
+    ) -> Result<Vec<WatchedChange>, Failure> {
+        // Streams of small values must not wait for the budget, nor block it when their readers stall. Each sends so
+        // little at a time that the number of watches bounds them.
+        if changes.iter().any(|change| change.size() > UNCOUNTED_BYTES) {
+            self.reservation.grow_to(changes.iter().map(RowChange::size).sum()).await?;
+        }
+        let presenter = Presenter::of(&self.database);
+        Ok(changes.into_iter().map(|change| presenter.change(change)).collect())
+    }
+
+    pub(crate) fn release(&mut self) {
+        self.reservation.shrink_to(0);
+    }
+}

@@ -1,0 +1,215 @@
+//! Transactions that are contained in one request.
+
+use std::borrow::Cow;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use plinth_api::Retry;
+use plinth_api::gateway::{Action, ReadResult, TransactionAnswer, Written};
+use plinth_api::leases::{KeyLease, LeaseId};
+use plinth_client::{FirstRead, Transaction};
+use plinth_service::Failure;
+use plinth_types::{LARGE_VALUE_LIMIT, Version};
+use tokio::sync::Mutex;
+
+use super::idempotency::{Lookup, before_lookup, look_up, may_record_reads};
+use super::leases::check_leases;
+use super::operations::{change, check, read};
+use super::rows::Presenter;
+use crate::core::engine::Scoped;
+use crate::core::leases::new_lease;
+use crate::core::memory::Reservation;
+use crate::errors::{BodyError, failed};
+use crate::http::request::{IdempotencyKey, Plan, max_range_bytes, outcome_unknown};
+
+/// Commits a plan that may have reads.
+pub(crate) async fn transact(
+    scoped: &Scoped<'_>,
+    plan: &Plan,
+    key: Option<&IdempotencyKey>,
+) -> Result<(TransactionAnswer, Reservation), Failure> {
+    let plan = &*admit(scoped, plan).await.map_err(before_lookup(key))?;
+    // A retry loads the first attempt's results from their record, which is one value.
+    let recorded = if key.is_some() && !plan.reads.is_empty() { LARGE_VALUE_LIMIT } else { 0 };
+    let bytes = max_range_bytes(&plan.reads).max(recorded);
+    let reservation = Mutex::new(if plan.actions.is_empty() && key.is_none() {
+        scoped.begin_read(bytes).await?
+    } else {
+        scoped.reserve(bytes).await.map_err(before_lookup(key))?
+    });
+    let (answer, _) = commit_plan(scoped, plan, key, false, Some(&reservation)).await?;
+    Ok((answer, reservation.into_inner()))
+}
+
+/// Commits a plan with one mutation, and reports the lease of its key.
+pub(crate) async fn write(
+    scoped: &Scoped<'_>,
+    plan: &Plan,
+    key: Option<&IdempotencyKey>,
+) -> Result<Written, Failure> {
+    let plan = &*admit(scoped, plan).await.map_err(before_lookup(key))?;
+    let (grants_lease, existing) = match plan.actions.as_slice() {
+        [Action::SetLeased(_, _, KeyLease::New { .. })] => (true, None),
+        [Action::SetLeased(_, _, KeyLease::Granted(id))] => (false, Some(*id)),
+        _ => (false, None),
+    };
+    let (answer, granted) = commit_plan(scoped, plan, key, grants_lease, None).await?;
+    let versionstamp = answer.versionstamp.unwrap_or_default();
+    Ok(Written { version: answer.version, versionstamp, lease: granted.or(existing) })
+}
+
+/// Authorizes a plan, and delays it if it grants leases while their expiry is behind.
+async fn admit<'p>(scoped: &Scoped<'_>, plan: &'p Plan) -> Result<Cow<'p, Plan>, Failure> {
+    let plan = authorize(scoped, plan).await?;
+    scoped.expiry().admit(plan.grants()).await.map_err(failed)?;
+    Ok(plan)
+}
+
+/// Returns the time for all attempts at a plan. A plan that only reads may have used some of it waiting for memory.
+async fn time_left(scoped: &Scoped<'_>, reservation: Option<&Mutex<Reservation>>) -> Duration {
+    match reservation {
+        Some(reservation) => reservation.lock().await.time_left(),
+        None => scoped.deadline(),
+    }
+}
+
+/// Commits an authorized plan exactly once, retrying after conflicts. With `reports_lease`, also returns the id of
+/// the one lease that the plan grants. A plan with reads needs a `reservation`, which each attempt adjusts.
+async fn commit_plan(
+    scoped: &Scoped<'_>,
+    plan: &Plan,
+    key: Option<&IdempotencyKey>,
+    reports_lease: bool,
+    reservation: Option<&Mutex<Reservation>>,
+) -> Result<(TransactionAnswer, Option<LeaseId>), Failure> {
+    let (database, within) = (scoped.database(), time_left(scoped, reservation).await);
+    let is_looked_up = AtomicBool::new(false);
+    let first_read = if key.is_some() { FirstRead::Latest } else { plan.first_read() };
+
+    // Steps that a blind write skips are boxed, because every request moves this future several times.
+    let committed = database.run_from(first_read, within, async |transaction: Transaction| {
+        is_looked_up.store(false, Ordering::Relaxed);
+        if scoped.principal().reads_system_keys() {
+            transaction.read_system_keys();
+        }
+
+        // A retry returns the recorded response and writes nothing.
+        let mut lookup = match key {
+            Some(key) => Some(Box::pin(look_up(scoped, &transaction, key)).await?),
+            None => None,
+        };
+        let lease =
+            reports_lease.then(|| lookup.as_ref().map_or_else(|| new_lease(scoped), Lookup::lease));
+        if let Some(earlier) = lookup.as_mut().and_then(|lookup| lookup.earlier.take()) {
+            scoped.context().runtime().mark("gateway.outcome_given_again");
+            return Ok((transaction, earlier, lease));
+        }
+        is_looked_up.store(true, Ordering::Relaxed);
+        let lookup = lookup.filter(|_| !plan.actions.is_empty() || may_record_reads(scoped));
+
+        // Check the quota after the lookup, so that a retry of the write that filled the quota still reports its success.
+        if plan.stores() || (lookup.is_some() && !plan.reads.is_empty()) {
+            scoped.principal().may_store()?;
+        }
+
+        // Checks and reads see the data from before the mutations.
+        let reads = if plan.checks.is_empty() && plan.reads.is_empty() {
+            Vec::new()
+        } else if let Some(reservation) = reservation {
+            let mut reservation = reservation.lock().await;
+            Box::pin(check_and_read(scoped, &transaction, plan, &mut reservation)).await?
+        } else {
+            let mut reservation = scoped.reserve(0).await?;
+            Box::pin(check_and_read(scoped, &transaction, plan, &mut reservation)).await?
+        };
+
+        check_leases(scoped, &transaction, &plan.actions).await?;
+        change(&transaction, &plan.actions, || lease.unwrap_or_else(|| new_lease(scoped)))?;
+        let version =
+            if plan.actions.is_empty() { transaction.read_version().await? } else { Version::ZERO };
+
+        // Record the response in the same commit as the mutations.
+        if let Some(lookup) = lookup {
+            lookup.record(&transaction, &reads)?;
+        }
+        let answer = TransactionAnswer { version, versionstamp: None, reads };
+        Ok::<_, BodyError>((transaction, answer, lease))
+    });
+
+    let (transaction, mut answer, lease) = committed.await.map_err(|error| {
+        let failure = Failure::from(error);
+        if key.is_some() && !is_settled(is_looked_up.load(Ordering::Relaxed), &failure) {
+            return outcome_unknown(failure);
+        }
+        // The request contains the whole transaction, so resending it begins again.
+        if failure.0.retry == Some(Retry::BeginAgain) {
+            return Failure::from((*failure.0).but_retry(Retry::SameRequest));
+        }
+        failure
+    })?;
+
+    if plan.grants() > 0 {
+        scoped.expiry().granted();
+    }
+    if let Some(stamp) = transaction.versionstamp() {
+        answer.version = stamp.version;
+        answer.versionstamp = Some(stamp);
+    }
+    Ok((answer, lease))
+}
+
+/// Evaluates a plan's checks and performs its reads. Afterwards `reservation` covers only the results, so that a
+/// commit holds no more memory than it needs.
+pub(super) async fn check_and_read(
+    scoped: &Scoped<'_>,
+    transaction: &Transaction,
+    plan: &Plan,
+    reservation: &mut Reservation,
+) -> Result<Vec<ReadResult>, BodyError> {
+    check(transaction, &plan.checks, reservation).await?;
+    let reads =
+        read(transaction, &plan.reads, Presenter::of(scoped.database()), reservation).await?;
+    reservation.shrink_to(reads.iter().map(ReadResult::size).sum());
+    Ok(reads)
+}
+
+/// Returns true if a failure proves that no attempt with the idempotency key commits. The lookup rules out finished
+/// attempts, but after a retryable failure one that is still in flight may yet commit.
+fn is_settled(is_looked_up: bool, Failure(problem): &Failure) -> bool {
+    is_looked_up && !problem.retryable
+}
+
+/// Applies the cluster's defaults to a plan and authorizes the result, which is the plan to run.
+pub(super) async fn authorize<'p>(
+    scoped: &Scoped<'_>,
+    plan: &'p Plan,
+) -> Result<Cow<'p, Plan>, Failure> {
+    let mut plan = Cow::Borrowed(plan);
+    if plan.has_default_offsets() {
+        let topology = scoped.topology().await?;
+        if topology.live.recorded.config.has_legacy_versionstamps() {
+            plan = Cow::Owned(plan.with_legacy_versionstamps());
+        }
+    }
+
+    plan.read_ranges().try_for_each(|range| scoped.authorize_read(&range))?;
+    scoped.authorize_writes(plan.write_ranges())?;
+    Ok(plan)
+}
+
+#[cfg(test)]
+mod tests {
+    use plinth_api::ErrorCode;
+
+    use super::*;
+
+    #[test]
+    fn only_what_no_other_attempt_can_change_settles_a_name() {
+        let is_settled = |is_looked_up, code| is_settled(is_looked_up, &Failure::new(code, ""));
+        assert!(is_settled(true, ErrorCode::PreconditionFailed));
+        assert!(!is_settled(false, ErrorCode::PreconditionFailed));
+        for code in [ErrorCode::Conflict, ErrorCode::NotReady, ErrorCode::TransactionTooOld] {
+            assert!(!is_settled(true, code), "{code:?}");
+        }
+    }
+}

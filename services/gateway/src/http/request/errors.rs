@@ -1,0 +1,36 @@
+//! Errors about the outcome of interactive transactions and of requests with an idempotency key.
+
+use plinth_api::ErrorCode;
+use plinth_service::Failure;
+
+/// The interactive transaction is no longer open.
+pub(crate) fn ended() -> Failure {
+    Failure::new(
+        ErrorCode::TransactionEnded,
+        "there is no such transaction: it was committed or rolled back, exceeded 5 s, or lost its gateway; begin it again",
+    )
+}
+
+/// The interactive transaction is no longer open, and an earlier request may have committed it.
+pub(crate) fn undecided() -> Failure {
+    Failure::new(
+        ErrorCode::CommitUnknownResult,
+        "the transaction has ended, and an earlier request may have committed it; commit with an Idempotency-Key to make the outcome retrievable",
+    )
+}
+
+/// Rewrites the failure of a request with an idempotency key, whose earlier attempt may have committed, so that the
+/// caller does not conclude that nothing happened. Failures that a retry cannot resolve are kept.
+pub(crate) fn outcome_unknown(Failure(problem): Failure) -> Failure {
+    match problem.code {
+        ErrorCode::TransactionEnded
+        | ErrorCode::IdempotencyMismatch
+        | ErrorCode::Damaged
+        | ErrorCode::Unauthenticated
+        | ErrorCode::Forbidden => Failure(problem),
+        _ => Failure::new(
+            ErrorCode::CommitUnknownResult,
+            format!("the outcome of the commit is not known yet ({}): retry", problem.detail),
+        ),
+    }
+}

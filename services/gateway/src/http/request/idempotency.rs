@@ -1,0 +1,143 @@
+//! Idempotency keys, and the fingerprints that tell a retry from a different request.
+
+use plinth_api::ErrorCode;
+use plinth_api::gateway::TransactionRequest;
+use plinth_api::leases::LeaseId;
+use plinth_client::IdempotencyId;
+use plinth_service::Failure;
+use serde::Serialize;
+use sha2::{Digest as _, Sha256};
+
+use super::plan::missing_offset;
+use crate::errors::{failed, invalid};
+
+/// A caller's idempotency key with the fingerprint of its request.
+pub(crate) struct IdempotencyKey {
+    pub(crate) id: IdempotencyId,
+    pub(crate) fingerprint: String,
+    /// The fingerprint that releases up to format level 4 computed, if it differs. They serialized a missing
+    /// versionstamp offset as 0.
+    pub(crate) legacy_fingerprint: Option<String>,
+}
+
+impl IdempotencyKey {
+    /// Fingerprints `request` if the caller sent an id. Fingerprints are stored, so every release must serialize a
+    /// request identically.
+    pub(crate) fn new(id: Option<&str>, request: &impl Serialize) -> Result<Option<Self>, Failure> {
+        let Some(id) = id else { return Ok(None) };
+        let id = IdempotencyId::new(id).map_err(failed)?;
+        Ok(Some(IdempotencyKey {
+            id,
+            fingerprint: fingerprint(request)?,
+            legacy_fingerprint: None,
+        }))
+    }
+
+    /// Returns true if any release would have stored this fingerprint for the request.
+    pub(crate) fn matches(&self, stored: &str) -> bool {
+        self.fingerprint == stored || self.legacy_fingerprint.as_deref() == Some(stored)
+    }
+
+    /// Takes the id out of a one-shot transaction, so that the fingerprint is the same wherever the id was sent.
+    pub(crate) fn of_transaction(
+        request: &mut TransactionRequest,
+        header: Option<&str>,
+    ) -> Result<Option<Self>, Failure> {
+        let body = request.idempotency_id.take();
+        let Some(mut key) = Self::new(single_id(body.as_deref(), header)?, request)? else {
+            return Ok(None);
+        };
+        if request.mutations.iter_mut().any(|change| missing_offset(change).is_some()) {
+            let mut legacy = request.clone();
+            let offsets = legacy.mutations.iter_mut().filter_map(missing_offset);
+            offsets.for_each(|offset| *offset = Some(0));
+            key.legacy_fingerprint = Some(fingerprint(&legacy)?);
+        }
+        Ok(Some(key))
+    }
+
+    /// Returns the key of an interactive transaction's commit.
+    pub(crate) fn of_commit(
+        transaction: &str,
+        body: Option<&str>,
+        header: Option<&str>,
+    ) -> Result<Option<Self>, Failure> {
+        Self::new(single_id(body, header)?, &("commit", transaction))
+    }
+
+    /// Derives the id of the lease that the request grants, so that each retry reports the same one.
+    pub(crate) fn lease(&self) -> LeaseId {
+        let digest = Sha256::digest([self.id.as_bytes(), self.fingerprint.as_bytes()].concat());
+        let id = digest.first_chunk().map_or(0, |id| u128::from_be_bytes(*id));
+        LeaseId(id)
+    }
+}
+
+fn fingerprint(request: &impl Serialize) -> Result<String, Failure> {
+    let request = serde_json::to_vec(request)
+        .map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?;
+    Ok(Sha256::digest(&request).iter().map(|byte| format!("{byte:02x}")).collect())
+}
+
+fn single_id<'a>(
+    body: Option<&'a str>,
+    header: Option<&'a str>,
+) -> Result<Option<&'a str>, Failure> {
+    match (body, header) {
+        (Some(body), Some(header)) if body != header => {
+            Err(invalid("idempotency_id", "idempotency_id and the Idempotency-Key header differ"))
+        }
+        (body, header) => Ok(body.or(header)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use plinth_api::gateway::Reading;
+
+    use super::*;
+
+    #[test]
+    fn the_fingerprint_covers_the_request_but_not_its_id() {
+        let print = |id: Option<&str>, header, key: &str| {
+            let mut request = TransactionRequest {
+                reads: vec![Reading { key: Some(key.into()), ..Reading::default() }],
+                idempotency_id: id.map(str::to_owned),
+                ..TransactionRequest::default()
+            };
+            IdempotencyKey::of_transaction(&mut request, header)
+                .map(|key| key.map(|key| key.fingerprint))
+        };
+        let by_body = print(Some("i"), None, "a").unwrap();
+        assert_eq!(by_body, print(None, Some("i"), "a").unwrap());
+        assert_ne!(by_body, print(Some("i"), None, "b").unwrap());
+        assert_eq!(print(None, None, "a").unwrap(), None);
+        assert!(print(Some("i"), Some("j"), "a").is_err());
+        assert!(print(Some(""), None, "a").is_err());
+    }
+
+    #[test]
+    fn a_versionstamp_without_an_offset_matches_the_records_of_every_release() {
+        let json = |offset: &str| {
+            let stamp =
+                format!(r#"{{"set_versionstamped_value":{{"key":"k","value":"v"{offset}}}}}"#);
+            format!(r#"{{"checks":[],"reads":[],"mutations":[{stamp}]}}"#)
+        };
+        let stored = |offset| -> String {
+            Sha256::digest(json(offset)).iter().map(|byte| format!("{byte:02x}")).collect()
+        };
+        let mut request = serde_json::from_str(&json("")).unwrap();
+        let key = IdempotencyKey::of_transaction(&mut request, Some("i")).unwrap().unwrap();
+        assert!(key.matches(&stored("")) && key.matches(&stored(r#","offset":0"#)));
+        assert!(!key.matches(&stored(r#","offset":1"#)));
+    }
+
+    #[test]
+    fn the_key_of_a_commit_stands_for_its_transaction() {
+        let print = |id, body, header| {
+            IdempotencyKey::of_commit(id, body, header).unwrap().unwrap().fingerprint
+        };
+        assert_eq!(print("t", Some("i"), None), print("t", None, Some("i")));
+        assert_ne!(print("t", Some("i"), None), print("u", Some("i"), None));
+    }
+}

@@ -1,0 +1,73 @@
+//! Turns results into HTTP responses.
+
+pub(crate) mod events;
+mod reserved;
+
+use axum::response::{IntoResponse as _, Response};
+use http::{HeaderName, HeaderValue};
+use plinth_api::gateway::{KeyAnswer, Written};
+use plinth_api::{Answered, ErrorCode, HEADER_SERVED_BY, HEADER_VERSION};
+use plinth_service::{Body, Failure, Json, tagged};
+use plinth_types::Version;
+use serde::Serialize;
+
+pub(crate) use reserved::until_sent;
+
+use super::parse::Format;
+use super::request::tag;
+
+/// Returns a JSON body with the version at which it was read or committed.
+pub(crate) fn json(version: Version, body: impl Serialize) -> Response {
+    with_version(Json(body).into_response(), version)
+}
+
+/// Returns a value with its entity tag, or 304 or 412 as the request's conditions require.
+pub(crate) fn value(answer: KeyAnswer, format: &Format) -> Result<Response, Failure> {
+    if format
+        .if_match
+        .as_ref()
+        .is_some_and(|expected| !expected.holds(Some(&answer.value), answer.fields.mod_version))
+    {
+        return Err(precondition_failed());
+    }
+    let (tag, version) = (tag(&answer.value, answer.fields.mod_version), answer.version);
+    let response = if format.is_json {
+        tagged(&format.if_none_match, &tag, Json(answer))
+    } else {
+        tagged(&format.if_none_match, &tag, Body(answer.value.0))
+    };
+    Ok(with_version(response, version))
+}
+
+/// Returns the result of a write whose checks came from headers.
+pub(crate) fn written(result: Result<Written, Failure>) -> Result<Response, Failure> {
+    result.map(|written| json(written.version, written)).map_err(unmet)
+}
+
+/// Reports a failed check as the 412 that HTTP specifies for a conditional header.
+pub(crate) fn unmet(failure: Failure) -> Failure {
+    if failure.0.code == ErrorCode::CheckFailed { precondition_failed() } else { failure }
+}
+
+fn precondition_failed() -> Failure {
+    Failure::new(
+        ErrorCode::PreconditionFailed,
+        "the key does not satisfy If-Match or If-None-Match",
+    )
+}
+
+/// Relays another service's response, with that service's name.
+pub(crate) fn served<T: Serialize>(answer: Answered<T>) -> Response {
+    let mut response = Json(answer.body).into_response();
+    if let Some(by) = answer.served_by {
+        response.headers_mut().insert(HEADER_SERVED_BY, by);
+    }
+    response
+}
+
+fn with_version(mut response: Response, version: Version) -> Response {
+    response
+        .headers_mut()
+        .insert(const { HeaderName::from_static(HEADER_VERSION) }, HeaderValue::from(version.0));
+    response
+}

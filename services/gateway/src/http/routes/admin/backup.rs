@@ -1,0 +1,153 @@
+//! Backups and restores. Long operations are jobs, which any gateway continues; `GET /v1/backup` shows their progress.
+
+use axum::extract::State;
+use plinth_api::backup::{
+    BackupFinished, BackupStarted, BackupStatus, BackupStopped, CreateBackup, JobStarted,
+    PlannedRestore, REFUSALS, RestoreRequest, StartBackup, Timelines, WhichBackup,
+};
+use plinth_api::{ErrorCode, Nothing, Problem, coordinator};
+use plinth_backup::{Agent, Error, JobKind, LAST_SEGMENT};
+use plinth_service::{Answer, Fails as _, Failure, Json, LED, Query, Routes};
+use plinth_system_config::Feature;
+use tokio::time::{Duration, timeout};
+use utoipa_axum::routes;
+
+use crate::http::state::HttpGateway;
+
+/// The failures of a job's submission, beside those of a configuration change.
+const SUBMITTED: &[ErrorCode] = &[
+    ErrorCode::Conflict,
+    ErrorCode::TransactionTooOld,
+    ErrorCode::SystemKey,
+    ErrorCode::HistoryGone,
+];
+
+/// The state is in the last shard, which may be unavailable while the others serve.
+const STATUS_LIMIT: Duration = Duration::from_secs(4);
+
+pub(crate) fn routes() -> Routes<HttpGateway> {
+    Routes::new()
+        .observer(routes!(status).fails(LED).fails(&[ErrorCode::TransactionTooOld]))
+        .administrator(
+            routes!(start, stop).fails(LED).fails(REFUSALS).fails(&[ErrorCode::TransactionTooOld]),
+        )
+        .administrator(routes!(finish).fails(LED))
+        .administrator(routes!(list).fails(LED).fails(REFUSALS))
+        .administrator(routes!(create, cancel_create).fails(LED).fails(REFUSALS).fails(SUBMITTED))
+        .administrator(routes!(verify, cancel_verify).fails(LED).fails(REFUSALS).fails(SUBMITTED))
+        .administrator(routes!(restore, cancel_restore).fails(LED).fails(REFUSALS).fails(SUBMITTED))
+}
+
+async fn agent(gateway: &HttpGateway) -> Result<&Agent, Failure> {
+    gateway.started().await.map(|_| gateway.backups())
+}
+
+fn answer<T>(result: Result<T, Error>) -> Answer<T> {
+    result.map(Json).map_err(|error| Problem::from(error).into())
+}
+
+async fn cancel(gateway: &HttpGateway, kind: JobKind) -> Answer<Nothing> {
+    answer(agent(gateway).await?.cancel(kind).await.map(|()| Nothing {}))
+}
+
+/// Returns the state of the continuous backup, and of the latest one-off backup, verification and restore.
+#[utoipa::path(get, path = "/v1/backup", operation_id = "get_backup", tag = "backup", responses((status = 200, body = BackupStatus)))]
+async fn status(State(gateway): State<HttpGateway>) -> Answer<BackupStatus> {
+    let status = timeout(STATUS_LIMIT, agent(&gateway).await?.status()).await.map_err(|_| {
+        Failure::new(
+            ErrorCode::NotReady,
+            "the state of backups cannot be read; see `plinth status`",
+        )
+    })?;
+    answer(status)
+}
+
+/// Checks a destination and starts the continuous backup, or changes its settings.
+#[utoipa::path(put, path = "/v1/backup", operation_id = "start_backup", tag = "backup", request_body = StartBackup, responses((status = 200, body = BackupStarted)))]
+async fn start(
+    State(gateway): State<HttpGateway>,
+    Json(request): Json<StartBackup>,
+) -> Answer<BackupStarted> {
+    answer(agent(&gateway).await?.start_backup(request).await)
+}
+
+/// Stops the continuous backup, after waiting up to 10 s for earlier commits to be uploaded. Its objects are kept.
+#[utoipa::path(delete, path = "/v1/backup", operation_id = "stop_backup", tag = "backup", responses((status = 200, body = BackupStopped)))]
+async fn stop(State(gateway): State<HttpGateway>) -> Answer<BackupStopped> {
+    answer(agent(&gateway).await?.stop_backup().await)
+}
+
+/// Prepares for a stop of the cluster: this gateway refuses writes for 15 s, and waits up to 10 s until the continuous
+/// backup has all earlier commits. Does nothing if that backup is off.
+#[utoipa::path(post, path = "/v1/backup/finish", operation_id = "finish_backup", tag = "backup", responses((status = 200, body = BackupFinished)))]
+async fn finish(State(gateway): State<HttpGateway>) -> Answer<BackupFinished> {
+    gateway.started().await?;
+    Ok(Json(BackupFinished { continuous: gateway.finish_backup(LAST_SEGMENT).await }))
+}
+
+/// Lists the timelines of a backup and their restorable points.
+#[utoipa::path(post, path = "/v1/backup/list", operation_id = "list_backup", tag = "backup", request_body = WhichBackup, responses((status = 200, body = Timelines)))]
+async fn list(
+    State(gateway): State<HttpGateway>,
+    Json(which): Json<WhichBackup>,
+) -> Answer<Timelines> {
+    answer(agent(&gateway).await?.list(which.location).await)
+}
+
+/// Starts a one-off backup.
+#[utoipa::path(post, path = "/v1/backup/create", operation_id = "create_backup", tag = "backup", request_body = CreateBackup, responses((status = 200, body = JobStarted)))]
+async fn create(
+    State(gateway): State<HttpGateway>,
+    Json(request): Json<CreateBackup>,
+) -> Answer<JobStarted> {
+    answer(agent(&gateway).await?.create(request).await.map(|id| JobStarted { id }))
+}
+
+/// Cancels the one-off backup in progress. Its objects are kept, but cannot be restored.
+#[utoipa::path(delete, path = "/v1/backup/create", operation_id = "cancel_create_backup", tag = "backup", responses((status = 200, body = Nothing)))]
+async fn cancel_create(State(gateway): State<HttpGateway>) -> Answer<Nothing> {
+    cancel(&gateway, JobKind::Create).await
+}
+
+/// Starts reading and checking every object of a backup.
+#[utoipa::path(post, path = "/v1/backup/verify", operation_id = "verify_backup", tag = "backup", request_body = WhichBackup, responses((status = 200, body = JobStarted)))]
+async fn verify(
+    State(gateway): State<HttpGateway>,
+    Json(which): Json<WhichBackup>,
+) -> Answer<JobStarted> {
+    answer(agent(&gateway).await?.verify(which.location).await.map(|id| JobStarted { id }))
+}
+
+/// Cancels the verification in progress.
+#[utoipa::path(delete, path = "/v1/backup/verify", operation_id = "cancel_verify_backup", tag = "backup", responses((status = 200, body = Nothing)))]
+async fn cancel_verify(State(gateway): State<HttpGateway>) -> Answer<Nothing> {
+    cancel(&gateway, JobKind::Verify).await
+}
+
+/// Starts restoring a prefix, or counts its keys in a dry run. Requests for keys of the target fail with `not_ready`
+/// until the restore ends.
+#[utoipa::path(post, path = "/v1/backup/restore", operation_id = "restore_backup", tag = "backup", request_body = RestoreRequest, responses((status = 200, body = PlannedRestore)))]
+async fn restore(
+    State(gateway): State<HttpGateway>,
+    // Refuses `?dry_run`, which other routes take and this one would ignore.
+    _: Query<Nothing>,
+    Json(request): Json<RestoreRequest>,
+) -> Answer<PlannedRestore> {
+    let can_stage = can_stage(&gateway).await?;
+    answer(agent(&gateway).await?.restore(request, can_stage).await)
+}
+
+/// Returns false if a running process could not follow a staged restore. One that starts later leaves such a job alone.
+async fn can_stage(gateway: &HttpGateway) -> Result<bool, Failure> {
+    if gateway.started().await?.live.recorded.config.supports(Feature::StagedRestores) {
+        return Ok(true);
+    }
+    let nodes = gateway.coordinators().ask(&coordinator::NODES).await?.body.nodes;
+    Ok(nodes.iter().all(|node| node.reads() >= Some(Feature::StagedRestores.level())))
+}
+
+/// Cancels the restore of a prefix, and puts its target back as it was.
+#[utoipa::path(delete, path = "/v1/backup/restore", operation_id = "cancel_restore_backup", tag = "backup", responses((status = 200, body = Nothing)))]
+async fn cancel_restore(State(gateway): State<HttpGateway>) -> Answer<Nothing> {
+    cancel(&gateway, JobKind::Restore).await
+}

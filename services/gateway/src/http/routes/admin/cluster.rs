@@ -1,0 +1,265 @@
+//! The state of the cluster, and what the administrator may do about it: asked of the coordinators
+//! and the director, and passed on.
+
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::response::{IntoResponse as _, Response};
+use http::HeaderMap;
+use plinth_api::config::{
+    ConfigPatch, ConfigPatched, LevelRaised, PATCH_CONFIG, PatchQuery, PatchState, RAISE_LEVEL,
+    RaiseLevel,
+};
+use plinth_api::coordinator::{
+    BeginRecovery, Begun, CarriedOut, CarryOut, ClusterHealth, PlanQuery, Processes, Recoveries,
+    RecoveryPlan,
+};
+use plinth_api::diagnosis::{Traffic, TrafficQuery};
+use plinth_api::director::LiveLayout;
+use plinth_api::gateway::ClusterStatus;
+use plinth_api::{ErrorCode, Target, coordinator, director};
+use plinth_service::{
+    Answer, Condition, Fails as _, Failure, Json, LED, Query, Routes, changed, tagged,
+};
+use plinth_system_config::SystemConfig;
+use plinth_types::ServiceRef;
+use tokio::time::timeout;
+use utoipa_axum::routes;
+
+use crate::cluster::ASK;
+use crate::http::respond::served;
+use crate::http::state::HttpGateway;
+
+/// How long the coordinators may take for an order.
+const ORDER: Duration = Duration::from_secs(2);
+/// How long the response to a raised format level waits for it to take effect.
+const RECOVERY: Duration = Duration::from_secs(5);
+/// How long a coordinator may take to draw a recovery plan up: it asks everybody, and waits for those
+/// who do not answer.
+const PLANNING: Duration = Duration::from_secs(5);
+/// How long it may take to carry one out: to draw it up again, and to hold ballots.
+const CARRYING_OUT: Duration = Duration::from_secs(20);
+
+/// The refusals of what an operator may have to decide.
+const DECIDED: &[ErrorCode] = &[ErrorCode::NotFound, ErrorCode::DiskFull, ErrorCode::Damaged];
+
+/// Why parameters may not be changed.
+const PATCH_REFUSALS: &[ErrorCode] = &[
+    ErrorCode::PreconditionFailed,
+    ErrorCode::PreconditionRequired,
+    ErrorCode::Unsatisfiable,
+    ErrorCode::CommitUnknownResult,
+];
+
+pub(crate) fn routes() -> Routes<HttpGateway> {
+    Routes::new()
+        .observer(routes!(status))
+        .observer(routes!(health))
+        .observer(routes!(traffic))
+        .observer(routes!(config).fails(LED))
+        .administrator(routes!(patch_config).fails(LED).fails(PATCH_REFUSALS))
+        .administrator(
+            routes!(raise_format_level)
+                .fails(LED)
+                .fails(PATCH_REFUSALS)
+                .fails(&[ErrorCode::NotFound]),
+        )
+        .observer(routes!(layout).fails(&[ErrorCode::NotReady]))
+        .observer(routes!(recoveries).fails(LED))
+        .administrator(routes!(begin_recovery).fails(LED).fails(&[ErrorCode::Overloaded]))
+        .observer(routes!(recovery_plan).fails(LED).fails(DECIDED))
+        .administrator(routes!(carry_out).fails(LED).fails(DECIDED).fails(&[ErrorCode::Superseded]))
+        .observer(routes!(processes).fails(LED))
+}
+
+impl Gateway {
+    /// The live layout: as the appointed director tells it, else as it was last followed.
+    async fn live(&self) -> Result<LiveLayout, Failure> {
+        let followed = || self.readiness().topology().map(|topology| topology.live.clone());
+        let told = match self.coordinators().status(self.context().epoch()).await {
+            Ok(coordinator::Status { director: Some(appointed), .. }) => {
+                let target = Target::from(&appointed.pid);
+                let query = director::LayoutQuery::default();
+                let peers = self.context().peers();
+                peers.call(&target, &director::LAYOUT, &query, None, ASK).await.ok()
+            }
+            Ok(_) | Err(_) => None,
+        };
+        told.or_else(followed).ok_or_else(|| {
+            Failure::new(
+                ErrorCode::NotReady,
+                "the layout is not available yet; see /v1/status for the cause",
+            )
+        })
+    }
+}
+
+/// Returns a summary of the cluster and a diagnosis of its problems. Also works during an outage.
+#[utoipa::path(get, path = "/v1/status", operation_id = "get_status", tag = "cluster", responses((status = 200, body = ClusterStatus)))]
+async fn status(State(gateway): State<HttpGateway>) -> Answer<ClusterStatus> {
+    Ok(Json(gateway.observer().status().await))
+}
+
+/// Returns the rates of requests for keys and transactions over the last five minutes, summed over all gateways.
+#[utoipa::path(get, path = "/v1/traffic", operation_id = "get_traffic", tag = "cluster", params(TrafficQuery), responses((status = 200, body = Traffic)))]
+async fn traffic(
+    State(gateway): State<HttpGateway>,
+    Query(query): Query<TrafficQuery>,
+) -> Json<Traffic> {
+    let history = gateway.traffic();
+    Json(if query.local { history.local() } else { history.cluster(gateway.coordinators()).await })
+}
+
+/// Returns the configuration. The ETag is its number.
+#[utoipa::path(
+    get, path = "/v1/config", operation_id = "get_config", tag = "cluster",
+    responses(
+        (status = 200, body = SystemConfig<ServiceRef>),
+        (status = 304, description = "The configuration matches If-None-Match"),
+    )
+)]
+async fn config(State(gateway): State<HttpGateway>, asked: HeaderMap) -> Result<Response, Failure> {
+    let answer = gateway.coordinators().ask(&coordinator::CONFIG).await?;
+    let tag = answer.body.config_version;
+    Ok(tagged(&asked, &tag, served(answer)))
+}
+
+/// Changes the given parameters atomically. Other parameters keep their values.
+#[utoipa::path(
+    patch, path = "/v1/config", tag = "cluster",
+    params(PatchQuery, ("If-Match" = String, Header, description = "The ETag of the current configuration, or *")),
+    request_body = ConfigPatch,
+    responses(
+        (status = 200, description = "The change is durable, was not needed, or passed a dry run", body = ConfigPatched),
+        (status = 202, description = "No epoch is ready. The coordinators recorded the change, and the next epoch will store it", body = ConfigPatched),
+    )
+)]
+async fn patch_config(
+    State(gateway): State<HttpGateway>,
+    Query(query): Query<PatchQuery>,
+    headers: HeaderMap,
+    Json(patch): Json<ConfigPatch>,
+) -> Result<Response, Failure> {
+    let answer = gateway
+        .coordinators()
+        .change(&PATCH_CONFIG, query, &Condition::of(&headers)?, &patch)
+        .await?;
+    Ok(changed(answer.served_by, answer.body))
+}
+
+/// Raises the format level. Every node must support the new level, and it cannot be lowered again.
+#[utoipa::path(
+    put, path = "/v1/format_level", tag = "cluster",
+    params(PatchQuery, ("If-Match" = String, Header, description = "The ETag of the current configuration, or *")),
+    request_body = RaiseLevel,
+    responses(
+        (status = 200, description = "The change is durable, was not needed, or passed a dry run", body = LevelRaised),
+        (status = 202, description = "No epoch is ready. The coordinators recorded the change, and the next epoch will store it", body = LevelRaised),
+    )
+)]
+async fn raise_format_level(
+    State(gateway): State<HttpGateway>,
+    Query(query): Query<PatchQuery>,
+    headers: HeaderMap,
+    Json(order): Json<RaiseLevel>,
+) -> Result<Response, Failure> {
+    let answer = gateway
+        .coordinators()
+        .change(&RAISE_LEVEL, query, &Condition::of(&headers)?, &order)
+        .await?;
+    if answer.body.state == PatchState::Durable {
+        // Some levels cause a recovery, and the caller's next request expects their features. The level is durable
+        // in any case, so a recovery that takes longer is no error.
+        let _ = timeout(RECOVERY, gateway.readiness().until_level(answer.body.level)).await;
+    }
+    Ok(changed(answer.served_by, answer.body))
+}
+
+/// Returns the services of the current epoch and their processes.
+#[utoipa::path(get, path = "/v1/layout", operation_id = "get_layout", tag = "cluster", responses((status = 200, body = LiveLayout)))]
+async fn layout(State(gateway): State<HttpGateway>) -> Answer<LiveLayout> {
+    gateway.live().await.map(Json)
+}
+
+/// Returns the latest recoveries, newest first.
+#[utoipa::path(get, path = "/v1/recoveries", operation_id = "list_recoveries", tag = "cluster", responses((status = 200, body = Recoveries)))]
+async fn recoveries(State(gateway): State<HttpGateway>) -> Result<Response, Failure> {
+    gateway.coordinators().ask(&coordinator::RECOVERIES).await.map(served)
+}
+
+/// Starts a recovery, and returns without waiting for it. `/v1/status` shows its progress.
+#[utoipa::path(
+    post, path = "/v1/recoveries", tag = "cluster", request_body = BeginRecovery,
+    responses((status = 200, body = Begun))
+)]
+async fn begin_recovery(
+    State(gateway): State<HttpGateway>,
+    Json(request): Json<BeginRecovery>,
+) -> Result<Response, Failure> {
+    gateway.coordinators().order(&coordinator::BEGIN_RECOVERY, &request, ORDER).await.map(served)
+}
+
+/// Returns a manual recovery plan and its risks, if the cluster cannot recover by itself.
+#[utoipa::path(
+    get, path = "/v1/recovery_plan", operation_id = "get_recovery_plan", tag = "cluster", params(PlanQuery),
+    responses((status = 200, body = RecoveryPlan))
+)]
+async fn recovery_plan(
+    State(gateway): State<HttpGateway>,
+    Query(query): Query<PlanQuery>,
+) -> Result<Response, Failure> {
+    gateway
+        .coordinators()
+        .order(&coordinator::RECOVERY_PLAN_WITHOUT, &query, PLANNING)
+        .await
+        .map(served)
+}
+
+/// Applies the recovery plan, provided that it still has this `id`. `/v1/status` shows the progress.
+#[utoipa::path(
+    post, path = "/v1/recovery_plan", operation_id = "carry_out_recovery_plan", tag = "cluster",
+    request_body = CarryOut,
+    responses((status = 200, body = CarriedOut))
+)]
+async fn carry_out(
+    State(gateway): State<HttpGateway>,
+    Json(request): Json<CarryOut>,
+) -> Result<Response, Failure> {
+    gateway.coordinators().order(&coordinator::CARRY_OUT, &request, CARRYING_OUT).await.map(served)
+}
+
+/// Returns the cluster's processes and their roles.
+#[utoipa::path(get, path = "/v1/processes", operation_id = "list_processes", tag = "cluster", responses((status = 200, body = Processes)))]
+async fn processes(State(gateway): State<HttpGateway>) -> Result<Response, Failure> {
+    gateway.coordinators().ask(&coordinator::PROCESSES).await.map(served)
+}
+
+/// Returns how many node failures the cluster tolerates, and what is missing. Also works during an outage.
+#[utoipa::path(get, path = "/v1/cluster/health", operation_id = "get_cluster_health", tag = "cluster", responses((status = 200, body = ClusterHealth)))]
+async fn health(State(gateway): State<HttpGateway>) -> Response {
+    match gateway.coordinators().ask(&coordinator::HEALTH).await {
+        Ok(mut answer) => {
+            let health = &mut answer.body;
+            if health.may_lose_for_availability.is_some()
+                && let Err(why) = gateway.readiness().serves().await
+            {
+                health.healthy = false;
+                health.may_lose_for_availability = None;
+                health.reasons.insert(0, format!("this gateway can't serve: {why}"));
+            }
+            if health.may_lose_for_availability.is_some() {
+                health.reasons.extend(gateway.observer().full_disks().await);
+                health.healthy &= health.reasons.is_empty();
+            }
+            served(answer)
+        }
+        Err(Failure(problem)) => Json(ClusterHealth {
+            healthy: false,
+            may_lose_for_data: None,
+            may_lose_for_availability: None,
+            reasons: vec![problem.detail],
+            census: None,
+        })
+        .into_response(),
+    }
+}

@@ -1,0 +1,79 @@
+//! Issuers of signed tokens, as the administrator sees and changes them.
+
+use axum::extract::State;
+use plinth_api::Nothing;
+use plinth_api::issuers::{CHANGE_ISSUER, ChangeIssuer, Issuers, KeyReport, refused};
+use plinth_api::users::REFUSALS;
+use plinth_jwt::KeySet;
+use plinth_service::{Answer, Fails as _, Failure, Json, LED, Path, Routes};
+use plinth_system_config::Issuer;
+use utoipa_axum::routes;
+
+use crate::access::signed_tokens::key_report;
+use crate::cluster::CHANGE;
+use crate::errors::invalid;
+use crate::http::state::HttpGateway;
+
+pub(crate) fn routes() -> Routes<HttpGateway> {
+    Routes::new()
+        .administrator(routes!(issuers).fails(LED))
+        .administrator(routes!(put, remove).fails(LED).fails(REFUSALS))
+}
+
+impl Gateway {
+    async fn change_issuer(&self, name: String, issuer: Option<Issuer>) -> Answer<Nothing> {
+        let order = ChangeIssuer { name, issuer };
+        let changed = self.coordinators().order(&CHANGE_ISSUER, &order, CHANGE).await?.body;
+        self.backups().send_users(changed.config_version).await;
+        Ok(Json(Nothing {}))
+    }
+}
+
+/// Lists the identity providers whose tokens (JWT) are accepted.
+#[utoipa::path(get, path = "/v1/issuers", operation_id = "list_issuers", tag = "users", responses((status = 200, body = Issuers)))]
+async fn issuers(State(gateway): State<HttpGateway>) -> Answer<Issuers> {
+    let topology = gateway.started().await?;
+    let issuers = topology.live.recorded.config.issuers.clone();
+    Ok(Json(Issuers { issuers, keys: gateway.gatekeeper().signed_tokens().reports() }))
+}
+
+/// Adds an issuer or replaces its settings. Every given key must be usable, and a JWKS URL must yield a usable key.
+#[utoipa::path(
+    put, path = "/v1/issuers/{issuer}", operation_id = "put_issuer", tag = "users",
+    params(("issuer" = String, Path, description = "The `iss` claim of its tokens, percent-encoded")),
+    request_body = Issuer,
+    responses((status = 200, description = "The change is durable, and reaches other gateways within a second", body = KeyReport))
+)]
+async fn put(
+    State(gateway): State<HttpGateway>,
+    Path(name): Path<String>,
+    Json(issuer): Json<Issuer>,
+) -> Answer<KeyReport> {
+    let configured = KeySet::parse(&issuer.keys);
+    configured.check_all_usable().map_err(|why| invalid("keys", why))?;
+    // The director checks this too, but the URL must be valid before it is fetched.
+    issuer.check(&name).map_err(|error| Failure::from(refused(&error)))?;
+    let mut fetched = None;
+    if let Some(source) = &issuer.jwks {
+        let set = gateway
+            .gatekeeper()
+            .signed_tokens()
+            .fetch(source)
+            .await
+            .map_err(|why| invalid("jwks", why))?;
+        set.check().map_err(|why| invalid("jwks", format!("{}: {why}", source.url)))?;
+        fetched = Some(set);
+    }
+    gateway.change_issuer(name, Some(issuer)).await?;
+    Ok(Json(key_report(&configured, fetched.as_ref())))
+}
+
+/// Stops accepting the tokens of an identity provider.
+#[utoipa::path(
+    delete, path = "/v1/issuers/{issuer}", operation_id = "remove_issuer", tag = "users",
+    params(("issuer" = String, Path, description = "The `iss` claim of its tokens, percent-encoded")),
+    responses((status = 200, description = "The change is durable, and reaches other gateways within a second", body = Nothing))
+)]
+async fn remove(State(gateway): State<HttpGateway>, Path(name): Path<String>) -> Answer<Nothing> {
+    gateway.change_issuer(name, None).await
+}

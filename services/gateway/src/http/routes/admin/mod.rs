@@ -1,0 +1,28 @@
+//! Routes that show or change the cluster. The service shell checks the caller's role before a handler runs.
+
+mod backup;
+mod check;
+mod cluster;
+mod import;
+mod issuers;
+mod members;
+mod nodes;
+mod shards;
+mod users;
+
+use plinth_service::Routes;
+
+use crate::http::state::HttpGateway;
+
+pub(super) fn routes() -> Routes<HttpGateway> {
+    Routes::new()
+        .merge(cluster::routes())
+        .merge(nodes::routes())
+        .merge(check::routes())
+        .merge(shards::routes())
+        .merge(backup::routes())
+        .merge(import::routes())
+        .merge(members::routes())
+        .merge(users::routes())
+        .merge(issuers::routes())
+}

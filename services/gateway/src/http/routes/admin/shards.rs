@@ -1,0 +1,154 @@
+//! The routes for shards, which are forwarded to the director.
+
+use axum::extract::State;
+use plinth_api::shards::{
+    AbandonShard, Boundaries, CHANGE, ChangeShards, LIST, MoveShard, REFUSALS, Shards,
+    ShardsChanged,
+};
+use plinth_api::{ErrorCode, Nothing, Target};
+use plinth_service::{Answer, Fails as _, Failure, Json, LED, Query, Routes};
+use plinth_system_config::{Feature, ShardChange, ShardError};
+use tokio::time::{Duration, Instant, sleep};
+use utoipa_axum::routes;
+
+use crate::cluster::CHANGE as CHANGE_LIMIT;
+use crate::http::state::HttpGateway;
+
+const LIST_LIMIT: Duration = Duration::from_secs(3);
+/// How long a request waits for a recovery, such as the one that the previous order has caused.
+const RECOVERY_WAIT: Duration = Duration::from_secs(3);
+const RETRY: Duration = Duration::from_millis(50);
+
+pub(crate) fn routes() -> Routes<HttpGateway> {
+    Routes::new()
+        .observer(routes!(list_shards).fails(LED))
+        .administrator(routes!(split_shards).fails(LED).fails(REFUSALS))
+        .administrator(routes!(merge_shards).fails(LED).fails(REFUSALS))
+        .administrator(routes!(move_shard).fails(LED).fails(REFUSALS))
+        .administrator(routes!(abandon_shard).fails(LED).fails(REFUSALS))
+        .administrator(routes!(pause_balancing, resume_balancing).fails(LED).fails(REFUSALS))
+}
+
+/// Returns the shards with their sizes, load, nodes and moves.
+#[utoipa::path(get, path = "/v1/shards", tag = "shards", responses((status = 200, body = Shards)))]
+async fn list_shards(State(gateway): State<HttpGateway>) -> Answer<Shards> {
+    let peers = gateway.context().peers();
+    let list = |director: Target| async move {
+        let listed = peers.call(&director, &LIST, &Nothing {}, None, LIST_LIMIT).await;
+        listed.map_err(|error| match error.code() {
+            Some(ErrorCode::NotFound) => {
+                not_ready("the director runs a release without shards; finish the upgrade")
+            }
+            _ => not_ready(&format!("the director is not available: {error}")),
+        })
+    };
+    when_ready(&gateway, list).await
+}
+
+/// Makes a shard begin at each of the keys. This ends the epoch. These boundaries are never merged automatically.
+#[utoipa::path(post, path = "/v1/shards/split", tag = "shards", request_body = Boundaries, responses((status = 200, body = ShardsChanged)))]
+async fn split_shards(
+    State(gateway): State<HttpGateway>,
+    _: Query<Nothing>,
+    Json(at): Json<Boundaries>,
+) -> Answer<ShardsChanged> {
+    order(&gateway, ShardChange::Split(at.keys.into_iter().collect())).await
+}
+
+/// Merges the shard that begins at each key with the one before it, after moving it to that one's nodes. This ends the epoch.
+#[utoipa::path(post, path = "/v1/shards/merge", tag = "shards", request_body = Boundaries, responses((status = 200, body = ShardsChanged)))]
+async fn merge_shards(
+    State(gateway): State<HttpGateway>,
+    _: Query<Nothing>,
+    Json(at): Json<Boundaries>,
+) -> Answer<ShardsChanged> {
+    order(&gateway, ShardChange::Merge(at.keys.into_iter().collect())).await
+}
+
+/// Moves one copy of a shard. Unless balancing is paused, it may be moved again.
+#[utoipa::path(post, path = "/v1/shards/move", tag = "shards", request_body = MoveShard, responses((status = 200, body = ShardsChanged)))]
+async fn move_shard(
+    State(gateway): State<HttpGateway>,
+    _: Query<Nothing>,
+    Json(MoveShard { shard, from, to }): Json<MoveShard>,
+) -> Answer<ShardsChanged> {
+    order(&gateway, ShardChange::Move { tag: shard, from, to }).await
+}
+
+/// Replaces an unavailable shard with an empty one. Its keys are lost for good, unless they are restored from a backup.
+#[utoipa::path(post, path = "/v1/shards/abandon", tag = "shards", request_body = AbandonShard, responses((status = 200, body = ShardsChanged)))]
+async fn abandon_shard(
+    State(gateway): State<HttpGateway>,
+    _: Query<Nothing>,
+    Json(AbandonShard { shard }): Json<AbandonShard>,
+) -> Answer<ShardsChanged> {
+    order(&gateway, ShardChange::Abandon(shard)).await
+}
+
+/// Pauses automatic splits, merges and balancing. Repairs, drains and moves in progress continue.
+#[utoipa::path(put, path = "/v1/shards/pause", tag = "shards", responses((status = 200, body = ShardsChanged)))]
+async fn pause_balancing(
+    State(gateway): State<HttpGateway>,
+    _: Query<Nothing>,
+) -> Answer<ShardsChanged> {
+    order(&gateway, ShardChange::Pause(true)).await
+}
+
+/// Resumes automatic splits, merges and balancing.
+#[utoipa::path(delete, path = "/v1/shards/pause", tag = "shards", responses((status = 200, body = ShardsChanged)))]
+async fn resume_balancing(
+    State(gateway): State<HttpGateway>,
+    _: Query<Nothing>,
+) -> Answer<ShardsChanged> {
+    order(&gateway, ShardChange::Pause(false)).await
+}
+
+fn not_ready(detail: &str) -> Failure {
+    Failure::new(ErrorCode::NotReady, detail)
+}
+
+async fn order(gateway: &HttpGateway, change: ShardChange) -> Answer<ShardsChanged> {
+    // A director of an earlier release would only say that it has no such route.
+    let level = gateway.readiness().topology().map(|it| it.live.recorded.config.format_level);
+    if let Some(level) = level.filter(|level| !Feature::Shards.is_in(*level)) {
+        return Err(plinth_api::shards::refused(&ShardError::Level(level)).into());
+    }
+    let (peers, order) = (gateway.context().peers(), &ChangeShards { change });
+    let send = |director: Target| async move {
+        let changed = peers.call(&director, &CHANGE, order, None, CHANGE_LIMIT).await;
+        changed.map_err(|error| match error.code() {
+            None | Some(ErrorCode::WrongIncarnation) if error.had_no_effect() => {
+                not_ready(&format!("the director is not available: {error}"))
+            }
+            None => Failure::new(
+                ErrorCode::CommitUnknownResult,
+                format!("the order may have been stored; see `plinth shards`: {error}"),
+            ),
+            Some(_) => error.into(),
+        })
+    };
+    when_ready(gateway, send).await
+}
+
+/// Calls the current director, and retries for a while if there is none that is ready.
+async fn when_ready<T, F: Future<Output = Result<T, Failure>>>(
+    gateway: &HttpGateway,
+    call: impl Fn(Target) -> F,
+) -> Answer<T> {
+    let deadline = Instant::now() + RECOVERY_WAIT;
+    loop {
+        let result = match gateway.coordinators().status(gateway.context().epoch()).await?.director
+        {
+            Some(director) => call(Target::from(&director.pid)).await,
+            None => Err(not_ready("no director is appointed; retry shortly")),
+        };
+        match result {
+            Err(Failure(problem))
+                if problem.code == ErrorCode::NotReady && Instant::now() < deadline =>
+            {
+                sleep(RETRY).await
+            }
+            result => return result.map(Json),
+        }
+    }
+}

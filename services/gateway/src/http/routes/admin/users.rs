@@ -1,0 +1,137 @@
+//! Routes that list and change users.
+
+use axum::extract::State;
+use plinth_api::users::{
+    AmendUser, CHANGE_USER, ChangeUser, ListedUser, NewUser, REFUSALS, UserRemoved, UserToken,
+    Users as ListedUsers,
+};
+use plinth_api::{ErrorCode, coordinator};
+use plinth_service::{Answer, Fails as _, Failure, Json, LED, Path, Query, Routes};
+use plinth_system_config::{ANONYMOUS, User, UserChange};
+use plinth_types::UserName;
+use serde::Deserialize;
+use utoipa_axum::routes;
+
+use crate::access::new_token;
+use crate::cluster::CHANGE;
+use crate::http::state::HttpGateway;
+
+const NOW_OPEN: &str = "the last user was removed, so anyone who reaches a gateway can now read and write all keys; \
+                        `plinth users add anonymous` closes the cluster again";
+
+pub(crate) fn routes() -> Routes<HttpGateway> {
+    Routes::new()
+        .administrator(routes!(users, add).fails(LED).fails(REFUSALS))
+        .administrator(routes!(amend, remove).fails(LED).fails(REFUSALS))
+        .administrator(routes!(renew).fails(LED).fails(REFUSALS))
+}
+
+impl Gateway {
+    async fn change_user(
+        &self,
+        name: UserName,
+        change: UserChange,
+    ) -> Result<Option<ListedUser>, Failure> {
+        let order = ChangeUser { name, change };
+        let changed = self.coordinators().order(&CHANGE_USER, &order, CHANGE).await?.body;
+        self.backups().send_users(changed.config_version).await;
+        Ok(changed.user)
+    }
+}
+
+fn gone(user: Option<ListedUser>) -> Result<ListedUser, Failure> {
+    user.ok_or_else(|| Failure::new(ErrorCode::NotFound, "the user was removed meanwhile"))
+}
+
+/// Lists the users and their grants, without tokens.
+#[utoipa::path(get, path = "/v1/users", operation_id = "list_users", tag = "users", responses((status = 200, body = ListedUsers)))]
+async fn users(State(gateway): State<HttpGateway>) -> Answer<ListedUsers> {
+    let topology = gateway.started().await?;
+    Ok(Json(ListedUsers { users: ListedUser::all(&topology.live.recorded) }))
+}
+
+/// Adds a user and returns its token, which cannot be shown again. Once any user exists, clients without a token have
+/// only the grants of the user `anonymous`.
+#[utoipa::path(
+    post, path = "/v1/users", operation_id = "add_user", tag = "users", request_body = NewUser,
+    responses((status = 200, description = "The change is durable, and reaches other gateways within a second", body = UserToken))
+)]
+async fn add(State(gateway): State<HttpGateway>, Json(new): Json<NewUser>) -> Answer<UserToken> {
+    let NewUser { name, grants, expires_unix_ms, requests_per_second, storage_bytes } = new;
+    let (token, hash) = new_token(gateway.context().runtime());
+    let is_anonymous = name.as_str() == ANONYMOUS;
+    let tokens = if is_anonymous { Vec::new() } else { vec![hash] };
+    let requests_per_second = requests_per_second.filter(|rate| *rate > 0);
+    let storage_bytes = storage_bytes.filter(|bytes| *bytes > 0);
+    let user = User { tokens, grants, expires_unix_ms, requests_per_second, storage_bytes };
+    let user = gone(gateway.change_user(name, UserChange::Add(user)).await?)?;
+    Ok(Json(UserToken { user, token: (!is_anonymous).then_some(token) }))
+}
+
+/// Changes a user's grants or limits.
+#[utoipa::path(
+    patch, path = "/v1/users/{name}", operation_id = "amend_user", tag = "users",
+    params(("name" = UserName, Path, description = "Such as billing")),
+    request_body = AmendUser,
+    responses((status = 200, description = "The change is durable, and reaches other gateways within a second", body = ListedUser))
+)]
+async fn amend(
+    State(gateway): State<HttpGateway>,
+    Path(name): Path<UserName>,
+    Json(amendment): Json<AmendUser>,
+) -> Answer<ListedUser> {
+    gone(gateway.change_user(name, UserChange::Amend(amendment)).await?).map(Json)
+}
+
+/// Removes a user and revokes its tokens. Removing the last user opens the cluster to everyone.
+#[utoipa::path(
+    delete, path = "/v1/users/{name}", operation_id = "remove_user", tag = "users",
+    params(("name" = UserName, Path, description = "Such as billing")),
+    responses((status = 200, description = "The change is durable, and reaches other gateways within a second", body = UserRemoved))
+)]
+async fn remove(
+    State(gateway): State<HttpGateway>,
+    Path(name): Path<UserName>,
+) -> Answer<UserRemoved> {
+    gateway.change_user(name.clone(), UserChange::Remove).await?;
+    // Prefer the coordinators' configuration, because this gateway's may lag.
+    let users = match gateway.coordinators().ask(&coordinator::CONFIG).await {
+        Ok(config) => Some(config.body.users),
+        Err(_) => gateway.readiness().topology().map(|now| now.live.recorded.config.users.clone()),
+    };
+    let is_open = users.is_some_and(|users| users.keys().all(|user| *user == name));
+    if is_open {
+        tracing::warn!(target: "plinth_audit", user = %name, "{NOW_OPEN}");
+    }
+    Ok(Json(UserRemoved { warning: is_open.then(|| NOW_OPEN.to_owned()) }))
+}
+
+/// How a token is replaced.
+#[derive(Debug, Default, Deserialize, utoipa::IntoParams)]
+struct RenewQuery {
+    /// Keep the previous token valid until the next rotation, so that clients can switch over gradually.
+    #[serde(default)]
+    #[param(required = false)]
+    keep_last: bool,
+}
+
+/// Rotates a user's token and returns the new one, which cannot be shown again.
+#[utoipa::path(
+    post, path = "/v1/users/{name}/token", operation_id = "renew_token", tag = "users",
+    params(("name" = UserName, Path, description = "Such as billing"), RenewQuery),
+    responses((status = 200, description = "The change is durable, and reaches other gateways within a second", body = UserToken))
+)]
+async fn renew(
+    State(gateway): State<HttpGateway>,
+    Path(name): Path<UserName>,
+    Query(RenewQuery { keep_last }): Query<RenewQuery>,
+) -> Answer<UserToken> {
+    if name.as_str() == ANONYMOUS {
+        let detail = "anonymous stands for callers without a token, and has none";
+        return Err(Failure::new(ErrorCode::Unsatisfiable, detail));
+    }
+    let (token, hash) = new_token(gateway.context().runtime());
+    let change = UserChange::Token { hash, keep_last };
+    let user = gone(gateway.change_user(name, change).await?)?;
+    Ok(Json(UserToken { user, token: Some(token) }))
+}

@@ -1,0 +1,109 @@
+//! Admits a request for data and exchanges its credentials for a [`Scoped`] handle.
+
+use axum::extract::FromRequestParts;
+use http::request::Parts;
+use plinth_api::ErrorCode;
+use plinth_service::{Caller, Failure, KnownUser};
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::forward::ON_BEHALF_OF;
+use crate::access::Credentials;
+use crate::core::admission::WritePermit;
+use crate::core::engine::Scoped;
+use crate::http::execute::interactive::Interactive;
+use crate::http::parse::IDEMPOTENCY_KEY;
+use crate::http::request::{Precheck, outcome_unknown};
+use crate::http::state::HttpGateway;
+
+/// An extractor that holds one of the gateway's request permits until the handler returns.
+pub(super) struct Admitted {
+    gateway: HttpGateway,
+    _permit: OwnedSemaphorePermit,
+    _write: Option<WritePermit>,
+    credentials: Credentials,
+    has_idempotency_key: bool,
+    is_rate_limited: bool,
+}
+
+impl FromRequestParts<HttpGateway> for Admitted {
+    type Rejection = Failure;
+    async fn from_request_parts(parts: &mut Parts, gateway: &HttpGateway) -> Result<Self, Failure> {
+        let has_idempotency_key = parts.headers.contains_key(IDEMPOTENCY_KEY);
+        let Some(permit) = gateway.request_permit() else {
+            let failure = Failure::new(
+                ErrorCode::Overloaded,
+                "too many requests are in flight at this gateway: retry shortly, or use another one",
+            );
+            return Err(if has_idempotency_key { outcome_unknown(failure) } else { failure });
+        };
+        let write = (!parts.method.is_safe()).then(|| gateway.write_gate().enter());
+        if matches!(write, Some(None)) {
+            let failure = Failure::new(
+                ErrorCode::NotReady,
+                "this gateway is about to stop, and is finishing the backup: retry shortly, or use another one",
+            );
+            return Err(if has_idempotency_key { outcome_unknown(failure) } else { failure });
+        }
+        let caller = Caller::of(&parts.extensions);
+        let is_service = caller == Caller::Service;
+        let on_behalf_of = is_service.then(|| parts.headers.get(ON_BEHALF_OF)).flatten();
+        let on_behalf_of =
+            on_behalf_of.map(|name| String::from_utf8_lossy(name.as_bytes()).into_owned());
+        Ok(Admitted {
+            gateway: gateway.clone(),
+            _permit: permit,
+            _write: write.flatten(),
+            credentials: Credentials {
+                caller,
+                user: KnownUser::of(&parts.extensions),
+                on_behalf_of,
+            },
+            has_idempotency_key,
+            // The gateway that forwards a request has counted it.
+            is_rate_limited: !is_service,
+        })
+    }
+}
+
+impl Admitted {
+    pub(super) fn gateway(&self) -> &HttpGateway {
+        &self.gateway
+    }
+
+    /// Exempts a request that ends a transaction, since refusing it would waste the requests already served.
+    pub(super) fn without_rate_limit(self) -> Admitted {
+        Admitted { is_rate_limited: false, ..self }
+    }
+
+    /// Authenticates the caller of a parsed request and applies its rate limit.
+    pub(super) async fn authenticate(
+        &self,
+        request: &(impl Precheck + Sync + ?Sized),
+    ) -> Result<Scoped<'_>, Failure> {
+        let gatekeeper = self.gateway.gatekeeper();
+        let refuse =
+            |failure| if self.has_idempotency_key { outcome_unknown(failure) } else { failure };
+        let principal = match gatekeeper
+            .authenticate(&self.credentials, self.gateway.config().deadline)
+            .await
+        {
+            Err(failure) if failure.0.code == ErrorCode::NotReady => {
+                request.precheck()?;
+                return Err(refuse(failure));
+            }
+            principal => principal?,
+        };
+        if self.is_rate_limited {
+            gatekeeper.throttle(&principal).await.map_err(refuse)?;
+        }
+        Ok(self.gateway.engine().scoped(principal))
+    }
+
+    /// As [`Admitted::authenticate`], for a request about an interactive transaction.
+    pub(super) async fn interactive(
+        &self,
+        request: &(impl Precheck + Sync + ?Sized),
+    ) -> Result<Interactive<'_>, Failure> {
+        Ok(Interactive::new(self.authenticate(request).await?, self.gateway.sessions()))
+    }
+}

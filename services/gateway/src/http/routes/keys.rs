@@ -1,0 +1,225 @@
+//! Routes for single keys and ranges.
+
+use axum::response::{IntoResponse as _, Response};
+use http::header;
+use plinth_api::ErrorCode;
+use plinth_api::gateway::{AtomicRequest, Deletion, KeyAnswer, ReadVersionAnswer, Written};
+use plinth_service::{Answer, Body, Fails as _, Failure, Json, Routes};
+use utoipa_axum::routes;
+
+use super::admission::Admitted;
+use super::codes::{COMMIT, ONCE, READ};
+use super::document::Listed;
+use super::watches;
+use crate::http::execute::leased_keys;
+use crate::http::execute::reads;
+use crate::http::execute::writes;
+use crate::http::parse::documented::{DeleteQuery, GetQuery, KeyQuery, ListQuery, PutQuery};
+use crate::http::parse::{Atomic, Delete, GetKey, GetKeys, KeyRead, Parsed, Put};
+use crate::http::respond;
+use crate::http::state::HttpGateway;
+
+pub(crate) fn routes() -> Routes<HttpGateway> {
+    let absent = &[ErrorCode::PreconditionFailed, ErrorCode::NotFound, ErrorCode::Unsatisfiable];
+    Routes::new()
+        .user(routes!(get_key).fails(READ).fails(&[
+            ErrorCode::PreconditionFailed,
+            ErrorCode::KeyNotFound,
+            ErrorCode::HistoryGone,
+        ]))
+        .user(routes!(put_key, delete_key).fails(READ).fails(COMMIT).fails(ONCE).fails(absent))
+        .user(
+            routes!(atomic)
+                .fails(READ)
+                .fails(COMMIT)
+                .fails(ONCE)
+                .fails(&[ErrorCode::PreconditionFailed, ErrorCode::MethodNotAllowed]),
+        )
+        .user(routes!(get_keys).fails(READ).fails(&[
+            ErrorCode::PreconditionFailed,
+            ErrorCode::KeyNotFound,
+            ErrorCode::HistoryGone,
+        ]))
+        .user(routes!(put_key_b64, delete_keys).fails(READ).fails(COMMIT).fails(ONCE).fails(absent))
+        .user(routes!(read_version).fails(READ))
+}
+
+/// Reads a key. Raw, with the version in `Plinth-Version`; with `Accept: application/json` both in
+/// JSON. A key that ends in `/watch` is written with `%2Fwatch`.
+#[utoipa::path(
+    get, path = "/v1/keys/{*key}", tag = "keys",
+    params(("key" = String, Path, description = "the key, percent-encoded"), GetQuery),
+    responses(
+        (status = 200, description = "the value", content((KeyAnswer = "application/json"), (String = "application/octet-stream"))),
+    )
+)]
+async fn get_key(admitted: Admitted, Parsed(request): Parsed<GetKey>) -> Result<Response, Failure> {
+    match request {
+        GetKey::Read(KeyRead { key, freshness, at, format }) => {
+            let scoped = admitted.authenticate(&key).await?;
+            let (answer, reservation) = match at {
+                None => reads::get(&scoped, key, freshness).await?,
+                Some(version) => Box::pin(reads::get_at(&scoped, key, version)).await?,
+            };
+            Ok(respond::until_sent(reservation, respond::value(answer, &format)?))
+        }
+        // Boxed, or every read would move a future large enough for a watch.
+        GetKey::Watch(watch) => Box::pin(watches::key(&admitted, watch)).await,
+    }
+}
+
+/// Reads a range of keys, a page at a time; `cursor` asks for the next page of the same version. With `watch` it tells
+/// every committed change of the range, in order.
+#[utoipa::path(
+    get, path = "/v1/keys", operation_id = "list_keys", tag = "keys", params(ListQuery),
+    responses((status = 200, description = "a page; the value itself where `key_b64` names one key",
+        content((Listed = "application/json"), (String = "application/octet-stream"),
+            (String = "text/event-stream"))))
+)]
+async fn get_keys(
+    admitted: Admitted,
+    Parsed(request): Parsed<GetKeys>,
+) -> Result<Response, Failure> {
+    match request {
+        GetKeys::Read(read) => get_key(admitted, Parsed(GetKey::Read(read))).await,
+        GetKeys::List(listing, at) => {
+            let (page, reservation) =
+                reads::list(&admitted.authenticate(&listing.range).await?, listing, at).await?;
+            Ok(respond::until_sent(reservation, respond::json(page.version, page)))
+        }
+        GetKeys::KeysOnly(listing, at) => {
+            let scoped = admitted.authenticate(&listing.range).await?;
+            let (page, reservation) = Box::pin(reads::list_keys(&scoped, listing, at)).await?;
+            Ok(respond::until_sent(reservation, respond::json(page.version, page)))
+        }
+        GetKeys::Count(range, at) => {
+            let count =
+                Box::pin(reads::count(&admitted.authenticate(&range).await?, &range, at)).await?;
+            Ok(respond::json(count.version, count))
+        }
+        GetKeys::Leases(listing) => {
+            let scoped = admitted.authenticate(&listing.range).await?;
+            let (page, reservation) = Box::pin(leased_keys::list_leases(&scoped, listing)).await?;
+            Ok(respond::until_sent(reservation, respond::json(page.version, page)))
+        }
+        GetKeys::Watch(watch) => Box::pin(watches::range(&admitted, watch)).await,
+    }
+}
+
+/// Writes a key, subject to `If-Match` and `If-None-Match`.
+#[utoipa::path(
+    put, path = "/v1/keys/{*key}", tag = "keys",
+    params(
+        ("key" = String, Path, description = "the key, percent-encoded"), PutQuery,
+        ("If-Match" = Option<String>, Header, description = "only if the key has a value with one of these entity tags; `*`: any value"),
+        ("If-None-Match" = Option<String>, Header, description = "only if it has none with one of these; `*`: only if there is no such key"),
+        ("Idempotency-Key" = Option<String>, Header, description = "makes the request take effect only once, however often it is sent"),
+    ),
+    request_body(content = String, description = "the value: any bytes", content_type = "application/octet-stream"),
+    responses((status = 200, description = "committed", body = Written))
+)]
+async fn put_key(
+    admitted: Admitted,
+    Parsed(put): Parsed<Put>,
+    Body(body): Body,
+) -> Result<Response, Failure> {
+    let (plan, key) = put.with_body(body)?;
+    let scoped = admitted.authenticate(&plan).await?;
+    respond::written(writes::write(&scoped, &plan, key.as_ref()).await)
+}
+
+/// Writes a key given in the query.
+#[utoipa::path(
+    put, path = "/v1/keys", tag = "keys",
+    params(
+        PutQuery,
+        ("If-Match" = Option<String>, Header, description = "only if the key has a value with one of these entity tags; `*`: any value"),
+        ("If-None-Match" = Option<String>, Header, description = "only if it has none with one of these; `*`: only if there is no such key"),
+        ("Idempotency-Key" = Option<String>, Header, description = "makes the request take effect only once, however often it is sent"),
+    ),
+    request_body(content = String, description = "the value: any bytes", content_type = "application/octet-stream"),
+    responses((status = 200, description = "committed", body = Written))
+)]
+async fn put_key_b64(
+    admitted: Admitted,
+    put: Parsed<Put>,
+    body: Body,
+) -> Result<Response, Failure> {
+    put_key(admitted, put, body).await
+}
+
+/// Removes a key. Removing a key that is not there is no error.
+#[utoipa::path(
+    delete, path = "/v1/keys/{*key}", tag = "keys",
+    params(
+        ("key" = String, Path, description = "the key, percent-encoded"), KeyQuery,
+        ("If-Match" = Option<String>, Header, description = "only if the key has a value with one of these entity tags; `*`: any value"),
+        ("Idempotency-Key" = Option<String>, Header, description = "makes the request take effect only once, however often it is sent"),
+    ),
+    responses((status = 200, description = "committed", body = Written))
+)]
+async fn delete_key(admitted: Admitted, delete: Parsed<Delete>) -> Result<Response, Failure> {
+    delete_keys(admitted, delete).await
+}
+
+/// Removes a range of keys, or a key given in the query.
+#[utoipa::path(
+    delete, path = "/v1/keys", tag = "keys",
+    params(
+        DeleteQuery,
+        ("Idempotency-Key" = Option<String>, Header, description = "makes the request take effect only once, however often it is sent"),
+    ),
+    responses((status = 200, description = "committed, or what would be", body = Deletion))
+)]
+async fn delete_keys(
+    admitted: Admitted,
+    Parsed(delete): Parsed<Delete>,
+) -> Result<Response, Failure> {
+    match delete {
+        Delete::Apply(plan, key) => {
+            let scoped = admitted.authenticate(&plan).await?;
+            respond::written(writes::write(&scoped, &plan, key.as_ref()).await)
+        }
+        Delete::DryRun(range) => {
+            let preview = reads::preview(&admitted.authenticate(&range).await?, &range).await?;
+            Ok(respond::json(preview.version, preview))
+        }
+    }
+}
+
+/// Applies an atomic operation to a key's value at commit time.
+#[utoipa::path(
+    post, path = "/v1/keys/{*key}", operation_id = "atomic_operation", tag = "keys",
+    params(
+        ("key" = String, Path, description = "the key, percent-encoded"), KeyQuery,
+        ("If-Match" = Option<String>, Header, description = "only if the key has a value with one of these entity tags; `*`: any value"),
+        ("If-None-Match" = Option<String>, Header, description = "only if it has none with one of these; `*`: only if there is no such key"),
+        ("Idempotency-Key" = Option<String>, Header, description = "makes the request take effect only once, however often it is sent"),
+    ),
+    request_body = AtomicRequest,
+    responses((status = 200, description = "committed", body = Written))
+)]
+async fn atomic(
+    admitted: Admitted,
+    Parsed(head): Parsed<Option<Atomic>>,
+    body: Result<Json<AtomicRequest>, Failure>,
+) -> Result<Response, Failure> {
+    let Some(head) = head else {
+        let detail = "a key does not take POST: send atomic operations to /v1/keys/{key}/atomic";
+        let failure = Failure::new(ErrorCode::MethodNotAllowed, detail);
+        return Ok(([(header::ALLOW, "GET, HEAD, PUT, DELETE")], failure).into_response());
+    };
+    let (plan, key) = head.with_body(body?.0)?;
+    let scoped = admitted.authenticate(&plan).await?;
+    respond::written(writes::write(&scoped, &plan, key.as_ref()).await)
+}
+
+/// The latest committed version: no commit that was acknowledged before the request is above it.
+#[utoipa::path(
+    get, path = "/v1/read_version", tag = "keys",
+    responses((status = 200, body = ReadVersionAnswer))
+)]
+async fn read_version(admitted: Admitted, _: Parsed<()>) -> Answer<ReadVersionAnswer> {
+    let version = admitted.authenticate(&()).await?.read_version().await?;
+    Ok(Json(ReadVersionAnswer { version }))
+}

@@ -1,0 +1,81 @@
+//! Routes for leases.
+
+use plinth_api::leases::{LeaseAnswer, LeaseId, LeaseRequest, LeaseStatus};
+use plinth_api::{ErrorCode, Nothing};
+use plinth_service::{Answer, Fails as _, Failure, Json, Path, Routes};
+use utoipa_axum::routes;
+
+use super::admission::Admitted;
+use super::codes::{COMMIT, ONCE, READ};
+use crate::core::leases::revoke_lease;
+use crate::http::execute::leases;
+use crate::http::parse::{AfterKey, IdempotencyHeader, Parsed};
+use crate::http::request::IdempotencyKey;
+use crate::http::state::HttpGateway;
+
+pub(crate) fn routes() -> Routes<HttpGateway> {
+    let unknown = &[ErrorCode::NotFound, ErrorCode::Unsatisfiable];
+    Routes::new().user(routes!(grant).fails(READ).fails(ONCE).fails(COMMIT).fails(unknown)).user(
+        routes!(lease, renew, revoke)
+            .fails(READ)
+            .fails(COMMIT)
+            .fails(unknown)
+            .fails(&[ErrorCode::DeadlineExceeded]),
+    )
+}
+
+/// Grants a lease. Its keys are deleted when it expires, which is shortly after its TTL and never earlier.
+#[utoipa::path(post, path = "/v1/leases", operation_id = "grant_lease", tag = "leases",
+    params(("Idempotency-Key" = Option<String>, Header, description = "a retry with this key returns the same lease")),
+    request_body = LeaseRequest, responses((status = 200, body = LeaseAnswer)))]
+async fn grant(
+    admitted: Admitted,
+    Parsed(header): Parsed<IdempotencyHeader>,
+    Json(LeaseRequest { ttl }): Json<LeaseRequest>,
+) -> Answer<LeaseAnswer> {
+    let key = IdempotencyKey::new(header.0.as_deref(), &("lease", ttl))?;
+    leases::grant_lease(&admitted.authenticate(&()).await?, ttl, key.as_ref()).await.map(Json)
+}
+
+/// Renews a lease, restarting its TTL.
+#[utoipa::path(put, path = "/v1/leases/{lease}", operation_id = "renew_lease", tag = "leases",
+    params(("lease" = LeaseId, Path, description = "the lease")),
+    responses((status = 200, body = LeaseAnswer)))]
+async fn renew(admitted: Admitted, Path(id): Path<String>, _: Parsed<()>) -> Answer<LeaseAnswer> {
+    let id = parsed(&id)?;
+    leases::renew_lease(&admitted.authenticate(&()).await?, id).await.map(Json)
+}
+
+/// Returns a lease and a page of its keys.
+#[utoipa::path(get, path = "/v1/leases/{lease}", operation_id = "get_lease", tag = "leases",
+    params(("lease" = LeaseId, Path, description = "the lease"),
+        ("after" = Option<String>, Query, description = "lists the keys after this one")),
+    responses((status = 200, body = LeaseStatus)))]
+async fn lease(
+    admitted: Admitted,
+    Path(id): Path<String>,
+    Parsed(AfterKey(after)): Parsed<AfterKey>,
+) -> Answer<LeaseStatus> {
+    let id = parsed(&id)?;
+    leases::lease(&admitted.authenticate(&()).await?, id, after).await.map(Json)
+}
+
+/// Ends a lease at once, and responds when its keys are removed. After `deadline_exceeded` the lease has ended, and
+/// repeating the request waits for the remaining keys.
+#[utoipa::path(delete, path = "/v1/leases/{lease}", operation_id = "revoke_lease", tag = "leases",
+    params(("lease" = LeaseId, Path, description = "the lease")),
+    responses((status = 200, description = "it has ended", body = Nothing)))]
+async fn revoke(admitted: Admitted, Path(id): Path<String>, _: Parsed<()>) -> Answer<Nothing> {
+    let id = parsed(&id)?;
+    revoke_lease(&admitted.authenticate(&()).await?, id).await?;
+    Ok(Json(Nothing {}))
+}
+
+fn parsed(id: &str) -> Result<LeaseId, Failure> {
+    id.parse().map_err(|_| {
+        Failure::new(
+            ErrorCode::NotFound,
+            format!("{id:?} is not a lease id; expected 32 hexadecimal digits"),
+        )
+    })
+}

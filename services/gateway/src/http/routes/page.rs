@@ -1,0 +1,82 @@
+//! The page of the cluster at `/`. Everything that it needs is in the executable; what it shows it asks the gateway
+//! for, as any other caller.
+
+use axum::extract::State;
+use axum::response::{IntoResponse as _, Response};
+use http::{HeaderValue, header};
+use plinth_api::ErrorCode;
+use plinth_service::{Fails as _, Failure, Json, Path, Routes};
+use serde::Serialize;
+use utoipa_axum::routes;
+
+use crate::http::state::HttpGateway;
+
+/// Only what this page brings along may run in it, and no other page may embed it.
+const POLICY: HeaderValue = HeaderValue::from_static(
+    "default-src 'self'; img-src 'self' data:; base-uri 'none'; form-action 'self'; frame-ancestors 'none'",
+);
+
+const INDEX: &str = include_str!("../../../page/index.html");
+const SCRIPT: &str = "text/javascript; charset=utf-8";
+const FILES: [(&str, &str, &str); 10] = [
+    ("page.css", "text/css; charset=utf-8", include_str!("../../../page/page.css")),
+    ("api.js", SCRIPT, include_str!("../../../page/api.js")),
+    ("bytes.js", SCRIPT, include_str!("../../../page/bytes.js")),
+    ("editor.js", SCRIPT, include_str!("../../../page/editor.js")),
+    ("keys.js", SCRIPT, include_str!("../../../page/keys.js")),
+    ("listing.js", SCRIPT, include_str!("../../../page/listing.js")),
+    ("page.js", SCRIPT, include_str!("../../../page/page.js")),
+    ("shards.js", SCRIPT, include_str!("../../../page/shards.js")),
+    ("users.js", SCRIPT, include_str!("../../../page/users.js")),
+    ("view.js", SCRIPT, include_str!("../../../page/view.js")),
+];
+
+pub(crate) fn routes() -> Routes<HttpGateway> {
+    Routes::new()
+        .anyone(routes!(index))
+        .anyone(routes!(settings))
+        .anyone(routes!(file).fails(&[ErrorCode::NotFound]))
+}
+
+fn served(kind: &'static str, text: &'static str) -> Response {
+    let headers = [
+        (header::CONTENT_TYPE, HeaderValue::from_static(kind)),
+        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::CACHE_CONTROL, HeaderValue::from_static("no-cache")),
+    ];
+    (headers, text).into_response()
+}
+
+/// The status page: nodes, recoveries, configuration, keys.
+#[utoipa::path(get, path = "/", operation_id = "get_page", tag = "cluster",
+    responses((status = 200, description = "The page", content_type = "text/html", body = String)))]
+async fn index() -> Response {
+    served("text/html; charset=utf-8", INDEX)
+}
+
+/// Settings of the status page that are not part of the cluster's state.
+#[derive(Clone, Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct PageSettings {
+    /// The base URL of the trace UI, if known. A trace is at `/trace/{id}` below it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    traces: Option<String>,
+}
+
+/// Returns the settings of the status page.
+#[utoipa::path(get, path = "/page/settings.json", operation_id = "get_page_settings", tag = "cluster",
+    responses((status = 200, body = PageSettings)))]
+async fn settings(State(gateway): State<HttpGateway>) -> Json<PageSettings> {
+    Json(PageSettings { traces: gateway.config().traces.clone() })
+}
+
+/// Returns a file of the status page.
+#[utoipa::path(get, path = "/page/{file}", operation_id = "get_page_file", tag = "cluster",
+    params(("file" = String, Path, description = "Such as page.js")),
+    responses((status = 200, description = "The file", content((String = "text/css"), (String = "text/javascript")))))]
+async fn file(Path(name): Path<String>) -> Result<Response, Failure> {
+    let found = FILES.iter().find(|(file, ..)| *file == name);
+    let (_, kind, text) = found.ok_or_else(|| {
+        Failure::new(ErrorCode::NotFound, format!("there is no {name:?}: the page is at /"))
+    })?;
+    Ok(served(kind, text))
+}

@@ -1,0 +1,45 @@
+//! The route for transactions in one request.
+
+use axum::response::Response;
+use plinth_api::ErrorCode;
+use plinth_api::gateway::{TransactionAnswer, TransactionRequest};
+use plinth_service::{Fails as _, Failure, Routes};
+use utoipa_axum::routes;
+
+use super::admission::Admitted;
+use super::codes::{COMMIT, ONCE, READ};
+use crate::http::execute::writes;
+use crate::http::parse::{IdempotencyHeader, Parsed, TransactionBody};
+use crate::http::request::{IdempotencyKey, Plan, outcome_unknown};
+use crate::http::respond;
+use crate::http::state::HttpGateway;
+
+pub(crate) fn routes() -> Routes<HttpGateway> {
+    Routes::new().user(routes!(transact).fails(READ).fails(COMMIT).fails(ONCE).fails(&[
+        ErrorCode::CheckFailed,
+        ErrorCode::NotFound,
+        ErrorCode::Unsatisfiable,
+    ]))
+}
+
+/// Commits a transaction at one version, or not at all. The gateway retries it after a conflict.
+#[utoipa::path(
+    post, path = "/v1/transactions", tag = "transactions", request_body = TransactionRequest,
+    params(("Idempotency-Key" = Option<String>, Header, description = "the header form of `idempotency_id`")),
+    responses((status = 200, description = "committed", body = TransactionAnswer))
+)]
+async fn transact(
+    admitted: Admitted,
+    Parsed(header): Parsed<IdempotencyHeader>,
+    TransactionBody(mut request): TransactionBody<TransactionRequest>,
+) -> Result<Response, Failure> {
+    let key = IdempotencyKey::of_transaction(&mut request, header.0.as_deref())?;
+    let plan = Plan::new(request.checks, request.reads, request.mutations)?;
+    // Admission does not see an idempotency key in the body.
+    let scoped = admitted.authenticate(&plan).await.map_err(|failure| match failure.0.code {
+        ErrorCode::NotReady if key.is_some() => outcome_unknown(failure),
+        _ => failure,
+    })?;
+    let (answer, reservation) = writes::transact(&scoped, &plan, key.as_ref()).await?;
+    Ok(respond::until_sent(reservation, respond::json(answer.version, answer)))
+}

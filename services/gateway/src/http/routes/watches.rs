@@ -1,0 +1,36 @@
+//! Handlers for watches, by long poll or event stream. They share their routes with reads.
+
+use axum::response::Response;
+use plinth_service::Failure;
+
+use super::admission::Admitted;
+use crate::http::execute::key_watch::KeyWatch;
+use crate::http::execute::reads;
+use crate::http::parse::{KeyWatchRequest, RangeWatchRequest};
+use crate::http::respond::{self, events};
+
+pub(super) async fn key(
+    admitted: &Admitted,
+    request: KeyWatchRequest,
+) -> Result<Response, Failure> {
+    let KeyWatchRequest { key, seen, wait } = request;
+    let scoped = admitted.authenticate(&key).await?;
+    let watch = KeyWatch::open(&scoped, &key, seen).await?;
+    let Some(wait) = wait else { return events::values(watch).await };
+    let (event, reservation) = watch.poll(wait).await?;
+    Ok(respond::until_sent(reservation, respond::json(event.version, event)))
+}
+
+pub(super) async fn range(
+    admitted: &Admitted,
+    request: RangeWatchRequest,
+) -> Result<Response, Failure> {
+    let RangeWatchRequest { range, after, previous, wait } = request;
+    let scoped = admitted.authenticate(&range).await?;
+    let watch = scoped.watches().range(scoped.principal(), range, after, previous).await?;
+    let Some(wait) = wait else {
+        return events::changes(watch, reads::event_buffer(&scoped).await?).await;
+    };
+    let (changes, reservation) = reads::poll(&scoped, watch, wait).await?;
+    Ok(respond::until_sent(reservation, respond::json(changes.version, changes)))
+}

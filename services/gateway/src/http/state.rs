@@ -1,0 +1,54 @@
+//! The state that the HTTP API's handlers share.
+
+use std::ops::Deref;
+use std::sync::Arc;
+
+use super::execute::sessions::{Bounds, Sessions};
+use crate::cluster::TrafficHistory;
+use crate::core::memory::ResponseBudget;
+use crate::gateway::Gateway;
+
+/// A [`Gateway`] with the state that only the HTTP API needs. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct HttpGateway(Arc<Inner>);
+
+struct Inner {
+    gateway: Gateway,
+    sessions: Sessions,
+    traffic: TrafficHistory,
+    /// Separate from the engine's budget, so that two gateways that forward to each other cannot deadlock.
+    forwarded: ResponseBudget,
+}
+
+impl HttpGateway {
+    pub(crate) fn start(gateway: Gateway) -> HttpGateway {
+        let config = gateway.config();
+        let bounds = Bounds { transactions: config.transactions, bytes: config.transaction_bytes };
+        HttpGateway(Arc::new(Inner {
+            sessions: Sessions::new(bounds),
+            traffic: TrafficHistory::start(gateway.context().clone()),
+            forwarded: ResponseBudget::new(config.answer_bytes),
+            gateway,
+        }))
+    }
+
+    pub(super) fn sessions(&self) -> &Sessions {
+        &self.0.sessions
+    }
+
+    pub(super) fn traffic(&self) -> &TrafficHistory {
+        &self.0.traffic
+    }
+
+    pub(super) fn forwarding_budget(&self) -> &ResponseBudget {
+        &self.0.forwarded
+    }
+}
+
+impl Deref for HttpGateway {
+    type Target = Gateway;
+
+    fn deref(&self) -> &Gateway {
+        &self.0.gateway
+    }
+}
