@@ -22,8 +22,8 @@ use tokio::sync::mpsc;
 use super::call::{Call, Effect, Requests, Responses};
 use super::error::Error;
 use super::output::Streamed;
+use super::patience::patiently;
 use driver::Driver;
-use patience::patiently;
 
 pub(super) async fn watch(
     call: Call,

@@ -12,7 +12,7 @@ use plinth_types::{AtomicOp, Key, KeyRange, LARGE_VALUE_LIMIT, Row, VALUE_LIMIT,
 use super::pages::{self, Content};
 use super::rows::{Presenter, check_read_size, read_many};
 use crate::core::memory::Reservation;
-use crate::errors::{BodyError, failed};
+use crate::errors::BodyError;
 use crate::http::request::{ANSWER_BYTES, Expected, Listing, MAX_ROWS, ReadSpec, max_range_bytes};
 
 /// Ranges of one transaction that are read concurrently.

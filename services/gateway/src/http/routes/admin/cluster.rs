@@ -72,26 +72,24 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
         .observer(routes!(processes).fails(LED))
 }
 
-impl Gateway {
-    /// The live layout: as the appointed director tells it, else as it was last followed.
-    async fn live(&self) -> Result<LiveLayout, Failure> {
-        let followed = || self.readiness().topology().map(|topology| topology.live.clone());
-        let told = match self.coordinators().status(self.context().epoch()).await {
-            Ok(coordinator::Status { director: Some(appointed), .. }) => {
-                let target = Target::from(&appointed.pid);
-                let query = director::LayoutQuery::default();
-                let peers = self.context().peers();
-                peers.call(&target, &director::LAYOUT, &query, None, ASK).await.ok()
-            }
-            Ok(_) | Err(_) => None,
-        };
-        told.or_else(followed).ok_or_else(|| {
-            Failure::new(
-                ErrorCode::NotReady,
-                "the layout is not available yet; see /v1/status for the cause",
-            )
-        })
-    }
+/// The live layout: as the appointed director tells it, else as it was last followed.
+async fn live(gateway: &HttpGateway) -> Result<LiveLayout, Failure> {
+    let followed = || gateway.readiness().topology().map(|topology| topology.live.clone());
+    let told = match gateway.coordinators().status(gateway.context().epoch()).await {
+        Ok(coordinator::Status { director: Some(appointed), .. }) => {
+            let target = Target::from(&appointed.pid);
+            let query = director::LayoutQuery::default();
+            let peers = gateway.context().peers();
+            peers.call(&target, &director::LAYOUT, &query, None, ASK).await.ok()
+        }
+        Ok(_) | Err(_) => None,
+    };
+    told.or_else(followed).ok_or_else(|| {
+        Failure::new(
+            ErrorCode::NotReady,
+            "the layout is not available yet; see /v1/status for the cause",
+        )
+    })
 }
 
 /// Returns a summary of the cluster and a diagnosis of its problems. Also works during an outage.
@@ -178,7 +176,7 @@ async fn raise_format_level(
 /// Returns the services of the current epoch and their processes.
 #[utoipa::path(get, path = "/v1/layout", operation_id = "get_layout", tag = "cluster", responses((status = 200, body = LiveLayout)))]
 async fn layout(State(gateway): State<HttpGateway>) -> Answer<LiveLayout> {
-    gateway.live().await.map(Json)
+    live(&gateway).await.map(Json)
 }
 
 /// Returns the latest recoveries, newest first.

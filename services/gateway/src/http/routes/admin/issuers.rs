@@ -20,13 +20,15 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
         .administrator(routes!(put, remove).fails(LED).fails(REFUSALS))
 }
 
-impl Gateway {
-    async fn change_issuer(&self, name: String, issuer: Option<Issuer>) -> Answer<Nothing> {
-        let order = ChangeIssuer { name, issuer };
-        let changed = self.coordinators().order(&CHANGE_ISSUER, &order, CHANGE).await?.body;
-        self.backups().send_users(changed.config_version).await;
-        Ok(Json(Nothing {}))
-    }
+async fn change_issuer(
+    gateway: &HttpGateway,
+    name: String,
+    issuer: Option<Issuer>,
+) -> Answer<Nothing> {
+    let order = ChangeIssuer { name, issuer };
+    let changed = gateway.coordinators().order(&CHANGE_ISSUER, &order, CHANGE).await?.body;
+    gateway.backups().send_users(changed.config_version).await;
+    Ok(Json(Nothing {}))
 }
 
 /// Lists the identity providers whose tokens (JWT) are accepted.
@@ -64,7 +66,7 @@ async fn put(
         set.check().map_err(|why| invalid("jwks", format!("{}: {why}", source.url)))?;
         fetched = Some(set);
     }
-    gateway.change_issuer(name, Some(issuer)).await?;
+    change_issuer(&gateway, name, Some(issuer)).await?;
     Ok(Json(key_report(&configured, fetched.as_ref())))
 }
 
@@ -75,5 +77,5 @@ async fn put(
     responses((status = 200, description = "The change is durable, and reaches other gateways within a second", body = Nothing))
 )]
 async fn remove(State(gateway): State<HttpGateway>, Path(name): Path<String>) -> Answer<Nothing> {
-    gateway.change_issuer(name, None).await
+    change_issuer(&gateway, name, None).await
 }

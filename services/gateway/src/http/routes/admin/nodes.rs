@@ -47,7 +47,7 @@ async fn drain(
     Path(node): Path<NodeId>,
     Query(query): Query<PatchQuery>,
 ) -> Result<Response, Failure> {
-    gateway.stand(node, NodeState::Draining, query).await
+    stand(&gateway, node, NodeState::Draining, query).await
 }
 
 /// Returns a draining or removed node to service.
@@ -64,7 +64,7 @@ async fn use_again(
     Path(node): Path<NodeId>,
     Query(query): Query<PatchQuery>,
 ) -> Result<Response, Failure> {
-    gateway.stand(node, NodeState::InUse, query).await
+    stand(&gateway, node, NodeState::InUse, query).await
 }
 
 /// Removes a drained node, which is then not used even if it reports.
@@ -81,18 +81,16 @@ async fn remove(
     Path(node): Path<NodeId>,
     Query(query): Query<PatchQuery>,
 ) -> Result<Response, Failure> {
-    gateway.stand(node, NodeState::Removed, query).await
+    stand(&gateway, node, NodeState::Removed, query).await
 }
 
-impl Gateway {
-    async fn stand(
-        &self,
-        node: NodeId,
-        standing: NodeState,
-        PatchQuery { dry_run }: PatchQuery,
-    ) -> Result<Response, Failure> {
-        let order = OrderNode { node, standing, dry_run };
-        let answer = self.coordinators().order(&ORDER_NODE, &order, CHANGE).await?;
-        Ok(changed(answer.served_by, answer.body))
-    }
+async fn stand(
+    gateway: &HttpGateway,
+    node: NodeId,
+    standing: NodeState,
+    PatchQuery { dry_run }: PatchQuery,
+) -> Result<Response, Failure> {
+    let order = OrderNode { node, standing, dry_run };
+    let answer = gateway.coordinators().order(&ORDER_NODE, &order, CHANGE).await?;
+    Ok(changed(answer.served_by, answer.body))
 }

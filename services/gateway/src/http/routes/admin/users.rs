@@ -26,17 +26,15 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
         .administrator(routes!(renew).fails(LED).fails(REFUSALS))
 }
 
-impl Gateway {
-    async fn change_user(
-        &self,
-        name: UserName,
-        change: UserChange,
-    ) -> Result<Option<ListedUser>, Failure> {
-        let order = ChangeUser { name, change };
-        let changed = self.coordinators().order(&CHANGE_USER, &order, CHANGE).await?.body;
-        self.backups().send_users(changed.config_version).await;
-        Ok(changed.user)
-    }
+async fn change_user(
+    gateway: &HttpGateway,
+    name: UserName,
+    change: UserChange,
+) -> Result<Option<ListedUser>, Failure> {
+    let order = ChangeUser { name, change };
+    let changed = gateway.coordinators().order(&CHANGE_USER, &order, CHANGE).await?.body;
+    gateway.backups().send_users(changed.config_version).await;
+    Ok(changed.user)
 }
 
 fn gone(user: Option<ListedUser>) -> Result<ListedUser, Failure> {
@@ -64,7 +62,7 @@ async fn add(State(gateway): State<HttpGateway>, Json(new): Json<NewUser>) -> An
     let requests_per_second = requests_per_second.filter(|rate| *rate > 0);
     let storage_bytes = storage_bytes.filter(|bytes| *bytes > 0);
     let user = User { tokens, grants, expires_unix_ms, requests_per_second, storage_bytes };
-    let user = gone(gateway.change_user(name, UserChange::Add(user)).await?)?;
+    let user = gone(change_user(&gateway, name, UserChange::Add(user)).await?)?;
     Ok(Json(UserToken { user, token: (!is_anonymous).then_some(token) }))
 }
 
@@ -80,7 +78,7 @@ async fn amend(
     Path(name): Path<UserName>,
     Json(amendment): Json<AmendUser>,
 ) -> Answer<ListedUser> {
-    gone(gateway.change_user(name, UserChange::Amend(amendment)).await?).map(Json)
+    gone(change_user(&gateway, name, UserChange::Amend(amendment)).await?).map(Json)
 }
 
 /// Removes a user and revokes its tokens. Removing the last user opens the cluster to everyone.
@@ -93,7 +91,7 @@ async fn remove(
     State(gateway): State<HttpGateway>,
     Path(name): Path<UserName>,
 ) -> Answer<UserRemoved> {
-    gateway.change_user(name.clone(), UserChange::Remove).await?;
+    change_user(&gateway, name.clone(), UserChange::Remove).await?;
     // Prefer the coordinators' configuration, because this gateway's may lag.
     let users = match gateway.coordinators().ask(&coordinator::CONFIG).await {
         Ok(config) => Some(config.body.users),
@@ -132,6 +130,6 @@ async fn renew(
     }
     let (token, hash) = new_token(gateway.context().runtime());
     let change = UserChange::Token { hash, keep_last };
-    let user = gone(gateway.change_user(name, change).await?)?;
+    let user = gone(change_user(&gateway, name, change).await?)?;
     Ok(Json(UserToken { user, token: Some(token) }))
 }
