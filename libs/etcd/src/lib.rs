@@ -12,6 +12,7 @@ mod json;
 #[macro_use]
 mod macros;
 mod messages;
+mod range_encoder;
 mod shape;
 mod status;
 #[cfg(test)]
@@ -25,6 +26,7 @@ pub use messages::concurrency::*;
 pub use messages::kv::*;
 pub use messages::lease::*;
 pub use messages::watch::*;
+pub use range_encoder::{RangeEncoder, RangeSize};
 pub use shape::{DEPTH_LIMIT, ELEMENT_LIMIT};
 pub use status::Status;
 pub use tonic::Code;

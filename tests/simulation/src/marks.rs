@@ -1,7 +1,7 @@
 //! The rare paths that a campaign has to take. What it never takes, it has not tested.
 
 /// Every mark that is expected to be passed in some seed of a long campaign.
-pub const ALL: [&str; 123] = [
+pub const ALL: [&str; 124] = [
     "backup.expired",
     "backup.half_restore_undone",
     "backup.interrupted",
@@ -82,6 +82,7 @@ pub const ALL: [&str; 123] = [
     "director.teams.leave",
     "director.teams.orders",
     "gateway.etcd_contended",
+    "gateway.etcd_range_in_pieces",
     "gateway.outcome_given_again",
     "heartbeats.delivered",
     "log.answers.damaged",

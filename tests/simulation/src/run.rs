@@ -179,9 +179,10 @@ fn switch_on_at_random(world: &Simulation, setup: &Setup) {
         world.faults().switch_on("storage.cache_miss", When::OneIn(2));
         world.faults().switch_on("storage.slow_read", When::OneIn(8));
     }
-    // A run writes only kilobytes, which would never leave memory or fill a segment of history.
+    // A run writes only kilobytes, which would never leave memory, fill a segment of history or divide a response.
     if world.random("history").next_u64().is_multiple_of(2) {
         world.faults().switch_on("storage.short_history", When::Always);
+        world.faults().switch_on("gateway.small_parts", When::Always);
     }
     // The users' writes seldom meet an expiry, so few leases would be closed before their keys are removed.
     if world.random("leases").next_u64().is_multiple_of(2) {

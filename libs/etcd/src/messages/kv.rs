@@ -125,6 +125,12 @@ messages! {
         4 count: int64,
     }
 
+    /// One message of a RangeStream call.
+    RangeStreamResponse {
+        /// The next keys. Only the last message has the other fields.
+        1 range_response: RangeResponse,
+    }
+
     /// Writes a key.
     PutRequest {
         /// The key, not empty.

@@ -32,13 +32,13 @@ pub(crate) enum At {
 }
 
 impl At {
-    fn version(self) -> Version {
+    pub(crate) fn version(self) -> Version {
         let (At::Recent(version) | At::Past(version)) = self;
         version
     }
 
     /// A client that named no revision must not be told that it was compacted.
-    fn explain(self, error: ClientError) -> ClientError {
+    pub(crate) fn explain(self, error: ClientError) -> ClientError {
         match (self, error) {
             (At::Recent(_), ClientError::Refused(it)) if it.code == ErrorCode::HistoryGone => {
                 ClientError::TooOld

@@ -40,6 +40,21 @@ macro_rules! method {
             },
         }
     };
+    // A unary method whose handler encodes the response itself.
+    (encoding $grpc:literal, $route:literal, $handler:path) => {
+        Method {
+            grpc_path: $grpc,
+            route: $route,
+            is_long: false,
+            run: |call, input| {
+                Box::pin(async move {
+                    let encoding = input.encoding;
+                    let (request, _memory) = input.single(&call).await?;
+                    $handler(&call, encoding, request).await
+                })
+            },
+        }
+    };
     (server_stream $grpc:literal, $route:literal, $handler:path) => {
         Method {
             grpc_path: $grpc,
@@ -72,12 +87,13 @@ macro_rules! method {
 
 /// The most frequent methods come first.
 #[rustfmt::skip]
-pub(super) static METHODS: [Method; 23] = [
-    method!(unary "/etcdserverpb.KV/Range", "/v3/kv/range", kv::range),
+pub(super) static METHODS: [Method; 24] = [
+    method!(encoding "/etcdserverpb.KV/Range", "/v3/kv/range", kv::range_output::range),
     method!(unary "/etcdserverpb.KV/Put", "/v3/kv/put", kv::put),
     method!(unary "/etcdserverpb.KV/Txn", "/v3/kv/txn", kv::txn),
     method!(unary "/etcdserverpb.KV/DeleteRange", "/v3/kv/deleterange", kv::delete_range),
     method!(unary "/etcdserverpb.KV/Compact", "/v3/kv/compaction", kv::compact),
+    method!(server_stream "/etcdserverpb.KV/RangeStream", "/v3/kv/rangestream", kv::range_output::range_stream),
     method!(bidirectional "/etcdserverpb.Watch/Watch", "/v3/watch", watch::watch),
     method!(bidirectional "/etcdserverpb.Lease/LeaseKeepAlive", "/v3/lease/keepalive", lease::keep_alive),
     method!(unary "/etcdserverpb.Lease/LeaseGrant", "/v3/lease/grant", lease::grant),
@@ -101,7 +117,7 @@ pub(super) static METHODS: [Method; 23] = [
 /// Unsupported methods: a prefix of the gRPC path, a prefix of the JSON path without its version, and the advice. The
 /// first match applies.
 #[rustfmt::skip]
-const ALTERNATIVES: [(&str, &str, &str); 9] = [
+const ALTERNATIVES: [(&str, &str, &str); 8] = [
     ("/etcdserverpb.Auth/", "auth/", "manage users and their grants with `plinth users`"),
     ("/etcdserverpb.Cluster/", "cluster/", "change the cluster with `plinth nodes` and `plinth members`"),
     ("/etcdserverpb.Maintenance/Snapshot", "maintenance/snapshot", "use `plinth backup` or `plinth export`"),
@@ -109,7 +125,6 @@ const ALTERNATIVES: [(&str, &str, &str); 9] = [
     ("/etcdserverpb.Maintenance/Hash", "maintenance/hash", "compare replicas with `plinth check`"),
     ("/etcdserverpb.Maintenance/MoveLeader", "maintenance/transfer-leadership", "every gateway accepts writes; empty a node with `plinth nodes drain`"),
     ("/etcdserverpb.Maintenance/Downgrade", "maintenance/downgrade", "the format level never goes down; `plinth config` shows it"),
-    ("/etcdserverpb.KV/RangeStream", "kv/rangestream", "page with Range and a limit, or use `plinth list`"),
     ("/grpc.health.", "health", "use `GET /health` or `plinth health`"),
 ];
 

@@ -15,6 +15,7 @@ mod failures;
 mod history;
 mod import;
 mod kv;
+mod large_ranges;
 mod leases;
 mod security;
 mod watches;

@@ -8,12 +8,15 @@
 //! | `overlay` | shows a Txn's earlier writes to its later reads | no |
 //! | `scan` | runs compares and selections over a range | yes |
 //! | `range`, `txn`, `compaction` | authorize and run the requests; `plan` is one attempt at a Txn | yes |
+//! | `range_parts`, `range_output` | read and send a large Range in parts | yes |
 
 pub(super) mod compaction;
 mod compare;
 mod overlay;
 mod plan;
 pub(super) mod range;
+pub(super) mod range_output;
+mod range_parts;
 mod scan;
 mod selection;
 pub(super) mod txn;
@@ -21,19 +24,12 @@ mod validate;
 
 use plinth_etcd::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
-    PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
+    PutResponse, TxnRequest, TxnResponse,
 };
 
 use super::call::{Call, Effect};
 use super::error::Error;
 use validate::etcd_may_write;
-
-pub(super) async fn range(call: &Call, request: RangeRequest) -> Result<RangeResponse, Error> {
-    let scoped = call.admit(Effect::Read).await?;
-    let (response, memory) = range::run(&scoped, request).await?;
-    call.keep(memory);
-    Ok(RangeResponse { header: call.complete(response.header), ..response })
-}
 
 pub(super) async fn put(call: &Call, request: PutRequest) -> Result<PutResponse, Error> {
     let scoped = call.admit(Effect::Write).await?;

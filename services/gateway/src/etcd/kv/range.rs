@@ -20,15 +20,38 @@ use crate::etcd::error::Error;
 /// How long a `serializable` read of one key tries to be strict before it accepts an old value.
 const STRICT_TIME: Duration = Duration::from_secs(1);
 
+/// The keys and the version that a Range reads.
+pub(super) struct Snapshot {
+    pub(super) range: KeyRange,
+    pub(super) at: At,
+    /// The revision for the response's header.
+    pub(super) latest: Version,
+}
+
+/// Reads a Range whose whole response fits in memory.
 pub(crate) async fn run(
     scoped: &Scoped<'_>,
     request: RangeRequest,
 ) -> Result<(RangeResponse, Reservation), Error> {
-    let range = validate_range(&request)?;
+    let mut reader = Reader::new(scoped).await?;
+    let Snapshot { range, at, latest } = begin(scoped, &mut reader, &request).await?;
+    let response =
+        select(&mut reader, Selection::new(&request), &range, at, &Overlay::default()).await?;
+    Ok((RangeResponse { header: header(latest), ..response }, reader.finish()))
+}
+
+/// Validates and authorizes a Range, and chooses its version.
+pub(super) async fn begin(
+    scoped: &Scoped<'_>,
+    reader: &mut Reader<'_>,
+    request: &RangeRequest,
+) -> Result<Snapshot, Error> {
+    let range = validate_range(request)?;
     if !range.is_empty() {
         scoped.authorize_read(&range)?;
     }
-    let mut reader = Reader::new(scoped).await?;
+
+    // A single key is read together with the latest version, which saves a round trip.
     let revision = requested_version(request.revision);
     let latest = match range.as_single().filter(|_| revision.is_none()) {
         Some(key) => {
@@ -44,22 +67,11 @@ pub(crate) async fn run(
         }
         None => scoped.read_version().await?,
     };
-    let response = match revision {
-        Some(version) => {
-            Box::pin(past_range(scoped, &mut reader, &request, &range, version, latest)).await?
-        }
-        None => {
-            select(
-                &mut reader,
-                Selection::new(&request),
-                &range,
-                At::Recent(latest),
-                &Overlay::default(),
-            )
-            .await?
-        }
-    };
-    Ok((RangeResponse { header: header(latest), ..response }, reader.finish()))
+
+    if let Some(version) = revision {
+        Box::pin(check_revision(scoped, version, latest)).await?;
+    }
+    Ok(Snapshot { range, at: revision.map_or(At::Recent(latest), At::Past), latest })
 }
 
 /// Reads at a revision that the client named, unless it is above `latest` or compacted.
@@ -71,13 +83,22 @@ pub(super) async fn past_range(
     version: Version,
     latest: Version,
 ) -> Result<RangeResponse, Error> {
+    check_revision(scoped, version, latest).await?;
+    select(reader, Selection::new(request), range, At::Past(version), &Overlay::default()).await
+}
+
+async fn check_revision(
+    scoped: &Scoped<'_>,
+    version: Version,
+    latest: Version,
+) -> Result<(), Error> {
     if version > latest {
         return Err(Status::FUTURE_REVISION.into());
     }
     if version < compaction_floor(scoped, latest).await? {
         return Err(Status::COMPACTED.into());
     }
-    select(reader, Selection::new(request), range, At::Past(version), &Overlay::default()).await
+    Ok(())
 }
 
 /// A `serializable` read of etcd is only milliseconds behind, and clients rely on that. It is therefore strict

@@ -101,7 +101,7 @@ impl<'a> Selection<'a> {
         }
     }
 
-    fn is_in_key_order(&self) -> bool {
+    pub(super) fn is_in_key_order(&self) -> bool {
         self.request.sort_target() == SortTarget::Key
     }
 
@@ -109,13 +109,13 @@ impl<'a> Selection<'a> {
         self.kvs.len() > self.limit || self.bytes > self.byte_limit
     }
 
-    fn is_filtered(&self) -> bool {
+    pub(super) fn is_filtered(&self) -> bool {
         let it = self.request;
         [it.min_mod_revision, it.max_mod_revision, it.min_create_revision, it.max_create_revision]
             != [0; 4]
     }
 
-    fn passes_filters(&self, kv: &KeyValue) -> bool {
+    pub(super) fn passes_filters(&self, kv: &KeyValue) -> bool {
         let within = |revision, min, max| revision >= min && (max == 0 || revision <= max);
         let it = self.request;
         within(kv.mod_revision, it.min_mod_revision, it.max_mod_revision)
@@ -124,11 +124,21 @@ impl<'a> Selection<'a> {
 
     /// The sort is stable, so rows that tie stay in key order.
     fn sort(&mut self) {
-        let (target, order) = (self.request.sort_target(), self.request.sort_order());
-        self.kvs.sort_by(|a, b| match order {
-            SortOrder::Descend => ascending(target, b, a),
-            SortOrder::Ascend | SortOrder::None => ascending(target, a, b),
-        });
+        let mut kvs = std::mem::take(&mut self.kvs);
+        kvs.sort_by(|a, b| self.order(a, b));
+        self.kvs = kvs;
+    }
+
+    pub(super) fn order(&self, a: &KeyValue, b: &KeyValue) -> Ordering {
+        match self.request.sort_order() {
+            SortOrder::Descend => ascending(self.request.sort_target(), b, a),
+            SortOrder::Ascend | SortOrder::None => ascending(self.request.sort_target(), a, b),
+        }
+    }
+
+    /// Returns the most rows of the response.
+    pub(super) fn limit(&self) -> usize {
+        self.limit
     }
 }
 

@@ -1,0 +1,223 @@
+//! Reads the remainder of a large Range in parts, all at one version.
+//!
+//! In key order, only the position is kept between two parts. Any other order needs all keys and headers in memory, but
+//! none of the values.
+
+use std::collections::VecDeque;
+
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use plinth_client::RowOptions;
+use plinth_etcd::{KeyValue, RangeRequest, RangeSize, Status};
+use plinth_types::{Key, KeyRange, KeyRow};
+
+use super::selection::{Selection, size};
+use crate::core::engine::Scoped;
+use crate::core::memory::Reservation;
+use crate::core::reader::{At, PAGE_ROWS, Reader};
+use crate::etcd::convert::etcd_key_value;
+use crate::etcd::error::Error;
+use crate::etcd::patience::patiently;
+
+/// A part ends with the row that reaches this size. It is then below the 4 MiB that gRPC's clients accept by default.
+pub(super) const PART_BYTES: usize = 1 << 20;
+/// The values of a sorted part that are read at once.
+const CONCURRENT_READS: usize = 32;
+
+/// A row of the response whose value may not have been read yet.
+struct Entry {
+    kv: KeyValue,
+    /// The length of the value if the response needs it and `kv` lacks it, and otherwise 0.
+    omitted_bytes: usize,
+}
+
+/// A position in a range that is read in key order.
+#[derive(Clone)]
+struct Cursor {
+    /// The keys that have not been read. `None` at the end of the response.
+    unread: Option<KeyRange>,
+    /// The rows that the limit still allows.
+    wanted: usize,
+    /// True once a row beyond the limit has been seen.
+    more: bool,
+}
+
+impl Cursor {
+    /// Reads the next page, and returns those of its rows that belong to the response. After an error the cursor is unchanged.
+    async fn advance(
+        &mut self,
+        reader: &mut Reader<'_>,
+        request: &RangeRequest,
+        at: At,
+        with_values: bool,
+        pending_bytes: usize,
+    ) -> Result<Vec<Entry>, Error> {
+        let Some(range) = &self.unread else { return Ok(Vec::new()) };
+        let selection = Selection::new(request);
+        let rows = if selection.is_filtered() { PAGE_ROWS } else { self.wanted.saturating_add(1) };
+        let page = reader
+            .page(range, at, rows, selection.is_reverse(), with_values, pending_bytes)
+            .await?;
+
+        let entries = page.rows.into_iter().map(|KeyRow { key, row }| {
+            let is_omitted = row.is_value_omitted() && !request.keys_only;
+            let omitted_bytes = if is_omitted { row.value_bytes() } else { 0 };
+            Entry { kv: etcd_key_value(key, row), omitted_bytes }
+        });
+        let mut entries: Vec<Entry> =
+            entries.filter(|it| selection.passes_filters(&it.kv)).collect();
+
+        self.more = entries.len() > self.wanted;
+        entries.truncate(self.wanted);
+        self.wanted -= entries.len();
+        self.unread = page.rest.filter(|rest| !self.more && !rest.is_empty());
+        Ok(entries)
+    }
+}
+
+/// The rows of a response that have not been sent. The caller must have authorized the range.
+pub(super) struct Remainder {
+    request: RangeRequest,
+    at: At,
+    /// The rows in key order. For other orders, the cursor is at its end.
+    cursor: Cursor,
+    /// The rows in any other order.
+    sorted: VecDeque<Entry>,
+    _sorted_memory: Option<Reservation>,
+}
+
+impl Remainder {
+    /// Continues a response in key order after its `first` rows.
+    pub(super) fn after(
+        request: RangeRequest,
+        range: &KeyRange,
+        at: At,
+        first: &[KeyValue],
+    ) -> Remainder {
+        let selection = Selection::new(&request);
+        debug_assert!(selection.is_in_key_order() && !first.is_empty());
+        let unread = first
+            .last()
+            .and_then(|kv| range.after(&Key::from(&kv.key[..]), selection.is_reverse()));
+        let cursor = Cursor { unread, wanted: selection.limit() - first.len(), more: false };
+        Remainder { request, at, cursor, sorted: VecDeque::new(), _sorted_memory: None }
+    }
+
+    /// Sorts a range by a field of its rows' headers.
+    pub(super) async fn sorted(
+        scoped: &Scoped<'_>,
+        request: RangeRequest,
+        range: &KeyRange,
+        at: At,
+    ) -> Result<Remainder, Error> {
+        let (selection, mut reader) = (Selection::new(&request), Reader::new(scoped).await?);
+        let mut cursor = Cursor { unread: Some(range.clone()), wanted: usize::MAX, more: false };
+        let (mut entries, mut bytes, mut more) = (Vec::new(), 0, false);
+        while cursor.unread.is_some() {
+            let page = cursor.advance(&mut reader, &request, at, false, bytes).await?;
+            bytes += page.iter().map(|it| size(&it.kv)).sum::<usize>();
+            entries.extend(page);
+
+            // The sort is stable, so rows that tie stay in key order.
+            if cursor.unread.is_none() || entries.len() / 2 > selection.limit() {
+                entries.sort_by(|a, b| selection.order(&a.kv, &b.kv));
+                more |= entries.len() > selection.limit();
+                entries.truncate(selection.limit());
+                bytes = entries.iter().map(|it| size(&it.kv)).sum();
+            }
+        }
+
+        reader.keep(bytes).await?;
+        let cursor = Cursor { more, ..cursor };
+        Ok(Remainder {
+            request,
+            at,
+            cursor,
+            sorted: entries.into(),
+            _sorted_memory: Some(reader.finish()),
+        })
+    }
+
+    /// Returns true if every part has been read.
+    pub(super) fn is_empty(&self) -> bool {
+        self.cursor.unread.is_none() && self.sorted.is_empty()
+    }
+
+    /// Returns the response's field `more`, once the remainder [is empty](Remainder::is_empty).
+    pub(super) fn more(&self) -> bool {
+        debug_assert!(self.is_empty());
+        self.cursor.more
+    }
+
+    /// Adds the remaining rows to `size` without reading their values. Returns the response's field `more`.
+    pub(super) async fn measure(
+        &self,
+        reader: &mut Reader<'_>,
+        size: &mut RangeSize,
+    ) -> Result<bool, Error> {
+        self.sorted.iter().try_for_each(|it| size.add(&it.kv, it.omitted_bytes))?;
+
+        let mut cursor = self.cursor.clone();
+        while cursor.unread.is_some() {
+            let page = cursor.advance(reader, &self.request, self.at, false, 0).await?;
+            page.iter().try_for_each(|it| size.add(&it.kv, it.omitted_bytes))?;
+        }
+        Ok(cursor.more)
+    }
+
+    /// Reads the next part, which may be empty. It outlasts a recovery, since a response that has begun cannot be repeated.
+    pub(super) async fn next(
+        &mut self,
+        scoped: &Scoped<'_>,
+    ) -> Result<(Vec<KeyValue>, Reservation), Error> {
+        if !self.sorted.is_empty() {
+            let part = patiently(|| self.read_sorted(scoped)).await?;
+            self.sorted.drain(..part.0.len());
+            return Ok(part);
+        }
+
+        let read = || async {
+            let (mut cursor, mut reader) = (self.cursor.clone(), Reader::new(scoped).await?);
+            let page = cursor
+                .advance(&mut reader, &self.request, self.at, !self.request.keys_only, 0)
+                .await?;
+            let kvs: Vec<KeyValue> = page.into_iter().map(|it| it.kv).collect();
+            reader.keep(kvs.iter().map(size).sum()).await?;
+            Ok((cursor, (kvs, reader.finish())))
+        };
+        let (cursor, part) = patiently(read).await?;
+        self.cursor = cursor;
+        Ok(part)
+    }
+
+    /// Returns the first sorted rows with their values.
+    async fn read_sorted(
+        &self,
+        scoped: &Scoped<'_>,
+    ) -> Result<(Vec<KeyValue>, Reservation), Error> {
+        let (mut rows, mut bytes) = (0, 0);
+        while let Some(entry) = self.sorted.get(rows).filter(|_| bytes < PART_BYTES) {
+            bytes += size(&entry.kv) + entry.omitted_bytes;
+            rows += 1;
+        }
+        let memory = scoped.reserve(bytes).await?;
+
+        let reads = stream::iter(0..rows).map(|index| self.with_value(scoped, &self.sorted[index]));
+        Ok((reads.buffered(CONCURRENT_READS).try_collect().await?, memory))
+    }
+
+    async fn with_value(&self, scoped: &Scoped<'_>, entry: &Entry) -> Result<KeyValue, Error> {
+        if entry.omitted_bytes == 0 {
+            return Ok(entry.kv.clone());
+        }
+
+        let range = KeyRange::single(&Key(entry.kv.key.clone()));
+        let options = RowOptions { limit: 1, ..RowOptions::default() };
+        let page = scoped
+            .database()
+            .rows_as_of(&range, self.at.version(), options, scoped.deadline())
+            .await;
+        let row = page.map_err(|error| self.at.explain(error))?.rows.pop();
+        let KeyRow { key, row } = row.ok_or(Status::CORRUPT)?;
+        Ok(etcd_key_value(key, row))
+    }
+}

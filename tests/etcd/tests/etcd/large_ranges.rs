@@ -1,0 +1,71 @@
+//! Responses to Range that exceed the gateway's memory for responses.
+
+use etcd_client::{GetOptions, KeyValue, SortOrder, SortTarget};
+use plinth_test_etcd::Plinth;
+
+use crate::Outcome;
+use crate::cases::{Session, block_on};
+
+/// Together they exceed the smallest budget, which is 40 MiB.
+const OBJECTS: u8 = 46;
+const OBJECT_BYTES: usize = 1_000_000;
+
+/// Returns the objects' numbers, after checking that each has its own value.
+fn numbers(kvs: &[KeyValue]) -> Vec<u8> {
+    let number = |kv: &KeyValue| {
+        let number = kv.key_str().unwrap().strip_prefix("large/").unwrap().parse().unwrap();
+        assert!(kv.value() == vec![number; OBJECT_BYTES], "the value of {number} is wrong");
+        number
+    };
+    kvs.iter().map(number).collect()
+}
+
+#[test]
+fn a_range_may_be_larger_than_the_gateways_memory() -> Outcome {
+    let plinth = Plinth::start(&["dev", "--nodes", "1", "--memory", "512MB"])?;
+    plinth.cli.run(&["shards", "split", "large/20"])?;
+    block_on(async {
+        let session = Session::connect(&plinth.url(), "large/").await?;
+        let mut client = session.client.kv_client().max_decoding_message_size(usize::MAX);
+
+        // The order of writing differs from that of the keys.
+        let written: Vec<u8> = (10..OBJECTS).chain(0..10).collect();
+        let mut revisions = Vec::new();
+        for number in &written {
+            let put = client.put(format!("large/{number:02}"), vec![*number; OBJECT_BYTES], None);
+            revisions.push(put.await?.header().unwrap().revision());
+        }
+
+        let all = || GetOptions::new().with_prefix();
+        for (options, expected, more) in [
+            (all().with_limit(OBJECTS.into()), (0..OBJECTS).collect(), false),
+            (all().with_limit(5), (0..5).collect(), true),
+            (
+                all().with_limit(7).with_sort(SortTarget::Key, SortOrder::Descend),
+                (39..46).rev().collect(),
+                true,
+            ),
+            (all().with_min_mod_revision(revisions[35]), (0..10).chain([45]).collect(), false),
+            (
+                all().with_limit(45).with_sort(SortTarget::Mod, SortOrder::Ascend),
+                written[..45].to_vec(),
+                true,
+            ),
+        ] {
+            let page = client.get("large/", Some(options)).await?;
+            assert_eq!((numbers(page.kvs()), page.more(), page.count()), (expected, more, 46));
+        }
+
+        // A stream suits a client with gRPC's default limit, and does not see later writes.
+        let mut stream = session.client.kv_client().get_stream("large/", Some(all())).await?;
+        let (mut received, mut summary) = (Vec::new(), None);
+        while let Some(part) = stream.message().await? {
+            assert_eq!(summary, None, "only the last message has a header");
+            summary = part.header().map(|_| (part.more(), part.count()));
+            received.extend(numbers(part.kvs()));
+            session.put("45", "later").await?;
+        }
+        assert_eq!((received, summary), ((0..OBJECTS).collect(), Some((false, 46))));
+        Ok(())
+    })
+}
