@@ -5,6 +5,8 @@
         request(cluster.gateway_port, "PUT", "/v1/keys/hello", "world").require_success()
         print(cluster.run("get", "hello"))
 
+`harness.grpc` and `harness.etcd` are a client of etcd's API.
+
 The package uses only the standard library, so that its callers need no virtual environment. The tests of the Python
 client do not import it, because they are distributed with the client. Rust tests use tests/launcher.
 """
@@ -12,11 +14,13 @@ client do not import it, because they are distributed with the client. Rust test
 from .checks import CheckError, require, wait_for
 from .cluster import Cluster
 from .network import Response, StatusError, connect, exchange, free_port, request
+from .nodes import Nodes
 from .processes import kill_trees, running, spawn
 
 __all__ = [
     "CheckError",
     "Cluster",
+    "Nodes",
     "Response",
     "StatusError",
     "connect",

@@ -7,6 +7,7 @@ import subprocess
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from .checks import require, wait_for
 from .network import request
@@ -90,6 +91,10 @@ class Cluster:
             return response.json().get("health") == "ready" and response.status == 200
 
         wait_for("every node is ready", lambda: all(map(is_ready, range(self.nodes))), seconds, ignoring=(OSError,))
+
+    def get(self, path: str) -> Any:
+        """Returns a JSON document from the first node's gateway."""
+        return request(self.gateway_port, "GET", path, headers={"Accept": "application/json"}).require_success().json()
 
     def attempt(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Runs a client command as the administrator."""

@@ -21,12 +21,18 @@ def spawn(command: Command, log: Path, env: Mapping[str, str] | None = None, pip
 
 
 @contextlib.contextmanager
-def running(command: Command, log: Path, grace_seconds: float = 10, pipe_stdout: bool = False) -> Iterator[Process]:
+def running(
+    command: Command,
+    log: Path,
+    grace_seconds: float = 10,
+    pipe_stdout: bool = False,
+    env: Mapping[str, str] | None = None,
+) -> Iterator[Process]:
     """Runs a server during a block, and prints the end of its log if the block fails.
 
     Afterwards the server gets SIGTERM, and SIGKILL if it has not exited after `grace_seconds`.
     """
-    process = spawn(command, log, pipe_stdout=pipe_stdout)
+    process = spawn(command, log, env, pipe_stdout)
     try:
         yield process
     except Exception:
@@ -44,10 +50,20 @@ def running(command: Command, log: Path, grace_seconds: float = 10, pipe_stdout:
 def process_tree(pid: int) -> list[int]:
     """Returns a process and its descendants, parents first."""
     children: list[str] = []
-    for task in Path(f"/proc/{pid}/task").glob("*/children"):
-        with contextlib.suppress(OSError):
-            children += task.read_text().split()
+    # The process, or any of its threads, may exit meanwhile.
+    with contextlib.suppress(OSError):
+        for task in Path(f"/proc/{pid}/task").iterdir():
+            with contextlib.suppress(OSError):
+                children += (task / "children").read_text().split()
     return [pid, *(descendant for child in children for descendant in process_tree(int(child)))]
+
+
+def memory_bytes(pid: int, figure: str) -> int:
+    """Returns a figure of /proc/PID/status, such as VmRSS, or 0 if the process has exited."""
+    try:
+        return int(Path(f"/proc/{pid}/status").read_text().split(f"{figure}:")[1].split()[0]) * 1024
+    except (OSError, IndexError):
+        return 0
 
 
 def kill_trees(processes: Collection[Process]) -> None:
