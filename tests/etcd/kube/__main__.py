@@ -2,7 +2,8 @@
 
 controllers  a Deployment gets its ReplicaSet and Pods, and deleting its namespace removes them
 move         a cluster moves from etcd to Plinth, keeps its objects and their versions, and goes on
-large        an API server without a cache stores --gigabytes, and lists them in linear time
+kubeadm      kubeadm's preflight checks accept Plinth as an external etcd
+large        an API server holds --gigabytes, restarts, and stays ready through a rolling restart of Plinth
 quiet        watches, locks and elections miss nothing after --minutes of silence, a rolling restart and a full disk
 """
 
@@ -10,28 +11,22 @@ import argparse
 import json
 import os
 import signal
-import statistics
 import sys
 import tempfile
 import time
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 from harness import CheckError
 
 from .control_plane import ControlPlane
+from .kubeadm import kubeadm
+from .large import large
 from .processes import Plinth, check, etcd, eventually
 from .quiet import quiet
 
 NAMESPACE = "/api/v1/namespaces/trial"
 APPS = "/apis/apps/v1/namespaces/trial"
-OBJECT_BYTES = 100_000
-PAGE_OBJECTS = 100
-WRITERS = 8
-NODE_MEMORY = 2 << 30
-# With quadratic paging, a page of the whole list would cost four times as much as one of its first quarter.
-TOLERATED_SLOWDOWN = 2
 
 
 def deploy(kube: ControlPlane) -> None:
@@ -102,58 +97,14 @@ def move(plinth: Plinth, kube: ControlPlane, arguments: argparse.Namespace) -> N
                 scale_and_delete(kube, plinth)
 
 
-def store(kube: ControlPlane, numbers: range) -> None:
-    def create(part: range) -> None:
-        kube.create_config_maps(NAMESPACE, ((f"object-{number:08}", os.urandom(OBJECT_BYTES)) for number in part))
-
-    began = time.monotonic()
-    with ThreadPoolExecutor(WRITERS) as pool:
-        # In slices, so that a failure ends the trial soon.
-        for first in range(0, len(numbers), 2000):
-            list(pool.map(create, (numbers[first + at : first + 2000 : WRITERS] for at in range(WRITERS))))
-    print(f"stored {len(numbers)} objects at {len(numbers) * OBJECT_BYTES / (time.monotonic() - began) / 1e6:.1f} MB/s")
-
-
-def page_through(kube: ControlPlane, count: int) -> float:
-    """Lists all objects, and returns the mean seconds per page."""
-    listed, times, began = 0, [], time.monotonic()
-    for page in kube.pages(f"{NAMESPACE}/configmaps", PAGE_OBJECTS):
-        times.append(time.monotonic() - began)
-        names = [item["metadata"]["name"] for item in page["items"]]
-        check(names == [f"object-{listed + at:08}" for at in range(len(names))], "no object is skipped", names)
-        listed += len(names)
-        remaining = page["metadata"].get("remainingItemCount", 0)
-        check(listed + remaining == count, f"{count} objects are counted", (listed, remaining))
-        began = time.monotonic()
-    print(f"listed {count} objects in {sum(times):.1f} s: first page {times[0]:.2f} s, slowest {max(times):.2f} s")
-    return statistics.mean(times)
-
-
-def large(plinth: Plinth, kube: ControlPlane, arguments: argparse.Namespace) -> None:
-    quarter = max(1, round(arguments.gigabytes * 1e9 / OBJECT_BYTES / PAGE_OBJECTS / 4)) * PAGE_OBJECTS
-    with plinth.up(f"--memory={NODE_MEMORY}"):
-        # A list must end before its version is compacted or expires.
-        plinth.run("config", "set", "history_ms=3600000")
-        with kube.api_server(plinth.endpoints, "--watch-cache=false", "--etcd-compaction-interval=1h"):
-            kube.call("POST", "/api/v1/namespaces", {"metadata": {"name": "trial"}})
-            store(kube, range(quarter))
-            short = page_through(kube, quarter)
-            store(kube, range(quarter, 4 * quarter))
-            long = page_through(kube, 4 * quarter)
-            peaks = plinth.peak_memory()
-            print("peak memory:", ", ".join(f"{node} {peak >> 20} MiB" for node, peak in sorted(peaks.items())))
-            check(long < TOLERATED_SLOWDOWN * short, "paging is linear", f"{short:.3f} s, then {long:.3f} s per page")
-            check(max(peaks.values()) <= NODE_MEMORY, "each node stays within its memory", peaks)
-
-
 def main() -> int:
-    trials = {trial.__name__: trial for trial in (controllers, move, large, quiet)}
+    trials = {trial.__name__: trial for trial in (controllers, move, kubeadm, large, quiet)}
     parser = argparse.ArgumentParser("kube", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("plinth", type=Path, help="the executable")
-    parser.add_argument("programs", type=Path, help="the directory with kube-apiserver and kube-controller-manager")
+    parser.add_argument("programs", type=Path, help="the directory with Kubernetes' executables")
     parser.add_argument("trials", nargs="+", choices=trials)
     parser.add_argument("--etcd", type=Path, default=Path("target/tools/bin/etcd"), help="etcd, with etcdctl beside it")
-    parser.add_argument("--gigabytes", type=float, default=10, help="needs up to eight times as much disk in TMPDIR")
+    parser.add_argument("--gigabytes", type=float, default=3, help="needs 5 times the memory, and 8 times the disk")
     parser.add_argument("--minutes", type=float, default=20, help="the minimum time for which clients stay quiet")
     arguments = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(2))

@@ -3,30 +3,23 @@
 import contextlib
 import http.client
 import json
+import os
 import secrets
 import ssl
 import subprocess
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
-from harness import running
+from harness import Response, exchange, running
+from harness.processes import Process
 
-from .processes import check, eventually
+from .processes import TIMEOUT_SECONDS, check, eventually
 
 PORT = 6443
-# Objects without their contents. The API server still reads them whole.
+# Objects without their contents.
 METADATA = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"
-
-
-def field(number: int, content: bytes) -> bytes:
-    """Encodes a protobuf field that has a length."""
-    head, length = bytearray([number << 3 | 2]), len(content)
-    while length >= 0x80:
-        head.append(length & 0x7F | 0x80)
-        length >>= 7
-    return bytes([*head, length]) + content
 
 
 class ControlPlane:
@@ -39,7 +32,10 @@ class ControlPlane:
         (work / "tokens.csv").write_text(f"{self.token},admin,1,system:masters\n")
 
     @contextlib.contextmanager
-    def api_server(self, endpoints: list[str], *flags: str) -> Iterator[None]:
+    def api_server(
+        self, endpoints: list[str], *flags: str, heap_bytes: int | None = None, seconds: float = TIMEOUT_SECONDS
+    ) -> Iterator[Process]:
+        """Runs an API server, which must be ready within `seconds`. `heap_bytes` is Go's soft limit of memory."""
         command: list[str | Path] = [
             self.programs / "kube-apiserver",
             f"--etcd-servers={','.join(endpoints)}",
@@ -55,10 +51,15 @@ class ControlPlane:
             "--service-account-issuer=https://127.0.0.1",
             "--service-cluster-ip-range=10.0.0.0/24",
         ]
-        with running([*command, *flags], self.work / "kube-apiserver.log") as process:
-            eventually("kube-apiserver starts", lambda: process.poll() is not None or self.status("/readyz") == 200)
+        environment = os.environ | ({"GOMEMLIMIT": str(heap_bytes)} if heap_bytes else {})
+
+        def has_started() -> bool:
             check(process.poll() is None, "kube-apiserver starts", f"exit status {process.returncode}")
-            yield
+            return self.status("/readyz") == 200
+
+        with running([*command, *flags], self.work / "kube-apiserver.log", env=environment) as process:
+            eventually("kube-apiserver is ready", has_started, seconds)
+            yield process
 
     @contextlib.contextmanager
     def controllers(self) -> Iterator[None]:
@@ -84,18 +85,11 @@ class ControlPlane:
         trust = ssl.create_default_context(cafile=self.certificate)
         return http.client.HTTPSConnection("127.0.0.1", PORT, timeout=120, context=trust)
 
-    def create_config_maps(self, namespace: str, contents: Iterable[tuple[str, bytes]]) -> None:
-        """Creates a ConfigMap for each name. JSON and a connection for each would cost more than the store does."""
+    def create(self, connection: http.client.HTTPConnection, path: str, protobuf: bytes) -> Response:
+        """Creates an object. JSON and a connection for each would cost more than the store does."""
         headers = {"Authorization": f"Bearer {self.token}", "Content-Type": "application/vnd.kubernetes.protobuf"}
         headers["Accept"] = METADATA.replace("List", "")
-        kind = field(1, field(1, b"v1") + field(2, b"ConfigMap"))
-        with contextlib.closing(self.connect()) as connection:
-            for name, data in contents:
-                config_map = field(1, field(1, name.encode())) + field(3, field(1, b"random") + field(2, data))
-                connection.request("POST", f"{namespace}/configmaps", b"k8s\0" + kind + field(2, config_map), headers)
-                response = connection.getresponse()
-                text = response.read()
-                check(response.status == 201, f"{name} is created", (response.status, text))
+        return exchange(connection, "POST", path, protobuf, headers)
 
     def open(
         self, method: str, path: str, body: Any = None, accept: str = "application/json", **query: Any
@@ -106,8 +100,8 @@ class ControlPlane:
         connection.request(method, f"{path}?{urlencode(query)}", body and json.dumps(body), headers)
         return connection.getresponse()
 
-    def status(self, path: str) -> int:
-        with self.open("GET", path) as response:
+    def status(self, path: str, **query: Any) -> int:
+        with self.open("GET", path, **query) as response:
             return response.status
 
     def call(self, method: str, path: str, body: Any = None, **options: Any) -> Any:
@@ -118,12 +112,3 @@ class ControlPlane:
 
     def items(self, path: str) -> list[Any]:
         return list(self.call("GET", path)["items"])
-
-    def pages(self, path: str, limit: int) -> Iterator[Any]:
-        """Yields the pages of one list, with only the objects' metadata."""
-        token = ""
-        while True:
-            page = self.call("GET", path, accept=METADATA, limit=limit, **{"continue": token})
-            yield page
-            if not (token := page["metadata"].get("continue")):
-                return

@@ -39,14 +39,6 @@ class Plinth(Cluster):
             check(is_ready and process.poll() is None, "Plinth starts", f"exit status {process.poll()}")
             yield
 
-    def peak_memory(self) -> dict[str, int]:
-        """Returns, for each node, the sum of its processes' peak resident bytes."""
-        peaks: dict[str, int] = {}
-        for row in get_json(self.gateway_port, "/v1/processes")["processes"]:
-            status = Path(f"/proc/{row['os_pid']}/status").read_text()
-            peaks[row["node"]] = peaks.get(row["node"], 0) + int(status.split("VmHWM:")[1].split()[0]) * 1024
-        return peaks
-
 
 @contextlib.contextmanager
 def etcd(executable: Path, work: Path) -> Iterator[str]:

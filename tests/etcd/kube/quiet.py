@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import quote
 
-from harness import request, running
+from harness import Nodes, request, running
 
 from .control_plane import ControlPlane
-from .nodes import Nodes, full, memory_disk
+from .disks import full, memory_disk
 from .processes import Plinth, check, eventually, get_json
 
 CONFIG_MAPS = "/api/v1/namespaces/quiet/configmaps"

@@ -1,4 +1,4 @@
-"""A cluster of separate `plinth node` processes, and a disk that a trial can fill."""
+"""A disk that a trial can fill."""
 
 import contextlib
 import ctypes
@@ -9,45 +9,11 @@ from pathlib import Path
 
 from harness import running
 
-from .processes import TIMEOUT_SECONDS, Plinth, check, eventually
+from .processes import check, eventually
 
 CLONE_NEWNS = 0x20000
 # Large enough that free space does not limit the history.
 DISK_BYTES = 8 << 30
-
-
-class Nodes:
-    """Starts and stops single nodes, with default settings, at the ports and paths that `plinth` expects."""
-
-    def __init__(self, plinth: Plinth) -> None:
-        self.plinth = plinth
-        self.names = plinth.names
-        self.processes = [contextlib.ExitStack() for _ in self.names]
-
-    def disk(self, node: int) -> Path:
-        return self.plinth.directory.parent / self.names[node]
-
-    @contextlib.contextmanager
-    def up(self) -> Iterator[None]:
-        self.plinth.init()
-
-        with contextlib.ExitStack() as stack:
-            for node, process in enumerate(self.processes):
-                stack.enter_context(process)
-                self.start(node)
-            self.await_ready()
-            yield
-
-    def start(self, node: int) -> None:
-        command = self.plinth.node_command(node, self.disk(node) / "data")
-        # Workers outlive a foreman that is killed, so it gets time to stop them.
-        self.processes[node].enter_context(running(command, self.disk(node).with_suffix(".log"), grace_seconds=90))
-
-    def stop(self, node: int) -> None:
-        self.processes[node].close()
-
-    def await_ready(self) -> None:
-        self.plinth.wait_until_ready(TIMEOUT_SECONDS)
 
 
 @contextlib.contextmanager
