@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .DELETE_ON_ERROR:
 .PHONY: help setup setup-test up down build test check fix deny sim soak test-power test-compose test-image test-upgrade \
-  test-kubernetes test-large bench cost profile scale release package test-package
+  test-kubernetes test-connections test-large bench cost profile scale release package test-package
 
 # Builds the target/debug/plinth that the tests run. Selecting the workspace and a test gives the dependencies
 # the same features as in `make test`, so nothing is compiled twice.
@@ -110,12 +110,18 @@ test-upgrade: setup ## upgrade the previous release under load
 	$(BUILD)
 	@previous=$$(tools/previous-release $(PREVIOUS)) && tools/isolate $(PYTHON) -m upgrade "$$previous" target/debug/plinth
 
-GIGABYTES ?= 10
-TRIALS ?= controllers move
+GIGABYTES ?= 3
+TRIALS ?= controllers move kubeadm
 test-kubernetes: setup-test ## run a Kubernetes control plane
 	$(BUILD)
 	tools/isolate $(PYTHON) -m kube target/debug/plinth \
 	  $(or $(KUBE_BIN),$(error set KUBE_BIN)) $(TRIALS) --gigabytes $(GIGABYTES) $(if $(QUIET_MINUTES),--minutes $(QUIET_MINUTES))
+
+CONNECTIONS ?= 10000
+TTL ?= 60
+test-connections: setup ## restart a gateway with many watches and leases
+	$(BUILD)
+	tools/isolate $(PYTHON) -m connections target/debug/plinth --connections $(CONNECTIONS) --ttl $(TTL)
 
 KEYS ?= 20000000
 MEMORY_MIB ?= 1024
