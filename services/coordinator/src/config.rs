@@ -34,7 +34,7 @@ pub(crate) const FOREMAN_PATIENCE: Duration = Duration::from_secs(5);
 /// How long a recovery may take before the leader changes parameters itself, rather than the director.
 pub(crate) const RECOVERY_PATIENCE: Duration = Duration::from_secs(3);
 /// Between two looks whether an epoch is ready.
-pub(crate) const READY_LOOK: Duration = Duration::from_millis(100);
+pub(crate) const READY_POLL: Duration = Duration::from_millis(100);
 /// How long the director may take to change parameters: they are in storage then.
 pub(crate) const CHANGE_LIMIT: Duration = Duration::from_secs(12);
 /// How long the leader may take for that, waiting included.
@@ -44,19 +44,21 @@ pub(crate) const MEMBERS_LIMIT: Duration = Duration::from_secs(15);
 /// The same for the service that forwarded the order; the director may take long once more.
 pub(crate) const MEMBERS_FORWARD_LIMIT: Duration = Duration::from_secs(40);
 /// Between two looks at a change of the membership.
-pub(crate) const MEMBERS_LOOK: Duration = Duration::from_millis(100);
+pub(crate) const MEMBERS_POLL: Duration = Duration::from_millis(100);
 /// Between two looks whether a newcomer has the log.
-pub(crate) const LEARNER_LOOK: Duration = Duration::from_millis(20);
+pub(crate) const LEARNER_POLL: Duration = Duration::from_millis(20);
 /// How long a newcomer may take to have the log.
 pub(crate) const CATCH_UP_LIMIT: Duration = Duration::from_secs(10);
 /// How long who has left goes on hearing of the group, so that it hears that it has left.
-pub(crate) const FORGET_AFTER: Duration = Duration::from_secs(3);
+pub(crate) const REMOVE_LEARNER_AFTER: Duration = Duration::from_secs(3);
 /// How long who is out goes on as it is: orders that it leads, it passes on to the next leader.
 pub(crate) const LEAVE_AFTER: Duration = Duration::from_millis(1_500);
 /// How long a member hears of no leader before it asks whether it is one.
-pub(crate) const LONELY_AFTER: Duration = Duration::from_secs(3);
+pub(crate) const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Between two requests to be let in.
 pub(crate) const JOIN_PAUSE: Duration = Duration::from_millis(500);
+/// The interval at which the leader retries a failed step, or checks a condition that has no event.
+pub(crate) const LEADER_POLL: Duration = Duration::from_millis(100);
 /// Between two rounds of the bootstrap.
 pub(crate) const BOOTSTRAP_ROUND: Duration = Duration::from_millis(100);
 /// How much longer than the one before it in the order of names a coordinator waits with a ballot.

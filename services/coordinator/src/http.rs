@@ -4,14 +4,14 @@ mod backup;
 mod config;
 mod config_change;
 mod coordinated_state;
-mod creation;
-mod group;
+mod founding;
 mod health;
 mod level;
 mod manual_recovery;
 mod members;
 mod node_state;
 mod nodes;
+mod raft;
 mod status;
 mod users;
 
@@ -90,27 +90,27 @@ fn routes() -> Routes<Shared> {
         .service(routes!(coordinated_state::record).fails(LED).fails(&[ErrorCode::Superseded]))
         .service(routes!(coordinated_state::ready).fails(LED).fails(&[ErrorCode::Superseded]))
         .service(routes!(coordinated_state::farewell).fails(LED).fails(&[ErrorCode::Overloaded]))
-        .service(routes!(creation::report).fails(STORED))
-        .service(routes!(creation::promise).fails(STORED))
-        .service(routes!(creation::accept).fails(STORED))
-        .service(routes!(creation::chosen).fails(STORED))
-        .service(routes!(group::append).fails(&[ErrorCode::WrongGroup, ErrorCode::NotReady]))
-        .service(routes!(group::pre_vote).fails(&[ErrorCode::WrongGroup, ErrorCode::NotReady]))
-        .service(routes!(group::vote).fails(&[ErrorCode::WrongGroup, ErrorCode::NotReady]))
-        .service(routes!(group::snapshot).fails(&[ErrorCode::WrongGroup, ErrorCode::NotReady]))
-        .service(routes!(group::progress).fails(&[ErrorCode::WrongGroup]))
+        .service(routes!(founding::report).fails(STORED))
+        .service(routes!(founding::promise).fails(STORED))
+        .service(routes!(founding::accept).fails(STORED))
+        .service(routes!(founding::chosen).fails(STORED))
+        .service(routes!(raft::append).fails(&[ErrorCode::WrongGroup, ErrorCode::NotReady]))
+        .service(routes!(raft::pre_vote).fails(&[ErrorCode::WrongGroup, ErrorCode::NotReady]))
+        .service(routes!(raft::vote).fails(&[ErrorCode::WrongGroup, ErrorCode::NotReady]))
+        .service(routes!(raft::snapshot).fails(&[ErrorCode::WrongGroup, ErrorCode::NotReady]))
+        .service(routes!(raft::progress).fails(&[ErrorCode::WrongGroup]))
 }
 
 /// Whether another coordinator has passed the request on. It is not passed on again.
-pub(crate) struct PassedOn(pub bool);
+pub(crate) struct Forwarded(pub bool);
 
-impl<S: Sync> FromRequestParts<S> for PassedOn {
+impl<S: Sync> FromRequestParts<S> for Forwarded {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
         let from = parts.headers.get(HEADER_FROM).and_then(|value| value.to_str().ok());
         let from = from.and_then(|text| text.parse::<ServiceRef>().ok());
-        Ok(PassedOn(from.is_some_and(|from| from.kind() == ServiceKind::Coordinator)))
+        Ok(Forwarded(from.is_some_and(|from| from.kind() == ServiceKind::Coordinator)))
     }
 }
 

@@ -10,28 +10,22 @@
 //! What it starts from is decided by [`plinth_system_config::bootstrap`], from what this crate
 //! gathers. It repairs nothing and recovers nothing: that is the director's.
 
-mod backoff;
-mod ballots;
-mod bootstrap;
 mod config;
+mod consensus;
 mod contacts;
-mod creation;
-mod group;
-mod health;
+mod env;
+mod epochs;
+mod founding;
 mod http;
-mod inputs;
 mod leader;
 mod manual_recovery;
-mod members;
 mod membership;
-mod membership_watch;
 mod meters;
 mod node;
 mod raft;
 mod records;
-mod registration;
 mod registry;
-mod rollback;
+mod startup;
 mod state;
 
 use std::sync::Arc;
@@ -40,8 +34,9 @@ use plinth_service::{Context, DirectoryError, Exit, Host, Serving, WorkerDirecto
 use plinth_store::{Disk, StoreError};
 use tokio::sync::mpsc;
 
+use crate::founding::{Identity, TABLES, bootstrap};
 use crate::node::Node;
-use crate::records::{RecordError, Records, TABLES};
+use crate::records::RecordError;
 
 pub use config::{ClusterFile, Config, CoordinatorAddress};
 
@@ -78,8 +73,8 @@ async fn start(host: Host, config: Config, disk: Arc<dyn Disk>) -> Exit {
         Ok(directory) => directory,
         Err(error) => return error.exit(),
     };
-    let records = match open_records(&mut directory, &*disk, &context).await {
-        Ok(records) => records,
+    let identity = match open_identity(&mut directory, &*disk, &context).await {
+        Ok(identity) => identity,
         Err(exit) => return exit,
     };
     if let Some(foreman) = foreman.clone() {
@@ -87,21 +82,17 @@ async fn start(host: Host, config: Config, disk: Arc<dyn Disk>) -> Exit {
     }
     context.set_check("bootstrap", Err("not decided".to_owned()));
     let (events, received) = mpsc::channel(EVENTS);
-    let node = Node::new(context.clone(), cluster, foreman, records, events);
+    let node = Node::new(context.clone(), cluster, foreman, identity, events);
     let routes = http::ROUTES.clone().with_state(Arc::clone(&node));
     let main = async move {
-        let started = {
-            let mut records = node.records.lock().await;
-            rollback::activate(&node, &mut records).await
-        };
-        if let Err(error) = started {
+        if let Err(error) = node.founder.start_from_disk().await {
             return Exit::failure(error);
         }
-        drop(context.scope().spawn("bootstrap", bootstrap::run(Arc::clone(&node))));
+        drop(context.scope().spawn("bootstrap", bootstrap::run(Arc::clone(&node.founder))));
         drop(context.scope().spawn("leader", leader::run(Arc::clone(&node), received)));
         let exit = tokio::select! {
             biased;
-            reason = node.broken() => Exit::failure(reason),
+            reason = node.env.until_broken() => Exit::failure(reason),
             () = context.stopping() => Exit::clean(),
         };
         // Held until here, so that no other process takes the directory while this one lives.
@@ -113,28 +104,28 @@ async fn start(host: Host, config: Config, disk: Arc<dyn Disk>) -> Exit {
 
 /// Opens what the coordinator keeps. Where that is damaged it begins anew, as after the loss of its disk: under
 /// another identity, which has never voted.
-async fn open_records(
+async fn open_identity(
     directory: &mut WorkerDirectory,
     disk: &dyn Disk,
     context: &Context,
-) -> Result<Records, Exit> {
-    let damage = match read_records(directory, disk, context).await? {
-        Ok(records) => return Ok(records),
+) -> Result<Identity, Exit> {
+    let damage = match read_identity(directory, disk, context).await? {
+        Ok(identity) => return Ok(identity),
         Err(damage) => damage,
     };
     let aside = directory.set_journal_aside(disk).map_err(|error| error.exit())?;
     let aside = aside.display();
     tracing::error!(%damage, %aside, "this coordinator's journal is damaged: it begins anew without it");
-    let records = read_records(directory, disk, context).await?;
-    records.map_err(|damage| Exit::failure(damage.to_string()))
+    let identity = read_identity(directory, disk, context).await?;
+    identity.map_err(|damage| Exit::failure(damage.to_string()))
 }
 
 /// Reads all that is kept, so that damage is found now. It is in the answer; any other failure ends the process.
-async fn read_records(
+async fn read_identity(
     directory: &mut WorkerDirectory,
     disk: &dyn Disk,
     context: &Context,
-) -> Result<Result<Records, RecordError>, Exit> {
+) -> Result<Result<Identity, RecordError>, Exit> {
     // A torn end was never synced, or the disk has lost the last of what was: that is for `rollback` to find.
     let store = match directory.open_journal(disk, TABLES).await {
         Ok(opened) => opened.store,
@@ -144,7 +135,7 @@ async fn read_records(
         Err(error) => return Err(error.exit()),
     };
     let read = match raft::peek(&store) {
-        Ok(_) => Records::open(store, context.runtime()).await,
+        Ok(_) => Identity::open(store, context.runtime()).await,
         Err(error) => Err(error),
     };
     match read {

@@ -25,13 +25,11 @@ use plinth_system_config::{BootstrapSource, Recorded, Resumption, StorageMember}
 use plinth_types::{ConfigVersion, NodeId, ServiceRef, StoreId, Tag};
 use tokio::time::Instant;
 
-use crate::ballots::{self, Ballot};
-use crate::bootstrap::{founding, list, plan as ballot_plan};
 use crate::config::ASK_LIMIT;
-use crate::creation::Quorum;
-use crate::group::Group;
-use crate::inputs;
-use crate::node::{Event, Node, Place, no_quorum};
+use crate::consensus::{Group, Route, no_quorum};
+use crate::founding::bootstrap::describe_missing;
+use crate::founding::{BallotOutcome, Quorum, hold_ballot, inputs, new_founding, plan_ballot};
+use crate::node::Node;
 use crate::state::{ClusterState, Command};
 
 /// How often a ballot is held before somebody else must be in its way.
@@ -73,27 +71,26 @@ pub(crate) async fn carry_out(node: &Arc<Node>, request: &CarryOut) -> Result<Ca
             Act::Found(option) => found(&this, *option).await,
             Act::Force { group, expected, recorded } => {
                 let command = Command::Force { expected, recorded: *recorded };
-                this.write(&group, command).await?;
-                let over = this.read(&group).await?.epoch;
-                // A leader that has gone meanwhile has none to end.
-                drop(this.events.send(Event::Begin { over, reason }).await);
+                group.write(command).await?;
+                let over = group.read().await?.epoch;
+                this.appointer.supersede(over, reason).await;
                 Ok(())
             }
         }
     };
-    node.finish("carry out", work).await?;
-    node.context.runtime().mark("coordinator.recovered_by_operator");
+    node.env.run_to_completion("carry out", work).await?;
+    node.env.context.runtime().mark("coordinator.recovered_by_operator");
     Ok(CarriedOut { action: plan.action, losses: plan.losses })
 }
 
 async fn draw_up(node: &Arc<Node>, without: Option<&str>) -> Result<(RecoveryPlan, Act), Failure> {
-    let now_ms = node.context.runtime().unix_ms();
+    let now_ms = node.env.context.runtime().unix_ms();
 
     // The request is not passed on from here: the leader was asked first.
-    if let Ok(Place::Here(group)) = node.place(true) {
-        let state = node.read(&group).await?;
+    if let Ok(Route::Local(group)) = node.consensus.route(true) {
+        let state = group.read().await?;
         let lacking = without_logs::lacking(node, &state).await;
-        let mut living = node.registry().living_stores(Instant::now());
+        let mut living = node.registry.reports().living_stores(Instant::now());
         for store in without_configuration(node, &state).await {
             living.remove(&store);
         }
@@ -111,7 +108,7 @@ async fn draw_up(node: &Arc<Node>, without: Option<&str>) -> Result<(RecoveryPla
         };
         return Ok(to_force(group, forced));
     }
-    let inputs = inputs::gather(node, node.since).await?;
+    let inputs = inputs::gather(&node.founder, node.env.started_at).await?;
     let option = recovery_option(&inputs, now_ms).map_err(|none| nothing(none.to_string()))?;
     Ok(to_found(&inputs, option))
 }
@@ -119,11 +116,11 @@ async fn draw_up(node: &Arc<Node>, without: Option<&str>) -> Result<(RecoveryPla
 /// Those of the config team that lack a part of the tag which the logs have dropped, as after their disks were put
 /// back to an earlier time. They run, and can confirm nothing.
 async fn without_configuration(node: &Node, state: &ClusterState) -> Vec<StoreId> {
-    let running = node.registry().running_stores(Instant::now());
+    let running = node.registry.reports().running_stores(Instant::now());
     let team = state.recorded.iter().flat_map(|recorded| recorded.config.layout.config_team());
     let team = team.filter_map(|member| running.get_key_value(&member.store));
     let asked = team.map(|(&store, pid)| async move {
-        let (peers, target) = (node.context.peers(), Target::from(pid));
+        let (peers, target) = (node.env.context.peers(), Target::from(pid));
         let status = peers.call(&target, &storage::STATUS, &Nothing {}, None, ASK_LIMIT).await;
         status.is_ok_and(|status| status.lacks.contains(&Tag::SYSTEM)).then_some(store)
     });
@@ -149,7 +146,7 @@ fn named(mut plan: RecoveryPlan) -> RecoveryPlan {
 fn to_found(inputs: &Inputs, option: RecoveryOption) -> (RecoveryPlan, Act) {
     let problem = match decide(inputs).decision {
         Decision::Unready { obstacle } => obstacle.to_string(),
-        Decision::Wait { missing } => format!("waiting for {}", list(&missing)),
+        Decision::Wait { missing } => format!("waiting for {}", describe_missing(&missing)),
         _ => "a majority of the coordinators is unavailable".to_owned(),
     };
     let members = names(&option.members);
@@ -202,18 +199,18 @@ async fn found(node: &Arc<Node>, option: RecoveryOption) -> Result<(), Failure> 
         recorded: recorded.map(Arc::unwrap_or_clone),
         storage: from.map(|keeper| keeper.service),
         loss_floor: resumption.and_then(Resumption::loss_floor),
-        ..founding(node, source, floor)
+        ..new_founding(&node.env, source, floor)
     };
-    let plan = ballot_plan(node, [&members, &former], Quorum::All, renounce, founding);
+    let plan = plan_ballot(&node.env, [&members, &former], Quorum::All, renounce, founding);
     let mut heard = 0;
     for _ in 0..BALLOTS {
-        match ballots::hold(node, &plan, heard).await {
-            Ballot::Chosen => return Ok(()),
-            Ballot::Founded => {
+        match hold_ballot(&node.founder, &plan, heard).await {
+            BallotOutcome::Chosen => return Ok(()),
+            BallotOutcome::Founded => {
                 let detail = "a group was founded meanwhile: see /v1/status";
                 return Err(Failure::new(ErrorCode::Superseded, detail));
             }
-            Ballot::Failed { highest } => heard = highest,
+            BallotOutcome::Failed { highest } => heard = highest,
         }
     }
     Err(no_quorum(format!("not all of {} take part: try again", names(&members))))

@@ -1,349 +1,181 @@
-//! The nodes that have reported lately. In memory only: a node that does not report any more is
-//! gone, and a coordinator that starts knows nobody.
+//! The nodes that are running, as their foremen report them.
+//!
+//! Two foremen may claim one node name: a second machine was given the name by mistake, or a copy of the node's directory
+//! was started beside the original. Usually, though, the earlier foreman has merely exited, so it is asked first. If it is
+//! alive, the leader prefers the foreman with more directories in the recorded layout, and in a tie the earlier one. The
+//! real node thus keeps its name even if all coordinators have just restarted and heard from the other foreman first.
 
-use std::collections::{BTreeMap, BTreeSet};
+pub(crate) mod health;
+mod reports;
 
-use plinth_api::coordinator::ProcessRow;
-use plinth_api::foreman::{NodeReport, Worker, WorkerState};
-use plinth_system_config::NodeState;
-use plinth_types::{
-    ClusterId, Incarnation, NodeId, Pid, ServiceKind, ServiceName, ServiceRef, StoreId,
-};
+use std::ops::Deref;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use plinth_api::common::INFO;
+use plinth_api::config_change::ReportedNodes;
+use plinth_api::coordinator::{ProcessRow, REPORT};
+use plinth_api::foreman::{NodeOrders, NodeReport};
+use plinth_api::{ErrorCode, Nothing, Target};
+use plinth_service::Failure;
+use plinth_types::{Pid, ServiceRef};
+use tokio::sync::Notify;
+use tokio::sync::futures::Notified;
 use tokio::time::Instant;
 
-use crate::config::{REPORT_LIFE, REPORT_ROUND};
+use crate::config::ALIVE_LIMIT;
+use crate::consensus::{Consensus, Route};
+use crate::env::Env;
+use crate::state::ClusterState;
 
-/// A director that stands by.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Candidate {
-    /// Which service.
-    pub(crate) service: ServiceRef,
-    /// Which process.
-    pub(crate) pid: Pid,
+pub(crate) use reports::{Candidate, Reports};
+
+/// What becomes of a report.
+pub(crate) enum Registration {
+    /// It counts.
+    Accepted,
+    /// It does not count yet: nobody leads who could say which foreman is the right one.
+    Undecided,
 }
 
-/// Node reports, each kept for [`REPORT_LIFE`].
-#[derive(Debug, Default)]
+/// Owns the nodes' reports.
 pub(crate) struct Registry {
-    reports: BTreeMap<NodeId, (Instant, NodeReport)>,
-    /// The foreman that was last refused a node's name.
-    refused: BTreeMap<NodeId, Incarnation>,
-    /// When the first report arrived after a time without any: after a start, a freeze or a partition.
-    listening_since: Option<Instant>,
+    env: Arc<Env>,
+    consensus: Arc<Consensus>,
+    reports: Mutex<Reports>,
+    changed: Notify,
 }
 
 impl Registry {
-    /// Takes up a report. Answers whether it says something new.
-    pub(crate) fn report(&mut self, now: Instant, report: NodeReport) -> bool {
-        self.expire(now);
-        if !self.is_listening(now) {
-            self.listening_since = Some(now);
-        }
-        let before = self.reports.insert(report.node.clone(), (now, report.clone()));
-        before.is_none_or(|(_, before)| before != report)
+    pub(crate) fn new(env: Arc<Env>, consensus: Arc<Consensus>) -> Registry {
+        Registry { env, consensus, reports: Mutex::default(), changed: Notify::new() }
     }
 
-    /// Returns true if every running node has had the time to report. Before that, a missing report says nothing.
-    pub(crate) fn has_listened(&self, now: Instant) -> bool {
-        self.is_listening(now)
-            && self.listening_since.is_some_and(|since| now >= since + REPORT_ROUND)
+    fn lock(&self) -> MutexGuard<'_, Reports> {
+        self.reports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns false if no node at all has reported for two rounds, which points to this coordinator.
-    fn is_listening(&self, now: Instant) -> bool {
-        self.reports.values().any(|(at, _)| now < *at + 2 * REPORT_ROUND)
+    /// Returns a read-only view of the reports. No report is stored until the view is dropped.
+    pub(crate) fn reports(&self) -> impl Deref<Target = Reports> {
+        self.lock()
     }
 
-    /// The last report of the node's name that counts now, where another foreman has sent it.
-    #[must_use]
-    pub(crate) fn rival(&self, now: Instant, report: &NodeReport) -> Option<&NodeReport> {
-        let mut nodes = self.nodes(now);
-        nodes.find(|known| {
-            known.node == report.node && known.foreman.incarnation != report.foreman.incarnation
-        })
+    /// Completes when a node's report differs from its previous one. Expiry does not count as a change.
+    pub(crate) fn changed(&self) -> Notified<'_> {
+        self.changed.notified()
     }
 
-    /// Notes that a foreman is refused its node's name. Answers whether the refusal is new.
-    pub(crate) fn refuse(&mut self, report: &NodeReport) -> bool {
-        let foreman = report.foreman.incarnation;
-        self.refused.insert(report.node.clone(), foreman) != Some(foreman)
+    /// Returns the unexpired reports, ordered by node.
+    pub(crate) fn nodes(&self) -> Vec<NodeReport> {
+        self.lock().nodes(Instant::now()).cloned().collect()
     }
 
-    /// Forgets who has not reported for too long.
-    pub(crate) fn expire(&mut self, now: Instant) {
-        self.reports.retain(|_, (at, _)| now.saturating_duration_since(*at) < REPORT_LIFE);
+    /// Summarizes the reports for the validation of a configuration change.
+    pub(crate) fn summary(&self) -> ReportedNodes {
+        self.lock().nodes(Instant::now()).collect()
     }
 
-    /// The reports that count now, in the order of nodes.
-    pub(crate) fn nodes(&self, now: Instant) -> impl Iterator<Item = &NodeReport> {
-        self.reports
-            .values()
-            .filter(move |(at, _)| now.saturating_duration_since(*at) < REPORT_LIFE)
-            .map(|(_, report)| report)
-    }
-
-    /// The problems that nodes report about their certificates, each prefixed with the node's name.
-    pub(crate) fn certificate_problems(&self, now: Instant) -> Vec<String> {
-        let mut problems = Vec::new();
-        for NodeReport { node, certificate, .. } in self.nodes(now) {
-            let reported = certificate.iter().flat_map(|certificate| &certificate.problems);
-            problems.extend(reported.map(|problem| format!("{node}: {problem}")));
-        }
-        problems
-    }
-
-    /// The nodes of `wanted` that have not reported this cluster's id as written.
-    #[must_use]
-    pub(crate) fn without_id(
-        &self,
-        now: Instant,
-        wanted: &BTreeSet<NodeId>,
-        cluster: ClusterId,
-    ) -> Vec<NodeId> {
-        let written: BTreeSet<&NodeId> = self
-            .nodes(now)
-            .filter(|report| report.cluster == Some(cluster))
-            .map(|report| &report.node)
-            .collect();
-        wanted.iter().filter(|node| !written.contains(node)).cloned().collect()
-    }
-
-    /// The directories of the durable workers that run.
-    #[must_use]
-    pub(crate) fn living_stores(&self, now: Instant) -> BTreeSet<StoreId> {
-        let workers = self.nodes(now).flat_map(|report| &report.workers);
-        let living = workers.filter(|worker| worker.state == WorkerState::Up);
-        living.filter_map(|worker| worker.store).collect()
-    }
-
-    /// Whether a node has reported and may yet bring up what it has.
-    #[must_use]
-    pub(crate) fn is_coming(&self, now: Instant, node: &NodeId) -> bool {
-        self.nodes(now).any(|report| report.node == *node && !report.settled)
-    }
-
-    /// Whether a node has reported lately.
-    #[must_use]
-    pub(crate) fn has_reported(&self, now: Instant, node: &NodeId) -> bool {
-        self.nodes(now).any(|report| report.node == *node)
-    }
-
-    /// The same with their processes.
-    #[must_use]
-    pub(crate) fn running_stores(&self, now: Instant) -> BTreeMap<StoreId, Pid> {
-        let workers = self.nodes(now).flat_map(|report| &report.workers);
-        let running = workers.filter(|worker| worker.state == WorkerState::Up);
-        running.filter_map(|worker| Some((worker.store?, worker.pid.clone()?))).collect()
-    }
-
-    /// The directors that run, with their nodes and processes.
-    pub(crate) fn directors(&self, now: Instant) -> impl Iterator<Item = (&NodeId, &Worker, &Pid)> {
-        self.nodes(now)
-            .flat_map(|report| report.workers.iter().map(move |worker| (&report.node, worker)))
-            .filter(|(_, worker)| worker.name.kind == ServiceKind::Director)
-            .filter(|(_, worker)| worker.state == WorkerState::Up)
-            .filter_map(|(node, worker)| Some((node, worker, worker.pid.as_ref()?)))
-    }
-
-    /// The director to appoint next: one that stands by and is none of `spent`, on the preferred
-    /// node if there is one. A node that is being drained is the last choice, one that was removed
-    /// none.
-    #[must_use]
-    pub(crate) fn candidate(
-        &self,
-        now: Instant,
-        spent: &BTreeSet<Incarnation>,
-        prefer: &NodeId,
-        node_state: impl Fn(&NodeId) -> NodeState,
-    ) -> Option<Candidate> {
-        let mut found: Vec<Candidate> = self
-            .directors(now)
-            .filter(|(_, _, pid)| !spent.contains(&pid.incarnation))
-            .filter(|(node, ..)| node_state(node) != NodeState::Removed)
-            .map(|(node, worker, pid)| Candidate {
-                service: ServiceRef::new(worker.name, node.clone()),
-                pid: pid.clone(),
-            })
-            .collect();
-        found.sort_by_key(|candidate| {
-            let node = &candidate.service.node;
-            (node_state(node), node != prefer, candidate.service.clone())
-        });
-        found.into_iter().next()
-    }
-
-    /// Every living process that a foreman knows, and the foremen, in the order of node and name.
-    #[must_use]
+    /// Lists the running processes, each with the role that `role` gives it.
     pub(crate) fn processes(
         &self,
-        now: Instant,
-        scheme: &str,
-        role: impl Fn(&ServiceRef, &Pid) -> &'static str,
+        role: &dyn Fn(&ServiceRef, &Pid) -> &'static str,
     ) -> Vec<ProcessRow> {
-        let row = |service: ServiceRef, pid: &Pid| ProcessRow {
-            service: service.name.to_string(),
-            node: service.node.clone(),
-            os_pid: pid.os_pid,
-            url: format!("{scheme}://{}", pid.address),
-            role: role(&service, pid).to_owned(),
-        };
-        let mut rows = Vec::new();
-        for report in self.nodes(now) {
-            let mut living: Vec<(ServiceName, &Pid)> =
-                vec![(ServiceName::new(ServiceKind::Foreman, 1), &report.foreman)];
-            living.extend(
-                report.workers.iter().filter(|worker| worker.state == WorkerState::Up).filter_map(
-                    |worker: &Worker| worker.pid.as_ref().map(|pid| (worker.name, pid)),
-                ),
-            );
-            living.sort_by_key(|(name, _)| name.to_string());
-            rows.extend(
-                living
-                    .into_iter()
-                    .map(|(name, pid)| row(ServiceRef::new(name, report.node.clone()), pid)),
-            );
+        let scheme = self.env.context.runtime().network().scheme();
+        self.lock().processes(Instant::now(), scheme, role)
+    }
+
+    pub(crate) fn certificate_problems(&self) -> Vec<String> {
+        self.lock().certificate_problems(Instant::now())
+    }
+
+    /// Returns true if every running node has had the time to report.
+    pub(crate) fn has_listened(&self) -> bool {
+        self.lock().has_listened(Instant::now())
+    }
+
+    /// Returns true if every node of the recorded layout has reported, and at least one node has.
+    pub(crate) fn has_all_of_layout(&self) -> bool {
+        let state = self.consensus.active().map(|group| group.state());
+        let (reports, now) = (self.lock(), Instant::now());
+        // A coordinator without a state, for example after the loss of its disk, does not know whom to expect.
+        let has_all = state.is_some_and(|state| {
+            let mut services = state.recorded.iter().flat_map(|it| it.config.layout.services());
+            services.all(|(_, service)| reports.has_reported(now, &service.node))
+        });
+        has_all && reports.nodes(now).next().is_some()
+    }
+
+    /// Stores a report, unless another foreman holds the node's name.
+    ///
+    /// # Errors
+    /// `duplicate_name`, or the leader cannot be asked.
+    pub(crate) async fn register(
+        &self,
+        report: &NodeReport,
+        forwarded: bool,
+    ) -> Result<Registration, Failure> {
+        if let Registration::Undecided = self.check_name(report, forwarded).await? {
+            return Ok(Registration::Undecided);
         }
-        rows
+
+        let is_new = self.lock().report(Instant::now(), report.clone());
+        if is_new {
+            self.changed.notify_waiters();
+        }
+        Ok(Registration::Accepted)
+    }
+
+    /// Decides whether a report counts.
+    ///
+    /// # Errors
+    /// `duplicate_name`: another living foreman has the node's name.
+    async fn check_name(
+        &self,
+        report: &NodeReport,
+        forwarded: bool,
+    ) -> Result<Registration, Failure> {
+        let rival = self.lock().rival(Instant::now(), report).cloned();
+        let Some(rival) = rival else { return Ok(Registration::Accepted) };
+        // Another process at its address refuses what is meant for it.
+        let (peers, foreman) = (self.env.context.peers(), Target::from(&rival.foreman));
+        if peers.call(&foreman, &INFO, &Nothing {}, None, ALIVE_LIMIT).await.is_err() {
+            return Ok(Registration::Accepted);
+        }
+        match self.consensus.route(forwarded) {
+            Ok(Route::Local(group)) => {
+                if stores_in_use(&group.state(), report) > stores_in_use(&group.state(), &rival) {
+                    tracing::warn!(
+                        node = %report.node, foreman = %report.foreman, second = %rival.foreman,
+                        "two foremen have the node's name: the recorded layout names the directories of the first"
+                    );
+                    return Ok(Registration::Accepted);
+                }
+                Err(self.refuse(report, &rival))
+            }
+            Ok(Route::Remote(leader)) => {
+                let NodeOrders { .. } = self.consensus.forward(&leader, &REPORT, report).await?;
+                Ok(Registration::Accepted)
+            }
+            Err(_) => Ok(Registration::Undecided),
+        }
+    }
+
+    fn refuse(&self, report: &NodeReport, holder: &NodeReport) -> Failure {
+        let (name, foreman) = (&report.node, &holder.foreman);
+        if self.lock().refuse(report) {
+            tracing::warn!(node = %name, foreman = %foreman, second = %report.foreman, "a second foreman claims the node's name, and is refused");
+            self.env.context.runtime().mark("coordinator.refused_second_foreman");
+        }
+        let detail = format!(
+            "the name {name} is taken: its foreman is running as process {} at {}. Stop that one first, or give this node another name and an empty directory; a copy of a data directory can't run beside the original",
+            foreman.os_pid, foreman.address
+        );
+        Failure::new(ErrorCode::DuplicateName, detail)
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use plinth_types::Zone;
-    use std::time::Duration;
-
-    fn pid(node: &NodeId, incarnation: u64) -> Pid {
-        Pid {
-            node: node.clone(),
-            os_pid: 1,
-            incarnation: Incarnation(incarnation),
-            address: format!("{node}:{incarnation}"),
-        }
-    }
-
-    fn report(node: &str, directors: &[u64], cluster: Option<ClusterId>) -> NodeReport {
-        let node: NodeId = node.parse().unwrap();
-        let workers = directors
-            .iter()
-            .enumerate()
-            .map(|(index, incarnation)| Worker {
-                name: ServiceName::new(ServiceKind::Director, index as u32 + 1),
-                state: WorkerState::Up,
-                pid: Some(pid(&node, *incarnation)),
-                store: None,
-                announced: true,
-                exits: 0,
-                last_exit: None,
-                restarts: None,
-                format_level: None,
-            })
-            .collect();
-        NodeReport {
-            zone: Zone::of_node(&node),
-            foreman: pid(&node, 1_000),
-            node,
-            cluster,
-            kinds: vec![],
-            workers,
-            settled: true,
-            format_level: None,
-            certificate: None,
-        }
-    }
-
-    #[test]
-    fn another_foreman_of_a_node_is_a_rival_for_as_long_as_its_report_counts() {
-        let mut registry = Registry::default();
-        let now = Instant::now();
-        let first = report("a", &[], None);
-        let second = NodeReport { foreman: pid(&first.node, 1_001), ..first.clone() };
-        assert_eq!(registry.rival(now, &first), None);
-        registry.report(now, first.clone());
-        assert_eq!(registry.rival(now, &first), None);
-        assert_eq!(registry.rival(now, &second), Some(&first));
-        assert_eq!(registry.rival(now + REPORT_LIFE, &second), None);
-        assert!(registry.refuse(&second));
-        assert!(!registry.refuse(&second));
-    }
-
-    const fn in_use(_: &NodeId) -> NodeState {
-        NodeState::InUse
-    }
-
-    #[test]
-    fn a_report_counts_for_three_seconds() {
-        let mut registry = Registry::default();
-        let start = Instant::now();
-        assert!(registry.report(start, report("a", &[1], None)));
-        assert!(!registry.report(start + Duration::from_secs(2), report("a", &[1], None)));
-        assert!(registry.report(start + Duration::from_secs(2), report("a", &[2], None)));
-        assert_eq!(registry.nodes(start + Duration::from_millis(4_999)).count(), 1);
-        assert_eq!(registry.nodes(start + Duration::from_secs(5)).count(), 0);
-    }
-
-    #[test]
-    fn silence_means_nothing_until_a_round_after_the_first_report() {
-        let mut registry = Registry::default();
-        let start = Instant::now();
-        // The second time follows a freeze, in which only the older report expired.
-        for first in [start, start + REPORT_LIFE] {
-            assert!(!registry.has_listened(first));
-            registry.report(first, report("a", &[], None));
-            registry.report(first + REPORT_ROUND / 2, report("b", &[], None));
-            assert!(!registry.has_listened(first + REPORT_ROUND / 2));
-            assert!(registry.has_listened(first + REPORT_ROUND));
-        }
-    }
-
-    #[test]
-    fn a_spent_director_is_never_chosen_again() {
-        let mut registry = Registry::default();
-        let now = Instant::now();
-        registry.report(now, report("a", &[1], None));
-        registry.report(now, report("b", &[2], None));
-        let prefer: NodeId = "b".parse().unwrap();
-        let mut spent = BTreeSet::new();
-        let mut chosen = Vec::new();
-        while let Some(candidate) = registry.candidate(now, &spent, &prefer, in_use) {
-            spent.insert(candidate.pid.incarnation);
-            chosen.push(candidate.pid.incarnation.0);
-        }
-        assert_eq!(chosen, [2, 1]);
-    }
-
-    #[test]
-    fn a_director_on_a_node_that_is_to_go_is_the_last_choice_or_none() {
-        let mut registry = Registry::default();
-        let now = Instant::now();
-        for (node, incarnation) in [("a", 1), ("b", 2), ("c", 3)] {
-            registry.report(now, report(node, &[incarnation], None));
-        }
-        let node_state = |node: &NodeId| match node.as_str() {
-            "a" => NodeState::Draining,
-            "b" => NodeState::Removed,
-            _ => NodeState::InUse,
-        };
-        let prefer: NodeId = "a".parse().unwrap();
-        let mut spent = BTreeSet::new();
-        let mut chosen = Vec::new();
-        while let Some(candidate) = registry.candidate(now, &spent, &prefer, node_state) {
-            spent.insert(candidate.pid.incarnation);
-            chosen.push(candidate.pid.incarnation.0);
-        }
-        assert_eq!(chosen, [3, 1]);
-    }
-
-    #[test]
-    fn a_node_counts_only_with_this_clusters_id_written() {
-        let mut registry = Registry::default();
-        let now = Instant::now();
-        registry.report(now, report("a", &[], Some(ClusterId(1))));
-        registry.report(now, report("b", &[], None));
-        registry.report(now, report("c", &[], Some(ClusterId(2))));
-        let wanted: BTreeSet<NodeId> =
-            ["a", "b", "c", "d"].map(|name| name.parse().unwrap()).into();
-        let missing = registry.without_id(now, &wanted, ClusterId(1));
-        assert_eq!(missing.iter().map(NodeId::as_str).collect::<Vec<_>>(), ["b", "c", "d"]);
-    }
+/// How many of a node's directories the recorded layout names.
+fn stores_in_use(state: &ClusterState, report: &NodeReport) -> usize {
+    let Some(recorded) = &state.recorded else { return 0 };
+    let stores = report.workers.iter().filter_map(|worker| worker.store);
+    stores.filter(|store| recorded.config.layout.names_store(*store)).count()
 }

@@ -6,7 +6,7 @@ use plinth_api::backup::{BackupChanged, ChangeBackup};
 use plinth_service::{Failure, Json};
 
 use super::config_change::carry_out;
-use super::{PassedOn, Shared};
+use super::{Forwarded, Shared};
 
 /// Starts or stops the backup, or begins or ends a restore, as forwarded by a gateway.
 #[utoipa::path(
@@ -15,8 +15,8 @@ use super::{PassedOn, Shared};
 )]
 pub(super) async fn change(
     State(node): State<Shared>,
-    passed_on: PassedOn,
+    forwarded: Forwarded,
     Json(order): Json<ChangeBackup>,
 ) -> Result<Response, Failure> {
-    carry_out(node, passed_on, order).await
+    carry_out(node, forwarded, order).await
 }

@@ -19,10 +19,10 @@ use plinth_system_config::{NodeState, NodeStateError, Recorded};
 use plinth_types::ServiceRef;
 use tokio::time::{Instant, sleep};
 
-use super::{PassedOn, Shared};
-use crate::config::{CHANGE_FORWARD_LIMIT, CHANGE_LIMIT, READY_LOOK, RECOVERY_PATIENCE};
-use crate::group::Group;
-use crate::node::{Node, Place};
+use super::{Forwarded, Shared};
+use crate::config::{CHANGE_FORWARD_LIMIT, CHANGE_LIMIT, READY_POLL, RECOVERY_PATIENCE};
+use crate::consensus::{Group, Route};
+use crate::node::Node;
 use crate::state::{Applied, ClusterState, Command, Refusal};
 
 /// Has the leader make a change, which may be this one.
@@ -31,27 +31,22 @@ use crate::state::{Applied, ClusterState, Command, Refusal};
 /// Why it is not made.
 pub(super) async fn carry_out(
     node: Shared,
-    PassedOn(passed_on): PassedOn,
+    Forwarded(forwarded): Forwarded,
     request: impl Into<ChangeRequest>,
 ) -> Result<Response, Failure> {
     let request = request.into();
-    match node.place(passed_on)? {
-        Place::Here(group) => {
+    match node.consensus.route(forwarded)? {
+        Route::Local(group) => {
             let made = apply(Arc::clone(&node), group, request);
-            let (by, answer) = node.finish("change", made).await?;
+            let (by, answer) = node.env.run_to_completion("change", made).await?;
             Ok(changed(HeaderValue::try_from(by.to_string()).ok(), answer))
         }
-        Place::There(leader) => {
-            let peers = node.context.peers();
+        Route::Remote(leader) => {
+            let peers = node.env.context.peers();
             let answer = request.ask(peers, &leader.target, CHANGE_FORWARD_LIMIT).await?;
             Ok(changed(answer.served_by, answer.body))
         }
     }
-}
-
-/// What the nodes that report say.
-fn reported(node: &Node) -> ReportedNodes {
-    node.registry().nodes(Instant::now()).collect()
 }
 
 /// Makes a change at the leader, or has the director do it. A recovery gets time to become ready
@@ -62,16 +57,16 @@ async fn apply(
     request: ChangeRequest,
 ) -> Result<(ServiceRef, ConfigChanged), Failure> {
     // A simulation has no time to wait for a recovery to be stuck.
-    let is_impatient = node.context.runtime().fault("coordinator.impatient");
+    let is_impatient = node.env.context.runtime().fault("coordinator.impatient");
     let patience = if is_impatient { Duration::ZERO } else { RECOVERY_PATIENCE };
     let deadline = Instant::now() + patience;
-    let me = || node.context.service().clone();
+    let me = || node.env.context.service().clone();
     loop {
-        let state = node.read(&group).await?;
+        let state = group.read().await?;
         let is_late = Instant::now() >= deadline;
         match (state.ready_director(), &state.recorded) {
             (Some(appointed), _) => {
-                let (peers, director) = (node.context.peers(), Target::from(&appointed.pid));
+                let (peers, director) = (node.env.context.peers(), Target::from(&appointed.pid));
                 match request.ask(peers, &director, CHANGE_LIMIT).await {
                     // It has only just become ready, or is just ending.
                     Err(error) if !is_late && is_away(&error) => {}
@@ -79,7 +74,7 @@ async fn apply(
                 }
             }
             (None, Some(recorded)) => {
-                let nodes = reported(&node);
+                let nodes = node.registry.summary();
                 let mut judged = request.judge(recorded, &nodes)?;
                 if judged.next.is_some() {
                     check_recordable(&request.change, &state, recorded, &nodes)?;
@@ -102,7 +97,7 @@ async fn apply(
                 return Err(Failure::new(ErrorCode::NotReady, detail));
             }
         }
-        sleep(READY_LOOK).await;
+        sleep(READY_POLL).await;
     }
 }
 
@@ -173,11 +168,11 @@ fn command(
 /// Whether a change is made here. It is not where an epoch has become ready or another configuration
 /// was recorded meanwhile.
 async fn is_recorded(node: &Node, group: &Group, command: Command) -> Result<bool, Failure> {
-    match node.submit(group, command).await? {
+    match group.submit(command).await? {
         Applied::Refused(Refusal::Ready(_) | Refusal::Changed { .. }) => Ok(false),
         Applied::Refused(refusal) => Err(Failure::new(ErrorCode::NotReady, refusal.to_string())),
         Applied::Nothing | Applied::Done | Applied::Appointed(_) => {
-            node.context.runtime().mark("coordinator.configured");
+            node.env.context.runtime().mark("coordinator.configured");
             Ok(true)
         }
     }

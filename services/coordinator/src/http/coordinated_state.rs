@@ -8,21 +8,21 @@ use plinth_api::coordinator::{
 use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{Failure, Json};
 
-use super::{PassedOn, Served, Shared, served};
-use crate::group::Group;
-use crate::node::{Event, Node, Place};
+use super::{Forwarded, Served, Shared, served};
+use crate::consensus::{Group, Route};
+use crate::node::Node;
 use crate::state::Command;
 
 /// What the coordinators hold, read linearizably by the leader.
 pub(super) async fn read_holding(node: &Node, group: &Group) -> Result<CoordinatedState, Failure> {
-    let state = node.read(group).await?;
+    let state = group.read().await?;
     let (Some(cluster), Some(id)) = (state.cluster, state.group) else {
         return Err(Failure::new(
             ErrorCode::NotReady,
             "the coordinators' group is being founded: try again",
         ));
     };
-    let (coordinators, next_coordinators) = group.seats().to_name(&state);
+    let (coordinators, next_coordinators) = group.seats().coordinators_to_record(&state);
     Ok(CoordinatedState {
         cluster,
         group: id,
@@ -31,7 +31,7 @@ pub(super) async fn read_holding(node: &Node, group: &Group) -> Result<Coordinat
         appointed: state.appointed.clone(),
         recorded: state.recorded.clone(),
         ready: state.ready.clone(),
-        version_floor: state.version_floor.max(*node.requested_floor.borrow()),
+        version_floor: state.version_floor.max(node.appointer.requested_floor()),
         loss_floor: state.loss_floor,
     })
 }
@@ -46,14 +46,14 @@ pub(super) async fn read_holding(node: &Node, group: &Group) -> Result<Coordinat
 )]
 pub(super) async fn coordinated(
     State(node): State<Shared>,
-    PassedOn(passed_on): PassedOn,
+    Forwarded(forwarded): Forwarded,
 ) -> Served<CoordinatedState> {
-    match node.place(passed_on)? {
-        Place::Here(group) => {
-            Ok(served(node.context.service(), read_holding(&node, &group).await?))
+    match node.consensus.route(forwarded)? {
+        Route::Local(group) => {
+            Ok(served(node.env.context.service(), read_holding(&node, &group).await?))
         }
-        Place::There(leader) => {
-            let answer = node.pass_on(&leader, &COORDINATED_STATE, &Nothing {}).await?;
+        Route::Remote(leader) => {
+            let answer = node.consensus.forward(&leader, &COORDINATED_STATE, &Nothing {}).await?;
             Ok(served(&leader.service, answer))
         }
     }
@@ -70,16 +70,16 @@ pub(super) async fn coordinated(
 )]
 pub(super) async fn record(
     State(node): State<Shared>,
-    PassedOn(passed_on): PassedOn,
+    Forwarded(forwarded): Forwarded,
     Json(request): Json<RecordRequest>,
 ) -> Served<Nothing> {
-    match node.place(passed_on)? {
-        Place::Here(group) => {
-            node.write(&group, group.state().command_for(request)).await?;
-            Ok(served(node.context.service(), Nothing {}))
+    match node.consensus.route(forwarded)? {
+        Route::Local(group) => {
+            group.write(group.state().command_for(request)).await?;
+            Ok(served(node.env.context.service(), Nothing {}))
         }
-        Place::There(leader) => {
-            let answer = node.pass_on(&leader, &RECORD, &request).await?;
+        Route::Remote(leader) => {
+            let answer = node.consensus.forward(&leader, &RECORD, &request).await?;
             Ok(served(&leader.service, answer))
         }
     }
@@ -96,16 +96,16 @@ pub(super) async fn record(
 )]
 pub(super) async fn ready(
     State(node): State<Shared>,
-    PassedOn(passed_on): PassedOn,
+    Forwarded(forwarded): Forwarded,
     Json(request): Json<ReadyRequest>,
 ) -> Served<Nothing> {
-    match node.place(passed_on)? {
-        Place::Here(group) => {
-            node.write(&group, Command::MarkReady(request)).await?;
-            Ok(served(node.context.service(), Nothing {}))
+    match node.consensus.route(forwarded)? {
+        Route::Local(group) => {
+            group.write(Command::MarkReady(request)).await?;
+            Ok(served(node.env.context.service(), Nothing {}))
         }
-        Place::There(leader) => {
-            let answer = node.pass_on(&leader, &READY, &request).await?;
+        Route::Remote(leader) => {
+            let answer = node.consensus.forward(&leader, &READY, &request).await?;
             Ok(served(&leader.service, answer))
         }
     }
@@ -122,22 +122,16 @@ pub(super) async fn ready(
 )]
 pub(super) async fn farewell(
     State(node): State<Shared>,
-    PassedOn(passed_on): PassedOn,
+    Forwarded(forwarded): Forwarded,
     Json(request): Json<EpochEnded>,
 ) -> Served<Nothing> {
-    match node.place(passed_on)? {
-        Place::Here(_) => {
-            // The leader's task sees the director's end anyhow; only the reason would be lost.
-            if node.events.try_send(Event::EpochEnded(request)).is_err() {
-                return Err(Failure::new(
-                    ErrorCode::Overloaded,
-                    "too many concurrent exit reports",
-                ));
-            }
-            Ok(served(node.context.service(), Nothing {}))
+    match node.consensus.route(forwarded)? {
+        Route::Local(_) => {
+            node.appointer.report_exit(request)?;
+            Ok(served(node.env.context.service(), Nothing {}))
         }
-        Place::There(leader) => {
-            let answer = node.pass_on(&leader, &EPOCH_ENDED, &request).await?;
+        Route::Remote(leader) => {
+            let answer = node.consensus.forward(&leader, &EPOCH_ENDED, &request).await?;
             Ok(served(&leader.service, answer))
         }
     }

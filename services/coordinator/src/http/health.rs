@@ -4,13 +4,12 @@ use axum::extract::State;
 use plinth_api::Nothing;
 use plinth_api::coordinator::{ClusterHealth, HEALTH};
 use plinth_service::Failure;
-use tokio::time::Instant;
 
 use super::status::own_status;
-use super::{PassedOn, Served, Shared, served};
+use super::{Forwarded, Served, Shared, served};
 use crate::config::REPORT_LIFE;
-use crate::health::{Seen, assess};
-use crate::node::Place;
+use crate::consensus::Route;
+use crate::registry::health::{HealthInputs, assess};
 
 /// `GET /v1/cluster/health`. It answers whatever is broken.
 #[utoipa::path(
@@ -22,34 +21,34 @@ use crate::node::Place;
 )]
 pub(super) async fn health(
     State(node): State<Shared>,
-    PassedOn(passed_on): PassedOn,
+    Forwarded(forwarded): Forwarded,
 ) -> Served<ClusterHealth> {
-    let place = node.place(passed_on);
-    if let Ok(Place::There(leader)) = &place
-        && let Ok(health) = node.pass_on(leader, &HEALTH, &Nothing {}).await
+    let route = node.consensus.route(forwarded);
+    if let Ok(Route::Remote(leader)) = &route
+        && let Ok(health) = node.consensus.forward(leader, &HEALTH, &Nothing {}).await
     {
         return Ok(served(&leader.service, health));
     }
-    let group = node.active();
+    let group = node.consensus.active();
     let status = own_status(&node, group.as_ref());
-    let ready = match place {
+    let ready = match route {
         Err(Failure(problem)) => Err(problem.detail),
-        Ok(Place::There(leader)) => Err(format!("the leader {} does not respond", leader.service)),
-        Ok(Place::Here(_)) if status.ready => Ok(()),
-        Ok(Place::Here(_)) => {
+        Ok(Route::Remote(leader)) => Err(format!("the leader {} does not respond", leader.service)),
+        Ok(Route::Local(_)) if status.ready => Ok(()),
+        Ok(Route::Local(_)) => {
             let why = status.problem.map(|problem| format!(": {problem}")).unwrap_or_default();
             Err(format!("epoch {} is in {}{why}", status.epoch, status.phase))
         }
     };
     let recorded = group.and_then(|group| group.state().recorded.clone());
-    let nodes: Vec<_> = node.registry().nodes(Instant::now()).cloned().collect();
-    let health = assess(&Seen {
+    let nodes = node.registry.nodes();
+    let health = assess(&HealthInputs {
         nodes: &nodes,
         voters: &status.members,
         config: recorded.as_ref().map(|recorded| &recorded.config),
         ready,
-        recovering: node.recovering_since.borrow().map(|since| since.elapsed()),
-        is_settled: node.since.elapsed() >= REPORT_LIFE,
+        recovering: node.consensus.recovering_for(),
+        is_settled: node.env.started_at.elapsed() >= REPORT_LIFE,
     });
-    Ok(served(node.context.service(), health))
+    Ok(served(node.env.context.service(), health))
 }

@@ -9,7 +9,7 @@ use plinth_api::config_change::ConfigChange;
 use plinth_service::{ChangeRequest, Failure, Json, Query};
 
 use super::config_change::carry_out;
-use super::{PassedOn, Shared};
+use super::{Forwarded, Shared};
 
 /// Why the level may not be raised.
 pub(super) const REFUSALS: &[ErrorCode] = &[
@@ -36,11 +36,11 @@ pub(super) const REFUSALS: &[ErrorCode] = &[
 )]
 pub(super) async fn raise(
     State(node): State<Shared>,
-    passed_on: PassedOn,
+    forwarded: Forwarded,
     Query(query): Query<PatchQuery>,
     headers: HeaderMap,
     Json(request): Json<RaiseLevel>,
 ) -> Result<Response, Failure> {
     let change = ConfigChange::FormatLevel(request);
-    carry_out(node, passed_on, ChangeRequest::conditional(change, &headers, query)?).await
+    carry_out(node, forwarded, ChangeRequest::conditional(change, &headers, query)?).await
 }

@@ -6,9 +6,9 @@ use plinth_api::coordinator::{
 };
 use plinth_service::{Json, Query};
 
-use super::{PassedOn, Served, Shared, served};
+use super::{Forwarded, Served, Shared, served};
+use crate::consensus::Route;
 use crate::manual_recovery;
-use crate::node::Place;
 
 /// `GET /v1/recovery_plan`.
 #[utoipa::path(
@@ -21,16 +21,16 @@ use crate::node::Place;
 )]
 pub(super) async fn recovery_plan(
     State(node): State<Shared>,
-    PassedOn(passed_on): PassedOn,
+    Forwarded(forwarded): Forwarded,
     Query(query): Query<PlanQuery>,
 ) -> Served<RecoveryPlan> {
-    match node.place(passed_on) {
-        Ok(Place::There(leader)) => {
-            let answer = node.pass_on(&leader, &RECOVERY_PLAN_WITHOUT, &query).await?;
+    match node.consensus.route(forwarded) {
+        Ok(Route::Remote(leader)) => {
+            let answer = node.consensus.forward(&leader, &RECOVERY_PLAN_WITHOUT, &query).await?;
             Ok(served(&leader.service, answer))
         }
-        Ok(Place::Here(_)) | Err(_) => {
-            Ok(served(node.context.service(), manual_recovery::plan(&node, &query).await?))
+        Ok(Route::Local(_)) | Err(_) => {
+            Ok(served(node.env.context.service(), manual_recovery::plan(&node, &query).await?))
         }
     }
 }
@@ -46,17 +46,17 @@ pub(super) async fn recovery_plan(
 )]
 pub(super) async fn carry_out(
     State(node): State<Shared>,
-    PassedOn(passed_on): PassedOn,
+    Forwarded(forwarded): Forwarded,
     Json(request): Json<CarryOut>,
 ) -> Served<CarriedOut> {
-    match node.place(passed_on) {
-        Ok(Place::There(leader)) => {
-            let answer = node.pass_on(&leader, &CARRY_OUT, &request).await?;
+    match node.consensus.route(forwarded) {
+        Ok(Route::Remote(leader)) => {
+            let answer = node.consensus.forward(&leader, &CARRY_OUT, &request).await?;
             Ok(served(&leader.service, answer))
         }
-        Ok(Place::Here(_)) | Err(_) => {
+        Ok(Route::Local(_)) | Err(_) => {
             let done = manual_recovery::carry_out(&node, &request).await?;
-            Ok(served(node.context.service(), done))
+            Ok(served(node.env.context.service(), done))
         }
     }
 }

@@ -12,11 +12,10 @@ use plinth_service::{Failure, Json, Path, Query};
 use plinth_types::ServiceRef;
 use tokio::time::{Instant, sleep};
 
-use super::{PassedOn, Served, Shared, served};
-use crate::config::{MEMBERS_FORWARD_LIMIT, MEMBERS_LIMIT, MEMBERS_LOOK};
-use crate::group::Group;
-use crate::members;
-use crate::node::{Node, Place};
+use super::{Forwarded, Served, Shared, served};
+use crate::config::{MEMBERS_FORWARD_LIMIT, MEMBERS_LIMIT, MEMBERS_POLL};
+use crate::consensus::{Group, Route};
+use crate::membership::{admit, unknown_outcome};
 
 /// Why a coordinator may not join or leave.
 pub(super) const REFUSALS: &[ErrorCode] =
@@ -32,20 +31,20 @@ pub(super) const REFUSALS: &[ErrorCode] =
 )]
 pub(super) async fn members(
     State(node): State<Shared>,
-    PassedOn(passed_on): PassedOn,
+    Forwarded(forwarded): Forwarded,
 ) -> Served<Members> {
-    match node.place(passed_on)? {
-        Place::Here(group) => Ok(served(node.context.service(), read(&node, &group).await?)),
-        Place::There(leader) => {
-            let answer = node.pass_on(&leader, &MEMBERS, &Nothing {}).await?;
+    match node.consensus.route(forwarded)? {
+        Route::Local(group) => Ok(served(node.env.context.service(), read(&group).await?)),
+        Route::Remote(leader) => {
+            let answer = node.consensus.forward(&leader, &MEMBERS, &Nothing {}).await?;
             Ok(served(&leader.service, answer))
         }
     }
 }
 
 /// Read linearizably: a coordinator that is not among them has been removed.
-async fn read(node: &Node, group: &Group) -> Result<Members, Failure> {
-    let state = node.read(group).await?;
+async fn read(group: &Group) -> Result<Members, Failure> {
+    let state = group.read().await?;
     let recorded = state.recorded.as_ref();
     let next = recorded.map(|recorded| recorded.config.next_coordinators.iter().map(as_member));
     Ok(Members {
@@ -69,7 +68,7 @@ async fn read(node: &Node, group: &Group) -> Result<Members, Failure> {
 )]
 pub(super) async fn add(
     State(node): State<Shared>,
-    passed_on: PassedOn,
+    forwarded: Forwarded,
     Query(query): Query<PatchQuery>,
     Json(AddMember { service, address }): Json<AddMember>,
 ) -> Served<MemberOrdered> {
@@ -80,7 +79,7 @@ pub(super) async fn add(
         return Err(Failure::new(ErrorCode::InvalidRequest, detail).with("field", "address"));
     }
     let order = OrderMember { service, address: Some(address), dry_run: query.dry_run };
-    carry_out(node, passed_on, order).await
+    carry_out(node, forwarded, order).await
 }
 
 /// `DELETE /v1/members/{service}`.
@@ -95,12 +94,12 @@ pub(super) async fn add(
 )]
 pub(super) async fn remove(
     State(node): State<Shared>,
-    passed_on: PassedOn,
+    forwarded: Forwarded,
     Path(service): Path<ServiceRef>,
     Query(query): Query<PatchQuery>,
 ) -> Served<MemberOrdered> {
     let order = OrderMember { service, address: None, dry_run: query.dry_run };
-    carry_out(node, passed_on, order).await
+    carry_out(node, forwarded, order).await
 }
 
 /// `PUT /v1/members`.
@@ -115,10 +114,10 @@ pub(super) async fn remove(
 )]
 pub(super) async fn order(
     State(node): State<Shared>,
-    passed_on: PassedOn,
+    forwarded: Forwarded,
     Json(order): Json<OrderMember>,
 ) -> Served<MemberOrdered> {
-    carry_out(node, passed_on, order).await
+    carry_out(node, forwarded, order).await
 }
 
 /// What is known of an order that is tried more than once.
@@ -137,7 +136,7 @@ impl Attempts {
 
     /// What is told in the end: that an order was not carried out, only if none of the attempts was.
     fn told(&self, failure: Failure) -> Failure {
-        if self.may_be { members::unknown(failure) } else { failure }
+        if self.may_be { unknown_outcome(failure) } else { failure }
     }
 }
 
@@ -145,22 +144,22 @@ impl Attempts {
 /// any other reason, the next one is asked: an order may be repeated.
 async fn carry_out(
     node: Shared,
-    PassedOn(passed_on): PassedOn,
+    Forwarded(forwarded): Forwarded,
     order: OrderMember,
 ) -> Result<(HeaderMap, Json<MemberOrdered>), Failure> {
     let deadline = Instant::now() + MEMBERS_LIMIT;
     let mut attempts = Attempts::default();
     loop {
-        let tried = match node.place(passed_on) {
-            Ok(Place::Here(group)) => {
-                let made = members::order(Arc::clone(&node), group, order.clone());
+        let tried = match node.consensus.route(forwarded) {
+            Ok(Route::Local(group)) => {
+                let made = Arc::clone(&node.member_requests).execute(group, order.clone());
                 // Where it is ended half-way, nobody knows how far it has come.
-                let made = node.finish("order", async { Ok(made.await) }).await;
-                let made = made.map_err(members::unknown).and_then(|made| made);
-                made.map(|answer| served(node.context.service(), answer))
+                let made = node.env.run_to_completion("order", async { Ok(made.await) }).await;
+                let made = made.map_err(unknown_outcome).and_then(|made| made);
+                made.map(|answer| served(node.env.context.service(), answer))
             }
-            Ok(Place::There(leader)) => {
-                let (peers, limit) = (node.context.peers(), MEMBERS_FORWARD_LIMIT);
+            Ok(Route::Remote(leader)) => {
+                let (peers, limit) = (node.env.context.peers(), MEMBERS_FORWARD_LIMIT);
                 let answer = peers.call(&leader.target, &ORDER_MEMBER, &order, None, limit).await;
                 match answer {
                     Ok(answer) => Ok(served(&leader.service, answer)),
@@ -168,7 +167,7 @@ async fn carry_out(
                     Err(error @ CallError::Transport(_)) if Instant::now() < deadline => {
                         attempts.may_be |= !error.had_no_effect();
                         tracing::info!(%error, "the leader does not answer an order");
-                        sleep(MEMBERS_LOOK).await;
+                        sleep(MEMBERS_POLL).await;
                         continue;
                     }
                     Err(error) => Err(error.into()),
@@ -179,13 +178,13 @@ async fn carry_out(
         match tried {
             Err(Failure(problem))
                 if attempts.note(&problem)
-                    && !passed_on
+                    && !forwarded
                     // Where there is no group, nobody knows when there is one.
-                    && node.active().is_some()
+                    && node.consensus.active().is_some()
                     && Instant::now() < deadline => {}
             answer => return answer.map_err(|failure| attempts.told(failure)),
         }
-        sleep(MEMBERS_LOOK).await;
+        sleep(MEMBERS_POLL).await;
     }
 }
 
@@ -201,20 +200,21 @@ async fn carry_out(
 )]
 pub(super) async fn join(
     State(node): State<Shared>,
-    PassedOn(passed_on): PassedOn,
+    Forwarded(forwarded): Forwarded,
     Json(request): Json<JoinRequest>,
 ) -> Served<Nothing> {
-    match node.place(passed_on)? {
-        Place::Here(group) => {
+    match node.consensus.route(forwarded)? {
+        Route::Local(group) => {
             if group.id != request.group {
                 let detail = format!("the group is {}, not {}", group.id, request.group);
                 return Err(Failure::new(ErrorCode::WrongGroup, detail));
             }
-            node.finish("join", members::admit(Arc::clone(&node), group, request)).await?;
-            Ok(served(node.context.service(), Nothing {}))
+            let admission = admit(Arc::clone(&node.membership), group, request);
+            node.env.run_to_completion("join", admission).await?;
+            Ok(served(node.env.context.service(), Nothing {}))
         }
-        Place::There(leader) => {
-            let answer = node.pass_on(&leader, &JOIN, &request).await?;
+        Route::Remote(leader) => {
+            let answer = node.consensus.forward(&leader, &JOIN, &request).await?;
             Ok(served(&leader.service, answer))
         }
     }

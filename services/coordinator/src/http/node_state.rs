@@ -10,7 +10,7 @@ use plinth_system_config::NodeState;
 use plinth_types::NodeId;
 
 use super::config_change::carry_out;
-use super::{PassedOn, Shared};
+use super::{Forwarded, Shared};
 
 /// Why a node may not be ordered to stand so.
 pub(super) const REFUSALS: &[ErrorCode] =
@@ -31,11 +31,11 @@ pub(super) const REFUSALS: &[ErrorCode] =
 )]
 pub(super) async fn drain(
     State(node): State<Shared>,
-    passed_on: PassedOn,
+    forwarded: Forwarded,
     Path(meant): Path<NodeId>,
     Query(query): Query<PatchQuery>,
 ) -> Result<Response, Failure> {
-    give(node, passed_on, meant, NodeState::Draining, query).await
+    give(node, forwarded, meant, NodeState::Draining, query).await
 }
 
 /// `DELETE /v1/nodes/{node}/drain`.
@@ -53,11 +53,11 @@ pub(super) async fn drain(
 )]
 pub(super) async fn use_again(
     State(node): State<Shared>,
-    passed_on: PassedOn,
+    forwarded: Forwarded,
     Path(meant): Path<NodeId>,
     Query(query): Query<PatchQuery>,
 ) -> Result<Response, Failure> {
-    give(node, passed_on, meant, NodeState::InUse, query).await
+    give(node, forwarded, meant, NodeState::InUse, query).await
 }
 
 /// `DELETE /v1/nodes/{node}`.
@@ -75,11 +75,11 @@ pub(super) async fn use_again(
 )]
 pub(super) async fn remove(
     State(node): State<Shared>,
-    passed_on: PassedOn,
+    forwarded: Forwarded,
     Path(meant): Path<NodeId>,
     Query(query): Query<PatchQuery>,
 ) -> Result<Response, Failure> {
-    give(node, passed_on, meant, NodeState::Removed, query).await
+    give(node, forwarded, meant, NodeState::Removed, query).await
 }
 
 /// `PUT /v1/standing`.
@@ -97,19 +97,19 @@ pub(super) async fn remove(
 )]
 pub(super) async fn order(
     State(node): State<Shared>,
-    passed_on: PassedOn,
+    forwarded: Forwarded,
     Json(order): Json<OrderNode>,
 ) -> Result<Response, Failure> {
-    carry_out(node, passed_on, order).await
+    carry_out(node, forwarded, order).await
 }
 
 async fn give(
     node: Shared,
-    passed_on: PassedOn,
+    forwarded: Forwarded,
     meant: NodeId,
     standing: NodeState,
     query: PatchQuery,
 ) -> Result<Response, Failure> {
     let order = OrderNode { node: meant, standing, dry_run: query.dry_run };
-    carry_out(node, passed_on, order).await
+    carry_out(node, forwarded, order).await
 }

@@ -13,16 +13,17 @@ use plinth_system_config::Recorded;
 use plinth_types::{NodeId, Pid, ServiceKind, ServiceRef};
 use tokio::time::{Instant, sleep};
 
-use super::{PassedOn, Shared};
+use super::{Forwarded, Shared};
 use crate::config::REPORT_ROUND;
-use crate::node::{Node, Place};
-use crate::registration::{Registration, register};
+use crate::consensus::Route;
+use crate::node::Node;
+use crate::registry::{Registration, Registry};
 use crate::state::ClusterState;
 
 /// What a node's foreman is told: the cluster's id once the cluster is founded, and what is ordered
 /// about the node.
 fn orders(node: &Node, of: &NodeId) -> NodeOrders {
-    let state = node.active().map(|group| group.state());
+    let state = node.consensus.active().map(|group| group.state());
     let state = state.filter(|state| state.group.is_some());
     let recorded = state.as_ref().and_then(|state| state.recorded.as_ref());
     NodeOrders {
@@ -42,24 +43,12 @@ fn contacts(recorded: &Recorded) -> Vec<CoordinatorContact> {
 
 /// Waits for one round of reports if the registry has just begun to fill. Its callers would otherwise take running
 /// nodes for dead: a gateway, for example, would end the transactions that another gateway holds.
-async fn until_informed(node: &Node, has_enough: fn(&Node) -> bool) {
+async fn until_informed(registry: &Registry, has_enough: fn(&Registry) -> bool) {
     const POLL: Duration = Duration::from_millis(20);
     let deadline = Instant::now() + REPORT_ROUND;
-    let has_listened = || node.registry().has_listened(Instant::now());
-    while !has_listened() && !has_enough(node) && Instant::now() < deadline {
+    while !registry.has_listened() && !has_enough(registry) && Instant::now() < deadline {
         sleep(POLL).await;
     }
-}
-
-fn has_all_of_layout(node: &Node) -> bool {
-    let state = node.active().map(|group| group.state());
-    let (registry, now) = (node.registry(), Instant::now());
-    // A coordinator without a state, for example after the loss of its disk, does not know whom to expect.
-    let has_all = state.is_some_and(|state| {
-        let mut services = state.recorded.iter().flat_map(|it| it.config.layout.services());
-        services.all(|(_, service)| registry.has_reported(now, &service.node))
-    });
-    has_all && registry.nodes(now).next().is_some()
 }
 
 /// `GET /v1/nodes`.
@@ -72,17 +61,17 @@ fn has_all_of_layout(node: &Node) -> bool {
 )]
 pub(super) async fn nodes(
     State(node): State<Shared>,
-    PassedOn(passed_on): PassedOn,
+    Forwarded(forwarded): Forwarded,
 ) -> Json<Nodes> {
-    if let Ok(Place::There(leader)) = node.place(passed_on)
-        && let Ok(nodes) = node.pass_on(&leader, &NODES, &Nothing {}).await
+    if let Ok(Route::Remote(leader)) = node.consensus.route(forwarded)
+        && let Ok(nodes) = node.consensus.forward(&leader, &NODES, &Nothing {}).await
     {
         return Json(nodes);
     }
     // A recovery waits for this list, and needs only the nodes of the layout.
-    until_informed(&node, has_all_of_layout).await;
-    let nodes = node.registry().nodes(Instant::now()).cloned().collect();
-    let state = node.active().map(|group| group.state());
+    until_informed(&node.registry, Registry::has_all_of_layout).await;
+    let nodes = node.registry.nodes();
+    let state = node.consensus.active().map(|group| group.state());
     Json(Nodes { nodes, ordered: state.map(|state| ordered(&state)).unwrap_or_default() })
 }
 
@@ -112,22 +101,19 @@ fn ordered(state: &ClusterState) -> Vec<ListedNode> {
 )]
 pub(super) async fn report(
     State(node): State<Shared>,
-    PassedOn(passed_on): PassedOn,
+    Forwarded(forwarded): Forwarded,
     Json(report): Json<NodeReport>,
 ) -> Answer<NodeOrders> {
-    if let Registration::Undecided = register(&node, &report, passed_on).await? {
+    if let Registration::Undecided = node.registry.register(&report, forwarded).await? {
         return Ok(Json(NodeOrders::default()));
     }
-    let is_new = node.registry().report(Instant::now(), report.clone());
-    if is_new {
-        node.reported.notify_waiters();
-    }
+
     // The leader appoints, so it must hear of every node, whomever the foreman has asked.
-    if let Ok(Place::There(leader)) = node.place(passed_on) {
+    if let Ok(Route::Remote(leader)) = node.consensus.route(forwarded) {
         let (this, report) = (Arc::clone(&node), report.clone());
-        drop(node.context.scope().spawn("pass on a report", async move {
+        drop(node.env.context.scope().spawn("pass on a report", async move {
             // The foreman reports again in a second; one that is lost matters little.
-            drop(this.pass_on(&leader, &REPORT, &report).await);
+            drop(this.consensus.forward(&leader, &REPORT, &report).await);
         }));
     }
     Ok(Json(orders(&node, &report.node)))
@@ -143,16 +129,16 @@ pub(super) async fn report(
 )]
 pub(super) async fn processes(
     State(node): State<Shared>,
-    PassedOn(passed_on): PassedOn,
+    Forwarded(forwarded): Forwarded,
 ) -> Json<Processes> {
-    if let Ok(Place::There(leader)) = node.place(passed_on)
-        && let Ok(processes) = node.pass_on(&leader, &PROCESSES, &Nothing {}).await
+    if let Ok(Route::Remote(leader)) = node.consensus.route(forwarded)
+        && let Ok(processes) = node.consensus.forward(&leader, &PROCESSES, &Nothing {}).await
     {
         return Json(processes);
     }
     // A node with only a gateway is in no layout, so nothing shows early that this list is complete.
-    until_informed(&node, |_| false).await;
-    let group = node.active();
+    until_informed(&node.registry, |_| false).await;
+    let group = node.consensus.active();
     let director = group
         .as_ref()
         .and_then(|group| group.state().appointed.clone())
@@ -172,7 +158,6 @@ pub(super) async fn processes(
         ServiceKind::Coordinator => "follower",
         _ => "serving",
     };
-    let scheme = node.context.runtime().network().scheme();
-    let processes = node.registry().processes(Instant::now(), scheme, role);
+    let processes = node.registry.processes(&role);
     Json(Processes { processes })
 }

@@ -13,12 +13,11 @@ use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{Failure, Json, tagged};
 use plinth_system_config::{Layout, Recorded, SystemConfig};
 use plinth_types::ServiceRef;
-use tokio::time::Instant;
 
 use super::coordinated_state::read_holding;
-use super::{PassedOn, Served, Shared, served};
-use crate::group::Group;
-use crate::node::{Event, Node, Place, View};
+use super::{Forwarded, Served, Shared, served};
+use crate::consensus::{Group, Route};
+use crate::node::Node;
 
 /// The phase that a ready epoch is in, where no director has told another.
 const READY_PHASE: &str = "accepting_commits";
@@ -29,13 +28,13 @@ const LEADER_LIMIT: Duration = Duration::from_millis(500);
 
 /// What this coordinator knows by itself. It answers whatever is broken.
 pub(super) fn own_status(node: &Node, group: Option<&Group>) -> Status {
-    let bootstrap = node.bootstrap.borrow().clone();
-    let service = node.context.service().clone();
-    let warnings = node.registry().certificate_problems(Instant::now());
+    let bootstrap = node.startup.status();
+    let service = node.env.context.service().clone();
+    let warnings = node.registry.certificate_problems();
     let Some(group) = group else {
         return Status {
             service,
-            cluster: node.cluster.cluster_id,
+            cluster: node.env.cluster.cluster_id,
             group: None,
             leader: None,
             is_leader: false,
@@ -58,7 +57,7 @@ pub(super) fn own_status(node: &Node, group: Option<&Group>) -> Status {
     let leader = members.iter().find(|member| Some(member.raft_id) == leader_id);
     let leader: Option<ServiceRef> = leader.map(|member| member.service.clone());
     let is_leader = group.is_leading();
-    let view: View = node.view.borrow().clone();
+    let view = node.appointer.view();
     let director = state.appointed.as_ref().map(|appointed| appointed.pid.incarnation);
     let is_watched = view.watched.is_some() && view.watched == director;
     let is_ready = state.appointed.is_some() && state.ready_epoch == state.epoch;
@@ -71,7 +70,7 @@ pub(super) fn own_status(node: &Node, group: Option<&Group>) -> Status {
     let no_leader = leader.is_none().then(|| "the coordinators have no leader".to_owned());
     Status {
         service,
-        cluster: node.cluster.cluster_id,
+        cluster: node.env.cluster.cluster_id,
         group: Some(group.id),
         is_leader,
         term: group.raft.metrics().borrow().current_term,
@@ -104,11 +103,11 @@ pub(super) fn own_status(node: &Node, group: Option<&Group>) -> Status {
 )]
 pub(super) async fn status(
     State(node): State<Shared>,
-    PassedOn(passed_on): PassedOn,
+    Forwarded(forwarded): Forwarded,
 ) -> Json<Status> {
-    let own = own_status(&node, node.active().as_ref());
-    let Ok(Place::There(leader)) = node.place(passed_on) else { return Json(own) };
-    let peers = node.context.peers();
+    let own = own_status(&node, node.consensus.active().as_ref());
+    let Ok(Route::Remote(leader)) = node.consensus.route(forwarded) else { return Json(own) };
+    let peers = node.env.context.peers();
     let told = peers.call(&leader.target, &STATUS, &Nothing {}, None, LEADER_LIMIT).await;
     Json(match told {
         Ok(told) if told.epoch >= own.epoch => Status {
@@ -123,11 +122,14 @@ pub(super) async fn status(
     })
 }
 
-async fn recorded(node: &Node, passed_on: bool) -> Result<(ServiceRef, Recorded), Failure> {
-    let (by, coordinated) = match node.place(passed_on)? {
-        Place::Here(group) => (node.context.service().clone(), read_holding(node, &group).await?),
-        Place::There(leader) => {
-            let coordinated = node.pass_on(&leader, &COORDINATED_STATE, &Nothing {}).await?;
+async fn recorded(node: &Node, forwarded: bool) -> Result<(ServiceRef, Recorded), Failure> {
+    let (by, coordinated) = match node.consensus.route(forwarded)? {
+        Route::Local(group) => {
+            (node.env.context.service().clone(), read_holding(node, &group).await?)
+        }
+        Route::Remote(leader) => {
+            let coordinated =
+                node.consensus.forward(&leader, &COORDINATED_STATE, &Nothing {}).await?;
             (leader.service, coordinated)
         }
     };
@@ -150,10 +152,10 @@ async fn recorded(node: &Node, passed_on: bool) -> Result<(ServiceRef, Recorded)
 )]
 pub(super) async fn config(
     State(node): State<Shared>,
-    PassedOn(passed_on): PassedOn,
+    Forwarded(forwarded): Forwarded,
     asked: HeaderMap,
 ) -> Result<Response, Failure> {
-    let (by, recorded) = recorded(&node, passed_on).await?;
+    let (by, recorded) = recorded(&node, forwarded).await?;
     let tag = recorded.config.config_version;
     Ok(tagged(&asked, &tag, served(&by, recorded.config)))
 }
@@ -168,9 +170,9 @@ pub(super) async fn config(
 )]
 pub(super) async fn layout(
     State(node): State<Shared>,
-    PassedOn(passed_on): PassedOn,
+    Forwarded(forwarded): Forwarded,
 ) -> Served<Layout<ServiceRef>> {
-    let (by, recorded) = recorded(&node, passed_on).await?;
+    let (by, recorded) = recorded(&node, forwarded).await?;
     Ok(served(&by, recorded.config.layout))
 }
 
@@ -184,15 +186,15 @@ pub(super) async fn layout(
 )]
 pub(super) async fn recoveries(
     State(node): State<Shared>,
-    PassedOn(passed_on): PassedOn,
+    Forwarded(forwarded): Forwarded,
 ) -> Served<Recoveries> {
-    match node.place(passed_on)? {
-        Place::Here(group) => {
-            let recoveries = node.read(&group).await?.recoveries.clone();
-            Ok(served(node.context.service(), Recoveries { recoveries }))
+    match node.consensus.route(forwarded)? {
+        Route::Local(group) => {
+            let recoveries = group.read().await?.recoveries.clone();
+            Ok(served(node.env.context.service(), Recoveries { recoveries }))
         }
-        Place::There(leader) => {
-            let answer = node.pass_on(&leader, &RECOVERIES, &Nothing {}).await?;
+        Route::Remote(leader) => {
+            let answer = node.consensus.forward(&leader, &RECOVERIES, &Nothing {}).await?;
             Ok(served(&leader.service, answer))
         }
     }
@@ -209,7 +211,7 @@ pub(super) async fn recoveries(
 )]
 pub(super) async fn begin_recovery(
     State(node): State<Shared>,
-    PassedOn(passed_on): PassedOn,
+    Forwarded(forwarded): Forwarded,
     Json(request): Json<BeginRecovery>,
 ) -> Served<Begun> {
     let length = request.reason.chars().count();
@@ -217,12 +219,13 @@ pub(super) async fn begin_recovery(
         let detail = format!("reason: must have 1 to {REASON_LIMIT} characters, but has {length}");
         return Err(Failure::new(ErrorCode::InvalidRequest, detail).with("field", "reason"));
     }
-    match node.place(passed_on)? {
-        Place::Here(group) => {
-            Ok(served(node.context.service(), begin_epoch(&node, &group, request.reason).await?))
+    match node.consensus.route(forwarded)? {
+        Route::Local(group) => {
+            let begun = node.appointer.begin_epoch(&group, request.reason).await?;
+            Ok(served(node.env.context.service(), begun))
         }
-        Place::There(leader) => {
-            let answer = node.pass_on(&leader, &BEGIN_RECOVERY, &request).await?;
+        Route::Remote(leader) => {
+            let answer = node.consensus.forward(&leader, &BEGIN_RECOVERY, &request).await?;
             Ok(served(&leader.service, answer))
         }
     }
@@ -239,7 +242,7 @@ pub(super) async fn begin_recovery(
 )]
 pub(super) async fn skip_versions(
     State(node): State<Shared>,
-    PassedOn(passed_on): PassedOn,
+    Forwarded(forwarded): Forwarded,
     Json(request): Json<SkipVersions>,
 ) -> Served<Begun> {
     let above = request.above;
@@ -247,24 +250,16 @@ pub(super) async fn skip_versions(
         let detail = format!("above: must be at most {REVISION_LIMIT}, but is {above}");
         return Err(Failure::new(ErrorCode::InvalidRequest, detail).with("field", "above"));
     }
-    match node.place(passed_on)? {
-        Place::Here(group) => {
-            node.requested_floor.send_modify(|floor| *floor = above.max(*floor));
+    match node.consensus.route(forwarded)? {
+        Route::Local(group) => {
+            node.appointer.raise_floor(above);
             let reason = format!("an import needs versions above {above}");
-            Ok(served(node.context.service(), begin_epoch(&node, &group, reason).await?))
+            let begun = node.appointer.begin_epoch(&group, reason).await?;
+            Ok(served(node.env.context.service(), begun))
         }
-        Place::There(leader) => {
-            let answer = node.pass_on(&leader, &SKIP_VERSIONS, &request).await?;
+        Route::Remote(leader) => {
+            let answer = node.consensus.forward(&leader, &SKIP_VERSIONS, &request).await?;
             Ok(served(&leader.service, answer))
         }
     }
-}
-
-async fn begin_epoch(node: &Node, group: &Group, reason: String) -> Result<Begun, Failure> {
-    let superseded = node.read(group).await?.epoch;
-    tracing::info!(epoch = %superseded, reason, "a new epoch is asked for");
-    if node.events.try_send(Event::Begin { over: superseded, reason }).is_err() {
-        return Err(Failure::new(ErrorCode::Overloaded, "too many requests at once"));
-    }
-    Ok(Begun { superseded })
 }

@@ -7,7 +7,7 @@ use plinth_api::users::{ChangeUser, UserChanged};
 use plinth_service::{Failure, Json};
 
 use super::config_change::carry_out;
-use super::{PassedOn, Shared};
+use super::{Forwarded, Shared};
 
 /// `PUT /v1/users`.
 #[utoipa::path(
@@ -21,10 +21,10 @@ use super::{PassedOn, Shared};
 )]
 pub(super) async fn change(
     State(node): State<Shared>,
-    passed_on: PassedOn,
+    forwarded: Forwarded,
     Json(order): Json<ChangeUser>,
 ) -> Result<Response, Failure> {
-    carry_out(node, passed_on, order).await
+    carry_out(node, forwarded, order).await
 }
 
 /// `PUT /v1/issuers`.
@@ -39,8 +39,8 @@ pub(super) async fn change(
 )]
 pub(super) async fn change_issuer(
     State(node): State<Shared>,
-    passed_on: PassedOn,
+    forwarded: Forwarded,
     Json(order): Json<ChangeIssuer>,
 ) -> Result<Response, Failure> {
-    carry_out(node, passed_on, order).await
+    carry_out(node, forwarded, order).await
 }

@@ -1,11 +1,12 @@
 use std::future::poll_fn;
 use std::path::Path;
 use std::task::Poll;
+use std::time::Duration;
 
 use tokio::time::timeout;
 
 use super::*;
-use crate::node::tests::{STORE, lead_alone, node};
+use crate::founding::tests::{STORE, lead_alone, node};
 
 /// More than anything that waits between two looks is polled in a second.
 const SPINS: u32 = 2_000;
@@ -16,13 +17,13 @@ const SPINS: u32 = 2_000;
 async fn a_leader_whose_raft_has_stopped_does_not_spin() {
     let (_host, disk, node) = node().await;
     let group = lead_alone(&node).await;
-    node.decide(crate::node::deciding(), None);
+    node.startup.decide(crate::startup::deciding(), None);
     assert!(group.is_leading());
 
     assert!(disk.fail_next_sync(Path::new(STORE)));
     let command = Command::Appoint {
         service: "director-1@node-1".parse().expect("a name"),
-        pid: node.context.pid().clone(),
+        pid: node.env.context.pid().clone(),
         cause: "to write something".to_owned(),
         above: None,
     };
@@ -53,8 +54,8 @@ async fn a_leader_reads_above_an_entry_of_this_start() {
     let group = lead_alone(&node).await;
     let last = || group.raft.metrics().borrow().last_log_index;
     let before = last();
-    node.read(&group).await.expect("a majority");
+    group.read().await.expect("a majority");
     assert_eq!(last(), before.map(|index| index + 1));
-    node.read(&group).await.expect("a majority");
+    group.read().await.expect("a majority");
     assert_eq!(last(), before.map(|index| index + 1));
 }

@@ -28,7 +28,8 @@ pub(super) type Told = BTreeMap<StoreId, Vec<TagStatus>>;
 /// What the appointed director waits for in `locking`; none where it is past that, or waits for nothing.
 pub(super) async fn lacking(node: &Node, state: &ClusterState) -> Option<String> {
     let target = Target::from(&state.appointed.as_ref()?.pid);
-    let told = node.context.peers().call(&target, &director::STATUS, &Nothing {}, None, ASK).await;
+    let told =
+        node.env.context.peers().call(&target, &director::STATUS, &Nothing {}, None, ASK).await;
     let status = told.ok().filter(|status| status.epoch == state.epoch)?;
     status.stalled.filter(|_| status.phase == RecoveryPhase::Locking.as_str())
 }
@@ -43,10 +44,10 @@ pub(super) async fn ask(
     state: &ClusterState,
     gone: &BTreeSet<NodeId>,
 ) -> Result<Told, String> {
-    let running: BTreeMap<StoreId, Pid> = node.registry().running_stores(Instant::now());
+    let running: BTreeMap<StoreId, Pid> = node.registry.reports().running_stores(Instant::now());
     let teams = state.recorded.iter().flat_map(|recorded| &recorded.config.layout.storage_teams);
     for (_, service) in teams.clone().flat_map(StorageTeam::everybody) {
-        if node.registry().is_coming(Instant::now(), &service.node) {
+        if node.registry.reports().is_starting(Instant::now(), &service.node) {
             return Err(format!("{} is still starting; retry shortly", service.node));
         }
     }
@@ -58,7 +59,7 @@ pub(super) async fn ask(
     let joining: &BTreeSet<(StoreId, Tag)> =
         &teams.flat_map(|team| team.joining.iter().map(|it| (it.store, team.tag))).collect();
     let asked = named.into_iter().map(|(store, (service, pid))| async move {
-        let (peers, target) = (node.context.peers(), Target::from(pid));
+        let (peers, target) = (node.env.context.peers(), Target::from(pid));
         match peers.call(&target, &storage::STATUS, &Nothing {}, None, ASK).await {
             Ok(storage::Status { store: own, mut tags, released, .. }) if own == store => {
                 // A newcomer may still have a copy from an earlier time in the team, which it is about to discard.
@@ -84,7 +85,7 @@ pub(super) async fn ask(
                 "{service} is running but has not reported its data; retry shortly"
             ));
         }
-        if !node.registry().has_reported(Instant::now(), &service.node) {
+        if !node.registry.reports().has_reported(Instant::now(), &service.node) {
             silent.insert(service.node);
         }
     }

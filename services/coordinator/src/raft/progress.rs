@@ -4,7 +4,7 @@
 //! back to an earlier time has forgotten both, and nothing on it says so. But others have seen them: the leader knows
 //! what each member has acknowledged, and each member knows what the leaders and candidates have sent. So a coordinator
 //! that was started on what its disk holds takes part in Raft only once they have told what they know of it
-//! ([`crate::rollback`]).
+//! (see `founding/rollback.rs`).
 //!
 //! What a member has only grows: in the order of its votes, and under one leader in the order of its entries. A later
 //! leader may have it remove entries, but that comes with a later vote.

@@ -10,7 +10,7 @@ use plinth_store::{Disk as _, DiskDelays, SimulatedDisk};
 
 use super::log::Failure;
 use super::{LogStore, Machine, TypeConfig};
-use crate::records::TABLES;
+use crate::founding::TABLES;
 
 struct OnSimulatedDisk;
 

@@ -16,18 +16,19 @@ use plinth_system_config::{Recorded, recorded_from_rows, shards_from_rows};
 use plinth_types::{ClusterId, Epoch, NodeId, ServiceKind, ServiceRef, StoreId};
 use tokio::time::Instant;
 
-use crate::ballots;
+use super::founder::Founder;
 use crate::config::{ASK_LIMIT, FOREMAN_PATIENCE};
-use crate::node::Node;
+use crate::env::Env;
 
 /// Asks everybody.
 ///
 /// # Errors
 /// Its own store can't be read.
-pub(crate) async fn gather(node: &Arc<Node>, since: Instant) -> Result<Inputs, Failure> {
-    let own = ballots::report(node).await?;
-    let me = node.context.service().clone();
-    let (mut peers, own_workers) = join(ask_peers(node, &own), own_workers(node)).await;
+pub(crate) async fn gather(founder: &Founder, since: Instant) -> Result<Inputs, Failure> {
+    let env = founder.env();
+    let own = founder.report().await?;
+    let me = env.context.service().clone();
+    let (mut peers, own_workers) = join(ask_peers(env, &own), own_workers(env)).await;
 
     let mut reports: BTreeMap<NodeId, NodeReport> = BTreeMap::new();
     let heard = peers.values().flatten().flat_map(|peer| peer.nodes.iter());
@@ -45,37 +46,38 @@ pub(crate) async fn gather(node: &Arc<Node>, since: Instant) -> Result<Inputs, F
         add_durable(&mut durable, &report.node, &report.workers);
     }
     add_durable(&mut durable, &me.node, &own_workers);
-    let answers = join_all(durable.iter().map(|(store, (service, target))| async {
-        Some((*store, ask_worker(&node.context, service, target.as_ref()?).await))
+    let responses = join_all(durable.iter().map(|(store, (service, target))| async {
+        Some((*store, ask_worker(&env.context, service, target.as_ref()?).await))
     }));
-    let answers: BTreeMap<StoreId, Heard> = answers.await.into_iter().flatten().collect();
+    let responses: BTreeMap<StoreId, WorkerResponse> =
+        responses.await.into_iter().flatten().collect();
 
     // Workers may name coordinators that nobody else has.
-    for heard in answers.values() {
+    for heard in responses.values() {
         if let Known::Has(Kept::Readable(recorded)) = &heard.kept {
-            node.contacts.learn_all(recorded);
+            env.contacts.learn_all(recorded);
         }
     }
     let is_known = |service: &ServiceRef| *service == me || peers.contains_key(service);
-    let named = node.contacts.everybody().into_iter().filter(|(service, _)| !is_known(service));
+    let named = env.contacts.everybody().into_iter().filter(|(service, _)| !is_known(service));
     let asked = named.map(|(service, addresses)| async move {
-        let report = ask_peer(node, &service, addresses).await;
+        let report = ask_peer(env, &service, addresses).await;
         (service, report)
     });
     let more = join_all(asked).await;
     peers.extend(more);
 
-    let unknown_is_none = node.context.runtime().fault("coordinator.unknown_is_none");
+    let unknown_is_none = env.context.runtime().fault("coordinator.unknown_is_none");
     let silent = if unknown_is_none { Known::None } else { Known::Unknown };
-    let cluster_id = node.cluster.cluster_id;
+    let cluster_id = env.cluster.cluster_id;
     let foremen = reports
         .into_values()
         .map(|report| {
-            let workers = manifests(&report, &answers, cluster_id);
+            let workers = manifests(&report, &responses, cluster_id);
             (report.node, ForemanReport { cluster_id: report.cluster, workers })
         })
         .collect();
-    let workers = answers
+    let workers = responses
         .into_iter()
         .filter_map(|(store, heard)| {
             let (service, _) = durable.get(&store)?;
@@ -86,22 +88,22 @@ pub(crate) async fn gather(node: &Arc<Node>, since: Instant) -> Result<Inputs, F
     let inputs = Inputs {
         cluster_id,
         own: raft_state(&own),
-        cluster_file: node.cluster.names(),
+        cluster_file: env.cluster.names(),
         peers: peers
             .into_iter()
             .map(|(service, report)| (service, report.as_ref().map_or(silent.clone(), raft_state)))
             .collect(),
-        initial_nodes: node.cluster.initial_nodes.clone(),
+        initial_nodes: env.cluster.initial_nodes.clone(),
         foremen,
         workers,
         me,
         is_patient: since.elapsed() <= FOREMAN_PATIENCE,
     };
-    Ok(if unknown_is_none { ignorant(inputs) } else { inputs })
+    Ok(if unknown_is_none { without_workers(inputs) } else { inputs })
 }
 
 /// A deliberate fault: a service that was not asked yet has nothing, and nobody was asked but coordinators.
-fn ignorant(inputs: Inputs) -> Inputs {
+fn without_workers(inputs: Inputs) -> Inputs {
     let none =
         |node: &NodeId| (node.clone(), ForemanReport { cluster_id: None, workers: Vec::new() });
     let foremen = inputs.initial_nodes.iter().map(none).collect();
@@ -131,20 +133,20 @@ fn raft_state(report: &BootstrapReport) -> Known<RaftState> {
 
 /// Asks every coordinator in the cluster file and in Raft's membership, and then the ones that they name.
 async fn ask_peers(
-    node: &Arc<Node>,
+    env: &Env,
     own: &BootstrapReport,
 ) -> BTreeMap<ServiceRef, Option<BootstrapReport>> {
     let mut peers = BTreeMap::new();
-    own.configuration.iter().for_each(|recorded| node.contacts.learn_all(recorded));
+    own.configuration.iter().for_each(|recorded| env.contacts.learn_all(recorded));
     loop {
-        let mut unasked = node.contacts.everybody();
+        let mut unasked = env.contacts.everybody();
         unasked
-            .retain(|service, _| service != node.context.service() && !peers.contains_key(service));
+            .retain(|service, _| service != env.context.service() && !peers.contains_key(service));
         if unasked.is_empty() {
             return peers;
         }
         let asked = unasked.into_iter().map(|(service, addresses)| async move {
-            let report = ask_peer(node, &service, addresses).await;
+            let report = ask_peer(env, &service, addresses).await;
             (service, report)
         });
         peers.extend(join_all(asked).await);
@@ -152,31 +154,31 @@ async fn ask_peers(
             .values()
             .flatten()
             .filter_map(|report: &BootstrapReport| report.configuration.as_ref());
-        heard.for_each(|recorded| node.contacts.learn_all(recorded));
+        heard.for_each(|recorded| env.contacts.learn_all(recorded));
     }
 }
 
 async fn ask_peer(
-    node: &Node,
+    env: &Env,
     service: &ServiceRef,
     addresses: Vec<String>,
 ) -> Option<BootstrapReport> {
-    let answers = addresses.iter().map(|address| async move {
-        let peers = node.context.peers();
+    let responses = addresses.iter().map(|address| async move {
+        let peers = env.context.peers();
         let target = Target::address(address);
-        let answer = peers.call(&target, &BOOTSTRAP, &Nothing {}, None, ASK_LIMIT).await.ok()?;
+        let response = peers.call(&target, &BOOTSTRAP, &Nothing {}, None, ASK_LIMIT).await.ok()?;
         // A wrong address must not make one coordinator count as two.
-        (answer.service == *service).then_some((address, answer))
+        (response.service == *service).then_some((address, response))
     });
-    let (address, report) = join_all(answers).await.into_iter().flatten().next()?;
-    node.contacts.found(service, address);
+    let (address, report) = join_all(responses).await.into_iter().flatten().next()?;
+    env.contacts.found(service, address);
     Some(report)
 }
 
 /// The workers that its own node's foreman lists once it is healthy.
-async fn own_workers(node: &Node) -> Vec<Worker> {
-    let Some(foreman) = &node.foreman else { return Vec::new() };
-    let peers = node.context.peers();
+async fn own_workers(env: &Env) -> Vec<Worker> {
+    let Some(foreman) = &env.foreman else { return Vec::new() };
+    let peers = env.context.peers();
     let query = HealthQuery { wait: Some(format!("{}ms", ASK_LIMIT.as_millis() / 2)) };
     let health = peers.call(foreman, &HEALTH, &query, None, ASK_LIMIT).await;
     if !health.is_ok_and(|health| health.healthy) {
@@ -207,7 +209,7 @@ fn add_durable(
 
 fn manifests(
     report: &NodeReport,
-    answers: &BTreeMap<StoreId, Heard>,
+    responses: &BTreeMap<StoreId, WorkerResponse>,
     cluster_id: ClusterId,
 ) -> Vec<Manifest> {
     let durable = report.workers.iter().filter(|worker| keeps_configuration(worker.name.kind));
@@ -219,20 +221,20 @@ fn manifests(
                 service: ServiceRef::new(worker.name, report.node.clone()),
                 // A foreman takes in no worker of another cluster than its own.
                 cluster_id: report.cluster.unwrap_or(cluster_id),
-                held: answers.get(&store).and_then(|heard| heard.held.clone()),
+                held: responses.get(&store).and_then(|heard| heard.held.clone()),
             })
         })
         .collect()
 }
 
 /// What a storage or log answered.
-struct Heard {
+struct WorkerResponse {
     kept: Known<Kept>,
     spoiled: Option<String>,
     held: Option<Held>,
 }
 
-async fn ask_worker(context: &Context, service: &ServiceRef, target: &Target) -> Heard {
+async fn ask_worker(context: &Context, service: &ServiceRef, target: &Target) -> WorkerResponse {
     let peers = context.peers();
     let nothing = Nothing {};
     let kept = async {
@@ -251,7 +253,7 @@ async fn ask_worker(context: &Context, service: &ServiceRef, target: &Target) ->
             format_level: None,
             epoch_start: None,
         });
-        return Heard { kept, spoiled: None, held };
+        return WorkerResponse { kept, spoiled: None, held };
     }
     let query = storage::ShardConfigQuery::default();
     let shard = async {
@@ -294,11 +296,11 @@ async fn ask_worker(context: &Context, service: &ServiceRef, target: &Target) ->
         }
     });
     let (kept, spoiled) = newer(kept, shard);
-    Heard { kept, spoiled, held }
+    WorkerResponse { kept, spoiled, held }
 }
 
-fn known(answer: Result<Option<Result<Recorded, String>>, CallError>) -> Known<Kept> {
-    match answer {
+fn known(response: Result<Option<Result<Recorded, String>>, CallError>) -> Known<Kept> {
+    match response {
         Ok(None) => Known::None,
         Ok(Some(Ok(recorded))) => Known::Has(Kept::Readable(Arc::new(recorded))),
         Ok(Some(Err(reason))) => Known::Has(Kept::Corrupt(reason)),

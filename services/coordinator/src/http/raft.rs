@@ -9,17 +9,17 @@ use tokio::time::timeout;
 
 use super::Shared;
 use crate::config::ADMISSION_PATIENCE;
-use crate::group::Group;
+use crate::consensus::Group;
+use crate::founding::find_duplicate;
 use crate::node::Node;
 use crate::raft::{
     AppendAnswer, AppendMessage, PreVoteAnswer, PreVoteMessage, ProgressAnswer, ProgressMessage,
     ProgressQuery, SnapshotAnswer, SnapshotMessage, VoteAnswer, VoteMessage, grants_pre_vote,
 };
-use crate::rollback::second_process;
 
 /// The group that a message is for, under the identity that it is for. Another one is refused.
 fn group_of(node: &Node, id: GroupId, to: u64) -> Result<Group, Failure> {
-    node.active().filter(|group| group.id == id && group.raft_id == to).ok_or_else(|| {
+    node.consensus.active().filter(|group| group.id == id && group.raft_id == to).ok_or_else(|| {
         let detail = format!("this coordinator is not member {to} of the group {id}");
         Failure::new(ErrorCode::WrongGroup, detail)
     })
@@ -146,5 +146,8 @@ pub(super) async fn progress(
     let group = group_of(&node, request.group_id, request.to)?;
     let ProgressQuery { service, raft_id, pid } = request.message;
     let shown = group.progress.of(raft_id);
-    Ok(Json(ProgressAnswer { shown, second: second_process(&node, &group, &service, &pid).await }))
+    Ok(Json(ProgressAnswer {
+        shown,
+        second: find_duplicate(&node.env, &group, &service, &pid).await,
+    }))
 }

@@ -107,7 +107,7 @@ impl Acceptor {
         accepted.filter(|founding| {
             founding.group == group
                 && self.active_group().is_none()
-                && names(founding, service, raft_id)
+                && has_member(founding, service, raft_id)
         })
     }
 
@@ -131,7 +131,7 @@ pub(crate) enum Quorum {
 
 /// What a proposer wants to found.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Plan {
+pub(crate) struct BallotPlan {
     /// The members of the group, and where each answers.
     pub(crate) members: BTreeMap<ServiceRef, String>,
     /// The members of before, where the membership was being changed, and where each answers. They take
@@ -140,7 +140,7 @@ pub(crate) struct Plan {
     /// How many of each must take part.
     pub(crate) quorum: Quorum,
     /// Identities for those who don't take part: this one and the following. Random, and nobody's.
-    pub(crate) unheard: u64,
+    pub(crate) first_placeholder_id: u64,
     /// Groups that are lost for good.
     pub(crate) renounce: Vec<GroupId>,
     /// The founding. Its members are filled in from the promises.
@@ -161,10 +161,10 @@ pub(crate) enum Verdict {
     },
 }
 
-impl Plan {
+impl BallotPlan {
     /// Whether those who take part are enough.
     #[must_use]
-    pub(crate) fn is_enough(&self, takes_part: impl Fn(&ServiceRef) -> bool) -> bool {
+    pub(crate) fn has_quorum(&self, takes_part: impl Fn(&ServiceRef) -> bool) -> bool {
         let memberships = [&self.members, &self.former].into_iter().filter(|all| !all.is_empty());
         memberships.into_iter().all(|all| {
             let count = all.keys().filter(|service| takes_part(service)).count();
@@ -177,7 +177,7 @@ impl Plan {
 
     /// Everybody who is to take part, and where each answers.
     #[must_use]
-    pub(crate) fn concerned(&self) -> BTreeMap<ServiceRef, String> {
+    pub(crate) fn participants(&self) -> BTreeMap<ServiceRef, String> {
         let mut all = self.former.clone();
         all.extend(self.members.clone());
         all
@@ -185,15 +185,15 @@ impl Plan {
 
     /// What the promises amount to.
     #[must_use]
-    pub(crate) fn weigh(&self, promises: &BTreeMap<ServiceRef, Promise>) -> Verdict {
-        let concerned = self.concerned();
-        let promises = || promises.iter().filter(|(who, _)| concerned.contains_key(*who));
+    pub(crate) fn tally(&self, promises: &BTreeMap<ServiceRef, Promise>) -> Verdict {
+        let participants = self.participants();
+        let promises = || promises.iter().filter(|(who, _)| participants.contains_key(*who));
         if let Some(group) = promises().find_map(|(_, promise)| promise.group) {
             return Verdict::Founded(group);
         }
         let granted: BTreeMap<&ServiceRef, &Promise> =
             promises().filter(|(_, promise)| promise.granted).collect();
-        if !self.is_enough(|service| granted.contains_key(service)) {
+        if !self.has_quorum(|service| granted.contains_key(service)) {
             let highest = promises().map(|(_, promise)| promise.promised).max().unwrap_or(0);
             return Verdict::TooFew { highest };
         }
@@ -204,7 +204,9 @@ impl Plan {
             .map(|((service, address), position)| FoundingMember {
                 raft_id: granted
                     .get(service)
-                    .map_or(self.unheard.wrapping_add(position), |promise| promise.raft_id),
+                    .map_or(self.first_placeholder_id.wrapping_add(position), |promise| {
+                        promise.raft_id
+                    }),
                 service: service.clone(),
                 address: address.clone(),
             })
@@ -228,7 +230,7 @@ impl Plan {
 
 /// Whether a founding names a coordinator as a member, under this identity.
 #[must_use]
-pub(crate) fn names(founding: &Founding, service: &ServiceRef, raft_id: u64) -> bool {
+pub(crate) fn has_member(founding: &Founding, service: &ServiceRef, raft_id: u64) -> bool {
     founding.members.iter().any(|member| member.service == *service && member.raft_id == raft_id)
 }
 
@@ -238,7 +240,7 @@ fn is_still_possible<'a>(
     founding: &Founding,
     granted: impl IntoIterator<Item = (&'a ServiceRef, &'a Promise)>,
 ) -> bool {
-    granted.into_iter().all(|(who, promise)| names(founding, who, promise.raft_id))
+    granted.into_iter().all(|(who, promise)| has_member(founding, who, promise.raft_id))
 }
 
 /// A ballot above `heard`, with `random` telling proposers apart.

@@ -10,7 +10,7 @@ use plinth_system_config::{Layout, NodeEntry, SystemConfig};
 use plinth_types::{NodeId, ServiceKind, ServiceRef, StoreId};
 
 /// What is looked at.
-pub(crate) struct Seen<'a> {
+pub(crate) struct HealthInputs<'a> {
     /// The nodes that have reported lately.
     pub(crate) nodes: &'a [NodeReport],
     /// The voting coordinators.
@@ -26,7 +26,7 @@ pub(crate) struct Seen<'a> {
 }
 
 /// Services that do the same, of which some must live.
-struct Group {
+struct ReplicaSet {
     /// What they are, in words.
     name: String,
     /// How many must live.
@@ -35,7 +35,7 @@ struct Group {
     living: BTreeMap<NodeId, usize>,
 }
 
-impl Group {
+impl ReplicaSet {
     /// How many nodes may be lost, the fullest first, with enough of the group left. None where there
     /// are not enough now.
     fn spare(&self) -> Option<u32> {
@@ -57,7 +57,7 @@ impl Group {
     }
 }
 
-impl Seen<'_> {
+impl HealthInputs<'_> {
     fn reports(&self, node: &NodeId) -> bool {
         self.nodes.iter().any(|report| report.node == *node)
     }
@@ -111,7 +111,7 @@ impl Seen<'_> {
         needed: usize,
         services: impl Iterator<Item = (&'s ServiceRef, Option<StoreId>)>,
         reasons: &mut Vec<String>,
-    ) -> Group {
+    ) -> ReplicaSet {
         let mut living = BTreeMap::new();
         for (service, store) in services {
             if self.is_up(service, store) {
@@ -123,11 +123,11 @@ impl Seen<'_> {
                 }
             }
         }
-        Group { name, needed, living }
+        ReplicaSet { name, needed, living }
     }
 
     /// The groups that each must keep one member for no data to be lost.
-    fn data(&self, layout: &Layout<ServiceRef>, reasons: &mut Vec<String>) -> Vec<Group> {
+    fn data(&self, layout: &Layout<ServiceRef>, reasons: &mut Vec<String>) -> Vec<ReplicaSet> {
         let mut groups = Vec::new();
         for team in &layout.storage_teams {
             let tag = team.tag;
@@ -144,7 +144,7 @@ impl Seen<'_> {
         &self,
         config: &SystemConfig<ServiceRef>,
         reasons: &mut Vec<String>,
-    ) -> Vec<Group> {
+    ) -> Vec<ReplicaSet> {
         let majority = |all: usize| all / 2 + 1;
         let voters = self.voters.iter().map(|voter| (voter, None));
         let team = config.layout.config_team();
@@ -169,8 +169,8 @@ impl Seen<'_> {
                 members,
                 reasons,
             ),
-            Group { name: "directors".to_owned(), needed: 1, living: directors },
-            Group { name: "foremen".to_owned(), needed: 1, living: foremen },
+            ReplicaSet { name: "directors".to_owned(), needed: 1, living: directors },
+            ReplicaSet { name: "foremen".to_owned(), needed: 1, living: foremen },
         ]
     }
 }
@@ -184,9 +184,9 @@ fn expected_nodes(config: &SystemConfig<ServiceRef>) -> impl Iterator<Item = &No
 }
 
 /// Computes how many failures the cluster still tolerates.
-pub(crate) fn assess(seen: &Seen<'_>) -> ClusterHealth {
-    let mut reasons: Vec<String> = seen.ready.as_ref().err().cloned().into_iter().collect();
-    let Some(config) = seen.config else {
+pub(crate) fn assess(inputs: &HealthInputs<'_>) -> ClusterHealth {
+    let mut reasons: Vec<String> = inputs.ready.as_ref().err().cloned().into_iter().collect();
+    let Some(config) = inputs.config else {
         reasons.push("no configuration is recorded yet".to_owned());
         return ClusterHealth {
             healthy: false,
@@ -196,7 +196,7 @@ pub(crate) fn assess(seen: &Seen<'_>) -> ClusterHealth {
             census: None,
         };
     };
-    for node in expected_nodes(config).filter(|node| !seen.reports(node)) {
+    for node in expected_nodes(config).filter(|node| !inputs.reports(node)) {
         reasons.push(format!("{node} does not report"));
     }
     // A voluntary move leaves every copy in place until the new one is complete.
@@ -208,23 +208,26 @@ pub(crate) fn assess(seen: &Seen<'_>) -> ClusterHealth {
         }
     }
     let copies = usize::try_from(config.parameters.replication).unwrap_or(usize::MAX);
-    let data = seen.data(&config.layout, &mut reasons);
+    let data = inputs.data(&config.layout, &mut reasons);
     for group in &data {
         let living: usize = group.living.values().sum();
         if living < copies {
             reasons.push(format!("only {living} of {copies} {} are running", group.name));
         }
     }
-    let spare = |groups: &[Group]| {
-        groups.iter().map(Group::spare).try_fold(u32::MAX, |least, spare| Some(least.min(spare?)))
+    let spare = |groups: &[ReplicaSet]| {
+        groups
+            .iter()
+            .map(ReplicaSet::spare)
+            .try_fold(u32::MAX, |least, spare| Some(least.min(spare?)))
     };
     let may_lose_for_data = spare(&data);
-    let others = seen.availability(config, &mut reasons);
+    let others = inputs.availability(config, &mut reasons);
     for group in others.iter().filter(|group| group.spare().is_none()) {
         reasons.push(format!("too few {} are running", group.name));
     }
     let available = match (may_lose_for_data, spare(&others)) {
-        (Some(data), Some(others)) if seen.ready.is_ok() => Some(data.min(others)),
+        (Some(data), Some(others)) if inputs.ready.is_ok() => Some(data.min(others)),
         _ => None,
     };
     ClusterHealth {
@@ -232,7 +235,7 @@ pub(crate) fn assess(seen: &Seen<'_>) -> ClusterHealth {
         may_lose_for_data,
         may_lose_for_availability: available,
         reasons,
-        census: Some(seen.census(config)),
+        census: Some(inputs.census(config)),
     }
 }
 

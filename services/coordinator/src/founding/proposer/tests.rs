@@ -5,8 +5,7 @@ use plinth_types::{ClusterId, Epoch, Version};
 use utoipa_axum::routes;
 
 use super::*;
-use crate::creation::Quorum;
-use crate::node::tests::node;
+use crate::founding::tests::node;
 
 const GROUP: GroupId = GroupId(3);
 
@@ -45,7 +44,7 @@ async fn peer() -> (FoundingMember, impl Future<Output = ()>) {
 async fn a_ballot_that_meets_the_group_of_the_accepted_founding_takes_it_up() {
     let (_host, _disk, node) = node().await;
     let (peer, serving) = peer().await;
-    let me = node.as_member(node.records.lock().await.raft_id());
+    let me = node.env.as_member(node.founder.report().await.expect("a report").raft_id);
     let founding = Founding {
         group: GROUP,
         members: vec![me.clone(), peer.clone()],
@@ -57,20 +56,20 @@ async fn a_ballot_that_meets_the_group_of_the_accepted_founding_takes_it_up() {
         storage: None,
     };
     let request = AcceptRequest { ballot: 1, founding: founding.clone() };
-    assert!(accept(&node, request).await.is_ok_and(|accepted| accepted));
-    let plan = Plan {
+    assert!(node.founder.accept(request).await.is_ok_and(|accepted| accepted));
+    let plan = BallotPlan {
         members: [me, peer].map(|member| (member.service, member.address)).into(),
         former: BTreeMap::new(),
         quorum: Quorum::All,
-        unheard: 9,
+        first_placeholder_id: 9,
         renounce: vec![],
         founding: Founding { group: GroupId(4), ..founding },
     };
     let ballot = tokio::select! {
-        ballot = hold(&node, &plan, 1) => ballot,
+        ballot = hold_ballot(&node.founder, &plan, 1) => ballot,
         () = serving => panic!("it serves for ever"),
     };
-    assert_eq!(ballot, Ballot::Founded);
-    assert_eq!(node.active().map(|group| group.id), Some(GROUP));
-    assert!(node.is_decided());
+    assert_eq!(ballot, BallotOutcome::Founded);
+    assert_eq!(node.consensus.active().map(|group| group.id), Some(GROUP));
+    assert!(node.startup.is_decided());
 }

@@ -35,13 +35,13 @@ fn hosts(of: impl IntoIterator<Item = u32>) -> BTreeMap<ServiceRef, String> {
     of.into_iter().map(|n| (name(n), format!("host-{n}:1"))).collect()
 }
 
-fn plan(quorum: Quorum, group: u128) -> Plan {
+fn plan(quorum: Quorum, group: u128) -> BallotPlan {
     plan_of(COORDINATORS, quorum, group)
 }
 
-fn plan_of(coordinators: u32, quorum: Quorum, group: u128) -> Plan {
-    Plan {
-        unheard: 1_000_000 + group as u64 * 1_000,
+fn plan_of(coordinators: u32, quorum: Quorum, group: u128) -> BallotPlan {
+    BallotPlan {
+        first_placeholder_id: 1_000_000 + group as u64 * 1_000,
         members: hosts(0..coordinators),
         former: BTreeMap::new(),
         quorum,
@@ -60,7 +60,7 @@ struct Coordinator {
 /// A proposer in the middle of a ballot, as its messages come and go.
 #[derive(Clone, Debug)]
 struct Proposer {
-    plan: Plan,
+    plan: BallotPlan,
     ballot: u64,
     proposed: Option<Founding>,
     accepted: BTreeSet<ServiceRef>,
@@ -172,7 +172,7 @@ impl World {
                         (name(at), one.acceptor.promise(ballot, &[], one.raft_id))
                     })
                     .collect();
-                let proposed = match plan.weigh(&promises) {
+                let proposed = match plan.tally(&promises) {
                     Verdict::Propose(founding) => Some(*founding),
                     Verdict::Founded(_) | Verdict::TooFew { .. } => None,
                 };
@@ -197,10 +197,10 @@ impl World {
                 let with = self.existing(with);
                 let proposer = &self.proposers[proposer];
                 let Some(founding) = &proposer.proposed else { return };
-                if proposer.plan.is_enough(|who| proposer.accepted.contains(who)) {
+                if proposer.plan.has_quorum(|who| proposer.accepted.contains(who)) {
                     for at in with {
                         let one = &mut self.coordinators[at as usize];
-                        if names(founding, &name(at), one.raft_id) {
+                        if has_member(founding, &name(at), one.raft_id) {
                             one.acceptor.choose(proposer.ballot, founding);
                         }
                     }
@@ -230,11 +230,11 @@ impl World {
 
 /// Coordinators 0 to 3, while 0 to 2 were becoming 0 to 3, or the other way round. The proposer may have
 /// heard of both memberships, or only of the one before.
-fn plan_between(grows: bool, has_heard: bool, group: u128) -> Plan {
+fn plan_between(grows: bool, has_heard: bool, group: u128) -> BallotPlan {
     let (small, large) = (hosts(0..COORDINATORS), hosts(0..=COORDINATORS));
     let (former, next) = if grows { (small, large) } else { (large, small) };
     let (members, former) = if has_heard { (next, former) } else { (former, BTreeMap::new()) };
-    Plan { members, former, ..plan_of(0, Quorum::Majority, group) }
+    BallotPlan { members, former, ..plan_of(0, Quorum::Majority, group) }
 }
 
 proptest! {
@@ -300,21 +300,21 @@ fn a_majority_founds_for_all_and_the_others_join_later() {
         .zip(0..)
         .map(|(acceptor, n)| (name(n), acceptor.promise(1, &[], u64::from(n) + 1)))
         .collect();
-    let Verdict::Propose(founding) = plan.weigh(&promises) else { panic!("three of five") };
+    let Verdict::Propose(founding) = plan.tally(&promises) else { panic!("three of five") };
     assert_eq!(founding.members.len(), MANY as usize);
-    assert!((0..3).all(|n| names(&founding, &name(n), u64::from(n) + 1)));
+    assert!((0..3).all(|n| has_member(&founding, &name(n), u64::from(n) + 1)));
     let others: BTreeSet<u64> = founding.members[3..].iter().map(|m| m.raft_id).collect();
-    assert_eq!(others, [plan.unheard + 3, plan.unheard + 4].into());
+    assert_eq!(others, [plan.first_placeholder_id + 3, plan.first_placeholder_id + 4].into());
 }
 
 /// Everybody takes part: one ballot founds.
-fn found(coordinators: &mut [Coordinator], plan: &Plan, ballot: u64) -> Option<Founding> {
+fn found(coordinators: &mut [Coordinator], plan: &BallotPlan, ballot: u64) -> Option<Founding> {
     let promises = coordinators
         .iter_mut()
         .enumerate()
         .map(|(n, one)| (name(n as u32), one.acceptor.promise(ballot, &plan.renounce, one.raft_id)))
         .collect();
-    let Verdict::Propose(founding) = plan.weigh(&promises) else { return None };
+    let Verdict::Propose(founding) = plan.tally(&promises) else { return None };
     let accepted = coordinators
         .iter_mut()
         .filter_map(|c| c.acceptor.accept(ballot, *founding.clone()).then_some(()));
@@ -388,7 +388,7 @@ fn the_founding_of_a_group_that_was_renounced_is_never_taken_up_again() {
         (name(n), acceptors[n as usize].promise(10, &[], raft_id))
     });
     let plan = plan(Quorum::Majority, 8);
-    let Verdict::Propose(next) = plan.weigh(&promises.into()) else { panic!("two of three") };
+    let Verdict::Propose(next) = plan.tally(&promises.into()) else { panic!("two of three") };
     assert_eq!(next.group, GroupId(8));
     assert!(!acceptors[0].accept(10, lost));
     assert!(acceptors[0].accept(10, *next));
@@ -399,17 +399,17 @@ fn between_two_memberships_a_majority_of_each_takes_part() {
     let plan = plan_between(false, true, 1);
     let granted = |of: &[u32]| {
         let who: BTreeSet<ServiceRef> = of.iter().copied().map(name).collect();
-        plan.is_enough(|service| who.contains(service))
+        plan.has_quorum(|service| who.contains(service))
     };
     // Three of the four of before, and two of the three that stay.
-    for (of, is_enough) in [
+    for (of, has_quorum) in [
         (&[0, 1][..], false),
         (&[0, 1, 2], true),
         (&[0, 1, 3], true),
         (&[0, 3], false),
         (&[2, 3], false),
     ] {
-        assert_eq!(granted(of), is_enough, "{of:?}");
+        assert_eq!(granted(of), has_quorum, "{of:?}");
     }
     // A coordinator that leaves promises, but is not a member.
     let mut acceptors = vec![Acceptor::default(); 4];
@@ -418,7 +418,7 @@ fn between_two_memberships_a_majority_of_each_takes_part() {
         .zip(0..)
         .map(|(acceptor, n)| (name(n), acceptor.promise(1, &[], u64::from(n) + 1)))
         .collect();
-    let Verdict::Propose(founding) = plan.weigh(&promises) else { panic!("all of them") };
+    let Verdict::Propose(founding) = plan.tally(&promises) else { panic!("all of them") };
     let members: Vec<ServiceRef> =
         founding.members.iter().map(|member| member.service.clone()).collect();
     assert_eq!(members, [name(0), name(1), name(2)]);
@@ -431,7 +431,7 @@ fn between_two_memberships_a_majority_of_each_takes_part() {
         .zip(0..)
         .map(|(acceptor, n)| (name(n), acceptor.promise(2, &[], u64::from(n) + 1)))
         .collect();
-    let again = plan_between(false, true, 9).weigh(&promises);
+    let again = plan_between(false, true, 9).tally(&promises);
     assert_eq!(again, Verdict::Propose(founding));
 }
 
@@ -441,9 +441,9 @@ fn a_cold_start_needs_everyone() {
     let mut world = World::new(Quorum::All);
     let mut promises = BTreeMap::new();
     for n in 0..COORDINATORS {
-        assert!(matches!(plan.weigh(&promises), Verdict::TooFew { .. }));
+        assert!(matches!(plan.tally(&promises), Verdict::TooFew { .. }));
         let coordinator = &mut world.coordinators[n as usize];
         promises.insert(name(n), coordinator.acceptor.promise(1, &[], coordinator.raft_id));
     }
-    assert!(matches!(plan.weigh(&promises), Verdict::Propose(_)));
+    assert!(matches!(plan.tally(&promises), Verdict::Propose(_)));
 }

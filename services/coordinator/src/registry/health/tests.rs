@@ -111,7 +111,7 @@ fn health(change: impl FnOnce(&mut Vec<NodeReport>)) -> ClusterHealth {
     let mut nodes: Vec<NodeReport> = (1..=3).map(report).collect();
     change(&mut nodes);
     let voters: Vec<ServiceRef> = (1..=3).map(|n| service(ServiceKind::Coordinator, n)).collect();
-    assess(&Seen {
+    assess(&HealthInputs {
         nodes: &nodes,
         voters: &voters,
         config: Some(&config()),
@@ -211,7 +211,7 @@ fn what_is_not_ready_or_not_recorded_promises_nothing() {
     let config = config();
     let voters: Vec<ServiceRef> = (1..=3).map(|n| service(ServiceKind::Coordinator, n)).collect();
     let ready = || Err("no".to_owned());
-    let seen = |config| Seen {
+    let inputs = |config| HealthInputs {
         nodes: &nodes,
         voters: &voters,
         config,
@@ -219,10 +219,10 @@ fn what_is_not_ready_or_not_recorded_promises_nothing() {
         recovering: None,
         is_settled: true,
     };
-    let found = assess(&seen(Some(&config)));
+    let found = assess(&inputs(Some(&config)));
     assert_eq!((found.may_lose_for_data, found.may_lose_for_availability), (Some(2), None));
     assert_eq!((found.healthy, found.reasons), (false, vec!["no".to_owned()]));
-    let found = assess(&seen(None));
+    let found = assess(&inputs(None));
     assert_eq!((found.healthy, found.may_lose_for_data), (false, None));
 }
 
@@ -230,7 +230,7 @@ fn what_is_not_ready_or_not_recorded_promises_nothing() {
 fn the_fullest_nodes_are_lost_first() {
     let group = |counts: &[usize], needed| {
         let living = (1..).map(node).zip(counts.iter().copied()).collect();
-        Group { name: String::new(), needed, living }.spare()
+        ReplicaSet { name: String::new(), needed, living }.spare()
     };
     assert_eq!(group(&[1, 1, 1], 1), Some(2));
     assert_eq!(group(&[3, 1, 1], 3), Some(0));

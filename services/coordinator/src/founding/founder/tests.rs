@@ -7,14 +7,16 @@ use plinth_api::coordinator::Founding;
 use plinth_runtime::Runtime;
 use plinth_service::{Host, HostOptions, Secrets};
 use plinth_store::{Disk as _, DiskDelays, SimulatedDisk};
-use plinth_types::{ClusterId, GroupId, Version};
-use tokio::time::timeout;
+use plinth_types::{ClusterId, Epoch, GroupId, Version};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout};
 
 use super::*;
-use crate::TABLES;
-use crate::creation::Acceptor;
-use crate::raft::Member;
-use crate::records::Part;
+use crate::config::ClusterFile;
+use crate::founding::TABLES;
+use crate::founding::paxos::Acceptor;
+use crate::node::Node;
+use crate::startup::deciding;
 
 /// Where the store is.
 pub(crate) const STORE: &str = "coordinator-1";
@@ -38,19 +40,19 @@ pub(crate) async fn node() -> (Host, SimulatedDisk, Arc<Node>) {
     let host = Host::bind(runtime.clone(), options).await.unwrap();
     let disk = SimulatedDisk::new("node-1", runtime.random(), DiskDelays::none(), None);
     let store = disk.open_journal(Path::new(STORE), TABLES).await.unwrap().store;
-    let records = Records::open(store, &runtime).await.unwrap();
+    let identity = Identity::open(store, &runtime).await.unwrap();
     let (events, _) = mpsc::channel(1);
-    let node = Node::new(host.context(), cluster, None, records, events);
+    let node = Node::new(host.context(), cluster, None, identity, events);
     (host, disk, node)
 }
 
 /// Leads a group of its own, as far as Raft is concerned.
 pub(crate) async fn lead_alone(node: &Arc<Node>) -> Group {
-    let mut records = node.records.lock().await;
+    let mut identity = node.founder.identity.lock().await;
     let group = GroupId(3);
     let founding = Founding {
         group,
-        members: vec![node.as_member(records.raft_id())],
+        members: vec![node.env.as_member(identity.raft_id())],
         recorded: None,
         epoch_floor: Epoch::ZERO,
         version_floor: Version::ZERO,
@@ -59,10 +61,10 @@ pub(crate) async fn lead_alone(node: &Arc<Node>) -> Group {
         storage: None,
     };
     let acceptor = Acceptor { group: Some(group), ..Acceptor::default() };
-    let part = Part { acceptor, founding: Some(founding), is_joining: false };
-    records.enter(part).await.expect("a record");
-    node.activate(&records).await.expect("a group");
-    let group = node.active().expect("it is active");
+    let participation = Participation { acceptor, founding: Some(founding), is_joining: false };
+    identity.enter(participation).await.expect("a record");
+    node.founder.start_raft(&identity, Trust::Whole).await.expect("a group");
+    let group = node.consensus.active().expect("it is active");
     let mut metrics = group.raft.metrics();
     let leads = metrics.wait_for(|metrics| metrics.state == ServerState::Leader);
     drop(timeout(Duration::from_secs(10), leads).await.expect("in time").expect("it runs"));
@@ -78,22 +80,22 @@ fn from(source: &str) -> Bootstrap {
 #[tokio::test]
 async fn what_a_founding_has_decided_no_late_round_decides_again() {
     let (_host, _disk, node) = node().await;
-    node.decide(from("default"), None);
-    node.decide_first(from("raft"), None);
-    assert_eq!(node.bootstrap.borrow().source, "default");
-    assert!(node.is_decided());
+    node.startup.decide(from("default"), None);
+    node.founder.decide_first(from("raft"), None);
+    assert_eq!(node.startup.status().source, "default");
+    assert!(node.startup.is_decided());
 }
 
 #[tokio::test]
 async fn a_round_decides_where_nothing_is_decided_and_a_founding_has_the_last_word() {
     let (_host, _disk, node) = node().await;
-    node.decide_first(from("raft"), None);
-    assert!(!node.is_decided(), "it is in no group");
+    node.founder.decide_first(from("raft"), None);
+    assert!(!node.startup.is_decided(), "it is in no group");
     lead_alone(&node).await;
-    node.decide_first(from("raft"), None);
-    assert!(node.is_decided() && node.bootstrap.borrow().source == "raft");
-    node.decide(from("default"), None);
-    assert_eq!(node.bootstrap.borrow().source, "default");
+    node.founder.decide_first(from("raft"), None);
+    assert!(node.startup.is_decided() && node.startup.status().source == "raft");
+    node.startup.decide(from("default"), None);
+    assert_eq!(node.startup.status().source, "default");
 }
 
 /// What is waited for in one place and read in another may be read too early, and is then waited for for ever:
@@ -102,7 +104,7 @@ async fn a_round_decides_where_nothing_is_decided_and_a_founding_has_the_last_wo
 async fn a_task_woken_by_a_membership_change_sees_the_new_members() {
     let (_host, _disk, node) = node().await;
     let group = lead_alone(&node).await;
-    let me = node.as_member(group.raft_id);
+    let me = node.env.as_member(group.raft_id);
     for number in 1..=1_000 {
         let mut metrics = group.metrics();
         metrics.mark_unchanged();
@@ -112,7 +114,7 @@ async fn a_task_woken_by_a_membership_change_sees_the_new_members() {
         let raft = group.raft.clone();
         let change = ChangeMembers::SetNodes(nodes);
         let change = async move { raft.change_membership(change, true).await };
-        let changing = node.context.scope().spawn("change", change);
+        let changing = node.env.context.scope().spawn("change", change);
         // A task would be woken too late to see what there is to see.
         let deadline = Instant::now() + Duration::from_secs(10);
         while !metrics.has_changed().expect("Raft runs") {

@@ -5,7 +5,6 @@ use plinth_api::coordinator::{AcceptRequest, Accepted, BootstrapReport, Promise,
 use plinth_service::{Answer, Json};
 
 use super::Shared;
-use crate::ballots;
 
 /// `GET /v1/bootstrap`.
 #[utoipa::path(
@@ -17,7 +16,7 @@ use crate::ballots;
     responses((status = 200, body = BootstrapReport))
 )]
 pub(super) async fn report(State(node): State<Shared>) -> Answer<BootstrapReport> {
-    Ok(Json(ballots::report(&node).await?))
+    Ok(Json(node.founder.report().await?))
 }
 
 /// `POST /v1/ballots/promise`.
@@ -33,7 +32,7 @@ pub(super) async fn promise(
     State(node): State<Shared>,
     Json(request): Json<PromiseRequest>,
 ) -> Answer<Promise> {
-    Ok(Json(ballots::promise(&node, request).await?))
+    Ok(Json(node.founder.promise(request).await?))
 }
 
 /// `POST /v1/ballots/accept`.
@@ -49,7 +48,7 @@ pub(super) async fn accept(
     State(node): State<Shared>,
     Json(request): Json<AcceptRequest>,
 ) -> Answer<Accepted> {
-    Ok(Json(Accepted { accepted: ballots::accept(&node, request).await? }))
+    Ok(Json(Accepted { accepted: node.founder.accept(request).await? }))
 }
 
 /// `POST /v1/ballots/chosen`.
@@ -65,5 +64,5 @@ pub(super) async fn chosen(
     State(node): State<Shared>,
     Json(request): Json<AcceptRequest>,
 ) -> Answer<Accepted> {
-    Ok(Json(Accepted { accepted: ballots::choose(&node, request).await? }))
+    Ok(Json(Accepted { accepted: node.founder.choose(request).await? }))
 }

@@ -1,7 +1,9 @@
 //! Whatever Raft has and the configuration says, the leader does the next step, and only that.
 
 use plinth_api::coordinator::Appointed;
-use plinth_system_config::{FORMAT_LEVEL, Layout, Policies, ResolverEntry, ShardMap, SystemConfig};
+use plinth_system_config::{
+    FORMAT_LEVEL, Layout, Policies, Recorded, ResolverEntry, ShardMap, SystemConfig,
+};
 use plinth_types::{
     ClusterId, Epoch, GroupId, Incarnation, Key, KeyRange, Pid, ServiceKind, ServiceName, Tag,
     Version,
@@ -33,7 +35,7 @@ fn coordinators(of: &[u64]) -> Vec<Coordinator> {
 }
 
 fn set(of: &[u64]) -> BTreeSet<ServiceRef> {
-    names(&seats(of))
+    seat_names(&seats(of))
 }
 
 fn ids(of: &[u64]) -> BTreeSet<u64> {
@@ -110,10 +112,10 @@ fn record(of: &[u64]) -> Step {
 #[test]
 fn before_the_configuration_names_both_a_learner_is_taken_out_unless_it_is_being_prepared() {
     let state = ready(THREE, &[]);
-    assert_eq!(next(&state, &raft(&[THREE], &[]), None), Step::Rest);
-    assert_eq!(next(&state, &raft(&[THREE], &[4]), Some(4)), Step::Rest);
+    assert_eq!(next(&state, &raft(&[THREE], &[]), None), Step::Idle);
+    assert_eq!(next(&state, &raft(&[THREE], &[4]), Some(4)), Step::Idle);
     // Its leader has ended, or the order was given up.
-    assert_eq!(next(&state, &raft(&[THREE], &[4, 5]), Some(5)), Step::Forget(ids(&[4])));
+    assert_eq!(next(&state, &raft(&[THREE], &[4, 5]), Some(5)), Step::RemoveLearners(ids(&[4])));
 }
 
 #[test]
@@ -121,9 +123,9 @@ fn once_both_are_in_storage_raft_moves_and_not_before() {
     let here = raft(&[THREE], &[4]);
     let mut unproved = ready(THREE, FOUR);
     unproved.ready = Some(recorded(THREE, &[]));
-    assert_eq!(next(&unproved, &here, None), Step::Rest);
+    assert_eq!(next(&unproved, &here, None), Step::Idle);
     unproved.ready = None;
-    assert_eq!(next(&unproved, &here, None), Step::Rest);
+    assert_eq!(next(&unproved, &here, None), Step::Idle);
     let state = ready(THREE, FOUR);
     let moves = Step::Move { to: set(FOUR), newcomers: ids(&[4]) };
     assert_eq!(next(&state, &here, None), moves);
@@ -131,7 +133,7 @@ fn once_both_are_in_storage_raft_moves_and_not_before() {
     let over = ClusterState { appointed: None, ..state.clone() };
     assert_eq!(next(&over, &here, None), moves);
     // Nobody knows the newcomer: its leader has ended before Raft had it. It asks again.
-    assert_eq!(next(&state, &raft(&[THREE], &[]), None), Step::Rest);
+    assert_eq!(next(&state, &raft(&[THREE], &[]), None), Step::Idle);
     let shrinking = ready(FOUR, THREE);
     let moves = Step::Move { to: set(THREE), newcomers: ids(&[]) };
     assert_eq!(next(&shrinking, &raft(&[FOUR], &[]), None), moves);
@@ -141,12 +143,12 @@ fn once_both_are_in_storage_raft_moves_and_not_before() {
 fn once_it_moves_raft_takes_up_the_next_voters() {
     let mut state = ready(THREE, FOUR);
     state.moving = Some(set(FOUR));
-    assert_eq!(next(&state, &raft(&[THREE], &[4]), None), Step::Vote(ids(FOUR)));
+    assert_eq!(next(&state, &raft(&[THREE], &[4]), None), Step::ReplaceVoters(ids(FOUR)));
     // The newcomer has lost its disk meanwhile, and so has one that stays.
     let mut here = raft(&[&[1, 2]], &[]);
     here.voters[0].push(Seat { raft_id: 33, ..seat(3) });
     here.learners.push(Seat { raft_id: 44, ..seat(4) });
-    assert_eq!(next(&state, &here, None), Step::Vote(ids(&[1, 2, 33, 44])));
+    assert_eq!(next(&state, &here, None), Step::ReplaceVoters(ids(&[1, 2, 33, 44])));
 }
 
 /// One that was removed goes on hearing for a while under the identity that it had, and comes back under
@@ -159,7 +161,7 @@ fn a_returning_member_votes_under_the_identity_that_the_configuration_names() {
     let moves = Step::Move { to: set(FOUR), newcomers: ids(&[4]) };
     assert_eq!(next(&state, &here, None), moves);
     state.moving = Some(set(FOUR));
-    assert_eq!(next(&state, &here, None), Step::Vote(ids(FOUR)));
+    assert_eq!(next(&state, &here, None), Step::ReplaceVoters(ids(FOUR)));
 }
 
 #[test]
@@ -167,9 +169,9 @@ fn a_leader_that_finds_the_joint_phase_ends_it() {
     let mut state = ready(THREE, FOUR);
     state.moving = Some(set(FOUR));
     let joint = raft(&[THREE, FOUR], &[]);
-    assert_eq!(next(&state, &joint, None), Step::Finish(ids(FOUR)));
+    assert_eq!(next(&state, &joint, None), Step::FinishJoint(ids(FOUR)));
     // Whatever else is to be: no epoch, no configuration that could say so.
-    assert_eq!(next(&ClusterState::default(), &joint, None), Step::Finish(ids(FOUR)));
+    assert_eq!(next(&ClusterState::default(), &joint, None), Step::FinishJoint(ids(FOUR)));
 }
 
 #[test]
@@ -180,10 +182,10 @@ fn once_raft_has_the_next_members_the_director_records_them_alone() {
     // A member that has left still hears of it.
     assert_eq!(next(&shrinking, &raft(&[&[1, 2]], &[3]), None), record(&[1, 2]));
     let over = raft(&[&[1, 2]], &[3]);
-    assert_eq!(next(&ready(&[1, 2], &[]), &over, None), Step::Forget(ids(&[3])));
+    assert_eq!(next(&ready(&[1, 2], &[]), &over, None), Step::RemoveLearners(ids(&[3])));
     // Without a ready epoch the next one keeps both, and then it is done.
     state.ready_epoch = Epoch(2);
-    assert_eq!(next(&state, &raft(&[FOUR], &[]), None), Step::Rest);
+    assert_eq!(next(&state, &raft(&[FOUR], &[]), None), Step::Idle);
 }
 
 #[test]
@@ -200,7 +202,7 @@ fn another_identity_or_address_of_a_member_is_recorded() {
     for recorded in [&mut old.recorded, &mut old.ready].into_iter().flatten() {
         recorded.config.format_level = Feature::Members.level() - 1;
     }
-    assert_eq!(next(&old, &here, None), Step::Rest, "an earlier level can't say it");
+    assert_eq!(next(&old, &here, None), Step::Idle, "an earlier level can't say it");
 }
 
 #[test]
@@ -208,14 +210,20 @@ fn a_recovery_names_both_memberships_until_the_change_is_over() {
     let state = ready(THREE, FOUR);
     let both = (coordinators(THREE), coordinators(FOUR));
     for here in [raft(&[THREE], &[4]), raft(&[THREE, FOUR], &[]), raft(&[FOUR], &[])] {
-        assert_eq!(here.to_name(&state), both);
+        assert_eq!(here.coordinators_to_record(&state), both);
     }
-    assert_eq!(raft(&[THREE], &[]).to_name(&ready(THREE, &[])), (coordinators(THREE), vec![]));
+    assert_eq!(
+        raft(&[THREE], &[]).coordinators_to_record(&ready(THREE, &[])),
+        (coordinators(THREE), vec![])
+    );
     // A group that was founded again has the members that it has.
     let refounded = ClusterState { group: Some(GroupId(0x62)), ..state.clone() };
-    assert_eq!(raft(&[FOUR], &[]).to_name(&refounded), (coordinators(FOUR), vec![]));
+    assert_eq!(raft(&[FOUR], &[]).coordinators_to_record(&refounded), (coordinators(FOUR), vec![]));
     // So has one whose members are neither.
-    assert_eq!(raft(&[&[1, 5]], &[]).to_name(&state), (coordinators(&[1, 5]), vec![]));
+    assert_eq!(
+        raft(&[&[1, 5]], &[]).coordinators_to_record(&state),
+        (coordinators(&[1, 5]), vec![])
+    );
 }
 
 #[test]
@@ -238,19 +246,19 @@ fn step_by_step_a_change_comes_to_its_end() {
         let mut taken = Vec::new();
         loop {
             match next(&state, &here, None) {
-                Step::Rest | Step::Wait => break,
+                Step::Idle | Step::Wait => break,
                 Step::Move { to, .. } => {
                     taken.push("move");
                     let command = crate::state::Command::Move { to };
                     let applied = state.apply_in(command, &[set(now)]);
                     assert_eq!(applied, crate::state::Applied::Done);
                 }
-                Step::Vote(voters) => {
+                Step::ReplaceVoters(voters) => {
                     taken.push("vote");
                     assert_eq!(voters, ids(after));
                     here = raft(&[now, after], &[]);
                 }
-                Step::Finish(voters) => {
+                Step::FinishJoint(voters) => {
                     taken.push("finish");
                     assert_eq!(voters, ids(after));
                     let left: Vec<u64> =
@@ -264,7 +272,7 @@ fn step_by_step_a_change_comes_to_its_end() {
                     state.recorded = Some(recorded(after, &[]));
                     state.ready.clone_from(&state.recorded);
                 }
-                Step::Forget(left) => {
+                Step::RemoveLearners(left) => {
                     taken.push("forget");
                     assert!(left.iter().all(|on| now.contains(on) && !after.contains(on)));
                     here.learners.clear();

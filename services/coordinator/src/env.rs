@@ -1,0 +1,97 @@
+//! The surroundings that all parts of a coordinator share, and the way in which any of them ends the process.
+
+use plinth_api::coordinator::FoundingMember;
+use plinth_api::{ErrorCode, Target};
+use plinth_service::{Context, Failure};
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tracing::Instrument as _;
+
+use crate::config::ClusterFile;
+use crate::contacts::Contacts;
+use crate::meters::Meters;
+use crate::records::RecordError;
+
+/// The settings and handles that are fixed when the process starts.
+pub(crate) struct Env {
+    pub(crate) context: Context,
+    pub(crate) cluster: ClusterFile,
+    /// The foreman of this node, if it has one.
+    pub(crate) foreman: Option<Target>,
+    pub(crate) meters: Meters,
+    pub(crate) contacts: Contacts,
+    pub(crate) started_at: Instant,
+    /// The first fatal error.
+    broken: watch::Sender<Option<String>>,
+}
+
+impl Env {
+    pub(crate) fn new(context: Context, cluster: ClusterFile, foreman: Option<Target>) -> Env {
+        Env {
+            meters: Meters::new(context.metrics()),
+            contacts: Contacts::new(&cluster),
+            context,
+            cluster,
+            foreman,
+            started_at: Instant::now(),
+            broken: watch::Sender::new(None),
+        }
+    }
+
+    /// Runs to its end whatever happens to who asked for it.
+    ///
+    /// # Errors
+    /// The service is ending.
+    pub(crate) async fn run_to_completion<T: Send + 'static>(
+        &self,
+        name: &'static str,
+        work: impl Future<Output = Result<T, Failure>> + Send + 'static,
+    ) -> Result<T, Failure> {
+        match self.context.scope().spawn(name, work.in_current_span()).await {
+            Ok(Some(result)) => result,
+            Ok(None) | Err(_) => {
+                Err(Failure::new(ErrorCode::NotReady, "the coordinator is stopping"))
+            }
+        }
+    }
+
+    /// Notes that nothing more can be done here: the process must end.
+    pub(crate) fn set_broken(&self, reason: impl Into<String>) {
+        let reason = reason.into();
+        self.broken.send_if_modified(|broken| {
+            let first = broken.is_none();
+            broken.get_or_insert(reason);
+            first
+        });
+    }
+
+    /// A disk's refusal as an answer. A full disk clears by itself; anything else ends the process.
+    pub(crate) fn disk_failure(&self, error: &RecordError) -> Failure {
+        if let RecordError::Store(plinth_store::StoreError::Full { .. }) = error {
+            return Failure::new(ErrorCode::DiskFull, error.to_string());
+        }
+        self.set_broken(error.to_string());
+        Failure::new(ErrorCode::Damaged, error.to_string())
+    }
+
+    /// Waits until nothing more can be done here, and says why.
+    pub(crate) async fn until_broken(&self) -> String {
+        let mut broken = self.broken.subscribe();
+        loop {
+            if let Some(reason) = broken.borrow_and_update().clone() {
+                return reason;
+            }
+            if broken.changed().await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+
+    /// This coordinator as a member of a founding.
+    #[must_use]
+    pub(crate) fn as_member(&self, raft_id: u64) -> FoundingMember {
+        let service = self.context.service().clone();
+        let address = self.cluster.address(&service).unwrap_or(&self.context.pid().address);
+        FoundingMember { raft_id, address: address.to_owned(), service }
+    }
+}

@@ -1,0 +1,371 @@
+//! An operator's requests to add or remove a coordinator.
+//!
+//! A request only begins a change, by having the director record both memberships. It then waits while the driver takes the
+//! remaining steps, so the change completes even if the request or this leader does not.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures::future::join_all;
+use plinth_api::config::PatchState;
+use plinth_api::coordinator::{BOOTSTRAP, BootstrapReport, FoundingMember, STATUS};
+use plinth_api::members::{MemberOrdered, OrderMember, RecordMembers, refused};
+use plinth_api::{ErrorCode, Nothing, Outcome, Target};
+use plinth_service::Failure;
+use plinth_system_config::{Coordinator, MembersStep, Recorded, check_majority};
+use plinth_types::ServiceRef;
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::{Instant, sleep};
+
+use super::driver::Membership;
+use super::plan;
+use crate::config::{ASK_LIMIT, MEMBERS_LIMIT, MEMBERS_POLL, RECOVERY_PATIENCE};
+use crate::consensus::{Group, Seats};
+use crate::env::Env;
+use crate::state::ClusterState;
+
+/// How long a newcomer may take until it waits to be let in: it may just have been taken out.
+const NEWCOMER_LIMIT: Duration = Duration::from_secs(8);
+
+/// How long it may take until it answers at all.
+const ABSENT_LIMIT: Duration = Duration::from_secs(2);
+
+/// Executes membership requests one at a time.
+pub(crate) struct MemberRequests {
+    env: Arc<Env>,
+    membership: Arc<Membership>,
+    /// Held while a request is executed.
+    turn: Arc<tokio::sync::Mutex<()>>,
+    /// The request that last acquired `turn`.
+    in_flight: Mutex<Option<OrderMember>>,
+}
+
+impl MemberRequests {
+    pub(crate) fn new(env: Arc<Env>, membership: Arc<Membership>) -> MemberRequests {
+        MemberRequests { env, membership, turn: Arc::default(), in_flight: Mutex::default() }
+    }
+
+    /// Carries an order out, and answers once it is in storage. The same order again goes on with it.
+    ///
+    /// # Errors
+    /// Why it must not be; `no_quorum` where this is not the leader, and it has done nothing;
+    /// `commit_unknown_result` where the change may have begun: the next leader goes on with it.
+    pub(crate) async fn execute(
+        self: Arc<Self>,
+        group: Group,
+        request: OrderMember,
+    ) -> Result<MemberOrdered, Failure> {
+        let _turn = self.wait_for_turn(&request).await?;
+        let mut may_have_begun = false;
+        let result = self.begin_and_wait(&group, &request, &mut may_have_begun).await;
+        result.map_err(|failure| if may_have_begun { unknown_outcome(failure) } else { failure })
+    }
+
+    /// Waits until an order about the membership may be carried out: one is at a time.
+    ///
+    /// # Errors
+    /// Another one is being carried out. The same one is waited for.
+    async fn wait_for_turn(&self, request: &OrderMember) -> Result<OwnedMutexGuard<()>, Failure> {
+        let in_flight = || self.in_flight.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Ok(turn) = Arc::clone(&self.turn).try_lock_owned() {
+            *in_flight() = Some(request.clone());
+            return Ok(turn);
+        }
+        let other = in_flight().clone();
+        match other {
+            Some(other) if other != *request => {
+                let detail = format!(
+                    "another change is in progress: {}. Retry when it is complete",
+                    other.describe()
+                );
+                Err(Failure::new(ErrorCode::Unsatisfiable, detail).with("field", "service"))
+            }
+            _ => {
+                let turn = Arc::clone(&self.turn).lock_owned().await;
+                *in_flight() = Some(request.clone());
+                Ok(turn)
+            }
+        }
+    }
+
+    /// `may_be` is set once the change may have begun.
+    async fn begin_and_wait(
+        &self,
+        group: &Group,
+        request: &OrderMember,
+        may_have_begun: &mut bool,
+    ) -> Result<MemberOrdered, Failure> {
+        let (began, runtime) = (Instant::now(), self.env.context.runtime());
+        let mut has_begun = false;
+        loop {
+            let state = group.read().await?;
+            let recorded = state.recorded.as_ref().ok_or_else(|| {
+                Failure::new(ErrorCode::NotReady, "no configuration is recorded yet")
+            })?;
+            let step = classify(&state, recorded, &group.seats(), request)?;
+            let is_late = began.elapsed() >= MEMBERS_LIMIT;
+            let response = |status: PatchState, members: &[Coordinator]| {
+                MemberOrdered::new(request, status, recorded, members, state.epoch)
+            };
+            match step {
+                MembersStep::Done => {
+                    let status = match (plan::is_config_stored(&state), request.dry_run) {
+                        (true, _) if has_begun => Some(PatchState::Durable),
+                        (true, _) | (false, true) => Some(PatchState::Unchanged),
+                        // The coordinators alone have it: it could be lost with all their disks.
+                        (false, false) => is_late.then_some(PatchState::Recorded),
+                    };
+                    if let Some(status) = status {
+                        return Ok(response(status, &recorded.config.coordinators));
+                    }
+                }
+                MembersStep::UnderWay if runtime.fault("coordinator.answers_begun") => {
+                    return Ok(response(PatchState::Durable, &recorded.config.next_coordinators));
+                }
+                MembersStep::UnderWay => {
+                    (has_begun, *may_have_begun) = (true, true);
+                    self.membership.wake();
+                    if is_late {
+                        return Err(still_in_progress(request));
+                    }
+                }
+                MembersStep::Begin(after) => {
+                    if request.dry_run {
+                        self.check_preconditions(group, request, &after).await?;
+                        return Ok(response(PatchState::DryRun, &after));
+                    }
+                    if plan::is_config_stored(&state) {
+                        has_begun |= self
+                            .begin(group, (&state, recorded), request, after, may_have_begun)
+                            .await?;
+                    } else if began.elapsed() >= RECOVERY_PATIENCE || has_begun && is_late {
+                        return Err(not_ready());
+                    }
+                }
+                MembersStep::TakeBack if request.dry_run => {
+                    return Ok(response(PatchState::DryRun, &recorded.config.coordinators));
+                }
+                MembersStep::TakeBack => {
+                    if plan::is_config_stored(&state) {
+                        let cancel = cancellation(recorded, request);
+                        let result = was_recorded(self.membership.record(&state, &cancel).await);
+                        *may_have_begun |= result.is_ok();
+                        has_begun |= result?;
+                    } else if is_late {
+                        return Err(not_ready());
+                    }
+                }
+            }
+            if is_late {
+                let detail = "the change is not complete; repeat the request to continue it";
+                return Err(Failure::new(ErrorCode::DeadlineExceeded, detail));
+            }
+            sleep(MEMBERS_POLL).await;
+        }
+    }
+
+    /// What is known of who is to be let in, once all that can be known before is as it should be: it answers
+    /// there, waits to be let in, and with it a majority would answer.
+    async fn check_preconditions(
+        &self,
+        group: &Group,
+        request: &OrderMember,
+        after: &[Coordinator],
+    ) -> Result<Option<FoundingMember>, Failure> {
+        let newcomer = match &request.address {
+            Some(address) => Some(self.find_newcomer(group, &request.service, address).await?),
+            None => None,
+        };
+        let mut responding = self.responding_members(group, after).await;
+        responding.extend(newcomer.iter().map(|newcomer| newcomer.service.clone()));
+        check_majority(after, &responding).map_err(|error| Failure::from(refused(&error)))?;
+        Ok(newcomer)
+    }
+
+    /// Begins a change. Answers whether it has: not where the configuration has changed meanwhile. Sets `may_be`
+    /// once it can't be told from here that it has not.
+    async fn begin(
+        &self,
+        group: &Group,
+        (state, recorded): (&ClusterState, &Recorded),
+        request: &OrderMember,
+        mut after: Vec<Coordinator>,
+        may_have_begun: &mut bool,
+    ) -> Result<bool, Failure> {
+        let newcomer = self.check_preconditions(group, request, &after).await?;
+        // Until it is recorded nobody else waits for the newcomer.
+        let _reservation =
+            newcomer.as_ref().map(|newcomer| self.membership.reserve_learner(newcomer.raft_id));
+        if let Some(newcomer) = &newcomer {
+            self.membership.add_learner(group, newcomer).await?;
+            let is_same_service = |member: &&mut Coordinator| member.service == newcomer.service;
+            if let Some(member) = after.iter_mut().find(is_same_service) {
+                member.raft_id = newcomer.raft_id;
+            }
+        }
+        let result = self.record_both(state, recorded, request, after).await;
+        *may_have_begun |= result.is_ok();
+        result
+    }
+
+    async fn record_both(
+        &self,
+        state: &ClusterState,
+        recorded: &Recorded,
+        request: &OrderMember,
+        next_coordinators: Vec<Coordinator>,
+    ) -> Result<bool, Failure> {
+        let what = request.describe();
+        let config_version = recorded.config.config_version.next();
+        tracing::info!(target: "plinth_audit", %config_version, what, "the coordinators' membership changes");
+        let both = RecordMembers {
+            expected: recorded.config.config_version,
+            coordinators: recorded.config.coordinators.clone(),
+            next_coordinators,
+            what,
+        };
+        was_recorded(self.membership.record(state, &both).await)
+    }
+
+    /// The members that answer. This coordinator counts as answering.
+    async fn responding_members(
+        &self,
+        group: &Group,
+        members: &[Coordinator],
+    ) -> BTreeSet<ServiceRef> {
+        let me = self.env.context.service();
+        let seats = group.seats().all_voters();
+        let seats: BTreeMap<&ServiceRef, &str> =
+            seats.iter().map(|seat| (&seat.service, seat.address.as_str())).collect();
+        let asked = members.iter().map(|member| async {
+            if member.service == *me {
+                return Some(member.service.clone());
+            }
+            let target = Target::address(seats.get(&member.service)?);
+            let peers = self.env.context.peers();
+            let status = peers.call(&target, &STATUS, &Nothing {}, None, ASK_LIMIT).await.ok()?;
+            let is_same_service =
+                status.service == member.service && status.group == Some(group.id);
+            is_same_service.then(|| member.service.clone())
+        });
+        join_all(asked).await.into_iter().flatten().collect()
+    }
+
+    /// The coordinator that waits at an address to be let in.
+    async fn find_newcomer(
+        &self,
+        group: &Group,
+        service: &ServiceRef,
+        address: &str,
+    ) -> Result<FoundingMember, Failure> {
+        let target = Target::address(address);
+        let began = Instant::now();
+        loop {
+            let peers = self.env.context.peers();
+            let report = peers.call(&target, &BOOTSTRAP, &Nothing {}, None, ASK_LIMIT).await;
+            let why = match report {
+                Ok(report) => match check_waiting(group, service, &report) {
+                    Ok(()) => {
+                        let (service, raft_id) = (report.service, report.raft_id);
+                        return Ok(FoundingMember { service, raft_id, address: target.address });
+                    }
+                    Err(why) => (NEWCOMER_LIMIT, Failure::new(ErrorCode::Unsatisfiable, why)),
+                },
+                Err(error) => (
+                    ABSENT_LIMIT,
+                    Failure::new(
+                        ErrorCode::Unsatisfiable,
+                        format!(
+                            "no coordinator answers at {address} ({error}): start it there first, with `plinth node --coordinator {address}` on {}",
+                            service.node
+                        ),
+                    ),
+                ),
+            };
+            let (limit, failure) = why;
+            if began.elapsed() >= limit {
+                return Err(failure);
+            }
+            sleep(MEMBERS_POLL).await;
+        }
+    }
+}
+
+fn classify(
+    state: &ClusterState,
+    recorded: &Recorded,
+    seats: &Seats,
+    request: &OrderMember,
+) -> Result<MembersStep, Failure> {
+    let step = match &request.address {
+        Some(address) => {
+            let address = Some(Target::address(address).address);
+            let newcomer = Coordinator { service: request.service.clone(), raft_id: 0, address };
+            recorded.joining(&newcomer)
+        }
+        None => recorded.leaving(&request.service, plan::has_moved(state, seats)),
+    };
+    step.map_err(|error| refused(&error).into())
+}
+
+fn check_waiting(
+    group: &Group,
+    service: &ServiceRef,
+    report: &BootstrapReport,
+) -> Result<(), String> {
+    if report.service != *service {
+        return Err(format!("the service at that address is {}, not {service}", report.service));
+    }
+    if report.joining != Some(group.id) {
+        return Err(format!(
+            "{service} is not waiting to join this group: its own /v1/status shows what it is waiting for"
+        ));
+    }
+    Ok(())
+}
+
+/// Whether the director has recorded it. One that is away, is just ending, or builds on another
+/// configuration by now has not, or it shows when the coordinators are read again.
+fn was_recorded(recorded: Result<(), Failure>) -> Result<bool, Failure> {
+    match recorded {
+        Ok(()) => Ok(true),
+        Err(Failure(problem)) => match problem.code {
+            ErrorCode::Unsatisfiable | ErrorCode::InvalidRequest => Err(Failure(problem)),
+            _ => Ok(false),
+        },
+    }
+}
+
+fn cancellation(recorded: &Recorded, request: &OrderMember) -> RecordMembers {
+    RecordMembers {
+        expected: recorded.config.config_version,
+        coordinators: recorded.config.coordinators.clone(),
+        next_coordinators: Vec::new(),
+        what: format!("the addition of coordinator {} is cancelled", request.service),
+    }
+}
+
+/// What is told where the change may have begun: it goes on whatever has failed, or comes yet.
+pub(crate) fn unknown_outcome(failure: Failure) -> Failure {
+    let Failure(problem) = failure;
+    if problem.outcome != Outcome::NotCommitted {
+        return Failure(problem);
+    }
+    let detail = format!(
+        "the change may have begun, in which case it continues by itself ({}); see /v1/members, or retry",
+        problem.detail
+    );
+    Failure::new(ErrorCode::CommitUnknownResult, detail)
+}
+
+fn still_in_progress(request: &OrderMember) -> Failure {
+    let what = request.describe();
+    let detail = format!("{what} is in progress and continues automatically; see /v1/members");
+    Failure::new(ErrorCode::DeadlineExceeded, detail)
+}
+
+fn not_ready() -> Failure {
+    let detail = "no epoch is ready, and a membership change must be stored first; /v1/status shows the cause";
+    Failure::new(ErrorCode::NotReady, detail)
+}

@@ -1,0 +1,349 @@
+//! The nodes that have reported lately. In memory only: a node that does not report any more is
+//! gone, and a coordinator that starts knows nobody.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use plinth_api::coordinator::ProcessRow;
+use plinth_api::foreman::{NodeReport, Worker, WorkerState};
+use plinth_system_config::NodeState;
+use plinth_types::{
+    ClusterId, Incarnation, NodeId, Pid, ServiceKind, ServiceName, ServiceRef, StoreId,
+};
+use tokio::time::Instant;
+
+use crate::config::{REPORT_LIFE, REPORT_ROUND};
+
+/// A director that stands by.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Candidate {
+    /// Which service.
+    pub(crate) service: ServiceRef,
+    /// Which process.
+    pub(crate) pid: Pid,
+}
+
+/// Node reports, each kept for [`REPORT_LIFE`].
+#[derive(Debug, Default)]
+pub(crate) struct Reports {
+    reports: BTreeMap<NodeId, (Instant, NodeReport)>,
+    /// The foreman that was last refused a node's name.
+    refused: BTreeMap<NodeId, Incarnation>,
+    /// When the first report arrived after a time without any: after a start, a freeze or a partition.
+    listening_since: Option<Instant>,
+}
+
+impl Reports {
+    /// Takes up a report. Answers whether it says something new.
+    pub(super) fn report(&mut self, now: Instant, report: NodeReport) -> bool {
+        self.expire(now);
+        if !self.is_listening(now) {
+            self.listening_since = Some(now);
+        }
+        let before = self.reports.insert(report.node.clone(), (now, report.clone()));
+        before.is_none_or(|(_, before)| before != report)
+    }
+
+    /// Returns true if every running node has had the time to report. Before that, a missing report says nothing.
+    pub(crate) fn has_listened(&self, now: Instant) -> bool {
+        self.is_listening(now)
+            && self.listening_since.is_some_and(|since| now >= since + REPORT_ROUND)
+    }
+
+    /// Returns false if no node at all has reported for two rounds, which points to this coordinator.
+    fn is_listening(&self, now: Instant) -> bool {
+        self.reports.values().any(|(at, _)| now < *at + 2 * REPORT_ROUND)
+    }
+
+    /// The last report of the node's name that counts now, where another foreman has sent it.
+    #[must_use]
+    pub(crate) fn rival(&self, now: Instant, report: &NodeReport) -> Option<&NodeReport> {
+        let mut nodes = self.nodes(now);
+        nodes.find(|known| {
+            known.node == report.node && known.foreman.incarnation != report.foreman.incarnation
+        })
+    }
+
+    /// Notes that a foreman is refused its node's name. Answers whether the refusal is new.
+    pub(super) fn refuse(&mut self, report: &NodeReport) -> bool {
+        let foreman = report.foreman.incarnation;
+        self.refused.insert(report.node.clone(), foreman) != Some(foreman)
+    }
+
+    /// Forgets who has not reported for too long.
+    fn expire(&mut self, now: Instant) {
+        self.reports.retain(|_, (at, _)| now.saturating_duration_since(*at) < REPORT_LIFE);
+    }
+
+    /// The reports that count now, in the order of nodes.
+    pub(crate) fn nodes(&self, now: Instant) -> impl Iterator<Item = &NodeReport> {
+        self.reports
+            .values()
+            .filter(move |(at, _)| now.saturating_duration_since(*at) < REPORT_LIFE)
+            .map(|(_, report)| report)
+    }
+
+    /// The problems that nodes report about their certificates, each prefixed with the node's name.
+    pub(crate) fn certificate_problems(&self, now: Instant) -> Vec<String> {
+        let mut problems = Vec::new();
+        for NodeReport { node, certificate, .. } in self.nodes(now) {
+            let reported = certificate.iter().flat_map(|certificate| &certificate.problems);
+            problems.extend(reported.map(|problem| format!("{node}: {problem}")));
+        }
+        problems
+    }
+
+    /// The nodes of `wanted` that have not reported this cluster's id as written.
+    #[must_use]
+    pub(crate) fn without_id(
+        &self,
+        now: Instant,
+        wanted: &BTreeSet<NodeId>,
+        cluster: ClusterId,
+    ) -> Vec<NodeId> {
+        let written: BTreeSet<&NodeId> = self
+            .nodes(now)
+            .filter(|report| report.cluster == Some(cluster))
+            .map(|report| &report.node)
+            .collect();
+        wanted.iter().filter(|node| !written.contains(node)).cloned().collect()
+    }
+
+    /// The directories of the durable workers that run.
+    #[must_use]
+    pub(crate) fn living_stores(&self, now: Instant) -> BTreeSet<StoreId> {
+        let workers = self.nodes(now).flat_map(|report| &report.workers);
+        let living = workers.filter(|worker| worker.state == WorkerState::Up);
+        living.filter_map(|worker| worker.store).collect()
+    }
+
+    /// Whether a node has reported and may yet bring up what it has.
+    #[must_use]
+    pub(crate) fn is_starting(&self, now: Instant, node: &NodeId) -> bool {
+        self.nodes(now).any(|report| report.node == *node && !report.settled)
+    }
+
+    /// Whether a node has reported lately.
+    #[must_use]
+    pub(crate) fn has_reported(&self, now: Instant, node: &NodeId) -> bool {
+        self.nodes(now).any(|report| report.node == *node)
+    }
+
+    /// The same with their processes.
+    #[must_use]
+    pub(crate) fn running_stores(&self, now: Instant) -> BTreeMap<StoreId, Pid> {
+        let workers = self.nodes(now).flat_map(|report| &report.workers);
+        let running = workers.filter(|worker| worker.state == WorkerState::Up);
+        running.filter_map(|worker| Some((worker.store?, worker.pid.clone()?))).collect()
+    }
+
+    /// The directors that run, with their nodes and processes.
+    pub(crate) fn directors(&self, now: Instant) -> impl Iterator<Item = (&NodeId, &Worker, &Pid)> {
+        self.nodes(now)
+            .flat_map(|report| report.workers.iter().map(move |worker| (&report.node, worker)))
+            .filter(|(_, worker)| worker.name.kind == ServiceKind::Director)
+            .filter(|(_, worker)| worker.state == WorkerState::Up)
+            .filter_map(|(node, worker)| Some((node, worker, worker.pid.as_ref()?)))
+    }
+
+    /// The director to appoint next: one that stands by and is none of `spent`, on the preferred
+    /// node if there is one. A node that is being drained is the last choice, one that was removed
+    /// none.
+    #[must_use]
+    pub(crate) fn candidate(
+        &self,
+        now: Instant,
+        spent: &BTreeSet<Incarnation>,
+        prefer: &NodeId,
+        node_state: impl Fn(&NodeId) -> NodeState,
+    ) -> Option<Candidate> {
+        let mut found: Vec<Candidate> = self
+            .directors(now)
+            .filter(|(_, _, pid)| !spent.contains(&pid.incarnation))
+            .filter(|(node, ..)| node_state(node) != NodeState::Removed)
+            .map(|(node, worker, pid)| Candidate {
+                service: ServiceRef::new(worker.name, node.clone()),
+                pid: pid.clone(),
+            })
+            .collect();
+        found.sort_by_key(|candidate| {
+            let node = &candidate.service.node;
+            (node_state(node), node != prefer, candidate.service.clone())
+        });
+        found.into_iter().next()
+    }
+
+    /// Every living process that a foreman knows, and the foremen, in the order of node and name.
+    #[must_use]
+    pub(crate) fn processes(
+        &self,
+        now: Instant,
+        scheme: &str,
+        role: impl Fn(&ServiceRef, &Pid) -> &'static str,
+    ) -> Vec<ProcessRow> {
+        let row = |service: ServiceRef, pid: &Pid| ProcessRow {
+            service: service.name.to_string(),
+            node: service.node.clone(),
+            os_pid: pid.os_pid,
+            url: format!("{scheme}://{}", pid.address),
+            role: role(&service, pid).to_owned(),
+        };
+        let mut rows = Vec::new();
+        for report in self.nodes(now) {
+            let mut living: Vec<(ServiceName, &Pid)> =
+                vec![(ServiceName::new(ServiceKind::Foreman, 1), &report.foreman)];
+            living.extend(
+                report.workers.iter().filter(|worker| worker.state == WorkerState::Up).filter_map(
+                    |worker: &Worker| worker.pid.as_ref().map(|pid| (worker.name, pid)),
+                ),
+            );
+            living.sort_by_key(|(name, _)| name.to_string());
+            rows.extend(
+                living
+                    .into_iter()
+                    .map(|(name, pid)| row(ServiceRef::new(name, report.node.clone()), pid)),
+            );
+        }
+        rows
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use plinth_types::Zone;
+    use std::time::Duration;
+
+    fn pid(node: &NodeId, incarnation: u64) -> Pid {
+        Pid {
+            node: node.clone(),
+            os_pid: 1,
+            incarnation: Incarnation(incarnation),
+            address: format!("{node}:{incarnation}"),
+        }
+    }
+
+    fn report(node: &str, directors: &[u64], cluster: Option<ClusterId>) -> NodeReport {
+        let node: NodeId = node.parse().unwrap();
+        let workers = directors
+            .iter()
+            .enumerate()
+            .map(|(index, incarnation)| Worker {
+                name: ServiceName::new(ServiceKind::Director, index as u32 + 1),
+                state: WorkerState::Up,
+                pid: Some(pid(&node, *incarnation)),
+                store: None,
+                announced: true,
+                exits: 0,
+                last_exit: None,
+                restarts: None,
+                format_level: None,
+            })
+            .collect();
+        NodeReport {
+            zone: Zone::of_node(&node),
+            foreman: pid(&node, 1_000),
+            node,
+            cluster,
+            kinds: vec![],
+            workers,
+            settled: true,
+            format_level: None,
+            certificate: None,
+        }
+    }
+
+    #[test]
+    fn another_foreman_of_a_node_is_a_rival_for_as_long_as_its_report_counts() {
+        let mut reports = Reports::default();
+        let now = Instant::now();
+        let first = report("a", &[], None);
+        let second = NodeReport { foreman: pid(&first.node, 1_001), ..first.clone() };
+        assert_eq!(reports.rival(now, &first), None);
+        reports.report(now, first.clone());
+        assert_eq!(reports.rival(now, &first), None);
+        assert_eq!(reports.rival(now, &second), Some(&first));
+        assert_eq!(reports.rival(now + REPORT_LIFE, &second), None);
+        assert!(reports.refuse(&second));
+        assert!(!reports.refuse(&second));
+    }
+
+    const fn in_use(_: &NodeId) -> NodeState {
+        NodeState::InUse
+    }
+
+    #[test]
+    fn a_report_counts_for_three_seconds() {
+        let mut reports = Reports::default();
+        let start = Instant::now();
+        assert!(reports.report(start, report("a", &[1], None)));
+        assert!(!reports.report(start + Duration::from_secs(2), report("a", &[1], None)));
+        assert!(reports.report(start + Duration::from_secs(2), report("a", &[2], None)));
+        assert_eq!(reports.nodes(start + Duration::from_millis(4_999)).count(), 1);
+        assert_eq!(reports.nodes(start + Duration::from_secs(5)).count(), 0);
+    }
+
+    #[test]
+    fn silence_means_nothing_until_a_round_after_the_first_report() {
+        let mut reports = Reports::default();
+        let start = Instant::now();
+        // The second time follows a freeze, in which only the older report expired.
+        for first in [start, start + REPORT_LIFE] {
+            assert!(!reports.has_listened(first));
+            reports.report(first, report("a", &[], None));
+            reports.report(first + REPORT_ROUND / 2, report("b", &[], None));
+            assert!(!reports.has_listened(first + REPORT_ROUND / 2));
+            assert!(reports.has_listened(first + REPORT_ROUND));
+        }
+    }
+
+    #[test]
+    fn a_spent_director_is_never_chosen_again() {
+        let mut reports = Reports::default();
+        let now = Instant::now();
+        reports.report(now, report("a", &[1], None));
+        reports.report(now, report("b", &[2], None));
+        let prefer: NodeId = "b".parse().unwrap();
+        let mut spent = BTreeSet::new();
+        let mut chosen = Vec::new();
+        while let Some(candidate) = reports.candidate(now, &spent, &prefer, in_use) {
+            spent.insert(candidate.pid.incarnation);
+            chosen.push(candidate.pid.incarnation.0);
+        }
+        assert_eq!(chosen, [2, 1]);
+    }
+
+    #[test]
+    fn a_director_on_a_node_that_is_to_go_is_the_last_choice_or_none() {
+        let mut reports = Reports::default();
+        let now = Instant::now();
+        for (node, incarnation) in [("a", 1), ("b", 2), ("c", 3)] {
+            reports.report(now, report(node, &[incarnation], None));
+        }
+        let node_state = |node: &NodeId| match node.as_str() {
+            "a" => NodeState::Draining,
+            "b" => NodeState::Removed,
+            _ => NodeState::InUse,
+        };
+        let prefer: NodeId = "a".parse().unwrap();
+        let mut spent = BTreeSet::new();
+        let mut chosen = Vec::new();
+        while let Some(candidate) = reports.candidate(now, &spent, &prefer, node_state) {
+            spent.insert(candidate.pid.incarnation);
+            chosen.push(candidate.pid.incarnation.0);
+        }
+        assert_eq!(chosen, [3, 1]);
+    }
+
+    #[test]
+    fn a_node_counts_only_with_this_clusters_id_written() {
+        let mut reports = Reports::default();
+        let now = Instant::now();
+        reports.report(now, report("a", &[], Some(ClusterId(1))));
+        reports.report(now, report("b", &[], None));
+        reports.report(now, report("c", &[], Some(ClusterId(2))));
+        let wanted: BTreeSet<NodeId> =
+            ["a", "b", "c", "d"].map(|name| name.parse().unwrap()).into();
+        let missing = reports.without_id(now, &wanted, ClusterId(1));
+        assert_eq!(missing.iter().map(NodeId::as_str).collect::<Vec<_>>(), ["b", "c", "d"]);
+    }
+}

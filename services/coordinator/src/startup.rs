@@ -1,0 +1,131 @@
+//! The bootstrap's outcome: whether this coordinator has decided what to start from.
+//!
+//! A coordinator begins to lead only after the decision. The decision is withdrawn when the coordinator leaves its group,
+//! or suspects that another group has replaced it.
+
+use std::sync::Arc;
+
+use plinth_api::coordinator::Bootstrap;
+use plinth_service::Context;
+use plinth_types::{ConfigVersion, Epoch};
+use tokio::sync::watch;
+
+use crate::state::Command;
+
+/// The source that is shown before a coordinator knows how it starts.
+const DECIDING: &str = "deciding";
+
+/// How far the bootstrap is.
+#[derive(Clone, Debug)]
+pub(crate) enum StartupPhase {
+    /// Not decided: nobody is appointed.
+    Deciding,
+    /// Decided. A configuration above the group's, where one was found.
+    Decided(Option<Arc<Command>>),
+}
+
+/// The status before a coordinator knows how it starts.
+#[must_use]
+pub(crate) fn deciding() -> Bootstrap {
+    Bootstrap {
+        source: DECIDING.to_owned(),
+        storage: None,
+        epoch: Epoch::ZERO,
+        config_version: ConfigVersion(0),
+        rejected: Vec::new(),
+        waiting_for: None,
+    }
+}
+
+/// Owns the decision, together with the status and the readiness check that report it.
+pub(crate) struct Startup {
+    context: Context,
+    /// The `bootstrap` section of `/v1/status`.
+    status: watch::Sender<Bootstrap>,
+    /// Changes only while `status` is locked, so that the two agree.
+    phase: watch::Sender<StartupPhase>,
+}
+
+impl Startup {
+    pub(crate) fn new(context: Context) -> Startup {
+        Startup {
+            context,
+            status: watch::Sender::new(deciding()),
+            phase: watch::Sender::new(StartupPhase::Deciding),
+        }
+    }
+
+    pub(crate) fn status(&self) -> Bootstrap {
+        self.status.borrow().clone()
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<StartupPhase> {
+        self.phase.subscribe()
+    }
+
+    /// Whether the bootstrap is decided.
+    #[must_use]
+    pub(crate) fn is_decided(&self) -> bool {
+        matches!(*self.phase.borrow(), StartupPhase::Decided(_))
+    }
+
+    /// The bootstrap is decided, unless it is already, or the group has been left meanwhile.
+    pub(crate) fn decide_first(
+        &self,
+        bootstrap: Bootstrap,
+        adopt: Option<Arc<Command>>,
+        has_group: &dyn Fn() -> bool,
+    ) {
+        self.status.send_if_modified(|status| {
+            let is_first = status.source == DECIDING && has_group();
+            if is_first {
+                self.publish_decision(&bootstrap, adopt);
+                *status = bootstrap;
+            }
+            is_first
+        });
+    }
+
+    /// The bootstrap is decided by a founding, whatever was thought before.
+    pub(crate) fn decide(&self, bootstrap: Bootstrap, adopt: Option<Arc<Command>>) {
+        self.status.send_modify(|status| {
+            self.publish_decision(&bootstrap, adopt);
+            *status = bootstrap;
+        });
+    }
+
+    /// Called while the status changes, so that the two never tell different things.
+    fn publish_decision(&self, bootstrap: &Bootstrap, adopt: Option<Arc<Command>>) {
+        tracing::info!(source = bootstrap.source, epoch = %bootstrap.epoch, "bootstrap decided");
+        self.context.runtime().mark(format_args!("coordinator.bootstrap.{}", bootstrap.source));
+        self.phase.send_replace(StartupPhase::Decided(adopt));
+        self.context.set_check("bootstrap", Ok(()));
+    }
+
+    /// Has the bootstrap decide anew.
+    pub(crate) fn undecide(&self, why: &str) {
+        self.status.send_modify(|status| {
+            *status = deciding();
+            self.phase.send_replace(StartupPhase::Deciding);
+            self.context.set_check("bootstrap", Err(why.to_owned()));
+        });
+    }
+
+    pub(crate) fn report_waiting(&self, what: &str, rejected: &[String]) {
+        self.status.send_if_modified(|bootstrap| {
+            if bootstrap.source != DECIDING {
+                return false;
+            }
+            let is_new = bootstrap.waiting_for.as_deref() != Some(what);
+            if is_new {
+                tracing::info!(waiting_for = what, "bootstrap");
+                bootstrap.waiting_for = Some(what.to_owned());
+            }
+            bootstrap.rejected = rejected.to_vec();
+            is_new
+        });
+        if !self.is_decided() {
+            self.context.set_check("bootstrap", Err(format!("waiting for {what}")));
+        }
+    }
+}
