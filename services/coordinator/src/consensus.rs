@@ -72,7 +72,7 @@ impl Consensus {
         }
     }
 
-    /// The group that it is active in.
+    /// Returns the group in which Raft is running, if any.
     #[must_use]
     pub(crate) fn active(&self) -> Option<Group> {
         self.group.borrow().clone()
@@ -88,23 +88,24 @@ impl Consensus {
         self.recovering_since.borrow().map(|since| since.elapsed())
     }
 
-    /// Where a request is served that needs the leader. One that a coordinator has passed on is
-    /// never passed on again.
+    /// Finds the leader for a request. A request that another coordinator has `forwarded` is not forwarded again.
     ///
     /// # Errors
-    /// `no_quorum`, at once.
+    /// `no_quorum`, without waiting for an election.
     pub(crate) fn route(&self, forwarded: bool) -> Result<Route, Failure> {
         let group = self.active().ok_or_else(|| {
             let waiting = self.startup.status().waiting_for;
             let why = waiting.unwrap_or_else(|| "the bootstrap is under way".to_owned());
             no_quorum(format!("the coordinators' group is not founded or joined yet: {why}"))
         })?;
+
         if group.is_leading() {
             if group.has_lost_quorum() {
                 return Err(no_quorum("no majority of the coordinators answers the leader"));
             }
             return Ok(Route::Local(group));
         }
+
         let leader = group.leader().filter(|leader| *leader != group.raft_id && !forwarded);
         let leader = leader.and_then(|leader| {
             let member = group.members().into_iter().find(|member| member.raft_id == leader)?;
@@ -115,10 +116,10 @@ impl Consensus {
             .ok_or_else(|| no_quorum("the coordinators have no leader now: try again"))
     }
 
-    /// Passes a request on.
+    /// Forwards a request to the leader.
     ///
     /// # Errors
-    /// What the leader answers, or that it does not.
+    /// The leader's error, or the leader does not respond.
     pub(crate) async fn forward<Req: Serialize, Resp: DeserializeOwned>(
         &self,
         leader: &Leader,
@@ -129,10 +130,11 @@ impl Consensus {
         Ok(peers.call(&leader.target, endpoint, request, None, FORWARD_LIMIT).await?)
     }
 
-    /// The same with a store that is trusted so far.
+    /// Starts Raft and its tasks, unless Raft is already running in this group. With [`Trust::Asked`], it neither votes
+    /// nor accepts entries until the rollback check has passed.
     ///
     /// # Errors
-    /// As above.
+    /// The store cannot be read, or Raft fails to start.
     pub(crate) async fn start(
         self: &Arc<Self>,
         stored_group: StoredGroup<'_>,
@@ -143,12 +145,16 @@ impl Consensus {
         if self.active().is_some_and(|group| group.id == id) {
             return Ok(());
         }
+
+        // Note what the store holds before Raft changes it: the rollback check compares this with the peers' view.
         let store = Arc::clone(store);
         let (machine, states) =
             Machine::open(Arc::clone(&store)).map_err(|error| error.to_string())?;
         let stored = StoredProgress::read(&store).await.map_err(|error| error.to_string())?;
         let progress = ProgressTable::of_store(&stored);
         let admission = Admission::new(stored, trust);
+
+        // Start Raft on this service's tasks and randomness, so that a simulation stays deterministic.
         let (peers, contacts) = (self.env.context.peers().clone(), self.env.contacts.clone());
         let network =
             Network::new(peers, contacts, (id, raft_id), progress.clone(), admission.clone());
@@ -163,6 +169,8 @@ impl Consensus {
             .enter(with_random(self.env.context.runtime().random(), raft))
             .await
             .map_err(|error| format!("Raft does not start: {error}"))?;
+
+        // Publish the group before its tasks start, since they exit if it is not the active one.
         let founding = founding.cloned().map(Arc::new);
         let caught_up = Arc::default();
         let group = Group {
@@ -178,6 +186,7 @@ impl Consensus {
             caught_up,
         };
         self.group.send_replace(Some(group.clone()));
+
         let scope = self.env.context.scope();
         drop(scope.spawn("group", Arc::clone(self).publish_status(group.clone())));
         let timer = ElectionTimer {
@@ -200,15 +209,16 @@ impl Consensus {
         Ok(())
     }
 
-    /// Stops Raft, if it runs. It never acts in that group again before [`Node::activate`].
+    /// Stops Raft if it is running, and withdraws the bootstrap's decision.
     pub(crate) async fn stop(&self) {
         let Some(group) = self.group.send_replace(None) else { return };
         self.startup.undecide("the group was renounced");
-        // Its result only says that it had ended before.
+
+        // An error only means that Raft had stopped already.
         drop(group.raft.shutdown().await);
     }
 
-    /// Shows the group's epoch, and notes its end.
+    /// Publishes the epoch and the Raft role during one run of Raft, and ends the process if Raft fails.
     async fn publish_status(self: Arc<Self>, group: Group) {
         let mut states = group.states.clone();
         let mut metrics = group.raft.metrics();
@@ -219,6 +229,8 @@ impl Consensus {
                 let is_recovering = state.ready_director().is_none();
                 *since = is_recovering.then(|| since.unwrap_or_else(Instant::now));
             });
+
+            // Raft may stop only after `stop` has withdrawn its group.
             let is_current = self.active().is_some_and(|active| active.is_same_run(&group));
             {
                 let metrics = metrics.borrow_and_update();
@@ -238,6 +250,7 @@ impl Consensus {
             if !is_current {
                 return;
             }
+
             tokio::select! {
                 biased;
                 changed = metrics.changed() => if changed.is_err() { return },
@@ -247,8 +260,8 @@ impl Consensus {
     }
 }
 
-/// One of the founders starts the group: the first, and should it be lost before it has, the next.
-/// All name the same members, so a second call changes nothing.
+/// Writes a new group's first membership to Raft. The founding members try in turn, in case an earlier one has died. All
+/// of them name the same members, so a second attempt changes nothing.
 async fn initialize(group: Group, founding: Arc<Founding>) {
     let Some(turn) = founding.members.iter().position(|member| member.raft_id == group.raft_id)
     else {
@@ -259,6 +272,7 @@ async fn initialize(group: Group, founding: Arc<Founding>) {
     if !matches!(group.raft.is_initialized().await, Ok(false)) {
         return;
     }
+
     let members: std::collections::BTreeMap<u64, Member> = founding
         .members
         .iter()

@@ -38,10 +38,10 @@ impl Env {
         }
     }
 
-    /// Runs to its end whatever happens to who asked for it.
+    /// Runs `work` in its own task, so that it completes even if the caller is cancelled.
     ///
     /// # Errors
-    /// The service is ending.
+    /// The error of `work`, or `not_ready` if the service is stopping.
     pub(crate) async fn run_to_completion<T: Send + 'static>(
         &self,
         name: &'static str,
@@ -55,7 +55,7 @@ impl Env {
         }
     }
 
-    /// Notes that nothing more can be done here: the process must end.
+    /// Reports a fatal error, which ends the process. Only the first reason is kept.
     pub(crate) fn set_broken(&self, reason: impl Into<String>) {
         let reason = reason.into();
         self.broken.send_if_modified(|broken| {
@@ -65,7 +65,7 @@ impl Env {
         });
     }
 
-    /// A disk's refusal as an answer. A full disk clears by itself; anything else ends the process.
+    /// Converts a store error to a response. A full disk may clear by itself; any other error ends the process.
     pub(crate) fn disk_failure(&self, error: &RecordError) -> Failure {
         if let RecordError::Store(plinth_store::StoreError::Full { .. }) = error {
             return Failure::new(ErrorCode::DiskFull, error.to_string());
@@ -74,7 +74,7 @@ impl Env {
         Failure::new(ErrorCode::Damaged, error.to_string())
     }
 
-    /// Waits until nothing more can be done here, and says why.
+    /// Waits for a fatal error, and returns its reason.
     pub(crate) async fn until_broken(&self) -> String {
         let mut broken = self.broken.subscribe();
         loop {
@@ -87,7 +87,7 @@ impl Env {
         }
     }
 
-    /// This coordinator as a member of a founding.
+    /// Returns this coordinator's name and address as a member with the given Raft id.
     #[must_use]
     pub(crate) fn as_member(&self, raft_id: u64) -> FoundingMember {
         let service = self.context.service().clone();

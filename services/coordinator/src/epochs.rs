@@ -27,30 +27,29 @@ use crate::env::Env;
 use crate::registry::{Candidate, Registry};
 use crate::state::{Applied, ClusterState, Command};
 
-/// The cause where an appointment is void and nobody says why.
+/// The cause of an epoch's end if its appointment was voided without a reason.
 const VOID_CAUSE: &str = "the appointment is void";
 
-/// What the leader sees of the current epoch.
+/// The leader's view of the current epoch, for `/v1/status`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct EpochView {
-    /// The director's phase, as its monitor stream tells it.
+    /// The director's phase, from its monitor stream.
     pub(crate) phase: Option<String>,
     /// The director that is watched.
     pub(crate) watched: Option<Incarnation>,
-    /// Why nothing goes on.
+    /// The reason why no epoch can begin.
     pub(crate) problem: Option<String>,
 }
 
-/// What the leader's task is told.
+/// A message from a handler to the leader's task.
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// A director says why it exits.
+    /// A director reports why it exits.
     EpochEnded(EpochEnded),
-    /// A new epoch is asked for.
+    /// A request for a new epoch.
     Begin {
-        /// In place of this one; nothing, where that is not the latest any more.
+        /// The epoch to end. The request is ignored if this is no longer the latest.
         superseded: Epoch,
-        /// Why.
         reason: String,
     },
 }
@@ -179,26 +178,28 @@ impl Appointer {
     }
 }
 
+/// The appointer's state during one term of leadership.
 struct Term<'a> {
     env: &'a Env,
     registry: &'a Registry,
     view: &'a watch::Sender<EpochView>,
     group: &'a Group,
     past: &'a mut PastDirectors,
-    /// Why the next epoch begins, where something has ended the one before.
+    /// The reason why the last epoch ended.
     cause: Option<String>,
-    /// Why the last ready epoch ended.
+    /// The reason why the last ready epoch ended.
     outage: Option<String>,
+    /// The services that the last director blamed for its exit.
     suspects: Vec<ServiceRef>,
     /// The last director's list of slow and half-connected nodes, held for the next one.
     faulty_nodes: Vec<FaultyNode>,
-    /// Whether this leader has appointed nobody yet.
+    /// True until the term's first appointment, which has no backoff.
     is_first: bool,
-    /// Whether somebody has asked for the next epoch.
+    /// True if the next epoch was requested, and therefore skips the backoff.
     is_requested: bool,
-    /// Epochs in place of which another one was asked for.
+    /// The epochs that a request has ended. They do not count as failures.
     ended_on_request: BTreeSet<Epoch>,
-    /// The latest epoch that a director has heard of, where the coordinators' group does not know it.
+    /// The highest epoch that a director has met and this group does not know, such as one of a lost group.
     above: Option<Epoch>,
 }
 
@@ -219,8 +220,9 @@ impl Term<'_> {
         });
     }
 
-    /// What comes before any appointment.
+    /// Commits the bootstrap's results, which must precede any appointment.
     async fn prepare(&self, adopt: Option<&Command>) -> Result<(), Failure> {
+        // The first leader of a new group writes the founding to Raft.
         let state = self.group.read().await?;
         if state.group.is_none() {
             let founding = self.group.founding.as_deref().ok_or_else(|| {
@@ -230,6 +232,8 @@ impl Term<'_> {
             let found = Command::Found { cluster, founding: founding.clone() };
             self.group.write(found).await?;
         }
+
+        // Invariant 11: Raft was rolled back, and a worker has a newer configuration.
         if let Some(adopt) = adopt {
             self.env.context.runtime().mark("coordinator.adopted_stored_config");
             self.group.write(adopt.clone()).await?;
@@ -237,6 +241,7 @@ impl Term<'_> {
         Ok(())
     }
 
+    /// Watches the appointed director until its epoch ends, or appoints one if there is none.
     async fn step(&mut self, events: &mut mpsc::Receiver<Event>) -> Result<(), Failure> {
         let state = self.group.read().await?;
         match state.appointed.as_ref() {
@@ -251,7 +256,7 @@ impl Term<'_> {
         }
     }
 
-    /// An epoch is over.
+    /// Retires a director, and keeps the cause and the suspects for its successor.
     fn end_epoch(&mut self, appointed: &Appointed, cause: String, suspects: Vec<ServiceRef>) {
         tracing::warn!(epoch = %appointed.epoch, director = %appointed.service, cause, "the epoch is over");
         let was_ready = self.group.state().ready_epoch == appointed.epoch;
@@ -259,6 +264,7 @@ impl Term<'_> {
         if was_ready {
             self.outage = Some(cause.clone());
         }
+
         self.past.spent.insert(appointed.pid.incarnation);
         self.cause = Some(cause);
         self.past.last_ended = Some(appointed.clone());
@@ -266,13 +272,17 @@ impl Term<'_> {
         self.view.send_replace(EpochView::default());
     }
 
-    /// Makes sure that the appointed director lives and knows of its epoch. Answers the span of the
-    /// recovery that it begins, if it has just been told.
+    /// Checks that the appointed director is alive, and sends it the appointment unless it has it. Returns the span of
+    /// the recovery if this call began one.
+    ///
+    /// # Errors
+    /// The cause for which the epoch must end.
     async fn contact_director(
         &self,
         state: &ClusterState,
         appointed: &Appointed,
     ) -> Result<Option<Span>, String> {
+        // An earlier leader may have sent the appointment already.
         let peers = self.env.context.peers();
         let target = Target::from(&appointed.pid);
         let who = &appointed.service;
@@ -287,6 +297,8 @@ impl Term<'_> {
         if status.epoch != Epoch::ZERO {
             return Err(format!("{who} serves epoch {}", status.epoch));
         }
+
+        // The director is still a standby.
         let span = recovery_span(&self.env.context.service().to_string(), appointed.epoch.0);
         let age = self.group.since.elapsed().as_millis();
         let appointment = Appointment {
@@ -308,7 +320,7 @@ impl Term<'_> {
         }
     }
 
-    /// Watches the director until its epoch is over.
+    /// Watches the director until its epoch ends.
     async fn watch_director(
         &mut self,
         appointed: &Appointed,
@@ -317,7 +329,8 @@ impl Term<'_> {
     ) {
         let epoch = appointed.epoch;
         let director = appointed.pid.incarnation;
-        // A change of the parameters holds from the next line on.
+
+        // Read the timeout for each line of the monitor stream, so that a changed parameter applies at once.
         let known = self.group.states.clone();
         let failure_timeout = || {
             let state = known.borrow();
@@ -325,6 +338,8 @@ impl Term<'_> {
             let now = recorded.map(|recorded| recorded.config.parameters.failure_timeout_ms);
             Duration::from_millis(now.unwrap_or_else(|| Parameters::default().failure_timeout_ms))
         };
+
+        // Follow the director's phase.
         self.view.send_replace(EpochView { watched: Some(director), ..EpochView::default() });
         let target = Target::from(&appointed.pid);
 
@@ -336,6 +351,8 @@ impl Term<'_> {
             });
         });
         let mut watching = std::pin::pin!(watching);
+
+        // The epoch ends if the appointment is voided, the director exits or falls silent, or a new epoch is requested.
         let mut states = self.group.states.clone();
         let (cause, suspects) = loop {
             let (is_ready, voided) = {
@@ -347,9 +364,10 @@ impl Term<'_> {
                 break (why.unwrap_or_else(|| VOID_CAUSE.to_owned()), Vec::new());
             }
             if is_ready && let Some(span) = span.take() {
-                // A span ends where it was left last.
+                // Enter the span once more, because its end is the time at which it was last exited.
                 span.in_scope(|| tracing::info!(%epoch, "the recovery is over"));
             }
+
             tokio::select! {
                 biased;
                 event = events.recv() => match event {
@@ -372,6 +390,7 @@ impl Term<'_> {
                 changed = states.changed() => if changed.is_err() { return },
             }
         };
+
         if let Some(span) = &span {
             record_error(span, &cause);
             span.in_scope(|| tracing::info!(%epoch, "the recovery has failed"));
@@ -379,14 +398,15 @@ impl Term<'_> {
         self.end_epoch(appointed, cause, suspects);
     }
 
-    /// Appoints the next director, once there is one and it is time. A request for a new epoch does
-    /// not wait for the time.
+    /// Appoints the next director, once a standby is running and the backoff has passed.
     async fn appoint(
         &mut self,
         state: &ClusterState,
         events: &mut mpsc::Receiver<Event>,
     ) -> Result<(), Failure> {
         let env = self.env;
+
+        // Back off while epochs keep failing.
         self.ended_on_request.retain(|epoch| *epoch > state.ready_epoch);
         let ended_on_request = u64::try_from(self.ended_on_request.len()).unwrap_or(u64::MAX);
         let failed = state.failed_epochs().saturating_sub(ended_on_request);
@@ -400,10 +420,12 @@ impl Term<'_> {
             tracing::warn!(failed, delay_ms, "epochs keep failing: the next appointment waits");
         }
         env.meters.show_backoff(delay);
+
+        // Wait for a candidate and for the end of the backoff. A request for a new epoch ends the backoff.
         let due = Instant::now() + delay;
         let candidate = loop {
             let next_report = self.registry.changed();
-            // As it is now: an order may have taken a node back into use meanwhile.
+            // Use the current state: an operator may have returned a node to service meanwhile.
             let wait = match self.next_candidate(&self.group.state()) {
                 Ok(candidate) => match due.checked_duration_since(Instant::now()) {
                     Some(wait) if !wait.is_zero() && !self.is_requested => {
@@ -424,7 +446,8 @@ impl Term<'_> {
                     LEADER_POLL
                 }
             };
-            // Told of a report, or at least looked again: reports also expire.
+
+            // Reports expire without a notification, so the wait has a timeout.
             tokio::select! {
                 biased;
                 event = events.recv() => match event {
@@ -436,6 +459,8 @@ impl Term<'_> {
             }
         };
         self.report_problem(None);
+
+        // Invariant 1: only commit the appointment here. The next step reads it back and sends it to the director.
         let command = Command::Appoint {
             service: candidate.service.clone(),
             pid: candidate.pid.clone(),
@@ -447,7 +472,8 @@ impl Term<'_> {
             tracing::info!(epoch = %appointed.epoch, director = %appointed.service, cause = appointed.cause, "appointed");
             (self.is_first, self.is_requested) = (false, false);
             env.meters.count_appointment();
-            // So that a director that could not be reached stands by again before anybody needs it.
+
+            // Dismiss earlier directors now, so that they are standbys again before one is needed.
             drop(env.context.scope().spawn("dismissing", self.dismiss(state)));
         }
         env.meters.show_backoff(Duration::ZERO);
@@ -468,9 +494,8 @@ impl Term<'_> {
         }
     }
 
-    /// A director that is never appointed again may well live: frozen for a while, or told nothing, as it
-    /// could not be reached or no later epoch has begun. Each such one makes way for another. Answers whether
-    /// any has heard of it.
+    /// Tells spent directors to exit, so that standbys replace them. Such a director may still be running because it was
+    /// frozen or unreachable, or because no later epoch has begun. The future returns true if any of them responds.
     fn dismiss(&self, state: &ClusterState) -> impl Future<Output = bool> + Send + use<> {
         // The director that the state names here is spent, perhaps since this coordinator last led.
         let last = state.appointed.as_ref().or(self.past.last_ended.as_ref()).map(|last| &last.pid);
@@ -479,6 +504,7 @@ impl Term<'_> {
         let spent = known.filter(|pid| self.past.spent.contains(&pid.incarnation));
         let pids: BTreeMap<Incarnation, Pid> =
             last.into_iter().chain(spent).map(|pid| (pid.incarnation, pid.clone())).collect();
+
         let reason = self.cause.clone().unwrap_or_else(|| first_cause(state));
         let (context, epoch) = (self.env.context.clone(), state.epoch);
         async move {
@@ -495,10 +521,14 @@ impl Term<'_> {
         }
     }
 
+    /// Chooses the standby to appoint, or returns the reason why there is none.
     fn next_candidate(&self, state: &ClusterState) -> Result<Candidate, String> {
         let env = self.env;
         let now = Instant::now();
         let reports = self.registry.reports();
+
+        // Invariant 11: every initial node stores the cluster's id before the first epoch, and so vetoes another cold
+        // start.
         if state.recorded.is_none() {
             let cluster = &env.cluster;
             let missing = reports.without_id(now, &cluster.initial_nodes, cluster.cluster_id);
@@ -510,6 +540,7 @@ impl Term<'_> {
                 ));
             }
         }
+
         let mut spent = self.past.spent.clone();
         spent.extend(state.appointed.as_ref().map(|appointed| appointed.pid.incarnation));
         let recorded = state.recorded.as_ref();
@@ -527,6 +558,7 @@ impl Term<'_> {
     }
 }
 
+/// Returns the cause of an epoch whose predecessor did not end during this term.
 fn first_cause(state: &ClusterState) -> String {
     match (&state.appointed, &state.recorded) {
         (Some(appointed), _) => format!("{} is gone", appointed.service),

@@ -101,7 +101,7 @@ fn routes() -> Routes<Shared> {
         .service(routes!(raft::progress).fails(&[ErrorCode::WrongGroup]))
 }
 
-/// Whether another coordinator has passed the request on. It is not passed on again.
+/// True if another coordinator has forwarded the request, which is then not forwarded again.
 pub(crate) struct Forwarded(pub bool);
 
 impl<S: Sync> FromRequestParts<S> for Forwarded {

@@ -12,7 +12,7 @@ use crate::node::Node;
 use crate::startup::StartupPhase;
 use crate::state::Command;
 
-/// Leads, whenever this coordinator is the leader and knows how it starts. Never returns.
+/// Runs one term of leadership after another. Never returns.
 pub(crate) async fn run(node: Arc<Node>, mut events: mpsc::Receiver<Event>) {
     let mut past = PastDirectors::default();
     loop {
@@ -29,6 +29,8 @@ pub(crate) async fn run(node: Arc<Node>, mut events: mpsc::Receiver<Event>) {
     }
 }
 
+/// Waits until the bootstrap has decided and Raft has elected this coordinator. Returns the group, and the bootstrap's
+/// command to adopt a newer configuration, if any.
 async fn until_leading(node: &Node) -> (Group, Option<Arc<Command>>) {
     let mut phase = node.startup.subscribe();
     let mut groups = node.consensus.subscribe();
@@ -38,6 +40,7 @@ async fn until_leading(node: &Node) -> (Group, Option<Arc<Command>>) {
             StartupPhase::Deciding => None,
         };
         let active = groups.borrow_and_update().clone();
+
         match (decided, active) {
             (Some(adopt), Some(group)) => {
                 let mut metrics = group.metrics();
@@ -50,7 +53,7 @@ async fn until_leading(node: &Node) -> (Group, Option<Arc<Command>>) {
                     _ = phase.changed() => {}
                     _ = groups.changed() => {}
                     changed = metrics.changed() => if changed.is_err() {
-                        // Raft has ended, and so will the service: there is nothing to hurry for.
+                        // Raft has stopped and the process will exit. Do not spin until then.
                         sleep(LEADER_POLL).await;
                     },
                 }
@@ -64,6 +67,7 @@ async fn until_leading(node: &Node) -> (Group, Option<Arc<Command>>) {
     }
 }
 
+/// Waits until this coordinator loses the leadership or leaves the group.
 async fn until_deposed(node: &Node, group: &Group) {
     let mut metrics = group.metrics();
     let mut groups = node.consensus.subscribe();

@@ -1,14 +1,53 @@
-//! The coordinator: holds the epoch and the recorded layout, in Raft; its leader appoints the
-//! director and watches it.
+//! The coordinator: holds the epoch and the recorded configuration in Raft. Its leader appoints the director and watches it.
 //!
-//! - Every appointment is a fresh epoch, durable in a majority before the director hears of it.
-//! - A layout is recorded only by the latest appointed director, on top of the one it has read.
-//! - A configuration is never replaced by an older one, and defaults never replace any.
-//! - A vote, an entry, a promise is durable before it is answered; a member that lost its votes never
-//!   votes again under the same identity.
+//! The configuration is also stored in the cluster that it describes, so the coordinators can start from the storages when
+//! their own disks are gone. Recovering logs and storages is the director's job.
 //!
-//! What it starts from is decided by [`plinth_system_config::bootstrap`], from what this crate
-//! gathers. It repairs nothing and recovers nothing: that is the director's.
+//! # A restart after every coordinator's disk was lost
+//!
+//! A cluster stops in epoch 7. Its coordinators A, B and C restart with empty directories; the logs and storages are intact.
+//!
+//! | step | module | new on the coordinators' disks |
+//! |---|---|---|
+//! | Each coordinator draws a new Raft id, because the votes of its old one are lost. It has no group, so Raft does not start. | `founding::identity` | the Raft id |
+//! | The foremen report their storages and logs. | `registry` | |
+//! | Each coordinator asks its peers, which have no group, and then those workers, which return the configuration of epoch 7. A silent service counts as unknown, never as empty. | `founding::inputs` | |
+//! | Once enough of the config team has responded to rule out a newer configuration, [`plinth_system_config::bootstrap`] decides to found a group from this one. Until then the rounds repeat, and `/v1/status` names the missing services. | `founding::bootstrap` | |
+//! | A is first by name, and proposes a ballot. A majority promise, and declare the old group lost. | `founding::proposer`, `founding::founder` | the promise |
+//! | A sends the founding: a random group id, the members, the configuration, and floors for epochs and versions. The epoch floor is over a million above 7, because the lost group may have appointed epochs that no worker has heard of. | the same | the accepted founding |
+//! | A majority have accepted, so A announces that the founding is chosen. Each member enters the group, starts Raft, and reports the source `storage`. | `founding::founder`, `consensus`, `startup` | the group |
+//! | Raft elects a leader, which commits the founding as the first replicated state. | `leader`, `epochs` | the configuration, in Raft |
+//! | The leader commits the appointment of a standby director for the epoch after the floor, and only then tells the director. | `epochs` | the epoch |
+//! | The director recovers as after any failure. It locks the logs of epoch 7, records its layout, stores the configuration, and reports that the epoch is ready. | `http`, `state` | the new layout |
+//!
+//! If A dies during the ballot, B proposes in its turn, and learns from the promises of any founding that a majority has
+//! accepted. If C is down, the founding gives it a placeholder id, which `membership` replaces when C asks to join. If too few
+//! workers return to show which configuration is the newest, the coordinators wait for `manual_recovery`.
+//!
+//! # Layers
+//!
+//! Each layer imports only from those below it. The types in the second column keep their state private.
+//!
+//! | modules | own |
+//! |---|---|
+//! | `http`, `manual_recovery`, `leader` | the endpoints, an operator's recovery plans, and the leader's task |
+//! | `node` | nothing: it connects the owners |
+//! | `membership` | `Membership`: changes of Raft's members; `MemberRequests`: an operator's request in flight |
+//! | `founding`; `epochs` | `Founder`: the Raft id, promises and group on disk; `Appointer`: directors, backoff and the requested version floor |
+//! | `registry` | `Registry`: the nodes' reports |
+//! | `consensus` | `Consensus`: the running Raft instance |
+//! | `startup`, `env`, `raft` | `Startup`: the bootstrap's decision; the process's settings; openraft's storage, network and timers |
+//! | `state`, `records`, `contacts`, `meters`, `config` | the replicated state machine, the records' encoding, the peers' addresses, metrics and limits |
+//!
+//! # Invariants
+//!
+//! The numbers are those of `ARCHITECTURE.md`.
+//!
+//! - Every appointment has a new epoch, which is durable in a majority before the director hears of it (1).
+//! - Only the latest appointed director records a layout, and only on top of the one that it has read (6, 11).
+//! - A configuration is never replaced by an older one, and never by defaults (11).
+//! - A vote, an entry or a promise is durable before it is acknowledged. A member that has lost its votes never votes again
+//!   under the same Raft id. Invariants 1 and 11 rest on this.
 
 mod config;
 mod consensus;
@@ -40,7 +79,7 @@ use crate::records::RecordError;
 
 pub use config::{ClusterFile, Config, CoordinatorAddress};
 
-/// What the leader's task may have to do at a time.
+/// The capacity of the queue from the handlers to the leader's task.
 const EVENTS: usize = 64;
 
 /// The document of the coordinator's API.
@@ -62,6 +101,8 @@ async fn start(host: Host, config: Config, disk: Arc<dyn Disk>) -> Exit {
     }
     let Config { directory, cluster, foreman } = config;
     context.set_cluster(cluster.cluster_id);
+
+    // Open the store, then announce it to the foreman.
     let opened = WorkerDirectory::open_or_create(
         &*disk,
         directory,
@@ -80,16 +121,20 @@ async fn start(host: Host, config: Config, disk: Arc<dyn Disk>) -> Exit {
     if let Some(foreman) = foreman.clone() {
         drop(announce(&context, foreman, Some(directory.manifest().store)));
     }
+
     context.set_check("bootstrap", Err("not decided".to_owned()));
     let (events, received) = mpsc::channel(EVENTS);
     let node = Node::new(context.clone(), cluster, foreman, identity, events);
     let routes = http::ROUTES.clone().with_state(Arc::clone(&node));
+
+    // The routes are served during the bootstrap, because the peers' bootstraps depend on them.
     let main = async move {
         if let Err(error) = node.founder.start_from_disk().await {
             return Exit::failure(error);
         }
         drop(context.scope().spawn("bootstrap", bootstrap::run(Arc::clone(&node.founder))));
         drop(context.scope().spawn("leader", leader::run(Arc::clone(&node), received)));
+
         let exit = tokio::select! {
             biased;
             reason = node.env.until_broken() => Exit::failure(reason),
@@ -102,8 +147,8 @@ async fn start(host: Host, config: Config, disk: Arc<dyn Disk>) -> Exit {
     host.run(routes, main).await
 }
 
-/// Opens what the coordinator keeps. Where that is damaged it begins anew, as after the loss of its disk: under
-/// another identity, which has never voted.
+/// Opens the coordinator's store. A damaged journal is set aside, and the coordinator starts as after the loss of its
+/// disk, with a Raft id that has never voted.
 async fn open_identity(
     directory: &mut WorkerDirectory,
     disk: &dyn Disk,
@@ -113,6 +158,7 @@ async fn open_identity(
         Ok(identity) => return Ok(identity),
         Err(damage) => damage,
     };
+
     let aside = directory.set_journal_aside(disk).map_err(|error| error.exit())?;
     let aside = aside.display();
     tracing::error!(%damage, %aside, "this coordinator's journal is damaged: it begins anew without it");
@@ -120,13 +166,13 @@ async fn open_identity(
     identity.map_err(|damage| Exit::failure(damage.to_string()))
 }
 
-/// Reads all that is kept, so that damage is found now. It is in the answer; any other failure ends the process.
+/// Reads the whole store, so that damage is found now. Damage is the inner error; any other failure ends the process.
 async fn read_identity(
     directory: &mut WorkerDirectory,
     disk: &dyn Disk,
     context: &Context,
 ) -> Result<Result<Identity, RecordError>, Exit> {
-    // A torn end was never synced, or the disk has lost the last of what was: that is for `rollback` to find.
+    // A torn tail was either never synced or lost by the disk. The rollback check tells the two apart.
     let store = match directory.open_journal(disk, TABLES).await {
         Ok(opened) => opened.store,
         Err(DirectoryError::Store(error @ StoreError::Corrupt { .. })) => {
@@ -134,6 +180,7 @@ async fn read_identity(
         }
         Err(error) => return Err(error.exit()),
     };
+
     let read = match raft::peek(&store) {
         Ok(_) => Identity::open(store, context.runtime()).await,
         Err(error) => Err(error),

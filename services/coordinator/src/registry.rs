@@ -29,11 +29,10 @@ use crate::state::ClusterState;
 
 pub(crate) use reports::{Candidate, Reports};
 
-/// What becomes of a report.
+/// The result of a foreman's report.
 pub(crate) enum Registration {
-    /// It counts.
     Accepted,
-    /// It does not count yet: nobody leads who could say which foreman is the right one.
+    /// Two foremen claim the name, and there is no leader to choose between them. The report is ignored.
     Undecided,
 }
 
@@ -124,10 +123,10 @@ impl Registry {
         Ok(Registration::Accepted)
     }
 
-    /// Decides whether a report counts.
+    /// Decides whether a foreman may use its node's name.
     ///
     /// # Errors
-    /// `duplicate_name`: another living foreman has the node's name.
+    /// `duplicate_name`: another running foreman has the name.
     async fn check_name(
         &self,
         report: &NodeReport,
@@ -135,11 +134,14 @@ impl Registry {
     ) -> Result<Registration, Failure> {
         let rival = self.lock().rival(Instant::now(), report).cloned();
         let Some(rival) = rival else { return Ok(Registration::Accepted) };
-        // Another process at its address refuses what is meant for it.
+
+        // The call names the rival's incarnation, so it fails if another process now has that address.
         let (peers, foreman) = (self.env.context.peers(), Target::from(&rival.foreman));
         if peers.call(&foreman, &INFO, &Nothing {}, None, ALIVE_LIMIT).await.is_err() {
             return Ok(Registration::Accepted);
         }
+
+        // Both foremen are running, so the leader decides.
         match self.consensus.route(forwarded) {
             Ok(Route::Local(group)) => {
                 if stores_in_use(&group.state(), report) > stores_in_use(&group.state(), &rival) {
@@ -165,6 +167,7 @@ impl Registry {
             tracing::warn!(node = %name, foreman = %foreman, second = %report.foreman, "a second foreman claims the node's name, and is refused");
             self.env.context.runtime().mark("coordinator.refused_second_foreman");
         }
+
         let detail = format!(
             "the name {name} is taken: its foreman is running as process {} at {}. Stop that one first, or give this node another name and an empty directory; a copy of a data directory can't run beside the original",
             foreman.os_pid, foreman.address
@@ -173,7 +176,7 @@ impl Registry {
     }
 }
 
-/// How many of a node's directories the recorded layout names.
+/// Counts the node's directories that the recorded layout names.
 fn stores_in_use(state: &ClusterState, report: &NodeReport) -> usize {
     let Some(recorded) = &state.recorded else { return 0 };
     let stores = report.workers.iter().filter_map(|worker| worker.store);

@@ -12,19 +12,19 @@ use tokio::sync::watch;
 
 use crate::state::Command;
 
-/// The source that is shown before a coordinator knows how it starts.
+/// The status's `source` until the bootstrap has decided.
 const DECIDING: &str = "deciding";
 
-/// How far the bootstrap is.
+/// The progress of the bootstrap.
 #[derive(Clone, Debug)]
 pub(crate) enum StartupPhase {
-    /// Not decided: nobody is appointed.
+    /// This coordinator does not begin to appoint directors, even if Raft elects it.
     Deciding,
-    /// Decided. A configuration above the group's, where one was found.
+    /// Holds a [`Command::Adopt`] if the bootstrap found a configuration that is newer than the group's.
     Decided(Option<Arc<Command>>),
 }
 
-/// The status before a coordinator knows how it starts.
+/// Returns the status of a bootstrap that has not decided.
 #[must_use]
 pub(crate) fn deciding() -> Bootstrap {
     Bootstrap {
@@ -63,13 +63,13 @@ impl Startup {
         self.phase.subscribe()
     }
 
-    /// Whether the bootstrap is decided.
     #[must_use]
     pub(crate) fn is_decided(&self) -> bool {
         matches!(*self.phase.borrow(), StartupPhase::Decided(_))
     }
 
-    /// The bootstrap is decided, unless it is already, or the group has been left meanwhile.
+    /// Records a decision, unless there is one already or the group was left meanwhile. `has_group` is called under the
+    /// lock, so that a concurrent [`Startup::undecide`] cannot be overwritten.
     pub(crate) fn decide_first(
         &self,
         bootstrap: Bootstrap,
@@ -86,7 +86,7 @@ impl Startup {
         });
     }
 
-    /// The bootstrap is decided by a founding, whatever was thought before.
+    /// Records the decision of a founding, which replaces any earlier one.
     pub(crate) fn decide(&self, bootstrap: Bootstrap, adopt: Option<Arc<Command>>) {
         self.status.send_modify(|status| {
             self.publish_decision(&bootstrap, adopt);
@@ -94,7 +94,7 @@ impl Startup {
         });
     }
 
-    /// Called while the status changes, so that the two never tell different things.
+    /// Must be called while `status` is locked.
     fn publish_decision(&self, bootstrap: &Bootstrap, adopt: Option<Arc<Command>>) {
         tracing::info!(source = bootstrap.source, epoch = %bootstrap.epoch, "bootstrap decided");
         self.context.runtime().mark(format_args!("coordinator.bootstrap.{}", bootstrap.source));
@@ -102,7 +102,7 @@ impl Startup {
         self.context.set_check("bootstrap", Ok(()));
     }
 
-    /// Has the bootstrap decide anew.
+    /// Withdraws the decision, which makes the bootstrap run again.
     pub(crate) fn undecide(&self, why: &str) {
         self.status.send_modify(|status| {
             *status = deciding();
@@ -111,6 +111,7 @@ impl Startup {
         });
     }
 
+    /// Reports what an undecided bootstrap is waiting for, and which configurations it could not use.
     pub(crate) fn report_waiting(&self, what: &str, rejected: &[String]) {
         self.status.send_if_modified(|bootstrap| {
             if bootstrap.source != DECIDING {
@@ -124,6 +125,7 @@ impl Startup {
             bootstrap.rejected = rejected.to_vec();
             is_new
         });
+
         if !self.is_decided() {
             self.context.set_check("bootstrap", Err(format!("waiting for {what}")));
         }

@@ -1,4 +1,4 @@
-//! The group that a coordinator is active in, and what Raft tells of it.
+//! A handle to one run of Raft: its leader and members, and reads and writes of the replicated state.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,53 +18,51 @@ use crate::config::{QUORUM_PATIENCE, READ_LIMIT, WRITE_LIMIT};
 use crate::raft::{Admission, LeaderContact, Member, ProgressTable, Raft};
 use crate::state::{Applied, ClusterState, Command, Refusal};
 
-/// The group that a coordinator is active in.
+/// The group in which this coordinator runs Raft. A clone refers to the same run.
 #[derive(Clone)]
 pub(crate) struct Group {
-    /// The founding.
+    /// The random id that the founding chose.
     pub(crate) id: GroupId,
-    /// Its identity in Raft.
+    /// This coordinator's id in Raft.
     pub(crate) raft_id: u64,
-    /// Raft itself.
     pub(crate) raft: Raft,
-    /// The state as it is applied here.
+    /// The replicated state, as applied locally.
     pub(crate) states: watch::Receiver<Arc<ClusterState>>,
-    /// What it was founded from; none for one that has joined later.
+    /// `None` if this coordinator joined after the founding.
     pub(crate) founding: Option<Arc<Founding>>,
-    /// When it became active here.
+    /// The start of this run.
     pub(crate) since: Instant,
-    /// What its members have shown to have.
+    /// The votes and entries that each member has acknowledged.
     pub(crate) progress: ProgressTable,
-    /// Whether this one takes part.
+    /// The result of the rollback check.
     pub(crate) admission: Admission,
     /// The time since the leader's last message.
     pub(crate) contact: LeaderContact,
-    /// Set once the state has everything that was answered from before this process was started.
+    /// Set once the state includes everything that was committed before this run.
     pub(super) caught_up: Arc<OnceCell<()>>,
 }
 
 impl Group {
-    /// The state as it is applied here.
+    /// Returns the locally applied state, which may be stale.
     #[must_use]
     pub(crate) fn state(&self) -> Arc<ClusterState> {
         Arc::clone(&self.states.borrow())
     }
 
-    /// The leader and the members, for tasks that wait for them to change. Raft tells it before the same in
-    /// [`openraft::RaftMetrics`]: a task that is woken here and looks there may see what was before, and wait
-    /// for ever. So whatever is asked for after such a change is read here too.
+    /// Subscribes to the leader and the members. Raft updates these before [`openraft::RaftMetrics`], so a task that is
+    /// woken here must also read here. Otherwise it could see the old value, and wait for ever.
     #[must_use]
     pub(crate) fn metrics(&self) -> watch::Receiver<RaftServerMetrics<u64, Member>> {
         self.raft.server_metrics()
     }
 
-    /// Whether this is the same: the group, under the same identity, and the same run of Raft.
+    /// Returns true if both handles have the same group, Raft id and start time.
     #[must_use]
     pub(crate) fn is_same_run(&self, other: &Group) -> bool {
         (self.id, self.raft_id, self.since) == (other.id, other.raft_id, other.since)
     }
 
-    /// Raft's membership, as it is in effect here.
+    /// Returns Raft's effective membership, which may not be committed yet.
     #[must_use]
     pub(crate) fn seats(&self) -> Seats {
         let metrics = self.metrics();
@@ -72,7 +70,7 @@ impl Group {
         Seats::of(metrics.membership_config.membership())
     }
 
-    /// Its voting members, in the order of their names; during a change those of before and after it.
+    /// Returns the voters, ordered by name. During a change, they include both the old and the new ones.
     #[must_use]
     pub(crate) fn members(&self) -> Vec<FoundingMember> {
         let seats = self.seats().all_voters().into_iter();
@@ -89,18 +87,18 @@ impl Group {
         (leader == self.raft_id || self.contact.silence() <= QUORUM_PATIENCE).then_some(leader)
     }
 
-    /// Whether it leads, and no majority has answered it for a while. Raft lets such a leader lead on, since
-    /// another one may only be elsewhere.
+    /// Returns true if this coordinator leads, but no majority has responded for [`QUORUM_PATIENCE`]. Raft does not make
+    /// such a leader step down.
     #[must_use]
     pub(crate) fn has_lost_quorum(&self) -> bool {
         let silent = self.raft.metrics().borrow().millis_since_quorum_ack;
         self.is_leading() && silent.is_some_and(|ms| Duration::from_millis(ms) > QUORUM_PATIENCE)
     }
 
-    /// Whether this coordinator leads.
+    /// Returns true if this coordinator is Raft's leader.
     #[must_use]
     pub(crate) fn is_leading(&self) -> bool {
-        // One that has stopped shows for ever what it was last.
+        // A stopped Raft keeps reporting its last role.
         let is_running = self.raft.metrics().borrow().running_state.is_ok();
         let metrics = self.metrics();
         let metrics = metrics.borrow();
@@ -109,19 +107,19 @@ impl Group {
             && metrics.current_leader == Some(self.raft_id)
     }
 
-    /// The state, read linearizably. The leader only.
+    /// Reads the state linearizably. Only the leader can.
     ///
     /// # Errors
     /// `no_quorum`.
     pub(crate) async fn read(&self) -> Result<Arc<ClusterState>, Failure> {
         let confirm = async {
-            // openraft has a leader that was started again go on in its term. What it knows to be
-            // committed may then be less than what it has answered from, and it enters nothing that
-            // would tell, as a leader that was elected does.
+            // openraft lets a restarted leader continue in its term, without the blank entry that follows an election.
+            // Its commit index may then be behind what it served before, so commit one entry before the first read.
             let mark = async || self.raft.client_write(Command::mark()).await.map(drop);
             self.caught_up.get_or_try_init(mark).await.map_err(|error| error.to_string())?;
             self.raft.ensure_linearizable().await.map_err(|error| error.to_string())
         };
+
         match timeout(READ_LIMIT, confirm).await {
             Ok(Ok(_)) => Ok(self.state()),
             Ok(Err(error)) => {
@@ -133,10 +131,10 @@ impl Group {
         }
     }
 
-    /// Has a command committed and applied. The leader only.
+    /// Commits and applies a command. Only the leader can.
     ///
     /// # Errors
-    /// A refusal of the state, or that its fate is not known.
+    /// The state refuses the command, or the outcome is unknown.
     pub(crate) async fn write(&self, command: Command) -> Result<Applied, Failure> {
         match self.submit(command).await? {
             Applied::Refused(refusal) => Err(refused(&refusal)),
@@ -144,10 +142,10 @@ impl Group {
         }
     }
 
-    /// The same; what the state refuses is an answer.
+    /// Like [`Group::write`], but returns a refusal as [`Applied::Refused`].
     ///
     /// # Errors
-    /// Its fate is not known.
+    /// `deadline_exceeded`: the outcome is unknown.
     pub(crate) async fn submit(&self, command: Command) -> Result<Applied, Failure> {
         let unknown = |detail: String| Failure::new(ErrorCode::DeadlineExceeded, detail);
         match timeout(WRITE_LIMIT, self.raft.client_write(command)).await {
@@ -164,7 +162,6 @@ impl Group {
     }
 }
 
-/// A `no_quorum` answer.
 pub(crate) fn no_quorum(detail: impl Into<String>) -> Failure {
     Failure::new(ErrorCode::NoQuorum, detail)
 }

@@ -12,20 +12,18 @@ use crate::state::ClusterState;
 /// A voter or learner of Raft.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Seat {
-    /// Its identity.
     pub(crate) raft_id: u64,
-    /// Which service.
     pub(crate) service: ServiceRef,
     /// `host:port`.
     pub(crate) address: String,
 }
 
-/// Raft's membership, as it is in effect at the leader.
+/// Raft's effective membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Seats {
-    /// The voters of each membership, the next one last: two in the joint phase.
+    /// The voters of each membership. The joint phase has two memberships, with the new one last.
     pub(crate) voters: Vec<Vec<Seat>>,
-    /// Those who hear everything and vote for nothing.
+    /// The members that receive the log but do not vote.
     pub(crate) learners: Vec<Seat>,
 }
 
@@ -34,7 +32,7 @@ impl Seat {
         Some(Seat { raft_id, service: member.service?, address: member.address })
     }
 
-    /// As the configuration names it.
+    /// Returns the seat in the configuration's format.
     pub(crate) fn coordinator(&self) -> Coordinator {
         Coordinator {
             service: self.service.clone(),
@@ -45,7 +43,7 @@ impl Seat {
 }
 
 impl Seats {
-    /// Raft's membership.
+    /// Converts openraft's membership, and orders each list by name.
     #[must_use]
     pub(crate) fn of(membership: &Membership<u64, Member>) -> Seats {
         let seats = |members: Vec<(u64, Member)>| {
@@ -60,7 +58,7 @@ impl Seats {
         }
     }
 
-    /// Everybody who votes, each service once: as the next membership has it, where two have it.
+    /// Returns each voting service once. For a service in both memberships, the new seat counts.
     #[must_use]
     pub(crate) fn all_voters(&self) -> Vec<Seat> {
         let mut all_voters: Vec<Seat> = Vec::new();
@@ -73,7 +71,7 @@ impl Seats {
         all_voters
     }
 
-    /// The members, where there is one membership: none in the joint phase.
+    /// Returns the voters, or `None` in the joint phase and before Raft is initialized.
     #[must_use]
     pub(crate) fn stable_voters(&self) -> Option<&[Seat]> {
         match self.voters.as_slice() {
@@ -82,12 +80,13 @@ impl Seats {
         }
     }
 
-    /// The members that a configuration must name that is recorded now, and the next ones.
+    /// Returns the current and the next coordinators that a new configuration must name.
     #[must_use]
     pub(crate) fn coordinators_to_record(
         &self,
         state: &ClusterState,
     ) -> (Vec<Coordinator>, Vec<Coordinator>) {
+        // A change in progress keeps both memberships until the driver completes it.
         if let Some(Recorded { config, .. }) = &state.recorded
             && !config.next_coordinators.is_empty()
             && Some(config.group_id) == state.group
@@ -97,11 +96,11 @@ impl Seats {
                 return (config.coordinators.clone(), config.next_coordinators.clone());
             }
         }
+
         (self.all_voters().iter().map(Seat::coordinator).collect(), Vec::new())
     }
 }
 
-/// The names of seats.
 pub(crate) fn seat_names(seats: &[Seat]) -> BTreeSet<ServiceRef> {
     seats.iter().map(|seat| seat.service.clone()).collect()
 }

@@ -1,14 +1,12 @@
-//! How long the next appointment waits: not at all at first, and longer and longer only while
-//! epochs keep failing without having become ready.
+//! The delay before an appointment. It is zero at first, and grows only while epochs keep failing before they are ready.
 
 use std::time::Duration;
 
 const FIRST: Duration = Duration::from_secs(1);
 const LONGEST: Duration = Duration::from_secs(30);
 
-/// How long to wait before an epoch is begun, after `failed` epochs in a row that never became
-/// ready. `random` spreads the delay over three quarters to all of it, so that clusters that failed
-/// together do not try together.
+/// Returns the delay after `failed` consecutive epochs that never became ready. `random` shortens it by up to a quarter,
+/// so that clusters that failed together do not retry together.
 #[must_use]
 pub(crate) fn delay(failed: u64, random: u64) -> Duration {
     let Some(doublings) = failed.checked_sub(2) else { return Duration::ZERO };

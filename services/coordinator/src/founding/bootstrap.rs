@@ -1,5 +1,5 @@
-//! Decides what to start from: gathers what can be learnt, has it weighed by the pure decision, and
-//! does what that says. Again and again until it is decided, and again after a group was renounced.
+//! The bootstrap loop. Each round gathers the inputs, passes them to the pure function [`decide`], and acts on the
+//! result. Rounds repeat until this coordinator is in a group, and begin again if that decision is withdrawn.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,14 +23,13 @@ use crate::env::Env;
 use crate::startup::{StartupPhase, deciding};
 use crate::state::Command;
 
-/// How long a re-founding waits for coordinators that have not answered, before it goes on with the
-/// majority that has.
+/// The time that a new founding waits for silent coordinators before it continues with a majority.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long it waits before it tells that an operator may decide without the missing services.
+/// The time after which a waiting bootstrap suggests `plinth recover`.
 const SUGGEST_RECOVERY_AFTER: Duration = Duration::from_secs(10);
 
-/// Decides, whenever there is something to decide. Never returns.
+/// Runs rounds whenever the bootstrap is undecided. Never returns.
 pub(crate) async fn run(founder: Arc<Founder>) {
     let mut phase = founder.startup().subscribe();
     loop {
@@ -49,7 +48,8 @@ pub(crate) async fn run(founder: Arc<Founder>) {
             }
             drop(timeout(BOOTSTRAP_ROUND, phase.wait_for(is_decided)).await);
         }
-        // Ends only with the node, which this task holds.
+
+        // This cannot fail, because the founder keeps the sender alive.
         drop(phase.wait_for(|phase| !is_decided(phase)).await);
     }
 }
@@ -58,15 +58,16 @@ fn is_decided(phase: &StartupPhase) -> bool {
     matches!(phase, StartupPhase::Decided(_))
 }
 
+/// The state that the rounds of one bootstrap share.
 struct Rounds<'a> {
     founder: &'a Arc<Founder>,
     highest_ballot: u64,
     since: Instant,
-    /// What could not be used, as it was told last.
+    /// The unusable configurations that were last reported.
     rejected: Vec<String>,
-    /// The group that it has asked to be let into, and what it started from.
+    /// The group that this coordinator has asked to join, and the status to show once it has.
     joining: Option<(GroupId, Bootstrap)>,
-    /// Whether it has just waited for its turn to hold a ballot.
+    /// True if the previous round waited for this coordinator's turn to propose.
     has_waited: bool,
 }
 
@@ -74,18 +75,22 @@ impl Rounds<'_> {
     async fn run_round(&mut self) {
         let (founder, env) = (self.founder, self.founder.env());
         let has_waited = std::mem::take(&mut self.has_waited);
+
         let inputs = match inputs::gather(founder, self.since).await {
             Ok(inputs) => inputs,
             Err(failure) => return self.waiting_for(&failure.0.detail, &[]),
         };
         if founder.startup().is_decided() {
-            // A founding was taken up while others were asked: what was learnt is out of date.
+            // A founding was adopted meanwhile, so the inputs are out of date.
             return;
         }
+
         let outcome = decide(&inputs);
         let rejected = describe_rejected(&outcome);
         self.report_rejected(&rejected);
+
         match outcome.decision.clone() {
+            // This coordinator's group is still the right one.
             Decision::GoOn { group_id, .. } => self.resume(&inputs, &outcome, group_id, None).await,
             Decision::GoOnFounding { group_id, discard } => {
                 for manifest in discard {
@@ -102,7 +107,11 @@ impl Rounds<'_> {
                 };
                 self.resume(&inputs, &outcome, group_id, Some(Arc::new(command))).await;
             }
+
+            // The group is alive without this coordinator.
             Decision::Rejoin { group_id, .. } => self.rejoin(&outcome, group_id).await,
+
+            // The group can never have a majority again. Found another from the newest surviving configuration.
             Decision::Refound { recorded, from, members, former, renounce, floor }
             | Decision::RebuildFromManifests { recorded, from, members, former, renounce, floor } =>
             {
@@ -111,6 +120,7 @@ impl Rounds<'_> {
                 if !is_complete && self.since.elapsed() < STRAGGLER_TIMEOUT {
                     return self.waiting_for("the other coordinators' answers", &rejected);
                 }
+
                 let mut lost: BTreeSet<GroupId> = renounce.into_values().collect();
                 lost.insert(recorded.config.group_id);
                 let source = match &outcome.decision {
@@ -125,6 +135,8 @@ impl Rounds<'_> {
                 let plan = plan_ballot(env, [&members, &former], Quorum::Majority, lost, founding);
                 self.propose(plan, &rejected, has_waited).await;
             }
+
+            // Invariant 11: defaults need the promise of every coordinator, since a silent one may have a configuration.
             Decision::ColdStart { members } => {
                 let floor = Floor { epoch: Epoch::ZERO, version: Version::ZERO };
                 let founding = new_founding(env, cold_source(env), floor);
@@ -133,6 +145,8 @@ impl Rounds<'_> {
                     plan_ballot(env, [&members, &nobody], Quorum::All, BTreeSet::new(), founding);
                 self.propose(plan, &rejected, has_waited).await;
             }
+
+            // No start is known to be safe.
             Decision::Wait { missing } => {
                 let mut what = describe_missing(&missing);
                 if self.since.elapsed() > SUGGEST_RECOVERY_AFTER
@@ -148,7 +162,7 @@ impl Rounds<'_> {
         }
     }
 
-    /// Tells of configurations that can't be used, when there are others than before.
+    /// Logs the configurations that have become unusable since the last round, and updates the metric.
     fn report_rejected(&mut self, rejected: &[String]) {
         if self.rejected == rejected {
             return;
@@ -160,6 +174,7 @@ impl Rounds<'_> {
         self.rejected = rejected.to_vec();
     }
 
+    /// Completes the bootstrap in a group that this coordinator belongs to, or whose founding it has accepted.
     async fn resume(
         &mut self,
         inputs: &Inputs,
@@ -171,6 +186,8 @@ impl Rounds<'_> {
         if let Err(failure) = founder.resume(group).await {
             return self.waiting_for(&failure.0.detail, &[]);
         }
+
+        // The message that the founding was chosen may have been lost.
         if founder.consensus().active().is_none()
             && is_founded(inputs, group)
             && let Err(failure) = founder.adopt_accepted(group).await
@@ -183,13 +200,15 @@ impl Rounds<'_> {
                 &describe_rejected(outcome),
             );
         }
-        // A founding that was taken up just now, here too, has said what it started from.
-        // One that was let in while it asked has been so ever since it first asked.
+
+        // If an earlier round asked to join this group, the source is still the peers and not this disk. A founding that
+        // was adopted above has decided already, and keeps its status.
         let joined = self.joining.as_ref().filter(|(asked, _)| *asked == group);
         let status = joined.map_or_else(|| status(outcome), |(_, joined)| joined.clone());
         founder.decide_first(status, adopt);
     }
 
+    /// Asks a running group to admit this coordinator under a new Raft id.
     async fn rejoin(&mut self, outcome: &Outcome, group: GroupId) {
         let founder = self.founder;
         self.joining = Some((group, status(outcome)));
@@ -197,6 +216,8 @@ impl Rounds<'_> {
             Ok(raft_id) => raft_id,
             Err(failure) => return self.waiting_for(&failure.0.detail, &[]),
         };
+
+        // Try each peer in turn.
         let request = JoinRequest { group, member: founder.env().as_member(raft_id) };
         for (service, addresses) in founder.env().contacts.everybody() {
             if service == *founder.env().context.service() {
@@ -208,7 +229,7 @@ impl Rounds<'_> {
                 let response = peers.call(&target, &JOIN, &request, None, 2 * FORWARD_LIMIT).await;
                 match response {
                     Ok(_) => return self.await_membership(outcome).await,
-                    // Asked often enough by itself: an order or a change of the membership takes longer.
+                    // An operator or a membership change must act first, so retry slowly.
                     Err(CallError::Problem(problem)) if problem.code == ErrorCode::NotReady => {
                         self.waiting_for(
                             &format!("an order to be added as a member: {}", problem.detail),
@@ -222,7 +243,7 @@ impl Rounds<'_> {
         }
     }
 
-    /// The group has let it in, which it hears of a little later.
+    /// Completes the bootstrap once the entry that admits this coordinator has been applied locally.
     async fn await_membership(&self, outcome: &Outcome) {
         let founder = self.founder;
         let deadline = Instant::now() + FORWARD_LIMIT;
@@ -235,19 +256,22 @@ impl Rounds<'_> {
         founder.decide_first(status(outcome), None);
     }
 
+    /// Holds a ballot, or waits for this coordinator's turn to do so.
     async fn propose(&mut self, plan: BallotPlan, rejected: &[String], has_waited: bool) {
         self.waiting_for("the founding of the coordinators' group", rejected);
+
+        // Members propose in the order of their names. Competing ballots are safe, but delay each other.
         let me = self.founder.env().context.service();
         let turn = plan.members.keys().position(|service| service == me).unwrap_or_default();
         if turn > 0 && !has_waited {
-            // The first goes ahead; should it not, the next. Ballots that meet only delay.
             let turns = u32::try_from(turn).unwrap_or(u32::MAX);
             let mut phase = self.founder.startup().subscribe();
             let wait = BALLOT_TURN.saturating_mul(turns);
             self.has_waited = timeout(wait, phase.wait_for(is_decided)).await.is_err();
-            // By now the plan is old: a group that it takes for lost may have come to life.
+            // Gather the inputs again: a group that the plan takes for lost may have come back meanwhile.
             return;
         }
+
         if let BallotOutcome::Failed { highest } =
             hold_ballot(self.founder, &plan, self.highest_ballot).await
         {
@@ -266,8 +290,8 @@ fn cold_source(env: &Env) -> BootstrapSource {
     if env.cluster.from_backup { BootstrapSource::Backup } else { BootstrapSource::Default }
 }
 
-/// Whether somebody was heard to act in a group. Nobody does before all who must have accepted its
-/// founding, so one is enough: there may be no majority before the others take it up as well.
+/// Returns true if a peer is active in the group. One peer proves that the founding was chosen, and a majority may not
+/// exist until the others adopt it too.
 fn is_founded(inputs: &Inputs, group: GroupId) -> bool {
     inputs.peers.values().any(|state| {
         matches!(state, Known::Has(RaftState::Running(report))

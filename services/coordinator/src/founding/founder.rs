@@ -75,24 +75,28 @@ impl Founder {
         self.startup.decide_first(status, adopt, &|| self.consensus.active().is_some());
     }
 
-    /// Starts Raft in the group that the disk names, if it names one, and asks the others whether it may take part.
+    /// Starts Raft and the rollback check when the process starts, if the disk names a group.
     ///
     /// # Errors
-    /// The store can't be read or written, or Raft does not start on it.
+    /// The store cannot be read or written, or Raft fails to start.
     pub(crate) async fn start_from_disk(self: &Arc<Self>) -> Result<(), String> {
         let mut identity = self.identity.lock().await;
         let record = identity.participation().clone();
         if record.acceptor.active_group().is_none() {
             return Ok(());
         }
+
+        // A joiner with an empty log knows no voter to ask. It loses nothing by taking a new Raft id, which needs no
+        // check.
         let stored =
             StoredProgress::read(identity.store()).await.map_err(|error| error.to_string())?;
         if stored.is_blank() && record.is_joining {
-            // It knows no peer to ask, and has nothing to lose by another identity.
             let raft_id = self.env.context.runtime().random_u64();
             identity.enter_as(raft_id, record).await.map_err(|error| error.to_string())?;
             return self.start_raft(&identity, Trust::Whole).await;
         }
+
+        // Find the voters to ask: those in Raft's log, or the founding's members if the log names none yet.
         let peek = raft::peek(identity.store()).map_err(|error| error.to_string())?;
         for (_, member) in peek.voters.iter().flatten() {
             if let Some(service) = &member.service {
@@ -111,6 +115,7 @@ impl Founder {
             memberships =
                 vec![members.map(|one| (one.raft_id, Some(one.service.clone()))).collect()];
         }
+
         self.start_raft(&identity, Trust::Asked).await?;
         if let Some(group) = self.consensus.active() {
             let check = Arc::clone(self).check_for_rollback(group, memberships);
@@ -119,12 +124,12 @@ impl Founder {
         Ok(())
     }
 
-    /// Asks until it is known whether this coordinator takes part, and does what follows.
+    /// Finds out whether the disk is current. If it is not, rejoins the group under a new Raft id.
     async fn check_for_rollback(self: Arc<Self>, group: Group, memberships: Vec<Voters>) {
         let admission = group.admission.clone();
         let is_trusted = tokio::select! {
             biased;
-            // A leader may be faster.
+            // A message from the leader may settle the question first.
             is_trusted = admission.decided() => is_trusted,
             responses = rollback::ask_voters(&self.env, &group, &memberships) => {
                 if let Some(second) = responses.iter().find_map(|response| response.second.as_ref()) {
@@ -140,6 +145,8 @@ impl Founder {
         if is_trusted {
             return;
         }
+
+        // The old Raft id may have cast votes that the disk has lost, so it must never vote again.
         tracing::warn!(group = %group.id, "this coordinator's disk lacks what it had acknowledged, as after it was put back to an earlier time: it joins the group anew");
         self.env.context.runtime().mark("coordinator.rolled_back");
         while let Err(failure) = self.leave(&group).await {
@@ -166,10 +173,10 @@ impl Founder {
         self.consensus.start(group, trust, &monitor).await
     }
 
-    /// Answers a request for a promise.
+    /// Handles a ballot's first phase. The request may also make this coordinator renounce a lost group.
     ///
     /// # Errors
-    /// The disk's refusal.
+    /// The store cannot be written.
     pub(crate) async fn promise(
         self: &Arc<Self>,
         request: PromiseRequest,
@@ -181,6 +188,8 @@ impl Founder {
             let promise =
                 record.acceptor.promise(request.ballot, &request.renounce, identity.raft_id());
             let has_left = record.acceptor.active_group().is_none();
+
+            // Raft stops only once the renunciation is durable, and before the proposer hears of it.
             identity.set(record).await.map_err(|error| this.env.disk_failure(&error))?;
             if has_left {
                 this.consensus.stop().await;
@@ -190,10 +199,10 @@ impl Founder {
         self.env.run_to_completion("promise", work).await
     }
 
-    /// Answers a request to accept a founding.
+    /// Handles a ballot's second phase. Returns true if the founding is accepted.
     ///
     /// # Errors
-    /// The disk's refusal.
+    /// The store cannot be written.
     pub(crate) async fn accept(self: &Arc<Self>, request: AcceptRequest) -> Result<bool, Failure> {
         let this = Arc::clone(self);
         let work = async move {
@@ -206,23 +215,28 @@ impl Founder {
         self.env.run_to_completion("accept", work).await
     }
 
-    /// Adopts a founding that the required coordinators have accepted.
+    /// Adopts a founding that the required coordinators have accepted. Returns true if this coordinator is in its group.
     ///
     /// # Errors
-    /// The disk's refusal, or Raft does not start.
+    /// The store cannot be written, or Raft fails to start.
     pub(crate) async fn choose(self: &Arc<Self>, request: AcceptRequest) -> Result<bool, Failure> {
         let this = Arc::clone(self);
         let work = async move {
             let AcceptRequest { ballot, founding } = request;
             let mut identity = this.identity.lock().await;
+
+            // A coordinator that the founding does not name under its current Raft id has to join instead.
             if !has_member(&founding, this.env.context.service(), identity.raft_id()) {
                 return Ok(false);
             }
+
             let mut record = identity.participation().clone();
             let was_active = record.acceptor.active_group();
             if !record.acceptor.choose(ballot, &founding) {
                 return Ok(false);
             }
+
+            // A repeated message must not erase the log of the running group.
             if was_active.is_none() {
                 record.founding = Some(founding);
                 record.is_joining = false;
@@ -233,11 +247,11 @@ impl Founder {
         self.env.run_to_completion("choose", work).await
     }
 
-    /// Takes up the founding that was accepted here, after somebody was seen to belong to its group: that it was
-    /// chosen is told only once, and the sender may be lost meanwhile.
+    /// Adopts the accepted founding of `group`, after a peer was seen in that group. The message that it was chosen is
+    /// sent only once, and may be lost. Returns false if there is no such founding.
     ///
     /// # Errors
-    /// The disk's refusal, or Raft does not start.
+    /// The store cannot be written, or Raft fails to start.
     pub(super) async fn adopt_accepted(self: &Arc<Self>, group: GroupId) -> Result<bool, Failure> {
         let this = Arc::clone(self);
         let work = async move {
@@ -247,6 +261,7 @@ impl Founder {
             let Some(founding) = record.acceptor.accepted_of(group, me, raft_id).cloned() else {
                 return Ok(false);
             };
+
             tracing::info!(%group, "the founding that was accepted here was chosen");
             record.acceptor.join(group);
             record.founding = Some(founding);
@@ -257,6 +272,7 @@ impl Founder {
         self.env.run_to_completion("take up the founding", work).await
     }
 
+    /// Durably enters a newly founded group, starts Raft in it, and completes the bootstrap.
     async fn enter_founded_group(
         self: &Arc<Self>,
         identity: &mut Identity,
@@ -265,19 +281,20 @@ impl Founder {
         let bootstrap = record.founding.as_ref().map(status_after_founding);
         identity.enter(record).await.map_err(|error| self.env.disk_failure(&error))?;
         self.start_raft(identity, Trust::Whole).await.map_err(|error| self.start_failure(error))?;
+
+        // Keep this coordinator's own list of unusable configurations, whoever proposed the founding.
         if let Some(bootstrap) = bootstrap {
-            // What this coordinator could not use, no matter which one proposed.
             let rejected = self.startup.status().rejected;
             self.startup.decide(Bootstrap { rejected, ..bootstrap }, None);
         }
         Ok(())
     }
 
-    /// Becomes active again in a group that this coordinator belongs to. Raft has stopped where a full disk then kept
-    /// it from leaving.
+    /// Restarts Raft if this coordinator belongs to `group`. Raft is stopped if an attempt to leave failed on a full
+    /// disk.
     ///
     /// # Errors
-    /// Raft does not start.
+    /// Raft fails to start.
     pub(super) async fn resume(self: &Arc<Self>, group: GroupId) -> Result<(), Failure> {
         let this = Arc::clone(self);
         let work = async move {
@@ -292,15 +309,17 @@ impl Founder {
         self.env.run_to_completion("resume", work).await
     }
 
-    /// Enters a living group under an identity that has never voted. Answers with that identity.
+    /// Prepares to join a running group under a Raft id that has never voted, and returns that id.
     ///
     /// # Errors
-    /// The disk's refusal, or Raft does not start.
+    /// The store cannot be written, or Raft fails to start.
     pub(super) async fn rejoin(self: &Arc<Self>, group: GroupId) -> Result<u64, Failure> {
         let this = Arc::clone(self);
         let work = async move {
             let mut identity = this.identity.lock().await;
             let mut record = identity.participation().clone();
+
+            // A repeated attempt keeps its Raft id, which the leader may have added already.
             if record.acceptor.active_group() != Some(group) {
                 this.consensus.stop().await;
                 record.acceptor.join(group);
@@ -312,6 +331,7 @@ impl Founder {
                     .await
                     .map_err(|error| this.env.disk_failure(&error))?;
             }
+
             this.start_raft(&identity, Trust::Whole)
                 .await
                 .map_err(|error| this.start_failure(error))?;
@@ -320,10 +340,10 @@ impl Founder {
         self.env.run_to_completion("rejoin", work).await
     }
 
-    /// Notes that the group has taken it in.
+    /// Records that this coordinator has become a voter.
     ///
     /// # Errors
-    /// The disk's refusal.
+    /// The store cannot be written.
     pub(crate) async fn record_joined(self: &Arc<Self>) -> Result<(), Failure> {
         let this = Arc::clone(self);
         let work = async move {
@@ -334,11 +354,11 @@ impl Founder {
         self.env.run_to_completion("joined", work).await
     }
 
-    /// Leaves the group's membership, which a change has taken it out of: what it has is given up with the
-    /// identity that it had, and under a new one it waits to be let in.
+    /// Discards the Raft id and the log after a removal or a rollback, and waits to be added again under a new id. Does
+    /// nothing if the group or the id has changed meanwhile.
     ///
     /// # Errors
-    /// The disk's refusal, or Raft does not start.
+    /// The store cannot be written, or Raft fails to start.
     pub(crate) async fn leave(self: &Arc<Self>, group: &Group) -> Result<(), Failure> {
         let (this, id, raft_id) = (Arc::clone(self), group.id, group.raft_id);
         let work = async move {
@@ -347,6 +367,8 @@ impl Founder {
             if record.acceptor.active_group() != Some(id) || identity.raft_id() != raft_id {
                 return Ok(());
             }
+
+            // Stop Raft first, so that it writes nothing after its log is erased.
             this.consensus.stop().await;
             record.acceptor.join(id);
             record.founding = None;
@@ -356,6 +378,7 @@ impl Founder {
                 .enter_as(raft_id, record)
                 .await
                 .map_err(|error| this.env.disk_failure(&error))?;
+
             this.start_raft(&identity, Trust::Whole)
                 .await
                 .map_err(|error| this.start_failure(error))
@@ -363,10 +386,9 @@ impl Founder {
         self.env.run_to_completion("leave", work).await
     }
 
-    /// Decides anew what to start from, as after a restart. Raft goes on meanwhile: should the doubt be wrong, nothing
-    /// has changed.
+    /// Runs the bootstrap again, as after a restart. Raft keeps running, so a false alarm changes nothing.
     pub(crate) async fn restart_bootstrap(&self, group: &Group, why: &str) {
-        // Whatever enters a group decides as well, and holds this while it does.
+        // A founding decides under this lock, so its decision cannot be withdrawn by mistake.
         let _guard = self.identity.lock().await;
         if self.startup.is_decided()
             && self.consensus.active().is_some_and(|active| active.is_same_run(group))
@@ -377,20 +399,22 @@ impl Founder {
         }
     }
 
-    /// What this coordinator tells its peers.
+    /// Describes this coordinator's store, for its own bootstrap and those of its peers.
     ///
     /// # Errors
-    /// The disk's refusal.
+    /// The store cannot be read.
     pub(crate) async fn report(&self) -> Result<BootstrapReport, Failure> {
         let identity = self.identity.lock().await;
         let peek = raft::peek(identity.store()).map_err(|error| self.env.disk_failure(&error))?;
         let Participation { acceptor, is_joining, founding } = identity.participation();
         let state = self.founded_state(peek.state, founding.as_ref());
-        // A coordinator that is to be a member under another identity has to join.
+
+        // An accepted founding counts only if it names the current Raft id. Otherwise this coordinator has to join.
         let is_me = |founding: &&Founding| {
             has_member(founding, self.env.context.service(), identity.raft_id())
         };
         let accepted = acceptor.accepted.as_ref().map(|(_, founding)| founding).filter(is_me);
+
         let mut memberships = peek.voters.iter();
         let names = |voters: Option<&Vec<(u64, Member)>>| -> Vec<ServiceRef> {
             let members = voters.into_iter().flatten();
@@ -402,9 +426,11 @@ impl Founder {
                 self.env.contacts.learn(service, &member.address);
             }
         }
-        // A coordinator that has been let in and has not noted it yet may have voted.
+
+        // A joiner counts as having no group, unless its log names it as a voter: then it may have voted.
         let mut voters = peek.voters.iter().flatten();
         let is_waiting = *is_joining && !voters.any(|(raft_id, _)| *raft_id == identity.raft_id());
+
         let nodes = self.registry.nodes();
         Ok(BootstrapReport {
             service: self.env.context.service().clone(),
@@ -416,7 +442,7 @@ impl Founder {
             promised: acceptor.promised,
             formatted: accepted.map(|founding| founding.group),
             renounced: acceptor.renounced,
-            // Without members nothing was ever agreed upon in it.
+            // Without members, the group cannot have committed anything.
             running: peek.is_used && !members.is_empty() && !is_waiting,
             members,
             next_members,
@@ -425,8 +451,8 @@ impl Founder {
         })
     }
 
-    /// The state of a group that counts from its founding on: its leader may have yet to write what it was founded
-    /// from. Until then it would seem to be older than the group that it replaces.
+    /// Applies the founding to a copy of the state if the leader has not committed it yet. A new group would otherwise
+    /// seem older than the one that it replaces.
     fn founded_state(
         &self,
         mut state: Arc<ClusterState>,
@@ -440,6 +466,7 @@ impl Founder {
         state
     }
 
+    /// Ends the process because Raft failed to start, and returns the error for the caller.
     fn start_failure(&self, error: String) -> Failure {
         self.env.set_broken(error.clone());
         Failure::new(ErrorCode::Damaged, error)

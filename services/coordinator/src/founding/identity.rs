@@ -18,19 +18,18 @@ const PARTICIPATION: &[u8] = b"part";
 /// Every table of a coordinator's store.
 pub(crate) const TABLES: &[Table] = &[TABLE, raft::LOG_TABLE, raft::META_TABLE];
 
-/// A coordinator's part in the ballots, and the founding of its group.
+/// A coordinator's promises and group. The field names are part of the stored format.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Participation {
-    /// Its part in the ballots.
     pub(super) acceptor: Acceptor,
-    /// The founding of its group; none where it has joined a group that was founded without it.
+    /// The founding of the group, or `None` if this coordinator joined later.
     pub(super) founding: Option<Founding>,
-    /// Whether the group has yet to take it in: until then it counts as one without a group.
+    /// True until the group has made this coordinator a voter.
     #[serde(default)]
     pub(super) is_joining: bool,
 }
 
-/// The durable records. Every change is synced before it is answered.
+/// The records, and the store that holds them. A change is synced before it becomes visible.
 pub(crate) struct Identity {
     store: Arc<dyn Store>,
     raft_id: u64,
@@ -38,10 +37,10 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
-    /// Reads the records, and makes the identity of a new store.
+    /// Reads the records. A new store gets a random Raft id.
     ///
     /// # Errors
-    /// The disk's refusal, or a damaged record.
+    /// The store fails, or a record is damaged.
     pub(crate) async fn open(
         store: Arc<dyn Store>,
         runtime: &Runtime,
@@ -60,28 +59,25 @@ impl Identity {
         Ok(Identity { store, raft_id, participation })
     }
 
-    /// Its identity in Raft.
     #[must_use]
     pub(super) const fn raft_id(&self) -> u64 {
         self.raft_id
     }
 
-    /// Its part in the ballots.
     #[must_use]
     pub(super) const fn participation(&self) -> &Participation {
         &self.participation
     }
 
-    /// The store.
     #[must_use]
     pub(super) const fn store(&self) -> &Arc<dyn Store> {
         &self.store
     }
 
-    /// Writes another part.
+    /// Updates the participation without changing the group.
     ///
     /// # Errors
-    /// The disk's refusal.
+    /// The store cannot be written.
     pub(super) async fn set(&mut self, participation: Participation) -> Result<(), RecordError> {
         if participation != self.participation {
             self.write(participation, Batch::new(), self.raft_id).await?;
@@ -89,20 +85,20 @@ impl Identity {
         Ok(())
     }
 
-    /// Writes a part in another group: what Raft has of the one before goes in the same batch.
+    /// Enters a new group, and erases Raft's data of the previous one in the same batch.
     ///
     /// # Errors
-    /// The disk's refusal.
+    /// The store cannot be written.
     pub(super) async fn enter(&mut self, participation: Participation) -> Result<(), RecordError> {
         let mut batch = Batch::new();
         raft::erase(&mut batch);
         self.write(participation, batch, self.raft_id).await
     }
 
-    /// The same under a new identity, for one whose votes may be lost.
+    /// Enters a group under a new Raft id, and erases Raft's data in the same batch.
     ///
     /// # Errors
-    /// The disk's refusal.
+    /// The store cannot be written.
     pub(super) async fn enter_as(
         &mut self,
         raft_id: u64,

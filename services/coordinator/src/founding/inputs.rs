@@ -1,5 +1,5 @@
-//! Gathers what a starting coordinator can learn. Everybody is asked at once, each within a limit;
-//! a missing answer means unknown, never none.
+//! Gathers the inputs of the bootstrap's decision. Services are asked concurrently, each with a timeout. A missing
+//! response means unknown, never none (invariant 11).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,16 +20,17 @@ use super::founder::Founder;
 use crate::config::{ASK_LIMIT, FOREMAN_PATIENCE};
 use crate::env::Env;
 
-/// Asks everybody.
+/// Asks the coordinators, foremen, storages and logs. `since` is the start of the wait for slow foremen.
 ///
 /// # Errors
-/// Its own store can't be read.
+/// This coordinator's store cannot be read.
 pub(crate) async fn gather(founder: &Founder, since: Instant) -> Result<Inputs, Failure> {
     let env = founder.env();
     let own = founder.report().await?;
     let me = env.context.service().clone();
     let (mut peers, own_workers) = join(ask_peers(env, &own), own_workers(env)).await;
 
+    // Merge the node reports that the coordinators have, preferring settled ones.
     let mut reports: BTreeMap<NodeId, NodeReport> = BTreeMap::new();
     let heard = peers.values().flatten().flat_map(|peer| peer.nodes.iter());
     for report in heard.chain(&own.nodes) {
@@ -41,6 +42,7 @@ pub(crate) async fn gather(founder: &Founder, since: Instant) -> Result<Inputs, 
     // A foreman that still waits for its workers may be about to name more.
     reports.retain(|_, report| report.settled || since.elapsed() > FOREMAN_PATIENCE);
 
+    // Ask each storage and log in those reports for its configuration.
     let mut durable: BTreeMap<StoreId, (ServiceRef, Option<Target>)> = BTreeMap::new();
     for report in reports.values() {
         add_durable(&mut durable, &report.node, &report.workers);
@@ -52,7 +54,7 @@ pub(crate) async fn gather(founder: &Founder, since: Instant) -> Result<Inputs, 
     let responses: BTreeMap<StoreId, WorkerResponse> =
         responses.await.into_iter().flatten().collect();
 
-    // Workers may name coordinators that nobody else has.
+    // Those configurations may name coordinators that have not been asked yet.
     for heard in responses.values() {
         if let Known::Has(Kept::Readable(recorded)) = &heard.kept {
             env.contacts.learn_all(recorded);
@@ -102,7 +104,7 @@ pub(crate) async fn gather(founder: &Founder, since: Instant) -> Result<Inputs, 
     Ok(if unknown_is_none { without_workers(inputs) } else { inputs })
 }
 
-/// A deliberate fault: a service that was not asked yet has nothing, and nobody was asked but coordinators.
+/// Injects a deliberate fault for the simulation: every node appears to be empty.
 fn without_workers(inputs: Inputs) -> Inputs {
     let none =
         |node: &NodeId| (node.clone(), ForemanReport { cluster_id: None, workers: Vec::new() });
@@ -110,9 +112,9 @@ fn without_workers(inputs: Inputs) -> Inputs {
     Inputs { foremen, workers: BTreeMap::new(), ..inputs }
 }
 
-/// What a coordinator's report says of its Raft store.
+/// Derives the state of a coordinator's Raft store from its report.
 fn raft_state(report: &BootstrapReport) -> Known<RaftState> {
-    // Of a group that was renounced before anything happened in it, nothing is left.
+    // A group that was renounced before it ever ran does not count.
     let group = report.group.filter(|_| report.running || !report.renounced);
     match (group, report.formatted) {
         (Some(group_id), accepted) if report.running => {
@@ -145,6 +147,7 @@ async fn ask_peers(
         if unasked.is_empty() {
             return peers;
         }
+
         let asked = unasked.into_iter().map(|(service, addresses)| async move {
             let report = ask_peer(env, &service, addresses).await;
             (service, report)
@@ -158,6 +161,7 @@ async fn ask_peers(
     }
 }
 
+/// Asks a coordinator at all of its addresses, and remembers the one at which it responds.
 async fn ask_peer(
     env: &Env,
     service: &ServiceRef,
@@ -175,7 +179,7 @@ async fn ask_peer(
     Some(report)
 }
 
-/// The workers that its own node's foreman lists once it is healthy.
+/// Returns the workers of this node's foreman, or none unless that foreman is healthy.
 async fn own_workers(env: &Env) -> Vec<Worker> {
     let Some(foreman) = &env.foreman else { return Vec::new() };
     let peers = env.context.peers();
@@ -184,6 +188,7 @@ async fn own_workers(env: &Env) -> Vec<Worker> {
     if !health.is_ok_and(|health| health.healthy) {
         return Vec::new();
     }
+
     let all = WorkersQuery { kind: None };
     let workers = peers.call(foreman, &WORKERS, &all, None, ASK_LIMIT).await;
     workers.map(|workers| workers.workers).unwrap_or_default()
@@ -193,6 +198,7 @@ fn keeps_configuration(kind: ServiceKind) -> bool {
     matches!(kind, ServiceKind::Log | ServiceKind::Storage)
 }
 
+/// Adds a node's storages and logs to `durable`, each with its address if it has a process.
 fn add_durable(
     durable: &mut BTreeMap<StoreId, (ServiceRef, Option<Target>)>,
     node: &NodeId,
@@ -227,10 +233,13 @@ fn manifests(
         .collect()
 }
 
-/// What a storage or log answered.
+/// The response of a storage or log.
 struct WorkerResponse {
+    /// The worker's newest configuration.
     kept: Known<Kept>,
+    /// The damage to one of a storage's two copies, if the other is readable.
     spoiled: Option<String>,
+    /// The epochs, versions and tags of the worker's data.
     held: Option<Held>,
 }
 
@@ -241,6 +250,8 @@ async fn ask_worker(context: &Context, service: &ServiceRef, target: &Target) ->
         let kept = peers.call(target, &log::KEPT, &nothing, None, ASK_LIMIT).await;
         known(kept.map(|kept| kept.recorded.map(Ok)))
     };
+
+    // A log has one copy of the configuration.
     if service.kind() == ServiceKind::Log {
         let status = async { peers.call(target, &log::STATUS, &nothing, None, ASK_LIMIT).await };
         let (kept, status) = join(kept, status).await;
@@ -255,6 +266,8 @@ async fn ask_worker(context: &Context, service: &ServiceRef, target: &Target) ->
         });
         return WorkerResponse { kept, spoiled: None, held };
     }
+
+    // A storage may have a second copy, in the rows of the system shard.
     let query = storage::ShardConfigQuery::default();
     let shard = async {
         let shard = peers.call(target, &storage::SHARD_CONFIG, &query, None, ASK_LIMIT).await;
@@ -272,6 +285,7 @@ async fn ask_worker(context: &Context, service: &ServiceRef, target: &Target) ->
     };
     let status = async { peers.call(target, &storage::STATUS, &nothing, None, ASK_LIMIT).await };
     let (kept, ((shard, shards), status)) = join(kept, join(shard, status)).await;
+
     let held = status.ok().map(|status| {
         let durable = status.tags.iter().map(|tag| tag.durable_epoch).max().unwrap_or_default();
         Held {
@@ -283,7 +297,7 @@ async fn ask_worker(context: &Context, service: &ServiceRef, target: &Target) ->
                 .map(|tag| tag.version.max(tag.durable))
                 .max()
                 .unwrap_or_default(),
-            // A copy that is not whole is none.
+            // An incomplete copy does not count.
             tags: status
                 .tags
                 .iter()
@@ -295,6 +309,7 @@ async fn ask_worker(context: &Context, service: &ServiceRef, target: &Target) ->
             epoch_start: status.epoch_start,
         }
     });
+
     let (kept, spoiled) = newer(kept, shard);
     WorkerResponse { kept, spoiled, held }
 }
@@ -311,9 +326,8 @@ fn known(response: Result<Option<Result<Recorded, String>>, CallError>) -> Known
     }
 }
 
-/// The better of two places where a storage has a configuration, and what is wrong with the other. What
-/// one place has counts even where the other can't be read; that there is none counts only if both say
-/// so.
+/// Returns the newer of a storage's two configurations, and the damage to the other. A readable copy always counts,
+/// whereas the result is none only if both are known to be absent.
 fn newer(first: Known<Kept>, second: Known<Kept>) -> (Known<Kept>, Option<String>) {
     match (first, second) {
         (Known::Has(Kept::Readable(a)), Known::Has(Kept::Readable(b))) => {

@@ -1,21 +1,17 @@
-//! How the coordinators' group is founded: a ballot that fixes its members and its random id.
+//! The rules of the Paxos ballot that founds a group, fixing its members and its random id. No I/O.
 //!
-//! Three steps, each durable before it is answered. An acceptor **promises** a ballot and from then
-//! on takes part in no lower one; it **accepts** the ballot's founding; and once all who must have
-//! accepted, it takes the founding up as its **group**. One that belongs to a group promises
-//! nothing, unless the group is lost and it is asked to renounce it.
+//! An acceptor **promises** to take part in no lower ballot, then **accepts** the ballot's founding, and adopts the group
+//! once the founding is **chosen**. A member of a group promises nothing, unless it is asked to renounce that group as
+//! lost.
 //!
-//! Which coordinators must: at a cold start every coordinator of the cluster file; at a re-founding a
-//! majority of those that the configuration names. Where it names two memberships, because one was
-//! being changed into the other, a majority of each: one of the two is the one without which nothing
-//! could have been agreed upon. The group's members are the next ones then.
+//! A cold start needs every coordinator in the cluster file. A later founding needs a majority of those in the
+//! configuration. If the configuration names two memberships, it needs a majority of each, because either may have been
+//! in force. The new group then has the second membership.
 //!
-//! What keeps two foundings from both coming to life is plain: each names *all* coordinators
-//! concerned as members, so that it takes a majority of them to elect a leader, and each of them
-//! belongs to one group at a time, under the identity that the founding names. One that did not
-//! take part is a member under an identity that nobody has, until it joins in its place. The
-//! promises are for the rest: that none of them takes up a founding that was given up, and that
-//! proposers converge on one that was accepted before.
+//! Two foundings cannot both elect a leader. Each names *all* coordinators as members, so an election needs a majority of
+//! them, and a coordinator belongs to one group at a time, under the Raft id that the founding names. An absent
+//! coordinator gets a placeholder id, which it replaces when it joins. The promises ensure the rest: no coordinator
+//! adopts an abandoned founding, and proposers converge on one that was accepted earlier.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,40 +19,43 @@ use plinth_api::coordinator::{Founding, FoundingMember, Promise};
 use plinth_types::{GroupId, ServiceRef};
 use serde::{Deserialize, Serialize};
 
-/// A coordinator's part in the ballots. What it says must be durable before it is said.
+/// A coordinator's state in the ballots. It must be durable before any response that depends on it. The field names are
+/// part of the stored format.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Acceptor {
     /// The highest ballot promised.
     pub(crate) promised: u64,
-    /// What was accepted, and in which ballot.
+    /// The last accepted founding, with its ballot.
     pub(crate) accepted: Option<(u64, Founding)>,
-    /// The group it belongs to.
+    /// The group that this coordinator belongs to.
     pub(crate) group: Option<GroupId>,
-    /// Whether the group is lost, and it will never act in it again.
+    /// True if `group` is lost, so that this coordinator never acts in it again.
     pub(crate) renounced: bool,
-    /// Every group that it was told is lost for good. A coordinator that has not heard of that may propose
-    /// its founding once more, and the votes that were given in it are forgotten.
+    /// The groups that are lost for good. Their votes are forgotten, so their foundings must be refused if an uninformed
+    /// coordinator proposes them again.
     #[serde(default)]
     pub(crate) void: BTreeSet<GroupId>,
 }
 
 impl Acceptor {
-    /// The group that it acts in.
+    /// Returns the group, unless it was renounced.
     #[must_use]
     pub(crate) fn active_group(&self) -> Option<GroupId> {
         self.group.filter(|_| !self.renounced)
     }
 
-    /// Promises a ballot above all before it, if it belongs to no group that still counts.
+    /// Renounces the given groups. Then promises the ballot, if it is the highest so far and no group is active.
     pub(crate) fn promise(&mut self, ballot: u64, renounce: &[GroupId], raft_id: u64) -> Promise {
         self.renounced |= self.group.is_some_and(|group| renounce.contains(&group));
         self.void.extend(renounce);
         self.accepted.take_if(|(_, founding)| self.void.contains(&founding.group));
+
         // Equal ballots of two proposers must not both be granted.
         let granted = ballot > self.promised && self.active_group().is_none();
         if granted {
             self.promised = ballot;
         }
+
         Promise {
             promised: self.promised,
             granted,
@@ -87,6 +86,7 @@ impl Acceptor {
         if ballot < self.promised || self.void.contains(&founding.group) {
             return false;
         }
+
         self.promised = ballot;
         self.accepted = None;
         self.group = Some(founding.group);
@@ -94,8 +94,8 @@ impl Acceptor {
         true
     }
 
-    /// The founding of this group, if it has accepted that and is a member. To be taken up once somebody is
-    /// known to belong to the group: all who must have accepted it then, whatever was promised since.
+    /// Returns the accepted founding of `group`, if it names this coordinator and no group is active. Once a peer is seen
+    /// in that group, the founding is known to be chosen, and may be adopted despite any later promise.
     #[must_use]
     pub(crate) fn accepted_of(
         &self,
@@ -111,8 +111,7 @@ impl Acceptor {
         })
     }
 
-    /// Belongs to a group without a ballot: joined through a change of its membership, or shown to
-    /// be the founding that was accepted here.
+    /// Enters a group without a ballot: as a joiner, or because its accepted founding is known to be chosen.
     pub(crate) fn join(&mut self, group: GroupId) {
         self.accepted = None;
         self.group = Some(group);
@@ -129,17 +128,16 @@ pub(crate) enum Quorum {
     Majority,
 }
 
-/// What a proposer wants to found.
+/// A proposed founding, and the coordinators that vote on it.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct BallotPlan {
-    /// The members of the group, and where each answers.
+    /// The members of the new group, with their addresses.
     pub(crate) members: BTreeMap<ServiceRef, String>,
-    /// The members of before, where the membership was being changed, and where each answers. They take
-    /// part as well.
+    /// The old members, if a membership change was in progress. They take part too.
     pub(crate) former: BTreeMap<ServiceRef, String>,
-    /// How many of each must take part.
+    /// The share of each membership that must take part.
     pub(crate) quorum: Quorum,
-    /// Identities for those who don't take part: this one and the following. Random, and nobody's.
+    /// The first of the consecutive Raft ids for absent members. It is random, so no coordinator has them.
     pub(crate) first_placeholder_id: u64,
     /// Groups that are lost for good.
     pub(crate) renounce: Vec<GroupId>,
@@ -147,22 +145,22 @@ pub(crate) struct BallotPlan {
     pub(crate) founding: Founding,
 }
 
-/// What the promises amount to.
+/// The result of a ballot's first phase.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Verdict {
-    /// Ask everyone to accept this.
+    /// Ask the participants to accept this founding.
     Propose(Box<Founding>),
-    /// A group is there already.
+    /// A participant is in a group already.
     Founded(GroupId),
-    /// Too few; the next ballot must be above this one.
+    /// Too few participants have promised.
     TooFew {
-        /// The highest ballot heard of.
+        /// The highest ballot seen, which the next one must exceed.
         highest: u64,
     },
 }
 
 impl BallotPlan {
-    /// Whether those who take part are enough.
+    /// Returns true if a quorum of each membership takes part.
     #[must_use]
     pub(crate) fn has_quorum(&self, takes_part: impl Fn(&ServiceRef) -> bool) -> bool {
         let memberships = [&self.members, &self.former].into_iter().filter(|all| !all.is_empty());
@@ -175,7 +173,7 @@ impl BallotPlan {
         })
     }
 
-    /// Everybody who is to take part, and where each answers.
+    /// Returns the new and the former members, with their addresses.
     #[must_use]
     pub(crate) fn participants(&self) -> BTreeMap<ServiceRef, String> {
         let mut all = self.former.clone();
@@ -183,7 +181,7 @@ impl BallotPlan {
         all
     }
 
-    /// What the promises amount to.
+    /// Counts the promises, and chooses the founding to propose.
     #[must_use]
     pub(crate) fn tally(&self, promises: &BTreeMap<ServiceRef, Promise>) -> Verdict {
         let participants = self.participants();
@@ -191,12 +189,15 @@ impl BallotPlan {
         if let Some(group) = promises().find_map(|(_, promise)| promise.group) {
             return Verdict::Founded(group);
         }
+
         let granted: BTreeMap<&ServiceRef, &Promise> =
             promises().filter(|(_, promise)| promise.granted).collect();
         if !self.has_quorum(|service| granted.contains_key(service)) {
             let highest = promises().map(|(_, promise)| promise.promised).max().unwrap_or(0);
             return Verdict::TooFew { highest };
         }
+
+        // A member that has promised keeps its Raft id. The others get placeholders.
         let members = self
             .members
             .iter()
@@ -211,6 +212,8 @@ impl BallotPlan {
                 address: address.clone(),
             })
             .collect();
+
+        // An earlier founding may have been chosen, so the usable one with the highest ballot takes precedence.
         let is_void = |group| granted.values().any(|promise| promise.void.contains(group));
         let accepted = granted
             .values()
@@ -228,14 +231,14 @@ impl BallotPlan {
     }
 }
 
-/// Whether a founding names a coordinator as a member, under this identity.
+/// Returns true if a founding names this service with this Raft id.
 #[must_use]
 pub(crate) fn has_member(founding: &Founding, service: &ServiceRef, raft_id: u64) -> bool {
     founding.members.iter().any(|member| member.service == *service && member.raft_id == raft_id)
 }
 
-/// Whether every member that has promised is still who the founding says; one that has lost its
-/// store is another one now. One that takes part and is to be no member says nothing about it.
+/// Returns true if every member that has promised still has the Raft id that the founding names. The loss of a disk
+/// changes the id.
 fn is_still_possible<'a>(
     founding: &Founding,
     granted: impl IntoIterator<Item = (&'a ServiceRef, &'a Promise)>,
@@ -243,7 +246,7 @@ fn is_still_possible<'a>(
     granted.into_iter().all(|(who, promise)| has_member(founding, who, promise.raft_id))
 }
 
-/// A ballot above `heard`, with `random` telling proposers apart.
+/// Returns a ballot above `heard`. Its low 32 bits are random, to tell proposers apart.
 #[must_use]
 pub(crate) fn next_ballot(heard: u64, random: u64) -> u64 {
     (((heard >> 32) + 1) << 32) | (random & 0xffff_ffff)

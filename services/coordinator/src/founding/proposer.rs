@@ -17,25 +17,28 @@ use super::paxos::{BallotPlan, Quorum, Verdict, next_ballot};
 use crate::config::ASK_LIMIT;
 use crate::env::Env;
 
-/// How a ballot ended.
+/// The result of a ballot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BallotOutcome {
     /// The founding was chosen.
     Chosen,
     /// Others have founded a group.
     Founded,
-    /// Too few took part; the next must be above this one.
+    /// Too few coordinators took part.
     Failed {
-        /// The highest ballot heard of.
+        /// The highest ballot seen, which the next one must exceed.
         highest: u64,
     },
 }
 
-/// A founding of a new group that starts from nothing; its members are filled in by its ballot.
+/// Drafts a founding with a random group id and no configuration. The ballot fills in its members.
 pub(crate) fn new_founding(env: &Env, source: BootstrapSource, floor: Floor) -> Founding {
     let group = GroupId(env.context.runtime().random_u128());
-    // The first group of a cluster has none before it.
+
+    // Invariant 1: a random offset separates the epochs of two groups that are founded above the same floor. A cluster's
+    // first group needs none.
     let floor = if floor.epoch == Epoch::ZERO { floor } else { floor.apart(group.0) };
+
     Founding {
         group,
         members: Vec::new(),
@@ -48,8 +51,8 @@ pub(crate) fn new_founding(env: &Env, source: BootstrapSource, floor: Floor) -> 
     }
 }
 
-/// What is needed to hold a ballot on a founding with these members, and with those of before taking part.
-/// A coordinator that nobody has said the address of can't be asked, but still counts.
+/// Plans a ballot among the new and the former members. A coordinator without a known address cannot be asked, but still
+/// counts towards the size of the quorum.
 pub(crate) fn plan_ballot(
     env: &Env,
     [members, former]: [&BTreeSet<ServiceRef>; 2],
@@ -62,6 +65,7 @@ pub(crate) fn plan_ballot(
         let address = |service: &ServiceRef| known(service).unwrap_or_default();
         services.iter().map(|service| (service.clone(), address(service))).collect()
     };
+
     BallotPlan {
         members: addresses(members),
         former: addresses(former),
@@ -72,6 +76,7 @@ pub(crate) fn plan_ballot(
     }
 }
 
+/// Returns the name of a source, as it is stored and shown in `/v1/status`.
 pub(crate) fn source_name(source: BootstrapSource) -> &'static str {
     match source {
         BootstrapSource::Raft => "raft",
@@ -83,12 +88,13 @@ pub(crate) fn source_name(source: BootstrapSource) -> &'static str {
     }
 }
 
-/// Holds a ballot on a plan.
+/// Holds one ballot, with a number above `heard`.
 pub(crate) async fn hold_ballot(
     founder: &Arc<Founder>,
     plan: &BallotPlan,
     heard: u64,
 ) -> BallotOutcome {
+    // Promise: ask every participant, including this coordinator.
     let ballot = next_ballot(heard, founder.env().context.runtime().random_u64());
     let request = PromiseRequest { ballot, renounce: plan.renounce.clone() };
     let asked = plan.participants();
@@ -110,11 +116,13 @@ pub(crate) async fn hold_ballot(
         .into_iter()
         .flatten()
         .collect();
+
+    // The promises may require an earlier founding in place of the planned one.
     let founding = match plan.tally(&promises) {
         Verdict::Propose(founding) => founding,
         Verdict::Founded(group) => {
             tracing::info!(%group, "a group was founded meanwhile");
-            // A disk that refuses is told of there; the next ballot tries again.
+            // A fatal error ends the process. After any other, the next ballot tries again.
             drop(founder.adopt_accepted(group).await);
             return BallotOutcome::Founded;
         }
@@ -122,17 +130,22 @@ pub(crate) async fn hold_ballot(
             return BallotOutcome::Failed { highest: highest.max(ballot) };
         }
     };
+
+    // Accept: the founding is chosen once a quorum has it on disk.
     let request = AcceptRequest { ballot, founding: *founding };
     let accepted = send_founding(founder, plan, &request, false).await;
     if !plan.has_quorum(|service| accepted.contains(service)) {
         return BallotOutcome::Failed { highest: ballot };
     }
+
+    // Chosen: a member that misses this message learns the result from its peers.
     tracing::info!(group = %request.founding.group, source = request.founding.source, "founded");
     send_founding(founder, plan, &request, true).await;
     BallotOutcome::Chosen
 }
 
-/// Asks those concerned, and the founding's members, to accept it, or to take it up. Answers who did.
+/// Asks the participants and the founding's members to accept it, or to adopt it if it `is_chosen`. Returns those that
+/// did.
 async fn send_founding(
     founder: &Arc<Founder>,
     plan: &BallotPlan,
@@ -143,6 +156,7 @@ async fn send_founding(
     for member in &request.founding.members {
         asked.entry(member.service.clone()).or_insert_with(|| member.address.clone());
     }
+
     let responses = join_all(asked.into_iter().map(|(service, address)| async move {
         if service == *founder.env().context.service() {
             let own = request.clone();

@@ -23,7 +23,7 @@ use crate::raft::{Grouped, PROGRESS, ProgressAnswer, ProgressQuery};
 /// The voters of one membership, by Raft id.
 pub(super) type Voters = BTreeMap<u64, Option<ServiceRef>>;
 
-/// The answers of enough voters, and of those who answer a little later.
+/// Asks the other voters what this coordinator has acknowledged, and returns their responses.
 pub(super) async fn ask_voters(
     env: &Env,
     group: &Group,
@@ -35,6 +35,7 @@ pub(super) async fn ask_voters(
             voters.keys().filter(|voter| responded.contains(voter)).count() > voters.len() / 2
         })
     };
+
     let voters: BTreeMap<_, _> = memberships.iter().flatten().collect();
     let others = voters.into_iter().filter(|(voter, _)| **voter != group.raft_id);
     let mut asked: FuturesUnordered<_> = others
@@ -42,6 +43,8 @@ pub(super) async fn ask_voters(
             (*voter, ask_voter(env, group, *voter, service.as_ref()).await)
         })
         .collect();
+
+    // Wait for a majority of each membership.
     let mut responses = Vec::new();
     while !has_quorum(&responded)
         && let Some((voter, response)) = asked.next().await
@@ -49,17 +52,18 @@ pub(super) async fn ask_voters(
         responded.insert(voter);
         responses.push(response);
     }
+
+    // The others may know more, but may also be gone for good, so wait for them only briefly.
     let more = async {
         while let Some((_, response)) = asked.next().await {
             responses.push(response);
         }
     };
-    // A peer that does not answer by now may be gone for good.
     let _ = timeout(ADMISSION_GRACE, more).await;
     responses
 }
 
-/// Asks a voter until it answers.
+/// Asks a voter at each of its addresses until it responds.
 async fn ask_voter(
     env: &Env,
     group: &Group,
@@ -72,13 +76,14 @@ async fn ask_voter(
         pid: env.context.pid().clone(),
     };
     let request = Grouped { group_id: group.id, to: voter, shown: None, message };
+
     loop {
         for address in env.contacts.of(service) {
             let target = Target::address(&address);
             let peers = env.context.peers();
             match peers.call(&target, &PROGRESS, &request, None, ASK_LIMIT).await {
                 Ok(response) => return response,
-                // It runs a release that does not know this request.
+                // The voter runs a release without this endpoint.
                 Err(CallError::Problem(problem)) if problem.code == ErrorCode::NotFound => {
                     return ProgressAnswer::default();
                 }
@@ -89,7 +94,7 @@ async fn ask_voter(
     }
 }
 
-/// Another living process under the name of a coordinator, where that one is known to answer.
+/// Looks for a process other than `process` that runs as `service` at one of that service's known addresses.
 pub(crate) async fn find_duplicate(
     env: &Env,
     group: &Group,
@@ -102,6 +107,7 @@ pub(crate) async fn find_duplicate(
     addresses.sort();
     addresses.dedup();
     addresses.retain(|address| *address != process.address);
+
     let asked = addresses.iter().map(|address| async {
         let (peers, target) = (env.context.peers(), Target::address(address));
         let info = peers.call(&target, &INFO, &Nothing {}, None, ALIVE_LIMIT).await.ok()?;

@@ -69,15 +69,17 @@ impl Membership {
         self.reserved_learner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Goes on with whatever change is under way. Never returns.
+    /// Continues any change that is in progress, whichever leader began it. Never returns.
     pub(crate) async fn drive(&self, group: &Group) {
         let mut states = group.states.clone();
         let mut metrics = group.metrics();
         let mut unused: Option<(BTreeSet<u64>, Instant)> = None;
         loop {
+            // Subscribe before choosing the step, so that no change is missed.
             states.mark_unchanged();
             metrics.mark_unchanged();
             let wakeup = self.wakeup.notified();
+
             let step = self.next_step(group).await;
             if !matches!(step, Step::RemoveLearners(_)) {
                 unused = None;
@@ -86,7 +88,8 @@ impl Membership {
             if let Err(failure) = self.execute(group, step, &mut unused).await {
                 tracing::debug!(why = failure.0.detail, "a change of the membership has to wait");
             }
-            // Between two steps nothing may tell that the next one can be taken.
+
+            // Poll during a change: no event reports, for example, that a learner has caught up.
             let poll = async {
                 if is_idle { std::future::pending().await } else { sleep(MEMBERS_POLL).await }
             };
@@ -100,13 +103,15 @@ impl Membership {
         }
     }
 
-    /// What is due, by what is agreed upon: a leader that was started again may know less than it once did.
+    /// Returns the next step. Any action is based on a linearizable read, because a restarted leader's state may be
+    /// stale.
     async fn next_step(&self, group: &Group) -> Step {
         let step_for = |state: &ClusterState| {
             let seats = group.seats();
             let reserved = *self.reserved_learner();
             plan::next(state, &seats, reserved)
         };
+
         if step_for(&group.state()) == Step::Idle {
             return Step::Idle;
         }
@@ -116,7 +121,7 @@ impl Membership {
         }
     }
 
-    /// Takes a step. What does not succeed is tried again.
+    /// Attempts one step. `unused` holds the learners that await removal, and the time since which they have.
     async fn execute(
         &self,
         group: &Group,
@@ -127,12 +132,13 @@ impl Membership {
             Step::Idle | Step::Wait => Ok(()),
             Step::FinishJoint(voters) | Step::ReplaceVoters(voters) => {
                 if self.raft_change.try_lock().is_err() {
-                    // It is being done, in two steps of its own.
+                    // Another task is changing the membership.
                     return Ok(());
                 }
+
                 tracing::info!(?voters, "the coordinators' group takes up other members");
                 self.env.context.runtime().mark("coordinator.members.vote");
-                // A member that leaves still gets entries for a while, and so learns that it has left.
+                // A removed voter stays a learner for a while, so that it receives the entry that removes it.
                 self.change_raft(group, ChangeMembers::ReplaceAllVoters(voters)).await
             }
             Step::Move { to, newcomers } => {
@@ -167,6 +173,7 @@ impl Membership {
         }
     }
 
+    /// Commits a change of Raft's membership. Removed voters become learners.
     async fn change_raft(
         &self,
         group: &Group,
@@ -182,6 +189,7 @@ impl Membership {
         }
     }
 
+    /// Has the director of the ready epoch record the members in the configuration.
     pub(super) async fn record(
         &self,
         state: &ClusterState,
@@ -190,6 +198,7 @@ impl Membership {
         let Some(appointed) = state.ready_director() else {
             return Err(Failure::new(ErrorCode::NotReady, "no epoch is ready"));
         };
+
         let target = Target::from(&appointed.pid);
         let peers = self.env.context.peers();
         peers.call(&target, &RECORD_MEMBERS, request, None, CHANGE_LIMIT).await?;
@@ -214,13 +223,13 @@ impl Membership {
         Ok(())
     }
 
-    /// Notes a coordinator's address. One that is not in the group yet becomes a learner; whatever else is left
-    /// there under its name without a vote is taken out, for it never answers again.
+    /// Sets a coordinator's address in Raft. A coordinator that is not in the group becomes a learner.
     pub(super) async fn set_address(
         &self,
         group: &Group,
         member: &FoundingMember,
     ) -> Result<(), Failure> {
+        // Remove learners with this name and an earlier Raft id, which will never respond again.
         let seats = group.seats();
         let is_former_identity =
             |seat: &&Seat| seat.service == member.service && seat.raft_id != member.raft_id;
@@ -229,13 +238,14 @@ impl Membership {
         if !unused.is_empty() {
             self.change_raft(group, ChangeMembers::RemoveNodes(unused)).await?;
         }
+
         let known =
             Member { service: Some(member.service.clone()), address: member.address.clone() };
         let nodes = BTreeMap::from([(member.raft_id, known)]);
         self.change_raft(group, ChangeMembers::SetNodes(nodes)).await
     }
 
-    /// Makes a coordinator a voter in place of the member of its name, whose votes are lost.
+    /// Replaces a voter that has lost its disk with the same service under its new Raft id.
     pub(super) async fn replace_voter(
         &self,
         group: &Group,
@@ -251,6 +261,8 @@ impl Membership {
             .map(|known| known.raft_id)
             .collect();
         voters.insert(member.raft_id);
+
+        // The new id votes only once it has the whole log.
         tracing::info!(service = %member.service, raft_id = member.raft_id, by = %self.env.context.service(), "joins");
         let newcomer = Member { service: Some(member.service), address: member.address };
         let _reservation = self.reserve_learner(member.raft_id);
@@ -269,8 +281,8 @@ impl Membership {
     }
 }
 
-/// Whether a learner has everything that the leader has, and so all that is agreed upon. Raft itself would let one vote
-/// that lags by less than a snapshot's interval.
+/// Returns true if a learner has the leader's whole log, and so every committed entry. openraft's own check would accept
+/// a learner that lags by up to a snapshot interval.
 fn has_caught_up(group: &Group, raft_id: u64) -> bool {
     let metrics = group.raft.metrics();
     let metrics = metrics.borrow();
@@ -279,7 +291,6 @@ fn has_caught_up(group: &Group, raft_id: u64) -> bool {
     matched.is_some_and(|matched| Some(matched.index) >= metrics.last_log_index)
 }
 
-/// Waits until a learner has everything that the leader has.
 async fn until_caught_up(group: &Group, raft_id: u64) {
     while !has_caught_up(group, raft_id) {
         sleep(LEARNER_POLL).await;

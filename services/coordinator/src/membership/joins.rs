@@ -14,10 +14,10 @@ use crate::config::ALIVE_LIMIT;
 use crate::consensus::{Group, Seat};
 use crate::env::Env;
 
-/// Lets a coordinator be what it asks to be, if it may.
+/// Handles a request to join. Succeeds once the coordinator is a voter with the requested Raft id and address.
 ///
 /// # Errors
-/// It is no member and nobody has ordered that it become one, or the membership can't be changed now.
+/// The coordinator is not a member yet, another process has its name, or the membership cannot be changed now.
 pub(crate) async fn admit(
     membership: Arc<Membership>,
     group: Group,
@@ -26,10 +26,12 @@ pub(crate) async fn admit(
     let JoinRequest { member, .. } = request;
     let state = group.read().await?;
     if state.group.is_none() {
-        // A coordinator that joins has no founding, and could not enter it if it came to lead.
+        // A joiner does not have the founding, so it could not commit it if it became the leader.
         let detail = "the group's initial state is not recorded yet";
         return Err(Failure::new(ErrorCode::NotReady, detail));
     }
+
+    // A voter with this Raft id can only have changed its address.
     let seats = group.seats();
     let mut voters = seats.voters.iter().flatten();
     if let Some(known) = voters.clone().find(|known| known.raft_id == member.raft_id) {
@@ -41,10 +43,14 @@ pub(crate) async fn admit(
         membership.env().context.runtime().mark("coordinator.members.elsewhere");
         return membership.set_address(&group, &member).await;
     }
+
+    // A voter with this name and another Raft id has lost its disk.
     if let Some(known) = voters.find(|known| known.service == member.service) {
         check_no_duplicate(membership.env(), known, &member).await?;
         return membership.replace_voter(&group, member).await;
     }
+
+    // A coordinator that an operator is adding becomes a learner, and the driver promotes it.
     let next_members = state.recorded.as_ref().map(|recorded| &recorded.config.next_coordinators);
     if next_members.is_some_and(|next_members| names_of(next_members).contains(&member.service)) {
         if !seats.learners.iter().any(|known| known.raft_id == member.raft_id) {
@@ -52,6 +58,7 @@ pub(crate) async fn admit(
         }
         return Err(Failure::new(ErrorCode::NotReady, "it is being added"));
     }
+
     let detail = format!(
         "it is not a member of the group; add it with `plinth members add {} {}`",
         member.service, member.address
@@ -59,7 +66,7 @@ pub(crate) async fn admit(
     Err(Failure::new(ErrorCode::NotReady, detail))
 }
 
-/// Refuses a coordinator under whose name another one lives, at the address that the group knows.
+/// Refuses a joiner if another process with its name is running at the address that the group knows.
 async fn check_no_duplicate(
     env: &Env,
     known: &Seat,
@@ -68,6 +75,8 @@ async fn check_no_duplicate(
     if known.address == joiner.address {
         return Ok(());
     }
+
+    // Both addresses may reach the same process, so compare the incarnations.
     let process_at = async |address: &str| {
         let (peers, target) = (env.context.peers(), Target::address(address));
         let info = peers.call(&target, &INFO, &Nothing {}, None, ALIVE_LIMIT).await.ok()?;

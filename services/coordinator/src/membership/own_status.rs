@@ -19,27 +19,25 @@ use crate::consensus::{Group, Seats};
 use crate::env::Env;
 use crate::founding::Founder;
 
-/// What Raft tells of this coordinator's own place.
+/// This coordinator's role in the membership that it has applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum VotingStatus {
-    /// Nothing that is known to be agreed upon.
+    /// There is no membership yet, or the latest one is not applied.
     Unknown,
-    /// It votes.
     Voter,
-    /// It does not.
     NonVoter,
 }
 
-/// What the others tell of this coordinator.
+/// The peers' view of this coordinator.
 #[derive(Clone, Debug)]
 enum PeerReport {
-    /// Nothing that it did not know.
+    /// No peer has responded with anything new.
     NoChange,
-    /// The group goes on without it.
+    /// The group has removed this coordinator.
     Removed,
     /// The group has an old address for it, according to the coordinator at this target.
     OldAddress(Target),
-    /// Another group has taken the place of its own.
+    /// The peers are in another group.
     Replaced,
 }
 
@@ -172,6 +170,7 @@ pub(crate) async fn monitor_membership(
     }
 }
 
+/// Returns this coordinator's status, and whether Raft reports a working leader.
 fn voting_status(group: &Group) -> (VotingStatus, bool) {
     let has_lost_quorum = group.has_lost_quorum();
     let metrics = group.raft.metrics();
@@ -180,6 +179,7 @@ fn voting_status(group: &Group) -> (VotingStatus, bool) {
     let index = |id: Option<openraft::LogId<u64>>| id.map(|id| id.index);
     let is_applied = index(metrics.last_applied) >= index(*effective.log_id());
     let voters: Vec<u64> = effective.membership().voter_ids().collect();
+
     let status = match is_applied && !voters.is_empty() {
         false => VotingStatus::Unknown,
         true if voters.contains(&group.raft_id) => VotingStatus::Voter,
@@ -188,8 +188,8 @@ fn voting_status(group: &Group) -> (VotingStatus, bool) {
     (status, group.leader().is_some() && !has_lost_quorum)
 }
 
-/// Whether Raft leaves open who leads. One that does not vote misses no leader: after a restart it names the
-/// one of its last term for ever, itself perhaps. So its word counts only where it is known what it is.
+/// Returns true if the leader is unknown. A non-voter never times out, so after a restart Raft keeps reporting its last
+/// leader. Trust that report only once the membership is applied.
 fn is_leader_unknown(status: VotingStatus, has_leader: bool) -> bool {
     !has_leader || status == VotingStatus::Unknown
 }
@@ -202,7 +202,7 @@ async fn leave(founder: &Arc<Founder>, group: &Group) {
     }
 }
 
-/// Asks the others for a leader, which answers only what it has just read.
+/// Asks the peers for the membership. Only a leader responds, after a linearizable read.
 async fn ask_peers(env: &Env, group: &Group) -> PeerReport {
     let mut fallback = PeerReport::NoChange;
     for (service, addresses) in env.contacts.everybody() {
@@ -220,7 +220,8 @@ async fn ask_peers(env: &Env, group: &Group) -> PeerReport {
                 fallback = PeerReport::Replaced;
                 continue;
             }
-            // During a change, what Raft has need not be agreed upon yet.
+
+            // Absence proves a removal only outside a change, during which Raft's membership may be uncommitted.
             let me = (env.context.service(), group.raft_id);
             let own = members.iter().find(|member| (&member.service, member.raft_id) == me);
             return match own {
@@ -235,7 +236,7 @@ async fn ask_peers(env: &Env, group: &Group) -> PeerReport {
     fallback
 }
 
-/// Tells the group where this coordinator answers, if that is elsewhere than the group knows.
+/// Sends this coordinator's address to the leader if the group has another. Returns true if nothing is left to do.
 async fn announce_address(membership: &Arc<Membership>, group: &Group) -> bool {
     let env = membership.env();
     let member = env.as_member(group.raft_id);
@@ -245,15 +246,18 @@ async fn announce_address(membership: &Arc<Membership>, group: &Group) -> bool {
     if known.is_none_or(|known| known.address == member.address) {
         return true;
     }
+
     if group.is_leading() {
         let request = JoinRequest { group: group.id, member };
         return admit(Arc::clone(membership), group.clone(), request).await.is_ok();
     }
+
     let leader = group.leader();
     let Some(leader) = group.members().into_iter().find(|one| Some(one.raft_id) == leader) else {
         return false;
     };
-    // A connection that is refused is tried again for as long as it may take: the likeliest comes first.
+
+    // Try the likeliest address first, because a refused connection is retried until the timeout.
     let mut addresses = env.contacts.of(Some(&leader.service));
     if !addresses.contains(&leader.address) {
         addresses.push(leader.address);

@@ -20,42 +20,41 @@ use plinth_types::{ConfigVersion, ServiceRef};
 use crate::consensus::{Seat, Seats, seat_names};
 use crate::state::ClusterState;
 
-/// What is due.
+/// The leader's next action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Nothing.
+    /// Do nothing until the state or the membership changes.
     Idle,
-    /// Nothing that is known yet.
+    /// Retry shortly, because the state could not be read.
     Wait,
-    /// The end of the joint phase, with these voters.
+    /// End the joint phase with these voters.
     FinishJoint(BTreeSet<u64>),
-    /// The word that Raft takes these members up, once their newcomers have the log.
+    /// Make the change irrevocable, once the newcomers have the log.
     Move {
-        /// Their names.
+        /// The new members.
         to: BTreeSet<ServiceRef>,
-        /// Those of them that don't vote yet.
+        /// The Raft ids of the new members that do not vote yet.
         newcomers: BTreeSet<u64>,
     },
-    /// Raft takes these voters up.
+    /// Change Raft's voters to these.
     ReplaceVoters(BTreeSet<u64>),
-    /// The director records the members that Raft has.
+    /// Have the director record the members that Raft has.
     Record {
-        /// The number of the configuration that names others.
+        /// The version of the configuration to replace.
         expected: ConfigVersion,
-        /// The members.
         members: Vec<Coordinator>,
     },
-    /// These learners are taken out.
+    /// Remove these learners from Raft.
     RemoveLearners(BTreeSet<u64>),
 }
 
-/// Whether the recorded configuration is in storage: its epoch is ready, and it was proved.
+/// Returns true if the epoch is ready and the recorded configuration is durable in storage.
 #[must_use]
 pub(super) fn is_config_stored(state: &ClusterState) -> bool {
     state.ready_director().is_some() && state.ready == state.recorded
 }
 
-/// Whether Raft may have begun to take up the next members.
+/// Returns true if Raft may have begun to switch to the new members, so that the change cannot be cancelled.
 #[must_use]
 pub(super) fn has_moved(state: &ClusterState, seats: &Seats) -> bool {
     let before = state
@@ -65,18 +64,22 @@ pub(super) fn has_moved(state: &ClusterState, seats: &Seats) -> bool {
     state.moving.is_some() || seats.stable_voters().map(seat_names) != before
 }
 
-/// What is due now. `wanted` is a learner that is being prepared.
+/// Returns the next step. `reserved` is a learner that is catching up, and must not be removed.
 #[must_use]
 pub(super) fn next(state: &ClusterState, seats: &Seats, reserved: Option<u64>) -> Step {
+    // A joint phase is always completed, whatever the configuration says.
     let ids = |seats: &[Seat]| seats.iter().map(|seat| seat.raft_id).collect();
     let Some(voters) = seats.stable_voters() else {
         return seats.voters.last().map_or(Step::Idle, |next| Step::FinishJoint(ids(next)));
     };
+
+    // Only a configuration of this group, at a format level with membership changes, can request one.
     let Some(recorded) = state.recorded.as_ref() else { return Step::Idle };
     let config = &recorded.config;
     if !config.supports(Feature::Members) || Some(config.group_id) != state.group {
         return remove_unused_learners(seats, reserved);
     }
+
     let current = seat_names(voters);
     let record = || {
         if !is_config_stored(state) {
@@ -85,15 +88,19 @@ pub(super) fn next(state: &ClusterState, seats: &Seats, reserved: Option<u64>) -
         let members = voters.iter().map(Seat::coordinator).collect();
         Step::Record { expected: config.config_version, members }
     };
+
+    // No change is in progress.
     if config.next_coordinators.is_empty() {
         let matches = |(seat, known): (&Seat, &Coordinator)| seat.coordinator() == *known;
         let is_up_to_date = voters.iter().zip(&config.coordinators).all(matches);
         if current == names_of(&config.coordinators) && !is_up_to_date && is_config_stored(state) {
-            // One has another identity, or answers elsewhere.
+            // A member has a new Raft id or address.
             return record();
         }
         return remove_unused_learners(seats, reserved);
     }
+
+    // The configuration names both memberships. If Raft has the new one, only the recording is left.
     let next = names_of(&config.next_coordinators);
     if current == next {
         return record();
@@ -101,8 +108,9 @@ pub(super) fn next(state: &ClusterState, seats: &Seats, reserved: Option<u64>) -
     if current != names_of(&config.coordinators) {
         return Step::Idle;
     }
-    // A coordinator that has lost its disk meanwhile has another identity than the configuration says. One that
-    // was a member before may still be there under the identity that it had, and never answers to it again.
+
+    // Find each new member's seat. Prefer the learner with the configured Raft id, since a returning member may still be
+    // listed under a dead one. Fall back on the name, since the loss of a disk changes the id.
     let find = |member: &Coordinator| {
         let is_same_service = |seat: &&Seat| seat.service == member.service;
         let is_named = |seat: &&Seat| is_same_service(seat) && seat.raft_id == member.raft_id;
@@ -115,6 +123,8 @@ pub(super) fn next(state: &ClusterState, seats: &Seats, reserved: Option<u64>) -
     if state.moving.as_ref() == Some(&next) {
         return Step::ReplaceVoters(found.iter().map(|seat| seat.raft_id).collect());
     }
+
+    // Invariant 11: storage must name both memberships before Raft moves.
     let is_ready = state.ready.as_ref().is_some_and(|ready| {
         ready.config.group_id == config.group_id
             && ready.config.memberships() == config.memberships()
@@ -127,7 +137,6 @@ pub(super) fn next(state: &ClusterState, seats: &Seats, reserved: Option<u64>) -
     Step::Move { to: next, newcomers }
 }
 
-/// Learners that nobody waits for.
 fn remove_unused_learners(seats: &Seats, reserved: Option<u64>) -> Step {
     let unused = seats.learners.iter().map(|seat| seat.raft_id);
     let unused: BTreeSet<u64> = unused.filter(|raft_id| Some(*raft_id) != reserved).collect();

@@ -25,10 +25,10 @@ use crate::consensus::{Group, Seats};
 use crate::env::Env;
 use crate::state::ClusterState;
 
-/// How long a newcomer may take until it waits to be let in: it may just have been taken out.
+/// The time that a newcomer has to begin waiting to join. It may have been removed a moment ago.
 const NEWCOMER_LIMIT: Duration = Duration::from_secs(8);
 
-/// How long it may take until it answers at all.
+/// The time that a newcomer has to respond at all.
 const ABSENT_LIMIT: Duration = Duration::from_secs(2);
 
 /// Executes membership requests one at a time.
@@ -46,11 +46,11 @@ impl MemberRequests {
         MemberRequests { env, membership, turn: Arc::default(), in_flight: Mutex::default() }
     }
 
-    /// Carries an order out, and answers once it is in storage. The same order again goes on with it.
+    /// Executes a request, and waits until the result is in storage. Repeating a request continues its change.
     ///
     /// # Errors
-    /// Why it must not be; `no_quorum` where this is not the leader, and it has done nothing;
-    /// `commit_unknown_result` where the change may have begun: the next leader goes on with it.
+    /// The change is not allowed; `no_quorum` if nothing was done because this is not the leader; `commit_unknown_result`
+    /// if the change may have begun, in which case the next leader continues it.
     pub(crate) async fn execute(
         self: Arc<Self>,
         group: Group,
@@ -62,16 +62,17 @@ impl MemberRequests {
         result.map_err(|failure| if may_have_begun { unknown_outcome(failure) } else { failure })
     }
 
-    /// Waits until an order about the membership may be carried out: one is at a time.
+    /// Takes the turn to execute a request. A repetition of the request in flight waits for it.
     ///
     /// # Errors
-    /// Another one is being carried out. The same one is waited for.
+    /// A different request is in flight.
     async fn wait_for_turn(&self, request: &OrderMember) -> Result<OwnedMutexGuard<()>, Failure> {
         let in_flight = || self.in_flight.lock().unwrap_or_else(PoisonError::into_inner);
         if let Ok(turn) = Arc::clone(&self.turn).try_lock_owned() {
             *in_flight() = Some(request.clone());
             return Ok(turn);
         }
+
         let other = in_flight().clone();
         match other {
             Some(other) if other != *request => {
@@ -89,7 +90,8 @@ impl MemberRequests {
         }
     }
 
-    /// `may_be` is set once the change may have begun.
+    /// Begins the change if necessary, and polls until it is complete. Sets `may_have_begun` once a failure no longer
+    /// means that nothing has changed.
     async fn begin_and_wait(
         &self,
         group: &Group,
@@ -99,6 +101,7 @@ impl MemberRequests {
         let (began, runtime) = (Instant::now(), self.env.context.runtime());
         let mut has_begun = false;
         loop {
+            // Derive the progress from the replicated state, since an earlier request or leader may have made some.
             let state = group.read().await?;
             let recorded = state.recorded.as_ref().ok_or_else(|| {
                 Failure::new(ErrorCode::NotReady, "no configuration is recorded yet")
@@ -108,18 +111,21 @@ impl MemberRequests {
             let response = |status: PatchState, members: &[Coordinator]| {
                 MemberOrdered::new(request, status, recorded, members, state.epoch)
             };
+
             match step {
                 MembersStep::Done => {
                     let status = match (plan::is_config_stored(&state), request.dry_run) {
                         (true, _) if has_begun => Some(PatchState::Durable),
                         (true, _) | (false, true) => Some(PatchState::Unchanged),
-                        // The coordinators alone have it: it could be lost with all their disks.
+                        // Only the coordinators have the change, so it would be lost with their disks.
                         (false, false) => is_late.then_some(PatchState::Recorded),
                     };
                     if let Some(status) = status {
                         return Ok(response(status, &recorded.config.coordinators));
                     }
                 }
+
+                // The driver takes the remaining steps.
                 MembersStep::UnderWay if runtime.fault("coordinator.answers_begun") => {
                     return Ok(response(PatchState::Durable, &recorded.config.next_coordinators));
                 }
@@ -130,6 +136,8 @@ impl MemberRequests {
                         return Err(still_in_progress(request));
                     }
                 }
+
+                // A change begins only from a configuration that is in storage.
                 MembersStep::Begin(after) => {
                     if request.dry_run {
                         self.check_preconditions(group, request, &after).await?;
@@ -143,6 +151,8 @@ impl MemberRequests {
                         return Err(not_ready());
                     }
                 }
+
+                // Removing a coordinator that is still being added cancels the addition.
                 MembersStep::TakeBack if request.dry_run => {
                     return Ok(response(PatchState::DryRun, &recorded.config.coordinators));
                 }
@@ -157,6 +167,7 @@ impl MemberRequests {
                     }
                 }
             }
+
             if is_late {
                 let detail = "the change is not complete; repeat the request to continue it";
                 return Err(Failure::new(ErrorCode::DeadlineExceeded, detail));
@@ -165,8 +176,8 @@ impl MemberRequests {
         }
     }
 
-    /// What is known of who is to be let in, once all that can be known before is as it should be: it answers
-    /// there, waits to be let in, and with it a majority would answer.
+    /// Checks that the newcomer, if any, is waiting to join, and that a majority of the new members respond. Returns the
+    /// newcomer.
     async fn check_preconditions(
         &self,
         group: &Group,
@@ -177,14 +188,14 @@ impl MemberRequests {
             Some(address) => Some(self.find_newcomer(group, &request.service, address).await?),
             None => None,
         };
+
         let mut responding = self.responding_members(group, after).await;
         responding.extend(newcomer.iter().map(|newcomer| newcomer.service.clone()));
         check_majority(after, &responding).map_err(|error| Failure::from(refused(&error)))?;
         Ok(newcomer)
     }
 
-    /// Begins a change. Answers whether it has: not where the configuration has changed meanwhile. Sets `may_be`
-    /// once it can't be told from here that it has not.
+    /// Begins a change. Returns true if the director has confirmed it, and sets `may_have_begun` unless it was refused.
     async fn begin(
         &self,
         group: &Group,
@@ -194,7 +205,9 @@ impl MemberRequests {
         may_have_begun: &mut bool,
     ) -> Result<bool, Failure> {
         let newcomer = self.check_preconditions(group, request, &after).await?;
-        // Until it is recorded nobody else waits for the newcomer.
+
+        // Let the newcomer catch up as a learner. Until the configuration names it, only the reservation keeps it in
+        // Raft.
         let _reservation =
             newcomer.as_ref().map(|newcomer| self.membership.reserve_learner(newcomer.raft_id));
         if let Some(newcomer) = &newcomer {
@@ -204,11 +217,13 @@ impl MemberRequests {
                 member.raft_id = newcomer.raft_id;
             }
         }
+
         let result = self.record_both(state, recorded, request, after).await;
         *may_have_begun |= result.is_ok();
         result
     }
 
+    /// Has the director record both the current and the next members.
     async fn record_both(
         &self,
         state: &ClusterState,
@@ -219,6 +234,7 @@ impl MemberRequests {
         let what = request.describe();
         let config_version = recorded.config.config_version.next();
         tracing::info!(target: "plinth_audit", %config_version, what, "the coordinators' membership changes");
+
         let both = RecordMembers {
             expected: recorded.config.config_version,
             coordinators: recorded.config.coordinators.clone(),
@@ -228,7 +244,7 @@ impl MemberRequests {
         was_recorded(self.membership.record(state, &both).await)
     }
 
-    /// The members that answer. This coordinator counts as answering.
+    /// Returns the members that respond from within this group, counting this coordinator.
     async fn responding_members(
         &self,
         group: &Group,
@@ -238,6 +254,7 @@ impl MemberRequests {
         let seats = group.seats().all_voters();
         let seats: BTreeMap<&ServiceRef, &str> =
             seats.iter().map(|seat| (&seat.service, seat.address.as_str())).collect();
+
         let asked = members.iter().map(|member| async {
             if member.service == *me {
                 return Some(member.service.clone());
@@ -252,7 +269,7 @@ impl MemberRequests {
         join_all(asked).await.into_iter().flatten().collect()
     }
 
-    /// The coordinator that waits at an address to be let in.
+    /// Waits until the coordinator at an address is ready to join, and returns it with its Raft id.
     async fn find_newcomer(
         &self,
         group: &Group,
@@ -283,6 +300,7 @@ impl MemberRequests {
                     ),
                 ),
             };
+
             let (limit, failure) = why;
             if began.elapsed() >= limit {
                 return Err(failure);
@@ -292,6 +310,7 @@ impl MemberRequests {
     }
 }
 
+/// Validates a request against the configuration, and returns how far its change has come.
 fn classify(
     state: &ClusterState,
     recorded: &Recorded,
@@ -325,8 +344,8 @@ fn check_waiting(
     Ok(())
 }
 
-/// Whether the director has recorded it. One that is away, is just ending, or builds on another
-/// configuration by now has not, or it shows when the coordinators are read again.
+/// Interprets the director's response. Only a refusal is an error. If the director is unreachable, is exiting or has a
+/// newer configuration, the result is false, and the next read of the state shows what happened.
 fn was_recorded(recorded: Result<(), Failure>) -> Result<bool, Failure> {
     match recorded {
         Ok(()) => Ok(true),
@@ -346,7 +365,7 @@ fn cancellation(recorded: &Recorded, request: &OrderMember) -> RecordMembers {
     }
 }
 
-/// What is told where the change may have begun: it goes on whatever has failed, or comes yet.
+/// Converts an error that claims that nothing was committed, for a change that may have begun.
 pub(crate) fn unknown_outcome(failure: Failure) -> Failure {
     let Failure(problem) = failure;
     if problem.outcome != Outcome::NotCommitted {

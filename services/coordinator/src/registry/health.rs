@@ -9,7 +9,7 @@ use plinth_api::foreman::{NodeReport, WorkerState};
 use plinth_system_config::{Layout, NodeEntry, SystemConfig};
 use plinth_types::{NodeId, ServiceKind, ServiceRef, StoreId};
 
-/// What is looked at.
+/// The facts from which the cluster's health is computed.
 pub(crate) struct HealthInputs<'a> {
     /// The nodes that have reported lately.
     pub(crate) nodes: &'a [NodeReport],
@@ -25,24 +25,25 @@ pub(crate) struct HealthInputs<'a> {
     pub(crate) is_settled: bool,
 }
 
-/// Services that do the same, of which some must live.
+/// Interchangeable services, of which a minimum must be running.
 struct ReplicaSet {
-    /// What they are, in words.
+    /// The name to use in a reason, such as "coordinators".
     name: String,
-    /// How many must live.
+    /// The minimum number of running services.
     needed: usize,
-    /// How many live on each node.
+    /// The number of running services on each node.
     living: BTreeMap<NodeId, usize>,
 }
 
 impl ReplicaSet {
-    /// How many nodes may be lost, the fullest first, with enough of the group left. None where there
-    /// are not enough now.
+    /// Returns the number of nodes that may fail in the worst case, or `None` if too few services are running already.
     fn spare(&self) -> Option<u32> {
         let mut left: usize = self.living.values().sum();
         if left < self.needed {
             return None;
         }
+
+        // The worst case loses the nodes with the most services first.
         let mut counts: Vec<usize> = self.living.values().copied().collect();
         counts.sort_unstable_by(|a, b| b.cmp(a));
         let mut lost = 0;
@@ -68,6 +69,7 @@ impl HealthInputs<'_> {
         let reporting = self.nodes.iter().map(|report| &report.node);
         let nodes: BTreeSet<&NodeId> = expected_nodes(config).chain(reporting).collect();
         let down = nodes.iter().filter(|node| self.is_settled && !self.reports(node));
+
         let layout = &config.layout;
         let logs = layout.logs.iter().map(|log| (&log.service, Some(log.store)));
         let members = layout.storage_teams.iter().flat_map(|team| &team.members);
@@ -82,6 +84,7 @@ impl HealthInputs<'_> {
                 layout.logs_of(team.tag).filter(|log| is_up(&log.service, Some(log.store)));
             running.map(|log| &log.service.node).collect::<BTreeSet<_>>().len()
         });
+
         Census {
             down: down.map(|node| NodeId::clone(node)).collect(),
             nodes: nodes.into_iter().cloned().collect(),
@@ -149,6 +152,7 @@ impl HealthInputs<'_> {
         let voters = self.voters.iter().map(|voter| (voter, None));
         let team = config.layout.config_team();
         let members = team.iter().map(|member| (&member.service, Some(member.store)));
+
         let mut directors = BTreeMap::new();
         for report in self.nodes {
             let is_director = |worker: &&plinth_api::foreman::Worker| {
@@ -160,6 +164,7 @@ impl HealthInputs<'_> {
         if directors.values().sum::<usize>() == 1 {
             reasons.push("there is no standby director".to_owned());
         }
+
         let foremen = self.nodes.iter().map(|report| (report.node.clone(), 1)).collect();
         vec![
             self.group("coordinators".to_owned(), majority(self.voters.len()), voters, reasons),
@@ -196,9 +201,11 @@ pub(crate) fn assess(inputs: &HealthInputs<'_>) -> ClusterHealth {
             census: None,
         };
     };
+
     for node in expected_nodes(config).filter(|node| !inputs.reports(node)) {
         reasons.push(format!("{node} does not report"));
     }
+
     // A voluntary move leaves every copy in place until the new one is complete.
     let teams = config.layout.storage_teams.iter();
     for team in teams.filter(|team| config.sharding.move_of(team.tag).is_none()) {
@@ -207,6 +214,8 @@ pub(crate) fn assess(inputs: &HealthInputs<'_>) -> ClusterHealth {
             reasons.push(format!("{service} is receiving a copy of tag {tag}"));
         }
     }
+
+    // Data survives while each tag keeps one storage and one log.
     let copies = usize::try_from(config.parameters.replication).unwrap_or(usize::MAX);
     let data = inputs.data(&config.layout, &mut reasons);
     for group in &data {
@@ -222,6 +231,8 @@ pub(crate) fn assess(inputs: &HealthInputs<'_>) -> ClusterHealth {
             .try_fold(u32::MAX, |least, spare| Some(least.min(spare?)))
     };
     let may_lose_for_data = spare(&data);
+
+    // Availability also needs everything that a recovery does.
     let others = inputs.availability(config, &mut reasons);
     for group in others.iter().filter(|group| group.spare().is_none()) {
         reasons.push(format!("too few {} are running", group.name));
@@ -230,6 +241,7 @@ pub(crate) fn assess(inputs: &HealthInputs<'_>) -> ClusterHealth {
         (Some(data), Some(others)) if inputs.ready.is_ok() => Some(data.min(others)),
         _ => None,
     };
+
     ClusterHealth {
         healthy: reasons.is_empty(),
         may_lose_for_data,

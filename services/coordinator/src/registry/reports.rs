@@ -1,5 +1,4 @@
-//! The nodes that have reported lately. In memory only: a node that does not report any more is
-//! gone, and a coordinator that starts knows nobody.
+//! The latest report of each node. Reports are kept only in memory and expire, so a restarted coordinator knows no nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,12 +12,10 @@ use tokio::time::Instant;
 
 use crate::config::{REPORT_LIFE, REPORT_ROUND};
 
-/// A director that stands by.
+/// A standby director.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Candidate {
-    /// Which service.
     pub(crate) service: ServiceRef,
-    /// Which process.
     pub(crate) pid: Pid,
 }
 
@@ -33,7 +30,7 @@ pub(crate) struct Reports {
 }
 
 impl Reports {
-    /// Takes up a report. Answers whether it says something new.
+    /// Stores a report. Returns true if it differs from the node's previous one.
     pub(super) fn report(&mut self, now: Instant, report: NodeReport) -> bool {
         self.expire(now);
         if !self.is_listening(now) {
@@ -54,7 +51,7 @@ impl Reports {
         self.reports.values().any(|(at, _)| now < *at + 2 * REPORT_ROUND)
     }
 
-    /// The last report of the node's name that counts now, where another foreman has sent it.
+    /// Returns the unexpired report of another foreman with the same node name.
     #[must_use]
     pub(crate) fn rival(&self, now: Instant, report: &NodeReport) -> Option<&NodeReport> {
         let mut nodes = self.nodes(now);
@@ -63,18 +60,17 @@ impl Reports {
         })
     }
 
-    /// Notes that a foreman is refused its node's name. Answers whether the refusal is new.
+    /// Records that a foreman was refused its node's name. Returns true unless the refusal is a repetition.
     pub(super) fn refuse(&mut self, report: &NodeReport) -> bool {
         let foreman = report.foreman.incarnation;
         self.refused.insert(report.node.clone(), foreman) != Some(foreman)
     }
 
-    /// Forgets who has not reported for too long.
     fn expire(&mut self, now: Instant) {
         self.reports.retain(|_, (at, _)| now.saturating_duration_since(*at) < REPORT_LIFE);
     }
 
-    /// The reports that count now, in the order of nodes.
+    /// Returns the unexpired reports, ordered by node.
     pub(crate) fn nodes(&self, now: Instant) -> impl Iterator<Item = &NodeReport> {
         self.reports
             .values()
@@ -108,7 +104,7 @@ impl Reports {
         wanted.iter().filter(|node| !written.contains(node)).cloned().collect()
     }
 
-    /// The directories of the durable workers that run.
+    /// Returns the stores of the running workers.
     #[must_use]
     pub(crate) fn living_stores(&self, now: Instant) -> BTreeSet<StoreId> {
         let workers = self.nodes(now).flat_map(|report| &report.workers);
@@ -116,19 +112,19 @@ impl Reports {
         living.filter_map(|worker| worker.store).collect()
     }
 
-    /// Whether a node has reported and may yet bring up what it has.
+    /// Returns true if a node has reported, but may still be starting workers.
     #[must_use]
     pub(crate) fn is_starting(&self, now: Instant, node: &NodeId) -> bool {
         self.nodes(now).any(|report| report.node == *node && !report.settled)
     }
 
-    /// Whether a node has reported lately.
+    /// Returns true if a node has an unexpired report.
     #[must_use]
     pub(crate) fn has_reported(&self, now: Instant, node: &NodeId) -> bool {
         self.nodes(now).any(|report| report.node == *node)
     }
 
-    /// The same with their processes.
+    /// Returns the stores of the running workers, with their processes.
     #[must_use]
     pub(crate) fn running_stores(&self, now: Instant) -> BTreeMap<StoreId, Pid> {
         let workers = self.nodes(now).flat_map(|report| &report.workers);
@@ -145,9 +141,8 @@ impl Reports {
             .filter_map(|(node, worker)| Some((node, worker, worker.pid.as_ref()?)))
     }
 
-    /// The director to appoint next: one that stands by and is none of `spent`, on the preferred
-    /// node if there is one. A node that is being drained is the last choice, one that was removed
-    /// none.
+    /// Chooses a running director that is not `spent`, on the preferred node if possible. A draining node is the last
+    /// choice, and a removed one is never chosen.
     #[must_use]
     pub(crate) fn candidate(
         &self,
@@ -165,6 +160,7 @@ impl Reports {
                 pid: pid.clone(),
             })
             .collect();
+
         found.sort_by_key(|candidate| {
             let node = &candidate.service.node;
             (node_state(node), node != prefer, candidate.service.clone())
@@ -187,6 +183,7 @@ impl Reports {
             url: format!("{scheme}://{}", pid.address),
             role: role(&service, pid).to_owned(),
         };
+
         let mut rows = Vec::new();
         for report in self.nodes(now) {
             let mut living: Vec<(ServiceName, &Pid)> =
