@@ -282,6 +282,11 @@ impl Term<'_> {
         state: &ClusterState,
         appointed: &Appointed,
     ) -> Result<Option<Span>, String> {
+        debug_assert_eq!(
+            appointed.epoch, state.epoch,
+            "invariant 1: a director hears only of the epoch that Raft has committed"
+        );
+
         // An earlier leader may have sent the appointment already.
         let peers = self.env.context.peers();
         let target = Target::from(&appointed.pid);
@@ -461,6 +466,10 @@ impl Term<'_> {
         self.report_problem(None);
 
         // Invariant 1: only commit the appointment here. The next step reads it back and sends it to the director.
+        assert!(
+            !self.past.spent.contains(&candidate.pid.incarnation),
+            "invariant 1: a director serves only one epoch"
+        );
         let command = Command::Appoint {
             service: candidate.service.clone(),
             pid: candidate.pid.clone(),

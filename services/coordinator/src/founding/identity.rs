@@ -79,6 +79,11 @@ impl Identity {
     /// # Errors
     /// The store cannot be written.
     pub(super) async fn set(&mut self, participation: Participation) -> Result<(), RecordError> {
+        assert_eq!(
+            participation.acceptor.group, self.participation.acceptor.group,
+            "invariant 1: a change of group must erase Raft's data"
+        );
+
         if participation != self.participation {
             self.write(participation, Batch::new(), self.raft_id).await?;
         }
@@ -90,6 +95,11 @@ impl Identity {
     /// # Errors
     /// The store cannot be written.
     pub(super) async fn enter(&mut self, participation: Participation) -> Result<(), RecordError> {
+        assert!(
+            self.participation.acceptor.active_group().is_none(),
+            "invariant 11: a founding must not erase the log of an active group"
+        );
+
         let mut batch = Batch::new();
         raft::erase(&mut batch);
         self.write(participation, batch, self.raft_id).await
@@ -116,6 +126,11 @@ impl Identity {
         mut batch: Batch,
         id: u64,
     ) -> Result<(), RecordError> {
+        assert!(
+            participation.acceptor.promised >= self.participation.acceptor.promised,
+            "invariant 11: a promise is never taken back"
+        );
+
         batch.put(TABLE, PARTICIPATION, encode(PARTICIPATION, &participation)?);
         self.store.write(batch, Durability::Synced).await?;
         self.raft_id = id;

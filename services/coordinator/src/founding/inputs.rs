@@ -69,6 +69,7 @@ pub(crate) async fn gather(founder: &Founder, since: Instant) -> Result<Inputs, 
     let more = join_all(asked).await;
     peers.extend(more);
 
+    // Assemble the inputs. A silent peer is unknown, unless the simulation injects that mistake.
     let unknown_is_none = env.context.runtime().fault("coordinator.unknown_is_none");
     let silent = if unknown_is_none { Known::None } else { Known::Unknown };
     let cluster_id = env.cluster.cluster_id;

@@ -204,6 +204,11 @@ impl MemberRequests {
         mut after: Vec<Coordinator>,
         may_have_begun: &mut bool,
     ) -> Result<bool, Failure> {
+        assert!(
+            plan::is_config_stored(state),
+            "invariant 11: a membership change begins from a stored configuration"
+        );
+
         let newcomer = self.check_preconditions(group, request, &after).await?;
 
         // Let the newcomer catch up as a learner. Until the configuration names it, only the reservation keeps it in
