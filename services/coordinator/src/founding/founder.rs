@@ -149,6 +149,7 @@ impl Founder {
         // The old Raft id may have cast votes that the disk has lost, so it must never vote again.
         tracing::warn!(group = %group.id, "this coordinator's disk lacks what it had acknowledged, as after it was put back to an earlier time: it joins the group anew");
         self.env.context.runtime().mark("coordinator.rolled_back");
+        self.identity.lock().await.mark_rolled_back(group.id, group.raft_id);
         while let Err(failure) = self.leave(&group).await {
             tracing::error!(
                 why = failure.0.detail,
@@ -302,6 +303,12 @@ impl Founder {
             if identity.participation().acceptor.active_group() != Some(group) {
                 return Ok(());
             }
+
+            // The rollback check keeps trying to store a new id. Until then, Raft must stay stopped (invariant 1).
+            if identity.is_rolled_back(group) {
+                let detail = "a new Raft id to be stored, because the disk was rolled back";
+                return Err(Failure::new(ErrorCode::NotReady, detail));
+            }
             this.start_raft(&identity, Trust::Whole)
                 .await
                 .map_err(|error| this.start_failure(error))
@@ -320,7 +327,7 @@ impl Founder {
             let mut record = identity.participation().clone();
 
             // A repeated attempt keeps its Raft id, which the leader may have added already.
-            if record.acceptor.active_group() != Some(group) {
+            if record.acceptor.active_group() != Some(group) || identity.is_rolled_back(group) {
                 this.consensus.stop().await;
                 record.acceptor.join(group);
                 record.founding = None;

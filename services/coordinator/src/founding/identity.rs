@@ -5,6 +5,7 @@ use std::sync::Arc;
 use plinth_api::coordinator::Founding;
 use plinth_runtime::Runtime;
 use plinth_store::{Batch, Durability, Store, Table};
+use plinth_types::GroupId;
 use serde::{Deserialize, Serialize};
 
 use super::paxos::Acceptor;
@@ -34,6 +35,8 @@ pub(crate) struct Identity {
     store: Arc<dyn Store>,
     raft_id: u64,
     participation: Participation,
+    /// The group and the Raft id in which the disk has lost writes. After a restart, the rollback check finds this again.
+    rolled_back: Option<(GroupId, u64)>,
 }
 
 impl Identity {
@@ -56,7 +59,7 @@ impl Identity {
                 raft_id
             }
         };
-        Ok(Identity { store, raft_id, participation })
+        Ok(Identity { store, raft_id, participation, rolled_back: None })
     }
 
     #[must_use]
@@ -72,6 +75,15 @@ impl Identity {
     #[must_use]
     pub(super) const fn store(&self) -> &Arc<dyn Store> {
         &self.store
+    }
+
+    pub(super) fn mark_rolled_back(&mut self, group: GroupId, raft_id: u64) {
+        self.rolled_back = Some((group, raft_id));
+    }
+
+    /// Returns true if the Raft id may have cast votes in `group` that the disk has lost.
+    pub(super) fn is_rolled_back(&self, group: GroupId) -> bool {
+        self.rolled_back == Some((group, self.raft_id))
     }
 
     /// Updates the participation without changing the group.

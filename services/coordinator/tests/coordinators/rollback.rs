@@ -65,6 +65,30 @@ async fn one_whose_disk_was_put_back_joins_anew_whether_it_led_or_not() {
     .await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rolled_back_disk_that_is_full_does_not_resume_under_its_old_id() {
+    within_limit(async {
+        let (mut world, director, _told, _) = ready_world().await;
+        let (_, on) = leader_and_follower(&world).await;
+        let (image, before) = (world.image(on), identity(&world, on).await);
+        let _director = next_epoch(&world, director, 2).await;
+        world.until(on, "in epoch 2", |status| status.epoch == Epoch(2)).await;
+
+        world.kill(on).await;
+        world.put_back(on, &image);
+        world.set_full(on, true);
+        world.restart(on).await;
+        let is_stopped = |status: &plinth_api::coordinator::Status| {
+            status.bootstrap.waiting_for.as_ref().is_some_and(|it| it.contains("a new Raft id"))
+        };
+        world.until(on, "stopped", is_stopped).await;
+
+        world.set_full(on, false);
+        has_joined_anew(&world, on, before, 2).await;
+    })
+    .await;
+}
+
 /// A leader that is started again leads on in its term. Put back, it would enter other things in the places of those
 /// that it has forgotten.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
