@@ -174,6 +174,7 @@ impl Appointer {
 
     /// Clears the view, since a follower watches no director.
     pub(crate) fn step_down(&self) {
+        self.env.meters.show_backoff(Duration::ZERO);
         self.view.send_replace(EpochView::default());
     }
 }

@@ -123,11 +123,10 @@ impl Startup {
                 bootstrap.waiting_for = Some(what.to_owned());
             }
             bootstrap.rejected = rejected.to_vec();
+
+            // Under the lock, so that this cannot overwrite the result of a concurrent decision.
+            self.context.set_check("bootstrap", Err(format!("waiting for {what}")));
             is_new
         });
-
-        if !self.is_decided() {
-            self.context.set_check("bootstrap", Err(format!("waiting for {what}")));
-        }
     }
 }
