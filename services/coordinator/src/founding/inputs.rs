@@ -1,5 +1,5 @@
-//! Gathers what a starting coordinator can learn. Everybody is asked at once, each within a limit;
-//! a missing answer means unknown, never none.
+//! Gathers the inputs of the bootstrap's decision. Services are asked concurrently, each with a timeout. A missing
+//! response means unknown, never none (invariant 11).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,19 +16,21 @@ use plinth_system_config::{Recorded, recorded_from_rows, shards_from_rows};
 use plinth_types::{ClusterId, Epoch, NodeId, ServiceKind, ServiceRef, StoreId};
 use tokio::time::Instant;
 
-use crate::ballots;
+use super::founder::Founder;
 use crate::config::{ASK_LIMIT, FOREMAN_PATIENCE};
-use crate::node::Node;
+use crate::env::Env;
 
-/// Asks everybody.
+/// Asks the coordinators, foremen, storages and logs. `since` is the start of the wait for slow foremen.
 ///
 /// # Errors
-/// Its own store can't be read.
-pub(crate) async fn gather(node: &Arc<Node>, since: Instant) -> Result<Inputs, Failure> {
-    let own = ballots::report(node).await?;
-    let me = node.context.service().clone();
-    let (mut peers, own_workers) = join(ask_peers(node, &own), own_workers(node)).await;
+/// This coordinator's store cannot be read.
+pub(crate) async fn gather(founder: &Founder, since: Instant) -> Result<Inputs, Failure> {
+    let env = founder.env();
+    let own = founder.report().await?;
+    let me = env.context.service().clone();
+    let (mut peers, own_workers) = join(ask_peers(env, &own), own_workers(env)).await;
 
+    // Merge the node reports that the coordinators have, preferring settled ones.
     let mut reports: BTreeMap<NodeId, NodeReport> = BTreeMap::new();
     let heard = peers.values().flatten().flat_map(|peer| peer.nodes.iter());
     for report in heard.chain(&own.nodes) {
@@ -40,42 +42,45 @@ pub(crate) async fn gather(node: &Arc<Node>, since: Instant) -> Result<Inputs, F
     // A foreman that still waits for its workers may be about to name more.
     reports.retain(|_, report| report.settled || since.elapsed() > FOREMAN_PATIENCE);
 
+    // Ask each storage and log in those reports for its configuration.
     let mut durable: BTreeMap<StoreId, (ServiceRef, Option<Target>)> = BTreeMap::new();
     for report in reports.values() {
         add_durable(&mut durable, &report.node, &report.workers);
     }
     add_durable(&mut durable, &me.node, &own_workers);
-    let answers = join_all(durable.iter().map(|(store, (service, target))| async {
-        Some((*store, ask_worker(&node.context, service, target.as_ref()?).await))
+    let responses = join_all(durable.iter().map(|(store, (service, target))| async {
+        Some((*store, ask_worker(&env.context, service, target.as_ref()?).await))
     }));
-    let answers: BTreeMap<StoreId, Heard> = answers.await.into_iter().flatten().collect();
+    let responses: BTreeMap<StoreId, WorkerResponse> =
+        responses.await.into_iter().flatten().collect();
 
-    // Workers may name coordinators that nobody else has.
-    for heard in answers.values() {
+    // Those configurations may name coordinators that have not been asked yet.
+    for heard in responses.values() {
         if let Known::Has(Kept::Readable(recorded)) = &heard.kept {
-            node.contacts.learn_all(recorded);
+            env.contacts.learn_all(recorded);
         }
     }
     let is_known = |service: &ServiceRef| *service == me || peers.contains_key(service);
-    let named = node.contacts.everybody().into_iter().filter(|(service, _)| !is_known(service));
+    let named = env.contacts.everybody().into_iter().filter(|(service, _)| !is_known(service));
     let asked = named.map(|(service, addresses)| async move {
-        let report = ask_peer(node, &service, addresses).await;
+        let report = ask_peer(env, &service, addresses).await;
         (service, report)
     });
     let more = join_all(asked).await;
     peers.extend(more);
 
-    let unknown_is_none = node.context.runtime().fault("coordinator.unknown_is_none");
+    // Assemble the inputs. A silent peer is unknown, unless the simulation injects that mistake.
+    let unknown_is_none = env.context.runtime().fault("coordinator.unknown_is_none");
     let silent = if unknown_is_none { Known::None } else { Known::Unknown };
-    let cluster_id = node.cluster.cluster_id;
+    let cluster_id = env.cluster.cluster_id;
     let foremen = reports
         .into_values()
         .map(|report| {
-            let workers = manifests(&report, &answers, cluster_id);
+            let workers = manifests(&report, &responses, cluster_id);
             (report.node, ForemanReport { cluster_id: report.cluster, workers })
         })
         .collect();
-    let workers = answers
+    let workers = responses
         .into_iter()
         .filter_map(|(store, heard)| {
             let (service, _) = durable.get(&store)?;
@@ -86,31 +91,31 @@ pub(crate) async fn gather(node: &Arc<Node>, since: Instant) -> Result<Inputs, F
     let inputs = Inputs {
         cluster_id,
         own: raft_state(&own),
-        cluster_file: node.cluster.names(),
+        cluster_file: env.cluster.names(),
         peers: peers
             .into_iter()
             .map(|(service, report)| (service, report.as_ref().map_or(silent.clone(), raft_state)))
             .collect(),
-        initial_nodes: node.cluster.initial_nodes.clone(),
+        initial_nodes: env.cluster.initial_nodes.clone(),
         foremen,
         workers,
         me,
         is_patient: since.elapsed() <= FOREMAN_PATIENCE,
     };
-    Ok(if unknown_is_none { ignorant(inputs) } else { inputs })
+    Ok(if unknown_is_none { without_workers(inputs) } else { inputs })
 }
 
-/// A deliberate fault: a service that was not asked yet has nothing, and nobody was asked but coordinators.
-fn ignorant(inputs: Inputs) -> Inputs {
+/// Injects a deliberate fault for the simulation: every node appears to be empty.
+fn without_workers(inputs: Inputs) -> Inputs {
     let none =
         |node: &NodeId| (node.clone(), ForemanReport { cluster_id: None, workers: Vec::new() });
     let foremen = inputs.initial_nodes.iter().map(none).collect();
     Inputs { foremen, workers: BTreeMap::new(), ..inputs }
 }
 
-/// What a coordinator's report says of its Raft store.
+/// Derives the state of a coordinator's Raft store from its report.
 fn raft_state(report: &BootstrapReport) -> Known<RaftState> {
-    // Of a group that was renounced before anything happened in it, nothing is left.
+    // A group that was renounced before it ever ran does not count.
     let group = report.group.filter(|_| report.running || !report.renounced);
     match (group, report.formatted) {
         (Some(group_id), accepted) if report.running => {
@@ -131,20 +136,21 @@ fn raft_state(report: &BootstrapReport) -> Known<RaftState> {
 
 /// Asks every coordinator in the cluster file and in Raft's membership, and then the ones that they name.
 async fn ask_peers(
-    node: &Arc<Node>,
+    env: &Env,
     own: &BootstrapReport,
 ) -> BTreeMap<ServiceRef, Option<BootstrapReport>> {
     let mut peers = BTreeMap::new();
-    own.configuration.iter().for_each(|recorded| node.contacts.learn_all(recorded));
+    own.configuration.iter().for_each(|recorded| env.contacts.learn_all(recorded));
     loop {
-        let mut unasked = node.contacts.everybody();
+        let mut unasked = env.contacts.everybody();
         unasked
-            .retain(|service, _| service != node.context.service() && !peers.contains_key(service));
+            .retain(|service, _| service != env.context.service() && !peers.contains_key(service));
         if unasked.is_empty() {
             return peers;
         }
+
         let asked = unasked.into_iter().map(|(service, addresses)| async move {
-            let report = ask_peer(node, &service, addresses).await;
+            let report = ask_peer(env, &service, addresses).await;
             (service, report)
         });
         peers.extend(join_all(asked).await);
@@ -152,36 +158,38 @@ async fn ask_peers(
             .values()
             .flatten()
             .filter_map(|report: &BootstrapReport| report.configuration.as_ref());
-        heard.for_each(|recorded| node.contacts.learn_all(recorded));
+        heard.for_each(|recorded| env.contacts.learn_all(recorded));
     }
 }
 
+/// Asks a coordinator at all of its addresses, and remembers the one at which it responds.
 async fn ask_peer(
-    node: &Node,
+    env: &Env,
     service: &ServiceRef,
     addresses: Vec<String>,
 ) -> Option<BootstrapReport> {
-    let answers = addresses.iter().map(|address| async move {
-        let peers = node.context.peers();
+    let responses = addresses.iter().map(|address| async move {
+        let peers = env.context.peers();
         let target = Target::address(address);
-        let answer = peers.call(&target, &BOOTSTRAP, &Nothing {}, None, ASK_LIMIT).await.ok()?;
+        let response = peers.call(&target, &BOOTSTRAP, &Nothing {}, None, ASK_LIMIT).await.ok()?;
         // A wrong address must not make one coordinator count as two.
-        (answer.service == *service).then_some((address, answer))
+        (response.service == *service).then_some((address, response))
     });
-    let (address, report) = join_all(answers).await.into_iter().flatten().next()?;
-    node.contacts.found(service, address);
+    let (address, report) = join_all(responses).await.into_iter().flatten().next()?;
+    env.contacts.found(service, address);
     Some(report)
 }
 
-/// The workers that its own node's foreman lists once it is healthy.
-async fn own_workers(node: &Node) -> Vec<Worker> {
-    let Some(foreman) = &node.foreman else { return Vec::new() };
-    let peers = node.context.peers();
+/// Returns the workers of this node's foreman, or none unless that foreman is healthy.
+async fn own_workers(env: &Env) -> Vec<Worker> {
+    let Some(foreman) = &env.foreman else { return Vec::new() };
+    let peers = env.context.peers();
     let query = HealthQuery { wait: Some(format!("{}ms", ASK_LIMIT.as_millis() / 2)) };
     let health = peers.call(foreman, &HEALTH, &query, None, ASK_LIMIT).await;
     if !health.is_ok_and(|health| health.healthy) {
         return Vec::new();
     }
+
     let all = WorkersQuery { kind: None };
     let workers = peers.call(foreman, &WORKERS, &all, None, ASK_LIMIT).await;
     workers.map(|workers| workers.workers).unwrap_or_default()
@@ -191,6 +199,7 @@ fn keeps_configuration(kind: ServiceKind) -> bool {
     matches!(kind, ServiceKind::Log | ServiceKind::Storage)
 }
 
+/// Adds a node's storages and logs to `durable`, each with its address if it has a process.
 fn add_durable(
     durable: &mut BTreeMap<StoreId, (ServiceRef, Option<Target>)>,
     node: &NodeId,
@@ -207,7 +216,7 @@ fn add_durable(
 
 fn manifests(
     report: &NodeReport,
-    answers: &BTreeMap<StoreId, Heard>,
+    responses: &BTreeMap<StoreId, WorkerResponse>,
     cluster_id: ClusterId,
 ) -> Vec<Manifest> {
     let durable = report.workers.iter().filter(|worker| keeps_configuration(worker.name.kind));
@@ -219,26 +228,31 @@ fn manifests(
                 service: ServiceRef::new(worker.name, report.node.clone()),
                 // A foreman takes in no worker of another cluster than its own.
                 cluster_id: report.cluster.unwrap_or(cluster_id),
-                held: answers.get(&store).and_then(|heard| heard.held.clone()),
+                held: responses.get(&store).and_then(|heard| heard.held.clone()),
             })
         })
         .collect()
 }
 
-/// What a storage or log answered.
-struct Heard {
+/// The response of a storage or log.
+struct WorkerResponse {
+    /// The worker's newest configuration.
     kept: Known<Kept>,
+    /// The damage to one of a storage's two copies, if the other is readable.
     spoiled: Option<String>,
+    /// The epochs, versions and tags of the worker's data.
     held: Option<Held>,
 }
 
-async fn ask_worker(context: &Context, service: &ServiceRef, target: &Target) -> Heard {
+async fn ask_worker(context: &Context, service: &ServiceRef, target: &Target) -> WorkerResponse {
     let peers = context.peers();
     let nothing = Nothing {};
     let kept = async {
         let kept = peers.call(target, &log::KEPT, &nothing, None, ASK_LIMIT).await;
         known(kept.map(|kept| kept.recorded.map(Ok)))
     };
+
+    // A log has one copy of the configuration.
     if service.kind() == ServiceKind::Log {
         let status = async { peers.call(target, &log::STATUS, &nothing, None, ASK_LIMIT).await };
         let (kept, status) = join(kept, status).await;
@@ -251,8 +265,10 @@ async fn ask_worker(context: &Context, service: &ServiceRef, target: &Target) ->
             format_level: None,
             epoch_start: None,
         });
-        return Heard { kept, spoiled: None, held };
+        return WorkerResponse { kept, spoiled: None, held };
     }
+
+    // A storage may have a second copy, in the rows of the system shard.
     let query = storage::ShardConfigQuery::default();
     let shard = async {
         let shard = peers.call(target, &storage::SHARD_CONFIG, &query, None, ASK_LIMIT).await;
@@ -270,6 +286,7 @@ async fn ask_worker(context: &Context, service: &ServiceRef, target: &Target) ->
     };
     let status = async { peers.call(target, &storage::STATUS, &nothing, None, ASK_LIMIT).await };
     let (kept, ((shard, shards), status)) = join(kept, join(shard, status)).await;
+
     let held = status.ok().map(|status| {
         let durable = status.tags.iter().map(|tag| tag.durable_epoch).max().unwrap_or_default();
         Held {
@@ -281,7 +298,7 @@ async fn ask_worker(context: &Context, service: &ServiceRef, target: &Target) ->
                 .map(|tag| tag.version.max(tag.durable))
                 .max()
                 .unwrap_or_default(),
-            // A copy that is not whole is none.
+            // An incomplete copy does not count.
             tags: status
                 .tags
                 .iter()
@@ -293,12 +310,13 @@ async fn ask_worker(context: &Context, service: &ServiceRef, target: &Target) ->
             epoch_start: status.epoch_start,
         }
     });
+
     let (kept, spoiled) = newer(kept, shard);
-    Heard { kept, spoiled, held }
+    WorkerResponse { kept, spoiled, held }
 }
 
-fn known(answer: Result<Option<Result<Recorded, String>>, CallError>) -> Known<Kept> {
-    match answer {
+fn known(response: Result<Option<Result<Recorded, String>>, CallError>) -> Known<Kept> {
+    match response {
         Ok(None) => Known::None,
         Ok(Some(Ok(recorded))) => Known::Has(Kept::Readable(Arc::new(recorded))),
         Ok(Some(Err(reason))) => Known::Has(Kept::Corrupt(reason)),
@@ -309,9 +327,8 @@ fn known(answer: Result<Option<Result<Recorded, String>>, CallError>) -> Known<K
     }
 }
 
-/// The better of two places where a storage has a configuration, and what is wrong with the other. What
-/// one place has counts even where the other can't be read; that there is none counts only if both say
-/// so.
+/// Returns the newer of a storage's two configurations, and the damage to the other. A readable copy always counts,
+/// whereas the result is none only if both are known to be absent.
 fn newer(first: Known<Kept>, second: Known<Kept>) -> (Known<Kept>, Option<String>) {
     match (first, second) {
         (Known::Has(Kept::Readable(a)), Known::Has(Kept::Readable(b))) => {

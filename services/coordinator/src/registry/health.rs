@@ -9,8 +9,8 @@ use plinth_api::foreman::{NodeReport, WorkerState};
 use plinth_system_config::{Layout, NodeEntry, SystemConfig};
 use plinth_types::{NodeId, ServiceKind, ServiceRef, StoreId};
 
-/// What is looked at.
-pub(crate) struct Seen<'a> {
+/// The facts from which the cluster's health is computed.
+pub(crate) struct HealthInputs<'a> {
     /// The nodes that have reported lately.
     pub(crate) nodes: &'a [NodeReport],
     /// The voting coordinators.
@@ -25,24 +25,25 @@ pub(crate) struct Seen<'a> {
     pub(crate) is_settled: bool,
 }
 
-/// Services that do the same, of which some must live.
-struct Group {
-    /// What they are, in words.
+/// Interchangeable services, of which a minimum must be running.
+struct ReplicaSet {
+    /// The name to use in a reason, such as "coordinators".
     name: String,
-    /// How many must live.
+    /// The minimum number of running services.
     needed: usize,
-    /// How many live on each node.
+    /// The number of running services on each node.
     living: BTreeMap<NodeId, usize>,
 }
 
-impl Group {
-    /// How many nodes may be lost, the fullest first, with enough of the group left. None where there
-    /// are not enough now.
+impl ReplicaSet {
+    /// Returns the number of nodes that may fail in the worst case, or `None` if too few services are running already.
     fn spare(&self) -> Option<u32> {
         let mut left: usize = self.living.values().sum();
         if left < self.needed {
             return None;
         }
+
+        // The worst case loses the nodes with the most services first.
         let mut counts: Vec<usize> = self.living.values().copied().collect();
         counts.sort_unstable_by(|a, b| b.cmp(a));
         let mut lost = 0;
@@ -57,7 +58,7 @@ impl Group {
     }
 }
 
-impl Seen<'_> {
+impl HealthInputs<'_> {
     fn reports(&self, node: &NodeId) -> bool {
         self.nodes.iter().any(|report| report.node == *node)
     }
@@ -68,6 +69,7 @@ impl Seen<'_> {
         let reporting = self.nodes.iter().map(|report| &report.node);
         let nodes: BTreeSet<&NodeId> = expected_nodes(config).chain(reporting).collect();
         let down = nodes.iter().filter(|node| self.is_settled && !self.reports(node));
+
         let layout = &config.layout;
         let logs = layout.logs.iter().map(|log| (&log.service, Some(log.store)));
         let members = layout.storage_teams.iter().flat_map(|team| &team.members);
@@ -82,6 +84,7 @@ impl Seen<'_> {
                 layout.logs_of(team.tag).filter(|log| is_up(&log.service, Some(log.store)));
             running.map(|log| &log.service.node).collect::<BTreeSet<_>>().len()
         });
+
         Census {
             down: down.map(|node| NodeId::clone(node)).collect(),
             nodes: nodes.into_iter().cloned().collect(),
@@ -111,7 +114,7 @@ impl Seen<'_> {
         needed: usize,
         services: impl Iterator<Item = (&'s ServiceRef, Option<StoreId>)>,
         reasons: &mut Vec<String>,
-    ) -> Group {
+    ) -> ReplicaSet {
         let mut living = BTreeMap::new();
         for (service, store) in services {
             if self.is_up(service, store) {
@@ -123,11 +126,11 @@ impl Seen<'_> {
                 }
             }
         }
-        Group { name, needed, living }
+        ReplicaSet { name, needed, living }
     }
 
     /// The groups that each must keep one member for no data to be lost.
-    fn data(&self, layout: &Layout<ServiceRef>, reasons: &mut Vec<String>) -> Vec<Group> {
+    fn data(&self, layout: &Layout<ServiceRef>, reasons: &mut Vec<String>) -> Vec<ReplicaSet> {
         let mut groups = Vec::new();
         for team in &layout.storage_teams {
             let tag = team.tag;
@@ -144,11 +147,12 @@ impl Seen<'_> {
         &self,
         config: &SystemConfig<ServiceRef>,
         reasons: &mut Vec<String>,
-    ) -> Vec<Group> {
+    ) -> Vec<ReplicaSet> {
         let majority = |all: usize| all / 2 + 1;
         let voters = self.voters.iter().map(|voter| (voter, None));
         let team = config.layout.config_team();
         let members = team.iter().map(|member| (&member.service, Some(member.store)));
+
         let mut directors = BTreeMap::new();
         for report in self.nodes {
             let is_director = |worker: &&plinth_api::foreman::Worker| {
@@ -160,6 +164,7 @@ impl Seen<'_> {
         if directors.values().sum::<usize>() == 1 {
             reasons.push("there is no standby director".to_owned());
         }
+
         let foremen = self.nodes.iter().map(|report| (report.node.clone(), 1)).collect();
         vec![
             self.group("coordinators".to_owned(), majority(self.voters.len()), voters, reasons),
@@ -169,8 +174,8 @@ impl Seen<'_> {
                 members,
                 reasons,
             ),
-            Group { name: "directors".to_owned(), needed: 1, living: directors },
-            Group { name: "foremen".to_owned(), needed: 1, living: foremen },
+            ReplicaSet { name: "directors".to_owned(), needed: 1, living: directors },
+            ReplicaSet { name: "foremen".to_owned(), needed: 1, living: foremen },
         ]
     }
 }
@@ -184,9 +189,9 @@ fn expected_nodes(config: &SystemConfig<ServiceRef>) -> impl Iterator<Item = &No
 }
 
 /// Computes how many failures the cluster still tolerates.
-pub(crate) fn assess(seen: &Seen<'_>) -> ClusterHealth {
-    let mut reasons: Vec<String> = seen.ready.as_ref().err().cloned().into_iter().collect();
-    let Some(config) = seen.config else {
+pub(crate) fn assess(inputs: &HealthInputs<'_>) -> ClusterHealth {
+    let mut reasons: Vec<String> = inputs.ready.as_ref().err().cloned().into_iter().collect();
+    let Some(config) = inputs.config else {
         reasons.push("no configuration is recorded yet".to_owned());
         return ClusterHealth {
             healthy: false,
@@ -196,9 +201,11 @@ pub(crate) fn assess(seen: &Seen<'_>) -> ClusterHealth {
             census: None,
         };
     };
-    for node in expected_nodes(config).filter(|node| !seen.reports(node)) {
+
+    for node in expected_nodes(config).filter(|node| !inputs.reports(node)) {
         reasons.push(format!("{node} does not report"));
     }
+
     // A voluntary move leaves every copy in place until the new one is complete.
     let teams = config.layout.storage_teams.iter();
     for team in teams.filter(|team| config.sharding.move_of(team.tag).is_none()) {
@@ -207,32 +214,40 @@ pub(crate) fn assess(seen: &Seen<'_>) -> ClusterHealth {
             reasons.push(format!("{service} is receiving a copy of tag {tag}"));
         }
     }
+
+    // Data survives while each tag keeps one storage and one log.
     let copies = usize::try_from(config.parameters.replication).unwrap_or(usize::MAX);
-    let data = seen.data(&config.layout, &mut reasons);
+    let data = inputs.data(&config.layout, &mut reasons);
     for group in &data {
         let living: usize = group.living.values().sum();
         if living < copies {
             reasons.push(format!("only {living} of {copies} {} are running", group.name));
         }
     }
-    let spare = |groups: &[Group]| {
-        groups.iter().map(Group::spare).try_fold(u32::MAX, |least, spare| Some(least.min(spare?)))
+    let spare = |groups: &[ReplicaSet]| {
+        groups
+            .iter()
+            .map(ReplicaSet::spare)
+            .try_fold(u32::MAX, |least, spare| Some(least.min(spare?)))
     };
     let may_lose_for_data = spare(&data);
-    let others = seen.availability(config, &mut reasons);
+
+    // Availability also needs everything that a recovery does.
+    let others = inputs.availability(config, &mut reasons);
     for group in others.iter().filter(|group| group.spare().is_none()) {
         reasons.push(format!("too few {} are running", group.name));
     }
     let available = match (may_lose_for_data, spare(&others)) {
-        (Some(data), Some(others)) if seen.ready.is_ok() => Some(data.min(others)),
+        (Some(data), Some(others)) if inputs.ready.is_ok() => Some(data.min(others)),
         _ => None,
     };
+
     ClusterHealth {
         healthy: reasons.is_empty(),
         may_lose_for_data,
         may_lose_for_availability: available,
         reasons,
-        census: Some(seen.census(config)),
+        census: Some(inputs.census(config)),
     }
 }
 

@@ -1,0 +1,179 @@
+//! A handle to one run of Raft: its leader and members, and reads and writes of the replicated state.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::ServerState;
+use openraft::error::{ClientWriteError, RaftError};
+use openraft::metrics::RaftServerMetrics;
+use plinth_api::ErrorCode;
+use plinth_api::coordinator::{Founding, FoundingMember};
+use plinth_service::Failure;
+use plinth_types::GroupId;
+use tokio::sync::{OnceCell, watch};
+use tokio::time::{Instant, timeout};
+
+use super::seats::{Seat, Seats};
+use crate::config::{QUORUM_PATIENCE, READ_LIMIT, WRITE_LIMIT};
+use crate::raft::{Admission, LeaderContact, Member, ProgressTable, Raft};
+use crate::state::{Applied, ClusterState, Command, Refusal};
+
+/// The group in which this coordinator runs Raft. A clone refers to the same run.
+#[derive(Clone)]
+pub(crate) struct Group {
+    /// The random id that the founding chose.
+    pub(crate) id: GroupId,
+    /// This coordinator's id in Raft.
+    pub(crate) raft_id: u64,
+    pub(crate) raft: Raft,
+    /// The replicated state, as applied locally.
+    pub(crate) states: watch::Receiver<Arc<ClusterState>>,
+    /// `None` if this coordinator joined after the founding.
+    pub(crate) founding: Option<Arc<Founding>>,
+    /// The start of this run.
+    pub(crate) since: Instant,
+    /// The votes and entries that each member has acknowledged.
+    pub(crate) progress: ProgressTable,
+    /// The result of the rollback check.
+    pub(crate) admission: Admission,
+    /// The time since the leader's last message.
+    pub(crate) contact: LeaderContact,
+    /// Set once the state includes everything that was committed before this run.
+    pub(super) caught_up: Arc<OnceCell<()>>,
+}
+
+impl Group {
+    /// Returns the locally applied state, which may be stale.
+    #[must_use]
+    pub(crate) fn state(&self) -> Arc<ClusterState> {
+        Arc::clone(&self.states.borrow())
+    }
+
+    /// Subscribes to the leader and the members. Raft updates these before [`openraft::RaftMetrics`], so a task that is
+    /// woken here must also read here. Otherwise it could see the old value, and wait for ever.
+    #[must_use]
+    pub(crate) fn metrics(&self) -> watch::Receiver<RaftServerMetrics<u64, Member>> {
+        self.raft.server_metrics()
+    }
+
+    /// Returns true if both handles have the same group, Raft id and start time.
+    #[must_use]
+    pub(crate) fn is_same_run(&self, other: &Group) -> bool {
+        (self.id, self.raft_id, self.since) == (other.id, other.raft_id, other.since)
+    }
+
+    /// Returns Raft's effective membership, which may not be committed yet.
+    #[must_use]
+    pub(crate) fn seats(&self) -> Seats {
+        let metrics = self.metrics();
+        let metrics = metrics.borrow();
+        Seats::of(metrics.membership_config.membership())
+    }
+
+    /// Returns the voters, ordered by name. During a change, they include both the old and the new ones.
+    #[must_use]
+    pub(crate) fn members(&self) -> Vec<FoundingMember> {
+        let seats = self.seats().all_voters().into_iter();
+        seats
+            .map(|Seat { service, raft_id, address }| FoundingMember { service, raft_id, address })
+            .collect()
+    }
+
+    /// Returns the Raft leader's id, unless the leader has been silent for [`QUORUM_PATIENCE`]. A follower without a
+    /// majority never stands for election, so Raft itself names the last leader indefinitely.
+    #[must_use]
+    pub(crate) fn leader(&self) -> Option<u64> {
+        let leader = self.metrics().borrow().current_leader?;
+        (leader == self.raft_id || self.contact.silence() <= QUORUM_PATIENCE).then_some(leader)
+    }
+
+    /// Returns true if this coordinator leads, but no majority has responded for [`QUORUM_PATIENCE`]. Raft does not make
+    /// such a leader step down.
+    #[must_use]
+    pub(crate) fn has_lost_quorum(&self) -> bool {
+        let silent = self.raft.metrics().borrow().millis_since_quorum_ack;
+        self.is_leading() && silent.is_some_and(|ms| Duration::from_millis(ms) > QUORUM_PATIENCE)
+    }
+
+    /// Returns true if this coordinator is Raft's leader.
+    #[must_use]
+    pub(crate) fn is_leading(&self) -> bool {
+        // A stopped Raft keeps reporting its last role.
+        let is_running = self.raft.metrics().borrow().running_state.is_ok();
+        let metrics = self.metrics();
+        let metrics = metrics.borrow();
+        is_running
+            && metrics.state == ServerState::Leader
+            && metrics.current_leader == Some(self.raft_id)
+    }
+
+    /// Reads the state linearizably. Only the leader can.
+    ///
+    /// # Errors
+    /// `no_quorum`.
+    pub(crate) async fn read(&self) -> Result<Arc<ClusterState>, Failure> {
+        let confirm = async {
+            // openraft lets a restarted leader continue in its term, without the blank entry that follows an election.
+            // Its commit index may then be behind what it served before, so commit one entry before the first read.
+            let mark = async || self.raft.client_write(Command::mark()).await.map(drop);
+            self.caught_up.get_or_try_init(mark).await.map_err(|error| error.to_string())?;
+            self.raft.ensure_linearizable().await.map_err(|error| error.to_string())
+        };
+
+        match timeout(READ_LIMIT, confirm).await {
+            Ok(Ok(_)) => Ok(self.state()),
+            Ok(Err(error)) => {
+                // openraft's message contains a debug dump of the membership.
+                tracing::debug!(error, "leadership could not be confirmed");
+                Err(no_quorum("this coordinator could not confirm its leadership with a majority"))
+            }
+            Err(_) => Err(no_quorum("no majority of the coordinators answers the leader")),
+        }
+    }
+
+    /// Commits and applies a command. Only the leader can.
+    ///
+    /// # Errors
+    /// The state refuses the command, or the outcome is unknown.
+    pub(crate) async fn write(&self, command: Command) -> Result<Applied, Failure> {
+        match self.submit(command).await? {
+            Applied::Refused(refusal) => Err(refused(&refusal)),
+            applied => Ok(applied),
+        }
+    }
+
+    /// Like [`Group::write`], but returns a refusal as [`Applied::Refused`].
+    ///
+    /// # Errors
+    /// `deadline_exceeded`: the outcome is unknown.
+    pub(crate) async fn submit(&self, command: Command) -> Result<Applied, Failure> {
+        let unknown = |detail: String| Failure::new(ErrorCode::DeadlineExceeded, detail);
+        match timeout(WRITE_LIMIT, self.raft.client_write(command)).await {
+            Ok(Ok(response)) => Ok(response.data),
+            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
+                Err(unknown("the leadership was lost before the majority answered".into()))
+            }
+            Ok(Err(error)) => Err(unknown(error.to_string())),
+            Err(_) => Err(unknown(format!(
+                "no majority of the coordinators answered within {} ms",
+                WRITE_LIMIT.as_millis()
+            ))),
+        }
+    }
+}
+
+pub(crate) fn no_quorum(detail: impl Into<String>) -> Failure {
+    Failure::new(ErrorCode::NoQuorum, detail)
+}
+
+fn refused(refusal: &Refusal) -> Failure {
+    let code = match refusal {
+        Refusal::NotFounded => ErrorCode::NotReady,
+        Refusal::Founded
+        | Refusal::Superseded { .. }
+        | Refusal::Changed { .. }
+        | Refusal::Ready(_) => ErrorCode::Superseded,
+        Refusal::Unfit(_) | Refusal::NoLayout(_) => ErrorCode::InvalidRequest,
+    };
+    Failure::new(code, refusal.to_string())
+}
