@@ -47,6 +47,9 @@ const BULK_BYTES: usize = 256 << 10;
 /// A bulk load overlaps at most this many pages: one at each end, and one for the absence of its keys.
 const BULK_PAGES: usize = 3;
 
+/// This many ascending puts into an empty range are packed into pages at once.
+const PACKED_PUTS: usize = 512;
+
 /// The number of writes that had ended when a read of the store began.
 #[derive(Clone, Copy)]
 pub(crate) struct Ticket(u64);
@@ -267,7 +270,8 @@ impl RangeCache {
             (Change::Put(_, a, _), Change::Put(_, b, _)) => a < b && a.first() == b.first(),
             _ => false,
         });
-        for (index, change) in runs.filter(|run| !self.bypass(run)).flatten().enumerate() {
+        let parts = runs.filter(|run| !self.bypass(run)).flat_map(|run| run.chunks(PACKED_PUTS));
+        for (index, change) in parts.filter(|part| !self.pack(part, number)).flatten().enumerate() {
             self.apply(change, number);
             if (index + 1).is_multiple_of(CHANGES_PER_TRIM) {
                 self.trim();
@@ -296,6 +300,28 @@ impl RangeCache {
             return false;
         }
         self.pages_mut().remove_if_few((first, &successor(last)), BULK_PAGES)
+    }
+
+    /// Makes pages of ascending puts, if the cache knows that there is no other key among them. Returns true if so.
+    fn pack(&self, puts: &[&Change], number: u64) -> bool {
+        let [Change::Put(_, first, _), .., Change::Put(_, last, _)] = puts else { return false };
+        if puts.len() < PACKED_PUTS {
+            return false;
+        }
+        let end = successor(last);
+        let range = (&first[..], Some(&end[..]));
+        if !self.pages().is_known_empty(range) {
+            return false;
+        }
+
+        let rows = puts.iter().map(|change| match change {
+            Change::Put(_, key, value) if is_cacheable(key, value) => Some((&key[..], &value[..])),
+            _ => None,
+        });
+        let Some(rows) = rows.collect::<Option<Vec<_>>>() else { return false };
+        self.pages_mut().replace(range, &rows, number);
+        self.trim();
+        true
     }
 
     /// Removes the pages that show a change.

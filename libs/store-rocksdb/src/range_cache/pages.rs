@@ -151,6 +151,13 @@ impl Pages {
         self.ascending(from).any(|(_, page)| page.reaches(to))
     }
 
+    /// Returns true if a range lies within one page, and has no row. The changes of a write in flight count.
+    pub(super) fn is_known_empty(&self, (from, to): Bounds<'_>) -> bool {
+        self.at_or_before(from).is_some_and(|(start, page)| {
+            page.reaches(to) && page.rows().indexes(start, from, to).is_empty()
+        })
+    }
+
     /// Scans a range that is not empty. Returns `None` if the scan comes to a gap.
     pub(super) fn scan(
         &self,

@@ -244,3 +244,16 @@ fn a_bulk_load_leaves_the_other_rows_in_the_cache() {
     assert!((0..5_900).all(|number| cached.get(&key("hot", number))));
     assert!((0..30_000).step_by(100).all(|number| !cached.get(&key("load", number))));
 }
+
+#[test]
+fn packed_puts_appear_with_their_write_and_keep_the_rows_among_them() {
+    let check = |cached: &Cached| cached.scan((b"", None), Direction::Forward, ALL);
+    for succeeds in [true, false] {
+        let mut cached = Cached::complete(4 << 20);
+        cached.fill(1_501..1_502);
+        let puts = (0..2_000).map(|it| Change::Put(TABLE, key(2 * it), vec![1; 100].into()));
+        cached.write(puts.collect(), succeeds, |it| assert!(!it.get(&key(500)) && !check(it)));
+        assert_eq!((cached.get(&key(500)), check(&cached)), (succeeds, succeeds));
+        cached.pages();
+    }
+}
