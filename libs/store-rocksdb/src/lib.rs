@@ -17,6 +17,7 @@ mod deleted_runs;
 mod engine;
 mod ffi;
 mod files;
+mod ingestion;
 mod log_file;
 mod manifest_mark;
 mod mark;

@@ -1,5 +1,6 @@
 //! RocksDB's options, and the limits that they follow from.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::thread;
 
@@ -12,6 +13,7 @@ use rustix::process::{Resource, getrlimit};
 
 use crate::blobs::Blobs;
 use crate::engine::file_sizes;
+use crate::ingestion::Ingester;
 use crate::memory::{Memory, Share};
 use crate::range_cache::RangeCache;
 
@@ -34,7 +36,8 @@ pub struct RocksOptions {
     /// Bytes of a journal's segment.
     pub segment_size: u32,
     /// The table that most reads are for. Its rows are cached in key order, and are read after a store is opened if
-    /// most of them fit. Of the other tables, only blocks are cached.
+    /// most of them fit. Of the other tables, only blocks are cached. A large synced batch with nothing but ascending
+    /// puts into this table is written directly as a table file.
     pub warm_table: Option<Table>,
     /// The table for large values. Those of 1 KiB or more are kept in blob files, which ordinary compactions do not rewrite.
     pub blob_table: Option<Table>,
@@ -99,6 +102,12 @@ impl Tuning {
     pub(crate) fn blobs(&self, tables: &[Table]) -> Option<Blobs> {
         let table = self.options.blob_table.filter(|table| tables.contains(table))?;
         Some(Blobs::new(table, self.options.write_buffer as u64))
+    }
+
+    /// Returns the ingester of a store, if that has the table for it.
+    pub(crate) fn ingester(&self, directory: &Path, tables: &[Table]) -> Option<Ingester> {
+        let table = self.options.warm_table.filter(|table| tables.contains(table))?;
+        Some(Ingester::open(directory, table, self.family(table), self.options.write_buffer / 4))
     }
 
     pub(crate) fn speed_up(&self) -> u32 {

@@ -83,7 +83,9 @@ impl RocksStore {
 
         let monitor = DamageMonitor::start(Arc::clone(&engine))?;
         let compactor = Compactor::start(Arc::clone(&engine))?;
-        let writer = Arc::new(Writer::new(Arc::clone(&engine), mark, compactor.notifier()));
+        let ingester = tuning.ingester(directory, engine.tables());
+        let writer =
+            Arc::new(Writer::new(Arc::clone(&engine), mark, ingester, compactor.notifier()));
         let store = RocksStore {
             queue: GroupCommit::start(Arc::clone(&writer))?,
             writer,

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use crate::compaction::{Deletions, Notifier};
 use crate::engine::Engine;
+use crate::ingestion::Ingester;
 use crate::mark::Mark;
 
 /// How long a write waits before it is tried again while RocksDB is behind with writing out memory.
@@ -29,6 +30,7 @@ const WRITE_OVERHEAD: usize = 64;
 pub(crate) struct Writer {
     engine: Arc<Engine>,
     mark: Mark,
+    ingester: Option<Ingester>,
     compactor: Notifier,
     /// The number of flushes and compactions that had ended when the files were last measured.
     measured_at: AtomicU64,
@@ -37,9 +39,14 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    pub(crate) fn new(engine: Arc<Engine>, mark: Mark, compactor: Notifier) -> Writer {
+    pub(crate) fn new(
+        engine: Arc<Engine>,
+        mark: Mark,
+        ingester: Option<Ingester>,
+        compactor: Notifier,
+    ) -> Writer {
         let (measured_at, log_bytes, stalled_micros) = Default::default();
-        Writer { engine, mark, compactor, measured_at, log_bytes, stalled_micros }
+        Writer { engine, mark, ingester, compactor, measured_at, log_bytes, stalled_micros }
     }
 
     pub(crate) fn log_bytes(&self) -> u64 {
@@ -69,6 +76,20 @@ impl plinth_store::Engine for Writer {
 }
 
 fn write(writer: &Writer, batches: &[&Batch], is_synced: bool) -> Result<(), StoreError> {
+    if let (Some(ingester), [batch]) = (&writer.ingester, batches)
+        && is_synced
+        && ingester.accepts(batch)
+    {
+        // The file must not become durable before the earlier writes. This also waits while compactions are behind.
+        write_to_log(writer, &[], true)?;
+        if ingester.write(&writer.engine, batch) {
+            return Ok(());
+        }
+    }
+    write_to_log(writer, batches, is_synced)
+}
+
+fn write_to_log(writer: &Writer, batches: &[&Batch], is_synced: bool) -> Result<(), StoreError> {
     let Writer { engine, mark, compactor, .. } = writer;
     let mut options = WriteOptions::default();
     options.set_sync(is_synced);

@@ -7,6 +7,7 @@ mod cache;
 mod damage;
 mod flips;
 mod full;
+mod ingestion;
 mod lookups;
 mod power;
 mod processes;
