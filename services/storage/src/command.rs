@@ -50,7 +50,7 @@ pub(crate) enum Command {
     /// A log has responded to a pull. The puller exits if the sender is dropped.
     Pulled(TaskId, PullAnswer, oneshot::Sender<NextPull>),
     /// A member has sent a page of a copy. The fetcher exits if the sender is dropped.
-    Fetched(TaskId, Box<FetchedPage>, oneshot::Sender<NextPage>),
+    Fetched(TaskId, Box<FetchedPages>, oneshot::Sender<NextPage>),
     /// Every log of a tag, or every source of its copy, has failed. The task keeps retrying.
     Stalled(TaskId, String),
     /// Every log has dropped the tag's next mutations. The puller retries if signalled, and exits if the sender is dropped.
@@ -131,9 +131,11 @@ pub(crate) enum NextPull {
     SwitchLog(PullPosition),
 }
 
-/// A page of a copy. The last one comes with the summary of the tag's earlier changes, if a member had one.
-pub(crate) struct FetchedPage {
-    pub(crate) page: StoredPage,
+/// Consecutive pages of a copy. The copy's last comes with the summary of the tag's earlier changes, if a member had one.
+pub(crate) struct FetchedPages {
+    pub(crate) pages: Vec<StoredPage>,
+    /// True if the copy's previous write was for the same fetcher, and has succeeded.
+    pub(crate) is_continuation: bool,
     pub(crate) summary: Option<Summary>,
 }
 

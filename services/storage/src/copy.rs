@@ -19,15 +19,18 @@
 //! Where they have dropped more, a pull says so, and the copy is begun again.
 //!
 //! A crash half-way is seen: while a copy is not whole, its tag has a `copy` row and no `tag` row, and
-//! each page is written together with the row that says how far the copy is. The last step that makes
-//! it whole replaces the one by the other, atomically. After a restart the copy goes on from the last
-//! page that is durable.
+//! that row counts only pages that are durable. The last step that makes it whole replaces the one by the
+//! other, atomically. After a restart the copy goes on from the last page that the row counts.
+//!
+//! A repair writes its rows before it counts them, so that the store can make a table file of them. A crash in between
+//! leaves rows whose keys the source may delete before their page is fetched again. A copy that resumes therefore first
+//! deletes all keys that it has yet to fetch.
 //!
 //! A page holds the rows as they are stored, with their large values. Below format level 9 that includes the version rows.
 //! One copy never mixes the two formats.
 //!
-//! The next page is fetched while one is written. It is taken only once that write is durable, and only if it is still the
-//! page that the copy needs, so fetching ahead changes nothing above. Memory is bounded: two pages are in flight at a time,
+//! The next pages are fetched while a group is written. They are taken only once that write is durable, and only if the copy
+//! still needs them, so fetching ahead changes nothing above. Memory is bounded: two groups are in flight at a time,
 //! and of a page only its first key and version are kept, of pages as of one version only the first one's.
 
 mod json_page;
@@ -227,6 +230,18 @@ impl Copying {
         }
         next.put(&mut batch, tag)?;
         Ok(batch)
+    }
+
+    /// Adds the removal of the rows that an interrupted write may have left after the last page. None has a large value.
+    pub(crate) fn delete_uncounted(&self, batch: &mut Batch, tag: Tag) {
+        // The first page removes everything anyway.
+        let Some(from) = self.record.next.clone().filter(|_| !self.parts.is_empty()) else {
+            return;
+        };
+        let rest = KeyRange { from, to: None };
+        for range in self.record.ranges.iter().filter_map(|range| range.intersection(&rest)) {
+            batch.delete_range(tables::table(tag), range.from.0.clone(), tables::end_of(&range).0);
+        }
     }
 
     /// What a careless storage would do: take the copy for whole as soon as everything has come, and

@@ -106,7 +106,13 @@ impl Setup {
         if let Some(scenario) = &self.scenario {
             return scenario.has_backup;
         }
-        let allowed = ["backup.", "restoring", "storage.small_pages", "storage.slow_copy"];
+        let allowed = [
+            "backup.",
+            "restoring",
+            "storage.small_pages",
+            "storage.slow_copy",
+            "storage.interrupted_group",
+        ];
         self.controls.iter().all(|(control, _)| allowed.iter().any(|part| control.contains(part)))
     }
 
@@ -154,6 +160,7 @@ impl Setup {
             controls: [
                 ("storage.small_pages", When::Always),
                 ("storage.slow_copy", When::OneIn(20)),
+                ("storage.interrupted_group", When::OneIn(10)),
             ]
             .map(|(point, when)| (point.to_owned(), when))
             .to_vec(),

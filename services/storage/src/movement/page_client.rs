@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use crate::background::backoff;
-use crate::command::{Command, FetchedPage, NextPage, TaskId};
+use crate::command::{Command, FetchedPages, NextPage, TaskId};
 use crate::copy::{PageHeader, StoredPage, Want};
 use crate::env::Env;
 use crate::history::summary::Summary;
@@ -31,6 +31,9 @@ const MOVE_PAGE_BYTES: u64 = 128 << 10;
 const MOVE_PAUSE_FACTOR: u32 = 2;
 /// Bounds the pause after a page that was slow for another reason, so that the move does not count as stalled.
 const LONGEST_YIELD: Duration = Duration::from_millis(500);
+
+/// The maximum time for which a repair gathers pages for one write.
+const GROUP_TIME: Duration = Duration::from_secs(4);
 
 /// The longest that a copy waits for the summary.
 const SUMMARY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -56,9 +59,43 @@ struct PageClient<'a> {
     limit_bytes: u64,
     /// False once the member is known to run a release without packed pages.
     is_packed: bool,
+    /// The maximum time for which pages are gathered.
+    group_time: Duration,
+    /// The failure that has ended the last group.
+    failure: Option<String>,
 }
 
 impl PageClient<'_> {
+    /// Returns at least one page, and those that follow it up to about `limit` bytes.
+    async fn get_group(&mut self, want: Want, limit: usize) -> Result<Vec<StoredPage>, String> {
+        if let Some(failure) = self.failure.take() {
+            return Err(failure);
+        }
+        let deadline = Instant::now() + self.group_time;
+        let (mut page, mut pages, mut bytes) = (self.get(want.clone()).await?, Vec::new(), 0);
+        loop {
+            // A page of tiny rows counts as full, because each row takes memory beside its bytes.
+            bytes += page.bytes.max(self.limit_bytes as usize);
+            let following = want.after(&page.header);
+            pages.push(page);
+            let Some(following) = following.filter(|_| bytes < limit && Instant::now() < deadline)
+            else {
+                return Ok(pages);
+            };
+
+            if self.env.fault("storage.slow_copy") {
+                sleep(SLOW_PAGE).await;
+            }
+            match self.get(following).await {
+                Ok(next) => page = next,
+                Err(failure) => {
+                    self.failure = Some(failure);
+                    return Ok(pages);
+                }
+            }
+        }
+    }
+
     /// Returns a page whose rows are checked, or the reason why there is none.
     async fn get(&mut self, want: Want) -> Result<StoredPage, String> {
         let PageClient { env, epoch, tag, source, limit_bytes, .. } = *self;
@@ -109,41 +146,53 @@ impl PageClient<'_> {
 }
 
 /// Fetches pages until the driver stops responding. The sources are tried in turn; there must be at least one.
+///
+/// A repair writes groups of pages. They double up to `group_bytes`, so that an interruption wastes less than it has gained.
 pub(super) async fn fetch(
     env: Arc<Env>,
     epoch: Epoch,
     task: TaskId,
     Joining { sources, bytes_per_second, timeout_ms }: Joining,
     mut want: Want,
+    group_bytes: usize,
 ) {
     let (Env { limits, commands, .. }, tag) = (&*env, task.tag);
     let limit_bytes = page_bytes(&env, bytes_per_second);
-    let mut failures = 0;
+    // The director sees no progress while pages are gathered.
+    let group_time =
+        timeout_ms.map_or(GROUP_TIME, |ms| GROUP_TIME.min(Duration::from_millis(ms) / 4));
+    let (mut failures, mut is_continuation) = (0, false);
     for source in sources.iter().cycle() {
-        let mut client = PageClient { env: &env, epoch, tag, source, limit_bytes, is_packed: true };
+        let (env, is_packed, failure) = (&*env, true, None);
+        let mut client =
+            PageClient { env, epoch, tag, source, limit_bytes, is_packed, group_time, failure };
         let mut fetched_ahead = None;
         let detail = loop {
             let started = Instant::now();
-            let page = match fetched_ahead.take() {
+            let pages = match fetched_ahead.take() {
                 Some(result) => result,
-                None => client.get(want.clone()).await,
+                None => client.get_group(want.clone(), 0).await,
             };
-            let page = match page {
-                Ok(page) => page,
+            let pages = match pages {
+                Ok(pages) => pages,
                 Err(detail) => break detail,
             };
-            let summary = fetch_summary(&env, epoch, &sources, &page.header, timeout_ms).await;
+            let last = &pages[pages.len() - 1].header;
+            let summary = fetch_summary(env, epoch, &sources, last, timeout_ms).await;
 
-            // A repair fetches the next page while this one is written. A voluntary move is in no hurry.
-            let following = want.after(&page.header).filter(|_| bytes_per_second.is_none());
-            let (bytes, page) = (page.bytes, Box::new(FetchedPage { page, summary }));
+            // A repair fetches the next pages while these are written. A voluntary move is in no hurry.
+            let following = want.after(last).filter(|_| bytes_per_second.is_none());
+            let bytes = pages.iter().map(|page| page.bytes).sum();
+            let limit = group_bytes.min((limit_bytes as usize).saturating_mul(2 * pages.len()));
+            let pages = Box::new(FetchedPages { pages, is_continuation, summary });
             let (taken, next) = oneshot::channel();
-            if commands.send(Command::Fetched(task, page, taken)).await.is_err() {
+            if commands.send(Command::Fetched(task, pages, taken)).await.is_err() {
                 return;
             }
-            let ahead = OptionFuture::from(following.clone().map(|it| client.get(it)));
+            let ahead = OptionFuture::from(following.clone().map(|it| client.get_group(it, limit)));
             let (next, ahead) = join(next, ahead).await;
 
+            is_continuation = matches!(next, Ok(NextPage::Continue(_)));
             match next {
                 Ok(NextPage::Continue(next)) => {
                     fetched_ahead = ahead.filter(|_| following.as_ref() == Some(&next));

@@ -1,22 +1,29 @@
-//! Takes the copy of a tag whose team this storage is joining. Each page is written together with the copy's progress,
-//! and the next one is taken only when that write is durable.
+//! Takes the copy of a tag whose team this storage is joining. Pages are taken only when the previous ones are durable.
+//!
+//! A single page is written together with the copy's progress. A group takes two writes: first its small rows alone, which
+//! the store can turn into a table file, and then the rest with the progress. [`crate::copy`] explains a crash in between.
 
 use std::sync::Arc;
 
 use plinth_service::Exit;
-use plinth_store::{Durability, StoreError};
+use plinth_store::{Batch, Change, Durability, Store as _, StoreError};
 use plinth_types::{Tag, Version};
 use tokio::sync::oneshot;
 
 use super::history_client::HistoryClient;
 use super::page_client;
 use crate::background::{InFlight, Task};
-use crate::command::{FetchedPage, NextPage, TaskId};
+use crate::command::{FetchedPages, NextPage, TaskId};
 use crate::conversion::Converter;
 use crate::copy::{Copying, Want};
 use crate::env::Env;
+use crate::row;
 use crate::shards::{Shard, Shards};
 use crate::statistics::Statistics;
+use crate::tables::USER;
+
+/// Groups of pages may use as much memory as the window. Two are in flight, and small rows take three times their size.
+const GROUP_MEMORY_FACTOR: usize = 6;
 
 pub(crate) struct CopyReceiver {
     env: Arc<Env>,
@@ -27,12 +34,14 @@ pub(crate) struct CopyReceiver {
     backfills: u64,
 }
 
-/// The write of a page that has finished.
+/// A write of pages that has finished.
 pub(crate) struct PageWrite {
-    tag: Tag,
+    task: TaskId,
+    /// The second write of a group, if this is the first.
+    rest: Option<Batch>,
     /// The page that the copy needed when the write began.
     want: Want,
-    /// The copy's progress with this page.
+    /// The copy's progress with these pages.
     progress: Copying,
     unchanged_since: Option<Version>,
     next: oneshot::Sender<NextPage>,
@@ -44,7 +53,7 @@ impl CopyReceiver {
         CopyReceiver { env, tasks: Vec::new(), writes: InFlight::new(), backfills: 0 }
     }
 
-    /// Stops the fetchers of the previous assignment. A page that is being written still counts.
+    /// Stops the fetchers of the previous assignment. Progress that is being written still counts.
     pub(crate) fn end_assignment(&mut self) {
         self.tasks.clear();
     }
@@ -67,7 +76,10 @@ impl CopyReceiver {
         }
         let (epoch, session) = (shards.orders().epoch(), shards.orders().session());
         let (env, task) = (Arc::clone(&self.env), TaskId { session, tag });
-        let fetch = page_client::fetch(env, epoch, task, joining.clone(), want);
+        let copies = shards.streams().filter(|it| it.tag() != Tag::SYSTEM && it.copy().is_some());
+        let memory = env.limits.window_bytes / copies.count().max(1);
+        let group_bytes = env.limits.flush_bytes.min(memory / GROUP_MEMORY_FACTOR);
+        let fetch = page_client::fetch(env, epoch, task, joining.clone(), want, group_bytes);
         self.tasks.push(Task::spawn(&self.env.context, "fetching", fetch));
         true
     }
@@ -87,14 +99,14 @@ impl CopyReceiver {
         }
     }
 
-    /// Checks a page that has arrived, and begins to write it.
+    /// Checks the pages that have arrived, and begins to write them.
     pub(crate) fn on_fetched(
         &mut self,
         shards: &mut Shards,
         statistics: &mut Statistics,
         converter: &Converter,
         task: TaskId,
-        FetchedPage { page, summary }: FetchedPage,
+        FetchedPages { pages, is_continuation, summary }: FetchedPages,
         next: oneshot::Sender<NextPage>,
     ) -> Result<(), Exit> {
         let (env, tag) = (&self.env, task.tag);
@@ -111,31 +123,47 @@ impl CopyReceiver {
             let _ = next.send(NextPage::Retry(want));
             return Ok(());
         }
-        let mut progress = match copy.with(&page) {
-            Ok(progress) => progress,
-            Err(fault) => {
-                tracing::error!(%tag, source = %page.header.source, %fault, "a page of a copy is refused");
-                let _ = next.send(NextPage::SwitchSource(want));
-                return Ok(());
-            }
-        };
-        if env.fault("storage.whole_too_early") {
-            progress.pretend_whole();
+
+        // A store with versioned values is refused by the earlier releases, which would keep uncounted rows.
+        let is_split = is_continuation
+            && pages.len() > 1
+            && tag != Tag::SYSTEM
+            && want.with_versions
+            && env.store.is_versioned();
+        let (mut batch, mut progress, mut unchanged_since) = (Batch::new(), copy.clone(), None);
+        if !is_continuation && env.store.rows().is_converted() {
+            copy.delete_uncounted(&mut batch, tag);
         }
-        let unchanged_since = page.header.unchanged_since;
-        let batch = copy
-            .batch(tag, page, &progress)
-            .and_then(|mut batch| {
-                summary.map_or(Ok(()), |it| it.put(&mut batch, tag)).map(|()| batch)
-            })
-            .map_err(|error| Exit::failure(format!("a record can't be written: {error}")))?;
+
+        let unsealed = |error| Exit::failure(format!("a record can't be written: {error}"));
+        for page in pages {
+            let mut advanced = match progress.with(&page) {
+                Ok(advanced) => advanced,
+                Err(fault) => {
+                    tracing::error!(%tag, source = %page.header.source, %fault, "a page of a copy is refused");
+                    let _ = next.send(NextPage::SwitchSource(want));
+                    return Ok(());
+                }
+            };
+            if env.fault("storage.whole_too_early") {
+                advanced.pretend_whole();
+            }
+            unchanged_since = page.header.unchanged_since;
+            batch.0.extend(progress.batch(tag, page, &advanced).map_err(unsealed)?.0);
+            progress = advanced;
+        }
+        summary.map_or(Ok(()), |it| it.put(&mut batch, tag)).map_err(unsealed)?;
         stream.begin_page();
         statistics.observe(&batch);
-        // A page in the old format holds the rows as they are stored.
-        let store = if want.with_versions { &*env.store } else { env.store.rows().stored() };
+
+        // Small rows, and pages in the old format, are written as they are.
+        let rest = is_split.then(|| keep_small_rows(&mut batch, env.limits.inline_bytes));
+        let store =
+            if want.with_versions && !is_split { &*env.store } else { env.store.rows().stored() };
         let write = store.write(batch, Durability::Synced);
         self.writes.push(async move {
-            Box::new(PageWrite { tag, want, progress, unchanged_since, next, result: write.await })
+            let result = write.await;
+            Box::new(PageWrite { task, rest, want, progress, unchanged_since, next, result })
         });
         shards.set_stall(tag, None);
         Ok(())
@@ -149,19 +177,33 @@ impl CopyReceiver {
     pub(crate) fn finish(
         &mut self,
         shards: &mut Shards,
-        write: PageWrite,
+        mut write: PageWrite,
     ) -> Result<Option<Tag>, Exit> {
-        let PageWrite { tag, want, progress, unchanged_since, next, result } = write;
+        // Under a later assignment, the keys may belong to another tag.
+        if write.rest.is_some()
+            && write.result.is_ok()
+            && shards.of_task(write.task).is_some()
+            && !self.env.fault("storage.interrupted_group")
+            && let Some(rest) = write.rest.take()
+        {
+            let written = self.env.store.write(rest, Durability::Synced);
+            self.writes.push(async move { Box::new(PageWrite { result: written.await, ..write }) });
+            return Ok(None);
+        }
+
+        let PageWrite { task, rest, want, progress, unchanged_since, next, result } = write;
+        let tag = task.tag;
         let Some(Shard { stream, .. }) = shards.get_mut(tag) else { return Ok(None) };
         if stream.copy().and_then(Copying::want).as_ref() != Some(&want) {
             return Ok(None);
         }
-        if let Err(error) = result {
+        if result.is_err() || rest.is_some() {
             stream.unflushed();
-            self.env.write_failed(tag, &error)?;
+            result.or_else(|error| self.env.write_failed(tag, &error))?;
             let _ = next.send(NextPage::Retry(want));
             return Ok(None);
         }
+
         self.env.clear_disk_full();
         let (keys, bytes) = (progress.record().keys, progress.record().bytes);
         stream.take_copy(progress);
@@ -205,4 +247,20 @@ impl CopyReceiver {
         shard.restart_copy(with_versions);
         self.fetch(shards, tag);
     }
+}
+
+/// Leaves only the rows with inline values in a batch, and returns its other changes.
+fn keep_small_rows(batch: &mut Batch, inline_bytes: usize) -> Batch {
+    let is_other = |change: &mut Change| match change {
+        Change::Put(USER, _, stored) => row::value_bytes(stored) > inline_bytes,
+        other => {
+            assert_ne!(
+                other.table(),
+                USER,
+                "a deletion would follow the rows that it must precede"
+            );
+            true
+        }
+    };
+    Batch(batch.0.extract_if(.., is_other).collect())
 }

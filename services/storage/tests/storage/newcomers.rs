@@ -13,15 +13,16 @@ use plinth_api::{ErrorCode, Nothing};
 use plinth_runtime::{Faults, Runtime};
 use plinth_storage::Limits;
 use plinth_store::SimulatedDisk;
-use plinth_system_config::keys;
+use plinth_system_config::{FORMAT_LEVEL, keys};
 use plinth_types::{
     ConfigVersion, Epoch, Incarnation, Key, KeyRange, Mutation, SYSTEM_SHARD, StoreId, Tag, Version,
 };
+use tokio::sync::Notify;
 
 use crate::fixture::{Log, generation};
 use crate::service::{
-    Running, USER, assignment, joining, new_disk, read, recorded, set, start, start_as, start_in,
-    values,
+    Running, USER, assignment, joining, new_disk, read, recorded, set, start, start_as,
+    start_assigned, start_in, values,
 };
 
 /// The marks that were passed.
@@ -387,4 +388,60 @@ async fn the_history_of_a_new_copy_reaches_back_to_the_last_change() {
     let changes = newcomer.ask(CHANGES, &after(changed)).await.unwrap().changes;
     assert_eq!(changes.iter().map(|it| it.version).collect::<Vec<_>>(), [next]);
     assert_eq!(newcomer.ask(CHANGES, &after(changed.minus(1))).await, Err(ErrorCode::HistoryGone));
+}
+
+/// Stops each group of pages after its rows are durable, and before the copy counts them.
+#[derive(Default)]
+struct InterruptedGroups(Notify);
+
+impl Faults for InterruptedGroups {
+    fn fires(&self, point: &'static str) -> bool {
+        let fires = point == "storage.interrupted_group";
+        if fires {
+            self.0.notify_one();
+        }
+        fires
+    }
+
+    fn passed(&self, _mark: &dyn std::fmt::Display) {}
+}
+
+#[tokio::test]
+async fn a_resumed_copy_drops_the_rows_that_it_had_not_counted() {
+    let (first, disk) = (generation(1, Version::ZERO), new_disk());
+    let log = Log::start("log-1@node-1", first).await;
+    let source = member(&log, &new_disk(), first, 100).await;
+    let joining = joining(first, &[&log], &[source.source().await]);
+
+    let faults = Arc::new(InterruptedGroups::default());
+    let runtime = Runtime::real().with_faults(Arc::clone(&faults) as Arc<dyn Faults>);
+    let limits =
+        Limits { page_bytes: 1_000, retry_delay: Duration::from_millis(300), ..Limits::default() };
+    let newcomer = start_in(runtime, "storage-1@node-1", &disk, limits).await;
+    let mut recorded = recorded(1, 1);
+    recorded.config.format_level = FORMAT_LEVEL;
+    newcomer
+        .ask(KEEP, &KeepRequest { epoch: Epoch(1), director: joining.director, recorded })
+        .await
+        .unwrap();
+    newcomer.ask(ASSIGN, &joining).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(10), faults.0.notified()).await.unwrap();
+    disk.power_loss(&*Runtime::real().random());
+    drop(newcomer);
+
+    // The remaining pages reflect this deletion, so the newcomer does not apply it to their keys.
+    let cleared = log.push(
+        USER,
+        vec![Mutation::ClearRange(KeyRange::new("key 0002".into(), "key 0099".into()))],
+    );
+    log.commit();
+    source.status_when(|status| status.tags[1].durable == cleared).await;
+    let newcomer = start_assigned(&disk, limits, &joining).await;
+    newcomer.whole_when().await;
+    newcomer.ask(ASSIGN, &assignment(first, &[&log])).await.unwrap();
+
+    let mut request = read(1, cleared, &[]);
+    request.keys = (0..100).map(|it| format!("key {it:04}").as_str().into()).collect();
+    let values = newcomer.ask(READ, &request).await.unwrap().values;
+    assert_eq!((0..100).filter(|it| values[*it].is_some()).collect::<Vec<_>>(), [1, 99]);
 }
