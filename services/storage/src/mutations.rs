@@ -69,8 +69,16 @@ pub(crate) fn applied<'a>(
     scope: &Scope<'_>,
     rows: &mut KeptRows,
 ) -> Cow<'a, [Mutation]> {
-    let is_plain = |it: &Mutation| matches!(it, Mutation::Set { key, .. } if !key.is_system());
-    if !rows.leases && scope.settled.is_none() && mutations.iter().all(is_plain) {
+    // These mutations imply no others, and leave `rows` as it is.
+    let is_plain = |mutation: &Mutation| match mutation {
+        Mutation::Set { key, .. } if key.is_system() => {
+            rows.backups && key.0.starts_with(BACKUP_KEYS)
+        }
+        Mutation::Set { .. } => !rows.leases,
+        Mutation::Restore { key, .. } | Mutation::RestoreRow { key, .. } => !key.is_system(),
+        _ => false,
+    };
+    if scope.settled.is_none() && mutations.iter().all(is_plain) {
         return Cow::Borrowed(mutations);
     }
     let mut applied = Vec::with_capacity(mutations.len());

@@ -8,13 +8,16 @@
 //! - The clear of a range with many keys hides the disk instead of giving each key a chain: see `cleared`.
 //! - If the [`RowBudget`] is spent, the first row is left on disk, and can be read until a flush replaces it.
 //!
-//! The first row of a chain may be a [reference](crate::large_values) to a large value.
+//! The first row of a chain may be a [reference](crate::large_values) to a large value. The chains of a restore have a
+//! cheaper form: see `loads`.
 //!
 //! Each transaction is a *step* of the window, so a read can fall between two transactions of one batch.
 
 mod apply;
 mod budget;
 mod chains;
+mod item;
+mod loads;
 mod lookups;
 mod reads;
 mod runs;
@@ -22,11 +25,14 @@ mod runs;
 use std::collections::VecDeque;
 
 use plinth_api::storage::RowChange;
+use plinth_store::Direction;
 use plinth_types::{Epoch, Key, KeyRange, Row, Version};
 
 pub use self::apply::{Commit, Header};
 pub use self::budget::RowBudget;
-use self::chains::{Chains, Content, Item};
+use self::chains::Chains;
+use self::item::{Content, Item};
+use self::loads::Load;
 pub(crate) use self::lookups::Lookup;
 use crate::cleared::Cleared;
 
@@ -35,8 +41,12 @@ use crate::cleared::Cleared;
 struct Step {
     version: Version,
     epoch: Epoch,
-    /// The keys whose chains have an item of this version, each once.
+    /// The keys whose chains have an item of this version, each once, apart from those of its load.
     keys: Vec<Key>,
+    /// The first key of its load.
+    load: Option<Key>,
+    /// The length of the longest value that it wrote.
+    longest_value: usize,
     /// Ranges that it cleared as a whole.
     cleared: Vec<KeyRange>,
     /// Ranges that it cleared key by key, and that the disk removes as a whole.
@@ -61,6 +71,8 @@ pub struct Changes {
     pub floors: Vec<(KeyRange, Version)>,
     /// Each changed key once, in order.
     pub rows: Vec<ChangedRow>,
+    /// The length of the longest value that was written, even if it was replaced again.
+    pub longest_value: usize,
 }
 
 /// The net change of one key.
@@ -108,21 +120,63 @@ impl Window {
         cleared.inspect(|version| self.push(key, *version, None)).is_some()
     }
 
-    /// Appends a row to a key's chain, in place of an earlier one of the same transaction.
-    fn push(&mut self, key: &Key, version: Version, row: Option<Row>) {
+    fn step_at(&mut self, version: Version) -> &mut Step {
         let step = match self.steps.back() {
             Some(last) if last.version == version => self.steps.len() - 1,
             _ => self.steps.partition_point(|step| step.version < version),
         };
         let step = &mut self.steps[step];
         assert_eq!(step.version, version, "a change has no step");
-        step.flush_bytes += key.0.len() + row.as_ref().map_or(0, |row| row.value.0.len());
+        step
+    }
+
+    /// Adds the first rows of a transaction. They ascend, and their range has neither keys nor chains.
+    fn load(&mut self, version: Version, rows: Vec<(Key, Row)>) {
+        let step = self.step_at(version);
+        assert!(step.keys.is_empty() && step.load.is_none(), "a load follows another change");
+        step.longest_value = rows.iter().map(|(_, row)| row.value.0.len()).max().unwrap_or(0);
+
+        let load = Load::new(version, rows);
+        (step.load, step.flush_bytes) = (Some(load.first_key().clone()), load.data_bytes());
+        self.bytes += load.memory();
+        self.chains.loads.insert(load);
+    }
+
+    fn remove_load(&mut self, first_key: Option<Key>) -> Option<Load> {
+        self.chains.loads.remove(&first_key?).inspect(|load| self.bytes -= load.memory())
+    }
+
+    /// Gives the keys of a transaction's load ordinary chains.
+    fn dissolve_load(&mut self, version: Version) {
+        let first_key = self.step_at(version).load.take();
+        let Some(load) = self.remove_load(first_key) else { unreachable!("a load has no step") };
+        self.step_at(version).flush_bytes -= load.data_bytes();
+
+        for (key, row) in load.rows() {
+            let is_cleared = self.begin_chain(key, Content::Row(None));
+            assert!(!is_cleared, "a range clear has missed a loaded key");
+            self.push(key, version, row.cloned());
+        }
+    }
+
+    /// Appends a row to a key's chain, in place of an earlier one of the same transaction.
+    fn push(&mut self, key: &Key, version: Version, row: Option<Row>) {
+        if let Some([_, loaded]) = self.chains.loads.chain(key) {
+            self.dissolve_load(loaded.version);
+        }
+
+        let (step, value_bytes) =
+            (self.step_at(version), row.as_ref().map_or(0, |row| row.value.0.len()));
+        step.flush_bytes += key.0.len() + value_bytes;
+        step.longest_value = step.longest_value.max(value_bytes);
+
         let content = Content::Row(row);
         self.bytes += content.bytes();
         match self.chains.push(key, Item { version, content }) {
             Some(replaced) => self.bytes -= replaced,
             None => {
                 // Most transactions change one key, and a vector's first growth would be to four.
+                let step = self.step_at(version);
                 step.keys.reserve_exact(usize::from(step.keys.is_empty()));
                 step.keys.push(key.clone());
             }
@@ -150,9 +204,11 @@ impl Window {
     #[must_use]
     pub fn changes(&self, from: Version, to: Version, limit: usize) -> Changes {
         let mut changes = Changes { version: to, ..Changes::default() };
-        let (mut keys, mut bytes) = (Vec::new(), 0);
+        let (mut keys, mut loads, mut bytes) = (Vec::new(), Vec::new(), 0);
         for step in self.between(from, to) {
             keys.extend(&step.keys);
+            loads.extend(step.load.as_ref().and_then(|key| self.chains.loads.around(key)));
+            changes.longest_value = changes.longest_value.max(step.longest_value);
             bytes += step.flush_bytes;
             changes.cleared.extend(step.cleared.iter().chain(&step.emptied).cloned());
             let lost = step.unread.iter().chain(&step.cleared).cloned();
@@ -174,7 +230,20 @@ impl Window {
                 replaced_bytes: replaced.map(|row| row.map_or(0, Row::value_bytes)),
             }
         };
-        Changes { rows: keys.into_iter().map(changed).collect(), ..changes }
+
+        loads.sort_unstable_by_key(|load| load.first_key());
+        changes
+            .rows
+            .reserve_exact(keys.len() + loads.iter().map(|it| it.rows().len()).sum::<usize>());
+        let created = |(key, row): (&Key, Option<&Row>)| ChangedRow {
+            key: key.clone(),
+            row: row.cloned(),
+            replaced_bytes: Some(0),
+        };
+        let (loaded, others) =
+            (loads.into_iter().flat_map(Load::rows).map(created), keys.into_iter().map(changed));
+        changes.rows.extend(chains::merge(loaded, others, Direction::Forward, |it| &it.key));
+        changes
     }
 
     /// Returns a changed key's row at `from`, and its later ones up to `to`, each with the version from which it holds.
@@ -200,7 +269,9 @@ impl Window {
     /// Returns the first version after `from` that changed anything.
     pub(crate) fn next_change(&self, from: Version) -> Option<Version> {
         let mut steps = self.between(from, Version(u64::MAX));
-        steps.find(|it| !it.keys.is_empty() || !it.cleared.is_empty()).map(|step| step.version)
+        let step =
+            steps.find(|it| !it.keys.is_empty() || it.load.is_some() || !it.cleared.is_empty());
+        step.map(|step| step.version)
     }
 
     /// The epoch of the newest version up to this one that is in the window.
@@ -213,6 +284,7 @@ impl Window {
     /// Forgets what is above a version.
     pub fn drop_above(&mut self, version: Version) {
         while let Some(step) = self.steps.pop_back_if(|step| step.version > version) {
+            self.remove_load(step.load);
             self.unhide(&step.cleared);
             for key in step.keys {
                 self.bytes = self.bytes.saturating_sub(self.chains.drop_above(&key, version));
@@ -224,6 +296,7 @@ impl Window {
     /// least.
     pub fn evict(&mut self, oldest: Version) {
         while let Some(step) = self.steps.pop_front_if(|step| step.version <= oldest) {
+            self.remove_load(step.load);
             self.unhide(&step.cleared);
             for key in step.keys {
                 self.bytes = self.bytes.saturating_sub(self.chains.evict(&key, oldest));

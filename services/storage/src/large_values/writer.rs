@@ -57,7 +57,12 @@ impl ValueFormat {
 impl ValueWriter {
     /// Returns true if a row's value is stored separately, or would be.
     pub(crate) fn is_large(self, row: &Row) -> bool {
-        row.is_value_omitted() || row.value.0.len() > self.inline_bytes
+        row.is_value_omitted() || self.separates(row.value.0.len())
+    }
+
+    /// Returns true if a new value of this length is stored separately.
+    pub(crate) fn separates(self, value_bytes: usize) -> bool {
+        value_bytes > self.inline_bytes
     }
 
     pub(super) fn stamp(self, version: Version) -> Stamp {

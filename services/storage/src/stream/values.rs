@@ -33,8 +33,10 @@ impl Stream {
             }
         }
 
-        let durable = self.durable.version;
-        for key in changes.rows.iter().map(|it| &it.key).filter(|key| !key.is_system()) {
+        // Unless a large value was written, only the keys that had a value need a lookup of their chains.
+        let (durable, has_large) = (self.durable.version, writer.separates(changes.longest_value));
+        let rows = changes.rows.iter().filter(|it| has_large || it.replaced_bytes != Some(0));
+        for key in rows.map(|it| &it.key).filter(|key| !key.is_system()) {
             let mut previous = None;
             for (version, row) in self.window.rows_between(key, durable, changes.version) {
                 let row = row.filter(|row| writer.is_large(row));

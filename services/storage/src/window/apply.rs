@@ -4,11 +4,11 @@
 //! restarts and copies fall, so all replicas agree. The [`RowBudget`] decides only whether the previous *value* is kept.
 
 use plinth_api::storage::RowChange;
-use plinth_store::StoreError;
+use plinth_store::{Direction, StoreError};
 use plinth_types::{Epoch, Key, KeyRange, LeaseId, Mutation, Row, VALUE_LIMIT, Value, Version};
 
 use super::budget::{ClearedRows, RowBudget};
-use super::chains::{Content, Item};
+use super::item::{Content, Item};
 use super::{Step, Window, range_bytes};
 use crate::tables::Base;
 use crate::value_keys::{is_reference, is_stub};
@@ -22,6 +22,9 @@ const BULK_KEYS: usize = 10_000;
 const BULK_BYTES: usize = 1 << 20;
 /// Scanned values below this size may share their buffer, of which the window would count only their own bytes.
 const SHARED_VALUE_BYTES: usize = 64 << 10;
+
+/// The minimum rows of a load. Fewer lookups cost less than the scan that replaces them.
+const LOAD_ROWS: usize = 3;
 
 /// The fields that a transaction maintains in the rows of users' keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,12 +107,61 @@ impl Window {
         self.steps.push_back(Step { version, epoch, may_end_flush, ..Step::default() });
         let mut applier =
             Applier { window: self, base, commit, budget, system_budget: SYSTEM_BUDGET };
-        let result = commit.mutations.iter().try_for_each(|mutation| applier.mutate(mutation));
+        let result = applier.load().and_then(|loaded| {
+            commit.mutations[loaded..].iter().try_for_each(|mutation| applier.mutate(mutation))
+        });
         result.inspect_err(|_| self.drop_above(version.minus(1)))
     }
 }
 
 impl Applier<'_> {
+    /// Applies the first mutations as a load, if they restore ascending keys in an empty range. Returns their number.
+    fn load(&mut self) -> Result<usize, StoreError> {
+        let mut rows = Vec::<(Key, Row)>::new();
+        for mutation in self.commit.mutations {
+            let (key, row) = match mutation {
+                Mutation::Restore { key, value: Some(value), changed } => {
+                    (key, Row::new(value.clone(), *changed))
+                }
+                Mutation::RestoreRow { key, row } => {
+                    (key, Row { omitted_bytes: 0, ..Row::clone(row) })
+                }
+                _ => break,
+            };
+            if key.is_system() || rows.last().is_some_and(|(last, _)| last >= key) {
+                break;
+            }
+            rows.reserve_exact(self.commit.mutations.len() - rows.len());
+            rows.push((key.clone(), row));
+        }
+
+        let count = rows.len();
+        if count < LOAD_ROWS
+            || !self.is_empty(&KeyRange::new(rows[0].0.clone(), rows[count - 1].0.successor()))?
+        {
+            return Ok(0);
+        }
+        self.window.load(self.commit.version, rows);
+        Ok(count)
+    }
+
+    /// Returns true if a range has had no key throughout the window, and overlaps no load or range clear.
+    fn is_empty(&self, range: &KeyRange) -> Result<bool, StoreError> {
+        let Window { chains, cleared, .. } = &*self.window;
+        if !cleared.is_empty()
+            || chains.loads.around(&range.from).is_some()
+            || chains.within(range, Direction::Forward, Version::ZERO).next().is_some()
+        {
+            return Ok(false);
+        }
+
+        match self.base.scan(range, Direction::Forward, 1) {
+            // A restore may overwrite damaged rows.
+            Err(StoreError::Corrupt { .. }) => Ok(false),
+            scanned => Ok(scanned?.rows.is_empty()),
+        }
+    }
+
     fn mutate(&mut self, mutation: &Mutation) -> Result<(), StoreError> {
         match mutation {
             Mutation::Set { key, value } => self.set(key, value, None)?,

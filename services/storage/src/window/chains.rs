@@ -6,42 +6,9 @@ use foldhash::HashMap;
 use plinth_store::Direction;
 use plinth_types::{Key, KeyRange, Row, Version};
 
+use super::item::{Content, Item};
+use super::loads::Loads;
 use super::runs::{Runs, Slot};
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Content {
-    /// `None` if the key is absent.
-    Row(Option<Row>),
-    /// The disk has it. Only the first item of a chain can be left there.
-    OnDisk,
-}
-
-impl Content {
-    pub(super) fn row(&self) -> Option<&Row> {
-        match self {
-            Content::Row(row) => row.as_ref(),
-            Content::OnDisk => None,
-        }
-    }
-
-    /// Returns the memory that an item with this content takes.
-    pub(super) fn bytes(&self) -> usize {
-        self.row().map_or(0, |row| row.value.0.len()) + size_of::<Item>()
-    }
-}
-
-/// A key's content from a version on.
-#[derive(Clone, Debug)]
-pub(super) struct Item {
-    pub(super) version: Version,
-    pub(super) content: Content,
-}
-
-impl Item {
-    pub(super) fn row(&self) -> Option<&Row> {
-        self.content.row()
-    }
-}
 
 /// Returns a key's row or absence at a version, or `None` if only the disk has it.
 pub(super) fn at(chain: &[Item], version: Version) -> Option<Option<&Row>> {
@@ -88,6 +55,8 @@ pub(super) struct Chains {
     /// Never iterated: its order differs from run to run.
     by_key: HashMap<Key, Chain>,
     runs: Runs,
+    /// Further chains, which the methods here only read. No key has both kinds.
+    pub(super) loads: Loads,
 }
 
 /// A map with room for fewer keys is not worth shrinking.
@@ -104,7 +73,7 @@ fn bytes(items: impl Iterator<Item = Item>) -> usize {
 
 impl Chains {
     pub(super) fn get(&self, key: &Key) -> Option<&[Item]> {
-        self.by_key.get(key).map(|chain| chain.items.as_slice())
+        self.by_key.get(key).map(|chain| chain.items.as_slice()).or_else(|| self.loads.chain(key))
     }
 
     /// Gives a chain to a key that has none.
@@ -168,7 +137,9 @@ impl Chains {
     /// Returns the keys of a range whose newest item is a value, in order.
     pub(super) fn present(&self, range: &KeyRange) -> impl Iterator<Item = &Key> {
         let listed = self.runs.within(range, Direction::Forward, Version::ZERO, true);
-        listed.filter_map(|listed| Some(self.resolve(listed)?.0))
+        let chains = listed.filter_map(|listed| self.resolve(listed));
+        let loaded = self.loads.within(range, Version::ZERO);
+        merge(loaded, chains, Direction::Forward, |(key, _)| key).map(|(key, _)| key)
     }
 
     /// Returns the chains of a range in order. Those without a change after `since` may be left out.
@@ -178,7 +149,13 @@ impl Chains {
         direction: Direction,
         since: Version,
     ) -> impl Iterator<Item = (&Key, &[Item])> {
-        self.runs.within(range, direction, since, false).filter_map(|listed| self.resolve(listed))
+        let listed = self.runs.within(range, direction, since, false);
+        let mut loaded = self.loads.within(range, since);
+        let loaded = std::iter::from_fn(move || match direction {
+            Direction::Forward => loaded.next(),
+            Direction::Reverse => loaded.next_back(),
+        });
+        merge(loaded, listed.filter_map(|listed| self.resolve(listed)), direction, |(key, _)| key)
     }
 
     /// Returns the chain of a listed key, unless the listing is left over from an evicted one.

@@ -115,3 +115,13 @@ async fn a_restored_value_survives_the_collection_of_its_earlier_life() {
         assert_eq!(cluster.stored_values().await, 1);
     }
 }
+
+#[tokio::test]
+async fn a_restore_into_an_empty_range_stores_its_large_values() {
+    let mut cluster = Cluster::new(0).await;
+    let restore = |(key, bytes): (&str, usize)| {
+        Mutation::restore(key.into(), Row::new(vec![1; bytes].into(), Some(Version(1))))
+    };
+    cluster.commit([("a", 1), ("b", VALUE_BYTES), ("c", 1)].map(restore).into()).await;
+    assert_eq!(cluster.stored_values().await, 1);
+}

@@ -9,6 +9,7 @@ mod damage;
 mod fixture;
 mod history;
 mod large_values;
+mod loads;
 mod model;
 mod newcomers;
 mod newcomers_history;
