@@ -6,6 +6,7 @@ use plinth_types::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::sequencer::{CommittedRequest, CommittedVersion};
 use crate::{Endpoint, Nothing};
 
 /// A peer of the epoch: who, and which process.
@@ -262,6 +263,9 @@ pub const OPEN: Endpoint<Opening, Nothing> = Endpoint::put("/v1/opening");
 pub const RATE: Endpoint<Rate, RateAnswer> = Endpoint::put("/v1/rate");
 /// `POST /v1/commits`.
 pub const COMMIT: Endpoint<CommitRequest, Committed> = Endpoint::linked_post("/v1/commits");
+/// `POST /v1/commit_waits`: waits until a version is committed. Needs format level 16.
+pub const AWAIT_COMMIT: Endpoint<CommittedRequest, CommittedVersion> =
+    Endpoint::linked_post("/v1/commit_waits");
 /// `POST /v1/read_versions`.
 pub const READ_VERSION: Endpoint<ReadVersionRequest, ReadVersion> =
     Endpoint::linked_post("/v1/read_versions");

@@ -22,9 +22,9 @@ pub use copies::{HISTORY_PAGE, HistoryRequest, PACKED_PAGE, PackedResponse};
 pub use history::{OLDEST_VERSION, PARTIAL_HISTORY, SUMMARY, SummaryRequest, SummaryResponse};
 pub use row_watch::{RowWatchAnswer, RowWatchRequest, WATCH_ROW};
 pub use rows::{
-    KeyRows, KeyRowsAnswer, KeyRowsRead, KeyRowsRequest, READ_KEY_ROWS, READ_RANGE_ROWS,
-    ROW_CHANGES, ROW_RESPONSE_BYTES, RangeContent, RangeRows, RangeRowsRequest, RowChange,
-    RowChanges,
+    APPLIED_CHANGES, KeyRows, KeyRowsAnswer, KeyRowsRead, KeyRowsRequest, READ_KEY_ROWS,
+    READ_RANGE_ROWS, ROW_CHANGES, ROW_RESPONSE_BYTES, RangeContent, RangeRows, RangeRowsRequest,
+    RowChange, RowChanges,
 };
 
 /// A shard group that the storage holds.

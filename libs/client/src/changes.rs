@@ -5,6 +5,10 @@
 //!
 //! Every request carries a recent read version. A replica that has no changes and does not reach that version is behind,
 //! so another one is asked. This keeps invariant 15 when a storage responds but no longer follows the logs.
+//!
+//! A storage applies a batch before it learns that the batch is committed. [`Database::prompt_row_changes`] fetches the changes
+//! then, and holds them until a commit proxy has confirmed them. Both must be of one epoch: a later epoch's versions are
+//! higher than those that its recovery has discarded.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,9 +16,13 @@ use std::time::Duration;
 
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _, stream};
-use plinth_api::storage::{ChangesAnswer, ChangesRequest, ROW_CHANGES, RowChanges};
+use plinth_api::commit_proxy::AWAIT_COMMIT;
+use plinth_api::sequencer::CommittedRequest;
+use plinth_api::storage::{
+    APPLIED_CHANGES, ChangesAnswer, ChangesRequest, ROW_CHANGES, RowChanges,
+};
 use plinth_api::{CallError, ErrorCode, Problem, Target};
-use plinth_system_config::Feature;
+use plinth_system_config::{Feature, Service};
 use plinth_types::{KeyRange, Pid, Tag, VERSIONS_PER_SECOND, Version};
 use tokio::time::timeout;
 
@@ -35,6 +43,15 @@ const GRACE: Duration = Duration::from_millis(1_500);
 const TOLERATED_LAG: u64 = VERSIONS_PER_SECOND;
 /// The age up to which a cached read version spares a waiting call the request for a new one.
 const CACHED_AGE: Duration = Duration::from_secs(1);
+/// The longest wait for a proxy's confirmation. Earlier changes in the same response wait too, although they are committed.
+const CONFIRMATION: Duration = Duration::from_millis(500);
+
+/// The source of the knowledge that changes are committed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Witness {
+    Storage,
+    Proxy,
+}
 
 impl Database {
     /// The committed changes of ranges after a version, in order, once there are some. Where nothing changes within
@@ -88,6 +105,38 @@ impl Database {
         wait: Duration,
         within: Duration,
     ) -> Result<RowChanges, ClientError> {
+        self.committed_changes(ranges, after, wait, within, Witness::Storage).await
+    }
+
+    /// As [`Database::row_changes`], but returns a change about when its writer gets the response, instead of a batch later.
+    /// That can cost a request to each commit proxy. Below format level 16 there is no difference.
+    ///
+    /// # Errors
+    /// As [`Database::changes`].
+    pub async fn prompt_row_changes(
+        &self,
+        ranges: &[KeyRange],
+        after: Version,
+        wait: Duration,
+        within: Duration,
+    ) -> Result<RowChanges, ClientError> {
+        self.committed_changes(ranges, after, wait, within, Witness::Proxy).await
+    }
+
+    /// Returns the newest read or commit version that this client has got in the current epoch. It may be of any age.
+    #[must_use]
+    pub fn last_seen_version(&self) -> Option<Version> {
+        self.shared.read_versions.recent(self.topology()?.epoch(), Duration::MAX)
+    }
+
+    async fn committed_changes(
+        &self,
+        ranges: &[KeyRange],
+        after: Version,
+        wait: Duration,
+        within: Duration,
+        mut witness: Witness,
+    ) -> Result<RowChanges, ClientError> {
         let deadline = Deadline::after(wait + within);
         let mut attempts = Attempts::new(&self.shared.followed, deadline);
         let mut position = after;
@@ -102,6 +151,11 @@ impl Database {
                     continue;
                 }
             };
+
+            // Releases that lack this level also lack the operations.
+            if !topology.supports(Feature::PartialBatches) {
+                witness = Witness::Storage;
+            }
             let wait = deadline.left().saturating_sub(within).min(POLL);
             let poll = Poll {
                 database: self,
@@ -109,18 +163,28 @@ impl Database {
                 after: position,
                 read_version,
                 turn,
+                witness,
                 deadline: Deadline::after(deadline.left().min(wait + within)),
             };
             let mut news = self.shared.followed.watch();
             let over = news.wait_for(|newest| {
                 newest.as_ref().is_some_and(|newest| newest.epoch() > topology.epoch())
             });
-            let answer = tokio::select! {
+            let mut answer = tokio::select! {
                 biased;
                 answer = poll.run(ranges, wait).boxed() => answer?,
                 // A storage that has not heard of the epoch might keep waiting in the last one.
                 _ = over => continue,
             };
+
+            if let (Witness::Proxy, Attempt::Done(applied)) = (witness, &mut answer) {
+                let Some(committed) = poll.confirm(applied).boxed().await else {
+                    witness = Witness::Storage;
+                    continue;
+                };
+                applied.version = applied.version.min(committed);
+            }
+
             match answer {
                 Attempt::Done(answer) if answer.changes.is_empty() && deadline.left() > within => {
                     position = position.max(answer.version)
@@ -174,6 +238,7 @@ struct Poll<'a> {
     read_version: Version,
     /// Selects the replica that is asked first.
     turn: usize,
+    witness: Witness,
     /// The time at which late responses are given up.
     deadline: Deadline,
 }
@@ -183,6 +248,40 @@ type Outcome = Result<Attempt<RowChanges>, ClientError>;
 type Parts = BTreeMap<Tag, Vec<KeyRange>>;
 
 impl Poll<'_> {
+    /// Returns a committed version that covers the changes of a response, or its version if it has none.
+    async fn confirm(self, applied: &RowChanges) -> Option<Version> {
+        let (shared, epoch) = (&self.database.shared, self.topology.epoch());
+        let version = applied.changes.last().map_or(applied.version, |change| change.version);
+        if shared.runtime.fault("client.feed_unconfirmed") {
+            return Some(applied.version);
+        }
+
+        // The poll's read version proves nothing, because it may come from a later epoch.
+        let seen = shared.read_versions.recent(epoch, Duration::MAX).unwrap_or_default();
+        if version <= seen.max(self.after) {
+            return Some(seen.max(self.after));
+        }
+
+        // Only the proxy that has sent a batch learns of its commit.
+        let request = &CommittedRequest { epoch, version };
+        let mut calls = FuturesUnordered::new();
+        for proxy in &self.topology.live.config.layout.commit_proxies {
+            let Service::Up(pid) = proxy else { continue };
+            let target = Target::from(pid);
+            // The call is dropped before its own time limit, which could close a link that commits are using.
+            calls.push(async move {
+                shared.peers.call(&target, &AWAIT_COMMIT, request, Some(epoch), POLL).await
+            });
+        }
+
+        let deadline = Deadline::after(CONFIRMATION);
+        loop {
+            if let Ok(committed) = timeout(deadline.left(), calls.next()).await.ok()?? {
+                return Some(committed.version);
+            }
+        }
+    }
+
     async fn run(self, ranges: &[KeyRange], wait: Duration) -> Outcome {
         let mut parts = Parts::new();
         for (part, tag) in
@@ -200,7 +299,7 @@ impl Poll<'_> {
             return self.ask(*tag, ranges, wait).await;
         }
         // A busy feed never gets beyond this step. The waiting below cancels requests, which costs their connections.
-        let current = match self.gather(&parts, None).await? {
+        let current = match self.gather_news(&parts).await? {
             Attempt::Done(answer)
                 if answer.changes.is_empty() && !answer.more && !wait.is_zero() =>
             {
@@ -215,15 +314,38 @@ impl Poll<'_> {
         match first {
             Some((tag, Ok(Attempt::Done(answer)))) => {
                 parts.remove(&tag);
-                Poll { read_version: answer.version, ..poll }.gather(&parts, Some(answer)).await
+                Poll { read_version: answer.version, ..poll }
+                    .gather(&parts, Some(answer), &mut None)
+                    .await
             }
             Some((_, failure)) => failure,
             None => Ok(Attempt::Again("the layout has no shards".to_owned())),
         }
     }
 
-    /// Asks every shard for what it has, and merges the responses with `merged`.
-    async fn gather(self, parts: &Parts, mut merged: Option<RowChanges>) -> Outcome {
+    /// Asks every shard for what it has. An idle shard advances only as far as it is asked to, so if it holds back all
+    /// changes of the others, it is asked again for their version.
+    async fn gather_news(self, parts: &Parts) -> Outcome {
+        let mut newest = None;
+        match (self.gather(parts, None, &mut newest).await?, newest) {
+            (Attempt::Done(answer), Some(read_version))
+                if answer.changes.is_empty() && self.read_version <= answer.version =>
+            {
+                Poll { after: answer.version, read_version, ..self }
+                    .gather(parts, None, &mut None)
+                    .await
+            }
+            (outcome, _) => Ok(outcome),
+        }
+    }
+
+    /// Asks every shard once, and merges the responses with `merged`. Raises `newest` to the last change of any response.
+    async fn gather(
+        self,
+        parts: &Parts,
+        mut merged: Option<RowChanges>,
+        newest: &mut Option<Version>,
+    ) -> Outcome {
         let asked: Vec<_> = parts
             .iter()
             .map(|(tag, ranges)| self.ask(*tag, ranges, Duration::ZERO).boxed())
@@ -240,6 +362,7 @@ impl Poll<'_> {
                 _ if !refusals.is_empty() => break,
                 failure => return failure,
             };
+            *newest = answer.changes.last().map(|change| change.version).max(*newest);
             if let Some(mut others) = merged.take() {
                 if self.database.shared.runtime.fault("client.feed_ahead") {
                     let newest = answer.version.max(others.version);
@@ -346,8 +469,9 @@ impl Poll<'_> {
             ChangesRequest { epoch, ranges: ranges.to_vec(), after, read_version, wait_ms };
 
         let (peers, limit) = (&self.database.shared.peers, self.deadline.left().max(wait + GRACE));
+        let endpoint = if self.witness == Witness::Proxy { APPLIED_CHANGES } else { ROW_CHANGES };
         match self.topology.serves_rows() {
-            true => peers.call(&target, &ROW_CHANGES, &request, Some(epoch), limit).await,
+            true => peers.call(&target, &endpoint, &request, Some(epoch), limit).await,
             false => compat::read_changes(peers, &target, &request, limit).await,
         }
     }

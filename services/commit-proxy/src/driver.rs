@@ -10,6 +10,7 @@ use futures::stream::FuturesUnordered;
 use plinth_api::commit_proxy::{
     Assignment, Committed, Opening, Rate, RateAnswer, ReadVersion, ReadVersionRequest, Status,
 };
+use plinth_api::sequencer::{CommittedRequest, CommittedVersion};
 use plinth_service::{Context, Exit, Mailbox};
 use plinth_types::Epoch;
 use tokio::sync::mpsc;
@@ -19,6 +20,7 @@ use tracing::{Instrument as _, Span};
 use crate::Limits;
 use crate::calls::{self, Done};
 use crate::command::{Command, Ticket, Work};
+use crate::commit_waits::CommitWaits;
 use crate::faults;
 use crate::machine::CommitProxy;
 use crate::meters::Meters;
@@ -39,6 +41,7 @@ pub(crate) enum Event {
     Open(Opening, Reply<()>),
     Commit(Epoch, Transaction, Waiting<Committed>),
     ReadVersion(ReadVersionRequest, Waiting<ReadVersion>),
+    AwaitCommit(CommittedRequest, Reply<CommittedVersion>),
     Rate(Rate, Reply<RateAnswer>),
     Status(Reply<Status>),
 }
@@ -72,6 +75,7 @@ pub(crate) async fn drive(
         tickets: 0,
         commits: BTreeMap::new(),
         reads: BTreeMap::new(),
+        commit_waits: CommitWaits::default(),
         spans: BTreeMap::new(),
         last_batch: None,
         calls: FuturesUnordered::new(),
@@ -111,6 +115,7 @@ struct Driver {
     /// Callers by ticket; the machine answers each once.
     commits: BTreeMap<Ticket, Waiting<Committed>>,
     reads: BTreeMap<Ticket, Waiting<ReadVersion>>,
+    commit_waits: CommitWaits,
     /// The span that a batch's calls belong to.
     spans: BTreeMap<Work, Span>,
     /// The trace of the newest batch with transactions: the empty batch that follows joins it. Not
@@ -146,6 +151,7 @@ impl Driver {
                 let epoch = assignment.epoch;
                 faults::on_assignment(self.context.runtime(), &mut assignment);
                 let result = self.machine.assign(*assignment);
+                self.commit_waits.retry(&mut self.machine);
                 if result.is_ok() {
                     self.context.set_epoch(epoch);
                     self.context.set_state("assigned");
@@ -177,6 +183,10 @@ impl Driver {
                 let ticket = self.ticket();
                 self.reads.insert(ticket, waiting);
                 self.machine.read_version(ticket, epoch, count)
+            }
+            Event::AwaitCommit(request, reply) => {
+                self.commit_waits.serve(&mut self.machine, request, reply);
+                vec![]
             }
             Event::Rate(rate, reply) => match self.machine.set_rate(&rate) {
                 Ok(commands) => {
@@ -221,6 +231,7 @@ impl Driver {
             Done::Failed(work, failure) => self.machine.failed(work, failure),
         };
         self.carry_out(commands);
+        self.commit_waits.retry(&mut self.machine);
         if let Some(exit) = &mut self.exit {
             exit.is_routine = is_superseded;
         }

@@ -1,17 +1,24 @@
 //! The commit proxy's endpoints.
 
+use std::time::Duration;
+
 use axum::extract::State;
 use plinth_api::commit_proxy::{
-    Assignment, COMMIT, CommitRequest, Committed, Opening, READ_VERSION, Rate, RateAnswer,
-    ReadVersion, ReadVersionRequest, Status,
+    AWAIT_COMMIT, Assignment, COMMIT, CommitRequest, Committed, Opening, READ_VERSION, Rate,
+    RateAnswer, ReadVersion, ReadVersionRequest, Status,
 };
+use plinth_api::sequencer::{CommittedRequest, CommittedVersion};
 use plinth_api::{ErrorCode, Nothing, Problem};
 use plinth_service::{Answer, FENCED, Fails as _, Failure, Json, Routes, SharedRoutes};
+use tokio::time::timeout;
 use tracing::Span;
 use utoipa_axum::routes;
 
 use crate::driver::{Event, Handle, Reply};
 use crate::transaction::Transaction;
+
+/// The longest wait for a version to be committed.
+const COMMIT_WAIT: Duration = Duration::from_secs(1);
 
 /// How a commit may fail.
 const COMMIT_REFUSALS: &[ErrorCode] = &[
@@ -43,8 +50,14 @@ fn routes() -> Routes<Handle> {
                 .fails(FENCED)
                 .fails(&[ErrorCode::Overloaded, ErrorCode::PeerUnavailable]),
         )
+        .service(
+            routes!(await_commit)
+                .fails(FENCED)
+                .fails(&[ErrorCode::Overloaded, ErrorCode::PeerUnavailable]),
+        )
         .observer(routes!(status).fails(&[ErrorCode::NotReady]))
         .linked(&COMMIT, |handle, request| commit(State(handle), Json(request)))
+        .linked(&AWAIT_COMMIT, |handle, request| await_commit(State(handle), Json(request)))
         .linked(&READ_VERSION, |handle, request| read_version(State(handle), Json(request)))
 }
 
@@ -94,6 +107,22 @@ async fn read_version(
     Json(request): Json<ReadVersionRequest>,
 ) -> Answer<ReadVersion> {
     handle.answer(|reply: Reply<_>| Event::ReadVersion(request, reply.into())).await
+}
+
+/// Waits up to a second until this proxy knows a version to be committed, and returns the newest such version.
+#[utoipa::path(post, path = "/v1/commit_waits", tag = "commit-proxy", request_body = CommittedRequest,
+    responses((status = 200, body = CommittedVersion)))]
+async fn await_commit(
+    State(handle): State<Handle>,
+    Json(request): Json<CommittedRequest>,
+) -> Answer<CommittedVersion> {
+    let version = request.version;
+    let committed = handle.answer(|reply| Event::AwaitCommit(request, reply));
+    timeout(COMMIT_WAIT, committed).await.map_err(|_| {
+        let detail =
+            format!("version {version} is not known to be committed; retry, or ask another proxy");
+        Failure::new(ErrorCode::NotReady, detail)
+    })?
 }
 
 /// Reports the storages' progress, by which the proxy admits commits. Responds once a newer report is needed.

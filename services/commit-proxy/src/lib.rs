@@ -8,7 +8,8 @@
 //! the next one collects, and several may be with the logs.
 //!
 //! Each push carries what its proxy knows to be committed. When the last change's news has nothing
-//! left to travel with, one empty batch carries it; an empty batch calls for no other.
+//! left to travel with, one empty batch carries it; an empty batch calls for no other. Watches do not
+//! wait for that batch: their gateway asks the proxy itself (`commit_waits`).
 //!
 //! A read version is the sequencer's latest committed version, asked for at the same time as a
 //! confirmation by every log that no newer epoch has locked it. A round serves only requests that
@@ -24,6 +25,7 @@
 mod by_tag;
 mod calls;
 mod command;
+mod commit_waits;
 mod config;
 mod driver;
 mod faults;

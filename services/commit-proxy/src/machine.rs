@@ -448,6 +448,17 @@ impl CommitProxy {
         commands
     }
 
+    /// Returns the newest version that this proxy knows to be committed. Every later read version is at least as high.
+    ///
+    /// The logs need not confirm the epoch for this, because a commit survives every recovery.
+    ///
+    /// # Errors
+    /// The proxy does not serve this epoch, or is not open.
+    pub fn known_committed(&mut self, epoch: Epoch) -> Result<Version, Refusal> {
+        let served = self.served_epoch(epoch)?;
+        if served.open { Ok(served.known_committed) } else { Err(Refusal::Closed(epoch)) }
+    }
+
     /// Whether somebody still waits for a batch.
     #[must_use]
     pub fn is_under_way(&self, batch: Work) -> bool {

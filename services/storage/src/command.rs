@@ -33,6 +33,7 @@ pub(crate) enum Command {
     AwaitKey(KeyWait, Reply<()>),
     Past(RangeRowsRequest, Reply<Delivery>),
     Changes(ChangesRequest, Reply<RowChanges>),
+    AppliedChanges(ChangesRequest, Reply<RowChanges>),
     ShardConfig(ShardConfigQuery, Reply<ShardConfig>),
     Keep(Box<KeepRequest>, Reply<Nothing>),
     Kept(Reply<Kept>),
@@ -68,7 +69,9 @@ impl Command {
             Command::Read(_, reply) | Command::Past(_, reply) => refuse(reply, refusal),
             Command::Compare(_, reply) => refuse(reply, refusal),
             Command::AwaitKey(_, reply) => refuse(reply, refusal),
-            Command::Changes(_, reply) => refuse(reply, refusal),
+            Command::Changes(_, reply) | Command::AppliedChanges(_, reply) => {
+                refuse(reply, refusal)
+            }
             Command::ShardConfig(_, reply) => refuse(reply, refusal),
             Command::Kept(reply) => refuse(reply, refusal),
             Command::Status(reply) => refuse(reply, refusal),

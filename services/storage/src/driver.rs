@@ -176,6 +176,7 @@ impl Driver {
             Command::Past(request, reply) => self.past_reader.start(shards, request, reply),
             Command::ShardConfig(query, reply) => self.config_reader.query(shards, query, reply),
             Command::Changes(request, reply) => self.feed.subscribe(shards, request, reply),
+            Command::AppliedChanges(it, reply) => self.feed.subscribe_applied(shards, it, reply),
             Command::AwaitKey(wait, reply) => self.feed.await_key(shards, wait, reply),
             Command::Keep(request, reply) => self.kept_config.keep(shards, *request, reply),
             Command::Kept(reply) => respond(reply, self.kept_config.read()),

@@ -3,6 +3,9 @@
 //! A subscriber is served from its shard's recent changes in memory, or from the archive if it is further behind. Below
 //! the archive's floor it continues only if its ranges have no expired change.
 //!
+//! Only the next batch tells a storage that the last one is committed. A subscriber that will ask a commit proxy instead gets
+//! changes as soon as they are applied. Its request ends with its epoch, so it never sees both sides of a rollback.
+//!
 //! The watch of a single key waits here only for a signal, and then compares the key's value again. Such watches are many,
 //! so they are indexed by key, and a commit costs nothing for those that it does not concern.
 
@@ -49,6 +52,15 @@ struct Subscriber {
     deadline: Instant,
     /// True once the request's own wait is over.
     is_catching_up: bool,
+    /// True if the caller takes changes that are not known to be committed.
+    confirms_commits: bool,
+}
+
+impl Subscriber {
+    fn new(request: ChangesRequest, reply: Reply<RowChanges>) -> Subscriber {
+        let deadline = deadline_after(request.wait_ms);
+        Subscriber { request, reply, deadline, is_catching_up: false, confirms_commits: false }
+    }
 }
 
 /// A read of the archive that has finished.
@@ -148,11 +160,27 @@ impl Feed {
         request: ChangesRequest,
         reply: Reply<RowChanges>,
     ) {
+        self.admit(shards, Subscriber::new(request, reply));
+    }
+
+    /// As [`Feed::subscribe`], but includes changes that are not known to be committed.
+    pub(crate) fn subscribe_applied(
+        &mut self,
+        shards: &mut Shards,
+        request: ChangesRequest,
+        reply: Reply<RowChanges>,
+    ) {
+        self.admit(
+            shards,
+            Subscriber { confirms_commits: true, ..Subscriber::new(request, reply) },
+        );
+    }
+
+    fn admit(&mut self, shards: &mut Shards, subscriber: Subscriber) {
         if self.subscribers.len() >= self.env.limits.watches {
-            return refuse(reply, Refusal::Watches(self.env.limits.watches));
+            return refuse(subscriber.reply, Refusal::Watches(self.env.limits.watches));
         }
-        let deadline = deadline_after(request.wait_ms);
-        self.attempt(shards, Subscriber { request, reply, deadline, is_catching_up: false });
+        self.attempt(shards, subscriber);
     }
 
     fn retry_subscribers(&mut self, shards: &mut Shards) {
@@ -176,7 +204,7 @@ impl Feed {
             let has_caught_up = it.is_catching_up && answer.version >= it.request.read_version;
             answer.changes.is_empty() && now < it.deadline && !has_caught_up
         };
-        match recent_changes(stream, &it.request, it.is_catching_up) {
+        match recent_changes(stream, &it) {
             Ok(answer) if keeps_waiting(&answer) => {
                 // Nothing up to this version concerns the subscriber, so the next attempt begins after it.
                 it.request.after = answer.version;
@@ -342,18 +370,18 @@ fn resumption_for(shards: &Shards, request: &ChangesRequest) -> Result<Resumptio
     )
 }
 
-/// Returns the changes in memory that are known to be committed. With `catch_up`, an empty response extends to the
+/// Returns a subscriber's changes from memory. Once its wait is over, an empty response extends to the
 /// request's read version if the stream has applied it. On a quiet cluster that is the closing empty batch, and no later
 /// batch reports it as committed.
-fn recent_changes(
-    stream: &Stream,
-    request: &ChangesRequest,
-    catch_up: bool,
-) -> Result<RowChanges, Refusal> {
-    let ChangesRequest { ranges, after, read_version, .. } = request;
-    let mut answer = stream.changes(ranges, *after)?;
+fn recent_changes(stream: &Stream, subscriber: &Subscriber) -> Result<RowChanges, Refusal> {
+    let ChangesRequest { ranges, after, read_version, .. } = &subscriber.request;
+    let mut answer = match subscriber.confirms_commits {
+        true => stream.applied_changes(ranges, *after)?,
+        false => stream.changes(ranges, *after)?,
+    };
+
     let is_applied = answer.version < *read_version && *read_version <= stream.version();
-    if catch_up && is_applied && answer.changes.is_empty() {
+    if subscriber.is_catching_up && is_applied && answer.changes.is_empty() {
         let rest = stream.newly_committed(answer.version, *read_version, *read_version);
         if !ranges.iter().any(|range| !range.is_empty() && rest.touches(range)) {
             answer.version = *read_version;

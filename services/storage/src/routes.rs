@@ -4,6 +4,7 @@ mod check;
 mod checksum;
 mod compat;
 mod copies;
+mod feed;
 mod key_watch;
 mod rows;
 
@@ -54,6 +55,7 @@ fn routes() -> Routes<Handle> {
         .service(routes!(key_rows).fails(&[ErrorCode::NotReady, ErrorCode::LimitExceeded]))
         .service(reading(routes!(range_rows)))
         .service(reading(routes!(row_changes)).fails(&[ErrorCode::HistoryGone]))
+        .service(reading(routes!(feed::applied_changes)).fails(&[ErrorCode::HistoryGone]))
         .service(reading(routes!(page)))
         .service(reading(routes!(copies::packed_page)))
         .service(reading(routes!(copies::history_page)).fails(&[ErrorCode::HistoryGone]))
@@ -77,6 +79,9 @@ fn routes() -> Routes<Handle> {
         .observer(routes!(status).fails(&[ErrorCode::NotReady, ErrorCode::Damaged]))
         .linked(&storage::READ_KEY_ROWS, |handle, request| key_rows(State(handle), Json(request)))
         .linked(&storage::READ_RANGE_ROWS, |handle, it| range_rows(State(handle), Json(it)))
+        .linked(&storage::APPLIED_CHANGES, |handle, request| {
+            feed::applied_changes(State(handle), Json(request))
+        })
         .linked(&storage::ROW_CHANGES, |handle, request| row_changes(State(handle), Json(request)))
         .linked(&storage::PACKED_PAGE, |handle, it| copies::packed_page(State(handle), Json(it)))
         .linked(&storage::HISTORY_PAGE, |handle, it| copies::history_page(State(handle), Json(it)))

@@ -9,6 +9,7 @@
 
 mod backfill;
 mod counts;
+mod feed;
 mod flush;
 mod history;
 mod reads;

@@ -15,6 +15,7 @@
 mod apply;
 mod budget;
 mod chains;
+mod feed;
 mod lookups;
 mod reads;
 mod runs;

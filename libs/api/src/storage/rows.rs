@@ -209,3 +209,6 @@ pub const READ_RANGE_ROWS: Endpoint<RangeRowsRequest, RangeRows> =
 /// `POST /v1/row_changes`.
 pub const ROW_CHANGES: Endpoint<ChangesRequest, RowChanges> =
     Endpoint::linked_post("/v1/row_changes");
+/// `POST /v1/applied_changes`: also the changes that may not be committed. Needs format level 16.
+pub const APPLIED_CHANGES: Endpoint<ChangesRequest, RowChanges> =
+    Endpoint::linked_post("/v1/applied_changes");
