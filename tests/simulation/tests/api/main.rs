@@ -17,4 +17,5 @@ mod remedies;
 mod restores;
 mod shapes;
 mod versionstamps;
+mod watch_costs;
 mod watches;

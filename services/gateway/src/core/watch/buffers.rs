@@ -97,6 +97,17 @@ impl Buffers {
         3 * self.ordinary.budget.bytes()
     }
 
+    /// Returns the bytes of past changes that one round collects. A client that stops reading keeps four rounds, which
+    /// leaves half of the budget to the others.
+    pub(super) fn round_bytes(&self) -> usize {
+        (self.ordinary.budget.bytes() / 8).min(FETCH_BYTES / 2)
+    }
+
+    /// Returns the number of fetches that could begin now.
+    pub(super) fn free_fetches(&self) -> usize {
+        self.fetches.available_permits()
+    }
+
     /// Waits for permission to fetch changes. Keep it until [`Buffers::store`] has returned.
     pub(super) async fn fetch_permit(&self, within: Duration) -> Option<SemaphorePermit<'_>> {
         timeout(within, self.fetches.acquire()).await.ok()?.ok()

@@ -1,6 +1,6 @@
 //! One watcher's view of a batch that many share.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -8,6 +8,7 @@ use plinth_api::storage::RowChange;
 use plinth_types::{KeyRange, Version};
 
 use super::buffers::{Batch, size};
+use super::index::RangeIndex;
 
 /// The most runs that are recorded for one range.
 const RUNS: usize = 16;
@@ -26,8 +27,13 @@ pub(crate) struct Fragment {
 pub(super) struct Runs(VecDeque<Range<usize>>);
 
 impl Runs {
+    /// Returns every index of a batch of `count` changes.
+    pub(super) fn all(count: usize) -> Runs {
+        Runs(std::iter::once(0..count).collect())
+    }
+
     /// Adds an index above all earlier ones. Beyond the limit, the last run takes in the changes between.
-    pub(super) fn push(&mut self, index: usize) {
+    fn push(&mut self, index: usize) {
         let is_full = self.0.len() == RUNS;
         match self.0.back_mut() {
             Some(last) if last.end == index || is_full => last.end = index + 1,
@@ -48,6 +54,19 @@ impl Runs {
     }
 }
 
+/// Returns the ranges of an index that some changes concern, each with the positions of its changes.
+pub(super) fn runs_by_range<'a>(
+    index: &'a RangeIndex,
+    changes: &[RowChange],
+) -> BTreeMap<&'a KeyRange, Runs> {
+    let mut touched = BTreeMap::<&KeyRange, Runs>::new();
+    for (at, change) in changes.iter().enumerate() {
+        index
+            .overlapping(&keys_of(change), &mut |range| touched.entry(range).or_default().push(at));
+    }
+    touched
+}
+
 /// The unread changes of one range in a batch.
 pub(super) struct Delivery {
     pub(super) batch: Arc<Batch>,
@@ -58,7 +77,7 @@ pub(super) struct Delivery {
 impl Delivery {
     /// Delivers a batch of `count` changes that was fetched for this range alone.
     pub(super) fn whole(batch: Arc<Batch>, count: usize) -> Delivery {
-        Delivery { batch, unread: Runs(std::iter::once(0..count).collect()) }
+        Delivery { batch, unread: Runs::all(count) }
     }
 
     /// Delivers the changes of `range` after a version, if there are any. `all` is the batch's content.
@@ -112,14 +131,17 @@ impl Delivery {
             let mut fragment = Fragment { version, changes: Vec::new(), is_last: true };
             let (mut bytes, mut next) = (0, all.len());
             for index in self.unread.iter() {
-                let Some(change) = clipped(all.get(index)?, range) else { continue };
+                let change = all.get(index)?;
+                if !concerns(change, range) {
+                    continue;
+                }
                 if change.version != version || bytes >= limit {
                     fragment.is_last = change.version != version;
                     next = index;
                     break;
                 }
-                bytes += size(&change);
-                fragment.changes.push(change);
+                bytes += size(change);
+                fragment.changes.push(clipped(change, range)?);
             }
             self.unread.skip_to(next);
             Some(fragment)
@@ -128,25 +150,25 @@ impl Delivery {
 }
 
 /// Returns the keys that a change affects.
-pub(super) fn keys_of(change: &RowChange) -> KeyRange {
+fn keys_of(change: &RowChange) -> KeyRange {
     match &change.to {
         None => KeyRange::single(&change.key),
         Some(to) => KeyRange::new(change.key.clone(), to.clone()),
     }
 }
 
-fn concerns(change: &RowChange, range: &KeyRange) -> bool {
+pub(super) fn concerns(change: &RowChange, range: &KeyRange) -> bool {
     match &change.to {
         None => range.contains(change.key.as_bytes()),
         Some(_) => keys_of(change).intersection(range).is_some(),
     }
 }
 
-/// Returns the part of a change within `range`. The bounds of a removed range may be keys that only another watcher
-/// is allowed to see.
+/// Returns the part within `range` of a change that concerns it. The bounds of a removed range may be keys that only another
+/// watcher is allowed to see.
 fn clipped(change: &RowChange, range: &KeyRange) -> Option<RowChange> {
     if change.to.is_none() {
-        return concerns(change, range).then(|| change.clone());
+        return Some(change.clone());
     }
     let KeyRange { from, to } = keys_of(change).intersection(range)?;
     Some(RowChange { key: from, to, ..change.clone() })

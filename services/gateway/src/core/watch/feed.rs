@@ -1,6 +1,6 @@
 //! Follows the ranges of many watchers with one request at a time.
 //!
-//! A watcher catches up by itself and then subscribes. If its queue overflows, it is dropped and catches up again, so
+//! A watcher catches up and then subscribes. If its queue overflows, it is dropped and catches up again, so
 //! that no change is lost and no watcher waits for a slower one. A watcher of a lost shard is dropped in the same way.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -14,10 +14,8 @@ use tokio::time::{Instant, sleep};
 use super::buffers::Buffers;
 use super::contact::LostShards;
 use super::delivery::Delivery;
-use super::watchers::{Demand, Watchers};
+use super::watchers::{Demand, QUEUE, Watchers};
 
-/// Batches that may be queued for one watcher.
-pub(super) const QUEUE: usize = 64;
 /// How long a storage waits for a change. The positions of quiet watchers advance this often.
 const POLL: Duration = Duration::from_secs(1);
 /// The wait of the request that follows a new subscription.
@@ -96,7 +94,7 @@ impl Feed {
                     age = None;
                     continue;
                 }
-                response = database.row_changes(&ranges, after, wait, FETCH_TIMEOUT) => response,
+                response = database.prompt_row_changes(&ranges, after, wait, FETCH_TIMEOUT) => response,
             };
             match response {
                 Ok(answer) => {
@@ -172,7 +170,7 @@ pub(super) enum Update {
     Changes(Delivery),
     /// There are no further changes up to this version.
     Reached(Version),
-    /// The feed has dropped the watcher, which must catch up by itself.
+    /// The feed has dropped the watcher, which must catch up again.
     Dropped,
 }
 

@@ -13,6 +13,7 @@ use plinth_runtime::Scope;
 use plinth_types::{KeyRange, Tag, Version};
 
 use super::buffers::Buffers;
+use super::catch_up::CatchUp;
 use super::contact::ContactMonitor;
 use super::feed::{Feed, NEAR, Subscription};
 use super::previous::Completer;
@@ -21,7 +22,8 @@ use super::previous::Completer;
 pub(super) struct Feeds {
     scope: Scope,
     pub(super) database: Database,
-    pub(super) buffers: Buffers,
+    pub(super) buffers: Arc<Buffers>,
+    pub(super) catch_up: Arc<CatchUp>,
     pub(super) completer: Completer,
     pub(super) monitor: ContactMonitor,
     /// By shard. The feed for ranges that span shards has none.
@@ -35,7 +37,9 @@ impl Feeds {
         buffers: Buffers,
         monitor: ContactMonitor,
     ) -> Feeds {
+        let buffers = Arc::new(buffers);
         Feeds {
+            catch_up: CatchUp::new(scope.clone(), database.clone(), Arc::clone(&buffers)),
             scope,
             database,
             buffers,
@@ -73,8 +77,7 @@ impl Feeds {
         latest: Option<Version>,
     ) -> Option<Subscription> {
         let shard = self.only_shard(range)?;
-        // This also starts the feed. Otherwise watches that open together would all find none, and catch up in turns.
-        // Under a load of writes each turn takes longer than the last, because it has more history to search.
+        // This also starts the feed. Otherwise watches that open together would all find none, and have to catch up.
         if latest.is_some_and(|latest| latest <= at.plus(NEAR)) {
             return Some(self.subscribe(range.clone(), at));
         }

@@ -1,15 +1,22 @@
 //! Watches of keys and ranges.
+//!
+//! A [`RangeWatch`] owns its position, and gets the changes after it from one of two shared sources. While it is behind, it
+//! takes part in rounds (`catch_up`, `round`). It then subscribes to a feed at the last round's end (`feeds`, `feed`,
+//! `watchers`). Both deliver only whole versions above that position, so the handover neither skips nor repeats a change.
 
 mod buffers;
+mod catch_up;
 mod contact;
 mod cover;
 mod delivery;
 mod feed;
 mod feeds;
+mod group;
 mod index;
 mod permit;
 mod previous;
 mod range;
+mod round;
 mod watchers;
 
 use std::sync::Arc;
@@ -25,9 +32,10 @@ pub(crate) use contact::Contact;
 use contact::ContactMonitor;
 pub(crate) use delivery::Fragment;
 use feeds::Feeds;
+pub(crate) use group::WatchGroup;
 pub(crate) use permit::WatchPermit;
 use permit::WatchPermits;
-pub(crate) use range::{PreviousRows, RangeWatch, WatchGroup};
+pub(crate) use range::{PreviousRows, RangeWatch};
 
 use crate::access::{Gatekeeper, Principal};
 use crate::config::Config;

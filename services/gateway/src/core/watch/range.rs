@@ -7,22 +7,18 @@ use plinth_api::storage::{OLDEST_VERSION, RowChange};
 use plinth_api::{ErrorCode, Problem};
 use plinth_service::Failure;
 use plinth_types::Version;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use super::buffers::size;
 use super::contact::Contact;
 use super::delivery::{Delivery, Fragment};
-use super::feed::{FETCH_TIMEOUT, Subscription, Update};
+use super::feed::{Subscription, Update};
 use super::feeds::Feeds;
+use super::group::{GroupPermit, WatchGroup};
 use super::permit::WatchPermit;
 use super::previous;
+use super::round::{Progress, Request, WITHIN, overloaded};
 use crate::errors::failed;
-
-/// The batches of past changes that one group may be fetching or have left unread.
-const GROUP_BATCHES: usize = 4;
-/// The longest wait for a lost shard, a fetch permit or a read version.
-const WITHIN: Duration = Duration::from_secs(5);
 
 /// The replaced rows that a watcher gets with its changes.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -32,17 +28,6 @@ pub(crate) enum PreviousRows {
     AtHand,
     /// All that the history has, even if they must be read separately.
     All,
-}
-
-/// Watches that one client reads. Only a few of them catch up at a time, so that a client which opens thousands and
-/// reads slowly does not fill the buffers of all others.
-#[derive(Clone)]
-pub(crate) struct WatchGroup(Arc<Semaphore>);
-
-impl Default for WatchGroup {
-    fn default() -> WatchGroup {
-        WatchGroup(Arc::new(Semaphore::new(GROUP_BATCHES)))
-    }
 }
 
 /// Alternate between waiting and reading until nothing is left. Poll a wait until it ends, or drop it: it may hold
@@ -60,7 +45,7 @@ pub(crate) struct RangeWatch {
     subscription: Option<Subscription>,
     pending: Option<Delivery>,
     /// Held while `pending` is a batch of past changes.
-    group_permit: Option<OwnedSemaphorePermit>,
+    group_permit: Option<Arc<GroupPermit>>,
     /// True if only some changes of the next version have been read.
     is_mid_version: bool,
     /// True if the next changes are known to lack previous rows that the watcher needs.
@@ -257,7 +242,11 @@ impl RangeWatch {
             }
             let Some(fragment) = self.read(usize::MAX)? else { break };
             bytes += fragment.changes.iter().map(size).sum::<usize>();
-            changes.extend(fragment.changes);
+            if changes.is_empty() {
+                changes = fragment.changes;
+            } else {
+                changes.extend(fragment.changes);
+            }
         }
         Ok((changes, bytes))
     }
@@ -272,37 +261,28 @@ impl RangeWatch {
             return self.fetch_with_previous_rows().await;
         }
 
-        let (range, Feeds { database, buffers, .. }) = (&self.permit.range, &*self.feeds);
-        let fetch = async {
-            let group_permit = Arc::clone(&self.group.0).acquire_owned().await.ok();
-            let permit = buffers.fetch_permit(WITHIN).await.ok_or_else(overloaded)?;
-            let ranges = std::slice::from_ref(range);
-            let answer = database
-                .row_changes(ranges, self.at, Duration::ZERO, FETCH_TIMEOUT)
-                .await
-                .map_err(failed)?;
-            Ok::<_, Failure>((group_permit, permit, answer))
+        let request = Request {
+            range: self.permit.range.clone(),
+            after: self.at,
+            needs_previous: self.previous == PreviousRows::All,
+            group: self.group.clone(),
         };
-        let (group_permit, _permit, answer) = tokio::select! {
+        let Progress { changes, version, is_current } = tokio::select! {
             biased;
-            fetched = fetch => fetched?,
+            progress = self.feeds.catch_up.step(request) => progress?,
             () = self.contact.until_lost() => return Err(unavailable(self.contact.lost())),
         };
+        debug_assert!(self.at <= version, "a round has ended before a member's position");
 
-        if self.previous == PreviousRows::All && answer.changes.iter().any(previous::is_missing) {
-            (self.at, self.needs_completion) = (answer.changes[0].version.minus(1), true);
-            return Ok(());
+        match changes {
+            Some((delivery, permit)) => {
+                self.accept(delivery);
+                self.group_permit = self.has_pending().then_some(permit);
+            }
+            None => self.at = version,
         }
-
-        if answer.changes.is_empty() {
-            self.at = answer.version;
-        } else {
-            let count = answer.changes.len();
-            let batch = buffers.store(answer.changes, answer.version).await;
-            (self.pending, self.group_permit) = (Some(Delivery::whole(batch, count)), group_permit);
-        }
-        if !answer.more {
-            self.subscription = Some(self.feeds.subscribe(range.clone(), answer.version));
+        if is_current && !self.needs_completion {
+            self.subscription = Some(self.feeds.subscribe(self.permit.range.clone(), version));
         }
         Ok(())
     }
@@ -333,8 +313,4 @@ impl RangeWatch {
 fn unavailable(reason: Option<String>) -> Failure {
     let unserved = || "a shard of the range has no running storage; see `plinth status`".to_owned();
     Failure::new(ErrorCode::NotReady, reason.unwrap_or_else(unserved))
-}
-
-fn overloaded() -> Failure {
-    Failure::new(ErrorCode::Overloaded, "the watch buffers of this gateway are full: retry shortly")
 }

@@ -13,8 +13,11 @@ use tokio::sync::mpsc;
 
 use super::buffers::Batch;
 use super::cover::cover;
-use super::delivery::{Delivery, Runs, keys_of};
+use super::delivery::{Delivery, runs_by_range};
 use super::index::RangeIndex;
+
+/// Batches that may be queued for one watcher.
+pub(super) const QUEUE: usize = 64;
 
 #[derive(Default)]
 pub(super) struct Watchers {
@@ -170,12 +173,7 @@ impl Watchers {
     pub(super) fn publish(&mut self, batch: &Arc<Batch>, newest: u64) {
         let mut overflowed = Vec::new();
         let queued = batch.with(|changes| {
-            let mut touched = BTreeMap::<&KeyRange, Runs>::new();
-            for (at, change) in changes.iter().enumerate() {
-                let mut record = |range| touched.entry(range).or_default().push(at);
-                self.index.overlapping(&keys_of(change), &mut record);
-            }
-            for (range, runs) in touched {
+            for (range, runs) in runs_by_range(&self.index, changes) {
                 for &number in self.by_range.get(range).into_iter().flatten() {
                     let is_served = number <= newest || !self.joining.contains(&number);
                     if let Some(at) = self.position(number).filter(|_| is_served)

@@ -2,7 +2,6 @@ use plinth_api::storage::RowChange;
 use proptest::prelude::*;
 
 use super::super::buffers::Buffers;
-use super::super::feed::QUEUE;
 use super::*;
 
 fn change(version: u64, key: impl Into<plinth_types::Key>) -> RowChange {

@@ -1,0 +1,244 @@
+//! The requests that resuming watches cost, and the delay of a lone write's event.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use plinth_simulation::Options;
+use plinth_store::DiskDelays;
+use plinth_system_config::{Feature, ShardMap};
+use plinth_test_simulation::Shape;
+use plinth_types::{Key, Tag};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use crate::harness::{Client, Testbed, simulate_with};
+
+const SECOND: Duration = Duration::from_secs(1);
+const KEYS: usize = 120;
+/// The duration of a sync, which is much longer than any message takes.
+const SYNC: Duration = Duration::from_millis(40);
+
+fn simulate(shape: &Shape, fault: Option<&str>, test: impl AsyncFnOnce(&Testbed) + 'static) {
+    let latency = Duration::ZERO..=Duration::from_millis(1);
+    let options = Options { counts_requests: true, latency, ..Options::default() };
+    let result = simulate_with(options, shape, 1, fault, async move |bed| {
+        test(bed).await;
+        Ok(())
+    });
+    result.expect("the test's own checks");
+}
+
+/// Returns the number of requests so far whose path has this ending.
+fn requests(bed: &Testbed, ending: &str) -> u64 {
+    let counts = bed.world.traffic().expect("counts").requests();
+    counts.iter().filter(|(kind, _)| kind.ends_with(ending)).map(|(_, count)| count).sum()
+}
+
+fn sharded_at(boundary: Key) -> Shape {
+    let mut shape = Shape::default();
+    shape.tuning.first_shards =
+        ShardMap::of_users([(Key::default(), Tag(1)), (boundary, Tag(2))].into());
+    shape
+}
+
+/// Returns a key in base64. Such keys have the order of their numbers.
+fn key(number: usize) -> String {
+    format!("{number:04}")
+}
+
+fn number(text: &Value) -> u64 {
+    text.as_str().map_or(0, |text| text.parse().expect("a number"))
+}
+
+/// Writes every key in one transaction, and returns its revision.
+async fn write_all(client: &Client) -> u64 {
+    let put = |it| json!({"request_put": {"key": key(it), "value": "v".repeat(800)}});
+    let txn = json!({"success": Vec::from_iter((0..KEYS).map(put))});
+    number(&client.send(&format!("POST /v3/kv/txn {txn}")).await.json()["header"]["revision"])
+}
+
+/// An etcd watch of some keys.
+struct Watch {
+    keys: std::ops::Range<usize>,
+    start: u64,
+    prev_kv: bool,
+}
+
+impl Watch {
+    fn request(&self) -> String {
+        let Watch { keys, start, prev_kv } = self;
+        let end = if keys.len() == 1 { String::new() } else { key(keys.end) };
+        let create = json!({"key": key(keys.start), "range_end": end, "start_revision": start, "prev_kv": prev_kv});
+        format!("{}\n", json!({"create_request": create}))
+    }
+
+    /// Asserts that the responses have each revision from the start on: once, whole and in order.
+    fn check<'a>(&self, responses: impl Iterator<Item = &'a Value>, revisions: &[u64]) {
+        let mut received = Vec::new();
+        for events in responses.filter_map(|it| it["events"].as_array()) {
+            assert_eq!(events.len() % self.keys.len(), 0, "a revision was split");
+            assert!(events.iter().all(|it| it["prev_kv"].is_object() == self.prev_kv));
+            received.extend(
+                events
+                    .iter()
+                    .map(|it| (number(&it["kv"]["mod_revision"]), number(&it["kv"]["key"]))),
+            );
+        }
+
+        let due = revisions.iter().filter(|revision| self.start <= **revision);
+        let expected = due.flat_map(|it| self.keys.clone().map(|key| (*it, key as u64)));
+        assert_eq!(received, Vec::from_iter(expected), "keys {:?}", self.keys);
+    }
+}
+
+#[test]
+fn resuming_watches_share_their_requests_and_get_each_revision_once() {
+    let shape = sharded_at(serde_json::from_value(json!({"b64": key(KEYS / 2)})).expect("a key"));
+    // With the fault, the changes come from the archive.
+    for fault in [None, Some("storage.short_history")] {
+        simulate(&shape, fault, async |bed| {
+            let (client, mut revisions) = (bed.anonymous.etcd(), Vec::new());
+            for _ in 0..16 {
+                revisions.push(write_all(&client).await);
+            }
+            sleep(SECOND).await;
+            revisions.push(write_all(&client).await);
+
+            // Each key has a stream of its own, and a watch on a common one. Wider watches overlap them, and span shards.
+            let watch = |keys, it: usize| Watch {
+                keys,
+                start: revisions[1 + it % 15],
+                prev_kv: it.is_multiple_of(7),
+            };
+            let mut streams = Vec::from_iter((0..KEYS).map(|it| vec![watch(it..it + 1, it)]));
+            streams.push((0..KEYS).map(|it| watch(it..it + 1, it / 2)).collect());
+            streams.extend((0..60).map(|it| vec![watch(59..61 + it % 2, it)]));
+            streams.push(vec![watch(0..50, 0)]);
+
+            let (before, listener) = (requests(bed, "_changes"), client.listening(SECOND));
+            let bodies = join_all(streams.iter().map(async |watches| {
+                let creates: String = watches.iter().map(Watch::request).collect();
+                listener.send(&format!("POST /v3/watch {creates}")).await.body
+            }));
+            // These commits fall before, into and after the handover to the feeds.
+            let writes = async {
+                for pause in [0, 10, 20, 40, 300] {
+                    sleep(Duration::from_millis(pause)).await;
+                    revisions.push(write_all(&client.at(1)).await);
+                }
+            };
+            let (bodies, ()) = tokio::join!(biased; bodies, writes);
+
+            for (watches, body) in streams.iter().zip(bodies) {
+                let parse =
+                    |line| serde_json::from_str::<Value>(line).expect("JSON")["result"].take();
+                let responses = Vec::from_iter(body.lines().map(parse));
+                for (id, watch) in (0..).zip(watches) {
+                    watch.check(
+                        responses.iter().filter(|it| number(&it["watch_id"]) == id),
+                        &revisions,
+                    );
+                }
+            }
+            let sent = requests(bed, "_changes") - before;
+            println!("301 watches made {sent} requests");
+            assert!((1..100).contains(&sent), "301 watches made {sent} requests");
+        });
+    }
+}
+
+#[test]
+fn watches_whose_history_is_gone_do_not_keep_quiet_ones_from_resuming() {
+    let mut shape = Shape::default();
+    shape.parameters.history_ms = 1_000;
+    simulate(&shape, Some("storage.short_history"), async |bed| {
+        let client = &bed.anonymous;
+        let after = client.send("PUT /v1/keys/start v").await.field("version");
+        for _ in 0..15 {
+            client.send(&format!("PUT /v1/keys/busy {}", "v".repeat(1_000))).await.json();
+            sleep(SECOND).await;
+        }
+        client.send("PUT /v1/keys/quiet v").await.json();
+
+        let prefixes = ["busy", "quiet"].repeat(10);
+        let poll = async |prefix| {
+            client.send(&format!("GET /v1/keys?prefix={prefix}&watch&after={after}")).await
+        };
+        for pair in join_all(prefixes.into_iter().map(&poll)).await.chunks(2) {
+            assert_eq!(pair[0].status, 410, "{pair:?}");
+            assert_eq!(pair[1].json()["changes"][0]["key"], "quiet");
+        }
+    });
+}
+
+fn slow_down(bed: &Testbed, node: usize, sync: Duration) {
+    bed.disk(&format!("node-{}", node + 1))
+        .set_delays(DiskDelays { sync: sync..=sync, ..DiskDelays::none() });
+}
+
+/// Writes a key that the first gateway watches. Returns the times until the response and until the event.
+async fn lone_write(bed: &Testbed, gateway: usize) -> (Duration, Duration) {
+    let sent = Instant::now() + SECOND / 2;
+    let write = async {
+        sleep(SECOND / 2).await;
+        bed.anonymous.at(gateway).send("PUT /v1/keys/lone v").await.json();
+        sent.elapsed()
+    };
+    let event = async {
+        let reply = bed.anonymous.send("GET /v1/keys?prefix=l&watch&wait=5s").await;
+        assert_eq!(reply.json()["changes"][0]["key"], "lone");
+        sent.elapsed()
+    };
+    tokio::join!(biased; write, event)
+}
+
+#[test]
+fn a_lone_event_waits_for_no_second_sync() {
+    let (mut several_proxies, mut upgrading) = (Shape::default(), Shape::default());
+    several_proxies.parameters.commit_proxies = 2;
+    upgrading.tuning.first_level = Feature::PartialBatches.level() - 1;
+
+    let cases = [
+        (Shape::default(), true),
+        (several_proxies, true),
+        (sharded_at("lm".into()), true),
+        (upgrading, false),
+    ];
+    for (case, (shape, is_prompt)) in cases.into_iter().enumerate() {
+        simulate(&shape, None, async move |bed| {
+            (0..3).for_each(|node| slow_down(bed, node, SYNC));
+            bed.anonymous.send("PUT /v1/keys/unwatched v").await.json();
+            sleep(SECOND).await;
+            assert_eq!(requests(bed, "commit_waits"), 0);
+
+            for gateway in 0..3 {
+                let (response, event) = lone_write(bed, gateway).await;
+                println!("case {case}: response after {response:?}, event after {event:?}");
+                assert_eq!(event < response + SYNC / 2, is_prompt);
+            }
+            // Earlier releases lack both operations.
+            assert_eq!(
+                requests(bed, "commit_waits") + requests(bed, "applied_changes") > 0,
+                is_prompt
+            );
+        });
+    }
+}
+
+#[test]
+fn no_event_precedes_the_sync_of_the_slowest_log() {
+    for fault in [None, Some("client.feed_unconfirmed")] {
+        simulate(&Shape::default(), fault, async move |bed| {
+            let mut early = 0;
+            // The longer sync outlasts the gateway's wait for the proxy.
+            for sync in [2 * SYNC, 15 * SYNC] {
+                for slow in 0..3 {
+                    (0..3).for_each(|node| slow_down(bed, node, sync * u32::from(node == slow)));
+                    early += usize::from(lone_write(bed, 1).await.1 < sync);
+                    sleep(2 * sync).await;
+                }
+            }
+            assert_eq!(early > 0, fault.is_some(), "{early} events were early");
+        });
+    }
+}
