@@ -5,6 +5,7 @@
 //! budget of unsent responses counts and takes back. The feed drops its watches, which catch up when it resumes.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -38,7 +39,8 @@ const BATCH_BYTES: usize = 128 << 10;
 /// The longest that a progress request holds events back.
 const HOLD: Duration = Duration::from_millis(500);
 
-type Batches = mpsc::Sender<Vec<Result<Bytes, Error>>>;
+type Batch = Vec<Result<Bytes, Error>>;
+type Batches = mpsc::Sender<Batch>;
 
 /// Each watch has one [`Slot`], which is in `waiting`, `ready` or `held`.
 pub(super) struct Driver {
@@ -92,15 +94,21 @@ impl Driver {
         let mut preparing = None::<BoxFuture<'static, Result<Vec<Command>, Error>>>;
         // Kept across iterations, so that it keeps its place among those that wait for memory.
         let mut reserving = None::<BoxFuture<'_, _>>;
+        let mut closed = pin!(batches.closed());
         loop {
             let takes_requests = preparing.is_none() && self.machine.backlog() < BACKLOG;
             let has_output = self.machine.backlog() > 0 || !self.ready.is_empty();
             let hold_ends = OptionFuture::from(self.hold.map(|(_, end)| sleep_until(end)));
             tokio::select! {
                 biased;
-                () = batches.closed() => return Ok(()),
+                () = &mut closed => return Ok(()),
                 Some(()) = hold_ends => self.machine.release(),
-                Some(woken) = self.waiting.next() => self.ready.extend(woken),
+                Some(woken) = self.waiting.next() => {
+                    self.ready.extend(woken);
+                    if reserving.is_none() {
+                        self.send_without_waiting(batches)?;
+                    }
+                }
                 Some(commands) = OptionFuture::from(preparing.as_mut()) => {
                     preparing = None;
                     commands?.into_iter().for_each(|command| self.apply(command));
@@ -115,11 +123,7 @@ impl Driver {
                 }
                 Some((permit, room)) = OptionFuture::from(reserving.as_mut()) => {
                     reserving = None;
-                    let room = room?;
-                    let responses = self.next_batch(room.bytes)?;
-                    if !responses.is_empty() {
-                        permit.send(room.fill(&self.call, &responses).into_iter().map(Ok).collect());
-                    }
+                    self.send(permit, room?)?;
                 }
                 // Slots that are ready may have regained contact.
                 Some(()) = OptionFuture::from(self.give_up.map(sleep_until)), if !has_output => {
@@ -128,6 +132,26 @@ impl Driver {
             }
             self.follow_machine();
         }
+    }
+
+    /// Sends a batch if no other watch could join it, and both the client and the memory are ready. That is the usual case
+    /// on a stream with one watch, and halves the turns of the loop for each event.
+    fn send_without_waiting(&mut self, batches: &Batches) -> Result<(), Error> {
+        if !self.waiting.is_empty() {
+            return Ok(());
+        }
+
+        let Ok(permit) = batches.try_reserve() else { return Ok(()) };
+        let room = Room::reserve(&self.call, self.encoding, self.ready_bytes()).now_or_never();
+        room.map_or(Ok(()), |room| self.send(permit, room?))
+    }
+
+    fn send(&mut self, permit: mpsc::Permit<'_, Batch>, room: Room) -> Result<(), Error> {
+        let responses = self.next_batch(room.bytes)?;
+        if !responses.is_empty() {
+            permit.send(room.fill(&self.call, &responses).into_iter().map(Ok).collect());
+        }
+        Ok(())
     }
 
     fn apply(&mut self, command: Command) {

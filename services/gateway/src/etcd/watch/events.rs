@@ -1,8 +1,5 @@
 //! Turns the changes of one revision into etcd's events. No I/O.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
-
 use plinth_api::storage::RowChange;
 use plinth_etcd::{Event, EventType, FilterType, KeyValue, WatchCreateRequest};
 
@@ -31,27 +28,19 @@ impl Options {
     }
 }
 
-/// Returns one event for each key that the changes of one version affect. Returns `None` if the feed lacks something
-/// that the watch needs: the keys of a removed range, or a previous value.
+/// Returns one event for each key that the changes of one version affect. They must be in key order. Returns `None` if the
+/// feed lacks something that the watch needs: the keys of a removed range, or a previous value.
 pub(super) fn events(changes: &[RowChange], options: Options) -> Option<Vec<Event>> {
     if changes.iter().any(|change| change.to.is_some()) {
         // A put in the same transaction may have been removed again, so only a watch without any is safe.
         let is_irrelevant = options.omits_deletes && changes.iter().all(|it| it.row.is_none());
         return is_irrelevant.then(Vec::new);
     }
-    // A native transaction may change a key several times. Its first change has the previous row, its last the new.
-    let (mut spans, mut indexes) = (Vec::<(&RowChange, &RowChange)>::new(), BTreeMap::new());
-    for change in changes {
-        match indexes.entry(&change.key) {
-            Entry::Occupied(index) => spans.get_mut::<usize>(*index.get())?.1 = change,
-            Entry::Vacant(index) => {
-                index.insert(spans.len());
-                spans.push((change, change));
-            }
-        }
-    }
-    let mut events = Vec::with_capacity(spans.len());
-    for (first, RowChange { version, key, row, .. }) in spans {
+
+    let mut events = Vec::with_capacity(changes.len());
+    for of_key in changes.chunk_by(|a, b| a.key == b.key) {
+        // A native transaction may change a key several times. Its first change has the previous row, its last the new.
+        let (first, RowChange { version, key, row, .. }) = (of_key.first()?, of_key.last()?);
         let existed = first.previous.is_some() || first.is_previous_lost;
         let (kind, kv) = match row {
             Some(row) if !options.omits_puts => {

@@ -197,7 +197,11 @@ impl Machine {
             };
             if !events.is_empty() {
                 (watch.announced, watch.is_quiet) = (version, false);
-                all.extend(events);
+                if all.is_empty() {
+                    all = events;
+                } else {
+                    all.extend(events);
+                }
             }
         }
         let announced = watch.announced;
@@ -219,9 +223,13 @@ impl Machine {
             self.outbox.push(WatchResponse { events, ..empty.clone() });
             events = rest;
         }
+        if !may_fragment && !events.is_empty() {
+            return self.outbox.push(WatchResponse { events, ..empty });
+        }
+
         let (mut part, mut bytes) = (Vec::new(), 0);
         for event in events {
-            let size = if may_fragment { event.encoded_len() } else { 0 };
+            let size = event.encoded_len();
             if bytes + size > FRAGMENT_BYTES && !part.is_empty() {
                 let events = std::mem::take(&mut part);
                 self.outbox.push(WatchResponse { events, fragment: true, ..empty.clone() });

@@ -21,7 +21,7 @@ const NO_FLOOR: &str =
     "plinth: cannot read the compacted revision; retry, or watch from the current revision";
 
 /// How long a read version stays recent enough for a new watch to rewind its feed to it. A throttled caller's watches
-/// catch up by themselves instead, so that they delay nobody else's events.
+/// catch up first instead, so that they delay nobody else's events.
 const FRESH: Duration = Duration::from_millis(100);
 /// The time limit for finding out whether history reaches back to the floor. The stream's later requests wait meanwhile.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -75,6 +75,11 @@ impl Opener<'_> {
         Ok(latest)
     }
 
+    /// Returns the read version if it has only just arrived.
+    fn fresh(&self) -> Option<Version> {
+        self.latest.filter(|(_, at)| at.elapsed() < FRESH).map(|(version, _)| version)
+    }
+
     /// Returns the oldest revision at which a watch may start, or the reason to refuse a watch that depends on it. The
     /// feed cannot stand in for it: after an import, it accepts revisions whose events it never had.
     async fn floor(&mut self) -> Result<Result<Version, &'static str>, Error> {
@@ -82,13 +87,21 @@ impl Opener<'_> {
             return Ok(floor);
         }
         let call = self.call;
-        // Each attempt takes a new read version, because a recovery makes the last one too old.
-        let read = || async move {
-            let scoped = call.admit(Effect::Read).await?;
-            Ok(compaction_floor(&scoped, scoped.read_version().await?).await?)
+        // Each further attempt takes a new read version, because a recovery makes the last one too old.
+        let mut unused = self.fresh();
+        let mut read = || {
+            let known = unused.take();
+            async move {
+                let scoped = call.admit(Effect::Read).await?;
+                let latest = match known {
+                    Some(latest) => latest,
+                    None => scoped.read_version().await?,
+                };
+                Ok(compaction_floor(&scoped, latest).await?)
+            }
         };
 
-        let mut floor = patiently(read).await;
+        let mut floor = patiently(&mut read).await;
         if floor.is_err() {
             // A gateway that is cut off ends the stream. If only the floor's shard is lost, the other watches continue.
             self.latest = None;
@@ -120,7 +133,7 @@ impl Opener<'_> {
         let is_compacted = after.plus(1) < floor;
         let new = NewWatch { id: request.watch_id, options: Options::of(request), after, latest };
         let scoped = patiently(|| self.call.admit(Effect::Read)).await?;
-        let fresh = self.latest.filter(|(_, at)| at.elapsed() < FRESH).map(|(version, _)| version);
+        let fresh = self.fresh();
         let (position, fresh, previous) = match () {
             () if is_compacted => (floor.minus(1), None, PreviousRows::None),
             () if request.prev_kv => (new.position(), fresh, PreviousRows::All),

@@ -65,10 +65,10 @@ fn ids_are_assigned_around_chosen_ones_and_duplicates_are_refused() {
 fn changes_of_one_key_in_one_revision_become_one_event() {
     let mut machine = watching(&[Options { prev_kv: true, ..Options::default() }]);
     let changes = [
-        change(11, "twice", Some("0"), Some("1")),
         change(11, "passing", None, Some("1")),
-        change(11, "twice", Some("1"), Some("2")),
         change(11, "passing", Some("1"), None),
+        change(11, "twice", Some("0"), Some("1")),
+        change(11, "twice", Some("1"), Some("2")),
         change(12, "twice", Some("2"), None),
         change(13, "absent", None, None),
     ];
@@ -211,7 +211,10 @@ impl World {
         let latest = self.log.len() as u64;
         let pick = |index: usize| index.checked_rem(self.watchers.len());
         match step {
-            Step::Commit(keys) => self.log.push(keys),
+            Step::Commit(mut keys) => {
+                keys.sort_unstable();
+                self.log.push(keys);
+            }
             Step::Create { key, start } => {
                 let options = Options { progress_notify: true, ..Options::default() };
                 let resume = latest.saturating_add_signed(start);
