@@ -18,6 +18,7 @@ mod budget;
 mod chains;
 mod item;
 mod loads;
+mod feed;
 mod lookups;
 mod reads;
 mod runs;
