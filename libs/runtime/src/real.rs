@@ -60,8 +60,8 @@ impl DiskSpaces for FileSystems {
 }
 
 /// Connections that may wait to be accepted. Tokio's 128 are too few for a pool that connects all at once: the system drops
-/// the others, and they try again only after a second.
-const BACKLOG: i32 = 4096;
+/// the others, and they try again only after a second. The system lowers this to its own maximum, `net.core.somaxconn` on Linux.
+const BACKLOG: i32 = 65_535;
 
 struct Tcp;
 impl Network for Tcp {
