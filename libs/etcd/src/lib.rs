@@ -22,6 +22,7 @@ pub use encoding::{
 };
 pub use messages::cluster::*;
 pub use messages::concurrency::*;
+pub use messages::health::*;
 pub use messages::kv::*;
 pub use messages::lease::*;
 pub use messages::watch::*;

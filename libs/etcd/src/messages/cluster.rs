@@ -78,6 +78,15 @@ messages! {
         1 header: ResponseHeader,
     }
 
+    /// Asks a member to return free space to its file system.
+    DefragmentRequest {}
+
+    /// The result of a [`DefragmentRequest`].
+    DefragmentResponse {
+        /// Carries no revision.
+        1 header: ResponseHeader,
+    }
+
     /// Exchanges a password for a token.
     AuthenticateRequest {
         /// The user.

@@ -2,6 +2,7 @@
 
 pub(crate) mod cluster;
 pub(crate) mod concurrency;
+pub(crate) mod health;
 pub(crate) mod kv;
 pub(crate) mod lease;
 pub(crate) mod watch;
