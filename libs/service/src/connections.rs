@@ -1,35 +1,47 @@
-//! The limit on a service's incoming connections, and the signal that closes them.
+//! The count of a port's open connections, and the signal that closes them.
 
-use std::sync::Arc;
-
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Connections served at a time; more wait in the system's queue.
-pub(crate) const CONNECTIONS: usize = 4096;
-
-/// The connections of a service that others have made.
-#[derive(Clone)]
+/// The incoming connections of one port. A clone is the same set.
+#[derive(Clone, Default)]
 pub(crate) struct Connections {
-    pub(crate) closing: CancellationToken,
-    pub(crate) slots: Arc<Semaphore>,
+    closing: CancellationToken,
+    open: watch::Sender<usize>,
 }
 
+/// Counts as one open connection until it is dropped.
+pub(crate) struct Slot(watch::Sender<usize>);
+
 impl Connections {
-    pub(crate) fn new() -> Connections {
-        Connections {
-            closing: CancellationToken::new(),
-            slots: Arc::new(Semaphore::new(CONNECTIONS)),
-        }
+    /// Asks all connections to finish their requests in flight, and to accept no more.
+    pub(crate) fn close(&self) {
+        self.closing.cancel();
     }
 
-    /// Waits until no more is taken from them: what is under way is finished.
+    /// Waits until [`Connections::close`] has been called.
     pub(crate) async fn closing(&self) {
         self.closing.cancelled().await;
     }
 
-    /// The place of a connection that has become something else than HTTP.
-    pub(crate) fn slot(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.slots).try_acquire_owned().ok()
+    /// Waits until no connection is open.
+    pub(crate) async fn closed(&self) {
+        // This fails only without a sender, and `self` is one.
+        let _ = self.open.subscribe().wait_for(|open| *open == 0).await;
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        *self.open.borrow()
+    }
+
+    pub(crate) fn slot(&self) -> Slot {
+        self.open.send_modify(|open| *open += 1);
+        Slot(self.open.clone())
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.0.send_modify(|open| *open -= 1);
     }
 }

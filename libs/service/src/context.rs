@@ -100,7 +100,7 @@ impl Context {
             stop_is_awaited: AtomicBool::new(false),
             monitors: Arc::new(Semaphore::new(MONITOR_LIMIT)),
             directory: OnceLock::new(),
-            connections: Connections::new(),
+            connections: Connections::default(),
         }))
     }
 

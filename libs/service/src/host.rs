@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use crate::caller::{StateIsOpen, StateReads};
 use crate::cluster_cell::ClusterCell;
 use crate::context::Parts;
-use crate::serve::serve;
+use crate::serve::{Port, PortServer, PortSettings};
 use crate::shell::ShellOptions;
 use crate::{
     BODY_BUDGET, BODY_LIMIT, Context, Exit, Peers, Routes, Secrets, Sender, SharedShell, Transport,
@@ -91,6 +91,7 @@ pub struct Host {
     guard: ScopeGuard,
     state_reads: StateReads,
     body_bytes: usize,
+    settings: PortSettings,
 }
 
 impl std::fmt::Debug for Host {
@@ -131,6 +132,7 @@ impl Host {
             guard,
             state_reads: StateReads::default(),
             body_bytes: BODY_BUDGET,
+            settings: PortSettings::default(),
         })
     }
 
@@ -145,6 +147,13 @@ impl Host {
     #[must_use]
     pub fn with_body_budget(mut self, bytes: usize) -> Host {
         self.body_bytes = bytes.max(BODY_LIMIT);
+        self
+    }
+
+    /// Sets the limits of the service's port.
+    #[must_use]
+    pub fn with_port_settings(mut self, settings: PortSettings) -> Host {
+        self.settings = settings;
         self
     }
 
@@ -196,7 +205,7 @@ impl Host {
         routes: Routes,
         main: impl FnOnce(SharedShell) -> F,
     ) -> Exit {
-        let Host { listener, context, guard, state_reads, body_bytes } = self;
+        let Host { listener, context, guard, state_reads, body_bytes, settings } = self;
         let open = listener.local_addr().is_ok_and(|address| state_reads.open(address.ip()));
         let is_loopback = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
         let options = ShellOptions { state: StateIsOpen(open), is_loopback, body_bytes };
@@ -204,7 +213,9 @@ impl Host {
             Ok((router, links, shell)) => {
                 let incarnation = context.pid().incarnation.0;
                 let _listed = context.runtime().neighbours().list(incarnation, links);
-                let server = serve(&context, listener, router);
+                let port = Port { listener, handshake: None, settings };
+                let server =
+                    PortServer::counting_in(context.connections().clone(), &context, port, router);
                 let exit = until_exit(&context, main(SharedShell { shell, state_reads })).await;
                 context.set_exit(&exit);
                 server.drain(DRAIN).await;

@@ -49,7 +49,6 @@ mod shell;
 mod tagged;
 mod text;
 mod transport;
-mod write_timeout;
 
 pub use announce::{AnnouncedStore, announce};
 pub use budget::Share;
@@ -74,12 +73,14 @@ pub use request_info::RequestId;
 pub use request_metrics::SuccessSeries;
 pub use routes::{Routes, SharedRoutes};
 pub use secrets::{SECRET_MAX, SECRET_MIN, Secret, SecretError, Secrets};
-pub use serve::{LATE_FRAMES, StreamExecutor};
+pub use serve::{
+    Handler, Handshake, Peer, Port, PortServer, PortSettings, RequestBody, StallPolicy, Urgency,
+};
 pub use shared_shell::SharedShell;
+pub use shell::ExcessConnection;
 pub use tagged::tagged;
 pub use text::decode_text;
 pub use transport::{Sender, Transport};
-pub use write_timeout::WriteTimeout;
 
 /// Calls other services.
 pub type Peers = plinth_api::Client<Transport>;

@@ -1,6 +1,7 @@
 //! What happens around every handler: request id, span, identity checks, caller, time limit,
 //! problem documents, metrics.
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,6 +9,7 @@ use std::time::Duration;
 use axum::extract::{Extension, Request, State};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
+use axum::routing::future::RouteFuture;
 use axum::routing::{MethodRouter, Router, any};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use http_body::Body as _;
@@ -19,6 +21,7 @@ use plinth_api::{
 use plinth_telemetry::{Sampling, ServerCall};
 use plinth_types::{ClusterId, Incarnation};
 use tokio::time::{Instant, timeout};
+use tower::Service as _;
 use tracing::{Instrument as _, Span};
 
 use crate::audit::{Asked, Audit};
@@ -29,6 +32,7 @@ use crate::rebinding::refuse_foreign_page;
 use crate::request_info::{REQUEST_ID, RequestId, RequestInfo};
 use crate::request_metrics::RequestMetrics;
 use crate::router::{Operation, Route, unhandled};
+use crate::serve::{Handler, Peer, RequestBody};
 use crate::{Caller, Context, Failure, SMALL_BODY};
 
 /// The time a handler may take until its answer begins: more than any long poll waits.
@@ -61,6 +65,23 @@ pub(crate) struct Shell {
 /// The address of a request's sender, among its extensions.
 #[derive(Clone, Copy)]
 pub(crate) struct PeerAddress(pub(crate) SocketAddr);
+
+/// Among a request's extensions if its connection is beyond the port's limit: see [`Peer::is_excess`].
+#[derive(Clone, Copy, Debug)]
+pub struct ExcessConnection;
+
+impl Handler for Router {
+    type Body = axum::body::Body;
+    type Future = RouteFuture<Infallible>;
+
+    fn respond(&self, peer: &Arc<Peer>, mut request: Request<RequestBody>) -> Self::Future {
+        request.extensions_mut().insert(PeerAddress(peer.address));
+        if peer.is_excess {
+            request.extensions_mut().insert(ExcessConnection);
+        }
+        self.clone().call(request)
+    }
+}
 
 /// The state of the layer around one route, or around the fallback for unknown paths.
 struct RouteShell {

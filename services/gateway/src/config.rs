@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use plinth_api::Target;
 use plinth_backup::{Destinations, MemoryBucket};
 use plinth_runtime::{Listener, Stream};
-use plinth_service::{BODY_BUDGET, KnownCoordinators};
+use plinth_service::{BODY_BUDGET, KnownCoordinators, PortSettings};
 use plinth_system_config::JwksSource;
 
 /// Downloads the document at a JWKS URL, or returns why that failed.
@@ -31,6 +31,35 @@ pub struct EtcdPort {
     pub requires_credentials: bool,
 }
 
+/// The limits of etcd's API, each at least 1, and the version that it reports.
+#[derive(Clone, Debug)]
+pub struct EtcdConfig {
+    /// Connections to its port.
+    pub connections: usize,
+    /// Open streams, and calls that wait for a lock or an election. Kubernetes opens a stream for every watch.
+    pub streams: usize,
+    /// Watches on all streams. They share their requests to storages, so each costs only a few kilobytes.
+    pub watches: usize,
+    /// Operations in a Txn, counted as by etcd's `--max-txn-ops`.
+    pub txn_operations: usize,
+    /// The release of etcd that clients are told, as `MAJOR.MINOR.PATCH`.
+    pub version: String,
+}
+
+impl Default for EtcdConfig {
+    fn default() -> EtcdConfig {
+        EtcdConfig {
+            connections: 4_096,
+            streams: 16_384,
+            watches: 32_768,
+            txn_operations: 128,
+            // The last release in which MemberList and Alarm need no credentials. kubeadm requires 3.5.24, and Kubernetes
+            // requests watch progress from 3.5.13 on. It tries RangeStream whatever the version.
+            version: "3.5.27".to_owned(),
+        }
+    }
+}
+
 /// A gateway's configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -48,9 +77,13 @@ pub struct Config {
     pub backup: plinth_backup::Limits,
     /// How long a request may take before it is answered as unavailable. 100 ms to 60 s.
     pub deadline: Duration,
+    /// The settings of etcd's API, if it has a port.
+    pub etcd: EtcdConfig,
+    /// Connections to the HTTP API, at least 1.
+    pub connections: usize,
     /// Requests for data that may be under way at a time, at least 1.
     pub requests: usize,
-    /// Watches that may wait at a time, at least 1.
+    /// Watches of the HTTP API that may wait at a time, at least 1.
     pub watches: usize,
     /// Interactive transactions that may be open at a time, at least 1.
     pub transactions: usize,
@@ -80,6 +113,8 @@ impl Config {
             destinations: Arc::new(MemoryBucket::default()),
             backup: plinth_backup::Limits::default(),
             deadline,
+            etcd: EtcdConfig::default(),
+            connections: PortSettings::default().connections,
             requests: 4_096,
             watches: 2_048,
             transactions: 10_000,
@@ -88,6 +123,14 @@ impl Config {
             watch_bytes: 256 << 20,
             body_bytes: BODY_BUDGET,
         }
+    }
+
+    /// Returns the limits of the HTTP API's port.
+    pub(crate) fn port_settings(&self) -> PortSettings {
+        let default = PortSettings::default();
+        // The limits on requests and watches come first, because their errors explain more.
+        let streams = default.streams.max(2 * self.requests + self.watches);
+        PortSettings { connections: self.connections, streams, ..default }
     }
 
     /// Sets each of the four byte budgets, but none below its minimum.

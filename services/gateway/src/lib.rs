@@ -27,7 +27,7 @@ mod etcd;
 mod gateway;
 mod http;
 
-pub use config::{Config, DownloadJwks, EtcdPort, Handshake};
+pub use config::{Config, DownloadJwks, EtcdConfig, EtcdPort, Handshake};
 pub use http::routes::openapi;
 
 use plinth_client::Database;
@@ -46,7 +46,7 @@ pub fn serve_with_etcd(host: Host, config: Config, etcd: Option<EtcdPort>) -> Se
 }
 
 async fn run(host: Host, mut config: Config, etcd: Option<EtcdPort>) -> Exit {
-    let host = host.with_body_budget(config.body_bytes);
+    let host = host.with_body_budget(config.body_bytes).with_port_settings(config.port_settings());
     let context = host.context();
     if let Some(traces) = &config.traces {
         context.set_trace_ui(traces);

@@ -16,16 +16,17 @@ use plinth_runtime::{Scope, ScopeGuard};
 use tokio::io::{DuplexStream, duplex};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
-use tokio_util::sync::CancellationToken;
 
-use super::protocols::{CONNECTION_STREAMS, Protocols, STREAMS};
-use super::streams::PERIOD;
+use super::PortSettings;
+use super::activity::STALL_LIMIT;
+use super::connection::{IDLE_LIMIT, Protocols};
+use crate::connections::Connections;
 use crate::extract::BODY_TIME;
 
 const LARGE: usize = 1 << 20;
 
 struct Server {
-    protocols: Arc<Protocols>,
+    protocols: Arc<Protocols<Router>>,
     scope: Scope,
     _guard: ScopeGuard,
 }
@@ -40,7 +41,8 @@ impl Server {
             .route("/events", get(async move || Body::from_stream(events())))
             .route("/never", get(pending::<()>));
         let (scope, guard) = Scope::new();
-        let protocols = Arc::new(Protocols::new(scope.clone(), router, false));
+        let protocols =
+            Arc::new(Protocols::new(scope.clone(), PortSettings::default(), None, router));
         Server { protocols, scope, _guard: guard }
     }
 
@@ -50,7 +52,7 @@ impl Server {
         let protocols = Arc::clone(&self.protocols);
         let serving = self.scope.spawn("server", async move {
             let from = ([127, 0, 0, 1], 1).into();
-            drop(protocols.serve(Box::new(far), from, &CancellationToken::new()).await);
+            protocols.serve(Box::new(far), from, false, &Connections::default()).await;
         });
         (near, serving)
     }
@@ -91,7 +93,7 @@ async fn a_stalled_stream_closes_its_connection() {
         let (client, serving) = server.connect(window).await;
         let _unread = send(&client, Method::GET, path).await.await.unwrap();
         assert_eq!(serving.await.unwrap(), Some(()));
-        assert!((PERIOD..=2 * PERIOD).contains(&began.elapsed()), "{path} with {window}");
+        assert_eq!(began.elapsed().as_secs(), STALL_LIMIT.as_secs(), "{path} with {window}");
     }
 }
 
@@ -101,8 +103,8 @@ async fn slow_readers_and_quiet_watches_keep_their_connection() {
     let (client, serving) = server.connect(1 << 14).await;
     let mut events = send(&client, Method::GET, "/events").await.await.unwrap().into_body();
     assert_eq!(events.data().await.unwrap().unwrap(), "first");
-    assert_eq!(read(send(&client, Method::GET, "/large").await, PERIOD / 10).await, LARGE);
-    sleep(10 * PERIOD).await;
+    assert_eq!(read(send(&client, Method::GET, "/large").await, STALL_LIMIT / 10).await, LARGE);
+    sleep(10 * IDLE_LIMIT).await;
     assert!(!serving.is_finished());
     assert_eq!(read(send(&client, Method::GET, "/small").await, Duration::ZERO).await, 5);
     assert_eq!(read(send(&client, Method::HEAD, "/small").await, Duration::ZERO).await, 0);
@@ -113,21 +115,22 @@ async fn idle_and_silent_connections_are_closed() {
     let (server, began) = (Server::new(), Instant::now());
     let (_silent, serving) = server.accept();
     assert_eq!(serving.await.unwrap(), Some(()));
-    assert_eq!(began.elapsed(), PERIOD);
+    assert_eq!(began.elapsed(), IDLE_LIMIT);
 
     let (client, serving) = server.connect(1 << 14).await;
     read(send(&client, Method::GET, "/small").await, Duration::ZERO).await;
     assert_eq!(serving.await.unwrap(), Some(()));
-    assert_eq!(began.elapsed(), 3 * PERIOD);
+    assert_eq!(began.elapsed(), 3 * IDLE_LIMIT);
 }
 
 #[tokio::test(start_paused = true)]
 async fn streams_are_limited_across_connections() {
     let server = Server::new();
     let (mut clients, mut waiting) = (Vec::new(), Vec::new());
-    for _ in 0..STREAMS / CONNECTION_STREAMS {
+    let PortSettings { streams, connection_streams, .. } = PortSettings::default();
+    for _ in 0..streams / connection_streams as usize {
         let (client, _) = server.connect(1 << 14).await;
-        for _ in 0..CONNECTION_STREAMS {
+        for _ in 0..connection_streams {
             waiting.push(send(&client, Method::GET, "/never").await);
         }
         clients.push(client);

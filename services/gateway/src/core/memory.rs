@@ -1,9 +1,12 @@
-//! Bounds the memory of responses by bytes.
+//! Bounds the memory of responses, from the read to the socket.
 //!
 //! A request reserves memory before it reads, and may enlarge its [`Reservation`] as it learns how large the response
 //! is. Responses that grow while they hold memory could wait for each other forever. So one of them at a time may
 //! *overdraw* the budget: it never waits, and its memory comes back when it is sent. No response may exceed the budget,
-//! so all of them together take at most twice that.
+//! so all of them together take at most twice that, before encoding.
+//!
+//! [`Outgoing::attach`] then moves the reservation into the encoded bytes, which the server drops once it has written
+//! them. The server closes the connection of a client that stops reading, and does so sooner if others wait for its memory.
 //!
 //! The reservation of a read also carries its deadline, so that the waits for memory and the reads between them end
 //! within one time limit.
@@ -12,8 +15,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use bytes::Bytes;
+use http::Response;
 use plinth_api::ErrorCode;
-use plinth_service::Failure;
+use plinth_service::{Failure, StallPolicy, Urgency};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
@@ -189,6 +194,22 @@ impl Reservation {
         true
     }
 
+    /// Moves the memory into a new reservation, and leaves this one empty for the next message of a stream.
+    pub(crate) fn take(&mut self) -> Reservation {
+        let empty = Reservation { budget: self.budget.clone(), number: 0, bytes: 0, ..*self };
+        std::mem::replace(self, empty)
+    }
+
+    /// Covers exactly the `bytes` of an encoded message. They are allocated already, so waiting would save nothing. If they
+    /// exceed the budget, later requests wait instead.
+    fn settle(&mut self, bytes: usize) {
+        self.shrink_to(bytes);
+        if bytes > self.bytes.max(UNCOUNTED_BYTES) {
+            self.budget.ledger().used += bytes - self.bytes;
+            self.bytes = bytes;
+        }
+    }
+
     /// Gives back what a response of `bytes` does not need.
     pub(crate) fn shrink_to(&mut self, bytes: usize) {
         let kept = if bytes <= UNCOUNTED_BYTES { 0 } else { bytes.min(self.bytes) };
@@ -205,6 +226,78 @@ impl Reservation {
 impl Drop for Reservation {
     fn drop(&mut self) {
         self.shrink_to(0);
+    }
+}
+
+/// The encoded messages of one response that hold memory and have not been written yet.
+pub(crate) struct Outgoing {
+    /// The budget of each such message.
+    budgets: Mutex<Vec<ResponseBudget>>,
+    /// The urgency while there is none.
+    at_rest: Urgency,
+}
+
+impl Outgoing {
+    pub(crate) fn new() -> Arc<Outgoing> {
+        Arc::new(Outgoing { budgets: Mutex::default(), at_rest: Urgency::Normal })
+    }
+
+    /// As [`Outgoing::new`], for a stream that may stay unread for as long as it holds no counted memory.
+    pub(crate) fn pausable() -> Arc<Outgoing> {
+        Arc::new(Outgoing { budgets: Mutex::default(), at_rest: Urgency::None })
+    }
+
+    fn budgets(&self) -> MutexGuard<'_, Vec<ResponseBudget>> {
+        self.budgets.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Resizes `reservation` to an encoded message, and keeps it until the last part of the result is dropped.
+    pub(crate) fn attach(self: &Arc<Self>, encoded: Bytes, mut reservation: Reservation) -> Bytes {
+        reservation.settle(encoded.len());
+        if reservation.is_empty() {
+            return encoded;
+        }
+
+        self.budgets().push(reservation.budget.clone());
+        Bytes::from_owner(Unsent { encoded, reservation, outgoing: Arc::clone(self) })
+    }
+
+    /// Lets the server find out whether others wait for the memory of `response`, which carries these messages.
+    pub(crate) fn supervise<B>(self: &Arc<Self>, mut response: Response<B>) -> Response<B> {
+        response.extensions_mut().insert(Arc::clone(self) as Arc<dyn StallPolicy>);
+        response
+    }
+}
+
+impl StallPolicy for Outgoing {
+    fn urgency(&self) -> Urgency {
+        match self.budgets().as_slice() {
+            [] => self.at_rest,
+            all if all.iter().all(|budget| budget.ledger().waiting.is_empty()) => Urgency::Normal,
+            _ => Urgency::High,
+        }
+    }
+}
+
+/// An encoded message with its memory.
+struct Unsent {
+    encoded: Bytes,
+    reservation: Reservation,
+    outgoing: Arc<Outgoing>,
+}
+
+impl AsRef<[u8]> for Unsent {
+    fn as_ref(&self) -> &[u8] {
+        &self.encoded
+    }
+}
+
+impl Drop for Unsent {
+    fn drop(&mut self) {
+        let (mut budgets, own) = (self.outgoing.budgets(), &self.reservation.budget);
+        if let Some(index) = budgets.iter().position(|budget| Arc::ptr_eq(&budget.0, &own.0)) {
+            budgets.swap_remove(index);
+        }
     }
 }
 
@@ -293,6 +386,27 @@ mod tests {
         sleep(Duration::from_secs(3)).await;
         reservation.grow_to(MIB).await.unwrap_err();
         assert_eq!(reservation.time_left(), Duration::from_secs(1));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn encoded_bytes_hold_their_size_until_the_last_part_is_dropped() {
+        let (budget, outgoing) = (ResponseBudget::new(4 * MIB), Outgoing::pausable());
+        for size in [MIB, 5 * MIB] {
+            let mut reservation = budget.take(2 * MIB, WAIT).await.unwrap();
+            let tail =
+                outgoing.attach(vec![0; size].into(), reservation.take()).split_off(size - 1);
+            assert!(reservation.is_empty());
+            assert_eq!(budget.ledger().used, size);
+            assert_eq!(outgoing.urgency(), Urgency::Normal);
+
+            let mut waiting = pin!(budget.take(4 * MIB, WAIT));
+            assert!(waiting.as_mut().now_or_never().is_none());
+            assert_eq!(outgoing.urgency(), Urgency::High);
+
+            drop(tail);
+            waiting.now_or_never().unwrap().unwrap();
+            assert_eq!(outgoing.urgency(), Urgency::None);
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -7,15 +7,15 @@ use futures::stream::BoxStream;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use plinth_api::ErrorCode;
 use plinth_etcd::{Code, ResponseHeader, Status};
-use plinth_service::{Caller, Context, KnownUser};
+use plinth_service::{Caller, Context, KnownUser, Peer};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::error::Error;
-use super::server::{Peer, Server};
+use super::server::Server;
 use crate::access::{Credentials, Principal};
 use crate::core::admission::WritePermit;
 use crate::core::engine::Scoped;
-use crate::core::memory::Reservation;
+use crate::core::memory::{Outgoing, Reservation};
 
 /// The term in every header. Patroni rejects a member whose term is below one that it has seen, also after a restore.
 pub(super) const RAFT_TERM: u64 = 1;
@@ -37,6 +37,7 @@ pub(super) enum Effect {
 pub(super) struct Call(Arc<Inner>);
 
 struct Inner {
+    server: Arc<Server>,
     peer: Arc<Peer>,
     /// The method's name in metrics and logs.
     route: &'static str,
@@ -45,6 +46,8 @@ struct Inner {
     /// The first result of authentication, for the audit log only.
     identity: OnceLock<(Caller, Option<KnownUser>)>,
     reservations: Mutex<Vec<Reservation>>,
+    /// Only streams and large responses have this.
+    outgoing: OnceLock<Arc<Outgoing>>,
 }
 
 /// Access to data for one step of a call. It holds one of the gateway's request permits, so drop it before waiting
@@ -64,19 +67,26 @@ impl<'a> Deref for Admission<'a> {
 }
 
 impl Call {
-    pub(super) fn new(peer: Arc<Peer>, route: &'static str, headers: &HeaderMap) -> Call {
+    pub(super) fn new(
+        server: Arc<Server>,
+        peer: Arc<Peer>,
+        route: &'static str,
+        headers: &HeaderMap,
+    ) -> Call {
         // JSON clients prefix gRPC's metadata.
         let token = headers.get("token").or_else(|| headers.get(header::AUTHORIZATION));
         let token = token.or_else(|| headers.get("grpc-metadata-token"));
         let has_leader =
             headers.get("hasleader").or_else(|| headers.get("grpc-metadata-hasleader"));
         Call(Arc::new(Inner {
+            server,
             peer,
             route,
             token: token.filter(|token| !token.is_empty()).cloned(),
             requires_leader: has_leader.is_some_and(|value| value == "true"),
             identity: OnceLock::new(),
             reservations: Mutex::default(),
+            outgoing: OnceLock::new(),
         }))
     }
 
@@ -135,7 +145,7 @@ impl Call {
             _ => return,
         };
         let Inner { peer, route, identity, .. } = &*self.0;
-        peer.server.shell.audit_refusal(route, peer.address, identity.get(), status);
+        self.server().shell.audit_refusal(route, peer.address, identity.get(), status);
     }
 
     /// Returns the `header` field of a response.
@@ -149,7 +159,7 @@ impl Call {
         self.header(header.unwrap_or_default().revision)
     }
 
-    /// Keeps `reservation` until the next response message has been encoded. The encoded form has its own budget.
+    /// Keeps `reservation` for the next response message, until that has been written.
     pub(super) fn keep(&self, reservation: Reservation) {
         if !reservation.is_empty() {
             self.reservations().push(reservation);
@@ -158,6 +168,16 @@ impl Call {
 
     pub(super) fn take_reservations(&self) -> Vec<Reservation> {
         std::mem::take(&mut self.reservations())
+    }
+
+    /// Returns the holder of the response's encoded messages.
+    pub(super) fn outgoing(&self) -> &Arc<Outgoing> {
+        // etcd lets a client leave a stream unread, and the connection may carry all of a program's other calls.
+        self.0.outgoing.get_or_init(Outgoing::pausable)
+    }
+
+    pub(super) fn has_outgoing(&self) -> bool {
+        self.0.outgoing.get().is_some()
     }
 
     fn reservations(&self) -> MutexGuard<'_, Vec<Reservation>> {
@@ -178,7 +198,7 @@ impl Call {
     }
 
     pub(super) fn server(&self) -> &Server {
-        &self.0.peer.server
+        &self.0.server
     }
 
     pub(super) fn context(&self) -> &Context {

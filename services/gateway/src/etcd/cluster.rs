@@ -1,53 +1,21 @@
-//! Status, MemberList, Alarm, and the plain HTTP probes. Every gateway that serves etcd's API is a member.
+//! Status, MemberList, Alarm and Defragment. Every gateway that serves etcd's API is a member.
 
-use http::StatusCode;
 use plinth_etcd::{
-    AlarmAction, AlarmRequest, AlarmResponse, Code, Member, MemberListRequest, MemberListResponse,
-    Status, StatusRequest, StatusResponse,
+    AlarmAction, AlarmRequest, AlarmResponse, Code, DefragmentRequest, DefragmentResponse, Member,
+    MemberListRequest, MemberListResponse, Status, StatusRequest, StatusResponse,
 };
 use plinth_service::Caller;
-use serde_json::{Value, json};
 
 use super::call::RAFT_TERM;
 use super::call::{Call, Effect};
 use super::error::Error;
-use super::server::{Server, member_id};
+use super::server::member_id;
 use crate::cluster::EtcdSurvey;
 use crate::core::import::has_unfinished_import;
 use crate::errors::failed;
 
-/// The release whose behaviour is served. Kubernetes requests progress only from 3.5.13 on.
-const VERSION: &str = "3.5.16";
-const CLUSTER_VERSION: &str = "3.5.0";
 const UNFINISHED_IMPORT: &str = "plinth: an import from etcd has not finished, so keys may be missing; see `Moving \
     from etcd` in docs/etcd.md";
-
-/// Responds to a path that needs no credentials, or returns `None` for any other.
-pub(super) async fn probe(server: &Server, path: &str) -> Option<(StatusCode, Value)> {
-    let health = match path {
-        "/version" => {
-            return Some((
-                StatusCode::OK,
-                json!({"etcdserver": VERSION, "etcdcluster": CLUSTER_VERSION}),
-            ));
-        }
-        "/livez" => Ok(()),
-        // Boxed to keep the future of every call small.
-        "/health" | "/readyz" => Box::pin(health(server)).await,
-        _ => return None,
-    };
-    Some(match health {
-        Ok(()) => (StatusCode::OK, json!({"health": "true", "reason": ""})),
-        Err(reason) => {
-            (StatusCode::SERVICE_UNAVAILABLE, json!({"health": "false", "reason": reason}))
-        }
-    })
-}
-
-async fn health(server: &Server) -> Result<(), String> {
-    server.check_format_level().map_err(|status| status.message)?;
-    server.gateway.readiness().serves().await
-}
 
 /// A gateway that reaches the cluster calls itself the leader, since it accepts writes without forwarding them.
 pub(super) async fn status(call: &Call, _: StatusRequest) -> Result<StatusResponse, Error> {
@@ -55,7 +23,7 @@ pub(super) async fn status(call: &Call, _: StatusRequest) -> Result<StatusRespon
     let server = call.server();
     let mut status = StatusResponse {
         header: call.header(0),
-        version: VERSION.to_owned(),
+        version: server.config().version.clone(),
         raft_term: RAFT_TERM,
         ..Default::default()
     };
@@ -104,6 +72,15 @@ pub(super) async fn member_list(
         client_urls: vec![url],
     });
     Ok(MemberListResponse { header: call.header(0), members: members.collect() })
+}
+
+/// Storages free space by themselves. The call succeeds so that scheduled maintenance jobs keep working.
+pub(super) async fn defragment(
+    call: &Call,
+    _: DefragmentRequest,
+) -> Result<DefragmentResponse, Error> {
+    call.admit(Effect::Read).await?;
+    Ok(DefragmentResponse { header: call.header(0) })
 }
 
 pub(super) async fn alarm(call: &Call, request: AlarmRequest) -> Result<AlarmResponse, Error> {

@@ -1,52 +1,62 @@
 //! Runs one request: finds its method, applies limits and deadlines, and records the outcome.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use http::request::Parts;
 use http::{HeaderMap, Request, Response, StatusCode, header};
-use hyper::body::Incoming;
 use plinth_etcd::{Code, Encoding, Status};
-use plinth_service::SuccessSeries;
+use plinth_service::{Handler, Peer, RequestBody, SuccessSeries};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::Instrument as _;
 
 use super::call::{Call, Responses};
-use super::cluster;
 use super::error::Error;
 use super::input::Input;
 use super::methods::{self, METHODS, Method};
 use super::output::{Body, Output, error_response, http_status, json_response};
-use super::server::Peer;
+use super::probes;
+use super::server::Server;
 
-/// The time limit of a short call whose client has set none, as in the HTTP API.
+/// The longest time until a short call's response begins, as in the HTTP API.
 const SHORT_CALL_LIMIT: Duration = Duration::from_secs(60);
 
 /// Dispatches requests, and caches the metrics of each method.
+#[derive(Clone)]
 pub(super) struct Dispatcher {
-    successes: [SuccessSeries; METHODS.len()],
+    server: Arc<Server>,
+    successes: Arc<[SuccessSeries; METHODS.len()]>,
+}
+
+impl Handler for Dispatcher {
+    type Body = Body;
+    type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+
+    fn respond(&self, peer: &Arc<Peer>, request: Request<RequestBody>) -> Self::Future {
+        let (dispatcher, peer) = (self.clone(), Arc::clone(peer));
+        Box::pin(async move { Ok(dispatcher.dispatch(peer, request).await) })
+    }
 }
 
 impl Dispatcher {
-    pub(super) fn new() -> Dispatcher {
-        Dispatcher { successes: Default::default() }
+    pub(super) fn new(server: Arc<Server>) -> Dispatcher {
+        Dispatcher { server, successes: Arc::default() }
     }
 
-    pub(super) async fn respond(
-        &self,
-        peer: Arc<Peer>,
-        request: Request<Incoming>,
-    ) -> Response<Body> {
+    async fn dispatch(self, peer: Arc<Peer>, request: Request<RequestBody>) -> Response<Body> {
         let started = Instant::now();
         let (head, body) = request.into_parts();
         let kind = head.headers.get(header::CONTENT_TYPE);
         // `curl -d` sends JSON as a form, so every other type is taken for JSON.
         let is_grpc = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
         let encoding = if is_grpc { Encoding::Grpc } else { Encoding::Json };
-        if let Some((status, body)) = cluster::probe(&peer.server, head.uri.path()).await {
+
+        if let Some((status, body)) = probes::respond(&self.server, &head.uri).await {
             return json_response(status, &body);
         }
         let index = match methods::find(encoding, head.uri.path()) {
@@ -61,19 +71,20 @@ impl Dispatcher {
         }
 
         let method = &METHODS[index];
-        let call = Call::new(peer, method.route, &head.headers);
+        let call = Call::new(self.server, peer, method.route, &head.headers);
         let shell = &call.server().shell;
         let span = shell.span(&head, method.route);
         let result =
             run(method, &call, &head, Input { encoding, body }).instrument(span.clone()).await;
         let result = result.map_err(|error| reported(&call, error));
+
         let status = result.as_ref().map_or_else(http_status, |_| StatusCode::OK);
         shell.count(method.route, &self.successes[index], status, started.elapsed());
         if !span.is_none() {
             plinth_telemetry::record_status(&span, status, false);
         }
         match result {
-            Ok(output) => output.into_response(encoding),
+            Ok(output) => output.into_response(&call, encoding),
             Err(error) => {
                 call.audit(&error);
                 error_response(encoding, &error)
@@ -82,38 +93,63 @@ impl Dispatcher {
     }
 }
 
-async fn run(method: &Method, call: &Call, head: &Parts, input: Input) -> Result<Output, Error> {
+/// Returns the permit of a call, or refuses the call. A probe needs no permit.
+fn admit(
+    method: &Method,
+    call: &Call,
+    head: &Parts,
+) -> Result<Option<OwnedSemaphorePermit>, Status> {
+    if method.route == probes::CHECK_ROUTE {
+        return Ok(None);
+    }
+
+    // Clients retry after `Unavailable`, at another gateway if they know one.
     let server = call.server();
+    if call.peer().is_excess {
+        let limit = server.config().connections;
+        let message = format!(
+            "plinth: this gateway has reached its limit of {limit} connections; use another gateway, or raise --etcd-max-connections"
+        );
+        return Err(Status::new(Code::Unavailable, message));
+    }
+
     // A browser sends a page's POST to any address without asking the server first, and this port serves no page.
     if head.headers.contains_key(header::ORIGIN) && !call.has_token() {
         return Err(Status::new(
             Code::PermissionDenied,
             "plinth: a web page may not use etcd's API without a token",
-        )
-        .into());
+        ));
     }
     if call.requires_leader() && server.is_cut_off() {
-        return Err(Status::NO_LEADER.into());
+        return Err(Status::NO_LEADER);
     }
+
     let permits = if method.is_long { &server.streams } else { &server.calls };
-    let permit = Arc::clone(permits).try_acquire_owned().map_err(|_| Status::TOO_MANY_REQUESTS)?;
+    Arc::clone(permits).try_acquire_owned().map(Some).map_err(|_| Status::TOO_MANY_REQUESTS)
+}
+
+async fn run(method: &Method, call: &Call, head: &Parts, input: Input) -> Result<Output, Error> {
+    let permit = admit(method, call, head)?;
     let deadline =
         client_timeout(&head.headers).and_then(|limit| Instant::now().checked_add(limit));
+
     let running = (method.run)(call.clone(), input);
-    if !method.is_long {
+    let output = if method.is_long {
+        tokio::select! {
+            biased;
+            output = running => output?,
+            status = Box::pin(until_interrupted(call, deadline)) => return Err(status.into()),
+        }
+    } else {
         let limit = Instant::now() + SHORT_CALL_LIMIT;
-        return match deadline.filter(|deadline| *deadline < limit) {
-            Some(deadline) => {
-                timeout_at(deadline, running).await.map_err(|_| Status::DEADLINE_EXCEEDED)?
-            }
-            None => timeout_at(limit, running).await.map_err(|_| Status::TIMEOUT)?,
+        let (end, status) = match deadline.filter(|deadline| *deadline < limit) {
+            Some(deadline) => (deadline, Status::DEADLINE_EXCEEDED),
+            None => (limit, Status::TIMEOUT),
         };
-    }
-    let output = tokio::select! {
-        biased;
-        output = running => output?,
-        status = Box::pin(until_interrupted(call, deadline)) => return Err(status.into()),
+        timeout_at(end, running).await.map_err(|_| status)??
     };
+
+    // A short call may also return a stream: a large response in pieces, which may take as long as its client allows.
     Ok(match output {
         Output::Stream(messages) => {
             Output::Stream(supervise(call.clone(), messages, deadline, permit))
@@ -139,7 +175,7 @@ fn supervise(
     call: Call,
     mut messages: Responses<Bytes>,
     deadline: Option<Instant>,
-    permit: OwnedSemaphorePermit,
+    permit: Option<OwnedSemaphorePermit>,
 ) -> Responses<Bytes> {
     Box::pin(async_stream::stream! {
         let _permit = permit;

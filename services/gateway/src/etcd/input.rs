@@ -5,9 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use http_body_util::BodyExt as _;
-use hyper::body::Incoming;
 use plinth_etcd::{Code, Encoding, Message, Status, StreamDecoder};
-use plinth_service::Share;
+use plinth_service::{RequestBody, Share};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::call::{Call, Requests};
@@ -19,7 +18,7 @@ const MESSAGE_TIME: Duration = Duration::from_secs(30);
 /// The unread body of a request.
 pub(super) struct Input {
     pub(super) encoding: Encoding,
-    pub(super) body: Incoming,
+    pub(super) body: RequestBody,
 }
 
 impl Input {
@@ -36,7 +35,11 @@ impl Input {
             }
             Ok::<_, Error>(())
         };
-        timeout(MESSAGE_TIME, receive).await.map_err(|_| too_slow())??;
+        if let Err(error) = timeout(MESSAGE_TIME, receive).await.map_err(|_| too_slow())? {
+            self.body.refuse();
+            return Err(error);
+        }
+
         let decoded = self.encoding.decode(body.into())?;
         share.hold(decoded.memory)?;
         Ok((decoded.message, share))

@@ -7,7 +7,7 @@ use super::call::Call;
 use super::error::Error;
 use super::input::Input;
 use super::output::Output;
-use super::{auth, cluster, election, kv, lease, lock, watch};
+use super::{auth, cluster, election, kv, lease, lock, probes, watch};
 
 /// A method of the API.
 pub(super) struct Method {
@@ -72,7 +72,7 @@ macro_rules! method {
 
 /// The most frequent methods come first.
 #[rustfmt::skip]
-pub(super) static METHODS: [Method; 23] = [
+pub(super) static METHODS: [Method; 26] = [
     method!(unary "/etcdserverpb.KV/Range", "/v3/kv/range", kv::range),
     method!(unary "/etcdserverpb.KV/Put", "/v3/kv/put", kv::put),
     method!(unary "/etcdserverpb.KV/Txn", "/v3/kv/txn", kv::txn),
@@ -96,21 +96,22 @@ pub(super) static METHODS: [Method; 23] = [
     method!(unary "/etcdserverpb.Cluster/MemberList", "/v3/cluster/member/list", cluster::member_list),
     method!(unary "/etcdserverpb.Auth/Authenticate", "/v3/auth/authenticate", auth::authenticate),
     method!(unary "/etcdserverpb.Auth/AuthStatus", "/v3/auth/status", auth::status),
+    method!(unary "/etcdserverpb.Maintenance/Defragment", "/v3/maintenance/defragment", cluster::defragment),
+    method!(unary "/grpc.health.v1.Health/Check", "/v3/health/check", probes::check),
+    method!(server_stream "/grpc.health.v1.Health/Watch", "/v3/health/watch", probes::watch),
 ];
 
 /// Unsupported methods: a prefix of the gRPC path, a prefix of the JSON path without its version, and the advice. The
 /// first match applies.
 #[rustfmt::skip]
-const ALTERNATIVES: [(&str, &str, &str); 9] = [
+const ALTERNATIVES: [(&str, &str, &str); 7] = [
     ("/etcdserverpb.Auth/", "auth/", "manage users and their grants with `plinth users`"),
     ("/etcdserverpb.Cluster/", "cluster/", "change the cluster with `plinth nodes` and `plinth members`"),
     ("/etcdserverpb.Maintenance/Snapshot", "maintenance/snapshot", "use `plinth backup` or `plinth export`"),
-    ("/etcdserverpb.Maintenance/Defragment", "maintenance/defragment", "storages free space by themselves; `plinth shards` shows their sizes"),
     ("/etcdserverpb.Maintenance/Hash", "maintenance/hash", "compare replicas with `plinth check`"),
     ("/etcdserverpb.Maintenance/MoveLeader", "maintenance/transfer-leadership", "every gateway accepts writes; empty a node with `plinth nodes drain`"),
     ("/etcdserverpb.Maintenance/Downgrade", "maintenance/downgrade", "the format level never goes down; `plinth config` shows it"),
     ("/etcdserverpb.KV/RangeStream", "kv/rangestream", "page with Range and a limit, or use `plinth list`"),
-    ("/grpc.health.", "health", "use `GET /health` or `plinth health`"),
 ];
 
 /// Returns the index in [`METHODS`] of the method at `path`.

@@ -2,21 +2,19 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `connections`, `authority`, `cork` | accept connections, and speak HTTP/1 or HTTP/2 on each |
+//! | `port`, `authority` | give the shared HTTP server this port's limits and handshake |
 //! | `dispatch` | finds a request's method, and runs it with its limits, metrics and trace |
 //! | `methods` | the table of methods |
 //! | `input`, `output` | turn bodies into messages and back; nothing else depends on gRPC or JSON |
-//! | `kv`, `lease`, `watch`, `lock`, `election`, `cluster`, `auth` | the handlers |
+//! | `kv`, `lease`, `watch`, `lock`, `election`, `cluster`, `auth`, `probes` | the handlers |
 //! | `call` | a handler's view of its call; the only way to data |
-//! | `server`, `unsent` | the state that all calls share |
+//! | `server` | the state that all calls share |
 
 mod auth;
 mod authority;
 mod call;
 mod cluster;
-mod connections;
 mod convert;
-mod cork;
 mod dispatch;
 mod election;
 mod error;
@@ -27,9 +25,10 @@ mod lock;
 mod methods;
 mod output;
 mod patience;
+mod port;
+mod probes;
 mod server;
 mod turns;
-mod unsent;
 mod watch;
 
-pub(crate) use connections::serve;
+pub(crate) use port::serve;

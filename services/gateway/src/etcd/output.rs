@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -10,17 +11,17 @@ use futures::stream::BoxStream;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use http_body::{Frame, SizeHint};
 use plinth_etcd::{Encoding, Message, Status};
-use plinth_service::HeldBytes;
 use serde_json::json;
 
 use super::call::{Call, Responses};
 use super::error::Error;
-use super::unsent::UNCOUNTED_BYTES;
-use crate::core::memory::Reservation;
+use crate::core::memory::{Reservation, UNCOUNTED_BYTES};
 
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 /// Carries Plinth's explanation of an error whose text etcd has fixed.
 const DETAIL: HeaderName = HeaderName::from_static("plinth-detail");
+/// The longest wait for the memory of a message that no read has reserved.
+const MEMORY_WAIT: Duration = Duration::from_secs(30);
 
 /// The encoded result of a handler.
 pub(super) enum Output {
@@ -41,14 +42,17 @@ impl Output {
         Output::Stream(messages.encoded(call, encoding))
     }
 
-    pub(super) fn into_response(self, encoding: Encoding) -> Response<Body> {
+    pub(super) fn into_response(self, call: &Call, encoding: Encoding) -> Response<Body> {
+        let may_hold_memory = matches!(self, Output::Stream(_)) || call.has_outgoing();
         let body = match self {
             Output::Single(data) => {
                 Body::Whole { data: Some(data), has_trailers: encoding == Encoding::Grpc }
             }
             Output::Stream(messages) => Body::Stream { encoding, messages: Some(messages) },
         };
-        typed(encoding, body)
+
+        let response = typed(encoding, body);
+        if may_hold_memory { call.outgoing().supervise(response) } else { response }
     }
 }
 
@@ -73,7 +77,7 @@ pub(super) struct Room {
     /// The size of the messages that fit, before encoding.
     pub(super) bytes: usize,
     encoding: Encoding,
-    memory: Option<HeldBytes>,
+    memory: Option<Reservation>,
 }
 
 impl Room {
@@ -87,8 +91,7 @@ impl Room {
         if bytes <= uncounted {
             return Ok(Room { bytes: uncounted, encoding, memory: None });
         }
-        let memory = call.server().unsent.reserve(bytes * expansion(encoding)).await;
-        Ok(Room { bytes, encoding, memory: Some(memory.ok_or(Status::TIMEOUT)?) })
+        Ok(Room { bytes, encoding, memory: Some(reserve(call, encoding, bytes).await?) })
     }
 
     /// Encodes the messages, which hold the memory until the last has been written.
@@ -98,8 +101,7 @@ impl Room {
         let Some(memory) = self.memory.filter(|_| size > UNCOUNTED_BYTES) else {
             return parts.into_iter().map(Bytes::from).collect();
         };
-        let (peer, unsent) = (call.peer(), &call.server().unsent);
-        let mut all = unsent.track(parts.concat(), memory, peer.address, peer.abort.clone());
+        let mut all = call.outgoing().attach(parts.concat().into(), memory);
         // Some JSON clients expect one message in each chunk.
         parts.iter().map(|part| all.split_to(part.len())).collect()
     }
@@ -110,23 +112,44 @@ fn expansion(encoding: Encoding) -> usize {
     if encoding == Encoding::Json { 2 } else { 1 }
 }
 
+/// Waits for the memory of messages of `bytes` that no read has reserved.
+async fn reserve(call: &Call, encoding: Encoding, bytes: usize) -> Result<Reservation, Status> {
+    let budget = &call.server().events;
+    // A revision cannot be divided, so one that exceeds the budget takes all of it.
+    let reserving = budget.take((bytes * expansion(encoding)).min(budget.limit()), MEMORY_WAIT);
+    // Boxed to keep the future of every call small. The call may have committed, so the error must not suggest otherwise.
+    Box::pin(reserving).await.map_err(|_| Status::TIMEOUT)
+}
+
+/// Returns an encoded part of a response, which holds the `memory` of its read until it has been written.
+pub(super) async fn piece(
+    call: &Call,
+    encoded: Vec<u8>,
+    memory: Reservation,
+) -> Result<Bytes, Error> {
+    Ok(call.outgoing().attach(encoded.into(), memory))
+}
+
 async fn encode(
     call: &Call,
     encoding: Encoding,
     message: impl Message,
     is_streamed: bool,
 ) -> Result<Bytes, Error> {
-    let _reservations = call.take_reservations();
-    let size = message.encoded_len() * expansion(encoding);
+    let mut reservations = call.take_reservations();
+    let size = message.encoded_len();
     let encode =
         || if is_streamed { encoding.encode_streamed(&message) } else { encoding.encode(&message) };
     if size <= UNCOUNTED_BYTES {
         return Ok(encode().into());
     }
-    let (peer, unsent) = (call.peer(), &call.server().unsent);
-    // The call may have committed, so the error must not suggest otherwise.
-    let memory = unsent.reserve(size).await.ok_or(Status::TIMEOUT)?;
-    Ok(unsent.track(encode(), memory, peer.address, peer.abort.clone()))
+
+    // One reservation is resized to cover the encoded message. Any others end with the decoded one.
+    let memory = match reservations.pop() {
+        Some(memory) => memory,
+        None => reserve(call, encoding, size).await?,
+    };
+    piece(call, encode(), memory).await
 }
 
 /// The body of a response.
@@ -241,7 +264,10 @@ pub(super) fn error_response(encoding: Encoding, error: &Error) -> Response<Body
 }
 
 pub(super) fn json_response(status: StatusCode, body: &serde_json::Value) -> Response<Body> {
-    let mut response = Output::Single(body.to_string().into()).into_response(Encoding::Json);
+    let mut response = typed(
+        Encoding::Json,
+        Body::Whole { data: Some(body.to_string().into()), has_trailers: false },
+    );
     *response.status_mut() = status;
     response
 }
@@ -254,16 +280,4 @@ fn typed(encoding: Encoding, body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     response.headers_mut().insert(header::CONTENT_TYPE, kind);
     response
-}
-
-/// Makes a part of a response ready to be sent. `memory` covers the rows from which it was encoded.
-pub(super) async fn piece(
-    call: &Call,
-    encoded: Vec<u8>,
-    memory: Reservation,
-) -> Result<Bytes, Error> {
-    let (peer, unsent) = (call.peer(), &call.server().unsent);
-    let held = unsent.reserve(encoded.len()).await.ok_or(Status::TIMEOUT)?;
-    drop(memory);
-    Ok(unsent.track(encoded, held, peer.address, peer.abort.clone()))
 }

@@ -1,6 +1,6 @@
 //! The state that all calls of etcd's API share.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,17 +14,15 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::turns::Turns;
-use super::unsent::UnsentBudget;
 use crate::cluster::{EtcdMembers, EtcdSurvey};
-use crate::config::EtcdPort;
+use crate::config::{EtcdConfig, EtcdPort};
+use crate::core::memory::ResponseBudget;
 use crate::gateway::Gateway;
 
 /// The pause between two probes of the cluster.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest pause between two surveys of the members.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(60);
-/// Open streams for each of the configured watches. Kubernetes opens a stream for every watch.
-const STREAMS_PER_WATCH: usize = 8;
 
 pub(super) struct Server {
     pub(super) gateway: Gateway,
@@ -40,19 +38,11 @@ pub(super) struct Server {
     pub(super) calls: Arc<Semaphore>,
     /// Permits for streams, and for calls that wait for a lock or an election.
     pub(super) streams: Arc<Semaphore>,
-    pub(super) unsent: UnsentBudget,
+    /// Memory for messages that no read has reserved, above all watch events. One commit can make thousands of streams
+    /// wait here, and reads must not queue behind them.
+    pub(super) events: ResponseBudget,
     pub(super) stopping: CancellationToken,
     is_cut_off: watch::Sender<bool>,
-}
-
-/// One client's connection.
-pub(super) struct Peer {
-    pub(super) server: Arc<Server>,
-    pub(super) address: SocketAddr,
-    /// The common name of its verified certificate.
-    pub(super) certificate_name: Option<String>,
-    /// Closes the connection at once.
-    pub(super) abort: CancellationToken,
 }
 
 impl Server {
@@ -71,8 +61,8 @@ impl Server {
             members: EtcdMembers::default(),
             turns: Turns::default(),
             calls: Arc::new(Semaphore::new(2 * config.requests)),
-            streams: Arc::new(Semaphore::new(STREAMS_PER_WATCH * config.watches)),
-            unsent: UnsentBudget::new(context.scope().clone(), config.answer_bytes),
+            streams: Arc::new(Semaphore::new(config.etcd.streams)),
+            events: ResponseBudget::new(config.answer_bytes),
             stopping: CancellationToken::new(),
             is_cut_off: watch::Sender::new(false),
             gateway,
@@ -81,6 +71,10 @@ impl Server {
         drop(scope.spawn("probing the cluster for etcd clients", Arc::clone(&server).probe()));
         drop(scope.spawn("surveying etcd members", Arc::clone(&server).keep_surveying()));
         server
+    }
+
+    pub(super) fn config(&self) -> &EtcdConfig {
+        &self.gateway.config().etcd
     }
 
     /// Learns the other members before any client asks, because by then the gateway may be cut off.

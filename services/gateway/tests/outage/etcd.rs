@@ -14,8 +14,8 @@ use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use plinth_etcd::{Code, Encoding, MemberListRequest, MemberListResponse};
-use plinth_gateway::{Config, EtcdPort};
+use plinth_etcd::{Code, Compare, Encoding, MemberListRequest, MemberListResponse, TxnRequest};
+use plinth_gateway::{Config, EtcdConfig, EtcdPort};
 use plinth_runtime::{Accept, Runtime, Scope, ScopeGuard, Stream};
 use plinth_service::{Context, Host, HostOptions, Secrets};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
@@ -24,6 +24,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 const MEMBER_LIST: &str = "/etcdserverpb.Cluster/MemberList";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
+const HEALTH_CHECK: &str = "/grpc.health.v1.Health/Check";
+const SERVING: &[u8] = &[0, 0, 0, 0, 2, 8, 1];
 const LEFT_OPEN: Option<Duration> = Some(Duration::from_secs(3_600));
 const EMPTY_MESSAGE: &[u8] = &[0; 5];
 const ADDRESS: SocketAddr =
@@ -57,6 +59,10 @@ struct Gateway {
 impl Gateway {
     /// The member list repeats `url` twice, which is the only way to a large response without a cluster.
     async fn start(url: &str) -> Gateway {
+        Gateway::with(url, EtcdConfig { streams: 8, ..EtcdConfig::default() }).await
+    }
+
+    async fn with(url: &str, etcd: EtcdConfig) -> Gateway {
         let options = HostOptions {
             service: "gateway-1@node-1".parse().unwrap(),
             bind: "127.0.0.1:0".to_owned(),
@@ -73,12 +79,8 @@ impl Gateway {
             handshake: None,
             requires_credentials: false,
         };
-        let config = Config {
-            requests: 1,
-            watches: 1,
-            answer_bytes: 1 << 20,
-            ..Config::new(Vec::new(), None)
-        };
+        let config =
+            Config { requests: 1, etcd, answer_bytes: 1 << 20, ..Config::new(Vec::new(), None) };
         drop(scope.spawn("gateway", plinth_gateway::serve_with_etcd(host, config, Some(port))));
         Gateway { context, pipes, scope, _end }
     }
@@ -90,9 +92,13 @@ impl Gateway {
     }
 
     async fn client(&self) -> Client {
+        self.client_with_window(64 << 10).await
+    }
+
+    async fn client_with_window(&self, bytes: u32) -> Client {
         let mut builder = http2::Builder::new(TokioExecutor::new());
         let handshake =
-            builder.initial_stream_window_size(64 << 10).handshake(TokioIo::new(self.connect()));
+            builder.initial_stream_window_size(bytes).handshake(TokioIo::new(self.connect()));
         let (sender, connection) = handshake.await.unwrap();
         drop(self.scope.spawn("client", connection));
         Client(sender)
@@ -214,6 +220,7 @@ async fn slow_senders_lose_their_calls_and_connections() {
     let slow = [MEMBER_LIST, MEMBER_LIST, KEEP_ALIVE]
         .map(|path| client.send(path, &[], &[0, 0, 0, 0, 9], LEFT_OPEN));
     assert_eq!(gateway.client().await.call(MEMBER_LIST).await.0, Code::ResourceExhausted);
+    assert_eq!(client.call(HEALTH_CHECK).await.0, Code::Ok, "a probe needs no permit");
     for call in slow {
         assert_eq!(status(call.await).await.0, Code::Cancelled);
     }
@@ -257,10 +264,140 @@ async fn streams_end_when_they_lack_a_required_leader_or_the_gateway_stops() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_beyond_the_limit_waits_for_a_free_slot() {
+async fn a_full_port_refuses_calls_at_once_and_serves_probes() {
+    let gateway =
+        Gateway::with("url", EtcdConfig { connections: 1, ..EtcdConfig::default() }).await;
+    let (admitted, began) = (gateway.client().await, Instant::now());
+    let mut silent: Vec<_> = (0..300).map(|_| gateway.connect()).collect();
+
+    assert!(gateway.exchange("GET /livez HTTP/1.1\r\n\r\n").await.starts_with("HTTP/1.1 200"));
+    assert_eq!(gateway.client().await.call(HEALTH_CHECK).await.0, Code::Ok);
+    let (code, message) = gateway.client().await.call(MEMBER_LIST).await;
+    assert!(code == Code::Unavailable && message.contains("--etcd-max-connections"), "{message}");
+    assert_eq!(admitted.call(MEMBER_LIST).await.0, Code::Ok);
+
+    // The oldest silent connections have been displaced, and the others end soon.
+    assert!(silent[0].read_u8().await.is_err());
+    assert_eq!(began.elapsed().as_secs(), 0);
+    assert!(silent[299].read_u8().await.is_err());
+    assert_eq!(began.elapsed().as_secs(), 10);
+
+    drop(admitted);
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(gateway.client().await.call(MEMBER_LIST).await.0, Code::Ok);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_http1_client_that_does_not_read_gives_way_too() {
+    let gateway = Gateway::start(&"u".repeat(300 << 10)).await;
+    let (mut stalled, began) = (gateway.connect(), Instant::now());
+    stalled.write_all(b"POST /v3/cluster/member/list HTTP/1.1\r\n\r\n").await.unwrap();
+    stalled.read_u8().await.unwrap();
+
+    assert_eq!(gateway.client().await.call(MEMBER_LIST).await.0, Code::Ok);
+    assert_eq!(began.elapsed().as_secs(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_reader_keeps_its_connection_while_others_wait() {
+    let gateway = Gateway::start(&"u".repeat(300 << 10)).await;
+    let (slow, other) = (gateway.client().await, gateway.client().await);
+    let mut body = slow.send(MEMBER_LIST, &[], EMPTY_MESSAGE, None).await.into_body();
+
+    // The client opens its window only after several frames, which takes longer than a stalled client would get.
+    let reading = async {
+        let mut bytes = 0;
+        while let Some(frame) = body.frame().await {
+            bytes += frame.unwrap().data_ref().map_or(0, Bytes::len);
+            sleep(Duration::from_millis(1_500)).await;
+        }
+        bytes
+    };
+    let waiting = async {
+        sleep(Duration::from_secs(10)).await;
+        other.call(MEMBER_LIST).await.0
+    };
+
+    let (bytes, code) = tokio::join!(reading, waiting);
+    assert!(bytes > 600 << 10);
+    assert_eq!(code, Code::Unavailable, "the memory was wanted for a whole timeout");
+    assert_eq!(other.call(MEMBER_LIST).await.0, Code::Ok);
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_connections_and_unread_streams_of_small_messages_stay_open() {
     let gateway = Gateway::start("url").await;
-    let (_silent, began): (Vec<_>, _) =
-        ((0..4_096).map(|_| gateway.connect()).collect(), Instant::now());
-    assert!(gateway.exchange("GET /version HTTP/1.0\r\n\r\n").await.contains("etcdserver"));
-    assert_eq!(began.elapsed().as_secs(), 30);
+    let (idle, paused) = (gateway.client().await, gateway.client_with_window(4).await);
+    assert_eq!(idle.call(MEMBER_LIST).await.0, Code::Ok);
+    let mut unread = paused.send("/grpc.health.v1.Health/Watch", &[], EMPTY_MESSAGE, None).await;
+    sleep(Duration::from_secs(100)).await;
+
+    assert_eq!(idle.call(MEMBER_LIST).await.0, Code::Ok);
+    for part in SERVING.chunks(4) {
+        assert_eq!(unread.frame().await.unwrap().unwrap().into_data().unwrap(), part);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_upload_is_drained_and_a_refused_stream_is_not() {
+    let gateway = Gateway::start("url").await;
+    let mut client = gateway.client().await;
+
+    // The body takes 5 s to send. The second one is refused when it exceeds 3 MiB.
+    for (path, has_length, seconds) in
+        [("/v3/unknown", true, 5), ("/v3/kv/put", true, 5), ("/v3/unknown", false, 0)]
+    {
+        let mut request = Request::post(format!("http://etcd{path}"));
+        if has_length {
+            request = request.header("content-length", 5 << 20);
+        }
+        let pauses = stream::iter([Duration::from_secs(1); 5]).then(sleep);
+        let frames = pauses.map(|()| Ok(Frame::data(Bytes::from(vec![b' '; 1 << 20]))));
+        let request = request.body(StreamBody::new(frames.boxed())).unwrap();
+
+        let began = Instant::now();
+        assert!(client.0.send_request(request).await.unwrap().status().is_client_error());
+        assert_eq!(began.elapsed().as_secs(), seconds, "{path}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn liveness_probes_pass_without_a_cluster() {
+    let gateway = Gateway::start("url").await;
+    sleep(Duration::from_secs(10)).await;
+    for (query, status) in
+        [("exclude=NOSPACE&serializable=true", " 200 "), ("serializable=false", " 503 ")]
+    {
+        let response = gateway.exchange(&format!("GET /health?{query} HTTP/1.0\r\n\r\n")).await;
+        assert!(response.contains(status), "{query}: {response}");
+    }
+
+    let client = gateway.client().await;
+    let checked = client.send(HEALTH_CHECK, &[], EMPTY_MESSAGE, None).await;
+    assert_eq!(checked.collect().await.unwrap().to_bytes(), SERVING);
+    let unknown = client.send(HEALTH_CHECK, &[], b"\0\0\0\0\x03\x0a\x01x", None).await;
+    assert_eq!(status(unknown).await.0, Code::NotFound);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_version_and_the_size_of_a_txn_can_be_set() {
+    let changed =
+        EtcdConfig { version: "3.6.5".to_owned(), txn_operations: 1_024, ..EtcdConfig::default() };
+    for (config, versions, limit) in
+        [(EtcdConfig::default(), ["3.5.27", "3.5.0"], 128), (changed, ["3.6.5", "3.6.0"], 1_024)]
+    {
+        let gateway = Gateway::with("url", config).await;
+        let expected = serde_json::json!({"etcdserver": versions[0], "etcdcluster": versions[1]});
+        let response = gateway.exchange("GET /version HTTP/1.0\r\n\r\n").await;
+        assert!(response.ends_with(&expected.to_string()), "{response}");
+
+        // An admitted Txn fails only because there is no cluster.
+        let client = gateway.client().await;
+        for (count, code) in [(limit, Code::Unavailable), (limit + 1, Code::InvalidArgument)] {
+            let compare = vec![Compare { key: "a".into(), ..Compare::default() }; count];
+            let txn = Encoding::Grpc.encode(&TxnRequest { compare, ..TxnRequest::default() });
+            let response = client.send("/etcdserverpb.KV/Txn", &[], txn.leak(), None).await;
+            assert_eq!(status(response).await.0, code, "{count} compares");
+        }
+    }
 }

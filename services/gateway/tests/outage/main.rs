@@ -236,3 +236,18 @@ async fn more_requests_than_there_are_places_are_told_to_come_again() {
     let problem = asker.problem(Method::GET, "/v1/keys/a", Bytes::new()).await;
     assert_eq!(problem.code, ErrorCode::NotReady);
 }
+
+#[tokio::test]
+async fn a_full_port_refuses_data_requests_and_serves_probes() {
+    let asker = Asker::with(|config| Config { connections: 1, ..config }).await;
+    let _admitted = Runtime::real().network().connect(&asker.address).await.unwrap();
+
+    let problem = asker.problem(Method::GET, "/v1/keys/a", Bytes::new()).await;
+    assert_eq!(problem.code, ErrorCode::Overloaded);
+    assert!(problem.detail.contains("--max-connections"), "{}", problem.detail);
+    for path in ["/livez", "/metrics"] {
+        let response = asker.ask(Method::GET, path, Bytes::new()).await;
+        assert_eq!(response.status(), StatusCode::OK, "{path}");
+        assert_eq!(response.headers()["connection"], "close", "{path}");
+    }
+}

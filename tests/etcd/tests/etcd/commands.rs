@@ -36,6 +36,9 @@ pub(crate) fn etcdctl_works(url: &str) -> Outcome {
 
 fn describes_the_cluster(etcdctl: &Program, url: &str) -> Outcome {
     etcdctl.run(&["endpoint", "health"])?;
+    assert!(
+        etcdctl.run(&["defrag", "--command-timeout=60s"])?.starts_with("Finished defragmenting")
+    );
     assert_eq!(etcdctl.run(&["alarm", "list"])?, "");
     let json = |arguments| anyhow::Ok(serde_json::from_str::<Value>(&etcdctl.run(arguments)?)?);
     // Clients switch to these URLs.

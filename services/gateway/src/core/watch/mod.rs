@@ -33,10 +33,6 @@ use crate::access::{Gatekeeper, Principal};
 use crate::config::Config;
 use crate::errors::failed;
 
-/// The limit on watches in groups, as a multiple of [`Config::watches`]. They share their connections and their
-/// requests to storages, so each costs only a few kilobytes.
-const GROUPED_PER_WATCH: usize = 16;
-
 /// Authorizes and opens watches.
 pub(crate) struct Watches {
     database: Database,
@@ -58,7 +54,7 @@ impl Watches {
         drop(scope.spawn("probing watched shards", contact.clone().run(database.clone())));
         let feeds = Arc::new(Feeds::new(scope.clone(), database.clone(), buffers, contact));
         let permits = WatchPermits::new(Arc::clone(&gatekeeper), config.watches);
-        let grouped_permits = WatchPermits::new(gatekeeper, config.watches * GROUPED_PER_WATCH);
+        let grouped_permits = WatchPermits::new(gatekeeper, config.etcd.watches);
         Watches { database, deadline: config.deadline, permits, grouped_permits, feeds }
     }
 

@@ -53,6 +53,7 @@ pub(super) async fn delete_range(
 }
 
 pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse, Error> {
+    validate::check_size(&request, call.server().config().txn_operations)?;
     let effect = if etcd_may_write(&request) { Effect::Write } else { Effect::Read };
     let scoped = call.admit(effect).await?;
     let (response, memory) = txn::run(&scoped, &call.server().turns, request).await?;

@@ -10,10 +10,31 @@ use plinth_types::{Key, KeyRange, RangeSet};
 
 use crate::etcd::convert::{etcd_key_range, requested_version};
 
-/// The limit on a Txn's longest list. A nested Txn gets what its parents leave, as with etcd's `--max-txn-ops`.
-const LIST_LIMIT: usize = 128;
-/// The limit on the compares and operations of all levels together.
+/// The limit on the compares and operations of all levels together, unless three full lists exceed it.
 const TOTAL_LIMIT: usize = 10_000;
+
+/// Refuses a Txn with too many operations. `limit` bounds its longest list, and a nested Txn gets what its parents leave,
+/// as with etcd's `--max-txn-ops`.
+pub(super) fn check_size(txn: &TxnRequest, limit: usize) -> Result<(), Status> {
+    match count_parts(txn, limit) {
+        Some(parts) if parts <= TOTAL_LIMIT.max(3 * limit) => Ok(()),
+        _ => Err(Status::TOO_MANY_OPS),
+    }
+}
+
+/// Returns the number of compares and operations at all levels, or `None` if a list is too long.
+fn count_parts(txn: &TxnRequest, limit: usize) -> Option<usize> {
+    let lengths = [txn.compare.len(), txn.success.len(), txn.failure.len()];
+    let left = limit.checked_sub(lengths.into_iter().max().unwrap_or(0))?;
+
+    let mut parts = lengths.iter().sum();
+    for operation in txn.success.iter().chain(&txn.failure) {
+        if let Some(Request::Txn(nested)) = &operation.request {
+            parts += count_parts(nested, left)?;
+        }
+    }
+    Some(parts)
+}
 
 /// The keys that a Txn may use, whichever branches it takes.
 #[derive(Debug, Default)]
@@ -27,14 +48,13 @@ pub(super) struct Footprint {
     /// True if that includes a range, which would be costly to read twice, or the compaction floor, which the commit
     /// does not check.
     needs_latest: bool,
-    parts: usize,
 }
 
 impl Footprint {
     /// Validates a Txn and returns its footprint.
     pub(super) fn of(txn: &TxnRequest) -> Result<Footprint, Status> {
         let mut footprint = Footprint::default();
-        footprint.add_txn(txn, LIST_LIMIT)?;
+        footprint.add_txn(txn)?;
         for branch in [&txn.success, &txn.failure] {
             // Nearly every branch has a single plain operation.
             if branch.len() > 1
@@ -58,11 +78,7 @@ impl Footprint {
         self.reads_first && !self.needs_latest && self.written_keys().next().is_some()
     }
 
-    fn add_txn(&mut self, txn: &TxnRequest, limit: usize) -> Result<(), Status> {
-        let lengths = [txn.compare.len(), txn.success.len(), txn.failure.len()];
-        self.parts += lengths.iter().sum::<usize>();
-        let left = limit.checked_sub(lengths.into_iter().max().unwrap_or(0));
-        let left = left.filter(|_| self.parts <= TOTAL_LIMIT).ok_or(Status::TOO_MANY_OPS)?;
+    fn add_txn(&mut self, txn: &TxnRequest) -> Result<(), Status> {
         for compare in &txn.compare {
             let range = self.add_early_read(&compare.key, &compare.range_end)?;
             self.guards.insert(range.from.clone());
@@ -80,7 +96,7 @@ impl Footprint {
                     let range = self.add_early_read(&delete.key, &delete.range_end)?;
                     self.add_write(range, delete.prev_kv);
                 }
-                Request::Txn(nested) => self.add_txn(nested, left)?,
+                Request::Txn(nested) => self.add_txn(nested)?,
             }
         }
         Ok(())
@@ -249,6 +265,7 @@ mod tests {
 
     #[test]
     fn nested_lists_share_the_limit_on_operations() {
+        let error = |success| check_size(&txn(success, Vec::new()), 128).err();
         assert_eq!(error(vec![get("a"); 128]), None);
         assert_eq!(error(vec![get("a"); 129]), Some(Status::TOO_MANY_OPS));
         let with_nested = |length| vec![get("a"), nested(vec![get("a"); length], vec![])];

@@ -57,6 +57,11 @@ impl KeyWatch {
         self.contact.clone()
     }
 
+    /// Returns the memory of the last event.
+    pub(crate) fn take_reservation(&mut self) -> Reservation {
+        self.reservation.take()
+    }
+
     fn key(&self) -> &Key {
         &self.permit.range.from
     }

@@ -167,7 +167,7 @@ pub(crate) struct EventBuffer {
 }
 
 impl EventBuffer {
-    /// Waits for the memory to encode `changes`, which stays reserved until [`EventBuffer::release`].
+    /// Waits for the memory to encode `changes`; see [`EventBuffer::take_reservation`].
     pub(crate) async fn admit(
         &mut self,
         changes: Vec<RowChange>,
@@ -181,7 +181,8 @@ impl EventBuffer {
         Ok(changes.into_iter().map(|change| presenter.change(change)).collect())
     }
 
-    pub(crate) fn release(&mut self) {
-        self.reservation.shrink_to(0);
+    /// Returns the memory of the last admitted changes, if they needed any.
+    pub(crate) fn take_reservation(&mut self) -> Option<Reservation> {
+        (!self.reservation.is_empty()).then(|| self.reservation.take())
     }
 }

@@ -1,20 +1,22 @@
 //! Watches as server-sent events.
 
-use std::convert::Infallible;
 use std::io;
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse as _, Response};
+use bytes::Bytes;
+use futures::{Stream, StreamExt as _};
 use plinth_api::ErrorCode;
 use plinth_api::gateway::{RangeChanges, WatchEvent, WatchedChange};
 use plinth_service::Failure;
 use plinth_types::{VALUE_LIMIT, Version};
 use serde::Serialize;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use super::reserved::in_pieces;
+use crate::core::memory::Outgoing;
 use crate::core::watch::{Fragment, RangeWatch};
 use crate::http::execute::key_watch::KeyWatch;
 use crate::http::execute::reads::EventBuffer;
@@ -55,47 +57,57 @@ struct Unavailable<'a, T> {
 pub(crate) async fn values(mut watch: KeyWatch) -> Result<Response, Failure> {
     let mut contact = watch.contact();
     let mut next = opened(watch.next(KEY_POLL).await)?.map(Some);
-    let stream = async_stream::stream! {
-        let (mut last, mut is_reported) = (None, false);
-        loop {
-            match next {
-                Ok(Some(value)) => {
-                    // After an `unavailable` event, even the same value shows that the stream is current again.
-                    let has_resumed = is_reported && contact.lost().is_none();
-                    is_reported &= !has_resumed;
-                    let event = (has_resumed || value.changed).then(|| {
-                        Event::default().event("value").id(value.version.to_string()).data(json(&value))
-                    });
-                    // An idle stream must not keep a large value.
-                    last = Some(WatchEvent { changed: false, ..value })
-                        .filter(|last| last.value.as_ref().is_none_or(|it| it.0.len() <= VALUE_LIMIT));
-                    if let Some(event) = event {
-                        yield Ok::<_, Infallible>(event);
+    Ok(event_stream(|outgoing| {
+        with_keep_alive(async_stream::stream! {
+            let (mut last, mut is_reported) = (None, false);
+            loop {
+                match next {
+                    Ok(Some(value)) => {
+                        // After an `unavailable` event, even the same value shows that the stream is current again.
+                        let has_resumed = is_reported && contact.lost().is_none();
+                        is_reported &= !has_resumed;
+                        let event = (has_resumed || value.changed).then(|| {
+                            format!("event: value\nid: {}\ndata: {}\n\n", value.version, json(&value))
+                        });
+                        // An idle stream must not keep a large value.
+                        last = Some(WatchEvent { changed: false, ..value })
+                            .filter(|last| last.value.as_ref().is_none_or(|it| it.0.len() <= VALUE_LIMIT));
+                        if let Some(event) = event {
+                            yield outgoing.attach(event.into(), watch.take_reservation());
+                        }
                     }
+                    Ok(None) => {}
+                    Err(failure) if failure.0.retryable => sleep(RETRY).await,
+                    Err(_) => return,
                 }
-                Ok(None) => {}
-                Err(failure) if failure.0.retryable => sleep(RETRY).await,
-                Err(_) => return,
+                if !is_reported && let Some(reason) = contact.lost() {
+                    is_reported = true;
+                    let line = match &last {
+                        Some(position) => format!("data: {}", json(&Unavailable { position, unavailable: &reason })),
+                        // A client that ignores the event's name would take data without a value for a deleted key.
+                        None => format!(": {}", json(&reason)),
+                    };
+                    yield format!("event: unavailable\n{line}\n\n").into();
+                }
+                // A cancelled call makes the next one read the key again.
+                next = tokio::select! {
+                    biased;
+                    () = contact.changed() => Ok(None),
+                    next = watch.next(KEY_POLL) => next.map(Some),
+                };
             }
-            if !is_reported && let Some(reason) = contact.lost() {
-                is_reported = true;
-                let event = Event::default().event("unavailable");
-                yield Ok(match &last {
-                    Some(position) => event.data(json(&Unavailable { position, unavailable: &reason })),
-                    // A client that ignores the event's name would take data without a value for a deleted key.
-                    None => event.comment(json(&reason)),
-                });
-            }
-            // A cancelled call makes the next one read the key again.
-            next = tokio::select! {
-                biased;
-                () = contact.changed() => Ok(None),
-                next = watch.next(KEY_POLL) => next.map(Some),
-            };
+        })
+    }))
+}
+
+/// Adds an empty comment after each silence of [`KEEP_ALIVE`].
+fn with_keep_alive(events: impl Stream<Item = Bytes>) -> impl Stream<Item = io::Result<Bytes>> {
+    async_stream::stream! {
+        let mut events = pin!(events);
+        while let Some(event) = timeout(KEEP_ALIVE, events.next()).await.transpose() {
+            yield Ok(event.unwrap_or(Bytes::from_static(b":\n\n")));
         }
-    };
-    let stream = Sse::new(stream).keep_alive(KeepAlive::new().interval(KEEP_ALIVE));
-    Ok(in_pieces(([UNBUFFERED], stream).into_response()))
+    }
 }
 
 /// Streams the changes of a range as one event per version. The event's id is the version, so a client that resumes
@@ -107,62 +119,75 @@ pub(crate) async fn changes(
     let mut contact = watch.contact();
     // The first wait returns at once, because a client that is cut off before any change needs an id to resume from.
     let mut ready = opened(watch.wait(Duration::ZERO).await)?;
-    let stream = async_stream::stream! {
-        loop {
-            match ready {
-                Ok(true) => {}
-                Ok(false) => yield Ok(position(&watch, contact.lost())),
-                Err(Failure(problem)) if problem.retryable => {
-                    yield Ok(position(&watch, Some(problem.detail)));
-                    sleep(RETRY).await;
-                }
-                Err(Failure(problem)) => {
-                    // A client that has lost access reconnects, perhaps with a newer token.
-                    if !matches!(problem.code, ErrorCode::Unauthenticated | ErrorCode::Forbidden) {
-                        yield Ok(format!("event: problem\ndata: {}\n\n", json(&problem)));
+    Ok(event_stream(|outgoing| {
+        async_stream::stream! {
+            loop {
+                match ready {
+                    Ok(true) => {}
+                    Ok(false) => yield Ok(position(&watch, contact.lost())),
+                    Err(Failure(problem)) if problem.retryable => {
+                        yield Ok(position(&watch, Some(problem.detail)));
+                        sleep(RETRY).await;
                     }
-                    return;
-                }
-            }
-            let mut is_first = true;
-            while let Some(read) = watch.read(FRAGMENT_BYTES).transpose() {
-                let admitted = match read {
-                    Ok(Fragment { version, changes, is_last }) => {
-                        let changes = buffer.admit(changes).await;
-                        changes.map(|changes| encode(version, changes, is_last, &mut is_first))
-                    }
-                    Err(failure) => Err(failure),
-                };
-                match admitted {
-                    Ok(text) => yield Ok(text),
-                    // Break the connection. The client discards the incomplete event and resumes before it.
                     Err(Failure(problem)) => {
-                        yield Err(io::Error::other(problem.detail));
+                        // A client that has lost access reconnects, perhaps with a newer token.
+                        if !matches!(problem.code, ErrorCode::Unauthenticated | ErrorCode::Forbidden) {
+                            yield Ok(format!("event: problem\ndata: {}\n\n", json(&problem)).into());
+                        }
                         return;
                     }
                 }
-                buffer.release();
+                let mut is_first = true;
+                while let Some(read) = watch.read(FRAGMENT_BYTES).transpose() {
+                    let admitted = match read {
+                        Ok(Fragment { version, changes, is_last }) => {
+                            let changes = buffer.admit(changes).await;
+                            changes.map(|changes| encode(version, changes, is_last, &mut is_first))
+                        }
+                        Err(failure) => Err(failure),
+                    };
+                    match admitted {
+                        Ok(text) => yield Ok(match buffer.take_reservation() {
+                            Some(reservation) => outgoing.attach(text.into(), reservation),
+                            None => text.into(),
+                        }),
+                        // Break the connection. The client discards the incomplete event and resumes before it.
+                        Err(Failure(problem)) => {
+                            yield Err(io::Error::other(problem.detail));
+                            return;
+                        }
+                    }
+                }
+                ready = tokio::select! {
+                    biased;
+                    () = contact.changed() => Ok(false),
+                    ready = watch.wait(KEEP_ALIVE) => ready,
+                };
             }
-            ready = tokio::select! {
-                biased;
-                () = contact.changed() => Ok(false),
-                ready = watch.wait(KEEP_ALIVE) => ready,
-            };
         }
-    };
+    }))
+}
+
+/// Returns a response with the stream that `events` builds. The stream attaches large events to the given [`Outgoing`].
+fn event_stream<S>(events: impl FnOnce(Arc<Outgoing>) -> S) -> Response
+where
+    S: Stream<Item = io::Result<Bytes>> + Send + 'static,
+{
+    let outgoing = Outgoing::new();
+    let body = Body::from_stream(events(Arc::clone(&outgoing)));
     let headers =
         [("content-type", "text/event-stream"), ("cache-control", "no-cache"), UNBUFFERED];
-    Ok(in_pieces((headers, Body::from_stream(stream)).into_response()))
+    outgoing.supervise((headers, body).into_response())
 }
 
 /// Encodes an event without changes: `progress`, or `unavailable` if the stream cannot keep up with the cluster.
-fn position(watch: &RangeWatch, unavailable: Option<String>) -> String {
+fn position(watch: &RangeWatch, unavailable: Option<String>) -> Bytes {
     let position = &RangeChanges { changes: Vec::new(), version: watch.version() };
     let (kind, data) = match &unavailable {
         None => ("progress", json(position)),
         Some(unavailable) => ("unavailable", json(&Unavailable { position, unavailable })),
     };
-    format!("event: {kind}\nid: {}\ndata: {data}\n\n", position.version)
+    format!("event: {kind}\nid: {}\ndata: {data}\n\n", position.version).into()
 }
 
 /// Encodes part of an event whose data is a `RangeChanges`. `is_first` tracks whether the next fragment begins one.

@@ -1,9 +1,9 @@
 //! Turns results into HTTP responses.
 
 pub(crate) mod events;
-mod reserved;
 
 use axum::response::{IntoResponse as _, Response};
+use futures::FutureExt as _;
 use http::{HeaderName, HeaderValue};
 use plinth_api::gateway::{KeyAnswer, Written};
 use plinth_api::{Answered, ErrorCode, HEADER_SERVED_BY, HEADER_VERSION};
@@ -11,10 +11,25 @@ use plinth_service::{Body, Failure, Json, tagged};
 use plinth_types::Version;
 use serde::Serialize;
 
-pub(crate) use reserved::until_sent;
-
 use super::parse::Format;
 use super::request::tag;
+use crate::core::memory::{Outgoing, Reservation};
+
+/// Keeps the memory of a response until it has been written or abandoned. Its body must be complete, not a stream.
+pub(crate) fn until_sent(reservation: Reservation, response: Response) -> Response {
+    if reservation.is_empty() {
+        return response;
+    }
+
+    // A body of one buffer is taken without a copy.
+    let (head, body) = response.into_parts();
+    let Some(Ok(encoded)) = axum::body::to_bytes(body, usize::MAX).now_or_never() else {
+        return Failure::new(ErrorCode::Internal, "the response is incomplete").into_response();
+    };
+
+    let outgoing = Outgoing::new();
+    outgoing.supervise(Response::from_parts(head, outgoing.attach(encoded, reservation).into()))
+}
 
 /// Returns a JSON body with the version at which it was read or committed.
 pub(crate) fn json(version: Version, body: impl Serialize) -> Response {

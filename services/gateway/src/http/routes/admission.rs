@@ -3,7 +3,7 @@
 use axum::extract::FromRequestParts;
 use http::request::Parts;
 use plinth_api::ErrorCode;
-use plinth_service::{Caller, Failure, KnownUser};
+use plinth_service::{Caller, ExcessConnection, Failure, KnownUser};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::forward::ON_BEHALF_OF;
@@ -29,6 +29,14 @@ impl FromRequestParts<HttpGateway> for Admitted {
     type Rejection = Failure;
     async fn from_request_parts(parts: &mut Parts, gateway: &HttpGateway) -> Result<Self, Failure> {
         let has_idempotency_key = parts.headers.contains_key(IDEMPOTENCY_KEY);
+        if parts.extensions.get::<ExcessConnection>().is_some() {
+            let limit = gateway.config().connections;
+            let detail = format!(
+                "this gateway has reached its limit of {limit} connections; use another gateway, or raise --max-connections"
+            );
+            let failure = Failure::new(ErrorCode::Overloaded, detail);
+            return Err(if has_idempotency_key { outcome_unknown(failure) } else { failure });
+        }
         let Some(permit) = gateway.request_permit() else {
             let failure = Failure::new(
                 ErrorCode::Overloaded,

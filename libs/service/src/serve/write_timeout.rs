@@ -15,7 +15,7 @@ const PACE: usize = 256 << 10;
 
 /// Fails with [`io::ErrorKind::TimedOut`] where a reader takes neither all that is written nor 256 KiB
 /// of it within `limit`.
-pub struct WriteTimeout {
+pub(super) struct WriteTimeout {
     stream: Stream,
     limit: Duration,
     /// Runs while the reader is behind.
@@ -26,8 +26,7 @@ pub struct WriteTimeout {
 
 impl WriteTimeout {
     /// Wraps a connection.
-    #[must_use]
-    pub fn new(stream: Stream, limit: Duration) -> Self {
+    pub(super) fn new(stream: Stream, limit: Duration) -> Self {
         WriteTimeout { stream, limit, behind: None, taken: 0 }
     }
 

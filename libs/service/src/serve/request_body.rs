@@ -1,4 +1,4 @@
-//! Reads to its end the body of an HTTP/2 request that was refused without a look at it.
+//! Reads to its end the body of an HTTP/2 request that was refused before it had arrived.
 //!
 //! hyper would send the response and reset the stream. That is valid, but some clients, such as Python's httpx, read no
 //! response until they have sent the whole body, and wait forever for a larger window.
@@ -20,19 +20,6 @@ use crate::extract::{BODY_TIME, discard};
 pub(super) struct UnreadBody(oneshot::Receiver<Incoming>);
 
 impl UnreadBody {
-    /// Converts a request for the router. Returns no `UnreadBody` if the client has nothing to send first.
-    pub(super) fn track(request: Request<Incoming>) -> (Request<Body>, Option<UnreadBody>) {
-        if request.version() != Version::HTTP_2
-            || request.body().is_end_stream()
-            || request.headers().contains_key(header::EXPECT)
-        {
-            return (request.map(Body::new), None);
-        }
-        let (sender, receiver) = oneshot::channel();
-        let track = |body| Body::new(TrackedBody { body: Some(body), if_unread: Some(sender) });
-        (request.map(track), Some(UnreadBody(receiver)))
-    }
-
     /// Discards the body, within the limits of time and size that apply to any body.
     pub(super) async fn discard(mut self) {
         if let Ok(body) = self.0.try_recv() {
@@ -42,14 +29,38 @@ impl UnreadBody {
     }
 }
 
-struct TrackedBody {
+/// The body of a request.
+pub struct RequestBody {
     /// `None` only while it is being dropped.
     body: Option<Incoming>,
-    /// `None` after the first read: a handler that begins to read also discards the rest.
-    if_unread: Option<oneshot::Sender<Incoming>>,
+    unread: Option<oneshot::Sender<Incoming>>,
+    /// False after a read. The handler then decides about the rest, which may have exceeded a time limit already.
+    needs_draining: bool,
 }
 
-impl http_body::Body for TrackedBody {
+impl RequestBody {
+    /// Converts a request for its handler. Returns no `UnreadBody` if the client has nothing to send first.
+    pub(super) fn track(
+        request: Request<Incoming>,
+        may_be_stream: bool,
+    ) -> (Request<RequestBody>, Option<UnreadBody>) {
+        let is_upload = request.version() == Version::HTTP_2
+            && (!may_be_stream || request.body().size_hint().exact().is_some())
+            && !request.body().is_end_stream()
+            && !request.headers().contains_key(header::EXPECT);
+        let (unread, receiver) = is_upload.then(oneshot::channel).unzip();
+
+        let track = |body| RequestBody { body: Some(body), unread, needs_draining: true };
+        (request.map(track), receiver.map(UnreadBody))
+    }
+
+    /// Leaves the rest of a partly read body to the server, which drains it before it sends the refusal.
+    pub fn refuse(mut self) {
+        self.needs_draining = true;
+    }
+}
+
+impl http_body::Body for RequestBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
@@ -57,7 +68,7 @@ impl http_body::Body for TrackedBody {
         mut self: Pin<&mut Self>,
         task: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        self.if_unread = None;
+        self.needs_draining = false;
         self.body.as_mut().map_or(Poll::Ready(None), |body| Pin::new(body).poll_frame(task))
     }
 
@@ -70,9 +81,11 @@ impl http_body::Body for TrackedBody {
     }
 }
 
-impl Drop for TrackedBody {
+impl Drop for RequestBody {
     fn drop(&mut self) {
-        if let Some((sender, body)) = self.if_unread.take().zip(self.body.take()) {
+        if self.needs_draining
+            && let Some((sender, body)) = self.unread.take().zip(self.body.take())
+        {
             // The client may have cancelled the request.
             let _ = sender.send(body);
         }

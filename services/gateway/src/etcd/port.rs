@@ -1,0 +1,118 @@
+//! Starts and stops the port, with the limits and the handshake that etcd's clients need.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures::future::{Either, ready};
+use plinth_runtime::Stream;
+use plinth_service::{Port, PortServer, PortSettings, SharedShell};
+use tokio::time::Instant;
+
+use super::authority::LenientAuthority;
+use super::dispatch::Dispatcher;
+use super::server::Server;
+use crate::config::{EtcdPort, Handshake};
+use crate::gateway::Gateway;
+
+/// HTTP/2 streams beyond the limits on calls, for probes, refusals, and responses that are still being written.
+const SPARE_STREAMS: usize = 16_384;
+/// The bytes that a client may send on one HTTP/2 stream ahead of its handler.
+const STREAM_WINDOW: u32 = 256 << 10;
+/// The bytes that a client may send on one connection ahead of its handlers.
+///
+/// h2 charges nearly 256 bytes for each small unread frame, and closes the connection when the charges exceed half of
+/// this window. A client sends each lease renewal or watch request in a frame of its own, of 7 bytes or more, and their
+/// handlers stop reading during a recovery. A stream window full of such frames must fit.
+const CONNECTION_WINDOW: u32 = 2 * 256 * STREAM_WINDOW.div_ceil(7);
+/// The time for calls in flight to finish when the gateway stops.
+const DRAIN: Duration = Duration::from_millis(500);
+/// The most refused certificates that are logged in each [`REFUSAL_WINDOW`].
+const LOGGED_REFUSALS: u64 = 20;
+const REFUSAL_WINDOW: Duration = Duration::from_secs(60);
+
+/// Logs refused certificates, because their clients often see only a closed connection.
+struct RefusalLog {
+    window_start: Instant,
+    in_window: u64,
+}
+
+impl RefusalLog {
+    fn record(&mut self, from: SocketAddr, error: &io::Error) {
+        let mut left_out = 0;
+        if self.window_start.elapsed() >= REFUSAL_WINDOW {
+            left_out = self.in_window.saturating_sub(LOGGED_REFUSALS);
+            (self.window_start, self.in_window) = (Instant::now(), 0);
+        }
+        self.in_window += 1;
+        if self.in_window <= LOGGED_REFUSALS {
+            tracing::warn!(%from, left_out, "refused an etcd client's certificate: {error}");
+        }
+    }
+}
+
+/// The running port.
+pub(crate) struct EtcdService {
+    server: Arc<Server>,
+    port: PortServer,
+}
+
+impl EtcdService {
+    /// Closes the port, ends all streams, and waits briefly for the other calls. Clients continue at another gateway.
+    pub(crate) async fn stop(self) {
+        self.server.stopping.cancel();
+        self.port.drain(DRAIN).await;
+    }
+}
+
+/// Starts serving etcd's API.
+pub(crate) fn serve(gateway: &Gateway, shell: SharedShell, port: EtcdPort) -> EtcdService {
+    tracing::info!(url = port.url, settings = ?gateway.config().etcd, "serving etcd's API");
+    let server = Server::start(gateway.clone(), shell, &port);
+
+    let port = Port {
+        listener: port.listener,
+        handshake: Some(handshake(port.handshake)),
+        settings: settings(&server),
+    };
+    let port = PortServer::start(gateway.context(), port, Dispatcher::new(Arc::clone(&server)));
+    EtcdService { server, port }
+}
+
+fn settings(server: &Server) -> PortSettings {
+    let calls = server.streams.available_permits() + server.calls.available_permits();
+    PortSettings {
+        connections: server.config().connections,
+        streams: calls + SPARE_STREAMS,
+        // A client waits silently at this limit, so the gateway's own limits, which return an error, come first.
+        connection_streams: u32::try_from(calls + 1).unwrap_or(u32::MAX),
+        head_bytes: 16 << 10,
+        stream_window: STREAM_WINDOW,
+        connection_window: CONNECTION_WINDOW,
+        keeps_idle: true,
+        has_request_streams: true,
+        sends_date: false,
+    }
+}
+
+/// Returns a handshake that adds TLS if the port has it, and then admits old Go clients.
+fn handshake(tls: Option<Handshake>) -> plinth_service::Handshake {
+    let refusals = Arc::new(Mutex::new(RefusalLog { window_start: Instant::now(), in_window: 0 }));
+    Box::new(move |stream, from| {
+        let refusals = Arc::clone(&refusals);
+        let opening = match &tls {
+            Some(tls) => Either::Left(tls(stream)),
+            None => Either::Right(ready(Ok((stream, None)))),
+        };
+
+        Box::pin(async move {
+            let (stream, certificate_name) = opening.await.inspect_err(|error| {
+                if error.kind() == io::ErrorKind::PermissionDenied {
+                    refusals.lock().unwrap_or_else(PoisonError::into_inner).record(from, error);
+                }
+            })?;
+            Ok((Box::new(LenientAuthority::new(stream)) as Stream, certificate_name))
+        })
+    })
+}
