@@ -9,6 +9,7 @@ mod connection;
 mod drill;
 mod dump;
 mod environment;
+mod gateway_limits;
 mod help;
 mod keys;
 mod launch;
@@ -38,6 +39,7 @@ pub(crate) use connection::GATEWAY;
 pub use connection::{AskArgs, HealthArgs};
 pub use drill::{DrillAction, DrillArgs, FaultArgs, FreezeArgs, LocalClusterArgs};
 pub use dump::{EtcdSourceArgs, ExportArgs, ExportFormat, ImportArgs, ImportFormat};
+pub use gateway_limits::{EtcdOptionArgs, GatewayLimitArgs};
 pub use keys::{
     AddArgs, ConditionArgs, DeleteArgs, GetArgs, KeyArgs, ListArgs, PutArgs, TransactionArgs,
     WatchArgs,

@@ -5,6 +5,7 @@ mod certificate_handover;
 mod certificate_monitor;
 pub(crate) mod dev;
 mod etcd;
+pub mod gateway_limits;
 pub mod in_process;
 mod jwks;
 pub mod limits;

@@ -7,6 +7,8 @@ use plinth_service::StateReads;
 use plinth_tls::Plaintext;
 use plinth_types::{NodeId, ServiceKind, ServiceName, Zone};
 
+use super::gateway_limits::GatewayLimitArgs;
+
 /// Where a service listens that is not told where: at any port, on loopback.
 pub(crate) const ANYWHERE: &str = "127.0.0.1:0";
 
@@ -207,6 +209,9 @@ pub struct GatewayArgs {
     /// etcd's API.
     #[command(flatten)]
     pub etcd: EtcdArgs,
+    /// The limits of gateways.
+    #[command(flatten)]
+    pub limits: GatewayLimitArgs,
 }
 
 /// The flags of `plinth foreman`.
@@ -250,6 +255,9 @@ pub struct NodeArgs {
     /// etcd's API at the node's gateway.
     #[command(flatten)]
     pub etcd: EtcdArgs,
+    /// The limits of gateways.
+    #[command(flatten)]
+    pub limits: GatewayLimitArgs,
     /// Run all of the node's services in one process. This uses less memory and speeds up lone requests, but the services
     /// fail together
     #[arg(long, env = "PLINTH_ONE_PROCESS")]
@@ -283,6 +291,9 @@ pub struct StartArgs {
     /// Memory and threads.
     #[command(flatten)]
     pub resources: ResourceArgs,
+    /// The limits of gateways.
+    #[command(flatten)]
+    pub limits: GatewayLimitArgs,
     /// Traces and logs. Without --otlp, a trace store is started too.
     #[command(flatten)]
     pub telemetry: TelemetryArgs,
@@ -314,7 +325,7 @@ pub struct UpArgs {
     /// certificate or a token. Needs TLS and --etcd-port
     #[arg(long, value_name = "FILE")]
     pub etcd_client_ca: Option<PathBuf>,
-    /// Turn etcd's API off, and forget --etcd-port and --etcd-client-ca, which otherwise stay in effect at later starts
+    /// Turn etcd's API off, and forget the --etcd-* flags, which otherwise stay in effect at later starts
     #[arg(long, conflicts_with = "etcd_client_ca")]
     pub no_etcd: bool,
     /// Run one process per node instead of one per service, which uses less memory and speeds up lone requests

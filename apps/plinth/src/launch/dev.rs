@@ -38,10 +38,11 @@ pub(crate) fn dev(disk: MakeDisk, args: &DevArgs) -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return output::failure(&error.into()),
     };
-    let world = process::real_world(
+    let mut world = process::real_world(
         disk,
         Resources::of(args.start.resources, prepared.cluster.nodes.len()),
     );
+    world.tuning.gateway.flags = args.start.limits.clone();
     let result = runtime.block_on(run(world, args, prepared, started));
     runtime.shutdown_timeout(process::CLOSE_STORES);
     let code = result.map_or_else(|error| output::failure(&error), |()| ExitCode::SUCCESS);

@@ -1,10 +1,12 @@
-//! What services are given that is not the operator's to change. A process takes what it comes with; a
+//! The limits that services are started with. A process derives them from its memory and flags; a
 //! simulation draws other limits, so that what is bounded meets its bounds, and founds larger clusters.
 
 use std::sync::Arc;
 
 use plinth_backup::{Destinations, RealDestinations};
 use plinth_system_config::{FORMAT_LEVEL, ShardMap};
+
+use super::gateway_limits::GatewayLimits;
 
 /// The limits of every kind of service that has any, and the shards of a new cluster.
 #[derive(Clone, Debug)]
@@ -25,6 +27,8 @@ pub struct Tuning {
     pub storage: plinth_storage::Limits,
     /// Bytes for each of a gateway's four budgets: transactions, responses, watches and request bodies.
     pub gateway_budget: usize,
+    /// A gateway's limits on connections, requests and watches.
+    pub gateway: GatewayLimits,
     /// The sizes and intervals of backups.
     pub backup: plinth_backup::Limits,
     /// Opens the destinations of backups.
@@ -42,6 +46,7 @@ impl Default for Tuning {
             log: Default::default(),
             storage: Default::default(),
             gateway_budget: 256 << 20,
+            gateway: GatewayLimits::default(),
             backup: Default::default(),
             destinations: Arc::new(RealDestinations),
         }

@@ -24,7 +24,7 @@ use super::resources::Resources;
 use super::roster::{self, ForemanLaunch, World, default_statics};
 use super::settings::Launch;
 use super::temporary::refuse_start;
-use crate::cli::{ANYWHERE, EtcdArgs, ForemanArgs, LogFormat, NodeArgs};
+use crate::cli::{ANYWHERE, EtcdArgs, ForemanArgs, GatewayLimitArgs, LogFormat, NodeArgs};
 use crate::files::cluster_file::ClusterFile;
 
 /// The file in the node's directory with the foreman's last address.
@@ -48,13 +48,22 @@ pub(crate) fn node(disk: MakeDisk, args: &NodeArgs) -> ExitCode {
     let threads = if args.one_process { Threads::Many } else { Threads::One };
     let service = &args.foreman.service;
     // The foreman only checks the flags for etcd's API, and leaves the port to its gateway.
-    process::run_with(disk, ServiceKind::Foreman, service, &args.etcd, threads, |world, launch| {
-        let statics = args.statics.clone().unwrap_or_else(|| {
-            let is_told = args.coordinator.is_some();
-            default_statics(&launch.cluster, &launch.service, is_told)
-        });
-        run(world, launch, args.clone(), statics)
-    })
+    process::run_with(
+        disk,
+        ServiceKind::Foreman,
+        service,
+        &args.etcd,
+        threads,
+        |mut world, launch| {
+            // With --one-process, the gateway runs in this world.
+            world.tuning.gateway.flags = args.limits.clone();
+            let statics = args.statics.clone().unwrap_or_else(|| {
+                let is_told = args.coordinator.is_some();
+                default_statics(&launch.cluster, &launch.service, is_told)
+            });
+            run(world, launch, args.clone(), statics)
+        },
+    )
 }
 
 /// Runs a foreman that starts only what directors ask for.
@@ -65,6 +74,7 @@ pub(crate) fn foreman(disk: MakeDisk, args: &ForemanArgs) -> ExitCode {
         coordinator: None,
         gateway_bind: ANYWHERE.to_owned(),
         etcd: EtcdArgs::default(),
+        limits: GatewayLimitArgs::default(),
         one_process: false,
         parent_pipe: false,
         lock_patience: 0,
@@ -204,6 +214,7 @@ fn worker_arguments(args: &NodeArgs, cluster: &ClusterFile, order: &WorkerOrder)
         ServiceKind::Gateway => {
             flag("--bind", args.gateway_bind.clone().into());
             etcd_flags(&args.etcd).for_each(|(name, value)| flag(name, value));
+            args.limits.flags().for_each(|(name, value)| flag(name, value.into()));
         }
         // It listens where the cluster file says, unless the node is told otherwise. Without these flags the
         // foreman's own PLINTH_BIND and PLINTH_ADVERTISE would count, which it inherits.

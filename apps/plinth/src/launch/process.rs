@@ -62,7 +62,9 @@ pub(crate) fn allow_open_files() {
 
 /// The real world.
 pub(crate) fn real_world(disk: MakeDisk, resources: Resources) -> World {
-    let (tuning, engine_bytes) = resources.divide();
+    let (mut tuning, engine_bytes) = resources.divide();
+    tuning.gateway.open_files =
+        getrlimit(Resource::Nofile).current.and_then(|files| files.try_into().ok());
     World { runtime: Runtime::real(), disk: disk(engine_bytes), tuning }
 }
 
@@ -105,7 +107,10 @@ pub(crate) fn run(disk: MakeDisk, kind: ServiceKind, args: &ServiceArgs) -> Exit
 /// Runs a gateway as this process.
 pub(crate) fn run_gateway(disk: MakeDisk, args: &GatewayArgs) -> ExitCode {
     let threads = Threads::Several(Resources::of(args.service.resources, 1).threads);
-    run_with(disk, ServiceKind::Gateway, &args.service, &args.etcd, threads, roster::run)
+    run_with(disk, ServiceKind::Gateway, &args.service, &args.etcd, threads, |mut world, launch| {
+        world.tuning.gateway.flags = args.limits.clone();
+        roster::run(world, launch)
+    })
 }
 
 /// Runs whatever is made of a launch as this process.

@@ -48,6 +48,7 @@ impl Resources {
         let share = |parts_in_32: usize, least: usize, most: usize| {
             (self.memory / 32 * parts_in_32).clamp(least, most)
         };
+        tuning.gateway.memory = self.memory;
         tuning.gateway_budget = share(2, 32 * MIB, tuning.gateway_budget);
         tuning.storage.window_bytes = share(3, 48 * MIB, tuning.storage.window_bytes);
         tuning.storage.replaced_bytes = share(3, 48 * MIB, tuning.storage.replaced_bytes);

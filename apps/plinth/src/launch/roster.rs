@@ -235,7 +235,7 @@ async fn serve(world: World, launch: Launch, host: Host) -> Exit {
                 download_jwks: super::jwks::download,
                 destinations: tuning.destinations,
                 backup: tuning.backup,
-                ..config
+                ..tuning.gateway.apply(config, etcd.is_some())
             };
             let address = host.context().pid().address.clone();
             let port = OptionFuture::from(etcd.map(|etcd| etcd.bind(&runtime, &address)));

@@ -119,7 +119,8 @@ async fn leases_of_others_are_invisible(ann: &Session, bob: &Session) -> Outcome
 fn a_client_certificate_names_a_user() -> Outcome {
     let (trusted, untrusted) = (Certificates::new()?, Certificates::new()?);
     let flags = ["--one-process", "--tls", "--etcd-client-ca", &trusted.authority()];
-    let plinth = Plinth::start(&[&["up", "--nodes", "1"], &flags[..]].concat())?;
+    let plinth =
+        Plinth::start(&[&["up", "--nodes", "1", "--etcd-version=3.6.5"], &flags[..]].concat())?;
     // Everything below relies on the flags being remembered.
     let (url, up) = (plinth.url(), ["up", "--one-process"]);
     let plinth = plinth.restart(&up)?;
@@ -132,6 +133,7 @@ fn a_client_certificate_names_a_user() -> Outcome {
 
     let kube = with(trusted.issue("kube")?);
     kube.run(&["put", "elsewhere", "0"])?;
+    assert!(kube.run(&["endpoint", "status"])?.contains(" 3.6.5,"));
     plinth.anonymous_cli.fails(&["get", "elsewhere"], "--etcd-client-ca")?;
     assert_eq!(plinth.cli.run(&["get", "elsewhere"])?, "0");
 

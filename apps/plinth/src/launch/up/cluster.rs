@@ -10,6 +10,7 @@ use plinth_api::HEADER_CLUSTER;
 use plinth_service::Secrets;
 use plinth_types::NodeId;
 
+use crate::cli::GatewayLimitArgs;
 use crate::connection::tls;
 use crate::files::cluster_file::ClusterFile;
 use crate::files::data_dir::{self, node_directory};
@@ -29,6 +30,8 @@ pub(crate) struct Cluster {
     pub(crate) etcd_binds: BTreeMap<NodeId, String>,
     /// The authorities of etcd clients' certificates.
     pub(crate) etcd_client_ca: Option<PathBuf>,
+    /// The limits of its gateways.
+    pub(crate) limits: GatewayLimitArgs,
     /// The directory with the certificates, where it uses TLS.
     pub(crate) tls: Option<PathBuf>,
 }

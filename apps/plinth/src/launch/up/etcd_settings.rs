@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, ensure};
 use serde::{Deserialize, Serialize};
 
-use crate::cli::UpArgs;
+use crate::cli::{EtcdOptionArgs, UpArgs};
 use crate::launch::ports;
 
 /// The file in the data directory. It exists only while etcd's API is on.
@@ -19,6 +19,8 @@ pub(super) struct EtcdSettings {
     pub(super) port: Option<u16>,
     /// An absolute path. The file is not copied, so that gateways notice changes to it.
     pub(super) client_ca: Option<PathBuf>,
+    #[serde(default)]
+    pub(super) options: EtcdOptionArgs,
 }
 
 impl EtcdSettings {
@@ -32,8 +34,9 @@ impl EtcdSettings {
             format!("{} cannot be read; remove it, and give the etcd flags again", path.display())
         })?;
         let port = args.start.etcd_port.or(remembered.port);
+        let options = args.start.limits.etcd.clone().or(remembered.options);
         let Some(file) = args.etcd_client_ca.as_ref().or(remembered.client_ca.as_ref()) else {
-            return Ok(EtcdSettings { port, client_ca: None });
+            return Ok(EtcdSettings { port, client_ca: None, options });
         };
         let origin = if args.etcd_client_ca.is_some() {
             ""
@@ -45,7 +48,7 @@ impl EtcdSettings {
         let file = file.canonicalize().with_context(|| {
             format!("--etcd-client-ca {}{origin} cannot be read", file.display())
         })?;
-        Ok(EtcdSettings { port, client_ca: Some(file) })
+        Ok(EtcdSettings { port, client_ca: Some(file), options })
     }
 
     /// Fails if the port is taken. The usual advice to omit the flag would not help here.

@@ -231,6 +231,7 @@ fn arguments(
     if let Some(file) = &cluster.etcd_client_ca {
         flag("--etcd-client-ca", path(file.clone()));
     }
+    cluster.limits.flags().for_each(|(name, value)| flag(name, value));
     flag("--lock-patience", LOCK_PATIENCE.to_owned());
     if let Some(tls) = &cluster.tls {
         flag("--tls-dir", path(tls.join(node.as_str())));

@@ -82,6 +82,7 @@ pub(crate) fn for_up(
     let cluster = &mut prepared.cluster;
     etcd.save(&cluster.data_dir)?;
     cluster.etcd_client_ca = etcd.client_ca;
+    cluster.limits.etcd = etcd.options;
     if has_tls {
         let tls = data_dir::tls_path(&cluster.data_dir);
         let file = &cluster.file;
@@ -151,6 +152,7 @@ fn prepare(
         nodes: gateways,
         etcd_binds,
         etcd_client_ca: None,
+        limits: start.limits.clone(),
         tls: None,
     };
     Ok(Prepared { cluster, jaeger_port, lock })

@@ -1,0 +1,99 @@
+//! Derives a gateway's limits from its flags, its node's memory and the limit on open files.
+
+use plinth_gateway::{Config, EtcdConfig};
+
+use crate::cli::GatewayLimitArgs;
+
+/// The defaults grow with memory up to this many MiB.
+const LARGEST_MIB: usize = 8 << 10;
+/// Open files that are left for excess connections, connections to other services, and stores in the same process.
+const RESERVED_FILES: usize = 1_024;
+
+/// The inputs of a gateway's limits. The default leaves those of [`Config::new`] unchanged.
+#[derive(Clone, Debug, Default)]
+pub struct GatewayLimits {
+    /// The operator's choices.
+    pub flags: GatewayLimitArgs,
+    /// The node's memory in bytes.
+    pub memory: usize,
+    /// The process's limit on open files, if it has one.
+    pub open_files: Option<usize>,
+}
+
+impl GatewayLimits {
+    /// Sets the limits of `config`, whose own values are the lowest defaults.
+    pub(super) fn apply(&self, mut config: Config, has_etcd: bool) -> Config {
+        let (flags, mib) = (&self.flags, (self.memory >> 20).min(LARGEST_MIB));
+        let choose = |flag: Option<usize>, per_mib: usize, least: usize| {
+            flag.unwrap_or(least.max(per_mib * mib))
+        };
+        let least_connections = config.connections;
+
+        config.connections = choose(flags.max_connections, 4, config.connections);
+        config.requests = choose(flags.max_requests, 4, config.requests);
+        config.watches = choose(flags.max_watches, 2, config.watches);
+        config.etcd = EtcdConfig {
+            connections: choose(flags.etcd.etcd_max_connections, 12, config.etcd.connections),
+            streams: choose(flags.etcd.etcd_max_streams, 32, config.etcd.streams),
+            watches: choose(flags.etcd.etcd_max_watches, 64, config.etcd.watches),
+            txn_operations: flags.etcd.etcd_max_txn_ops.unwrap_or(config.etcd.txn_operations),
+            version: flags.etcd.etcd_version.clone().unwrap_or(config.etcd.version),
+        };
+
+        // A process without a free descriptor cannot even accept a connection to refuse it.
+        let wanted = [config.connections, if has_etcd { config.etcd.connections } else { 0 }];
+        let fitted = self.open_files.map_or(wanted, |files| fit(wanted, files, least_connections));
+        if fitted != wanted {
+            [config.connections, config.etcd.connections] = fitted;
+            tracing::info!(
+                open_files = self.open_files,
+                http = config.connections,
+                etcd = config.etcd.connections,
+                "the limit on open files lowers the limits on connections; raise `ulimit -Hn` to serve more"
+            );
+        }
+        config
+    }
+}
+
+/// Scales the connections of the ports down to the open files. Each port keeps `least` if it could have that many alone,
+/// because few gateways fill both.
+fn fit(wanted: [usize; 2], open_files: usize, least: usize) -> [usize; 2] {
+    let available = open_files - (open_files / 8).max(RESERVED_FILES).min(open_files / 2);
+    let total: usize = wanted.iter().sum();
+    if total <= available {
+        return wanted;
+    }
+    wanted.map(|count| (count * available / total).max(count.min(least).min(available)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn counts(limits: &GatewayLimits) -> [usize; 6] {
+        let Config { connections, requests, watches, etcd, .. } =
+            limits.apply(Config::new(Vec::new(), None), true);
+        [connections, requests, watches, etcd.connections, etcd.streams, etcd.watches]
+    }
+
+    #[test]
+    fn defaults_follow_memory_and_flags_replace_them() {
+        let with = |mib: usize| GatewayLimits { memory: mib << 20, ..GatewayLimits::default() };
+        assert_eq!(counts(&with(0)), [4_096, 4_096, 2_048, 4_096, 16_384, 32_768]);
+        assert_eq!(counts(&with(1_024)), [4_096, 4_096, 2_048, 12_288, 32_768, 65_536]);
+        assert_eq!(counts(&with(65_536)), counts(&with(1_024)).map(|count| 8 * count));
+
+        let mut limits = with(1_024);
+        limits.flags.max_requests = Some(7);
+        limits.flags.etcd.etcd_max_connections = Some(50_000);
+        assert_eq!(counts(&limits), [4_096, 7, 2_048, 50_000, 32_768, 65_536]);
+    }
+
+    #[test]
+    fn connections_leave_files_for_the_rest_of_the_process() {
+        assert_eq!(fit([4_096, 12_288], 20_000, 4_096), [4_096, 12_288]);
+        assert_eq!(fit([32_768, 98_304], 20_000, 4_096), [4_375, 13_125]);
+        assert_eq!(fit([4_096, 0], 4_096, 4_096), [3_072, 0]);
+    }
+}
