@@ -16,9 +16,9 @@
 mod apply;
 mod budget;
 mod chains;
+mod feed;
 mod item;
 mod loads;
-mod feed;
 mod lookups;
 mod reads;
 mod runs;

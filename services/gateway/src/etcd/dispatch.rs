@@ -149,11 +149,15 @@ async fn run(method: &Method, call: &Call, head: &Parts, input: Input) -> Result
         timeout_at(end, running).await.map_err(|_| status)??
     };
 
-    // A short call may also return a stream: a large response in pieces, which may take as long as its client allows.
     Ok(match output {
         Output::Stream(messages) => {
             Output::Stream(supervise(call.clone(), messages, deadline, permit))
         }
+        // A stopping gateway finishes this response or closes the connection. Clients retry after that, but not after an error
+        // inside a message.
+        Output::Pieces(pieces) => Output::Pieces(Box::pin(pieces.inspect(move |_| {
+            let _held = &permit;
+        }))),
         single @ Output::Single(_) => single,
     })
 }

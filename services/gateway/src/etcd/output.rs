@@ -1,6 +1,6 @@
 //! Turns messages and errors into HTTP responses.
 
-use std::convert::Infallible;
+use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -27,6 +27,8 @@ const MEMORY_WAIT: Duration = Duration::from_secs(30);
 pub(super) enum Output {
     Single(Bytes),
     Stream(Responses<Bytes>),
+    /// One large message.
+    Pieces(Responses<Bytes>),
 }
 
 impl Output {
@@ -43,12 +45,15 @@ impl Output {
     }
 
     pub(super) fn into_response(self, call: &Call, encoding: Encoding) -> Response<Body> {
-        let may_hold_memory = matches!(self, Output::Stream(_)) || call.has_outgoing();
+        let may_hold_memory = !matches!(self, Output::Single(_)) || call.has_outgoing();
         let body = match self {
             Output::Single(data) => {
                 Body::Whole { data: Some(data), has_trailers: encoding == Encoding::Grpc }
             }
-            Output::Stream(messages) => Body::Stream { encoding, messages: Some(messages) },
+            Output::Pieces(pieces) if encoding == Encoding::Json => Body::JsonPieces(pieces),
+            Output::Stream(messages) | Output::Pieces(messages) => {
+                Body::Stream { encoding, messages: Some(messages) }
+            }
         };
 
         let response = typed(encoding, body);
@@ -122,12 +127,8 @@ async fn reserve(call: &Call, encoding: Encoding, bytes: usize) -> Result<Reserv
 }
 
 /// Returns an encoded part of a response, which holds the `memory` of its read until it has been written.
-pub(super) async fn piece(
-    call: &Call,
-    encoded: Vec<u8>,
-    memory: Reservation,
-) -> Result<Bytes, Error> {
-    Ok(call.outgoing().attach(encoded.into(), memory))
+pub(super) fn piece(call: &Call, encoded: Vec<u8>, memory: Reservation) -> Bytes {
+    call.outgoing().attach(encoded.into(), memory)
 }
 
 async fn encode(
@@ -149,28 +150,40 @@ async fn encode(
         Some(memory) => memory,
         None => reserve(call, encoding, size).await?,
     };
-    piece(call, encode(), memory).await
+    Ok(piece(call, encode(), memory))
 }
 
 /// The body of a response.
 pub(super) enum Body {
-    Whole { data: Option<Bytes>, has_trailers: bool },
-    Stream { encoding: Encoding, messages: Option<BoxStream<'static, Result<Bytes, Error>>> },
+    Whole {
+        data: Option<Bytes>,
+        has_trailers: bool,
+    },
+    Stream {
+        encoding: Encoding,
+        messages: Option<BoxStream<'static, Result<Bytes, Error>>>,
+    },
+    /// An error aborts this body, because its status of 200 has been sent.
+    JsonPieces(Responses<Bytes>),
 }
 
 impl http_body::Body for Body {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = io::Error;
 
     fn poll_frame(
         self: Pin<&mut Self>,
         task: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
         let frame = match self.get_mut() {
             Body::Whole { data, has_trailers } => match data.take() {
                 Some(data) => Some(Frame::data(data)),
                 None => std::mem::take(has_trailers).then(success),
             },
+            Body::JsonPieces(pieces) => {
+                let abort = |error: Error| io::Error::other(error.status().message.to_string());
+                return pieces.poll_next_unpin(task).map_ok(Frame::data).map_err(abort);
+            }
             Body::Stream { messages: None, .. } => None,
             Body::Stream { encoding, messages: open @ Some(_) } => {
                 let next = open

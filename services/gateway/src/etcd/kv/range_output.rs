@@ -1,11 +1,11 @@
 //! The handlers of Range and RangeStream, which send a response of any size in bounded memory.
 //!
 //! Both read the first rows as one ordinary response, which is usually all. RangeStream sends each further part as a
-//! message. Range must send one message, whose length comes first, so it measures the remainder before it reads it.
+//! message. Range must send one message, whose length comes first, so it measures all rows and then reads them again.
 
 use plinth_api::ErrorCode;
 use plinth_etcd::{
-    Encoding, RangeEncoder, RangeRequest, RangeResponse, RangeSize, RangeStreamResponse, SortTarget,
+    Encoding, KeyValue, RangeEncoder, RangeRequest, RangeResponse, RangeStreamResponse, SortTarget,
 };
 use plinth_types::KeyRange;
 
@@ -15,14 +15,16 @@ use super::range_parts::{PART_BYTES, Remainder};
 use super::scan::select;
 use super::selection::{Selection, size};
 use crate::core::engine::Scoped;
+use crate::core::memory::Reservation;
 use crate::core::reader::{At, Reader};
 use crate::etcd::call::{Call, Effect, Responses};
 use crate::etcd::convert::etcd_revision;
 use crate::etcd::error::Error;
 use crate::etcd::output::{Output, piece};
+use crate::etcd::patience::patiently;
 
 /// A Range up to this size is read only once.
-const WHOLE_BYTES: usize = 4 << 20;
+const WHOLE_BYTES: usize = 8 << 20;
 
 pub(crate) async fn range(
     call: &Call,
@@ -31,9 +33,14 @@ pub(crate) async fn range(
 ) -> Result<Output, Error> {
     let scoped = call.admit(Effect::Read).await?;
     let mut reader = Reader::new(&scoped).await?;
-    let (first, remainder) = read_first(call, &scoped, &mut reader, request, WHOLE_BYTES).await?;
-    if let Some(remainder) = remainder {
-        return Box::pin(in_pieces(call, &scoped, reader, encoding, first, remainder)).await;
+    let (mut first, remainder) =
+        read_first(call, &scoped, &mut reader, request, WHOLE_BYTES).await?;
+    if let Some(mut remainder) = remainder {
+        // Measuring may take seconds, during which other requests need the memory of the first rows.
+        first.kvs = Vec::new();
+        drop(reader);
+        remainder.include_first_rows();
+        return Box::pin(in_pieces(call, &scoped, encoding, first, remainder)).await;
     }
 
     call.keep(reader.finish());
@@ -41,35 +48,39 @@ pub(crate) async fn range(
     Output::single(call, encoding, first).await
 }
 
+/// Sends the rows of `remainder` in a response with the header and count of `summary`.
 async fn in_pieces(
     call: &Call,
     scoped: &Scoped<'_>,
-    mut reader: Reader<'_>,
     encoding: Encoding,
-    mut first: RangeResponse,
+    summary: RangeResponse,
     mut remainder: Box<Remainder>,
 ) -> Result<Output, Error> {
     call.context().runtime().mark("gateway.etcd_range_in_pieces");
-    let (kvs, mut size) = (std::mem::take(&mut first.kvs), RangeSize::default());
-    kvs.iter().try_for_each(|kv| size.add(kv, 0))?;
-    let more = remainder.measure(&mut reader, &mut size).await?;
+    let (size, more) = remainder.measure(scoped).await?;
+    let mut encoder = RangeEncoder::new(encoding, RangeResponse { more, ..summary }, size)?;
 
-    let mut encoder = RangeEncoder::new(encoding, RangeResponse { more, ..first }, size)?;
-    let opening = piece(call, encoder.rows(kvs)?, reader.finish()).await?;
-
-    let (call, principal) = (call.clone(), scoped.principal().clone());
-    Ok(Output::Stream(Box::pin(async_stream::try_stream! {
-        yield opening;
-        let scoped = call.server().gateway.engine().scoped(principal);
+    let call = call.clone();
+    Ok(Output::Pieces(Box::pin(async_stream::try_stream! {
         while !remainder.is_empty() {
-            let (kvs, memory) = remainder.next(&scoped).await?;
+            let (kvs, memory) = next_part(&call, &mut remainder).await?;
             if !kvs.is_empty() {
                 let encoded = encoder.rows(kvs)?;
-                yield piece(&call, encoded, memory).await?;
+                yield piece(&call, encoded, memory);
             }
         }
         yield encoder.finish()?.into();
     })))
+}
+
+/// A response may take minutes, so each part checks that the caller still has its grant.
+async fn next_part(
+    call: &Call,
+    remainder: &mut Remainder,
+) -> Result<(Vec<KeyValue>, Reservation), Error> {
+    let scoped = call.server().gateway.engine().scoped(patiently(|| call.authenticate()).await?);
+    scoped.authorize_read(remainder.range())?;
+    remainder.next(&scoped).await
 }
 
 /// As in etcd, only the last message has the header, `more` and `count`.
@@ -83,16 +94,15 @@ pub(crate) async fn range_stream(
         read_first(&call, &scoped, &mut reader, request, PART_BYTES).await?;
     call.keep(reader.finish());
 
-    let (call, principal) = (call.clone(), scoped.principal().clone());
+    let call = call.clone();
     Ok(Box::pin(async_stream::try_stream! {
         if let Some(mut remainder) = remainder {
-            let scoped = call.server().gateway.engine().scoped(principal);
             while !remainder.is_empty() {
                 if !last.kvs.is_empty() {
                     let part = RangeResponse { kvs: std::mem::take(&mut last.kvs), ..RangeResponse::default() };
                     yield RangeStreamResponse { range_response: Some(part) };
                 }
-                let (kvs, memory) = remainder.next(&scoped).await?;
+                let (kvs, memory) = next_part(&call, &mut remainder).await?;
                 last.kvs = kvs;
                 call.keep(memory);
             }

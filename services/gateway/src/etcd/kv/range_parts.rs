@@ -5,10 +5,11 @@
 
 use std::collections::VecDeque;
 
+use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use plinth_client::RowOptions;
 use plinth_etcd::{KeyValue, RangeRequest, RangeSize, Status};
-use plinth_types::{Key, KeyRange, KeyRow};
+use plinth_types::{Key, KeyRange, KeyRow, LARGE_VALUE_LIMIT};
 
 use super::selection::{Selection, size};
 use crate::core::engine::Scoped;
@@ -77,6 +78,7 @@ impl Cursor {
 /// The rows of a response that have not been sent. The caller must have authorized the range.
 pub(super) struct Remainder {
     request: RangeRequest,
+    range: KeyRange,
     at: At,
     /// The rows in key order. For other orders, the cursor is at its end.
     cursor: Cursor,
@@ -99,7 +101,14 @@ impl Remainder {
             .last()
             .and_then(|kv| range.after(&Key::from(&kv.key[..]), selection.is_reverse()));
         let cursor = Cursor { unread, wanted: selection.limit() - first.len(), more: false };
-        Remainder { request, at, cursor, sorted: VecDeque::new(), _sorted_memory: None }
+        Remainder {
+            request,
+            range: range.clone(),
+            at,
+            cursor,
+            sorted: VecDeque::new(),
+            _sorted_memory: None,
+        }
     }
 
     /// Sorts a range by a field of its rows' headers.
@@ -126,10 +135,12 @@ impl Remainder {
             }
         }
 
-        reader.keep(bytes).await?;
+        // The memory for a part is included, because responses that wait while they hold memory could block each other.
+        reader.keep(bytes + PART_BYTES + LARGE_VALUE_LIMIT).await?;
         let cursor = Cursor { more, ..cursor };
         Ok(Remainder {
             request,
+            range: range.clone(),
             at,
             cursor,
             sorted: entries.into(),
@@ -148,61 +159,76 @@ impl Remainder {
         self.cursor.more
     }
 
-    /// Adds the remaining rows to `size` without reading their values. Returns the response's field `more`.
-    pub(super) async fn measure(
-        &self,
-        reader: &mut Reader<'_>,
-        size: &mut RangeSize,
-    ) -> Result<bool, Error> {
+    pub(super) fn range(&self) -> &KeyRange {
+        &self.range
+    }
+
+    /// Makes the remainder the whole response. No part may have been read.
+    pub(super) fn include_first_rows(&mut self) {
+        let selection = Selection::new(&self.request);
+        if selection.is_in_key_order() {
+            self.cursor =
+                Cursor { unread: Some(self.range.clone()), wanted: selection.limit(), more: false };
+        }
+    }
+
+    /// Returns the size of the remaining rows and the response's field `more`, without reading any value.
+    pub(super) async fn measure(&self, scoped: &Scoped<'_>) -> Result<(RangeSize, bool), Error> {
+        let mut size = RangeSize::default();
         self.sorted.iter().try_for_each(|it| size.add(&it.kv, it.omitted_bytes))?;
 
         let mut cursor = self.cursor.clone();
         while cursor.unread.is_some() {
-            let page = cursor.advance(reader, &self.request, self.at, false, 0).await?;
+            let (next, page, _memory) = self.read_page(scoped, &cursor, false).await?;
             page.iter().try_for_each(|it| size.add(&it.kv, it.omitted_bytes))?;
+            cursor = next;
         }
-        Ok(cursor.more)
+        Ok((size, cursor.more))
     }
 
-    /// Reads the next part, which may be empty. It outlasts a recovery, since a response that has begun cannot be repeated.
+    /// Reads the next part, which may be empty.
     pub(super) async fn next(
         &mut self,
         scoped: &Scoped<'_>,
     ) -> Result<(Vec<KeyValue>, Reservation), Error> {
         if !self.sorted.is_empty() {
-            let part = patiently(|| self.read_sorted(scoped)).await?;
-            self.sorted.drain(..part.0.len());
-            return Ok(part);
+            let kvs = patiently(|| self.read_sorted(scoped)).await?;
+            self.sorted.drain(..kvs.len());
+            return Ok((kvs, scoped.reserve(0).await?));
         }
 
-        let read = || async {
-            let (mut cursor, mut reader) = (self.cursor.clone(), Reader::new(scoped).await?);
-            let page = cursor
-                .advance(&mut reader, &self.request, self.at, !self.request.keys_only, 0)
-                .await?;
-            let kvs: Vec<KeyValue> = page.into_iter().map(|it| it.kv).collect();
-            reader.keep(kvs.iter().map(size).sum()).await?;
-            Ok((cursor, (kvs, reader.finish())))
-        };
-        let (cursor, part) = patiently(read).await?;
+        let (cursor, page, memory) =
+            self.read_page(scoped, &self.cursor, !self.request.keys_only).await?;
         self.cursor = cursor;
-        Ok(part)
+        Ok((page.into_iter().map(|it| it.kv).collect(), memory))
+    }
+
+    /// Reads the page at `cursor`, and returns the position after it. Each page waits for its own memory, so that other
+    /// requests get their turns. It outlasts a recovery, since a response that has begun cannot be repeated.
+    fn read_page<'a>(
+        &'a self,
+        scoped: &'a Scoped<'a>,
+        cursor: &'a Cursor,
+        with_values: bool,
+    ) -> BoxFuture<'a, Result<(Cursor, Vec<Entry>, Reservation), Error>> {
+        Box::pin(patiently(move || async move {
+            let (mut cursor, mut reader) = (cursor.clone(), Reader::new(scoped).await?);
+            let page = cursor.advance(&mut reader, &self.request, self.at, with_values, 0).await?;
+            reader.keep(page.iter().map(|it| size(&it.kv)).sum()).await?;
+            Ok((cursor, page, reader.finish()))
+        }))
     }
 
     /// Returns the first sorted rows with their values.
-    async fn read_sorted(
-        &self,
-        scoped: &Scoped<'_>,
-    ) -> Result<(Vec<KeyValue>, Reservation), Error> {
+    async fn read_sorted(&self, scoped: &Scoped<'_>) -> Result<Vec<KeyValue>, Error> {
         let (mut rows, mut bytes) = (0, 0);
         while let Some(entry) = self.sorted.get(rows).filter(|_| bytes < PART_BYTES) {
             bytes += size(&entry.kv) + entry.omitted_bytes;
             rows += 1;
         }
-        let memory = scoped.reserve(bytes).await?;
 
         let reads = stream::iter(0..rows).map(|index| self.with_value(scoped, &self.sorted[index]));
-        Ok((reads.buffered(CONCURRENT_READS).try_collect().await?, memory))
+        reads.buffered(CONCURRENT_READS).try_collect().await
     }
 
     async fn with_value(&self, scoped: &Scoped<'_>, entry: &Entry) -> Result<KeyValue, Error> {
