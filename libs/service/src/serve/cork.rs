@@ -117,8 +117,18 @@ impl Cork {
         &self,
         mut connection: Pin<&mut impl Future<Output = Result<(), E>>>,
     ) -> Result<(), E> {
+        let mut has_yielded = false;
         poll_fn(|task| {
             let polled = connection.as_mut().poll(task);
+
+            // Tokio runs a task right after the one that wakes it, so each stream would get a write of its own. A task that
+            // wakes itself queues behind the streams that are ready.
+            has_yielded = !has_yielded && polled.is_pending() && !self.lock().buffer.is_empty();
+            if has_yielded {
+                task.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+
             // A connection that ends normally has shut the socket down, which waits for the buffer. After an error,
             // this one attempt sends what the client is to be told.
             match self.lock().poll_deferred_flush(task) {
