@@ -121,6 +121,11 @@ impl<'a> ChangeRef<'a> {
         self.0.1 == key.as_bytes() && self.0.5.is_none()
     }
 
+    /// Returns the key, unless this is the removal of a range.
+    pub(super) fn single_key(&self) -> Option<&[u8]> {
+        self.0.5.is_none().then_some(self.0.1)
+    }
+
     /// Returns false if the change certainly lies outside all of these ranges.
     pub(super) fn may_concern(&self, ranges: &[KeyRange]) -> bool {
         self.0.5.is_some() || ranges.iter().any(|range| range.contains(self.0.1))

@@ -26,6 +26,8 @@ pub(super) fn within(change: &RowChange, range: &KeyRange) -> Option<RowChange> 
 /// Collects the changes of some ranges, and ends the response only between two versions.
 pub(super) struct FeedPage<'a> {
     ranges: &'a [KeyRange],
+    /// True if the ranges are disjoint and in order, as those of gateways are.
+    is_ordered: bool,
     /// The response's version is that of the last change examined.
     answer: RowChanges,
     /// Bytes that may still be added.
@@ -33,14 +35,23 @@ pub(super) struct FeedPage<'a> {
     bytes: usize,
 }
 
-impl FeedPage<'_> {
+impl<'a> FeedPage<'a> {
     pub(super) fn new(ranges: &[KeyRange], after: Version, budget: usize) -> FeedPage<'_> {
         FeedPage {
             ranges,
+            is_ordered: ranges
+                .is_sorted_by(|a, b| a.to.as_ref().is_some_and(|to| a.from < *to && *to <= b.from)),
             answer: RowChanges { version: after, ..RowChanges::default() },
             budget,
             bytes: 0,
         }
+    }
+
+    /// Returns the ranges that may contain a key, or all without one. A gateway asks for up to a thousand.
+    pub(super) fn candidates(&self, key: Option<&[u8]>) -> &'a [KeyRange] {
+        let Some(key) = key.filter(|_| self.is_ordered) else { return self.ranges };
+        let end = self.ranges.partition_point(|range| range.from.as_bytes() <= key);
+        &self.ranges[end.saturating_sub(1)..end]
     }
 
     /// Adds the next change. Returns false, and adds nothing, if the page is full and the change begins a new version.
@@ -51,7 +62,8 @@ impl FeedPage<'_> {
         // References count as their values, which the response will have.
         let rows = change.row.iter().chain(&change.previous);
         let referenced: usize = rows.map(|row| row.omitted_bytes as usize).sum();
-        for mut event in self.ranges.iter().filter_map(|range| within(change, range)) {
+        let ranges = self.candidates(change.to.is_none().then(|| change.key.as_bytes()));
+        for mut event in ranges.iter().filter_map(|range| within(change, range)) {
             self.budget = self.budget.saturating_sub(memory(change) + referenced);
             self.bytes += event.size() + referenced;
             if self.bytes > MOST_BYTES {

@@ -127,7 +127,9 @@ impl ArchiveRead {
                 for change in chunk.changes_after(self.version) {
                     let is_taken = match change.version() {
                         version if version > through => false,
-                        _ if change.may_concern(ranges) => page.add(&change.to_change()),
+                        _ if change.may_concern(page.candidates(change.single_key())) => {
+                            page.add(&change.to_change())
+                        }
                         version => page.pass(version),
                     };
                     if !is_taken {

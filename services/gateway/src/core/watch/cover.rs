@@ -1,6 +1,6 @@
 //! Chooses the ranges that a feed requests from storages.
 //!
-//! Each request carries its ranges, and a storage tests each change against each of them. So a feed requests only a few
+//! Each request carries its ranges, and a feed sends one for each commit. So it requests only a few
 //! per shard, which cover the watched ones and some keys between them. The gateway discards the changes of those keys.
 
 use plinth_system_config::ShardMap;
@@ -8,13 +8,27 @@ use plinth_types::{KeyRange, RangeSet};
 
 /// The gaps within shards that stay open.
 const GAPS: usize = 31;
+/// The same for past changes, whose responses are much larger than any request, and the bytes of keys that they may take.
+const FINE_GAPS: usize = 1_023;
+const FINE_BYTES: usize = 128 << 10;
 
 /// Returns a superset of `watched` that touches no further shard, because a lost shard would stall the feed.
 ///
 /// The widest gaps stay open. A gap counts as wide if its bounds share a short prefix: more keys are likely to lie
 /// between `jobs/9` and `users/1` than between `jobs/1` and `jobs/2`.
 pub(super) fn cover(watched: RangeSet, shards: Option<&ShardMap>) -> RangeSet {
-    let Some(shards) = shards.filter(|_| watched.len() > GAPS + 1) else { return watched };
+    close_gaps(watched, shards, GAPS)
+}
+
+/// As [`cover`], with more ranges and so fewer unwatched keys.
+pub(super) fn fine_cover(watched: RangeSet, shards: Option<&ShardMap>) -> RangeSet {
+    let bytes = |range: KeyRange| range.from.0.len() + range.to.map_or(0, |to| to.0.len());
+    let largest = watched.clone().into_iter().map(bytes).fold(1, usize::max);
+    close_gaps(watched, shards, (FINE_BYTES / largest).clamp(GAPS, FINE_GAPS))
+}
+
+fn close_gaps(watched: RangeSet, shards: Option<&ShardMap>, open: usize) -> RangeSet {
+    let Some(shards) = shards.filter(|_| watched.len() > open + 1) else { return watched };
     let ranges: Vec<KeyRange> = watched.into_iter().collect();
     let mut gaps = Vec::new();
     for (before, after) in ranges.iter().zip(ranges.iter().skip(1)) {
@@ -28,7 +42,7 @@ pub(super) fn cover(watched: RangeSet, shards: Option<&ShardMap>) -> RangeSet {
         }
     }
     gaps.sort_by_key(|(prefix, _)| *prefix);
-    ranges.iter().chain(gaps.iter().skip(GAPS).map(|(_, gap)| gap)).collect()
+    ranges.iter().chain(gaps.iter().skip(open).map(|(_, gap)| gap)).collect()
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::buffers::{Buffers, size};
-use super::cover::cover;
+use super::cover::fine_cover;
 use super::delivery::{Delivery, Runs, concerns, runs_by_range};
 use super::feed::FETCH_TIMEOUT;
 use super::group::{GroupPermit, WatchGroup};
@@ -159,7 +159,7 @@ impl Round {
         let (began, topology) = (Instant::now(), database.topology());
         let keys: RangeSet = self.spans.iter().map(|span| &span.keys).collect();
         let shards = topology.as_ref().map(|it| &it.live.recorded.shards);
-        let ranges: Vec<KeyRange> = cover(keys, shards).into_iter().collect();
+        let ranges: Vec<KeyRange> = fine_cover(keys, shards).into_iter().collect();
 
         // A storage waits for the latest commit only if it has nothing to send. One member's changes must not keep another
         // from seeing a commit that preceded its request.
