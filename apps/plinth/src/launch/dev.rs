@@ -43,6 +43,7 @@ pub(crate) fn dev(disk: MakeDisk, args: &DevArgs) -> ExitCode {
         Resources::of(args.start.resources, prepared.cluster.nodes.len()),
     );
     world.tuning.gateway.flags = args.start.limits.clone();
+    world.tuning.gateway.share_process_with_stores();
     let result = runtime.block_on(run(world, args, prepared, started));
     runtime.shutdown_timeout(process::CLOSE_STORES);
     let code = result.map_or_else(|error| output::failure(&error), |()| ExitCode::SUCCESS);

@@ -6,7 +6,7 @@ use crate::cli::GatewayLimitArgs;
 
 /// The defaults grow with memory up to this many MiB.
 const LARGEST_MIB: usize = 8 << 10;
-/// Open files that are left for excess connections, connections to other services, and stores in the same process.
+/// Open files that are left for excess connections and connections to other services.
 const RESERVED_FILES: usize = 1_024;
 
 /// The inputs of a gateway's limits. The default leaves those of [`Config::new`] unchanged.
@@ -21,6 +21,11 @@ pub struct GatewayLimits {
 }
 
 impl GatewayLimits {
+    /// Leaves half of the open files to the stores of this process, which fail without a free one.
+    pub(super) fn share_process_with_stores(&mut self) {
+        self.open_files = self.open_files.map(|files| files / 2);
+    }
+
     /// Sets the limits of `config`, whose own values are the lowest defaults.
     pub(super) fn apply(&self, mut config: Config, has_etcd: bool) -> Config {
         let (flags, mib) = (&self.flags, (self.memory >> 20).min(LARGEST_MIB));

@@ -57,6 +57,7 @@ pub(crate) fn node(disk: MakeDisk, args: &NodeArgs) -> ExitCode {
         |mut world, launch| {
             // With --one-process, the gateway runs in this world.
             world.tuning.gateway.flags = args.limits.clone();
+            world.tuning.gateway.share_process_with_stores();
             let statics = args.statics.clone().unwrap_or_else(|| {
                 let is_told = args.coordinator.is_some();
                 default_statics(&launch.cluster, &launch.service, is_told)

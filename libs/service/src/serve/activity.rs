@@ -24,6 +24,8 @@ const URGENT_STALL_LIMIT: Duration = Duration::from_secs(2);
 const PROGRESS_BYTES: usize = 16 << 10;
 /// The buffers on the way to a client fill within this time, so later progress shows that the client reads.
 const BUFFERING_TIME: Duration = Duration::from_secs(1);
+/// No such buffers hold this much, so progress beyond it shows the same.
+const BUFFERED_BYTES: usize = 8 << 20;
 /// For this long after such progress, [`URGENT_STALL_LIMIT`] does not apply to the connection. A slow reader opens its window
 /// in large steps, and its streams wait for each other.
 const SLOW_READER_GRACE: Duration = Duration::from_secs(10);
@@ -58,7 +60,7 @@ struct State {
     chunks: usize,
     /// True if a response has ended since [`Activity::take_was_used`].
     was_used: bool,
-    /// The last progress of a response that had been behind for [`BUFFERING_TIME`].
+    /// The last progress that buffers alone do not explain.
     read_slowly_at: Option<Instant>,
     /// The connection's task, while its timer is off.
     watchdog: Option<Waker>,
@@ -75,6 +77,8 @@ struct Progress {
     chunks: usize,
     /// The bytes written since the last progress.
     written: usize,
+    /// All bytes written.
+    total: usize,
     behind_for: Duration,
     stalled_for: Duration,
 }
@@ -133,7 +137,10 @@ impl State {
             match response.policy.as_ref().map_or(Urgency::Normal, |policy| policy.urgency()) {
                 Urgency::High if !is_slow_reader => true,
                 // A complete response no longer counts against its handler's limits, so it cannot stay forever.
-                Urgency::None if !response.is_complete => false,
+                Urgency::None if !response.is_complete => {
+                    response.stalled_for = Duration::ZERO;
+                    false
+                }
                 _ => response.stalled_for >= STALL_LIMIT,
             }
         })
@@ -202,12 +209,13 @@ impl ChunkMeter {
         let mut state = self.activity.state();
         let response = &mut state.responses[self.key];
         response.written += bytes;
+        response.total += bytes;
         if response.written < PROGRESS_BYTES {
             return;
         }
 
         (response.written, response.stalled_for) = (0, Duration::ZERO);
-        if response.behind_for >= BUFFERING_TIME {
+        if response.behind_for >= BUFFERING_TIME || response.total > BUFFERED_BYTES {
             state.read_slowly_at = Some(Instant::now());
         }
     }
