@@ -178,7 +178,7 @@ impl Database {
             };
 
             if let (Witness::Proxy, Attempt::Done(applied)) = (witness, &mut answer) {
-                let Some(committed) = poll.confirm(applied).boxed().await else {
+                let Some(committed) = poll.confirm(applied, wait).boxed().await else {
                     witness = Witness::Storage;
                     continue;
                 };
@@ -249,9 +249,13 @@ type Parts = BTreeMap<Tag, Vec<KeyRange>>;
 
 impl Poll<'_> {
     /// Returns a committed version that covers the changes of a response, or its version if it has none.
-    async fn confirm(self, applied: &RowChanges) -> Option<Version> {
+    async fn confirm(self, applied: &RowChanges, wait: Duration) -> Option<Version> {
         let (shared, epoch) = (&self.database.shared, self.topology.epoch());
-        let version = applied.changes.last().map_or(applied.version, |change| change.version);
+
+        // A caller that does not wait needs only the read version, and must not be held up by other keys' commits.
+        let quiet =
+            if wait.is_zero() { applied.version.min(self.read_version) } else { applied.version };
+        let version = applied.changes.last().map_or(quiet, |change| change.version);
         if shared.runtime.fault("client.feed_unconfirmed") {
             return Some(applied.version);
         }

@@ -16,10 +16,10 @@ use plinth_runtime::Scope;
 use plinth_service::Failure;
 use plinth_types::{Tag, VERSIONS_PER_SECOND, Version};
 use tokio::sync::{Semaphore, oneshot};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::buffers::Buffers;
-use super::round::{self, Member, Outcome, Progress, Request, WITHIN, overloaded};
+use super::round::{self, Member, Outcome, Progress, Request, overloaded};
 
 /// The lag up to which a watcher is in the first lane of its shards. Each further lane reaches eight times as far.
 const SHORT_LAG: u64 = VERSIONS_PER_SECOND / 16;
@@ -63,8 +63,7 @@ impl CatchUp {
             let (reply, outcome) = oneshot::channel();
             let member = Member { request: request.clone(), reply };
             if is_alone {
-                let _turn =
-                    timeout(WITHIN, self.lone_rounds.acquire()).await.map_err(|_| overloaded())?;
+                let _turn = self.lone_rounds.acquire().await;
                 Box::pin(round::run(&self.database, &self.buffers, vec![member])).await;
             } else {
                 self.enqueue(member);
@@ -103,6 +102,8 @@ impl CatchUp {
             let (began, count) = (Instant::now(), members.len());
             let (end, unserved) = round::run(&self.database, &self.buffers, members).await;
             pass.cursor = pass.cursor.max(end);
+            // A position from the future, as after a restore, must not keep the pass from ending.
+            pass.last = pass.last.min(self.database.last_seen_version().unwrap_or(pass.last));
 
             let arrived = {
                 let mut lanes = self.lock();

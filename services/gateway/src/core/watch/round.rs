@@ -210,7 +210,10 @@ impl Round {
         let (mut by_span, mut waiting) = (BTreeMap::<usize, Vec<Admitted>>::new(), Vec::new());
         for (member, permit) in members {
             let Request { range, after, .. } = &member.request;
-            if !is_reached(*after) {
+            if is_current && end < *after && start < *after {
+                // Its own round tells whether the position is from the future.
+                let _ = member.reply.send(Outcome::RetryAlone);
+            } else if !is_reached(*after) {
                 waiting.push(member);
             } else if range.is_empty() {
                 let _ = member.reply.send(progress(None));
