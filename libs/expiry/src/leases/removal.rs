@@ -30,6 +30,8 @@ const KEY_BYTES: usize = 1 << 20;
 const PAGE: usize = KEYS + KEYS / 4;
 /// The bytes of keys that one transaction reads, approximately.
 const PAGE_BYTES: usize = KEY_BYTES + KEY_BYTES / 4;
+/// The number of a lease's entries from which one range clear is cheaper than a clear for each.
+const RANGE_ENTRIES: usize = 64;
 
 /// The work that a transaction has left.
 #[derive(Debug)]
@@ -198,6 +200,20 @@ impl<'a, C: Cluster> Removal<'a, C> {
         Ok(Leftover::Keys { due, from, is_large })
     }
 
+    /// Removes the attached entries of one lease's page. The entries between them are detached, and are removed anyway.
+    fn clear_list(&mut self, list: &[Entry], is_contended: bool) {
+        match list {
+            // The range conflicts with the sweeper, so a removal that has conflicted does without it.
+            [first, .., last] if list.len() >= RANGE_ENTRIES && !is_contended => {
+                let range = KeyRange::new(first.row(), last.row().successor());
+                // An import adds entries without writing the lease's record.
+                self.commit.reads.push(range.clone());
+                self.commit.mutations.push(Mutation::ClearRange(range));
+            }
+            _ => list.iter().for_each(|entry| self.clear(entry.row())),
+        }
+    }
+
     /// Removes keys with their entries. A concurrent write that detaches a key must not be lost.
     async fn clear_attached(
         &mut self,
@@ -215,9 +231,11 @@ impl<'a, C: Cluster> Removal<'a, C> {
             headers = self.cluster.rows(self.version, &keys, 0, self.deadline).await?;
         }
 
-        for (entry, header) in attached.into_iter().zip(headers) {
-            self.clear(entry.row());
-            let Entry { id, key } = entry;
+        for list in attached.chunk_by(|a, b| a.id == b.id) {
+            self.clear_list(list, is_contended);
+        }
+
+        for (Entry { id, key }, header) in attached.into_iter().zip(headers) {
             if header.is_some_and(|header| header.lease == Some(id)) {
                 self.commit.mutations.push(Mutation::ClearLeased { key, lease: id });
             } else {

@@ -224,7 +224,10 @@ pub fn is_attached(row: Option<&Value>, id: LeaseId) -> bool {
 }
 
 fn below(kind: &[u8], parts: &[&[u8]]) -> Key {
-    Key::from([&[LEASE_KEYS, kind][..], parts].concat().concat())
+    let length: usize = parts.iter().map(|part| part.len()).sum();
+    let mut key = Vec::with_capacity(LEASE_KEYS.len() + kind.len() + length);
+    [LEASE_KEYS, kind].iter().chain(parts).for_each(|part| key.extend_from_slice(part));
+    Key::from(key)
 }
 
 fn number(bytes: &[u8]) -> Option<u64> {
