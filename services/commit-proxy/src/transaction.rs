@@ -45,6 +45,8 @@ const APPEND_OVERHEAD: usize = 1_000;
 const MUTATION_WORK: usize = 256;
 /// What services add to a user's transaction: markers and outcomes, read and written.
 const OWN_PARTS: usize = 8;
+/// A gateway renews about 512 leases at a time, with three mutations each.
+const RENEWAL_MUTATIONS: usize = 2_000;
 
 /// What is wrong with a commit request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -247,6 +249,15 @@ impl Transaction {
     #[must_use]
     pub fn work(&self) -> u64 {
         (self.bytes + self.mutations.len() * MUTATION_WORK) as u64
+    }
+
+    /// Returns true if the transaction only starts the TTLs of leases. Such a commit must not wait behind large ones.
+    pub(crate) fn is_batch_of_renewals(&self) -> bool {
+        let own = self.mutations.len().saturating_sub(usize::from(self.has_attempt));
+        let leases = KeyRange::lease_keys();
+        own <= RENEWAL_MUTATIONS
+            && self.stamps.iter().any(|stamp| stamp.part == StampPart::Key)
+            && self.mutations[..own].iter().all(|mutation| leases.covers(&mutation.range()))
     }
 
     /// Whether it writes users' data, rather than only delete some. The system's own does not count, nor

@@ -1,6 +1,7 @@
 //! Grants, renews and reads leases. The keys written with a lease are removed when it ends, unless they have been set
 //! or cleared since.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::FutureExt as _;
@@ -137,14 +138,31 @@ impl Transaction {
             Err(error) => return Err(error),
         };
 
-        let Some((lease, ttl)) = Lease::from_value(&record).zip(Lease::full_ttl(&record)) else {
-            return Ok(None);
-        };
+        self.state(|state| state.renew_lease(id, &record))
+    }
+
+    /// Renews many leases with one read, and returns their TTLs. A lease that is left out may still have keys: ask
+    /// [`Transaction::renew_lease`] before reporting its end.
+    ///
+    /// # Errors
+    /// As [`Transaction::get`].
+    pub async fn renew_open_leases(
+        &self,
+        ids: &BTreeSet<LeaseId>,
+    ) -> Result<BTreeMap<LeaseId, Ttl>, ClientError> {
+        let version = self.read_version().await?;
+        let keys: Vec<Key> = ids.iter().copied().map(rows::record_key).collect();
+        let records = self.database.get_many_at(version, &keys, self.deadline).await?;
+
         self.state(|state| {
-            state.mutations.push(Mutation::Clear { key: Due { id, lease }.key() });
-            state.start_lease(id, ttl)
-        })?;
-        Ok(Some(ttl))
+            state.has_read(keys.iter().map(KeyRange::single))?;
+            let mut ttls = Vec::with_capacity(ids.len());
+            for (&id, record) in ids.iter().zip(records) {
+                let Some(record) = record else { continue };
+                ttls.extend(state.renew_lease(id, &record)?.map(|ttl| (id, ttl)));
+            }
+            Ok(ttls.into_iter().collect())
+        })
     }
 
     /// Sets a key that is removed when a lease ends. Unless this transaction grants the lease, it must have found the
@@ -201,6 +219,14 @@ impl Transaction {
 }
 
 impl State {
+    fn renew_lease(&mut self, id: LeaseId, record: &Value) -> Result<Option<Ttl>, ClientError> {
+        let Some((lease, ttl)) = Lease::from_value(record).zip(Lease::full_ttl(record)) else {
+            return Ok(None);
+        };
+        self.mutations.push(Mutation::Clear { key: Due { id, lease }.key() });
+        self.start_lease(id, ttl).map(|()| Some(ttl))
+    }
+
     /// Writes a lease's record and `due/` row with the commit's versionstamp.
     fn start_lease(&mut self, id: LeaseId, ttl: Ttl) -> Result<(), ClientError> {
         if self.least_ttl.is_none_or(|least| ttl < least) {

@@ -52,7 +52,7 @@ impl HeldCommits {
     }
 
     pub(super) fn push(&mut self, now: Duration, ticket: Ticket, transaction: Transaction) {
-        let is_small = transaction.work() <= SMALL_WORK;
+        let is_small = transaction.work() <= SMALL_WORK || transaction.is_batch_of_renewals();
         let queue = if is_small { &mut self.small } else { &mut self.large };
         queue.commits.push_back((ticket, transaction, now));
     }

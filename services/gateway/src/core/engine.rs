@@ -11,6 +11,7 @@ use plinth_types::{KeyRange, Version};
 use super::counts::Counts;
 use super::large_keys::LargeKeys;
 use super::memory::{Reservation, ResponseBudget};
+use super::renewals::Renewals;
 use super::watch::Watches;
 use crate::access::{Gatekeeper, Principal};
 use crate::config::Config;
@@ -22,6 +23,7 @@ pub(crate) struct Engine {
     database: Database,
     deadline: Duration,
     expiry: LeaseExpiry,
+    renewals: Renewals,
     large_keys: LargeKeys,
     watches: Watches,
     counts: Counts,
@@ -41,6 +43,7 @@ impl Engine {
         Engine {
             deadline: config.deadline,
             expiry: expire_leases(context.scope(), database.clone()),
+            renewals: Renewals::start(context.scope(), database.clone(), config.deadline),
             large_keys: LargeKeys::default(),
             watches: Watches::start(
                 context.scope(),
@@ -88,6 +91,10 @@ impl<'a> Scoped<'a> {
 
     pub(crate) fn expiry(&self) -> &'a LeaseExpiry {
         &self.engine.expiry
+    }
+
+    pub(crate) fn renewals(&self) -> &'a Renewals {
+        &self.engine.renewals
     }
 
     pub(crate) fn watches(&self) -> &'a Watches {

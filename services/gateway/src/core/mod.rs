@@ -8,6 +8,7 @@
 //! | `point_read`, `reader` | read one key, or rows, pages and counts at a version, within that bound |
 //! | `large_keys`, `counts` | remember sizes between reads |
 //! | `leases`, `lease_ids` | decide who may use a lease, and revoke it |
+//! | `renewals` | collects many callers' renewals into one commit |
 //! | `watch` | shares each shard's changes among its watchers |
 //! | `import` | stores keys with the revisions that they had in etcd |
 
@@ -21,4 +22,5 @@ pub(crate) mod leases;
 pub(crate) mod memory;
 pub(crate) mod point_read;
 pub(crate) mod reader;
+pub(crate) mod renewals;
 pub(crate) mod watch;

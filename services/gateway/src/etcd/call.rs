@@ -55,6 +55,13 @@ pub(super) struct Admission<'a> {
     _write: Option<WritePermit>,
 }
 
+impl<'a> Admission<'a> {
+    /// Gives the request permit back, for a step that waits in a bounded queue of its own.
+    pub(super) fn release_permit(self) -> (Scoped<'a>, Option<WritePermit>) {
+        (self.scoped, self._write)
+    }
+}
+
 impl<'a> Deref for Admission<'a> {
     type Target = Scoped<'a>;
 

@@ -6,6 +6,7 @@
 //! No two owners may choose the same id: a lock's key is named by its lease, so both would hold the lock.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use plinth_api::ErrorCode;
 use plinth_api::leases::{LeaseId, Ttl};
@@ -25,6 +26,7 @@ use crate::core::lease_ids::{etcd_lease_id, stored_lease_id};
 use crate::core::leases::revoke_lease;
 use crate::core::memory::Reservation;
 use crate::core::reader::Reader;
+use crate::core::renewals::Renewal;
 use crate::errors::BodyError;
 use crate::etcd::convert::header;
 use crate::etcd::error::Error;
@@ -79,19 +81,58 @@ pub(crate) async fn revoke(
     Ok(LeaseRevokeResponse { header: header(version) })
 }
 
+/// Renews leases in a commit that is shared with other callers. Those without a response need [`renew_alone`].
+pub(super) async fn renew_with_others(
+    scoped: &Scoped<'_>,
+    ids: &BTreeSet<i64>,
+    delay: Duration,
+) -> Result<BTreeMap<i64, LeaseKeepAliveResponse>, Error> {
+    scoped.principal().may_somewhere(Permission::Write)?;
+
+    // Imported leases have no owner.
+    let owners = [scoped.principal().owner(), None];
+    let owners = if owners[0].is_some() { &owners[..] } else { &owners[1..] };
+
+    let mut responses = BTreeMap::new();
+    for owner in owners {
+        let rest: Vec<i64> = ids.iter().copied().filter(|id| !responses.contains_key(id)).collect();
+        if rest.is_empty() {
+            break;
+        }
+        let stored = rest.iter().map(|id| stored_lease_id(*owner, *id)).collect();
+        // After a conflict it is unknown whether the caller has such a lease, so no other owner's may be renewed.
+        let Some(renewals) = scoped.renewals().renew(stored, delay).await? else { break };
+        for (id, renewal) in rest.into_iter().zip(renewals) {
+            let Some(Renewal { ttl, version }) = renewal else { continue };
+            responses.insert(
+                id,
+                LeaseKeepAliveResponse { header: header(version), id, ttl: seconds(ttl) },
+            );
+        }
+    }
+    Ok(responses)
+}
+
 /// Renews leases in one transaction. A lease that has ended has a TTL of 0. A lease whose keys are being removed gets
 /// no response, because the others could expire while waiting for it.
-pub(crate) async fn keep_alive(
+pub(super) async fn renew_alone(
     scoped: &Scoped<'_>,
     ids: &BTreeSet<i64>,
 ) -> Result<BTreeMap<i64, LeaseKeepAliveResponse>, Error> {
     scoped.principal().may_somewhere(Permission::Write)?;
     let (database, within) = (scoped.database(), scoped.deadline());
+    let own: BTreeSet<LeaseId> =
+        ids.iter().map(|id| stored_lease_id(scoped.principal().owner(), *id)).collect();
+
     let renewed = database.run(within, async |transaction: Transaction| {
-        transaction.read_version().await?;
-        let renewals = ids.iter().map(|id| renew(scoped, &transaction, *id));
-        let mut ttls = Vec::new();
-        for (id, result) in ids.iter().zip(futures::future::join_all(renewals).await) {
+        let open = transaction.renew_open_leases(&own).await?;
+        let mut ttls =
+            Vec::from_iter(open.iter().map(|(id, ttl)| (etcd_lease_id(*id), seconds(*ttl))));
+
+        let rest = own.iter().filter(|id| !open.contains_key(id));
+        let rest: Vec<i64> = rest.copied().map(etcd_lease_id).collect();
+        let renewals = rest.iter().map(|id| renew(scoped, &transaction, *id));
+        for (id, result) in rest.iter().zip(futures::future::join_all(renewals).await) {
             // Before the commit, a conflict can only mean that the lease's keys are being removed.
             if !matches!(result, Err(ClientError::Conflict)) {
                 ttls.push((*id, result?.map_or(0, seconds)));
