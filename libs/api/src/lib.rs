@@ -12,6 +12,7 @@ pub mod commit_proxy;
 pub mod common;
 pub mod config;
 pub mod config_change;
+pub mod contention;
 pub mod coordinator;
 pub mod diagnosis;
 pub mod director;

@@ -77,7 +77,7 @@ pub use rows::{RowOptions, RowPage, RowRead};
 pub use selector::KeySelector;
 pub use sizes::SizedPart;
 pub use topology::{Followed, Topology, follow};
-pub use transaction::{ENDED_LEASE_WAIT, Isolation, LEASED_KEY_LIMIT, Transaction};
+pub use transaction::{ENDED_LEASE_WAIT, Isolation, KeyReservation, LEASED_KEY_LIMIT, Transaction};
 
 pub use plinth_api::leases::{LeaseId, Ttl};
 pub use plinth_api::storage::{PastRow, PastRows, RowChange, RowChanges};

@@ -50,9 +50,13 @@ impl Topology {
     /// have their share. None where none runs.
     #[must_use]
     pub fn commit_proxy(&self, lot: u64) -> Option<&Pid> {
-        let running = || self.live.config.layout.commit_proxies.iter().filter_map(up);
-        let count = u64::try_from(running().count()).unwrap_or(u64::MAX).max(1);
-        running().nth(usize::try_from(lot % count).unwrap_or(0))
+        let count = u64::try_from(self.commit_proxies().count()).unwrap_or(u64::MAX).max(1);
+        self.commit_proxies().nth(usize::try_from(lot % count).unwrap_or(0))
+    }
+
+    /// Returns the running commit proxies, in the same order for every client.
+    pub(crate) fn commit_proxies(&self) -> impl Iterator<Item = &Pid> {
+        self.live.config.layout.commit_proxies.iter().filter_map(up)
     }
 
     /// The storages that run and hold a tag.

@@ -1,5 +1,6 @@
 //! A transaction: reads at one version, writes kept here until the commit, and what conflicts.
 
+mod contention;
 mod counters;
 mod leases;
 mod outcomes;
@@ -20,6 +21,7 @@ use crate::commit::Commit;
 use crate::overlay::Overlay;
 use crate::{ClientError, Database};
 
+pub use contention::KeyReservation;
 pub use leases::{ENDED_LEASE_WAIT, LEASED_KEY_LIMIT};
 
 /// Whether what is read conflicts with concurrent writes to it.
@@ -336,7 +338,10 @@ impl State {
 
     fn may_write(&self, key: &Key, value: &Value, value_limit: usize) -> Result<(), ClientError> {
         self.may_go_on()?;
-        self.may_change(&KeyRange::single(key))?;
+        limit("the key", key.0.len(), KEY_LIMIT)?;
+        if key.is_system() {
+            return Err(ClientError::SystemKey);
+        }
         limit("the value", value.0.len(), value_limit)
     }
 

@@ -23,6 +23,7 @@ use crate::faults;
 use crate::machine::CommitProxy;
 use crate::meters::Meters;
 use crate::refusal::Refusal;
+use crate::removals;
 use crate::transaction::Transaction;
 
 /// Requests that may wait for the machine, which bounds what waits inside it.
@@ -168,6 +169,7 @@ impl Driver {
                 vec![]
             }
             Event::Commit(epoch, mut transaction, waiting) => {
+                removals::add_conflicts(self.context.runtime(), &mut transaction);
                 faults::on_commit(self.context.runtime(), &mut transaction);
                 let ticket = self.ticket();
                 self.commits.insert(ticket, waiting);

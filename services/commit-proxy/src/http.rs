@@ -1,16 +1,20 @@
 //! The commit proxy's endpoints.
 
-use axum::extract::State;
+use std::sync::Arc;
+
+use axum::extract::{FromRef, State};
 use plinth_api::commit_proxy::{
     Assignment, COMMIT, CommitRequest, Committed, Opening, READ_VERSION, Rate, RateAnswer,
     ReadVersion, ReadVersionRequest, Status,
 };
+use plinth_api::contention::{ReleaseRequest, ReserveRequest};
 use plinth_api::{ErrorCode, Nothing, Problem};
 use plinth_service::{Answer, FENCED, Fails as _, Failure, Json, Routes, SharedRoutes};
 use tracing::Span;
 use utoipa_axum::routes;
 
 use crate::driver::{Event, Handle, Reply};
+use crate::reservations::Reservations;
 use crate::transaction::Transaction;
 
 /// How a commit may fail.
@@ -24,11 +28,30 @@ const COMMIT_REFUSALS: &[ErrorCode] = &[
     ErrorCode::DiskFull,
 ];
 
+/// The state of the handlers.
+#[derive(Clone)]
+pub(crate) struct Shared {
+    handle: Handle,
+    reservations: Arc<Reservations>,
+}
+
+impl Shared {
+    pub(crate) fn new(handle: Handle) -> Shared {
+        Shared { handle, reservations: Arc::default() }
+    }
+}
+
+impl FromRef<Shared> for Handle {
+    fn from_ref(shared: &Shared) -> Handle {
+        shared.handle.clone()
+    }
+}
+
 /// The endpoints and who may call them. Commits come through gateways, which know their users; so
 /// only services may call here, and only they can mark a transaction as the system's.
-pub(crate) static ROUTES: SharedRoutes<Handle> = SharedRoutes::new(routes);
+pub(crate) static ROUTES: SharedRoutes<Shared> = SharedRoutes::new(routes);
 
-fn routes() -> Routes<Handle> {
+fn routes() -> Routes<Shared> {
     Routes::new()
         .describe(
             "Plinth commit proxy",
@@ -43,9 +66,13 @@ fn routes() -> Routes<Handle> {
                 .fails(FENCED)
                 .fails(&[ErrorCode::Overloaded, ErrorCode::PeerUnavailable]),
         )
+        .service(routes!(reserve).fails(&[ErrorCode::Overloaded]))
+        .service(routes!(release))
         .observer(routes!(status).fails(&[ErrorCode::NotReady]))
-        .linked(&COMMIT, |handle, request| commit(State(handle), Json(request)))
-        .linked(&READ_VERSION, |handle, request| read_version(State(handle), Json(request)))
+        .linked(&COMMIT, |shared, request| commit(State(shared), Json(request)))
+        .linked(&READ_VERSION, |shared: Shared, request| {
+            read_version(State(shared.handle), Json(request))
+        })
 }
 
 /// Takes up an epoch, closed to clients. A lower one, and the same one of another director, are
@@ -73,17 +100,41 @@ async fn open(State(handle): State<Handle>, Json(opening): Json<Opening>) -> Ans
 #[utoipa::path(post, path = "/v1/commits", tag = "commit-proxy", request_body = CommitRequest,
     responses((status = 200, body = Committed)))]
 async fn commit(
-    State(handle): State<Handle>,
+    State(Shared { handle, reservations }): State<Shared>,
     Json(request): Json<CommitRequest>,
 ) -> Answer<Committed> {
     let epoch = request.epoch;
     let transaction =
         Transaction::validate(request).map_err(|error| Failure::from(Problem::from(error)))?;
+    let _in_flight = reservations.admit(&transaction).await;
+
     // Where the proxy ends with the commit in hand, nobody can tell what became of it.
     let event = |reply: Reply<_>| Event::Commit(epoch, transaction, reply.into());
     let committed = handle.ask_or(ErrorCode::CommitUnknownResult, event).await?;
     plinth_telemetry::record_version(&Span::current(), committed.version.0);
     Ok(Json(committed))
+}
+
+/// Delays other commits that write some keys, for at most a second. Responds once the earlier ones are decided.
+#[utoipa::path(post, path = "/v1/reservations", tag = "commit-proxy", request_body = ReserveRequest,
+    responses((status = 200, body = Nothing)))]
+async fn reserve(
+    State(shared): State<Shared>,
+    Json(request): Json<ReserveRequest>,
+) -> Answer<Nothing> {
+    shared.reservations.reserve(&request).await?;
+    Ok(Json(Nothing {}))
+}
+
+/// Ends a reservation, if it still exists.
+#[utoipa::path(post, path = "/v1/releases", tag = "commit-proxy", request_body = ReleaseRequest,
+    responses((status = 200, body = Nothing)))]
+async fn release(
+    State(shared): State<Shared>,
+    Json(request): Json<ReleaseRequest>,
+) -> Answer<Nothing> {
+    shared.reservations.release(request.id);
+    Ok(Json(Nothing {}))
 }
 
 /// A version to read at: no commit that was acknowledged before the request is above it.

@@ -20,6 +20,8 @@
 //!
 //! While the storages are too far behind, commits wait for admission (`throttle`), and one that waits too long is
 //! refused as `overloaded`. Read versions and the system transaction never wait.
+//!
+//! `removals` and `reservations` let transactions on a hot key commit.
 
 mod by_tag;
 mod calls;
@@ -33,6 +35,8 @@ mod machine;
 mod meters;
 mod numbering;
 mod refusal;
+mod removals;
+mod reservations;
 mod throttle;
 mod transaction;
 
@@ -65,7 +69,7 @@ async fn run(host: Host, config: Config) -> Exit {
         Err(error) => return Exit::failure(format!("metrics: {error}")),
     };
     let (handle, events) = Mailbox::new("the commit proxy", QUEUE);
-    let routes = http::ROUTES.clone().with_state(handle);
+    let routes = http::ROUTES.clone().with_state(http::Shared::new(handle));
     let work = drive(context, config.limits, meters, events);
     host.run_component(routes, config.foreman, work).await
 }

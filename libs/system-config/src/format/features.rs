@@ -93,6 +93,8 @@ features! {
     VersionMarks = 16, "manual recoveries that keep versions short";
     /// Storages keep a large value under its key and version, and their history refers to it.
     VersionedValues = 17, "large values that are written once";
+    /// Every commit proxy gives the removal of a key a conflict range of its own.
+    RemovalConflicts = 17, "etcd Txns that do not conflict with overwrites";
 }
 
 /// The cluster's format level is too low for a feature.

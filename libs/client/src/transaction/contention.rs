@@ -1,0 +1,96 @@
+//! Helps transactions on keys that others keep writing (ADR 32).
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use plinth_api::Target;
+use plinth_api::contention::{
+    RELEASE, RESERVE, RESERVED_RANGES, ReleaseRequest, ReserveRequest, removal_range,
+    reservation_key, tracked_keys,
+};
+use plinth_runtime::Scope;
+use plinth_system_config::Feature;
+use plinth_types::{Key, KeyRange};
+use tokio::sync::oneshot;
+
+use super::Transaction;
+use crate::ClientError;
+
+/// A proxy grants or refuses a reservation within a second.
+const TIMEOUT: Duration = Duration::from_millis(1_500);
+
+/// Delays other writers of some keys until it is dropped, for at most a second.
+#[derive(Debug)]
+pub struct KeyReservation {
+    _release: oneshot::Sender<()>,
+}
+
+impl Transaction {
+    /// Delays other commits that write users' keys in the first 1,024 of `ranges`, so that they do not make this
+    /// transaction conflict. Call it before the first read, and keep the result until the commit has returned.
+    ///
+    /// This is no lock. The proxies may refuse or forget a reservation, and the commit is checked for conflicts as usual.
+    ///
+    /// # Errors
+    /// As [`Transaction::add_read_conflict`].
+    pub async fn reserve(
+        &self,
+        scope: &Scope,
+        mut ranges: Vec<KeyRange>,
+    ) -> Result<KeyReservation, ClientError> {
+        let database = &self.database;
+        let (id, peers) = (database.shared.runtime.random_u64(), database.shared.peers.clone());
+        self.add_read_conflict(&KeyRange::single(&reservation_key(id)))?;
+
+        ranges.retain(|range| !range.is_empty());
+        ranges.truncate(RESERVED_RANGES);
+        let topology = database.topology();
+        let proxies: Vec<Target> =
+            topology.iter().flat_map(|it| it.commit_proxies()).map(Target::from).collect();
+
+        // A task of its own releases the keys even if the caller is cancelled.
+        let ((grant, granted), (release, released)) = (oneshot::channel(), oneshot::channel());
+        drop(scope.spawn("reserving keys", async move {
+            let Some((first, others)) = proxies.split_first() else { return };
+            let (request, end) = (ReserveRequest { id, ranges }, ReleaseRequest { id });
+
+            // The first proxy orders the contenders. Otherwise two of them could each hold a proxy that the other needs.
+            if peers.call(first, &RESERVE, &request, None, TIMEOUT).await.is_err() {
+                return;
+            }
+            join_all(
+                others
+                    .iter()
+                    .map(|it| async { peers.call(it, &RESERVE, &request, None, TIMEOUT).await }),
+            )
+            .await;
+
+            let _ = grant.send(());
+            let _ = released.await;
+            join_all(
+                proxies
+                    .iter()
+                    .map(|it| async { peers.call(it, &RELEASE, &end, None, TIMEOUT).await }),
+            )
+            .await;
+        }));
+
+        let _ = tokio::time::timeout_at(self.deadline.at, granted).await;
+        Ok(KeyReservation { _release: release })
+    }
+
+    /// Makes the transaction conflict with the removal of a key that exists at its read version, but not with overwrites.
+    /// If it commits, the key still has its create version, and its count and last version have not decreased.
+    ///
+    /// Below format level 17, and for most system keys, it conflicts with every write of the key.
+    ///
+    /// # Errors
+    /// As [`Transaction::add_read_conflict`].
+    pub fn add_removal_conflict(&self, key: &Key) -> Result<(), ClientError> {
+        // Replacing a proxy begins an epoch, so at this level no commit of the epoch has passed an earlier release.
+        let is_tracked = self.database.supports(Feature::RemovalConflicts)
+            && tracked_keys().iter().any(|keys| keys.contains(key.as_bytes()));
+        let range = KeyRange::single(key);
+        self.add_read_conflict(&if is_tracked { removal_range(&range) } else { range })
+    }
+}
