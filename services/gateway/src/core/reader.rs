@@ -19,6 +19,10 @@ pub(crate) const ROW_OVERHEAD: usize = 96;
 pub(crate) const PAGE_ROWS: usize = 4_096;
 /// The bytes after which a page ends.
 const PAGE_BYTES: usize = 1 << 20;
+/// The bytes of values that one request may prefetch.
+const PREFETCHED_BYTES: usize = 4 << 20;
+/// A prefetch of at most so many keys takes only values that need no reservation, so it does not wait for memory.
+const FEW_KEYS: usize = 4;
 /// The time limit for counting a range, which may have gigabytes.
 const COUNT_TIME: Duration = Duration::from_secs(60);
 
@@ -56,15 +60,19 @@ pub(crate) struct Reader<'a> {
     kept: usize,
     /// Rows that are valid at every [`At::Recent`] of this request. Large values are left out.
     known: BTreeMap<Key, Option<Row>>,
+    /// The part of `kept` that prefetched values take.
+    prefetched: usize,
 }
 
 impl<'a> Reader<'a> {
     pub(crate) async fn new(scoped: &'a Scoped<'a>) -> Result<Reader<'a>, Failure> {
-        Ok(Reader { scoped, memory: scoped.reserve(0).await?, kept: 0, known: BTreeMap::new() })
+        let memory = scoped.reserve(0).await?;
+        Ok(Reader { scoped, memory, kept: 0, known: BTreeMap::new(), prefetched: 0 })
     }
 
     /// Returns the reservation for the results.
     pub(crate) fn finish(mut self) -> Reservation {
+        self.kept -= self.prefetched;
         self.release_surplus();
         self.memory
     }
@@ -94,22 +102,49 @@ impl<'a> Reader<'a> {
         self.known.insert(key, row);
     }
 
-    /// Reads several keys with one request, and [learns](Reader::learn) them.
+    /// Returns the row of a key that is known to exist. Its value may be left out.
+    pub(crate) fn known_row(&self, key: &Key) -> Option<&Row> {
+        self.known.get(key)?.as_ref()
+    }
+
+    /// Forgets all other keys, before the request goes on at a later version.
+    pub(crate) fn retain_known(&mut self, is_unchanged: impl Fn(&Key) -> bool) {
+        self.known.retain(|key, _| is_unchanged(key));
+    }
+
+    /// Reads several keys with one request, and [learns](Reader::learn) them. A value that is too large for that is read
+    /// when it is needed.
     pub(crate) async fn prefetch(
         &mut self,
         mut keys: Vec<Key>,
         version: Version,
+        with_values: bool,
     ) -> Result<(), Failure> {
-        keys.retain(|key| !self.known.contains_key(key));
-        let Some(value_limit) = UNCOUNTED_BYTES.checked_div(keys.len()) else { return Ok(()) };
-        let rows = self
-            .scoped
-            .database()
-            .rows_at(&keys, version, value_limit as u32, self.scoped.deadline())
-            .await
-            .map_err(failed)?;
-        if !self.known.is_empty() {
-            self.keep(rows.iter().flatten().map(|row| row.value.0.len()).sum()).await?;
+        let lacks_value = |row: &Row| {
+            with_values && row.is_value_omitted() && row.value_bytes() <= UNCOUNTED_BYTES
+        };
+        keys.retain(|key| {
+            self.known.get(key).is_none_or(|row| row.as_ref().is_some_and(lacks_value))
+        });
+
+        let budget = match keys.len() {
+            0 => return Ok(()),
+            _ if !with_values => 0,
+            1..=FEW_KEYS => UNCOUNTED_BYTES,
+            count => count * UNCOUNTED_BYTES,
+        };
+        let budget = budget.min(PREFETCHED_BYTES.saturating_sub(self.prefetched));
+        self.memory.grow_to(self.kept + budget).await?;
+
+        let (database, value_limit) = (self.scoped.database(), (budget / keys.len()) as u32);
+        let rows = database.rows_at(&keys, version, value_limit, self.scoped.deadline()).await;
+        let rows = rows.map_err(failed)?;
+
+        // A small first read is not counted, or a response that shares its values could have to wait for memory.
+        if budget > UNCOUNTED_BYTES || !self.known.is_empty() {
+            let bytes: usize = rows.iter().flatten().map(|row| row.value.0.len()).sum();
+            self.kept += bytes;
+            self.prefetched += bytes;
         }
         self.known.extend(keys.into_iter().zip(rows));
         Ok(())

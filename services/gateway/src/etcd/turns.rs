@@ -3,6 +3,8 @@
 //! etcd has no conflicts, so its clients expect a Txn on a hot key to finish. Optimistic retries alone would let it lose
 //! to newer requests until its deadline. After some conflicts it therefore takes a *turn* on the keys that it reads,
 //! and this gateway's other etcd writes of those keys wait for it in the order of arrival. Turns affect only fairness.
+//!
+//! Only the Txn whose turn it is reserves the keys at the commit proxies, so their queues have one entry per gateway.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -8,8 +8,28 @@ use plinth_etcd::{Compare, CompareResult, CompareTarget, KeyValue, Operand};
 
 /// Returns true if a compare holds for a key. An operand that does not match the target counts as zero or empty.
 pub(super) fn holds(compare: &Compare, stored: &KeyValue) -> bool {
+    let ordering = ordering(compare, stored);
+    match compare.result() {
+        CompareResult::Equal => ordering == Ordering::Equal,
+        CompareResult::NotEqual => ordering != Ordering::Equal,
+        CompareResult::Greater => ordering == Ordering::Greater,
+        CompareResult::Less => ordering == Ordering::Less,
+    }
+}
+
+/// Returns true if only the removal of an existing key can change the result of a compare.
+pub(super) fn survives_overwrites(compare: &Compare, stored: &KeyValue) -> bool {
+    match compare.target() {
+        CompareTarget::Create => true,
+        // These fields only grow.
+        CompareTarget::Version | CompareTarget::Mod => ordering(compare, stored).is_gt(),
+        CompareTarget::Value | CompareTarget::Lease => false,
+    }
+}
+
+fn ordering(compare: &Compare, stored: &KeyValue) -> Ordering {
     use CompareTarget as Target;
-    let ordering = match (compare.target(), &compare.operand) {
+    match (compare.target(), &compare.operand) {
         (Target::Value, Some(Operand::Value(value))) => stored.value.cmp(value),
         (Target::Value, _) => stored.value.len().cmp(&0),
         (Target::Version, Some(Operand::Version(number))) => stored.version.cmp(number),
@@ -22,12 +42,6 @@ pub(super) fn holds(compare: &Compare, stored: &KeyValue) -> bool {
         (Target::Mod, _) => stored.mod_revision.cmp(&0),
         (Target::Lease, Some(Operand::Lease(number))) => stored.lease.cmp(number),
         (Target::Lease, _) => stored.lease.cmp(&0),
-    };
-    match compare.result() {
-        CompareResult::Equal => ordering == Ordering::Equal,
-        CompareResult::NotEqual => ordering != Ordering::Equal,
-        CompareResult::Greater => ordering == Ordering::Greater,
-        CompareResult::Less => ordering == Ordering::Less,
     }
 }
 

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | `validate` | refuses malformed requests, and lists the keys that a Txn may use | no |
 //! | `compare` | evaluates a Txn's conditions | no |
+//! | `lookahead` | finds the keys that one read can fetch together | no |
 //! | `selection` | filters, sorts and limits the rows of a Range | no |
 //! | `overlay` | shows a Txn's earlier writes to its later reads | no |
 //! | `scan` | runs compares and selections over a range | yes |
@@ -11,6 +12,7 @@
 
 pub(super) mod compaction;
 mod compare;
+mod lookahead;
 mod overlay;
 mod plan;
 pub(super) mod range;

@@ -4,25 +4,32 @@
 //! keys of puts with `ignore_value` or `ignore_lease`. These are the conflict ranges. Ranges and a put's `prev_kv` are
 //! read afterwards at V − 1, under the Txn's earlier writes. Otherwise the contenders for a lock, each of which puts its
 //! own key and reads all the others, would conflict.
+//!
+//! Single keys are read together: once for the compares, once for the branch that they select, and once for the response.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use plinth_api::ErrorCode;
 use plinth_api::leases::LeaseId;
-use plinth_client::{ClientError, Transaction};
+use plinth_client::{ClientError, Feature, Lease, Transaction};
 use plinth_etcd::{
-    Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
-    RangeResponse, Request, Response, ResponseOp, Status, TxnRequest, TxnResponse,
+    Compare, CompareTarget, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
+    RangeRequest, RangeResponse, Request, RequestOp, Response, ResponseOp, Status, TxnRequest,
+    TxnResponse,
 };
 use plinth_types::{Key, KeyRange, Value, Version};
 use tokio::time::Instant;
 
+use super::compare::survives_overwrites;
+use super::lookahead::{KeyBatch, named_leases, range_of, reads_values, requests};
 use super::overlay::Overlay;
 use super::range::past_range;
 use super::scan;
 use super::selection::{Selection, size};
 use crate::core::engine::Scoped;
+use crate::core::lease_ids::stored_lease_id;
 use crate::core::memory::Reservation;
 use crate::core::reader::{At, Reader};
 use crate::etcd::convert::{etcd_key_range, etcd_key_value, header, requested_version};
@@ -32,8 +39,23 @@ use crate::etcd::lease::requests::find_lease;
 /// The memory of the keys that one Txn clears one by one, as [`size`] counts it. That is about 50,000 short keys, and
 /// keeps the commit within the limits on its bytes and parts.
 const CLEARED_BYTES: usize = 7 << 20;
+/// A delete of more keys is committed as a range, which the storages expand, and its keys are counted instead of read.
+const LISTED_KEYS: i64 = 256;
 /// A commit is refused 5 s after its read version, so a delete that took longer than this to read is not checked.
 const CHECKED_TIME: Duration = Duration::from_secs(3);
+
+/// How an attempt treats concurrent writers. A Txn moves to the next stage after each conflict.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Stage {
+    /// Reads at a cached version, so the attempt counts only if it commits.
+    Cached,
+    /// Reads at the latest version.
+    Latest,
+    /// Conflicts with the keys themselves, because a large deletion has removal conflicts with keys that it leaves alone.
+    Exact,
+    /// Also leaves deletes unchecked, so that they finish while others keep writing their keys.
+    Contended,
+}
 
 /// An element of the path that a Txn takes, in the order of execution.
 enum Step<'r> {
@@ -64,6 +86,17 @@ struct Deletion<'r> {
     is_checked: bool,
     /// True if each key is cleared by itself. Storages then report every key, whatever their limits on range deletions.
     is_by_key: bool,
+    /// True if the keys of the Txn's deletes, up to this one, exceed [`CLEARED_BYTES`].
+    is_large: bool,
+}
+
+impl Deletion<'_> {
+    /// Estimates the memory of all the keys from those that were read.
+    fn key_bytes(&self) -> usize {
+        let RangeResponse { kvs, count, .. } = &self.found;
+        let read: usize = kvs.iter().map(|kv| size(kv) - kv.value.len()).sum();
+        read.saturating_mul(*count as usize) / kvs.len().max(1)
+    }
 }
 
 pub(super) struct Plan<'a, 'r> {
@@ -71,21 +104,27 @@ pub(super) struct Plan<'a, 'r> {
     transaction: Transaction,
     reader: Reader<'a>,
     steps: Vec<Step<'r>>,
+    stage: Stage,
+    /// The single keys whose rows the commit proves to be unchanged at V − 1.
+    checked: BTreeSet<Key>,
+    /// The stored ids of the leases that puts have named.
+    leases: BTreeMap<i64, LeaseId>,
 }
 
 impl<'a, 'r> Plan<'a, 'r> {
-    /// Reads what decides the Txn's writes, and buffers them in `transaction`. If `is_contended`, deletes are not checked,
-    /// so that they finish while others keep writing their keys.
+    /// Reads what decides the Txn's writes, and buffers them in `transaction`.
     pub(super) async fn new(
         scoped: &'a Scoped<'a>,
         transaction: Transaction,
         request: &'r TxnRequest,
-        is_contended: bool,
+        stage: Stage,
     ) -> Result<Plan<'a, 'r>, Error> {
         let began = Instant::now();
-        let mut plan =
-            Plan { scoped, transaction, reader: Reader::new(scoped).await?, steps: Vec::new() };
+        let reader = Reader::new(scoped).await?;
+        let (steps, checked, leases) = Default::default();
+        let mut plan = Plan { scoped, transaction, reader, steps, stage, checked, leases };
         plan.take_branch(request).await?;
+
         // As in etcd, all compares and checks see the state before the Txn's first write.
         let (mut steps, mut deleted, mut room) =
             (std::mem::take(&mut plan.steps), Overlay::default(), CLEARED_BYTES);
@@ -99,13 +138,18 @@ impl<'a, 'r> Plan<'a, 'r> {
                 Step::Delete(deletion) => {
                     Box::pin(plan.find_keys(deletion, &deleted, &mut room)).await?;
                     deleted.delete(&deletion.range);
-                    deletion.is_checked = !is_contended && began.elapsed() < CHECKED_TIME;
+                    deletion.is_checked =
+                        stage < Stage::Contended && began.elapsed() < CHECKED_TIME;
                     deletion.is_by_key &= deletion.is_checked;
+                    plan.checked.extend(
+                        deletion.range.as_single().filter(|_| deletion.is_checked).cloned(),
+                    );
                 }
             }
         }
         plan.steps = steps;
         plan.buffer_writes()?;
+
         // The commit may take long, and other requests may be waiting for memory.
         plan.reader.release_surplus();
         Ok(plan)
@@ -126,10 +170,15 @@ impl<'a, 'r> Plan<'a, 'r> {
 
     fn take_branch<'s>(&'s mut self, txn: &'r TxnRequest) -> BoxFuture<'s, Result<(), Error>> {
         Box::pin(async move {
-            let succeeded = txn.compare.is_empty() || self.all_hold(&txn.compare).await?;
+            let succeeded = txn.compare.is_empty() || self.all_hold(txn).await?;
             let branch = if succeeded { &txn.success } else { &txn.failure };
             self.steps.push(Step::Branch { succeeded, operations: branch.len() });
-            for request in branch.iter().filter_map(|operation| operation.request.as_ref()) {
+
+            let mut batch = self.lease_records(branch);
+            batch.add_branch(branch);
+            self.prefetch(batch).await?;
+
+            for request in requests(branch) {
                 let step = match request {
                     Request::Range(request) => Step::Range { request, past: None },
                     Request::Put(request) => {
@@ -141,6 +190,7 @@ impl<'a, 'r> Plan<'a, 'r> {
                         found: RangeResponse::default(),
                         is_checked: false,
                         is_by_key: false,
+                        is_large: false,
                     }),
                     Request::Txn(nested) => {
                         self.take_branch(nested).await?;
@@ -153,23 +203,89 @@ impl<'a, 'r> Plan<'a, 'r> {
         })
     }
 
-    async fn all_hold(&mut self, compares: &[Compare]) -> Result<bool, Error> {
-        let version = self.transaction.read_version().await?;
-        let ranges: Vec<KeyRange> =
-            compares.iter().map(|it| etcd_key_range(&it.key, &it.range_end)).collect();
-        // The conflict ranges also keep the prefetched rows valid at V − 1.
-        if !self.scoped.context().runtime().fault("gateway.etcd_compare_without_conflict") {
-            ranges.iter().try_for_each(|range| self.transaction.add_read_conflict(range))?;
+    /// Returns the records of the caller's leases that a branch names.
+    fn lease_records(&self, branch: &[RequestOp]) -> KeyBatch {
+        let record = |id| Lease::record_key(stored_lease_id(self.scoped.principal().owner(), id));
+        KeyBatch {
+            keys: named_leases(branch).into_iter().map(record).collect(),
+            with_values: false,
         }
-        self.reader
-            .prefetch(ranges.iter().filter_map(KeyRange::as_single).cloned().collect(), version)
-            .await?;
-        for (compare, range) in compares.iter().zip(ranges) {
-            if !scan::compare(&mut self.reader, compare, range, At::Recent(version)).await? {
+    }
+
+    async fn prefetch(&mut self, batch: KeyBatch) -> Result<(), Error> {
+        // A blind write needs no read version.
+        if !batch.keys.is_empty() {
+            let version = self.transaction.read_version().await?;
+            self.reader.prefetch(batch.keys, version, batch.with_values).await?;
+        }
+        Ok(())
+    }
+
+    async fn all_hold(&mut self, txn: &TxnRequest) -> Result<bool, Error> {
+        let ranges: Vec<KeyRange> = txn.compare.iter().map(range_of).collect();
+
+        // Compares usually hold, so that branch's leases are read beside them. A cached attempt that writes nothing is
+        // repeated, so it has no use for the value that a lost compare-and-swap returns.
+        let mut batch = self.lease_records(&txn.success);
+        let with_values = reads_values(&txn.success)
+            || (self.stage > Stage::Cached && reads_values(&txn.failure));
+        for (compare, range) in txn.compare.iter().zip(&ranges) {
+            batch.add(range, with_values || compare.target() == CompareTarget::Value);
+        }
+        self.prefetch(batch).await?;
+
+        let at = self.recent().await?;
+        for (compare, range) in txn.compare.iter().zip(ranges) {
+            self.guard_compare(compare, &range)?;
+            if !scan::compare(&mut self.reader, compare, range, at).await? {
                 return Ok(false);
             }
         }
         Ok(true)
+    }
+
+    /// Makes the commit conflict with the writes that could change a compare's result.
+    fn guard_compare(&mut self, compare: &Compare, range: &KeyRange) -> Result<(), ClientError> {
+        if self.scoped.context().runtime().fault("gateway.etcd_compare_without_conflict") {
+            return Ok(());
+        }
+        if let Some(key) = range.as_single()
+            && let Some(row) = self.reader.known_row(key)
+            && survives_overwrites(compare, &etcd_key_value(key.clone(), row.clone()))
+            && self.stage < Stage::Exact
+        {
+            return self.transaction.add_removal_conflict(key);
+        }
+        self.guard(range)
+    }
+
+    /// Makes the commit conflict with every write to `range`.
+    fn guard(&mut self, range: &KeyRange) -> Result<(), ClientError> {
+        self.checked.extend(range.as_single().cloned());
+        self.transaction.add_read_conflict(range)
+    }
+
+    /// Returns true if a lease is open. The commit then conflicts with its end, but not with its renewals.
+    async fn guard_lease(&mut self, id: LeaseId) -> Result<bool, Error> {
+        let record = Lease::record_key(id);
+        self.prefetch(KeyBatch { keys: vec![record.clone()], with_values: false }).await?;
+
+        let is_open = self.reader.known_row(&record).is_some();
+        if is_open {
+            self.transaction.add_removal_conflict(&record)?;
+        }
+        Ok(is_open)
+    }
+
+    /// Returns the stored id of the lease that a put names.
+    async fn resolve_lease(&mut self, id: i64) -> Result<LeaseId, Error> {
+        let mut stored = stored_lease_id(self.scoped.principal().owner(), id);
+        if !self.guard_lease(stored).await? {
+            let found = Box::pin(find_lease(self.scoped, &self.transaction, id)).await?;
+            stored = found.ok_or(Status::LEASE_NOT_FOUND)?.0;
+        }
+        self.leases.insert(id, stored);
+        Ok(stored)
     }
 
     async fn read_past(&mut self, request: &RangeRequest) -> Result<Option<RangeResponse>, Error> {
@@ -192,7 +308,7 @@ impl<'a, 'r> Plan<'a, 'r> {
         let (mut value, mut lease) = (Value(request.value.clone()), None);
         if request.ignore_value || request.ignore_lease {
             let (key, at) = (Key(request.key.clone()), self.recent().await?);
-            self.transaction.add_read_conflict(&KeyRange::single(&key))?;
+            self.guard(&KeyRange::single(&key))?;
             let row = Box::pin(self.reader.row(&key, at, request.ignore_value))
                 .await?
                 .ok_or(Status::KEY_NOT_FOUND)?;
@@ -202,13 +318,19 @@ impl<'a, 'r> Plan<'a, 'r> {
             }
             lease = row.lease.filter(|_| request.ignore_lease);
         }
+
         // A large lease ends before its last keys are removed. Such a key must not be attached to it again.
-        if let Some(kept) = lease {
+        if let Some(kept) = lease
+            && !Box::pin(self.guard_lease(kept)).await?
+        {
             Box::pin(self.transaction.lease(kept)).await?.ok_or(Status::LEASE_NOT_FOUND)?;
         }
+
         if request.lease != 0 {
-            let found = Box::pin(find_lease(self.scoped, &self.transaction, request.lease)).await?;
-            lease = Some(found.ok_or(Status::LEASE_NOT_FOUND)?.0);
+            lease = Some(match self.leases.get(&request.lease) {
+                Some(stored) => *stored,
+                None => Box::pin(self.resolve_lease(request.lease)).await?,
+            });
         }
         Ok((value, lease))
     }
@@ -222,13 +344,25 @@ impl<'a, 'r> Plan<'a, 'r> {
     ) -> Result<(), Error> {
         let at = self.recent().await?;
         deletion.found = self.read_deleted(deletion, at, earlier, *room).await?;
-        let bytes: usize = deletion.found.kvs.iter().map(|kv| size(kv) - kv.value.len()).sum();
-        deletion.is_by_key = !deletion.found.more && bytes <= *room;
+
+        let (found, bytes) = (&deletion.found, deletion.key_bytes());
+        deletion.is_large = bytes > *room;
+        deletion.is_by_key = !found.more && found.count <= self.listed_keys() && !deletion.is_large;
         *room = room.saturating_sub(bytes);
         Ok(())
     }
 
-    /// Counts the keys of a delete. Returns all their rows for `prev_kv`, and otherwise about `bytes` of the keys.
+    /// Returns the maximum number of keys that a delete clears one by one.
+    fn listed_keys(&self) -> i64 {
+        // Below this level, storages may report even a small range without its keys.
+        if self.scoped.database().supports(Feature::PartialBatches) {
+            LISTED_KEYS
+        } else {
+            i64::MAX
+        }
+    }
+
+    /// Counts the keys of a delete. Returns all their rows for `prev_kv`, and otherwise up to about `bytes` of the keys.
     async fn read_deleted(
         &mut self,
         deletion: &Deletion<'_>,
@@ -236,13 +370,10 @@ impl<'a, 'r> Plan<'a, 'r> {
         earlier: &Overlay,
         bytes: usize,
     ) -> Result<RangeResponse, Error> {
-        let request =
-            RangeRequest { keys_only: !deletion.request.prev_kv, ..RangeRequest::default() };
-        let selection = Selection::new(&request).with_byte_limit(if request.keys_only {
-            bytes
-        } else {
-            usize::MAX
-        });
+        let keys_only = !deletion.request.prev_kv;
+        let (limit, bytes) = if keys_only { (self.listed_keys(), bytes) } else { (0, usize::MAX) };
+        let request = RangeRequest { keys_only, limit, ..RangeRequest::default() };
+        let selection = Selection::new(&request).with_byte_limit(bytes);
         scan::select(&mut self.reader, selection, &deletion.range, at, earlier).await
     }
 
@@ -282,6 +413,15 @@ impl<'a, 'r> Plan<'a, 'r> {
             Some(version) => (version.minus(1), version),
             None => self.transaction.read_version().await.map(|version| (version, version))?,
         };
+
+        if committed.is_some() {
+            self.reader.retain_known(|key| self.checked.contains(key));
+        }
+        // The outermost Txn is a step too, and a single operation gains nothing.
+        if self.steps.len() > 2 {
+            Box::pin(self.prefetch_results(before)).await?;
+        }
+
         let (at, mut overlay, mut responses) = (At::Recent(before), Overlay::at(after), Vec::new());
         // The version whose state an operation's response shows.
         let mut current = before;
@@ -338,6 +478,30 @@ impl<'a, 'r> Plan<'a, 'r> {
         Ok((assemble(responses), self.reader.finish()))
     }
 
+    /// Reads the single keys that the response shows.
+    async fn prefetch_results(&mut self, version: Version) -> Result<(), Error> {
+        let mut batch = KeyBatch::default();
+        for step in &self.steps {
+            match step {
+                Step::Range { request, past: None } => {
+                    let range = etcd_key_range(&request.key, &request.range_end);
+                    batch.add(&range, !request.keys_only && !request.count_only);
+                }
+                Step::Put { request, .. } if request.prev_kv => {
+                    batch.add(&etcd_key_range(&request.key, &[]), true);
+                }
+                Step::Delete(it) if !it.is_checked => batch.add(&it.range, it.request.prev_kv),
+                _ => {}
+            }
+        }
+
+        match self.reader.prefetch(batch.keys, version, batch.with_values).await {
+            // After a recovery, each key is read from the history.
+            Err(failure) if failure.0.code == ErrorCode::TransactionTooOld => Ok(()),
+            result => Ok(result?),
+        }
+    }
+
     /// Finds the keys that an unchecked delete has really removed.
     async fn read_again(
         &mut self,
@@ -348,7 +512,10 @@ impl<'a, 'r> Plan<'a, 'r> {
         match self.read_deleted(deletion, At::Recent(before), earlier, 0).await {
             Ok(found) => deletion.found = found,
             // Storages forget a cleared range of this size before it can be counted. The earlier count is the best there is.
-            Err(error) if deletion.found.more && error.has_cause(ErrorCode::TransactionTooOld) => {}
+            Err(error)
+                if deletion.is_large
+                    && deletion.found.more
+                    && error.has_cause(ErrorCode::TransactionTooOld) => {}
             Err(error) => return Err(error),
         }
         Ok(())

@@ -4,7 +4,7 @@
 //! it did not commit. From the commit on, every error is reported as an unknown outcome.
 
 use plinth_api::ErrorCode;
-use plinth_client::Transaction;
+use plinth_client::{KeyReservation, Transaction};
 use plinth_etcd::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, Request, RequestOp, Response,
     Status, TxnRequest, TxnResponse,
@@ -14,15 +14,13 @@ use plinth_system_config::Permission;
 use plinth_types::{Key, KeyRange};
 use tokio::time::{Instant, timeout_at};
 
-use super::plan::Plan;
+use super::lookahead::compared_ranges;
+use super::plan::{Plan, Stage};
 use super::validate::Footprint;
 use crate::core::engine::Scoped;
 use crate::core::memory::Reservation;
 use crate::etcd::error::Error;
 use crate::etcd::turns::Turns;
-
-/// The conflicts after which a Txn waits for its turn. One is normal: a lost compare-and-swap then fails its compare.
-const CONTENDED: u32 = 2;
 
 pub(crate) async fn put(
     scoped: &Scoped<'_>,
@@ -89,46 +87,78 @@ async fn decide<'a, 'r>(
     if let Some(others) = turns.ahead_of(footprint.written_keys()) {
         Box::pin(timeout_at(deadline, others)).await.map_err(|_| Status::TIMEOUT)?;
     }
+
     let mut cached =
         footprint.suits_cached_version().then(|| database.begin_cached(left())).flatten();
-    let (mut conflicts, mut turn) = (0, None);
+    let mut stage = if cached.is_some() { Stage::Cached } else { Stage::Latest };
+    // `has_lost` is false if the last attempt failed before its commit, for which other writers are not to blame.
+    let (mut turn, mut has_lost) = (None, false);
     loop {
-        let is_cached = cached.is_some();
         let transaction = cached.take().unwrap_or_else(|| database.begin(left()));
-        match attempt(scoped, transaction, request, turn.is_some()).await {
-            // Only a commit proves that reads at a cached version were current.
-            Ok(plan) if is_cached && !plan.writes() => {}
-            Err(error) if is_cached && error.cause().is_none() => {}
-            Err(error) if is_conflict(&error) && !left().is_zero() => {
-                conflicts += u32::from(!is_cached);
-            }
-            result => return result,
+        let reservation = if stage == Stage::Contended && has_lost {
+            Box::pin(reserve(scoped, &transaction, request, footprint)).await?
+        } else {
+            None
+        };
+
+        let mut result = Plan::new(scoped, transaction.clone(), request, stage).await;
+        has_lost = false;
+        // The commit has time of its own, since one that is cut short has an unknown outcome.
+        if result.as_ref().is_ok_and(Plan::writes)
+            && let Err(error) = transaction.commit_within(scoped.deadline()).await
+        {
+            (result, has_lost) = (Err(error.into()), true);
         }
-        if conflicts >= CONTENDED && turn.is_none() {
+        drop(reservation);
+
+        match &result {
+            // Only a commit proves that reads at a cached version were current.
+            Ok(plan) if stage == Stage::Cached && !plan.writes() => {}
+            Err(error) if stage == Stage::Cached && error.cause().is_none() => {}
+            Err(error) if is_conflict(error) && !left().is_zero() => {}
+            _ => return result,
+        }
+
+        // One conflict at the latest version is normal: a lost compare-and-swap then fails its compare.
+        stage = match stage {
+            Stage::Cached => Stage::Latest,
+            Stage::Latest => Stage::Exact,
+            Stage::Exact | Stage::Contended => Stage::Contended,
+        };
+        if stage == Stage::Contended && turn.is_none() {
             scoped.context().runtime().mark("gateway.etcd_contended");
-            // A caller must not be able to delay the writers of keys that it may only read.
-            let is_writable = |key: &&Key| {
-                scoped.principal().may(Permission::Write, &KeyRange::single(key)).is_ok()
-            };
-            let keys: Vec<&Key> = footprint.guards.iter().filter(is_writable).collect();
+            let keys =
+                footprint.guards.iter().filter(|key| may_delay(scoped, &KeyRange::single(key)));
+            let keys: Vec<&Key> = keys.collect();
             let taken = Box::pin(timeout_at(deadline, turns.take(keys))).await;
             turn = Some(taken.map_err(|_| Status::TIMEOUT)?);
         }
     }
 }
 
-async fn attempt<'a, 'r>(
-    scoped: &'a Scoped<'a>,
-    transaction: Transaction,
-    request: &'r TxnRequest,
-    is_contended: bool,
-) -> Result<Plan<'a, 'r>, Error> {
-    let plan = Plan::new(scoped, transaction.clone(), request, is_contended).await?;
-    if plan.writes() {
-        // With time of its own, since a commit that is cut short has an unknown outcome.
-        transaction.commit_within(scoped.deadline()).await?;
+/// Keeps the writers at other gateways and of other APIs from making the next attempt conflict.
+async fn reserve(
+    scoped: &Scoped<'_>,
+    transaction: &Transaction,
+    request: &TxnRequest,
+    footprint: &Footprint,
+) -> Result<Option<KeyReservation>, Error> {
+    if footprint.guards.is_empty() || scoped.context().runtime().fault("gateway.etcd_never_reserve")
+    {
+        return Ok(None);
     }
-    Ok(plan)
+
+    // The written keys are included because an owner's commit does not wait for the reservations of others.
+    let written = footprint.accesses.iter().filter(|(it, _)| *it == Permission::Write);
+    let mut ranges = compared_ranges(request);
+    ranges.retain(|range| may_delay(scoped, range));
+    ranges.extend(written.map(|(_, range)| range.clone()));
+    Ok(Some(transaction.reserve(scoped.context().scope(), ranges).await?))
+}
+
+/// A caller must not be able to delay the writers of keys that it may only read.
+fn may_delay(scoped: &Scoped<'_>, range: &KeyRange) -> bool {
+    scoped.principal().may(Permission::Write, range).is_ok()
 }
 
 /// Returns true if an attempt did not commit, and another may.
