@@ -16,5 +16,6 @@ mod recover;
 mod remedies;
 mod restores;
 mod shapes;
+mod skewed_txns;
 mod versionstamps;
 mod watches;
