@@ -152,8 +152,7 @@ impl Database {
                 }
             };
 
-            // Releases that lack this level also lack the operations.
-            if !topology.supports(Feature::PartialBatches) {
+            if !topology.supports(Feature::AppliedChanges) {
                 witness = Witness::Storage;
             }
             let wait = deadline.left().saturating_sub(within).min(POLL);

@@ -4,19 +4,31 @@
 //! Reads are strictly serializable unless the caller asks for less. A write is answered once it is committed, and
 //! takes effect once however often the gateway retries it.
 //!
-//! The handlers in `routes` take each data request through these stages:
+//! # Layers
 //!
-//! | module | job |
+//! Both ports use the server of `plinth_service`. Each layer imports only from those below it.
+//!
+//! | modules | own |
 //! |---|---|
-//! | `parse` | turns HTTP into the types of `request`, and refuses parameters and conditions that would be ignored |
-//! | `access` | authenticates the caller as a `Principal`, which carries its grants and limits |
-//! | `execute` | authorizes the request for that principal and runs it; knows nothing of HTTP |
-//! | `respond` | turns the result into HTTP |
+//! | `http`; `etcd` | the two front ends: their messages, planners and handlers. Neither imports the other. |
+//! | `gateway` | the state that the front ends share, and the limit on requests |
+//! | `core`; `cluster` | the database, the memory of responses, leases and watches; the view of the control plane |
+//! | `access` | authentication, grants, quotas and rate limits |
 //!
-//! `etcd` is a second front end, which takes the place of `parse` and `respond` for etcd's v3 API.
+//! A front end reaches data only through a `Scoped`, which requires a `Principal`, and only `access` can create one.
+//! Requests, watches, transactions and buffers are bounded by [`Config`].
 //!
-//! Handlers have no database. They reach data only through `execute::Scoped`, which requires a `Principal`, and only
-//! `access` can create one. Requests, watches, transactions and buffers are bounded by [`Config`].
+//! # The path of a put and its event
+//!
+//! One client watches the prefix `jobs/` through etcd's API. Another sends `PUT /v1/keys/jobs/1`.
+//!
+//! | step | module |
+//! |---|---|
+//! | The watch is authorized. If it begins in the past, it reads the history together with other such watches. Then it joins its shard's feed, which keeps one request waiting at a storage. | `etcd::watch`, `core::watch` |
+//! | The put takes a request permit and is parsed into a plan. Its token is exchanged for a `Scoped`. | `http::routes`, `http::parse`, `access` |
+//! | The plan's keys are authorized. It is committed, and retried after a conflict or a recovery. The writer gets its response. | `http::execute`, `http::respond` |
+//! | Meanwhile the storage has sent the change. Once it is known to be committed, the feed stores it once and wakes the watches whose ranges contain the key. | `core::watch` |
+//! | The watch's stream encodes the event. A large one holds a reservation until the server has written its last byte. | `etcd::watch`, `etcd::output`, `core::memory` |
 
 mod access;
 mod cluster;

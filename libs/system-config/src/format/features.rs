@@ -91,8 +91,12 @@ features! {
     LeasedClears = 16, "leases that end on time during atomic operations on their keys";
     /// The configuration records when its epoch began, and the version below which commits may be lost.
     VersionMarks = 16, "manual recoveries that keep versions short";
+    /// Storages send changes before they know them to be committed, and commit proxies confirm them.
+    AppliedChanges = 16, "events that do not wait for the next batch";
     /// Storages keep a large value under its key and version, and their history refers to it.
     VersionedValues = 17, "large values that are written once";
+    /// Commit proxies give the removal of a key a conflict range of its own.
+    RemovalConflicts = 17, "compares that do not conflict with overwrites";
 }
 
 /// The cluster's format level is too low for a feature.

@@ -10,8 +10,6 @@ use crate::command::{Command, Ticket};
 use crate::refusal::Refusal;
 use crate::transaction::Transaction;
 
-/// Commits of up to this much work have their own queue, so that they do not wait behind an import.
-const SMALL_WORK: u64 = 4 << 10;
 /// One small commit is admitted this often even if the storages make no progress, so that leases can be renewed.
 const TRICKLE: Duration = Duration::from_millis(100);
 /// Throttling is reported if commits were held back for over a quarter of a period of this length.
@@ -52,7 +50,7 @@ impl HeldCommits {
     }
 
     pub(super) fn push(&mut self, now: Duration, ticket: Ticket, transaction: Transaction) {
-        let is_small = transaction.work() <= SMALL_WORK;
+        let is_small = transaction.is_small() || transaction.is_batch_of_renewals();
         let queue = if is_small { &mut self.small } else { &mut self.large };
         queue.commits.push_back((ticket, transaction, now));
     }

@@ -9,6 +9,7 @@
 //! | `kv`, `lease`, `watch`, `lock`, `election`, `cluster`, `auth`, `probes` | the handlers |
 //! | `call` | a handler's view of its call; the only way to data |
 //! | `server` | the state that all calls share |
+//! | `convert`, `error`, `patience`, `turns` | map rows and errors, retry during recoveries, and queue contended Txns |
 
 mod auth;
 mod authority;

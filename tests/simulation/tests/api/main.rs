@@ -16,6 +16,7 @@ mod recover;
 mod remedies;
 mod restores;
 mod shapes;
+mod skewed_txns;
 mod versionstamps;
 mod watch_costs;
 mod watches;

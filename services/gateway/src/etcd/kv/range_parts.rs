@@ -42,6 +42,9 @@ struct Cursor {
     more: bool,
 }
 
+/// The position after a page, its rows, and their memory.
+type Page = (Cursor, Vec<Entry>, Reservation);
+
 impl Cursor {
     /// Reads the next page, and returns those of its rows that belong to the response. After an error the cursor is unchanged.
     async fn advance(
@@ -210,7 +213,7 @@ impl Remainder {
         scoped: &'a Scoped<'a>,
         cursor: &'a Cursor,
         with_values: bool,
-    ) -> BoxFuture<'a, Result<(Cursor, Vec<Entry>, Reservation), Error>> {
+    ) -> BoxFuture<'a, Result<Page, Error>> {
         Box::pin(patiently(move || async move {
             let (mut cursor, mut reader) = (cursor.clone(), Reader::new(scoped).await?);
             let page = cursor.advance(&mut reader, &self.request, self.at, with_values, 0).await?;
