@@ -136,6 +136,9 @@ async fn decide<'a, 'r>(
             let keys: Vec<&Key> = keys.collect();
             let taken = Box::pin(timeout_at(deadline, turns.take(keys))).await;
             turn = Some(taken.map_err(|_| Status::TIMEOUT)?);
+
+            // The turn suffices if all writers use this gateway, and a reservation would halve their rate.
+            has_lost = false;
         }
     }
 }
