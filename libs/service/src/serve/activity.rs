@@ -39,7 +39,7 @@ pub enum Urgency {
     None,
     /// After 30 s. This applies to a response without a [`StallPolicy`].
     Normal,
-    /// After 2 s, unless it has recently proved to be a slow reader. Others are waiting for the response's memory.
+    /// After 2 to 10 s, unless it has recently proved to be a slow reader. Others are waiting for the response's memory.
     High,
 }
 
@@ -135,7 +135,11 @@ impl State {
             }
 
             match response.policy.as_ref().map_or(Urgency::Normal, |policy| policy.urgency()) {
-                Urgency::High if !is_slow_reader => true,
+                // The client may still be reading what the buffers on the way have taken.
+                Urgency::High if !is_slow_reader => {
+                    let buffered_mib = response.total.min(BUFFERED_BYTES) as u64 >> 20;
+                    response.stalled_for >= URGENT_STALL_LIMIT + Duration::from_secs(buffered_mib)
+                }
                 // A complete response no longer counts against its handler's limits, so it cannot stay forever.
                 Urgency::None if !response.is_complete => {
                     response.stalled_for = Duration::ZERO;
