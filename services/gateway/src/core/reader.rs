@@ -42,7 +42,7 @@ impl At {
     }
 
     /// A client that named no revision must not be told that it was compacted.
-    pub(crate) fn explain(self, error: ClientError) -> ClientError {
+    fn explain(self, error: ClientError) -> ClientError {
         match (self, error) {
             (At::Recent(_), ClientError::Refused(it)) if it.code == ErrorCode::HistoryGone => {
                 ClientError::TooOld

@@ -1,10 +1,15 @@
 //! Responses to Range that exceed the gateway's memory for responses.
 
+use std::time::Duration;
+
 use etcd_client::{GetOptions, KeyValue, SortOrder, SortTarget};
 use plinth_test_etcd::Plinth;
+use plinth_test_processes::PATIENCE;
+use tokio::time::{sleep, timeout};
+use tonic::Code;
 
 use crate::Outcome;
-use crate::cases::{Session, block_on};
+use crate::cases::{Session, assert_refused, block_on};
 
 /// Together they exceed the smallest budget, which is 40 MiB.
 const OBJECTS: u8 = 46;
@@ -66,6 +71,30 @@ fn a_range_may_be_larger_than_the_gateways_memory() -> Outcome {
             session.put("45", "later").await?;
         }
         assert_eq!((received, summary), ((0..OBJECTS).collect(), Some((false, 46))));
+
+        // A stream whose revision expires tells its client to list again.
+        let mut stream = client.get_stream("large/", Some(all())).await?;
+        let replaced = session.put("45", "replaced").await?;
+        plinth.cli.run(&["config", "set", "history_ms=1"])?;
+        let expire = async {
+            while client
+                .get("large/45", Some(GetOptions::new().with_revision(replaced)))
+                .await
+                .is_ok()
+            {
+                session.put("45", "latest").await?;
+                sleep(Duration::from_millis(100)).await;
+            }
+            anyhow::Ok(())
+        };
+        timeout(PATIENCE, expire).await??;
+        let end = loop {
+            match stream.message().await {
+                Ok(Some(_)) => {}
+                end => break end.map(drop),
+            }
+        };
+        assert_refused(end, Code::OutOfRange, "mvcc: required revision has been compacted");
         Ok(())
     })
 }

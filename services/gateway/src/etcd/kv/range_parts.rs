@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use plinth_api::ErrorCode;
 use plinth_client::RowOptions;
 use plinth_etcd::{KeyValue, RangeRequest, RangeSize, Status};
 use plinth_types::{Key, KeyRange, KeyRow, LARGE_VALUE_LIMIT};
@@ -182,7 +183,13 @@ impl Remainder {
 
         let mut cursor = self.cursor.clone();
         while cursor.unread.is_some() {
-            let (next, page, _memory) = self.read_page(scoped, &cursor, false).await?;
+            let (next, page, _memory) =
+                self.read_page(scoped, &cursor, false).await.map_err(|error| {
+                    // Nothing is sent yet, so a client that named no revision can simply try again.
+                    let may_retry =
+                        matches!(self.at, At::Recent(_)) && *error.status() == Status::COMPACTED;
+                    if may_retry { Status::TIMEOUT.into() } else { error }
+                })?;
             page.iter().try_for_each(|it| size.add(&it.kv, it.omitted_bytes))?;
             cursor = next;
         }
@@ -216,7 +223,10 @@ impl Remainder {
     ) -> BoxFuture<'a, Result<Page, Error>> {
         Box::pin(patiently(move || async move {
             let (mut cursor, mut reader) = (cursor.clone(), Reader::new(scoped).await?);
-            let page = cursor.advance(&mut reader, &self.request, self.at, with_values, 0).await?;
+            let page = cursor
+                .advance(&mut reader, &self.request, self.at, with_values, 0)
+                .await
+                .map_err(expired)?;
             reader.keep(page.iter().map(|it| size(&it.kv)).sum()).await?;
             Ok((cursor, page, reader.finish()))
         }))
@@ -245,8 +255,13 @@ impl Remainder {
             .database()
             .rows_as_of(&range, self.at.version(), options, scoped.deadline())
             .await;
-        let row = page.map_err(|error| self.at.explain(error))?.rows.pop();
+        let row = page?.rows.pop();
         let KeyRow { key, row } = row.ok_or(Status::CORRUPT)?;
         Ok(etcd_key_value(key, row))
     }
+}
+
+/// Reports a version that has left the history as compacted, which ends the retries.
+fn expired(error: Error) -> Error {
+    if error.has_cause(ErrorCode::TransactionTooOld) { Status::COMPACTED.into() } else { error }
 }
