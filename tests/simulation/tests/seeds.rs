@@ -22,6 +22,8 @@ const MEMBERS_SEEDS: u64 = 2;
 const RARE: u64 = 361;
 /// How many of them.
 const RARE_SEEDS: usize = 8;
+/// The first later one that rolls back logs. Every 64th seed does.
+const MORE_ROLLED_BACK_LOGS: u64 = 537;
 
 fn campaign() -> Campaign {
     Campaign::new(Path::new(env!("CARGO_BIN_EXE_simulate")))
@@ -151,7 +153,16 @@ fn the_format_level_is_raised_from_4_during_failures() {
 /// go back to what they had before. A worker that has lost something by it is found out and replaced.
 #[test]
 fn disks_that_go_back_are_found_out() {
-    let outcomes = all_well(&campaign(), (RARE..).step_by(16).take(RARE_SEEDS));
+    let mut outcomes = all_well(&campaign(), (RARE..).step_by(16).take(RARE_SEEDS));
+
+    // Only two of these seeds may roll back a log, and one that goes back to an earlier epoch counts as stale, not as damaged.
+    for seed in (MORE_ROLLED_BACK_LOGS..).step_by(64).take(RARE_SEEDS) {
+        if passed(&outcomes, "director.log_damaged") > 0 {
+            break;
+        }
+        outcomes.extend(all_well(&campaign(), seed..=seed));
+    }
+
     let summary = summary(&outcomes);
     assert!(summary.is_well(), "{}", summary.text());
     for mark in ["coordinator.adopted_stored_config", "director.log_damaged", "director.teams.drop"]
