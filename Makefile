@@ -94,7 +94,8 @@ test-power: setup ## cut the power below a real file system
 	@$(PYTHON) -m unittest --quiet power.test_rules
 	@for filesystem in $(FILESYSTEM); do \
 	  $(PYTHON) -m power target/debug/plinth $(POWER) --rounds $(ROUNDS) \
-	    --filesystem $$filesystem $(if $(SEED),--seed $(SEED)) $(if $(LIMIT),--limit $(LIMIT)) || exit; \
+	    --filesystem $$filesystem $(if $(SEED),--seed $(SEED)) $(if $(LIMIT),--limit $(LIMIT)) \
+	    $(if $(REBUILD_MB),--only rebuild --filler-mb $(REBUILD_MB)) || exit; \
 	done
 
 test-compose: build ## partition the containers of compose.yaml

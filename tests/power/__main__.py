@@ -54,6 +54,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--seconds", type=float, default=3, help="how long clients write, about")
     parser.add_argument("--states", type=int, default=10, help="how many rounds a recording is good for")
     parser.add_argument("--only", choices=PHASES, help="during what every cut is")
+    parser.add_argument("--filler-mb", type=int, default=0, help="stored first; from 40 on, rebuilds ingest files")
     parser.add_argument("--again", type=Path, metavar="KEPT", help="start on a disk that was kept, with a shell beside")
     return parser.parse_args()
 
@@ -76,6 +77,7 @@ def main() -> int:
         states=arguments.states,
         limit=arguments.limit,
         only=arguments.only,
+        filler_mb=arguments.filler_mb,
     )
     trial = Trial(options)
     try:

@@ -37,6 +37,7 @@ class Options:
     states: int  # how many states of the disk are tried of one recording
     limit: float  # seconds, after which no round begins
     only: str | None  # the phase in which every cut is
+    filler_mb: int  # megabytes of small rows that the first cluster stores beforehand
 
 
 @dataclass(frozen=True)
@@ -67,6 +68,9 @@ class Trial:
         self.ranges: list[Range] | None = None  # what the disk has, if a cluster is there
 
     def run(self) -> None:
+        if self.options.filler_mb:
+            self.fill()
+
         end = time.monotonic() + self.options.limit
         while len(self.report.rounds) < self.options.rounds and time.monotonic() < end:
             recording = self.record()
@@ -76,6 +80,18 @@ class Trial:
                     break
                 self.round(recording, goes_on=number == left - 1)
             recording.trace.close()
+
+    def fill(self) -> None:
+        """Founds a cluster with enough rows that a rebuild ingests table files. Only the replica check reads them."""
+        self.disk.format()
+        self.disk.on(self.work / "recorded", 0)
+        if self.cluster.start() is None:
+            raise RuntimeError("a new cluster does not become ready")
+
+        keys = f"--keys={self.options.filler_mb * 500}"
+        self.cluster.run("bench", "--fill-only", "--connections=2", "--value-size=2000", keys)
+        self.off()
+        self.ranges = []
 
     def flush_time(self) -> int:
         return self.dice.choice(FLUSH_MICROSECONDS)
