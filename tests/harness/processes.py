@@ -81,7 +81,16 @@ def kill_trees(processes: Collection[Process]) -> None:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, number)
 
-    # Only our own children can be reaped. The others may linger as zombies, which have no executable.
+    # Only our own children can be reaped. The others may linger as zombies.
     for process in processes:
         process.wait()
-    wait_for("all killed processes end", lambda: not any(Path(f"/proc/{pid}/exe").exists() for pid in pids))
+    wait_for("all killed processes end", lambda: all(map(has_ended, pids)))
+
+
+def has_ended(pid: int) -> bool:
+    """Returns true once a process has closed its sockets. Its first thread becomes a zombie before the others end."""
+    try:
+        status = Path(f"/proc/{pid}/status").read_text()
+    except (FileNotFoundError, ProcessLookupError):
+        return True
+    return "State:\tZ" in status and "Threads:\t1\n" in status
