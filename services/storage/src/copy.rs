@@ -20,7 +20,7 @@
 //!
 //! A crash half-way is seen: while a copy is not whole, its tag has a `copy` row and no `tag` row, and
 //! that row counts only pages that are durable. The last step that makes it whole replaces the one by the
-//! other, atomically. After a restart the copy goes on from the last page that the row counts.
+//! other, atomically. After a restart the copy continues from the last page that the row counts.
 //!
 //! A repair writes its rows before it counts them, so that the store can make a table file of them. A crash in between
 //! leaves rows whose keys the source may delete before their page is fetched again. A copy that resumes therefore first

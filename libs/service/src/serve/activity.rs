@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 
 /// The longest time without progress.
 pub(super) const STALL_LIMIT: Duration = Duration::from_secs(30);
-/// The same for a response with [`Urgency::High`].
+/// The longest time without progress for a response with [`Urgency::High`].
 const URGENT_STALL_LIMIT: Duration = Duration::from_secs(2);
 /// If every byte counted as progress, a client could hold a response for days.
 const PROGRESS_BYTES: usize = 16 << 10;

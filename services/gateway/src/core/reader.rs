@@ -107,7 +107,7 @@ impl<'a> Reader<'a> {
         self.known.get(key)?.as_ref()
     }
 
-    /// Forgets all other keys, before the request goes on at a later version.
+    /// Forgets all other keys, before the request continues at a later version.
     pub(crate) fn retain_known(&mut self, is_unchanged: impl Fn(&Key) -> bool) {
         self.known.retain(|key, _| is_unchanged(key));
     }
