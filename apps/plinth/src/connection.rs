@@ -5,4 +5,4 @@ pub(crate) mod endpoints;
 pub(crate) mod local;
 pub(crate) mod request;
 pub(crate) mod tls;
-mod token;
+pub(crate) mod token;

@@ -2,12 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use plinth_system_config::{Amendment, Grant, Recorded, User, UserChange, UserError};
+use plinth_system_config::{ANONYMOUS, Amendment, Grant, Recorded, User, UserChange, UserError};
 use plinth_types::{ConfigVersion, Epoch, UserName};
 use serde::{Deserialize, Serialize};
 
 use crate::config::PatchState;
 use crate::{Endpoint, ErrorCode, Problem};
+
+/// The prefix of every user token, by which secret scanners recognize one.
+pub const TOKEN_PREFIX: &str = "plinth-";
 
 /// A change to a user, as forwarded by gateways and coordinators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -126,6 +129,35 @@ pub struct UserToken {
     pub token: Option<String>,
 }
 
+/// `PUT /v1/users/{name}/token`.
+#[derive(Clone, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SetToken {
+    /// The token. It must be random, because the cluster stores a plain SHA-256 of it.
+    #[schema(pattern = "^plinth-[A-Za-z0-9]{32,128}$")]
+    pub token: String,
+}
+
+impl SetToken {
+    /// Checks that `user` may have this token.
+    ///
+    /// # Errors
+    /// The user is `anonymous`, or the token is malformed. The message does not contain the token.
+    pub fn check(&self, user: &UserName) -> Result<(), String> {
+        if user.as_str() == ANONYMOUS {
+            return Err("anonymous stands for callers without a token, and has none".to_owned());
+        }
+
+        let random = self.token.strip_prefix(TOKEN_PREFIX).unwrap_or_default().as_bytes();
+        if (32..=128).contains(&random.len()) && random.iter().all(u8::is_ascii_alphanumeric) {
+            return Ok(());
+        }
+        Err(format!(
+            "the token of {user} must be {TOKEN_PREFIX} followed by 32 to 128 random letters and digits"
+        ))
+    }
+}
+
 /// The response to `DELETE /v1/users/{name}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct UserRemoved {
@@ -152,6 +184,7 @@ pub fn refused(error: &UserError) -> Problem {
     let (code, field) = match error {
         UserError::Exists(_) => (ErrorCode::DuplicateName, "name"),
         UserError::Unknown(_) => (ErrorCode::NotFound, "name"),
+        UserError::TokenInUse(_) => (ErrorCode::Unsatisfiable, "token"),
         UserError::NotGranted { .. } => (ErrorCode::Unsatisfiable, "revoke"),
         UserError::Grant(_) => (ErrorCode::InvalidRequest, "grants"),
         UserError::TooMany { .. } => (ErrorCode::LimitExceeded, "name"),

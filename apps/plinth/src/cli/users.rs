@@ -82,6 +82,15 @@ pub enum UserAction {
         /// The user
         name: UserName,
     },
+    /// Gives users exactly the grants, limits and tokens in a file, and adds those that are missing
+    Apply {
+        /// JSON object with an entry for each user, whose fields are read, write and watch (lists of prefixes), administer,
+        /// requests_per_second, storage_bytes and token_file
+        file: PathBuf,
+        /// Remove the users that the file does not name
+        #[arg(long)]
+        prune: bool,
+    },
     /// Lists or changes the identity providers whose tokens (JWT) are accepted
     Issuer {
         /// What to do; by default show them

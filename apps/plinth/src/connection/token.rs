@@ -17,7 +17,7 @@ static LAST_TOKENS: Mutex<BTreeMap<PathBuf, String>> = Mutex::new(BTreeMap::new(
 
 /// Reads a token file. A long-running command calls this for each request, so it follows a rotation. If the file has
 /// become empty or unreadable, the previous token is returned.
-pub(super) fn read(file: &Path) -> Result<String, String> {
+pub(crate) fn read(file: &Path) -> Result<String, String> {
     let mut last_tokens = LAST_TOKENS.lock().unwrap_or_else(PoisonError::into_inner);
     let Some(last) = last_tokens.get_mut(file) else {
         let token = read_file(file)?;

@@ -1,5 +1,7 @@
 //! `plinth users`: who may use the cluster.
 
+mod apply;
+
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 
@@ -122,6 +124,7 @@ fn act(args: &AskArgs, action: &UserAction) -> Result<(), Refused> {
             }
             Ok(())
         }
+        UserAction::Apply { file, prune } => apply::apply(args, file, *prune),
         UserAction::Issuer { action } => issuers::issuers(args, action.as_ref()),
     }
 }

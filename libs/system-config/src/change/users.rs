@@ -58,6 +58,9 @@ pub enum UserError {
     /// There is none.
     #[error("there is no user {0}")]
     Unknown(UserName),
+    /// A token identifies only one user.
+    #[error("this token already belongs to {0}")]
+    TokenInUse(UserName),
     /// What is to be revoked was not granted.
     #[error("{user} has no grant of {} on {:?}", .grant.permission.as_str(), .grant.prefix)]
     NotGranted {
@@ -104,6 +107,11 @@ impl Recorded {
                 None
             }
             UserChange::Token { hash, keep_last } => {
+                let mut others = users.iter().filter(|(other, _)| *other != name);
+                if let Some((owner, _)) = others.find(|(_, user)| user.tokens.contains(hash)) {
+                    return Err(UserError::TokenInUse(owner.clone()));
+                }
+
                 let mut user = known()?;
                 let kept = user.tokens.last().copied().filter(|_| *keep_last);
                 user.tokens = kept.into_iter().chain([*hash]).collect();

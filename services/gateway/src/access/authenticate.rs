@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use plinth_api::ErrorCode;
+use plinth_api::users::TOKEN_PREFIX;
 use plinth_client::{Database, Topology};
 use plinth_runtime::Runtime;
 use plinth_service::{BearerToken, Failure, KnownUser};
@@ -13,9 +14,6 @@ use plinth_types::UserName;
 use sha2::{Digest as _, Sha256};
 
 use super::signed_tokens::SignedTokens;
-
-/// The prefix of every user token, by which secret scanners recognize one.
-const TOKEN_PREFIX: &str = "plinth-";
 
 /// The users of a configuration.
 struct Table {
@@ -70,7 +68,7 @@ impl Users {
     ) -> Result<Option<KnownUser>, Failure> {
         if token.starts_with(TOKEN_PREFIX.as_bytes()) {
             let topology = database.topology().ok_or_else(unknown)?;
-            Ok(self.find_hash(&topology, &hash(token), database.unix_ms()))
+            Ok(self.find_hash(&topology, &token_hash(token), database.unix_ms()))
         } else if plinth_jwt::is_jwt(token) {
             self.find_signed(database, BearerToken(token.into())).map(Some)
         } else {
@@ -121,7 +119,7 @@ fn is_current(known: &KnownUser, now_unix_ms: u64) -> bool {
     known.user.expires_unix_ms.is_none_or(|expires| now_unix_ms < expires)
 }
 
-fn hash(token: &[u8]) -> TokenHash {
+pub(crate) fn token_hash(token: &[u8]) -> TokenHash {
     TokenHash(Sha256::digest(token).into())
 }
 
@@ -136,6 +134,6 @@ pub(crate) fn new_token(runtime: &Runtime) -> (String, TokenHash) {
         // Writing to a string never fails.
         let _ = write!(token, "{:032x}", runtime.random_u128());
     }
-    let hash = hash(token.as_bytes());
+    let hash = token_hash(token.as_bytes());
     (token, hash)
 }

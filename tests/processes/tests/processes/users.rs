@@ -352,3 +352,45 @@ fn a_user_that_sends_too_much_is_told_so_and_others_are_not_held_up() -> Outcome
     ensure!(flood.is_some_and(|user| user["requests_per_second"] == 20), "{users}");
     cluster.stop()
 }
+
+#[test]
+fn applying_a_file_sets_grants_and_tokens_and_can_be_repeated() -> Outcome {
+    let (directory, files) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    let cluster = Cluster::start(directory.path())?;
+    let token = format!("plinth-{}", "0123456789abcdef".repeat(2));
+    std::fs::write(files.path().join("token"), format!("{token}\n"))?;
+    std::fs::write(files.path().join("weak"), "plinth-password")?;
+
+    let file = files.path().join("users.json");
+    let apply = |declarations: Value, flags: &[&str]| {
+        std::fs::write(&file, declarations.to_string())?;
+        users(&cluster, &[&["apply", file.to_str().unwrap()][..], flags].concat())
+    };
+    let reader = |prefix: &str| json!({"read": [prefix], "token_file": "token"});
+
+    let manual = users(&cluster, &["add", "manual", "--read"])?;
+    for _ in 0..2 {
+        ensure!(apply(json!({"app": reader("a")}), &[])? == "applied app");
+        everywhere(&cluster, Some(&token), "/v1/keys/a", 404)?;
+    }
+    apply(json!({"app": reader("b")}), &[])?;
+    everywhere(&cluster, Some(&token), "/v1/keys/a", 403)?;
+
+    for (declarations, flags, expected) in [
+        (json!({}), &["--prune"][..], "would open the cluster"),
+        (json!({"app": {"raed": [""]}}), &["--prune"], "unknown field"),
+        (json!({"app": {"token_file": "weak"}}), &["--prune"], "random letters"),
+        (json!({"anonymous": reader("")}), &["--prune"], "without a token"),
+        (json!({"x": reader(""), "y": reader("")}), &["--prune"], "the same token"),
+        (json!({"manual": reader("")}), &[], "already belongs to app"),
+    ] {
+        let error = apply(declarations, flags).unwrap_err().to_string();
+        ensure!(error.contains(expected), "{error}");
+    }
+    everywhere(&cluster, Some(&manual), "/v1/keys/a", 404)?;
+
+    apply(json!({"renamed": reader("c")}), &["--prune"])?;
+    everywhere(&cluster, Some(&token), "/v1/keys/c", 404)?;
+    everywhere(&cluster, Some(&manual), "/v1/keys/a", 401)?;
+    cluster.stop()
+}

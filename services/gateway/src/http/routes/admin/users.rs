@@ -2,8 +2,8 @@
 
 use axum::extract::State;
 use plinth_api::users::{
-    AmendUser, CHANGE_USER, ChangeUser, ListedUser, NewUser, REFUSALS, UserRemoved, UserToken,
-    Users as ListedUsers,
+    AmendUser, CHANGE_USER, ChangeUser, ListedUser, NewUser, REFUSALS, SetToken, UserRemoved,
+    UserToken, Users as ListedUsers,
 };
 use plinth_api::{ErrorCode, coordinator};
 use plinth_service::{Answer, Fails as _, Failure, Json, LED, Path, Query, Routes};
@@ -12,7 +12,7 @@ use plinth_types::UserName;
 use serde::Deserialize;
 use utoipa_axum::routes;
 
-use crate::access::new_token;
+use crate::access::{new_token, token_hash};
 use crate::cluster::CHANGE;
 use crate::http::state::HttpGateway;
 
@@ -23,7 +23,7 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
     Routes::new()
         .administrator(routes!(users, add).fails(LED).fails(REFUSALS))
         .administrator(routes!(amend, remove).fails(LED).fails(REFUSALS))
-        .administrator(routes!(renew).fails(LED).fails(REFUSALS))
+        .administrator(routes!(renew, set_token).fails(LED).fails(REFUSALS))
 }
 
 async fn change_user(
@@ -132,4 +132,23 @@ async fn renew(
     let change = UserChange::Token { hash, keep_last };
     let user = gone(change_user(&gateway, name, change).await?)?;
     Ok(Json(UserToken { user, token: Some(token) }))
+}
+
+/// Replaces a user's tokens with one that was generated elsewhere, for example by a secret manager. Repeating the request
+/// changes nothing.
+#[utoipa::path(
+    put, path = "/v1/users/{name}/token", operation_id = "set_token", tag = "users",
+    params(("name" = UserName, Path, description = "Such as billing")),
+    request_body = SetToken,
+    responses((status = 200, description = "The change is durable, and reaches other gateways within a second", body = ListedUser))
+)]
+async fn set_token(
+    State(gateway): State<HttpGateway>,
+    Path(name): Path<UserName>,
+    Json(request): Json<SetToken>,
+) -> Answer<ListedUser> {
+    request.check(&name).map_err(|detail| Failure::new(ErrorCode::InvalidRequest, detail))?;
+
+    let change = UserChange::Token { hash: token_hash(request.token.as_bytes()), keep_last: false };
+    gone(change_user(&gateway, name, change).await?).map(Json)
 }
