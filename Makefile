@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .DELETE_ON_ERROR:
 .PHONY: help setup setup-test up down build test check fix deny sim soak test-power test-compose test-image test-upgrade \
-  test-kubernetes test-connections test-large bench cost profile scale release package test-package
+  test-kubernetes test-helm test-connections test-large bench cost profile scale release package test-package
 
 # Builds the target/debug/plinth that the tests run. Selecting the workspace and a test gives the dependencies
 # the same features as in `make test`, so nothing is compiled twice.
@@ -42,7 +42,7 @@ test: build ## run the tests; CRATE=log for one crate
 # `--examples` gives it the same features, by including the dependencies of tests.
 AS_CLIPPY = RUSTC_WORKSPACE_WRAPPER="$$(rustc --print sysroot)/bin/clippy-driver" \
   CLIPPY_ARGS=-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__
-check: setup-test ## check formatting, lints, types, docs and house rules
+check: setup-test ## check formatting, lints, types, docs, the chart and house rules
 	cargo fmt --all --check
 	.venv/bin/ruff check --quiet
 	.venv/bin/ruff format --quiet --check
@@ -56,6 +56,7 @@ check: setup-test ## check formatting, lints, types, docs and house rules
 	target/debug/xtask openapi --check
 	target/debug/xtask docs --check
 	target/debug/xtask tidy
+	PYTHONPATH=tests .venv/bin/python -B -m deployment.lint target/debug/plinth
 
 fix: setup-test ## format, and apply the lints' suggestions
 	cargo fmt --all
@@ -112,11 +113,15 @@ test-upgrade: setup ## upgrade the previous release under load
 	@previous=$$(tools/previous-release $(PREVIOUS)) && tools/isolate $(PYTHON) -m upgrade "$$previous" target/debug/plinth
 
 GIGABYTES ?= 3
-TRIALS ?= controllers move kubeadm
+test-kubernetes: TRIALS ?= controllers move kubeadm
 test-kubernetes: setup-test ## run a Kubernetes control plane
 	$(BUILD)
 	tools/isolate $(PYTHON) -m kube target/debug/plinth \
 	  $(or $(KUBE_BIN),$(error set KUBE_BIN)) $(TRIALS) --gigabytes $(GIGABYTES) $(if $(QUIET_MINUTES),--minutes $(QUIET_MINUTES))
+
+test-helm: setup-test ## restart, empty, scale and restore the Helm chart on a real kubelet
+	$(if $(EXECUTABLE),,$(BUILD))
+	tools/test-helm $(or $(EXECUTABLE),target/debug/plinth) $(TRIALS)
 
 CONNECTIONS ?= 10000
 TTL ?= 60

@@ -5,7 +5,7 @@
         request(cluster.gateway_port, "PUT", "/v1/keys/hello", "world").require_success()
         print(cluster.run("get", "hello"))
 
-`harness.grpc` and `harness.etcd` are a client of etcd's API.
+`harness.grpc` and `harness.etcd` are a client of etcd's API, and `harness.etcd_client` adds reconnection.
 
 The package uses only the standard library, so that its callers need no virtual environment. The tests of the Python
 client do not import it, because they are distributed with the client. Rust tests use tests/launcher.

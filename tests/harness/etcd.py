@@ -109,6 +109,7 @@ class KeyValue:
     def __init__(self, message: bytes) -> None:
         fields = decode(message)
         self.key: bytes = fields[1][0]
+        self.value = b"".join(fields[5])
         self.mod_revision: int = fields[3][0]
         self.version: int = sum(fields[4])  # 0 in the event of a deletion
 

@@ -1,7 +1,8 @@
-"""A small gRPC client on loopback, which leaves most of the processors to the servers. It never retries a call."""
+"""A small gRPC client, which leaves most of the processors to the servers. It never retries a call."""
 
 import asyncio
 import itertools
+import ssl
 import struct
 from collections import deque
 from collections.abc import Callable
@@ -22,7 +23,7 @@ INITIAL_WINDOW_SIZE = 4
 FRAME_HEAD = struct.Struct(">IBI")
 FRAME_BYTES = 16_384
 DEFAULT_WINDOW = 65_535
-POST_OVER_HTTP = b"\x83\x86"
+POST_OVER_HTTP, POST_OVER_HTTPS = b"\x83\x86", b"\x83\x87"
 
 MESSAGE_HEAD = struct.Struct(">BI")
 # This window is never renewed, so it limits what a connection can receive in all.
@@ -50,8 +51,17 @@ class Stream:
     credit: int = 0  # the send window, relative to its initial size
 
 
+@dataclass(frozen=True)
+class Endpoint:
+    port: int
+    host: str = "127.0.0.1"
+    tls: ssl.SSLContext | None = None
+    token: str | None = None  # sent with every call, as etcd's clients do
+
+
 class Connection(asyncio.Protocol):
-    def __init__(self) -> None:
+    def __init__(self, endpoint: Endpoint) -> None:
+        self._endpoint = endpoint
         self._loop = asyncio.get_running_loop()
         self._encoder, self._decoder = hpack.Encoder(), hpack.Decoder()
         self._streams: dict[int, Stream] = {}
@@ -66,7 +76,12 @@ class Connection(asyncio.Protocol):
 
     @classmethod
     async def to(cls, port: int) -> Self:
-        _, connection = await asyncio.get_running_loop().create_connection(cls, "127.0.0.1", port)
+        return await cls.to_endpoint(Endpoint(port))
+
+    @classmethod
+    async def to_endpoint(cls, endpoint: Endpoint) -> Self:
+        connect = asyncio.get_running_loop().create_connection
+        _, connection = await connect(lambda: cls(endpoint), endpoint.host, endpoint.port, ssl=endpoint.tls)
         return connection
 
     @property
@@ -108,8 +123,12 @@ class Connection(asyncio.Protocol):
         stream_id = next(self._stream_ids)
         self._streams[stream_id] = Stream(receive, is_unary)
         headers = {":path": method, ":authority": "localhost", "content-type": "application/grpc", "te": "trailers"}
+        if self._endpoint.token:
+            headers["token"] = self._endpoint.token
+
+        start = POST_OVER_HTTPS if self._endpoint.tls else POST_OVER_HTTP
         block = b"".join(itertools.starmap(self._encoder.encode, headers.items()))
-        self._send_frame(HEADERS, END_HEADERS, stream_id, POST_OVER_HTTP + block)
+        self._send_frame(HEADERS, END_HEADERS, stream_id, start + block)
         return stream_id
 
     def send(self, stream_id: int, message: bytes, is_last: bool = False) -> None:

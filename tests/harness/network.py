@@ -63,3 +63,9 @@ def request(
     """Makes one exchange on a new connection."""
     with contextlib.closing(connect(port, timeout)) as connection:
         return exchange(connection, method, path, body, headers)
+
+
+def listening_sockets(tables: str) -> dict[int, int]:
+    """Returns the port of each listening socket's inode, from the text of /proc/net/tcp and tcp6."""
+    rows = map(str.split, tables.splitlines())
+    return {int(row[9]): int(row[1].split(":")[1], 16) for row in rows if row[3] == "0A"}

@@ -58,6 +58,19 @@ def process_tree(pid: int) -> list[int]:
     return [pid, *(descendant for child in children for descendant in process_tree(int(child)))]
 
 
+def socket_inodes(pid: int) -> Iterator[int]:
+    """Yields the open sockets of a process and its descendants."""
+    descriptors: list[Path] = []
+    for member in process_tree(pid):
+        with contextlib.suppress(OSError):
+            descriptors += Path(f"/proc/{member}/fd").iterdir()
+
+    for descriptor in descriptors:
+        with contextlib.suppress(OSError):
+            if descriptor.is_socket():
+                yield descriptor.stat().st_ino
+
+
 def memory_bytes(pid: int, figure: str) -> int:
     """Returns a figure of /proc/PID/status, such as VmRSS, or 0 if the process has exited."""
     try:

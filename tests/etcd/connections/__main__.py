@@ -19,10 +19,10 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from harness import CheckError, Cluster, Nodes, etcd, require
+from harness.etcd_client import LEASED_PREFIX, Channel, Client
+from harness.grpc import Endpoint
 from harness.processes import memory_bytes
 from harness.tasks import cancel_on_sigterm, for_each
-
-from .client import LEASED_PREFIX, Channel, Client
 
 ETCD_PORT = 22379
 NODE_MEMORY = 1 << 30
@@ -37,10 +37,10 @@ SPARE_FILES = 100
 class Trial:
     def __init__(self, nodes: Nodes, count: int, ttl: int) -> None:
         self._nodes = nodes
-        self._clients = [Client(number, ETCD_PORT + RESTARTED_NODE, ttl) for number in range(count)]
+        self._clients = [Client(number, Channel(Endpoint(ETCD_PORT + RESTARTED_NODE)), ttl) for number in range(count)]
         # The other half has no events during a restart, and so resumes from much older revisions.
         self._busy_clients = self._clients[::2]
-        self._writer = Channel(ETCD_PORT + WRITING_NODE)
+        self._writer = Channel(Endpoint(ETCD_PORT + WRITING_NODE))
         self._acknowledged: dict[Client, set[int]] = {client: set() for client in self._clients}
 
     async def run(self) -> None:

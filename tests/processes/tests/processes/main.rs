@@ -11,6 +11,7 @@ mod check;
 mod clients;
 mod configuration;
 mod copies;
+mod deployment;
 mod diagnosis;
 mod disks;
 mod drills;

@@ -1,13 +1,15 @@
 """A client with one connection, one watch and one lease, which recovers from failures as etcd's Go client does."""
 
 import asyncio
+import contextlib
 import random
 import time
 from collections.abc import Callable
 from functools import partial
 
-from harness import CheckError, etcd, require
-from harness.grpc import INTERNAL, UNAVAILABLE, CallError, Connection
+from . import etcd
+from .checks import CheckError, require
+from .grpc import INTERNAL, UNAVAILABLE, CallError, Connection, Endpoint
 
 # gRPC's backoff between attempts to connect, and the time limit of each.
 FIRST_BACKOFF_SECONDS = 1.0
@@ -23,10 +25,10 @@ LEASED_PREFIX = b"members/"
 
 
 class Channel:
-    """A connection to one endpoint, which is replaced when it is next needed."""
+    """A connection to the first endpoint that accepts one. It is replaced when it is next needed."""
 
-    def __init__(self, port: int) -> None:
-        self._port = port
+    def __init__(self, *endpoints: Endpoint) -> None:
+        self._endpoints = endpoints
         self._connection: Connection | None = None
         self._connecting = asyncio.Lock()
 
@@ -34,27 +36,38 @@ class Channel:
         async with self._connecting:
             backoff = FIRST_BACKOFF_SECONDS
             while not (self._connection and self._connection.is_usable):
-                self.close()
-                try:
-                    async with asyncio.timeout(CONNECT_SECONDS):
-                        self._connection = await Connection.to(self._port)
-                        await self._connection.await_preface()
-                except (ConnectionError, TimeoutError):
-                    self.close()
+                if not await self._connect():
                     await asyncio.sleep(backoff * random.uniform(1 - BACKOFF_JITTER, 1 + BACKOFF_JITTER))
                     backoff *= BACKOFF_FACTOR
             return self._connection
 
-    async def call(self, method: str, request: bytes) -> bytes:
-        """Makes a call that is harmless if it is applied twice, and repeats it while the cluster is unavailable."""
-        deadline = time.monotonic() + CALL_SECONDS
-        while True:
+    async def _connect(self) -> bool:
+        """Tries each endpoint once."""
+        self.close()
+        for endpoint in self._endpoints:
             try:
-                return await (await self.connection()).call(method, request)
-            except CallError as error:
-                if error.code != UNAVAILABLE or time.monotonic() > deadline:
-                    raise
-            await asyncio.sleep(RETRY_SECONDS)
+                async with asyncio.timeout(CONNECT_SECONDS):
+                    self._connection = await Connection.to_endpoint(endpoint)
+                    await self._connection.await_preface()
+                return True
+            except OSError:
+                self.close()
+        return False
+
+    async def call(self, method: str, request: bytes, seconds: float = CALL_SECONDS) -> bytes:
+        """Makes a call that is harmless if it is applied twice, and repeats it while the cluster is unavailable."""
+        cause = "no connection or no response"
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while True:
+                    try:
+                        return await (await self.connection()).call(method, request)
+                    except CallError as error:
+                        if error.code != UNAVAILABLE:
+                            raise
+                        cause = str(error)
+                    await asyncio.sleep(RETRY_SECONDS)
+        raise CheckError(f"{method} did not succeed within {seconds} s: {cause}")
 
     def close(self) -> None:
         if self._connection:
@@ -64,11 +77,11 @@ class Channel:
 class Client:
     """A client whose tasks raise CheckError wherever the Go client would report the end of the watch or the lease."""
 
-    def __init__(self, number: int, port: int, ttl: int) -> None:
+    def __init__(self, number: int, channel: Channel, ttl: int) -> None:
         self.watched_key = b"orders/%06d" % number
         self.revisions: list[int] = []  # of the events received
         self.watching_since = self.renewed_at = 0.0
-        self._channel = Channel(port)
+        self._channel = channel
         self._number, self._ttl = number, ttl
         self._next_revision: int | None = None
         self._tasks: list[asyncio.Task[None]] = []

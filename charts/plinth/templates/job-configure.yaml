@@ -1,0 +1,62 @@
+{{- /* Applies the values that are stored in the cluster. The containers run in order, and each can be repeated. */}}
+{{- $name := include "plinth.name" . -}}
+apiVersion: batch/v1
+kind: Job
+metadata:
+  {{- include "plinth.metadata" (list . "-configure") | nindent 2 }}
+  annotations:
+    helm.sh/hook: post-install,post-upgrade,post-rollback
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  template:
+    metadata:
+      labels: {{- include "plinth.labels" . | nindent 8 }}
+    spec:
+      {{- include "plinth.pod" . | nindent 6 }}
+      restartPolicy: OnFailure
+      initContainers:
+        # This step also waits for a new cluster to start.
+        - name: nodes
+          args: [nodes, keep, {{ include "plinth.nodes" . | quote }}, --wait]
+          {{- include "plinth.client" . | nindent 10 }}
+        {{- if .Values.users }}
+        - name: users
+          args: [users, apply, /secrets/users.json, --prune]
+          {{- include "plinth.client" . | nindent 10 }}
+        {{- end }}
+        {{- if .Values.parameters }}
+        - name: parameters
+          args:
+            - config
+            - set
+            {{- range $parameter, $value := .Values.parameters }}
+            - {{ printf "%s=%d" $parameter (int64 $value) | quote }}
+            {{- end }}
+          {{- include "plinth.client" . | nindent 10 }}
+        {{- end }}
+        {{- if .Values.backup.url }}
+        - name: backup
+          args:
+            - backup
+            - start
+            - {{ quote .Values.backup.url }}
+            - --retention={{ .Values.backup.retention }}
+            {{- include "plinth.bucketFlags" . | trim | nindent 12 }}
+          {{- include "plinth.client" . | nindent 10 }}
+        {{- end }}
+      containers:
+        - name: status
+          args: [status]
+          {{- include "plinth.client" . | nindent 10 }}
+      volumes:
+        - name: secrets
+          projected:
+            defaultMode: 0440
+            sources:
+              {{- include "plinth.clientSecrets" . | nindent 14 }}
+              - configMap: {name: {{ $name }}, items: [{key: users.json, path: users.json}]}
+              {{- range $user, $settings := omit .Values.users "anonymous" }}
+              - secret:
+                  name: {{ $settings.existingSecret | default (print $name "-user-" $user) | quote }}
+                  items: [{key: token, path: tokens/{{ $user }}}]
+              {{- end }}

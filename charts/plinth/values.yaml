@@ -1,0 +1,112 @@
+# docs/kubernetes.md has examples.
+
+# 1, or 3 and more. Change it with `helm upgrade`, never with `kubectl scale`.
+replicas: 3
+
+image:
+  repository: plinth
+  # Defaults to the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+# A node sizes its caches by the memory limit. A CPU limit delays heartbeats, and so causes recoveries.
+resources:
+  requests: {cpu: 250m}
+  limits: {memory: 2Gi}
+
+# Kubernetes does not let an upgrade change these.
+volume:
+  size: 20Gi
+  storageClass: ""
+
+# The failure that the copies must survive: that of a `pod`, a `host`, or a `topology` zone.
+zones: pod
+
+etcd:
+  enabled: true
+  port: 2379
+
+service:
+  type: ClusterIP
+  annotations: {}
+
+# A Secret with the keys `secret` and `admin-token`. By default the chart generates one.
+existingSecret: ""
+
+# Either `existingSecret` or `issuerRef` enables TLS.
+tls:
+  # A Secret with the keys `ca.crt`, `tls.crt` and `tls.key`.
+  existingSecret: ""
+  # A cert-manager issuer, such as {kind: ClusterIssuer, name: internal}.
+  issuerRef: {}
+  # Further names for cert-manager's certificate.
+  dnsNames: []
+
+# Users by name, each with: read, write and watch (lists of prefixes), administer, requestsPerSecond, storageBytes,
+# and existingSecret (with the key `token`). Without users, anyone who reaches the Service may read and write all keys.
+users: {}
+
+# The cluster's parameters, such as {history_ms: 3600000}. One that is removed here keeps its value.
+parameters: {}
+
+# Access to the S3 server, for both `backup` and `restore`.
+bucket:
+  endpoint: ""
+  region: ""
+  # A Secret whose key `credentials` is a credentials file of the AWS CLI.
+  credentialsSecret: ""
+  # Use the role of `serviceAccountName` or of the host instead.
+  instanceCredentials: false
+  # A Secret whose key `key` encrypts the backup.
+  encryptionSecret: ""
+
+backup:
+  # s3://bucket/prefix starts the continuous backup.
+  url: ""
+  retention: 7d
+
+# The backup that a new cluster restores. A cluster that has data ignores it.
+restore:
+  url: ""
+  # A version or a time, as a string; defaults to the newest state.
+  at: ""
+  timeline: ""
+
+# An OTLP receiver for traces, such as http://collector:4318.
+otlpEndpoint: ""
+
+disruptionBudget:
+  enabled: true
+
+networkPolicy:
+  enabled: false
+  # NetworkPolicy peers that may use the APIs; by default, the pods of this namespace.
+  clients: [{podSelector: {}}]
+  # Peers that may reach the ports that the ServiceMonitor scrapes.
+  monitors: []
+
+serviceMonitor:
+  enabled: false
+  interval: 15s
+  labels: {}
+
+clusterDomain: cluster.local
+serviceAccountName: ""
+priorityClassName: ""
+nodeSelector: {}
+tolerations: []
+podAnnotations: {}
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+
+# Additions to `plinth node` and its container.
+extraArgs: []
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []

@@ -1,0 +1,66 @@
+"""Restarts nodes and replaces their disks as an orchestrator does, while etcd clients keep a ledger of their writes.
+
+With --image, the trials use the Helm chart; tools/test-helm runs them so. Otherwise they use plain processes, make
+no demands on speed, and should run under tools/isolate.
+"""
+
+import argparse
+import contextlib
+import signal
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from harness import CheckError
+
+from .processes import Processes
+from .release import Release
+from .trials import ChartTrials, Trials
+
+
+def run_trials(deployment: Processes | Release, names: list[str]) -> None:
+    began = time.monotonic()
+    with deployment.running():
+        print(f"started in {time.monotonic() - began:.0f} s")
+        try:
+            trials = ChartTrials(deployment) if isinstance(deployment, Release) else Trials(deployment, False)
+            for name in names:
+                trials.run(name)
+        except Exception:
+            with contextlib.suppress(CheckError):
+                print(deployment.plinth("status"))
+            raise
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser("deployment", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("plinth", type=Path, help="the executable")
+    parser.add_argument("trials", nargs="*", help=f"{', '.join(ChartTrials.NAMES)}; by default all")
+    parser.add_argument("--image", help="the executable's image, as REPOSITORY:TAG")
+    parser.add_argument("--logs", type=Path, help="a directory in which to keep the nodes' logs")
+    arguments = parser.parse_args()
+
+    known = ChartTrials.NAMES if arguments.image else Trials.NAMES
+    if not set(arguments.trials) <= set(known):
+        parser.error(f"the trials are {', '.join(known)}")
+    # Stop the servers on SIGTERM, as on Ctrl-C.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+
+    status = 0
+    with tempfile.TemporaryDirectory() as temporary:
+        directory, logs = Path(temporary), arguments.logs or Path(temporary)
+        logs.mkdir(parents=True, exist_ok=True)
+        plinth, image = arguments.plinth.resolve(), arguments.image
+        deployment = Release(plinth, image, directory, logs) if image else Processes(plinth, directory, logs)
+        try:
+            run_trials(deployment, arguments.trials or list(known))
+            print("PASS")
+        except* (CheckError, OSError) as errors:
+            print(f"FAIL: {errors.exceptions[0]}")
+            status = 1
+    return status
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,33 @@
+# Every value of the chart, for the lint.
+replicas: 5
+image: {repository: registry.example.com/plinth, tag: "1", pullPolicy: Always, pullSecrets: [{name: registry}]}
+resources: {requests: {cpu: 2}, limits: {memory: 8Gi}}
+volume: {size: 1Ti, storageClass: fast}
+zones: topology
+etcd: {port: 12379}
+service: {type: LoadBalancer, annotations: {example.com/internal: "true"}}
+existingSecret: own-secret
+tls: {issuerRef: {kind: ClusterIssuer, name: internal}, dnsNames: ["*.example.com"]}
+users:
+  anonymous: {}
+  billing: {read: [""], write: [invoices/], watch: [invoices/], requestsPerSecond: 500, storageBytes: 10000000000}
+  root: {administer: true, existingSecret: own-token}
+parameters: {history_bytes: 4294967296}
+bucket: {endpoint: "https://{bucket}.s3.example.com", region: north, credentialsSecret: own-s3, encryptionSecret: own-key}
+backup: {url: s3://bucket/new, retention: 30d}
+restore: {url: s3://bucket/old, at: 2026-12-25 09:30Z, timeline: "0123"}
+otlpEndpoint: http://collector:4318
+disruptionBudget: {enabled: false}
+networkPolicy: {enabled: true, clients: [{podSelector: {matchLabels: {app: billing}}}], monitors: [{namespaceSelector: {}}]}
+serviceMonitor: {enabled: true, interval: 1m, labels: {release: prometheus}}
+clusterDomain: example.internal
+serviceAccountName: database
+priorityClassName: critical
+nodeSelector: {disk: nvme}
+tolerations: [{key: database, operator: Exists}]
+podAnnotations: {example.com/team: storage}
+podSecurityContext: {runAsUser: 1000660000}
+extraArgs: [--log-format=json]
+extraEnv: [{name: AWS_CA_BUNDLE, value: /authorities/s3.pem}]
+extraVolumes: [{name: authorities, configMap: {name: authorities}}]
+extraVolumeMounts: [{name: authorities, mountPath: /authorities}]
