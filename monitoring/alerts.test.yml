@@ -212,7 +212,9 @@ tests:
       - series: 'plinth_cluster_format_level{instance="gateway"}'
         values: 11x60
       - series: 'plinth_coordinator_appointments_total{instance="coordinator"}'
-        values: 1x19 2x40
+        values: 1x19 8x40
+      - series: 'plinth_coordinator_planned_appointments_total{instance="coordinator"}'
+        values: 0x19 6x40
       - series: 'plinth_coordinator_backoff_milliseconds{instance="coordinator"}'
         values: 0x19 200 0x39
       - series: 'plinth_storage_config_damaged{instance="storage"}'

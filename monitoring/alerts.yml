@@ -79,8 +79,10 @@ groups:
           description: '`plinth layout` and `plinth nodes` show what runs there. Another failure may stop the cluster.'
 
       - alert: PlinthRecoversOften
-        # A recovery takes commits away for a moment. Each has a cause that can be removed.
-        expr: sum(increase(plinth_coordinator_appointments_total[30m])) > 5
+        # A recovery takes commits away for a moment. Unless it was planned, it has a cause that can be removed.
+        expr: >-
+          sum(increase(plinth_coordinator_appointments_total[30m]))
+          - (sum(increase(plinth_coordinator_planned_appointments_total[30m])) or vector(0)) > 5
         labels: {severity: ticket}
         annotations:
           summary: '{{ $value | humanize }} recoveries in half an hour.'

@@ -320,6 +320,9 @@ pub struct EpochEnded {
     /// A later epoch that a peer has served or been locked by.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub later: Option<Epoch>,
+    /// True if nothing has failed, and the director ends the epoch by choice.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub planned: bool,
 }
 
 /// A process of the cluster.

@@ -23,6 +23,9 @@ pub struct Appointment {
     pub faulty_nodes: Vec<FaultyNode>,
     /// Milliseconds since the coordinators' group started: recovery is patient in the first 5 s.
     pub group_age_ms: u64,
+    /// The address of the appointing coordinator. The director calls it first, because others may be down.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leader: Option<String>,
 }
 
 /// A node that has slowed down or ended an epoch although its services were running.

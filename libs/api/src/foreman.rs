@@ -8,6 +8,7 @@ use plinth_types::{ClusterId, Epoch, NodeId, Pid, ServiceKind, ServiceName, Stor
 use serde::{Deserialize, Serialize};
 
 use crate::coordinator::CoordinatorContact;
+use crate::handover::Handover;
 use crate::{Endpoint, Nothing};
 
 /// The time over which [`Worker::restarts`] counts exits.
@@ -73,6 +74,9 @@ pub struct NodeReport {
     /// The certificate that the foreman uses; absent without TLS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate: Option<CertificateStatus>,
+    /// True from the beginning of a planned stop: other nodes are to take over the leadership and the roles.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stopping: bool,
 }
 
 /// The condition of a node's TLS certificate.
@@ -132,6 +136,9 @@ pub struct NodeOrders {
     /// The configuration that records this state. A newer one supersedes it.
     #[serde(default)]
     pub stamp: Stamp,
+    /// The progress of the handover, if the node is stopping and this coordinator can tell.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub handover: Option<Handover>,
     /// The coordinators' addresses in that configuration; empty if it has none.
     #[serde(default)]
     pub coordinators: Vec<CoordinatorContact>,
@@ -203,6 +210,9 @@ impl Announcement {
 /// The foreman's answer to an announcement.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct AnnounceResponse {
+    /// True if the node has begun a planned stop.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stopping: bool,
     /// The cluster that the node belongs to; none before the founding. A durable worker makes its
     /// directory only once it is known.
     #[serde(default)]

@@ -18,6 +18,7 @@ pub mod diagnosis;
 pub mod director;
 pub mod foreman;
 pub mod gateway;
+pub mod handover;
 pub mod import;
 pub mod issuers;
 pub mod layout_updates;

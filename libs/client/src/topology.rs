@@ -23,6 +23,12 @@ const ASK: Duration = Duration::from_millis(500);
 const PATIENCE: Duration = Duration::from_millis(400);
 /// Between two attempts, while nobody answers.
 const PAUSE: Duration = Duration::from_millis(10);
+/// The time after the loss of a director in which pauses are at most [`EAGER_PAUSE`]. Most recoveries take
+/// less, and requests wait for whatever is left of the last pause.
+const EAGER: Duration = Duration::from_secs(1);
+const EAGER_PAUSE: Duration = Duration::from_millis(30);
+/// How long a coordinator may take before another one is asked as well.
+const HEDGE: Duration = Duration::from_millis(50);
 /// The longest pause.
 const MAX_PAUSE: Duration = Duration::from_millis(200);
 
@@ -166,15 +172,21 @@ pub fn follow(scope: &Scope, peers: Peers, coordinators: KnownCoordinators) -> F
     let followed = Followed { newest, doubt: Arc::clone(&doubt), is_restorer: false };
     drop(scope.spawn("following the layout", async move {
         let mut pause = PAUSE;
+        let mut eager_until = Instant::now();
         // A timeout suggests that a node is cut off, and that a recovery is about to end. Until this time, a coordinator
         // that responds is asked again: the next one may be on that node, and cost another timeout.
         let mut patience = Instant::now();
         loop {
-            for coordinator in coordinators.targets_after(named(&sender)) {
+            let targets = coordinators.targets_after(named(&sender));
+            for coordinator in &targets {
                 let mut silent = None;
                 loop {
                     let asked = Instant::now();
-                    let appointed = director(&peers, &coordinator).await;
+                    let appointed = tokio::select! {
+                        biased;
+                        appointed = director(&peers, coordinator) => appointed,
+                        newer = newer_director(&peers, &targets, coordinator, &sender) => Some(newer),
+                    };
                     let Some(director) = appointed.filter(|it| silent.as_ref() != Some(it)) else {
                         if asked.elapsed() >= ASK {
                             patience = Instant::now() + ASK;
@@ -183,7 +195,7 @@ pub fn follow(scope: &Scope, peers: Peers, coordinators: KnownCoordinators) -> F
                     };
                     let asked = Instant::now();
                     if follow_director(&peers, &director, &sender, &doubt).await {
-                        pause = PAUSE;
+(pause, eager_until) = (PAUSE, Instant::now() + EAGER);
                     } else if asked.elapsed() >= ASK {
                         (silent, patience) = (Some(director), Instant::now() + ASK);
                         continue;
@@ -195,7 +207,7 @@ pub fn follow(scope: &Scope, peers: Peers, coordinators: KnownCoordinators) -> F
                 }
             }
             sleep(pause).await;
-            pause = (pause * 2).min(MAX_PAUSE);
+            pause = (pause * 2).min(if Instant::now() < eager_until { EAGER_PAUSE } else { MAX_PAUSE });
         }
     }));
     followed
@@ -214,6 +226,30 @@ async fn director(peers: &Peers, coordinator: &Target) -> Option<Target> {
     let status =
         peers.call(coordinator, &coordinator::STATUS, &Nothing {}, None, ASK).await.ok()?;
     status.director.map(|appointed| Target::from(&appointed.pid))
+}
+
+/// Asks the other coordinators while one is `slow`, as on a node that has stopped. Returns only the director of a ready
+/// epoch that is news, so that a stale coordinator cannot drown out a distant one.
+async fn newer_director(
+    peers: &Peers,
+    coordinators: &[Target],
+    slow: &Target,
+    known: &watch::Sender<Option<Arc<Topology>>>,
+) -> Target {
+    let known = known.borrow().as_ref().map(|it| (it.epoch(), it.live.accepting_commits));
+    let others: Vec<&Target> = coordinators.iter().filter(|other| *other != slow).collect();
+
+    for other in others.into_iter().cycle() {
+        sleep(HEDGE).await;
+        if let Ok(status) = peers.call(other, &coordinator::STATUS, &Nothing {}, None, ASK).await
+            && let Some(appointed) = status.director
+            && status.ready
+            && Some((status.epoch, true)) > known
+        {
+            return Target::from(&appointed.pid);
+        }
+    }
+    std::future::pending().await
 }
 
 /// Follows one director until it is gone or doubted. Says whether it told anything.

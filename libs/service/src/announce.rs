@@ -13,6 +13,9 @@ use crate::Context;
 /// The time between two announcements, and the time that one may take.
 const PERIOD: Duration = Duration::from_secs(1);
 
+/// The readiness check that exists, and fails, during the node's planned stop.
+pub const STOPPING_CHECK: &str = "stopping";
+
 /// The directory that is announced: none for a worker that keeps nothing, fixed, or learnt later.
 #[derive(Debug)]
 pub struct AnnouncedStore(watch::Receiver<Option<StoreId>>);
@@ -61,6 +64,12 @@ async fn keep_announcing(
                     && let Some(cluster) = response.cluster
                 {
                     context.set_cluster(cluster);
+                }
+                if response.stopping {
+                    context.set_check(STOPPING_CHECK, Err("this node is stopping".to_owned()));
+                } else {
+                    // A worker in its own container outlives the foreman that stopped.
+                    context.remove_check(STOPPING_CHECK);
                 }
                 last_error = None;
                 responses.send_replace(Some(response));

@@ -198,6 +198,10 @@ impl Context {
         self.0.checks.lock().unwrap_or_else(PoisonError::into_inner).insert(name, result);
     }
 
+    pub(crate) fn remove_check(&self, name: &str) {
+        self.0.checks.lock().unwrap_or_else(PoisonError::into_inner).remove(name);
+    }
+
     /// Returns the condition of the service's TLS certificate, if it has one.
     #[must_use]
     pub fn certificate(&self) -> Option<CertificateStatus> {

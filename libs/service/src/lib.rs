@@ -50,7 +50,7 @@ mod tagged;
 mod text;
 mod transport;
 
-pub use announce::{AnnouncedStore, announce};
+pub use announce::{AnnouncedStore, STOPPING_CHECK, announce};
 pub use budget::Share;
 pub use byte_budget::{ByteBudget, HeldBytes};
 pub use caller::{BearerToken, Caller, KnownUser, StateReads};

@@ -178,6 +178,7 @@ impl Consensus {
             raft_id,
             raft,
             states,
+            network: network.clone(),
             founding,
             since: Instant::now(),
             progress,

@@ -157,6 +157,7 @@ impl Appointer {
             faulty_nodes: Vec::new(),
             is_first: true,
             is_requested: false,
+            ended_by_plan: None,
             ended_on_request: BTreeSet::new(),
             above: None,
         };
@@ -198,6 +199,8 @@ struct Term<'a> {
     is_first: bool,
     /// True if the next epoch was requested, and therefore skips the backoff.
     is_requested: bool,
+    /// The last epoch that its director has ended by choice.
+    ended_by_plan: Option<Epoch>,
     /// The epochs that a request has ended. They do not count as failures.
     ended_on_request: BTreeSet<Epoch>,
     /// The highest epoch that a director has met and this group does not know, such as one of a lost group.
@@ -259,7 +262,12 @@ impl Term<'_> {
 
     /// Retires a director, and keeps the cause and the suspects for its successor.
     fn end_epoch(&mut self, appointed: &Appointed, cause: String, suspects: Vec<ServiceRef>) {
-        tracing::warn!(epoch = %appointed.epoch, director = %appointed.service, cause, "the epoch is over");
+        if self.ended_by_plan == Some(appointed.epoch) {
+            tracing::info!(epoch = %appointed.epoch, director = %appointed.service, cause, "the epoch is over");
+        } else {
+            tracing::warn!(epoch = %appointed.epoch, director = %appointed.service, cause, "the epoch is over");
+        }
+
         let was_ready = self.group.state().ready_epoch == appointed.epoch;
         self.env.meters.count_end(was_ready);
         if was_ready {
@@ -314,6 +322,7 @@ impl Term<'_> {
             suspects: self.suspects.clone(),
             faulty_nodes: self.faulty_nodes.clone(),
             group_age_ms: u64::try_from(age).unwrap_or(u64::MAX),
+            leader: Some(self.env.context.pid().address.clone()),
         };
         let epoch = Some(state.epoch);
         let call = async { peers.call(&target, &APPOINT, &appointment, epoch, ASK_LIMIT).await };
@@ -377,11 +386,12 @@ impl Term<'_> {
             tokio::select! {
                 biased;
                 event = events.recv() => match event {
-                    Some(Event::EpochEnded(EpochEnded { epoch: of, director: who, reason, suspects, faulty_nodes, later }))
+                    Some(Event::EpochEnded(EpochEnded { epoch: of, director: who, reason, suspects, faulty_nodes, later, planned }))
                         if of == epoch && who == director =>
                     {
                         self.above = self.above.max(later);
                         self.faulty_nodes = faulty_nodes;
+                        self.ended_by_plan = planned.then_some(epoch);
                         break (format!("{}: {reason}", appointed.service), suspects);
                     }
                     Some(Event::Begin { superseded, reason }) if superseded == epoch => {
@@ -481,7 +491,7 @@ impl Term<'_> {
             assert!(appointed.epoch > state.epoch, "an appointment is always a fresh epoch");
             tracing::info!(epoch = %appointed.epoch, director = %appointed.service, cause = appointed.cause, "appointed");
             (self.is_first, self.is_requested) = (false, false);
-            env.meters.count_appointment();
+            env.meters.count_appointment(self.ended_by_plan == Some(state.epoch));
 
             // Dismiss earlier directors now, so that they are standbys again before one is needed.
             drop(env.context.scope().spawn("dismissing", self.dismiss(state)));
@@ -556,11 +566,17 @@ impl Term<'_> {
         let recorded = state.recorded.as_ref();
         let is_excluded =
             |node: &NodeId| self.faulty_nodes.iter().any(|it| it.excluded && it.node == *node);
+        let is_stopping =
+            |node: &NodeId| reports.nodes(now).any(|it| it.stopping && it.node == *node);
         let node_state = |node: &NodeId| {
             let state =
                 recorded.map(|recorded| recorded.config.node_state(node)).unwrap_or_default();
-            // Like a draining node, an excluded one is the last choice.
-            if is_excluded(node) { state.max(NodeState::Draining) } else { state }
+            // Like a draining node, an excluded or stopping one is the last choice.
+            if is_excluded(node) || is_stopping(node) {
+                state.max(NodeState::Draining)
+            } else {
+                state
+            }
         };
         reports
             .candidate(now, &spent, &env.context.service().node, node_state)

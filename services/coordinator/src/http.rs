@@ -96,6 +96,7 @@ fn routes() -> Routes<Shared> {
         .service(routes!(founding::chosen).fails(STORED))
         .service(routes!(raft::append).fails(&[ErrorCode::WrongGroup, ErrorCode::NotReady]))
         .service(routes!(raft::pre_vote).fails(&[ErrorCode::WrongGroup, ErrorCode::NotReady]))
+        .service(routes!(raft::transfer).fails(&[ErrorCode::WrongGroup, ErrorCode::NotReady]))
         .service(routes!(raft::vote).fails(&[ErrorCode::WrongGroup, ErrorCode::NotReady]))
         .service(routes!(raft::snapshot).fails(&[ErrorCode::WrongGroup, ErrorCode::NotReady]))
         .service(routes!(raft::progress).fails(&[ErrorCode::WrongGroup]))

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
 use crate::config::LEADER_POLL;
 use crate::consensus::Group;
 use crate::epochs::{Event, PastDirectors};
+use crate::handover::transfer_leadership;
 use crate::node::Node;
 use crate::startup::StartupPhase;
 use crate::state::Command;
@@ -15,15 +16,19 @@ use crate::state::Command;
 /// Runs one term of leadership after another. Never returns.
 pub(crate) async fn run(node: Arc<Node>, mut events: mpsc::Receiver<Event>) {
     let mut past = PastDirectors::default();
+    let mut phase = node.startup.subscribe();
     loop {
-        let (group, adopt) = until_leading(&node).await;
+        let (group, adopt) = until_leading(&node, &mut phase).await;
         tracing::info!(term = group.raft.metrics().borrow().current_term, "leading");
 
         tokio::select! {
             biased;
             () = until_deposed(&node, &group) => tracing::info!("not leading any more"),
+            // The next decision may bring a newer configuration, which only the beginning of a term adopts.
+            _ = phase.changed() => tracing::info!("the bootstrap's decision has changed; not appointing under the old one"),
             () = node.appointer.lead(&group, adopt, &mut past, &mut events) => {}
             () = node.membership.drive(&group) => {}
+            () = transfer_leadership(&node, &group) => {}
         }
         node.appointer.step_down();
     }
@@ -31,8 +36,10 @@ pub(crate) async fn run(node: Arc<Node>, mut events: mpsc::Receiver<Event>) {
 
 /// Waits until the bootstrap has decided and Raft has elected this coordinator. Returns the group, and the bootstrap's
 /// command to adopt a newer configuration, if any.
-async fn until_leading(node: &Node) -> (Group, Option<Arc<Command>>) {
-    let mut phase = node.startup.subscribe();
+async fn until_leading(
+    node: &Node,
+    phase: &mut watch::Receiver<StartupPhase>,
+) -> (Group, Option<Arc<Command>>) {
     let mut groups = node.consensus.subscribe();
     loop {
         let decided = match &*phase.borrow_and_update() {

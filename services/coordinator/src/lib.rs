@@ -31,6 +31,7 @@
 //! | modules | own |
 //! |---|---|
 //! | `http`, `manual_recovery`, `leader` | the endpoints, an operator's recovery plans, and the leader's task |
+//! | `handover` | nothing: it derives a planned stop's progress from the nodes' reports |
 //! | `node` | nothing: it connects the owners |
 //! | `membership` | `Membership`: changes of Raft's members; `MemberRequests`: an operator's request in flight |
 //! | `founding`; `epochs` | `Founder`: the Raft id, promises and group on disk; `Appointer`: directors, backoff and the requested version floor |
@@ -55,6 +56,7 @@ mod contacts;
 mod env;
 mod epochs;
 mod founding;
+mod handover;
 mod http;
 mod leader;
 mod manual_recovery;

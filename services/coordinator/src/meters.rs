@@ -10,6 +10,7 @@ pub(crate) struct Meters(Option<Made>);
 struct Made {
     rejected: Gauge,
     appointed: Counter,
+    planned: Counter,
     ended: CounterVec,
     delayed: Counter,
     backoff_ms: Gauge,
@@ -25,6 +26,10 @@ impl Made {
             appointed: metrics.counter(
                 "coordinator_appointments_total",
                 "Directors that this coordinator has appointed",
+            )?,
+            planned: metrics.counter(
+                "coordinator_planned_appointments_total",
+                "Appointments that followed no failure, but a planned stop, the return of a node or a change of the configuration",
             )?,
             ended: metrics.counter_vec(
                 "coordinator_epochs_ended_total",
@@ -59,9 +64,12 @@ impl Meters {
     }
 
     /// A director was appointed.
-    pub(crate) fn count_appointment(&self) {
+    pub(crate) fn count_appointment(&self, is_planned: bool) {
         if let Some(made) = &self.0 {
             made.appointed.inc();
+            if is_planned {
+                made.planned.inc();
+            }
         }
     }
 

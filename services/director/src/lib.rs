@@ -25,6 +25,7 @@
 //! | `distributor` | membership of storage teams, and the storages' assignments; splits, merges and moves of shards |
 //! | `checker` | compares the replicas of each team, and estimates the size of the data |
 //! | `ratekeeper` | reports the storages' progress and free space to the commit proxies |
+//! | `recovery::handover` | ends the epoch for a planned stop, once the replacements are running |
 //! | `watchdog` | finds slow and half-connected nodes, which later recoveries avoid |
 //!
 //! Decisions are pure and apart from I/O: which logs count and when they are enough
@@ -125,7 +126,11 @@ async fn direct(context: Context, config: Config, handle: DirectorHandle) -> Exi
         reason = handle.dismissed(Some(ctx.epoch)) => Fatal::superseded(format_args!("dismissed: {reason}")),
         Err(fatal) = recovery::recover(&ctx) => fatal,
     };
-    tracing::warn!(epoch = ctx.epoch.0, reason = fatal.reason, "the epoch ends");
+    if fatal.is_planned {
+        tracing::info!(epoch = ctx.epoch.0, reason = fatal.reason, "the epoch ends");
+    } else {
+        tracing::warn!(epoch = ctx.epoch.0, reason = fatal.reason, "the epoch ends");
+    }
     let how = if fatal.superseded { "superseded" } else { "failed" };
     ctx.mark(format_args!("director.{how}.{}", ctx.progress.status().phase));
     watchdog::blame(&ctx, &fatal).await;
@@ -143,6 +148,7 @@ async fn report_end(ctx: &EpochContext, fatal: &Fatal) {
         suspects: fatal.suspects.clone(),
         faulty_nodes: ctx.faulty_nodes().hand_over(Instant::now()),
         later: fatal.later,
+        planned: fatal.is_planned,
     };
     let told = ctx.coordinators.call(EPOCH_ENDED, &words, ctx.epoch, EPOCH_ENDED_LIMIT);
     match timeout(EPOCH_ENDED_LIMIT, told).await {

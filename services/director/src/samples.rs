@@ -35,6 +35,7 @@ pub(crate) fn node(name: &str, zone: &str, kinds: &[ServiceKind]) -> NodeReport 
         settled: true,
         format_level: Some(FORMAT_LEVEL),
         certificate: None,
+        stopping: false,
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use plinth_api::Target;
 use plinth_types::{ClusterId, ServiceKind, ServiceName, Zone};
+use tokio::sync::watch;
 
 /// How often a foreman reports to each coordinator, at least.
 pub(crate) const REPORT_EVERY: Duration = Duration::from_millis(500);
@@ -17,6 +18,9 @@ pub(crate) const STOP_GRACE: Duration = Duration::from_secs(3);
 /// How long the other workers outlive a gateway that is finishing the backup. With [`STOP_GRACE`] it stays below the time
 /// that the foreman itself has.
 pub(crate) const GATEWAY_GRACE: Duration = Duration::from_millis(1_600);
+/// How long the foreman outlives its workers after a handover. The director removes their storages from the live layout in
+/// this time, while connections to them are still refused. Afterwards the address may not respond at all.
+pub(crate) const LAST_REPORT: Duration = Duration::from_millis(400);
 /// How long a process may take to show that it lives, where another one claims its name.
 pub(crate) const ALIVE_LIMIT: Duration = Duration::from_millis(400);
 /// The longest wait of a request, in milliseconds.
@@ -42,6 +46,8 @@ pub struct Config {
     pub kinds: Vec<ServiceKind>,
     /// How long to wait for a directory that another process still has: one that is just ending.
     pub lock_patience: Duration,
+    /// Becomes true to stop the node after a handover. A stop that is requested through the context has none.
+    pub planned_stop: Option<watch::Receiver<bool>>,
 }
 
 impl Config {

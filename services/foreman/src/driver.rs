@@ -2,22 +2,25 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::sync::Arc;
 
+use futures::FutureExt as _;
 use plinth_api::Target;
 use plinth_api::foreman::{
     AnnounceResponse, Announcement, CreateWorker, Health, NodeOrders, NodeReport,
 };
-use plinth_service::Context;
+use plinth_service::{Context, STOPPING_CHECK};
 use plinth_store::{Disk, StoreError};
 use plinth_system_config::{FORMAT_LEVEL, NodeState, Stamp};
 use plinth_types::{ClusterId, Epoch, NodeId, ServiceKind, ServiceName, ServiceRef, StoreId};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
-use crate::config::{Config, GATEWAY_GRACE, STOP_GRACE};
+use crate::config::{Config, GATEWAY_GRACE, LAST_REPORT, STOP_GRACE};
 use crate::coordinators::{Heard, Targets};
 use crate::directory::{DirectoryError, NodeDirectory};
+use crate::planned_stop::PlannedStop;
 use crate::removal;
 use crate::spawner::{Ending, Process, Spawner, WorkerOrder};
 use crate::workers::{Command, Refusal, WorkerRecord, Workers};
@@ -102,6 +105,7 @@ pub(crate) struct Driver {
     refusal: Option<String>,
     /// The same once this foreman ends for it.
     last_refusal: Option<String>,
+    planned_stop: Option<PlannedStop>,
 }
 
 impl Driver {
@@ -142,6 +146,7 @@ impl Driver {
             is_full: false,
             refusal: None,
             last_refusal: None,
+            planned_stop: None,
         };
         driver.take_stock(disk)?;
         // What can't be noted must not be started first: the next life of this foreman would start it again.
@@ -221,17 +226,23 @@ impl Driver {
         let context = self.context.clone();
         let stopping = context.stopping();
         tokio::pin!(stopping);
-        let (mut stop_asked, mut stop_rest_at) = (false, None);
-        while !(stop_asked && self.machine.all_ended()) {
+        let mut signal = pin!(until_signalled(self.config.planned_stop.clone()).fuse());
+
+        let (mut stopped_at, mut stop_rest_at) = (None, None);
+        while !(stopped_at.is_some() && self.machine.all_ended()) {
+            let stop_asked = stopped_at.is_some();
+            let handover_ends = self.planned_stop.as_ref().map(PlannedStop::stop_at);
             let tick = self.machine.next_tick().filter(|_| !stop_asked);
             let tick = tick.map(|after| self.epoch + after);
             tokio::select! {
                 biased;
                 () = &mut stopping, if !stop_asked => {
-                    stop_asked = true;
+                    stopped_at = Some(Instant::now());
                     stop_rest_at = Some(Instant::now() + GATEWAY_GRACE);
                     self.machine.stop_gateways();
                 }
+                () = &mut signal, if !stop_asked => self.begin_handover(),
+                () = until(handover_ends), if !stop_asked => self.end_handover(),
                 () = until(stop_rest_at) => {}
                 message = inbox.recv() => match message {
                     Some(message) => self.take(disk, message)?,
@@ -247,7 +258,34 @@ impl Driver {
             }
             self.after_step(disk)?;
         }
+
+        if let (Some(stopped_at), Some(stop)) = (stopped_at, &self.planned_stop)
+            && stop.obstacle().is_none()
+        {
+            let latest = stopped_at + GATEWAY_GRACE + STOP_GRACE;
+            sleep_until(latest.min(Instant::now() + LAST_REPORT)).await;
+        }
         Ok(self.last_refusal)
+    }
+
+    fn begin_handover(&mut self) {
+        // A node that has never been part of a cluster has nothing to hand over.
+        if self.machine.cluster().is_none() {
+            return self.context.request_stop();
+        }
+
+        tracing::info!("stopping: handing over to the other nodes");
+        self.context.set_check(STOPPING_CHECK, Err("this node is stopping".to_owned()));
+        self.planned_stop = Some(PlannedStop::begin(Instant::now()));
+    }
+
+    fn end_handover(&self) {
+        if let Some(reason) = self.planned_stop.as_ref().and_then(PlannedStop::obstacle) {
+            tracing::info!(reason, "stopping without a handover");
+        } else {
+            tracing::info!("the handover is complete");
+        }
+        self.context.request_stop();
     }
 
     fn take(&mut self, disk: &dyn Disk, message: Message) -> Result<(), DirectoryError> {
@@ -260,6 +298,7 @@ impl Driver {
                     tracing::warn!(worker = %announcement.name, %lost, "the worker's directory was lost, and it has begun a new one");
                 }
                 let response = response.map(|_| AnnounceResponse {
+                    stopping: self.planned_stop.is_some(),
                     cluster: self.machine.cluster(),
                     coordinators: self.heard.coordinators.clone(),
                 });
@@ -291,6 +330,9 @@ impl Driver {
             }
             Message::Refused { reason, is_final } => self.note_refusal(reason, is_final),
             Message::Orders(orders) => {
+                if let (Some(stop), Some(progress)) = (&mut self.planned_stop, orders.handover) {
+                    stop.record(Instant::now(), progress);
+                }
                 self.note_acceptance(orders.epoch);
                 self.machine.set_epoch(orders.epoch);
                 self.heed(orders.stamp, orders.standing);
@@ -450,7 +492,8 @@ impl Driver {
             }
         }
         self.keep(disk)?;
-        let next = snapshot(&self.context, &self.config, &self.machine);
+        let mut next = snapshot(&self.context, &self.config, &self.machine);
+        next.report.stopping = self.planned_stop.is_some();
         self.snapshot.send_if_modified(|current| {
             let differs = **current != next;
             if differs {
@@ -522,6 +565,15 @@ async fn attend(mut process: Box<dyn Process>, mut end: mpsc::Receiver<()>) -> S
     }
 }
 
+async fn until_signalled(signal: Option<watch::Receiver<bool>>) {
+    if let Some(mut signal) = signal
+        && signal.wait_for(|is_set| *is_set).await.is_ok()
+    {
+        return;
+    }
+    std::future::pending().await
+}
+
 async fn until(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => sleep_until(deadline).await,
@@ -541,6 +593,7 @@ fn snapshot(context: &Context, config: &Config, machine: &Workers) -> Snapshot {
             settled: machine.settled(),
             format_level: Some(FORMAT_LEVEL),
             certificate: None,
+            stopping: false,
         },
         missing: machine.health().missing,
     }

@@ -7,6 +7,7 @@
 //!   starts any, by OS pid and start time, and believes them once they have announced themselves.
 //! - A worker that ends is started again: at once at first, with growing pauses while it keeps dying
 //!   young. A worker that something else started is only listed.
+//! - A planned stop is first only reported to the coordinators. The workers run on until the other nodes have taken over.
 //! - It decides nothing about the cluster: what is to run, besides the node's own coordinator,
 //!   director and gateway and the durable workers it finds, directors say. A log's or storage's
 //!   directory is removed only once it has read itself, at the coordinators, that the recorded layout
@@ -17,6 +18,7 @@ mod coordinators;
 mod directory;
 mod driver;
 mod http;
+mod planned_stop;
 mod registration;
 mod removal;
 pub mod spawner;

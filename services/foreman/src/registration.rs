@@ -18,8 +18,8 @@ use crate::driver::{Message, Snapshot};
 /// The pause after the first report that did not get through; it doubles up to the usual interval.
 /// Short, because at a cold start everybody waits for the coordinators to appear.
 const FIRST_RETRY: Duration = Duration::from_millis(20);
-/// How often a node reports that belongs to no cluster yet: the founding waits for it.
-const UNFOUNDED_EVERY: Duration = Duration::from_millis(50);
+/// How often a node reports that is waiting for the founding of its cluster, or for its handover.
+const WAITING_EVERY: Duration = Duration::from_millis(50);
 /// How often a node reports whose name another one has.
 const REFUSED_EVERY: Duration = Duration::from_millis(200);
 /// How long a coordinator may be silent before it is said.
@@ -82,7 +82,11 @@ async fn report(
                 if driver.send(Message::Orders(orders)).await.is_err() {
                     return;
                 }
-                if report.cluster.is_some() { REPORT_EVERY } else { UNFOUNDED_EVERY }
+                if report.cluster.is_some() && !report.stopping {
+                    REPORT_EVERY
+                } else {
+                    WAITING_EVERY
+                }
             }
             Err(CallError::Problem(problem)) if problem.code == ErrorCode::DuplicateName => {
                 let since = *refused_since.get_or_insert(sent);

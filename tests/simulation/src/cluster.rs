@@ -315,6 +315,12 @@ impl Cluster {
         nodes.any(|node| node.id == service.node && node.running.stop(service))
     }
 
+    /// Returns true if a service has been asked to stop, and is still running.
+    #[must_use]
+    pub fn is_stopping(&self, service: &ServiceRef) -> bool {
+        self.node(&service.node).is_ok_and(|node| node.on && node.running.is_stopping(service))
+    }
+
     /// Kills a service as `kill -9` does. Answers whether it ran.
     pub fn kill(&self, service: &ServiceRef) -> bool {
         let Some(node) = self.nodes.iter().find(|node| node.id == service.node && node.on) else {

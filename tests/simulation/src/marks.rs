@@ -1,7 +1,7 @@
 //! The rare paths that a campaign has to take. What it never takes, it has not tested.
 
 /// Every mark that is expected to be passed in some seed of a long campaign.
-pub const ALL: [&str; 124] = [
+pub const ALL: [&str; 126] = [
     "backup.expired",
     "backup.half_restore_undone",
     "backup.interrupted",
@@ -36,6 +36,7 @@ pub const ALL: [&str; 124] = [
     "coordinator.members.record",
     "coordinator.members.vote",
     "coordinator.recovered_by_operator",
+    "coordinator.transferred_leadership",
     "director.failed.accepting_commits",
     "director.failed.choosing_version",
     "director.failed.fully_recovered",
@@ -48,6 +49,7 @@ pub const ALL: [&str; 124] = [
     "director.failed.starting_transaction_system",
     "director.failed.system_transaction",
     "director.gives_up_history",
+    "director.hands_over",
     "director.kept_a_late_log",
     "director.layout_refused",
     "director.layout_was_stale",

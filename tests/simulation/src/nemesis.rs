@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use plinth_api::handover::HANDOVER_TIMEOUT;
 use plinth_runtime::Random;
 use plinth_service::STOP_GRACE;
 use plinth_simulation::{DROP_REPLY, Simulation, UNRESPONSIVE, When};
@@ -59,6 +60,8 @@ enum Undo {
     Latency(NodeId, NodeId),
     Point(&'static str, ServiceRef),
     Disk(NodeId),
+    /// A foreman that may still be handing over.
+    Handover(ServiceRef),
     /// With how many commits were acknowledged when the image was taken.
     RollBack(ServiceRef, Image, u64),
     RollBackCoordinators(Vec<(ServiceRef, Image)>),
@@ -281,12 +284,10 @@ impl Nemesis {
                 }
                 (!killed.is_empty()).then(|| format!("killed {}", killed.join(", ")))
             }
-            Kind::Stop => {
-                let service = self.one_of(&services)?.clone();
-                if matters_to_gateway(&service) {
-                    self.weather.disturb(&service.node, now + STOP_GRACE);
-                }
-                cluster.stop(&service).then(|| format!("asked {service} to stop"))
+            Kind::Stop => self.stop(cluster, self.one_of(&services)?, now),
+            Kind::PlannedStop => {
+                let mut foremen = services.iter().filter(|it| it.kind() == ServiceKind::Foreman);
+                self.stop(cluster, foremen.find(|it| it.node == node)?, now)
             }
             Kind::StopDirectors => {
                 let directors = services.iter().filter(|one| one.kind() == ServiceKind::Director);
@@ -536,6 +537,12 @@ impl Nemesis {
                     self.note(sim.elapsed(), &format!("{node} has power again"));
                 }
             }
+            // Like an orchestrator whose grace period ends, so that no node goes down after the healing.
+            Undo::Handover(foreman) => {
+                if cluster.is_stopping(&foreman) {
+                    self.kill(cluster, &foreman, sim.elapsed());
+                }
+            }
             Undo::Repair(a, b) => sim.repair(a.as_str(), b.as_str()),
             Undo::RepairOneWay(a, b) => sim.repair_oneway(a.as_str(), b.as_str()),
             Undo::Release(a, b) => sim.release(a.as_str(), b.as_str()),
@@ -553,6 +560,18 @@ impl Nemesis {
                 self.put_coordinators_back(sim, cluster, &images);
             }
         }
+    }
+
+    fn stop(&mut self, cluster: &Cluster, service: &ServiceRef, now: Duration) -> Option<String> {
+        if matters_to_gateway(service) {
+            let mut stops_at = now;
+            if service.kind() == ServiceKind::Foreman {
+                stops_at += HANDOVER_TIMEOUT;
+                self.undo.push((stops_at, Undo::Handover(service.clone())));
+            }
+            self.weather.disturb(&service.node, stops_at + STOP_GRACE);
+        }
+        cluster.stop(service).then(|| format!("asked {service} to stop"))
     }
 
     fn kill(&self, cluster: &Cluster, service: &ServiceRef, now: Duration) -> bool {

@@ -75,6 +75,13 @@ impl Running {
         task.map(|task| task.stop.send_replace(true)).is_some()
     }
 
+    /// Returns true if a service has been asked to stop, and is still running.
+    #[must_use]
+    pub fn is_stopping(&self, service: &ServiceRef) -> bool {
+        let trees = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        trees.get(service).is_some_and(|task| task.runs() && *task.stop.borrow())
+    }
+
     /// Kills a service, as `kill -9` does a process. Answers whether it ran.
     pub fn kill(&self, service: &ServiceRef) -> bool {
         let tree = self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(service);

@@ -124,6 +124,11 @@ pub(crate) async fn bind(world: &World, launch: &Launch) -> Result<Host, Exit> {
         super::certificate_monitor::monitor(&context, tls.credentials.clone())
             .map_err(|error| refused(&launch.service, &error))?;
     }
+
+    // A foreman receives the signal itself, and hands over before it stops.
+    if launch.service.kind() == ServiceKind::Foreman {
+        return Ok(host);
+    }
     let mut stop = launch.stop.clone();
     host.context().scope().spawn("stop", async move {
         // A sender that is gone asks for nothing more.
@@ -172,6 +177,7 @@ pub(crate) async fn serve_foreman(
         statics: foreman.statics,
         kinds: foreman.kinds,
         lock_patience: foreman.lock_patience,
+        planned_stop: Some(launch.stop),
     };
     plinth_foreman::serve(host, config, world.disk, foreman.spawner).await
 }

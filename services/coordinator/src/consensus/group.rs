@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 
 use super::seats::{Seat, Seats};
 use crate::config::{QUORUM_PATIENCE, READ_LIMIT, WRITE_LIMIT};
-use crate::raft::{Admission, LeaderContact, Member, ProgressTable, Raft};
+use crate::raft::{Admission, LeaderContact, Member, Network, ProgressTable, Raft};
 use crate::state::{Applied, ClusterState, Command, Refusal};
 
 /// The group in which this coordinator runs Raft. A clone refers to the same run.
@@ -26,6 +26,7 @@ pub(crate) struct Group {
     /// This coordinator's id in Raft.
     pub(crate) raft_id: u64,
     pub(crate) raft: Raft,
+    pub(crate) network: Network,
     /// The replicated state, as applied locally.
     pub(crate) states: watch::Receiver<Arc<ClusterState>>,
     /// `None` if this coordinator joined after the founding.

@@ -10,25 +10,29 @@ use plinth_api::foreman::{NodeOrders, NodeReport};
 use plinth_api::nodes::ListedNode;
 use plinth_service::{Answer, Json};
 use plinth_system_config::Recorded;
-use plinth_types::{NodeId, Pid, ServiceKind, ServiceRef};
+use plinth_types::{Pid, ServiceKind, ServiceRef};
 use tokio::time::{Instant, sleep};
 
 use super::{Forwarded, Shared};
 use crate::config::REPORT_ROUND;
 use crate::consensus::Route;
+use crate::handover;
 use crate::node::Node;
 use crate::registry::{Registration, Registry};
 use crate::state::ClusterState;
 
 /// What a node's foreman is told: the cluster's id once the cluster is founded, and what is ordered
 /// about the node.
-fn orders(node: &Node, of: &NodeId) -> NodeOrders {
+fn orders(node: &Node, report: &NodeReport) -> NodeOrders {
     let state = node.consensus.active().map(|group| group.state());
     let state = state.filter(|state| state.group.is_some());
     let recorded = state.as_ref().and_then(|state| state.recorded.as_ref());
     NodeOrders {
+        handover: handover::progress(node, report),
         stamp: recorded.map(|recorded| recorded.stamp()).unwrap_or_default(),
-        standing: recorded.map(|recorded| recorded.config.node_state(of)).unwrap_or_default(),
+        standing: recorded
+            .map(|recorded| recorded.config.node_state(&report.node))
+            .unwrap_or_default(),
         coordinators: recorded.map(contacts).unwrap_or_default(),
         cluster: state.as_ref().and_then(|state| state.cluster),
         epoch: state.map(|state| state.epoch).unwrap_or_default(),
@@ -116,7 +120,7 @@ pub(super) async fn report(
             drop(this.consensus.forward(&leader, &REPORT, &report).await);
         }));
     }
-    Ok(Json(orders(&node, &report.node)))
+    Ok(Json(orders(&node, &report)))
 }
 
 /// `GET /v1/processes`.

@@ -83,6 +83,28 @@ pub(super) async fn pre_vote(
     Ok(Json(PreVoteAnswer { granted }))
 }
 
+/// `POST /v1/raft/transfer`.
+#[utoipa::path(
+    post,
+    path = "/v1/raft/transfer",
+    tag = "raft",
+    summary = "Stands for election at the request of a leader that is stopping",
+    request_body = Object,
+    responses((status = 200, body = Object))
+)]
+pub(super) async fn transfer(
+    State(node): State<Shared>,
+    Json(request): Json<PreVoteMessage>,
+) -> Answer<PreVoteAnswer> {
+    let group = member_of(&node, request.group_id, request.to).await?;
+
+    // A shorter log would lose the election. A longer one shows that the request is late: each new leader appends an entry.
+    let has_same_log = group.raft.data_metrics().borrow().last_log == request.message.last_log_id;
+    let granted =
+        has_same_log && node.startup.is_decided() && group.raft.trigger().elect().await.is_ok();
+    Ok(Json(PreVoteAnswer { granted }))
+}
+
 /// `POST /v1/raft/vote`.
 #[utoipa::path(
     post,

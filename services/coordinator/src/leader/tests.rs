@@ -59,3 +59,28 @@ async fn a_leader_reads_above_an_entry_of_this_start() {
     group.read().await.expect("a majority");
     assert_eq!(last(), before.map(|index| index + 1));
 }
+
+#[tokio::test]
+async fn a_leader_appoints_only_while_its_bootstrap_is_decided() {
+    let (_host, _disk, node) = node().await;
+    let group = lead_alone(&node).await;
+    let (_events, received) = mpsc::channel(1);
+    drop(node.env.context.scope().spawn("leader", run(Arc::clone(&node), received)));
+
+    for is_decided in [true, false, true] {
+        if is_decided {
+            node.startup.decide(crate::startup::deciding(), None);
+        } else {
+            node.startup.undecide("another group lives");
+        }
+
+        // No node reports here, so a running appointer always has a problem.
+        let follows = async {
+            while node.appointer.view().problem.is_some() != is_decided {
+                sleep(Duration::from_millis(5)).await;
+            }
+        };
+        assert!(timeout(Duration::from_secs(10), follows).await.is_ok(), "decided: {is_decided}");
+        assert!(group.is_leading());
+    }
+}

@@ -103,6 +103,8 @@ pub(crate) const APPEND: Endpoint<AppendMessage, AppendAnswer> = Endpoint::post(
 pub(crate) const VOTE: Endpoint<VoteMessage, VoteAnswer> = Endpoint::post("/v1/raft/vote");
 /// `POST /v1/raft/pre_vote`.
 const PRE_VOTE: Endpoint<PreVoteMessage, PreVoteAnswer> = Endpoint::post("/v1/raft/pre_vote");
+/// `POST /v1/raft/transfer`.
+const TRANSFER: Endpoint<PreVoteMessage, PreVoteAnswer> = Endpoint::post("/v1/raft/transfer");
 /// `POST /v1/raft/snapshot`.
 pub(crate) const SNAPSHOT: Endpoint<SnapshotMessage, SnapshotAnswer> =
     Endpoint::post("/v1/raft/snapshot");
@@ -223,6 +225,13 @@ impl Connection {
             // Releases before 0.2 lack the route. During a rolling upgrade, the real vote decides for them.
             Err(error) => error.code() == Some(ErrorCode::NotFound),
         }
+    }
+
+    /// Asks the member to succeed this leader, whose log the message describes. Returns true if it stands for election.
+    pub(crate) async fn transfer(&self, message: PreVoteRequest) -> bool {
+        let message =
+            Grouped { group_id: self.network.group_id, to: self.target, shown: None, message };
+        self.call(&TRANSFER, &message, RAFT_CALL_LIMIT).await.is_ok_and(|answer| answer.granted)
     }
 
     async fn send<Req, Resp, E>(

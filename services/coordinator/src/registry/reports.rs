@@ -246,6 +246,7 @@ mod tests {
             settled: true,
             format_level: None,
             certificate: None,
+            stopping: false,
         }
     }
 

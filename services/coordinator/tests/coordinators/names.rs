@@ -45,6 +45,7 @@ fn report(foreman: &Played, store: Option<StoreId>) -> NodeReport {
         settled: true,
         format_level: Some(FORMAT_LEVEL),
         certificate: None,
+        stopping: false,
     }
 }
 

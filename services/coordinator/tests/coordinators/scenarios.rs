@@ -202,6 +202,7 @@ async fn an_ended_epoch_names_the_cause_and_the_suspects() {
             reason: "log-1@node-2 is gone".to_owned(),
             suspects: vec![service(ServiceKind::Log, 2)],
             later: None,
+            planned: false,
         };
         world.ask(3, &EPOCH_ENDED, &epoch_end).await.unwrap();
         world.until(1, "followed", |status| is_appointed(status, &second)).await;
@@ -233,6 +234,7 @@ async fn the_next_epoch_is_above_what_a_director_was_told_of() {
             reason: "a log is locked by a later epoch".to_owned(),
             suspects: Vec::new(),
             later: Some(Epoch(1_000_000_000)),
+            planned: false,
         };
         world.ask(3, &EPOCH_ENDED, &epoch_end).await.unwrap();
         let status = world.until(1, "followed", |status| is_appointed(status, &second)).await;
@@ -308,6 +310,7 @@ async fn every_director_that_is_not_appointed_again_is_dismissed() {
             cause: "a test".to_owned(),
             suspects: vec![],
             group_age_ms: 0,
+            leader: None,
         };
         let (peers, target) = (second.context.peers(), Target::from(&second.pid()));
         peers.call(&target, &APPOINT, &appointment, None, Duration::from_secs(5)).await.unwrap();

@@ -434,6 +434,7 @@ async fn report(
                 settled: true,
                 format_level: reads.lock().unwrap().get(on).copied().unwrap_or(Some(FORMAT_LEVEL)),
                 certificate: None,
+                stopping: false,
             };
             for coordinator in &file.coordinators {
                 let target = Target::address(&coordinator.address);

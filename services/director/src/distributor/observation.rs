@@ -217,6 +217,7 @@ pub(super) async fn look(
     let retained = history.note_retained(&joining_tags(plan.layout()), retained);
     let mut unable: BTreeSet<NodeId> = history.unable.keys().cloned().collect();
     unable.extend(ctx.faulty_nodes().excluded().map(|(node, _)| node.clone()));
+    unable.extend(ctx.nodes().nodes().filter(|it| it.stopping).map(|it| it.node.clone()));
     let unfit = history.advances.unfit(now);
     let retired = |store: &StoreId| history.retired.contains(store) && !named.contains_key(store);
     let recruits = statuses.iter().filter(|(store, status)| {

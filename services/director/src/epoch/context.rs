@@ -92,7 +92,8 @@ impl EpochContext {
         progress.appointed(epoch);
         *progress.faulty_nodes() =
             FaultyNodes::inherit(&accepted.appointment.faulty_nodes, accepted.at);
-        let coordinators = Arc::new(Coordinators::new(context.clone(), coordinators));
+        let leader = accepted.appointment.leader.as_deref().map(Target::address);
+        let coordinators = Arc::new(Coordinators::new(context.clone(), coordinators, leader));
         let (nodes, registry) = watch::channel(Arc::default());
         let follow = follow(Arc::clone(&coordinators), epoch, nodes, live.clone());
         drop(context.scope().spawn("registry", follow));
@@ -142,10 +143,11 @@ impl EpochContext {
         self.progress.faulty_nodes()
     }
 
-    /// The excluded nodes that the commit path can do without, among those that can run a log.
+    /// The excluded nodes that the commit path can do without, among those that can run a log and are not stopping.
     pub(crate) fn avoided_nodes(&self) -> BTreeSet<NodeId> {
         let nodes = self.nodes();
-        let running = nodes.nodes().filter(|report| report.kinds.contains(&ServiceKind::Log));
+        let running =
+            nodes.nodes().filter(|it| !it.stopping && it.kinds.contains(&ServiceKind::Log));
         self.faulty_nodes().avoided(&running.map(|report| &report.node).collect())
     }
 

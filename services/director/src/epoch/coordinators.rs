@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use plinth_api::{CallError, Endpoint, ErrorCode};
+use plinth_api::{CallError, Endpoint, ErrorCode, Target};
 use plinth_service::{Context, KnownCoordinators};
 use plinth_types::Epoch;
 use serde::Serialize;
@@ -13,13 +13,19 @@ use serde::de::DeserializeOwned;
 pub(crate) struct Coordinators {
     context: Context,
     known: KnownCoordinators,
+    /// The leader that made the appointment. It comes first, since any other may be down and cost a timeout.
+    leader: Option<Target>,
     /// The one that answered last.
     favourite: AtomicUsize,
 }
 
 impl Coordinators {
-    pub(crate) fn new(context: Context, known: KnownCoordinators) -> Coordinators {
-        Coordinators { context, known, favourite: AtomicUsize::new(0) }
+    pub(crate) fn new(
+        context: Context,
+        known: KnownCoordinators,
+        leader: Option<Target>,
+    ) -> Coordinators {
+        Coordinators { context, known, leader, favourite: AtomicUsize::new(0) }
     }
 
     /// Asks one coordinator after the other, beginning with the one that answered last, each within
@@ -37,7 +43,7 @@ impl Coordinators {
     ) -> Result<Resp, CallError> {
         let first = self.favourite.load(Ordering::Relaxed);
         let mut last = CallError::Request("no coordinator is known".to_owned());
-        let targets = self.known.targets();
+        let targets = self.known.targets_after(self.leader.clone());
         for offset in 0..targets.len() {
             let index = (first + offset) % targets.len();
             let Some(target) = targets.get(index) else { continue };

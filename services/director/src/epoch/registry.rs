@@ -1,9 +1,11 @@
 //! The coordinators' registry of nodes, as the director asks it: where is this worker, and is there
 //! any use in waiting for it?
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_api::foreman::{NodeReport, Worker, WorkerState};
+use plinth_api::handover::nodes_to_vacate;
+use plinth_system_config::Recorded;
 use plinth_types::{NodeId, Pid, ServiceRef, StoreId, Zone};
 
 /// The nodes that have reported lately, by name.
@@ -47,6 +49,11 @@ impl Registry {
     /// Whether the node has reported, and all that it may bring is there.
     pub(crate) fn is_settled(&self, node: &NodeId) -> bool {
         self.node(node).is_some_and(|report| report.settled)
+    }
+
+    /// Returns the stopping nodes if the others can take over their roles, and otherwise none.
+    pub(crate) fn vacated(&self, recorded: &Recorded) -> BTreeSet<NodeId> {
+        nodes_to_vacate(&recorded.config, &self.nodes().collect::<Vec<_>>()).unwrap_or_default()
     }
 
     fn worker(&self, service: &ServiceRef) -> Option<&Worker> {

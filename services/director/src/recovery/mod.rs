@@ -4,6 +4,7 @@
 pub(crate) mod accepting_commits;
 pub(crate) mod choosing_version;
 pub(crate) mod fully_recovered;
+mod handover;
 pub(crate) mod locking;
 pub(crate) mod monitoring;
 pub(crate) mod reading_layout;
@@ -61,6 +62,7 @@ pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
     let recovery = ctx.phase(Phase::AcceptingCommits, opening).await?;
     ratekeeper::start(ctx, &current);
     watchdog::start(ctx, &current);
+    handover::start(ctx, &current);
     checker::start(ctx, &current);
     if let Some(last_recovery) = last_recovery {
         distributor::start(ctx, &current, Account { last_recovery, recovery }, acknowledged);

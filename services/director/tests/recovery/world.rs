@@ -323,6 +323,7 @@ impl World {
             settled: true,
             format_level: self.reads.get(node).copied().unwrap_or(Some(FORMAT_LEVEL)),
             certificate: None,
+            stopping: false,
         }
     }
 

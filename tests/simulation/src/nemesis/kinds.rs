@@ -1,7 +1,7 @@
 //! The kinds of what befalls machines and networks.
 
 /// Kinds of fault.
-pub(super) const KINDS: [Kind; 20] = [
+pub(super) const KINDS: [Kind; 21] = [
     Kind::Kill,
     Kind::KillSeveral,
     Kind::Stop,
@@ -22,6 +22,7 @@ pub(super) const KINDS: [Kind; 20] = [
     Kind::FailedSync,
     Kind::CorruptBlock,
     Kind::ClockStep,
+    Kind::PlannedStop,
 ];
 
 /// Kinds that only come where they are asked for by name.
@@ -41,6 +42,8 @@ pub(super) enum Kind {
     KillSeveral,
     /// A service is asked to stop, and ends in its own time.
     Stop,
+    /// A node hands over its roles, stops, and starts again.
+    PlannedStop,
     /// A node loses its power, for a while.
     PowerLoss,
     /// All nodes do, at once; the coordinators' disks may be lost with it.
@@ -104,6 +107,7 @@ impl Kind {
             Kind::Kill => "kill",
             Kind::KillSeveral => "kill several",
             Kind::Stop => "stop",
+            Kind::PlannedStop => "planned stop",
             Kind::PowerLoss => "power loss",
             Kind::Blackout => "blackout",
             Kind::LostCoordinator => "lost coordinator",

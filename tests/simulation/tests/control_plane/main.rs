@@ -4,6 +4,7 @@
 
 mod deltas;
 mod elections;
+mod restarts;
 mod sizes;
 mod testbed;
 

@@ -103,6 +103,7 @@ fn report(number: u32) -> NodeReport {
         settled: true,
         format_level: None,
         certificate: None,
+        stopping: false,
     }
 }
 

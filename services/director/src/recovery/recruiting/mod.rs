@@ -35,7 +35,7 @@ use crate::config::{
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::{Fatal, is_superseded};
 use crate::epoch::faulty_nodes::slow_disk;
-use crate::epoch::plan::{LogRecruit, Recruits, first_storages, first_teams};
+use crate::epoch::plan::{LogRecruit, Plan, Recruits, first_storages, first_teams};
 use crate::epoch::registry::{Registry, WorkerStatus};
 use crate::epoch::standby::{Standby, lock, says};
 
@@ -125,6 +125,50 @@ pub(crate) async fn run(
             () = sleep(RETRY) => {}
         }
     }
+}
+
+/// Starts the workers that the next recovery would have to wait for, while the epoch of `plan` still commits. Returns
+/// true once every seat has a running worker outside the `vacated` nodes.
+pub(super) async fn start_standbys(
+    ctx: &EpochContext,
+    plan: &Plan,
+    vacated: &BTreeSet<NodeId>,
+) -> Result<bool, Fatal> {
+    let recorded = Some(plan.recorded.clone());
+    let unlocked = Locked { recorded, logs: Vec::new(), damaged: Vec::new(), given_up: None };
+    let wanted = wanted(ctx, plan.parameters(), &unlocked);
+    let mut probes = ProbeResults::default();
+
+    let deadline = Instant::now() + OPENING_PATIENCE;
+    while Instant::now() < deadline {
+        let nodes = ctx.nodes();
+        let mut candidates = candidates(ctx, &nodes, &unlocked, wanted, &mut probes).await;
+
+        // The recovery will keep this epoch's logs, but not its proxies, which exit when the logs are locked.
+        candidates.retain(|it| plan.recruits.commit_proxies.iter().all(|own| own.pid != it.pid));
+        for candidate in &mut candidates {
+            if let Some(log) =
+                plan.layout().logs.iter().find(|it| Some(it.store) == candidate.store)
+            {
+                candidate.holds.clone_from(&log.tags);
+            }
+        }
+
+        let placed = place(wanted, &sites(ctx, &nodes, &unlocked, &probes), &candidates);
+        if lacks_a_log(&placed) && probes.opening.is_some() {
+            sleep(RETRY).await;
+            continue;
+        }
+        let Ok(placement) = placed else { break };
+        if placement.seats.values().flatten().any(|seat| vacated.contains(&seat.service().node)) {
+            break;
+        }
+        if placement.to_make().next().is_none() {
+            return Ok(true);
+        }
+        make(ctx, &nodes, &placement, &mut probes).await?;
+    }
+    Ok(false)
 }
 
 /// Only a new cluster is sized here. Later the distributor does it, when the reports of the nodes have settled.
@@ -230,7 +274,8 @@ fn sites(
     };
     let suspects: BTreeSet<&NodeId> =
         ctx.accepted.appointment.suspects.iter().map(|suspect| &suspect.node).collect();
-    let (now, avoided) = (Instant::now(), ctx.avoided_nodes());
+    let (now, mut avoided) = (Instant::now(), ctx.avoided_nodes());
+    avoided.extend(locked.recorded.iter().flat_map(|recorded| nodes.vacated(recorded)));
     let site = |report: &NodeReport| {
         let made = probes.made.keys().filter(|made| made.node == report.node);
         // A storage that does not run may be one whose directory is damaged.

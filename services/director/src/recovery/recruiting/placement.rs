@@ -39,7 +39,7 @@ pub(crate) struct Site {
     pub(crate) taken: BTreeSet<ServiceName>,
     /// Whether a peer that the last exit named as unable to talk was on it.
     pub(crate) suspect: bool,
-    /// Whether it is slow or half-connected. It gets a seat only if no other node can fill it.
+    /// Whether it is slow, half-connected or stopping. It gets a seat only if no other node can fill it.
     pub(crate) avoided: bool,
     /// Whether it is being drained: it gets something only where nobody else can have it.
     pub(crate) draining: bool,

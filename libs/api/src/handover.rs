@@ -1,0 +1,85 @@
+//! Planned stops: the rule that the coordinators and the director share, and the response to a stopping node.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use plinth_system_config::{Coordinator, Layout, NodeState, SystemConfig};
+use plinth_types::{NodeId, ServiceKind, ServiceRef};
+use serde::{Deserialize, Serialize};
+
+use crate::foreman::NodeReport;
+
+/// The longest handover.
+pub const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Releases that support this format level take part in a handover, whatever level the cluster is at.
+const FIRST_LEVEL: u32 = 17;
+
+/// The progress of a stopping node's handover.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Handover {
+    /// The cluster still depends on the node.
+    Pending,
+    /// The node can stop without interrupting commits.
+    Complete,
+    /// The other nodes cannot take over, for this reason.
+    Declined(String),
+}
+
+/// Returns the stopping nodes, whose leadership and roles are to move to the other nodes in `reports`.
+///
+/// # Errors
+/// The reason why the others cannot take over. Nothing moves then, so the logs stay spread when a whole cluster stops.
+pub fn nodes_to_vacate(
+    config: &SystemConfig<ServiceRef>,
+    reports: &[&NodeReport],
+) -> Result<BTreeSet<NodeId>, String> {
+    let (stopping, mut staying): (Vec<&NodeReport>, Vec<&NodeReport>) =
+        reports.iter().partition(|report| report.stopping);
+    if stopping.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+
+    staying.retain(|report| config.node_state(&report.node) != NodeState::Removed);
+    if let Some(old) = staying.iter().find(|report| report.format_level < Some(FIRST_LEVEL)) {
+        return Err(format!("{} runs an earlier release", old.node));
+    }
+
+    // A recovery needs both majorities.
+    let stays = |service: &ServiceRef| staying.iter().any(|report| report.node == service.node);
+    let lacks_quorum = |all: &[Coordinator]| {
+        !all.is_empty() && 2 * all.iter().filter(|it| stays(&it.service)).count() <= all.len()
+    };
+    if lacks_quorum(&config.coordinators) || lacks_quorum(&config.next_coordinators) {
+        return Err("no majority of the coordinators would remain".to_owned());
+    }
+    let team = config.layout.config_team();
+    if 2 * team.iter().filter(|member| stays(&member.service)).count() <= team.len() {
+        return Err("no majority of the config team would remain".to_owned());
+    }
+
+    // Never gather several logs on the last node: the next start would be impossible without it.
+    for (kind, needed) in [
+        (ServiceKind::Log, config.layout.logs.len().min(2)),
+        (ServiceKind::Director, 1),
+        (ServiceKind::Sequencer, 1),
+        (ServiceKind::CommitProxy, 1),
+        (ServiceKind::Resolver, 1),
+    ] {
+        let hosts = staying.iter().filter(|report| {
+            report.kinds.contains(&kind) || report.workers.iter().any(|it| it.name.kind == kind)
+        });
+        if hosts.count() < needed {
+            return Err(format!("too few of the remaining nodes can run a {kind}"));
+        }
+    }
+
+    Ok(stopping.into_iter().map(|report| report.node.clone()).collect())
+}
+
+/// Returns true if the epoch would end without the node. Storages do not count: they stay, and catch up after a restart.
+#[must_use]
+pub fn has_role(layout: &Layout<ServiceRef>, node: &NodeId) -> bool {
+    layout.services().any(|(kind, service)| kind != ServiceKind::Storage && service.node == *node)
+}

@@ -1,0 +1,101 @@
+//! The coordinators' part in a planned stop: the leader leaves a stopping node, and tells that node when it may stop.
+//!
+//! The only state is the flag in the foreman's report, so a handover ends with that foreman, and any leader continues it.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use plinth_api::foreman::NodeReport;
+use plinth_api::handover::{Handover, has_role, nodes_to_vacate};
+use plinth_types::NodeId;
+use tokio::time::{Instant, sleep};
+
+use crate::config::LEADER_POLL;
+use crate::consensus::Group;
+use crate::node::Node;
+use crate::raft::{Member, PreVoteRequest};
+
+/// A cluster that has been recovering for this long is not waited for.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time that a successor has to depose this leader, before another one is asked.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
+
+fn vacated(node: &Node, group: &Group) -> Result<BTreeSet<NodeId>, String> {
+    let state = group.state();
+    let recorded = state.recorded.as_ref().ok_or("the cluster has not started yet")?;
+    let reports = node.registry.reports();
+    nodes_to_vacate(&recorded.config, &reports.nodes(Instant::now()).collect::<Vec<_>>())
+}
+
+/// Returns the progress of a node's handover, or `None` if the node is not stopping or this coordinator cannot tell.
+pub(crate) fn progress(node: &Node, report: &NodeReport) -> Option<Handover> {
+    if !report.stopping {
+        return None;
+    }
+    let group = node.consensus.active()?;
+    let is_leader = group.is_leading() && !group.has_lost_quorum();
+
+    // Followers decline too, because the leader may be the first to exit when all nodes stop. One that has just started
+    // does not know the other nodes yet.
+    if let Err(reason) = vacated(node, &group) {
+        let is_informed = group.state().recorded.is_some() && node.registry.has_listened();
+        return (is_leader || is_informed).then_some(Handover::Declined(reason));
+    }
+    if !is_leader {
+        return None;
+    }
+    if node.consensus.recovering_for().is_some_and(|time| time >= RECOVERY_TIMEOUT) {
+        return Some(Handover::Declined("the cluster is not accepting commits".to_owned()));
+    }
+
+    let state = group.state();
+    let is_complete = node.env.context.service().node != report.node
+        && state.ready_director().is_some()
+        && !has_role(&state.recorded.as_ref()?.config.layout, &report.node);
+    Some(if is_complete { Handover::Complete } else { Handover::Pending })
+}
+
+/// Transfers the leadership once this coordinator's node is stopping. Never returns: the caller drops the future when the
+/// term ends.
+pub(crate) async fn transfer_leadership(node: &Node, group: &Group) {
+    let own = &node.env.context.service().node;
+    let mut attempts = 0;
+    loop {
+        let next_report = node.registry.changed();
+        if !node.registry.reports().nodes(Instant::now()).any(|it| it.stopping && it.node == *own) {
+            next_report.await;
+            continue;
+        }
+
+        // Give other nodes a moment to report that they stop too. Commits need no leader, but a recovery does, so an
+        // election must not interrupt one.
+        sleep(LEADER_POLL).await;
+        let vacated = vacated(node, group).unwrap_or_default();
+        if vacated.contains(own) && group.state().ready_director().is_some() {
+            if ask_successor(group, &vacated, attempts).await {
+                node.env.context.runtime().mark("coordinator.transferred_leadership");
+                sleep(TRANSFER_TIMEOUT).await;
+            }
+            attempts += 1;
+        }
+    }
+}
+
+/// Asks a voter that stays and has the whole log to stand for election at once (Ongaro's dissertation, section 3.10).
+/// Each attempt asks the next such voter. Returns true if it stands.
+async fn ask_successor(group: &Group, vacated: &BTreeSet<NodeId>, attempt: usize) -> bool {
+    let data = group.raft.data_metrics().borrow().clone();
+    let replicated = data.replication.unwrap_or_default();
+    let mut voters = group.members();
+    voters.retain(|voter| {
+        !vacated.contains(&voter.service.node)
+            && replicated.get(&voter.raft_id) == Some(&data.last_log)
+    });
+    let Some(successor) = voters.get(attempt % voters.len().max(1)) else { return false };
+
+    tracing::info!(successor = %successor.service, "this node is stopping; transferring the leadership");
+    let member =
+        Member { service: Some(successor.service.clone()), address: successor.address.clone() };
+    let request = PreVoteRequest { last_log_id: data.last_log };
+    group.network.connect(successor.raft_id, &member).transfer(request).await
+}
