@@ -44,7 +44,11 @@ fn version(server: &Server) -> Value {
 
 async fn readiness(server: &Server) -> Result<(), String> {
     server.check_format_level().map_err(|status| status.message)?;
-    server.gateway.readiness().serves().await
+    server.gateway.readiness().serves().await?;
+
+    // The native port's other checks apply here too, such as that of a planned stop.
+    let failing = server.gateway.context().readiness().checks.into_iter().find(|it| !it.ok);
+    failing.map_or(Ok(()), |check| Err(check.detail.unwrap_or(check.name)))
 }
 
 /// As in etcd, only the server as a whole has a status, and that does not depend on the cluster.
