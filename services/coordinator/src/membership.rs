@@ -9,12 +9,14 @@
 //! | `joins` | the leader | admits a coordinator with a new address or Raft id |
 //! | `requests` | the leader | validates and begins an operator's change, and waits for it |
 //! | `driver` | the leader | executes the steps of a change |
+//! | `learners` | the leader | protects the learners that are catching up |
 //! | `plan` | the leader | chooses the next step, without I/O |
 //!
 //! Each module imports only from those below it.
 
 mod driver;
 mod joins;
+mod learners;
 mod own_status;
 mod plan;
 mod requests;

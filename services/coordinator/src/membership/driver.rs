@@ -1,7 +1,7 @@
 //! Executes the steps of a membership change at the leader. All changes of Raft's membership are made here.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use openraft::ChangeMembers;
 use plinth_api::coordinator::FoundingMember;
@@ -12,6 +12,7 @@ use plinth_system_config::Coordinator;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::learners::{LearnerReservation, ReservedLearners};
 use super::plan::{self, Step};
 use crate::config::{
     CATCH_UP_LIMIT, CHANGE_LIMIT, LEARNER_POLL, MEMBERS_POLL, REMOVE_LEARNER_AFTER, WRITE_LIMIT,
@@ -26,18 +27,8 @@ pub(crate) struct Membership {
     env: Arc<Env>,
     /// Held during a change, whose two Raft entries must not interleave with those of another.
     raft_change: tokio::sync::Mutex<()>,
-    /// A learner that is catching up. No configuration names it yet, so it would otherwise be removed as unused.
-    reserved_learner: Mutex<Option<u64>>,
+    reserved_learners: ReservedLearners,
     wakeup: Notify,
-}
-
-/// Protects a learner from removal until it is dropped.
-pub(super) struct LearnerReservation<'a>(&'a Membership);
-
-impl Drop for LearnerReservation<'_> {
-    fn drop(&mut self) {
-        *self.0.reserved_learner() = None;
-    }
 }
 
 impl Membership {
@@ -45,7 +36,7 @@ impl Membership {
         Membership {
             env,
             raft_change: tokio::sync::Mutex::default(),
-            reserved_learner: Mutex::default(),
+            reserved_learners: ReservedLearners::default(),
             wakeup: Notify::new(),
         }
     }
@@ -61,12 +52,7 @@ impl Membership {
 
     #[must_use]
     pub(super) fn reserve_learner(&self, raft_id: u64) -> LearnerReservation<'_> {
-        *self.reserved_learner() = Some(raft_id);
-        LearnerReservation(self)
-    }
-
-    fn reserved_learner(&self) -> MutexGuard<'_, Option<u64>> {
-        self.reserved_learner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.reserved_learners.reserve(raft_id)
     }
 
     /// Continues any change that is in progress, whichever leader began it. Never returns.
@@ -108,8 +94,7 @@ impl Membership {
     async fn next_step(&self, group: &Group) -> Step {
         let step_for = |state: &ClusterState| {
             let seats = group.seats();
-            let reserved = *self.reserved_learner();
-            plan::next(state, &seats, reserved)
+            plan::next(state, &seats, &self.reserved_learners.raft_ids())
         };
 
         if step_for(&group.state()) == Step::Idle {

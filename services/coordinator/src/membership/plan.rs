@@ -64,9 +64,9 @@ pub(super) fn has_moved(state: &ClusterState, seats: &Seats) -> bool {
     state.moving.is_some() || seats.stable_voters().map(seat_names) != before
 }
 
-/// Returns the next step. `reserved` is a learner that is catching up, and must not be removed.
+/// Returns the next step. `reserved` has the learners that are catching up, and must not be removed.
 #[must_use]
-pub(super) fn next(state: &ClusterState, seats: &Seats, reserved: Option<u64>) -> Step {
+pub(super) fn next(state: &ClusterState, seats: &Seats, reserved: &[u64]) -> Step {
     // A joint phase is always completed, whatever the configuration says.
     let ids = |seats: &[Seat]| seats.iter().map(|seat| seat.raft_id).collect();
     let Some(voters) = seats.stable_voters() else {
@@ -137,9 +137,9 @@ pub(super) fn next(state: &ClusterState, seats: &Seats, reserved: Option<u64>) -
     Step::Move { to: next, newcomers }
 }
 
-fn remove_unused_learners(seats: &Seats, reserved: Option<u64>) -> Step {
+fn remove_unused_learners(seats: &Seats, reserved: &[u64]) -> Step {
     let unused = seats.learners.iter().map(|seat| seat.raft_id);
-    let unused: BTreeSet<u64> = unused.filter(|raft_id| Some(*raft_id) != reserved).collect();
+    let unused: BTreeSet<u64> = unused.filter(|raft_id| !reserved.contains(raft_id)).collect();
     if unused.is_empty() { Step::Idle } else { Step::RemoveLearners(unused) }
 }
 

@@ -112,10 +112,10 @@ fn record(of: &[u64]) -> Step {
 #[test]
 fn before_the_configuration_names_both_a_learner_is_taken_out_unless_it_is_being_prepared() {
     let state = ready(THREE, &[]);
-    assert_eq!(next(&state, &raft(&[THREE], &[]), None), Step::Idle);
-    assert_eq!(next(&state, &raft(&[THREE], &[4]), Some(4)), Step::Idle);
+    assert_eq!(next(&state, &raft(&[THREE], &[]), &[]), Step::Idle);
+    assert_eq!(next(&state, &raft(&[THREE], &[4, 5]), &[4, 5]), Step::Idle);
     // Its leader has ended, or the order was given up.
-    assert_eq!(next(&state, &raft(&[THREE], &[4, 5]), Some(5)), Step::RemoveLearners(ids(&[4])));
+    assert_eq!(next(&state, &raft(&[THREE], &[4, 5]), &[5]), Step::RemoveLearners(ids(&[4])));
 }
 
 #[test]
@@ -123,32 +123,32 @@ fn once_both_are_in_storage_raft_moves_and_not_before() {
     let here = raft(&[THREE], &[4]);
     let mut unproved = ready(THREE, FOUR);
     unproved.ready = Some(recorded(THREE, &[]));
-    assert_eq!(next(&unproved, &here, None), Step::Idle);
+    assert_eq!(next(&unproved, &here, &[]), Step::Idle);
     unproved.ready = None;
-    assert_eq!(next(&unproved, &here, None), Step::Idle);
+    assert_eq!(next(&unproved, &here, &[]), Step::Idle);
     let state = ready(THREE, FOUR);
     let moves = Step::Move { to: set(FOUR), newcomers: ids(&[4]) };
-    assert_eq!(next(&state, &here, None), moves);
+    assert_eq!(next(&state, &here, &[]), moves);
     // The epoch that has proved it may be over.
     let over = ClusterState { appointed: None, ..state.clone() };
-    assert_eq!(next(&over, &here, None), moves);
+    assert_eq!(next(&over, &here, &[]), moves);
     // Nobody knows the newcomer: its leader has ended before Raft had it. It asks again.
-    assert_eq!(next(&state, &raft(&[THREE], &[]), None), Step::Idle);
+    assert_eq!(next(&state, &raft(&[THREE], &[]), &[]), Step::Idle);
     let shrinking = ready(FOUR, THREE);
     let moves = Step::Move { to: set(THREE), newcomers: ids(&[]) };
-    assert_eq!(next(&shrinking, &raft(&[FOUR], &[]), None), moves);
+    assert_eq!(next(&shrinking, &raft(&[FOUR], &[]), &[]), moves);
 }
 
 #[test]
 fn once_it_moves_raft_takes_up_the_next_voters() {
     let mut state = ready(THREE, FOUR);
     state.moving = Some(set(FOUR));
-    assert_eq!(next(&state, &raft(&[THREE], &[4]), None), Step::ReplaceVoters(ids(FOUR)));
+    assert_eq!(next(&state, &raft(&[THREE], &[4]), &[]), Step::ReplaceVoters(ids(FOUR)));
     // The newcomer has lost its disk meanwhile, and so has one that stays.
     let mut here = raft(&[&[1, 2]], &[]);
     here.voters[0].push(Seat { raft_id: 33, ..seat(3) });
     here.learners.push(Seat { raft_id: 44, ..seat(4) });
-    assert_eq!(next(&state, &here, None), Step::ReplaceVoters(ids(&[1, 2, 33, 44])));
+    assert_eq!(next(&state, &here, &[]), Step::ReplaceVoters(ids(&[1, 2, 33, 44])));
 }
 
 /// One that was removed goes on hearing for a while under the identity that it had, and comes back under
@@ -159,9 +159,9 @@ fn a_returning_member_votes_under_the_identity_that_the_configuration_names() {
     let mut here = raft(&[THREE], &[]);
     here.learners = vec![Seat { raft_id: 14, ..seat(4) }, seat(4)];
     let moves = Step::Move { to: set(FOUR), newcomers: ids(&[4]) };
-    assert_eq!(next(&state, &here, None), moves);
+    assert_eq!(next(&state, &here, &[]), moves);
     state.moving = Some(set(FOUR));
-    assert_eq!(next(&state, &here, None), Step::ReplaceVoters(ids(FOUR)));
+    assert_eq!(next(&state, &here, &[]), Step::ReplaceVoters(ids(FOUR)));
 }
 
 #[test]
@@ -169,23 +169,23 @@ fn a_leader_that_finds_the_joint_phase_ends_it() {
     let mut state = ready(THREE, FOUR);
     state.moving = Some(set(FOUR));
     let joint = raft(&[THREE, FOUR], &[]);
-    assert_eq!(next(&state, &joint, None), Step::FinishJoint(ids(FOUR)));
+    assert_eq!(next(&state, &joint, &[]), Step::FinishJoint(ids(FOUR)));
     // Whatever else is to be: no epoch, no configuration that could say so.
-    assert_eq!(next(&ClusterState::default(), &joint, None), Step::FinishJoint(ids(FOUR)));
+    assert_eq!(next(&ClusterState::default(), &joint, &[]), Step::FinishJoint(ids(FOUR)));
 }
 
 #[test]
 fn once_raft_has_the_next_members_the_director_records_them_alone() {
     let mut state = ready(THREE, FOUR);
-    assert_eq!(next(&state, &raft(&[FOUR], &[]), None), record(FOUR));
+    assert_eq!(next(&state, &raft(&[FOUR], &[]), &[]), record(FOUR));
     let shrinking = ready(THREE, &[1, 2]);
     // A member that has left still hears of it.
-    assert_eq!(next(&shrinking, &raft(&[&[1, 2]], &[3]), None), record(&[1, 2]));
+    assert_eq!(next(&shrinking, &raft(&[&[1, 2]], &[3]), &[]), record(&[1, 2]));
     let over = raft(&[&[1, 2]], &[3]);
-    assert_eq!(next(&ready(&[1, 2], &[]), &over, None), Step::RemoveLearners(ids(&[3])));
+    assert_eq!(next(&ready(&[1, 2], &[]), &over, &[]), Step::RemoveLearners(ids(&[3])));
     // Without a ready epoch the next one keeps both, and then it is done.
     state.ready_epoch = Epoch(2);
-    assert_eq!(next(&state, &raft(&[FOUR], &[]), None), Step::Idle);
+    assert_eq!(next(&state, &raft(&[FOUR], &[]), &[]), Step::Idle);
 }
 
 #[test]
@@ -193,16 +193,16 @@ fn another_identity_or_address_of_a_member_is_recorded() {
     let state = ready(THREE, &[]);
     let mut here = raft(&[THREE], &[]);
     here.voters[0][1].address = "elsewhere:1".to_owned();
-    let Step::Record { members, .. } = next(&state, &here, None) else { panic!("it has moved") };
+    let Step::Record { members, .. } = next(&state, &here, &[]) else { panic!("it has moved") };
     assert_eq!(members[1].address.as_deref(), Some("elsewhere:1"));
     here.voters[0][1] = Seat { raft_id: 22, ..seat(2) };
-    let Step::Record { members, .. } = next(&state, &here, None) else { panic!("it is another") };
+    let Step::Record { members, .. } = next(&state, &here, &[]) else { panic!("it is another") };
     assert_eq!(members[1].raft_id, 22);
     let mut old = state;
     for recorded in [&mut old.recorded, &mut old.ready].into_iter().flatten() {
         recorded.config.format_level = Feature::Members.level() - 1;
     }
-    assert_eq!(next(&old, &here, None), Step::Idle, "an earlier level can't say it");
+    assert_eq!(next(&old, &here, &[]), Step::Idle, "an earlier level can't say it");
 }
 
 #[test]
@@ -245,7 +245,7 @@ fn step_by_step_a_change_comes_to_its_end() {
         let mut here = raft(&[now], &learners);
         let mut taken = Vec::new();
         loop {
-            match next(&state, &here, None) {
+            match next(&state, &here, &[]) {
                 Step::Idle | Step::Wait => break,
                 Step::Move { to, .. } => {
                     taken.push("move");
