@@ -226,7 +226,7 @@ mod tests {
             let fixed = Parameters { automatic_logs: 0, ..new() };
             assert_eq!(parameters(&format!(r#", "parameters": {named}"#)), fixed);
         }
-        let five = Parameters { replication: 5, logs: 5, ..new() };
+        let five = Parameters { replication: 5, logs: 5, automatic_replication: 0, ..new() };
         assert_eq!(parameters(r#", "parameters": {"replication": 5}"#), five);
     }
 

@@ -197,7 +197,7 @@ async fn serve(world: World, launch: Launch, host: Host) -> Exit {
             plinth_coordinator::serve(host, config, disk).await
         }
         ServiceKind::Director => {
-            let parameters = cluster.parameters.clone();
+            let parameters = cluster.parameters.founded_on(cluster.initial_nodes.len());
             let shards = tuning.first_shards;
             let most_storages =
                 if shards.is_split() { cluster.initial_nodes.len() } else { usize::MAX };

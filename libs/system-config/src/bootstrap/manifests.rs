@@ -91,10 +91,7 @@ pub(super) fn rebuild(
             .map(|(raft_id, it)| Coordinator { service: it.clone(), raft_id, address: None })
             .collect(),
         next_coordinators: Vec::new(),
-        parameters: match Feature::AutomaticSizes.is_in(format_level) {
-            true => Parameters::of_new_cluster(),
-            false => Parameters::default(),
-        },
+        parameters: default_parameters(format_level, storages.len().max(coordinators.len())),
         policies: Policies::default(),
         nodes: nodes(inputs, coordinators),
         users,
@@ -108,6 +105,17 @@ pub(super) fn rebuild(
     let recorded = Recorded::new(config, shards);
     recorded.validate().map_err(|invalid| invalid.to_string())?;
     Ok((recorded, doubts))
+}
+
+/// Returns the parameters of a new cluster of this size, as far as the format level can store them.
+fn default_parameters(format_level: u32, nodes: usize) -> Parameters {
+    if Feature::AutomaticReplication.is_in(format_level) {
+        Parameters::of_new_cluster().founded_on(nodes)
+    } else if Feature::AutomaticSizes.is_in(format_level) {
+        Parameters { automatic_replication: 0, ..Parameters::of_new_cluster() }
+    } else {
+        Parameters::default()
+    }
 }
 
 /// Adds a doubt for each storage that is behind the others, or ahead of the logs' `newest` epoch.

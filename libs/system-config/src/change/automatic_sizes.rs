@@ -1,4 +1,4 @@
-//! Lets `logs`, `commit_proxies` and `config_team` follow the number of nodes. Pure.
+//! Lets `replication`, `logs`, `commit_proxies` and `config_team` follow the number of nodes. Pure.
 //!
 //! The configuration always stores the numbers in force, so nothing else needs to know that they are automatic.
 //!
@@ -11,6 +11,9 @@
 //! | one fails, or is drained | 11 | 12 | 6 |
 //! | it is removed | 11 | 11 | 4 |
 //! | another one joins | 12 | 12 | 6 |
+//!
+//! Only a cluster that is [founded on](Parameters::founded_on) one or two nodes has fewer than three copies, logs and members
+//! of the config team. They never shrink below three again, and `replication` does not shrink at all.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,6 +26,8 @@ use crate::{NodeState, Parameters, Recorded, Supply};
 const STEPS: [(usize, u32, u32); 6] =
     [(0, 3, 1), (6, 3, 2), (9, 4, 3), (12, 6, 4), (18, 8, 6), (24, 12, 8)];
 
+/// The number of nodes from which a cluster survives the failure of any one, and the number of copies that it then keeps.
+const FULL_SIZE: u32 = 3;
 /// A config team that survives one failure.
 const SMALL_TEAM: u32 = 3;
 /// A config team that survives two failures, as three copies of a shard do.
@@ -45,14 +50,33 @@ fn team<'a>(zones: impl Iterator<Item = &'a Zone>, spare: u32) -> u32 {
     if has_nodes && is_spread { LARGE_TEAM } else { SMALL_TEAM }
 }
 
+/// Values of `replication`, `logs`, `commit_proxies` and `config_team`.
+type Sizes = [u32; 4];
+
+/// Returns the sizes for up to [`FULL_SIZE`] nodes.
+fn small(nodes: u64) -> Sizes {
+    match nodes {
+        0 | 1 => [1, 1, 1, 1],
+        // A config team of two would need both of its members.
+        2 => [2, 2, 1, 1],
+        _ => [FULL_SIZE, FULL_SIZE, 1, SMALL_TEAM],
+    }
+}
+
 /// Returns the smallest sizes for the nodes that report.
-fn least(supply: &Supply) -> [u32; 3] {
+fn least(supply: &Supply) -> Sizes {
+    let hosts = [ServiceKind::Storage, ServiceKind::Log].map(|kind| supply.nodes(kind));
+    let sizes @ [replication, ..] = small(hosts[0].min(hosts[1]));
+    if hosts.iter().all(|count| *count < u64::from(FULL_SIZE)) {
+        return sizes;
+    }
+
     // Workers that were started by hand do not count: after a failure, a foreman must be able to make up the number.
     let makers = |kind| supply.0.iter().filter(|node| node.makes.contains(&kind)).count();
     // One node stays spare, so that a lost member can be replaced.
     let storages = supply.0.iter().filter(|it| it.room(ServiceKind::Storage) > 0);
     let (logs, proxies) = (makers(ServiceKind::Log), makers(ServiceKind::CommitProxy));
-    [pipeline(logs).0, pipeline(proxies).1, team(storages.map(|it| &it.zone), 1)]
+    [replication, pipeline(logs).0, pipeline(proxies).1, team(storages.map(|it| &it.zone), 1)]
 }
 
 impl Parameters {
@@ -64,6 +88,7 @@ impl Parameters {
             automatic_logs: 1,
             automatic_commit_proxies: 1,
             automatic_config_team: 1,
+            automatic_replication: 1,
             // Every five minutes, Kubernetes compacts to the revision of five minutes before. Any gateway may open
             // etcd's port later, so this does not depend on how the cluster is started.
             history_ms: 600_000,
@@ -71,14 +96,27 @@ impl Parameters {
         }
     }
 
-    /// Returns these parameters with the automatic sizes that a new cluster on these nodes begins with.
+    /// Adapts the automatic sizes to the number of a new cluster's initial nodes, so that one or two nodes keep one copy
+    /// each. Reports cannot decide this, because a node of a larger cluster may be late.
+    #[must_use]
+    pub fn founded_on(&self, nodes: usize) -> Parameters {
+        let sizes = small(nodes as u64);
+        let asks_for_copies = self.automatic_replication == 0 && self.replication >= FULL_SIZE;
+        if nodes >= FULL_SIZE as usize || asks_for_copies {
+            return self.bounded(sizes, [u32::MAX; 4]);
+        }
+        self.bounded(sizes, sizes)
+    }
+
+    /// Returns these parameters with the automatic sizes that suit a cluster of exactly these nodes.
     #[must_use]
     pub fn sized_for(&self, supply: &Supply) -> Parameters {
-        self.bounded(least(supply), least(supply))
+        let least @ [_, logs, proxies, team] = least(supply);
+        self.bounded(least, [u32::MAX, logs.max(FULL_SIZE), proxies, team.max(SMALL_TEAM)])
     }
 
     /// Moves each automatic size into its bounds. If they cross, `most` holds, because it does not depend on failures.
-    fn bounded(&self, least: [u32; 3], most: [u32; 3]) -> Parameters {
+    fn bounded(&self, least: Sizes, most: Sizes) -> Parameters {
         let mut next = self.clone();
         for ((_, size, is_automatic), (least, most)) in
             next.sizes().into_iter().zip(least.into_iter().zip(most))
@@ -87,7 +125,10 @@ impl Parameters {
                 *size = (*size).max(least).min(most);
             }
         }
+
+        // Each copy needs a log, so a fixed number of logs limits the growth.
         next.cover_replication();
+        next.replication = next.replication.min(next.logs.max(self.replication));
         next
     }
 
@@ -124,8 +165,9 @@ impl Parameters {
     }
 
     /// Returns each size's name, value and switch.
-    fn sizes(&mut self) -> [(&'static str, &mut u32, &mut u32); 3] {
+    fn sizes(&mut self) -> [(&'static str, &mut u32, &mut u32); 4] {
         [
+            ("replication", &mut self.replication, &mut self.automatic_replication),
             ("logs", &mut self.logs, &mut self.automatic_logs),
             ("commit_proxies", &mut self.commit_proxies, &mut self.automatic_commit_proxies),
             ("config_team", &mut self.config_team, &mut self.automatic_config_team),
@@ -156,7 +198,7 @@ impl Recorded {
         hosts.extend(supply.0.iter().filter(|it| it.room(kind) > 0).map(|it| (&it.node, &it.zone)));
         hosts.retain(|node, _| config.node_state(node).is_in_use());
 
-        let most = [logs, proxies, team(hosts.into_values(), 0)];
+        let most = [u32::MAX, logs, proxies, team(hosts.into_values(), 0)];
         config.parameters.bounded(least(&config.usable(supply)), most)
     }
 }

@@ -97,6 +97,8 @@ features! {
     VersionedValues = 17, "large values that are written once";
     /// Commit proxies give the removal of a key a conflict range of its own.
     RemovalConflicts = 17, "compares that do not conflict with overwrites";
+    /// `replication` can grow with the number of nodes.
+    AutomaticReplication = 17, "an automatic number of copies";
 }
 
 /// The cluster's format level is too low for a feature.

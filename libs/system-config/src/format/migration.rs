@@ -42,7 +42,7 @@ const STEPS: [Step; FORMAT_LEVEL as usize] = [
     Step { up: written_the_same, down: written_the_same },
     Step { up: written_the_same, down: written_the_same },
     Step { up: written_the_same, down: from_16_to_15 },
-    Step { up: written_the_same, down: written_the_same },
+    Step { up: written_the_same, down: from_17_to_16 },
 ];
 
 /// Why a body can't be brought from one level to the next.
@@ -260,6 +260,14 @@ fn from_16_to_15(config: &mut Map<String, Value>) -> Result<(), String> {
     match config.contains_key("versions") {
         true => Err("level 15 cannot store versions: run `plinth config raise` first".to_owned()),
         false => Ok(()),
+    }
+}
+
+fn from_17_to_16(config: &mut Map<String, Value>) -> Result<(), String> {
+    let name = "automatic_replication";
+    match config.get("parameters").and_then(|all| all.get(name)) {
+        Some(_) => Err(format!("level 16 cannot store {name}: run `plinth config raise` first")),
+        None => Ok(()),
     }
 }
 

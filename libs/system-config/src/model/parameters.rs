@@ -129,6 +129,7 @@ impl Parameters {
             "automatic_logs" => self.automatic_logs = count,
             "automatic_commit_proxies" => self.automatic_commit_proxies = count,
             "automatic_config_team" => self.automatic_config_team = count,
+            "automatic_replication" => self.automatic_replication = count,
             _ => return Err(ParameterError::Unknown { name: name.to_owned() }),
         }
         Ok(())
@@ -136,7 +137,7 @@ impl Parameters {
 
     /// Every parameter by name, in the order of the fields.
     #[must_use]
-    pub fn all(&self) -> [Parameter; 21] {
+    pub fn all(&self) -> [Parameter; 22] {
         // Taken apart by name, so that a new field can't be forgotten here.
         let Parameters {
             replication,
@@ -160,6 +161,7 @@ impl Parameters {
             automatic_logs,
             automatic_commit_proxies,
             automatic_config_team,
+            automatic_replication,
         } = *self;
         [
             new_epoch("replication", replication.into(), 1, 5),
@@ -188,6 +190,7 @@ impl Parameters {
             live("automatic_logs", automatic_logs.into(), 0, 1),
             live("automatic_commit_proxies", automatic_commit_proxies.into(), 0, 1),
             live("automatic_config_team", automatic_config_team.into(), 0, 1),
+            live("automatic_replication", automatic_replication.into(), 0, 1),
         ]
     }
 

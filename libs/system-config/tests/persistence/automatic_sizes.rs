@@ -120,3 +120,43 @@ fn existing_cluster_keeps_its_sizes_and_needs_level_12_to_change_that() {
         assert!(matches!(errors[..], [ChangeError::Unwritable { level: 11, .. }]), "{errors:?}");
     }
 }
+
+#[test]
+fn small_cluster_keeps_one_copy_per_node_and_only_grows() {
+    let copies = |it: &Parameters| [it.replication, it.logs, it.config_team];
+    let new = Parameters::of_new_cluster;
+    let fixed = |replication| Parameters { replication, automatic_replication: 0, ..new() };
+    let one_log = Parameters { automatic_logs: 0, ..new().founded_on(1) };
+
+    // The sizes with one, two and three nodes, whether the cluster is founded on them or grows to them.
+    for (settings, expected) in [
+        (new(), [[1, 1, 1], [2, 2, 1], [3, 3, 3]]),
+        (new().founded_on(1), [[1, 1, 1], [2, 2, 1], [3, 3, 3]]),
+        (fixed(1), [[1, 1, 1], [1, 2, 1], [1, 3, 3]]),
+        (fixed(3), [[3, 3, 3]; 3]),
+        (one_log, [[1, 1, 1], [1, 1, 1], [1, 1, 3]]),
+        (Parameters::default(), [[3, 3, 3]; 3]),
+    ] {
+        let mut recorded = cluster(1).with_parameters(settings.founded_on(1));
+        for (count, expected) in (1..).zip(expected) {
+            let founded = settings.founded_on(count as usize).sized_for(&nodes(1));
+            assert_eq!(copies(&founded), expected, "{settings:?} founded on {count}");
+            recorded.config.parameters = recorded.resized(&nodes(count));
+            assert_eq!(recorded.config.parameters, founded, "grown to {count}");
+            assert_eq!(recorded.resized(&nodes(1)), founded, "failures among {count}");
+        }
+    }
+}
+
+#[test]
+fn replication_that_was_set_stays_and_needs_level_17_to_become_automatic() {
+    let mut recorded = cluster(1).with_parameters(Parameters::of_new_cluster().founded_on(1));
+    let set = recorded.propose(&changes(&[("replication", 1)]), &nodes(1)).unwrap();
+    recorded.config.parameters = set.parameters;
+    assert_eq!(recorded.resized(&nodes(3)).replication, 1);
+
+    recorded.config.format_level = 16;
+    let errors =
+        recorded.propose(&changes(&[("automatic_replication", 1)]), &nodes(3)).unwrap_err();
+    assert!(matches!(errors[..], [ChangeError::Unwritable { level: 16, .. }]), "{errors:?}");
+}

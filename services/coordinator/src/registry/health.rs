@@ -161,7 +161,7 @@ impl HealthInputs<'_> {
             let living = report.workers.iter().filter(is_director).count();
             directors.insert(report.node.clone(), living);
         }
-        if directors.values().sum::<usize>() == 1 {
+        if directors.values().sum::<usize>() == 1 && expected_nodes(config).count() != 1 {
             reasons.push("there is no standby director".to_owned());
         }
 
@@ -220,6 +220,13 @@ pub(crate) fn assess(inputs: &HealthInputs<'_>) -> ClusterHealth {
     let data = inputs.data(&config.layout, &mut reasons);
     for group in &data {
         let living: usize = group.living.values().sum();
+        // Two nodes keep two copies of the data, but have a config team of one.
+        let is_config_team = group.name == "storages of tag 0";
+        let copies = if is_config_team {
+            copies.min(config.parameters.config_team as usize)
+        } else {
+            copies
+        };
         if living < copies {
             reasons.push(format!("only {living} of {copies} {} are running", group.name));
         }

@@ -347,12 +347,10 @@ fn wanted(view: &View<'_>) -> Option<Step> {
         (!places.is_empty()).then(|| (places, "there are too few copies".to_owned()))
     };
     let to_go = || {
-        let (store, service) = members.iter().find(|(store, _)| view.is_to_go(**store))?;
-        let places = replacing(view, *store);
-        // It serves on as well as ever: rather that than two copies on one node.
-        let site = view.best_site(&places).filter(|site| !view.has_copy(site, &places));
-        let why = format!("{} is being drained", service.node);
-        site.map(|_| (places, why))
+        let mut leavers = members.iter().filter(|(store, _)| view.is_to_go(**store));
+        leavers.find_map(|(store, service)| {
+            Some((movable_places(view, *store)?, format!("{} is being drained", service.node)))
+        })
     };
     let crowded = || {
         let (store, service) = members.iter().find(|(store, _)| view.has_better_place(**store))?;
@@ -361,6 +359,16 @@ fn wanted(view: &View<'_>) -> Option<Step> {
     };
     let (places, why) = lost.or_else(short).or_else(to_go).or_else(crowded)?;
     let site = view.best_site(&places)?;
+
+    // The teams of a small cluster grow at different times, which must not leave a node with a storage for each.
+    if let [(tag, None)] = places[..]
+        && view.recorded.config.parameters.automatic_replication != 0
+        && !view.has_copy(&site, &places)
+        && members.iter().any(|(store, it)| it.node == site && view.damage(*store).is_none())
+    {
+        return placement::extend_team(view, tag, &site);
+    }
+
     match view.blank_storage(&site) {
         Some((store, service)) => {
             let change = Change::Join { store, service, places, why };
@@ -368,6 +376,17 @@ fn wanted(view: &View<'_>) -> Option<Step> {
         }
         None => Some(Step::Make(view.free_name(&site)?)),
     }
+}
+
+/// Returns the places of a draining member that one other node can take: all of them, or else one.
+///
+/// The member still serves, so waiting is better than two copies on one node.
+fn movable_places(view: &View<'_>, store: StoreId) -> Option<Vec<(Tag, Option<StoreId>)>> {
+    let all = replacing(view, store);
+    let singles = all.clone().into_iter().map(|place| vec![place]);
+    std::iter::once(all)
+        .chain(singles)
+        .find(|places| view.best_site(places).is_some_and(|site| !view.has_copy(&site, places)))
 }
 
 fn replacing(view: &View<'_>, store: StoreId) -> Vec<(Tag, Option<StoreId>)> {

@@ -198,7 +198,8 @@ impl Observation {
     fn notices(&self) -> Vec<Finding> {
         match (self.inventory(), self.census()) {
             (Some(inventory), Some(census)) if self.is_epoch_ready() && census.has_quorum() => {
-                inventory.notices(&census.down)
+                let single_copy = inventory.single_copy(census.replication);
+                single_copy.into_iter().chain(inventory.notices(&census.down)).collect()
             }
             _ => Vec::new(),
         }

@@ -84,6 +84,18 @@ impl Inventory<'_> {
         Finding { nodes, ..notice("draining", cause, action) }
     }
 
+    /// Returns a notice if the cluster keeps one copy of its data, although it has nodes for more.
+    pub(super) fn single_copy(&self, replication: u32) -> Option<Finding> {
+        let nodes = self.usable().filter(|it| it.kinds.contains(&ServiceKind::Storage)).count();
+        (replication == 1 && nodes > 1).then(|| {
+            let cause = format!("the cluster has {nodes} nodes but keeps one copy of its data");
+            let copies = nodes.min(TOLERANT_GROUP);
+            let action = format!("if this persists, run `plinth config set replication={copies}`");
+            let effect = Some("the loss of one disk loses data".to_owned());
+            Finding { effect, ..notice("single_copy", cause, Some(action)) }
+        })
+    }
+
     fn few_coordinators(&self) -> Option<Finding> {
         let is_small = (1..TOLERANT_GROUP).contains(&self.members.len());
         (is_small && self.usable().count() >= TOLERANT_GROUP).then(|| {

@@ -123,6 +123,17 @@ fn notices_follow_a_drain_to_its_end() {
 }
 
 #[test]
+fn a_single_copy_is_noticed_only_if_there_are_nodes_for_more() {
+    for (nodes, replication, is_noticed) in [("a", 1, false), ("ab", 1, true), ("abc", 2, false)] {
+        let mut cluster = Cluster::new(nodes, "a", "a");
+        for report in &mut cluster.nodes.nodes {
+            report.kinds.push(ServiceKind::Storage);
+        }
+        assert_eq!(cluster.inventory().single_copy(replication).is_some(), is_noticed, "{nodes}");
+    }
+}
+
+#[test]
 fn a_small_group_of_coordinators_is_noticed_only_if_there_are_nodes_for_more() {
     assert!(Cluster::new("ab", "a", "a").notices("").is_empty());
     let notices = Cluster::new("abd", "abd", "ab").notices("");

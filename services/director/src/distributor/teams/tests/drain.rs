@@ -200,3 +200,13 @@ fn nothing_is_spread_to_a_node_that_is_to_go() {
     }
     assert_eq!(scene.look(|view| view.better_log()), None);
 }
+
+#[test]
+fn tags_move_separately_if_no_node_lacks_them_all() {
+    let mut scene = Scene::new();
+    scene.made(whole(21));
+    scene.recorded.config.layout.storage_teams[1].members[1] =
+        StorageMember { store: StoreId(21), service: service("storage-1@node-4") };
+    scene.stand("node-3", NodeState::Draining);
+    assert_eq!(scene.next(), Some(Step::Make(service("storage-2@node-4"))));
+}
