@@ -32,8 +32,8 @@ pub use bench::{BenchArgs, BenchTarget, FillOrder};
 pub use certs::{CertsAction, CertsArgs, SigningArgs};
 pub use check::CheckArgs;
 pub use configuration::{
-    ConfigAction, ConfigArgs, MembersAction, MembersArgs, NodesAction, NodesArgs, OrderArgs,
-    RaiseArgs, SetArgs,
+    ConfigAction, ConfigArgs, KeepArgs, MembersAction, MembersArgs, NodesAction, NodesArgs,
+    OrderArgs, RaiseArgs, SetArgs,
 };
 pub(crate) use connection::GATEWAY;
 pub use connection::{AskArgs, HealthArgs};

@@ -36,6 +36,7 @@ use operator::{
 pub use files::cluster_file;
 pub use launch::process::MakeDisk;
 pub use launch::{in_process, limits, roster};
+pub use operator::keep;
 
 /// Reads the command line and does what it says.
 #[must_use]

@@ -8,6 +8,7 @@ pub(crate) mod configuration;
 pub(crate) mod drill;
 pub(crate) mod init;
 mod issuers;
+pub mod keep;
 pub(crate) mod parameters;
 pub(crate) mod recover;
 pub(crate) mod shards;

@@ -78,6 +78,34 @@ pub enum NodesAction {
     Undrain(OrderArgs),
     /// Removes a drained node
     Remove(OrderArgs),
+    /// Makes the cluster consist of these nodes: returns them to service, puts the coordinators on them, and drains and
+    /// removes all others. Can be repeated, and exits with 0 only when nothing is left to do
+    Keep(KeepArgs),
+}
+
+/// The flags of `plinth nodes keep`.
+///
+/// An orchestrator runs `keep NAMES --prepare --wait` before it starts or stops nodes, and `keep NAMES --wait` afterwards.
+/// Both get the new list of names, whether the cluster grows, shrinks or stays the same.
+#[derive(Args, Clone, Debug)]
+pub struct KeepArgs {
+    /// The names of the nodes, separated by commas. Earlier ones are preferred as coordinators. A cluster of three or more
+    /// nodes cannot shrink below three
+    #[arg(required = true, value_delimiter = ',', value_name = "NODES")]
+    pub nodes: Vec<NodeId>,
+    /// Wait for nodes, copies and recoveries, and retry after failures, until the change is complete
+    #[arg(long)]
+    pub wait: bool,
+    /// Do only what must precede starting or stopping nodes: return the named ones to service, and remove the others. New
+    /// nodes need not be running yet
+    #[arg(long)]
+    pub prepare: bool,
+    /// Seconds after which to give up; repeating the command continues the change
+    #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = clap::value_parser!(u32).range(1..))]
+    pub timeout: u32,
+    /// Show the nodes that would be removed and the first step, without changing anything
+    #[arg(long, conflicts_with = "wait")]
+    pub dry_run: bool,
 }
 
 /// The flags of an order about a node.

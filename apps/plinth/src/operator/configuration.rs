@@ -10,7 +10,7 @@ use plinth_system_config::FORMAT_LEVEL;
 use reqwest::Method;
 use serde_json::Value;
 
-use super::status;
+use super::{keep, status};
 use crate::cli::{AskArgs, HealthArgs, MembersAction, NodesAction, OrderArgs, RaiseArgs, SetArgs};
 use crate::connection::request::{ANSWER, Answer, Refused, Sent, exchange, failed, request};
 use crate::connection::tls;
@@ -173,6 +173,7 @@ pub(crate) fn order(args: &AskArgs, action: &NodesAction) -> ExitCode {
     let nothing = Value::Null;
     let (OrderArgs { on, dry_run }, drain, sent) = match action {
         NodesAction::List => return status::nodes(args),
+        NodesAction::Keep(flags) => return keep::keep(args, flags),
         NodesAction::Drain(order) => (order, "/drain", Sent::Post(&nothing)),
         NodesAction::Undrain(order) => (order, "/drain", Sent::Delete),
         NodesAction::Remove(order) => (order, "", Sent::Delete),

@@ -9,6 +9,7 @@ use plinth_api::coordinator::Nodes;
 use plinth_api::director::LiveLayout;
 use plinth_api::nodes::ListedNode;
 use plinth_system_config::{NodeState, SystemConfig, decode_stored};
+use plinth_test_processes::cluster::{coordinator_ports, free_port, up};
 use plinth_test_processes::{Added, Cluster, added, eventually};
 use plinth_types::{NodeId, ServiceKind, ServiceRef};
 use tokio::time::Instant;
@@ -183,5 +184,39 @@ fn a_node_is_added_another_drained_and_the_added_one_removed_while_puts_go_on() 
     is_harmless(&cluster)?;
     done(&cluster, &["use", ADDED], "is in use")?;
     ensure!(ordered(&cluster, ADDED)?.is_none());
+    cluster.stop()
+}
+
+#[test]
+fn keep_grows_one_node_to_three_and_removes_and_readmits_a_fourth() -> Outcome {
+    const THREE: &str = "node-1,node-2,node-3";
+    let directory = tempfile::tempdir()?;
+    let mut command = up(directory.path(), 1)?;
+    command.args(["--one-process", "--no-jaeger", "--gateway-port", &free_port()?.to_string()]);
+    let cluster = Cluster::run(command, directory.path())?;
+    cluster.until_healthy()?;
+    cluster.put(cluster.gateway()?, "key", "value")?;
+    done(&cluster, &["keep", "node-1", "--wait"], "copies: 1")?;
+    done(&cluster, &["keep", THREE, "--prepare", "--wait"], "needs no nodes other than")?;
+    refused(&cluster, &["keep", THREE, "--wait", "--timeout=1"], "timed out after 1 s")?;
+
+    let mut machines = Vec::new();
+    for (node, port) in ["node-2", "node-3", ADDED].into_iter().zip(coordinator_ports(3)?) {
+        let flags = ["--one-process", "--coordinator", &format!("127.0.0.1:{port}")];
+        machines.push(Added::start(directory.path(), node, &flags)?);
+    }
+    eventually("all nodes report", || {
+        done(&cluster, &["keep", THREE, "--dry-run"], "node-4 would be")
+    })?;
+    refused(&cluster, &["keep", "node-1,node-2,node-33"], "does not know node-33")?;
+    let grown = "coordinators: node-1, node-2, node-3\ncopies: 3";
+    done(&cluster, &["keep", THREE, "--wait", "--timeout=120"], grown)?;
+    ensure!(ordered(&cluster, ADDED)?.is_some_and(|it| it.standing == NodeState::Removed));
+    is_everywhere(&cluster, &["key".to_owned()])?;
+
+    done(&cluster, &["keep", THREE, "--wait", "--json"], r#""steps":[]"#)?;
+    refused(&cluster, &["keep", "node-1"], "fewer than three nodes")?;
+    done(&cluster, &["keep", THREE, ADDED, "--wait"], "undrain node-4")?;
+    drop(machines);
     cluster.stop()
 }

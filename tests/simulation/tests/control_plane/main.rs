@@ -5,6 +5,7 @@
 mod deltas;
 mod elections;
 mod restarts;
+mod scaling;
 mod sizes;
 mod testbed;
 

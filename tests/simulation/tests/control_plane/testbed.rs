@@ -38,6 +38,15 @@ impl Testbed {
     }
 
     pub(crate) fn of_shape(seed: u64, round_trip: Duration, shape: &Shape) -> Testbed {
+        Testbed::with_nodes_off(seed, round_trip, shape, &[])
+    }
+
+    pub(crate) fn with_nodes_off(
+        seed: u64,
+        round_trip: Duration,
+        shape: &Shape,
+        off: &[NodeId],
+    ) -> Testbed {
         log_if_asked();
         let options = Options {
             latency: round_trip / 2..=round_trip / 2,
@@ -49,6 +58,9 @@ impl Testbed {
         let mut sim = world.sim();
         let mut cluster = Cluster::new(&world, shape).expect("a cluster");
         cluster.power_on(&mut sim);
+        for node in off {
+            cluster.power_loss(&mut sim, node, false);
+        }
         let mut testbed = Testbed { world, sim, cluster, users: 0 };
         testbed.time_to_commit(&testbed.nodes()[0]);
         // Nodes that reported late may still be given their roles.
