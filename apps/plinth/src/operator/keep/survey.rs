@@ -45,7 +45,7 @@ impl Survey {
             let node = SurveyedNode {
                 state: config.node_state(name),
                 zone: zone.clone(),
-                is_running: report.is_some(),
+                is_running: report.is_some_and(|report| !report.stopping),
                 remaining: config.remaining_on(name),
                 coordinator: report.and_then(coordinator_of),
             };
