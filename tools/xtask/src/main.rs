@@ -63,6 +63,7 @@ const ALL_LIBRARIES: &[&str] = &[
     "plinth-os",
     "plinth-backup",
     "plinth-etcd",
+    "plinth-etcd-snapshot",
 ];
 
 /// Which crates of the workspace a crate may depend on, outside of its tests.
@@ -112,6 +113,7 @@ fn allowed(krate: &str) -> Option<&'static [&'static str]> {
         "plinth-load" => {
             &["plinth-types", "plinth-api", "plinth-runtime", "plinth-client", "plinth-os"]
         }
+        "plinth-etcd-snapshot" => &["plinth-etcd"],
         "plinth-dump" => &["plinth-types", "plinth-api"],
         "plinth-examples" => &["plinth-client"],
         "plinth-bench" => &[

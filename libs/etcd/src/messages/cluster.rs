@@ -87,6 +87,19 @@ messages! {
         1 header: ResponseHeader,
     }
 
+    /// Asks for a file with all keys and leases.
+    SnapshotRequest {}
+
+    /// A part of that file.
+    SnapshotResponse {
+        /// Carries the file's revision.
+        1 header: ResponseHeader,
+        /// The bytes that follow this part.
+        2 remaining_bytes: uint64,
+        /// The part.
+        3 blob: bytes,
+    }
+
     /// Exchanges a password for a token.
     AuthenticateRequest {
         /// The user.

@@ -5,4 +5,5 @@ pub(crate) mod concurrency;
 pub(crate) mod health;
 pub(crate) mod kv;
 pub(crate) mod lease;
+pub(crate) mod roles;
 pub(crate) mod watch;

@@ -1,0 +1,224 @@
+//! Checks a snapshot, and reduces its history to the latest revision.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+
+use bytes::{Buf as _, Bytes};
+use plinth_etcd::KeyValue;
+use prost::Message;
+use sha2::{Digest as _, Sha256};
+
+use crate::bolt::read::{Database, damaged};
+use crate::schema::{self, Accounts, CHECKSUM_BYTES, LeaseRecord, Revision};
+use crate::sorter::{Entry, Merge, Scratch, Sorted, Sorter};
+
+/// Every page size is a multiple of this, so the length of a file shows whether it has a checksum.
+const SECTOR_BYTES: u64 = 512;
+const READ_BYTES: usize = 1 << 20;
+
+/// A snapshot that has been checked completely.
+pub struct Snapshot {
+    database: Database,
+    revision: i64,
+    /// A [`Change`] for each key.
+    index: Sorted,
+    key_count: u64,
+    /// The records by id. The value is empty if only keys name the lease.
+    leases: Sorted,
+    accounts: Option<Accounts>,
+}
+
+/// The place of a `KeyValue` in the file. Values are not sorted, which keeps the temporary file small.
+#[derive(Clone, Copy, Message)]
+struct Change {
+    /// Never 0, so an encoded change is never empty.
+    #[prost(uint64, tag = 1)]
+    offset: u64,
+    #[prost(uint32, tag = 2)]
+    length: u32,
+    #[prost(int64, tag = 3)]
+    lease: i64,
+    #[prost(bool, tag = 4)]
+    is_deletion: bool,
+}
+
+impl Snapshot {
+    /// Checks the checksum and every record of a regular file, and indexes its keys.
+    ///
+    /// # Errors
+    /// The file is cut off, damaged or unreadable, or a temporary file cannot be written.
+    pub fn open(file: File, scratch: &Scratch) -> io::Result<Snapshot> {
+        let length = verify_checksum(&file)?;
+        let database = Database::open(file, length)?;
+        let (index, mut revision) = index_keys(&database, scratch)?;
+
+        // A compaction may have removed the last changes, if they were deletions.
+        database.scan(schema::META, &mut |item| {
+            if schema::COMPACTION_KEYS.contains(&item.key) {
+                revision = revision.max(decode_revision(item.value)?.main);
+            }
+            Ok(())
+        })?;
+
+        let mut leases = Sorter::new(scratch.clone());
+        database.scan(schema::LEASES, &mut |item| {
+            leases.push(&decode::<LeaseRecord>(item.value)?.id.to_be_bytes(), item.value)
+        })?;
+        let (mut changes, mut key_count) = (index.merge()?, 0);
+        while let Some(change) = next_existing(&mut changes)? {
+            key_count += 1;
+            if change.lease != 0 {
+                leases.push(&change.lease.to_be_bytes(), &[])?;
+            }
+        }
+
+        let accounts = read_accounts(&database)?;
+        Ok(Snapshot { database, revision, index, key_count, leases: leases.finish()?, accounts })
+    }
+
+    /// Returns the revision at which a restored etcd would start.
+    #[must_use]
+    pub fn revision(&self) -> i64 {
+        self.revision
+    }
+
+    /// Returns the number of keys at that revision.
+    #[must_use]
+    pub fn key_count(&self) -> u64 {
+        self.key_count
+    }
+
+    /// Returns the users and roles, if authentication is enabled.
+    #[must_use]
+    pub fn accounts(&self) -> Option<&Accounts> {
+        self.accounts.as_ref()
+    }
+
+    /// Lists the keys at the snapshot's revision, in order.
+    ///
+    /// # Errors
+    /// A file cannot be read.
+    pub fn keys(&self) -> io::Result<impl Iterator<Item = io::Result<KeyValue>>> {
+        let mut changes = self.index.merge()?;
+        Ok(std::iter::from_fn(move || next_existing(&mut changes).transpose()).map(|change| {
+            let Change { offset, length, .. } = change?;
+            decode(Bytes::from(self.database.read(offset, length as usize)?))
+        }))
+    }
+
+    /// Lists the leases. One that only its keys name has a TTL of one second.
+    ///
+    /// # Errors
+    /// The temporary file cannot be read.
+    pub fn leases(&self) -> io::Result<impl Iterator<Item = io::Result<LeaseRecord>>> {
+        let mut entries = self.leases.merge()?;
+        Ok(std::iter::from_fn(move || entries.next_entry().transpose()).map(|entry| {
+            let Entry { key, value } = entry?;
+            if value.is_empty() {
+                Ok(LeaseRecord::ended((&key[..]).get_i64()))
+            } else {
+                decode(&value[..])
+            }
+        }))
+    }
+}
+
+/// Returns the length of the file without its checksum.
+fn verify_checksum(file: &File) -> io::Result<u64> {
+    let length = file.metadata()?.len();
+    if length % SECTOR_BYTES != CHECKSUM_BYTES {
+        let message = "the snapshot does not end with a checksum: it is cut off, or was not made by `etcdctl snapshot save`";
+        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+    }
+
+    let length = length - CHECKSUM_BYTES;
+    let (mut checksum, mut buffer) = (Sha256::new(), vec![0; READ_BYTES]);
+    for offset in (0..length).step_by(READ_BYTES) {
+        let part = &mut buffer[..(length - offset).min(READ_BYTES as u64) as usize];
+        file.read_exact_at(part, offset)?;
+        checksum.update(part);
+    }
+
+    let mut stored = [0; CHECKSUM_BYTES as usize];
+    file.read_exact_at(&mut stored, length)?;
+    if checksum.finalize()[..] != stored {
+        return Err(damaged("its checksum does not match"));
+    }
+    Ok(length)
+}
+
+/// Returns the last change of each key, and the revision of the last change of all.
+fn index_keys(database: &Database, scratch: &Scratch) -> io::Result<(Sorted, i64)> {
+    let (mut index, mut latest) = (Sorter::new(scratch.clone()), 1);
+    let exists = database.scan(schema::KEYS, &mut |item| {
+        let Revision { main, is_deletion, .. } = decode_revision(item.key)?;
+        let pair: KeyValue = decode(item.value)?;
+        latest = latest.max(main);
+
+        // Such an entry only raises the revision, as after `etcdutl snapshot restore --bump-revision`.
+        if pair.key.is_empty() {
+            return Ok(());
+        }
+        let is_consistent = pair.mod_revision == main
+            && (1..=main).contains(&pair.create_revision)
+            && pair.version > 0;
+        if !is_deletion && !is_consistent {
+            return Err(damaged(format!("a key at revision {main} has impossible revisions")));
+        }
+
+        let change = Change {
+            offset: item.offset,
+            length: item.value.len() as u32,
+            lease: pair.lease,
+            is_deletion,
+        };
+        index.push(&pair.key, &change.encode_to_vec())
+    })?;
+
+    if !exists {
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "the file is a bbolt database, but not etcd's",
+        ));
+    }
+    Ok((index.finish()?, latest))
+}
+
+fn next_existing(changes: &mut Merge) -> io::Result<Option<Change>> {
+    while let Some(entry) = changes.next_entry()? {
+        let change: Change = decode(&entry.value[..])?;
+        if !change.is_deletion {
+            return Ok(Some(change));
+        }
+    }
+    Ok(None)
+}
+
+fn read_accounts(database: &Database) -> io::Result<Option<Accounts>> {
+    let mut is_enabled = false;
+    database.scan(schema::AUTH, &mut |item| {
+        is_enabled |= item.key == schema::AUTH_ENABLED_KEY && item.value == [1];
+        Ok(())
+    })?;
+    if !is_enabled {
+        return Ok(None);
+    }
+
+    let mut accounts = Accounts::default();
+    database.scan(schema::USERS, &mut |item| {
+        decode(item.value).map(|user| accounts.users.push(user))
+    })?;
+    database.scan(schema::ROLES, &mut |item| {
+        decode(item.value).map(|role| accounts.roles.push(role))
+    })?;
+    Ok(Some(accounts))
+}
+
+fn decode<T: Message + Default>(bytes: impl bytes::Buf) -> io::Result<T> {
+    T::decode(bytes).map_err(damaged)
+}
+
+fn decode_revision(bytes: &[u8]) -> io::Result<Revision> {
+    Revision::decode(bytes).ok_or_else(|| damaged("a revision is invalid"))
+}

@@ -1,0 +1,165 @@
+//! Seeded properties of the writer and the reader. `tests/etcd` checks both against a real etcd.
+
+use std::collections::BTreeMap;
+use std::io::{self, Write as _};
+
+use plinth_etcd::KeyValue;
+use prost::Message as _;
+use rand::{Rng as _, SeedableRng as _};
+use rand_chacha::ChaCha8Rng;
+use sha2::{Digest as _, Sha256};
+
+use crate::bolt::Meta;
+use crate::bolt::write::Writer;
+use crate::schema::{self, Revision};
+use crate::{Builder, Scratch, Snapshot, is_snapshot};
+
+const REVISION: i64 = 1_000;
+
+/// The revision, the keys, and the TTLs by lease.
+type Contents = (i64, Vec<KeyValue>, BTreeMap<i64, i64>);
+
+fn scratch(memory_bytes: usize) -> Scratch {
+    Scratch { directory: std::env::temp_dir(), memory_bytes }
+}
+
+fn pair(random: &mut ChaCha8Rng, number: usize, value_bytes: usize) -> KeyValue {
+    let mod_revision = random.random_range(1..REVISION);
+    KeyValue {
+        key: number.to_be_bytes().to_vec().into(),
+        value: vec![random.random(); value_bytes].into(),
+        create_revision: random.random_range(1..=mod_revision),
+        mod_revision,
+        version: random.random_range(1..9),
+        lease: random.random_range(-2..3),
+    }
+}
+
+fn write(keys: &[KeyValue], leases: &BTreeMap<i64, i64>, scratch: Scratch) -> io::Result<Vec<u8>> {
+    let mut builder = Builder::new(REVISION, scratch);
+    leases.iter().try_for_each(|(id, ttl)| builder.add_lease(*id, *ttl))?;
+    keys.iter().try_for_each(|pair| builder.add_key(pair))?;
+
+    let (mut encoder, mut file) = (builder.finish()?, Vec::new());
+    while encoder.remaining_bytes() != Some(0) {
+        file.extend(encoder.next_chunk()?);
+    }
+    Ok(file)
+}
+
+fn read(bytes: &[u8]) -> io::Result<Contents> {
+    let mut file = tempfile::tempfile()?;
+    file.write_all(bytes)?;
+    let snapshot = Snapshot::open(file, &scratch(32 << 10))?;
+
+    // Whatever is wrong with a file must show when it is opened.
+    let keys: Vec<_> = snapshot.keys().unwrap().map(Result::unwrap).collect();
+    let leases = snapshot.leases().unwrap().map(Result::unwrap).map(|it| (it.id, it.ttl)).collect();
+    assert_eq!(snapshot.key_count(), keys.len() as u64);
+    Ok((snapshot.revision(), keys, leases))
+}
+
+fn with_checksum(database: &[u8]) -> Vec<u8> {
+    [database, &Sha256::digest(database)].concat()
+}
+
+#[test]
+fn any_contents_are_read_back_however_they_were_sorted() {
+    for seed in 0..24 {
+        let random = &mut ChaCha8Rng::seed_from_u64(seed);
+        let (count, value_bytes) =
+            [(1, 1), (3_000, 40), (300, 6_000), (6, 400_000)][seed as usize % 4];
+        let sizes: Vec<_> = (0..random.random_range(0..count))
+            .map(|_| random.random_range(0..value_bytes))
+            .collect();
+        let keys: Vec<_> =
+            sizes.iter().enumerate().map(|(number, size)| pair(random, number, *size)).collect();
+        let mut leases = BTreeMap::from([(-1, 30), (1, 60), (i64::MAX, 90)]);
+
+        let file = write(&keys, &leases, scratch(usize::MAX)).unwrap();
+        assert!(is_snapshot(&file));
+        assert!(file == write(&keys, &leases, scratch(100_000)).unwrap(), "seed {seed}");
+
+        for pair in keys.iter().filter(|pair| pair.lease != 0) {
+            leases.entry(pair.lease).or_insert(1);
+        }
+        assert!(read(&file).unwrap() == (REVISION, keys, leases), "seed {seed}");
+    }
+}
+
+#[test]
+fn trees_are_complete_and_dense_around_a_full_branch() {
+    let random = &mut ChaCha8Rng::seed_from_u64(0);
+    for (count, value_bytes) in
+        (111..117).chain(224..228).map(|leaves| (leaves, 3_900)).chain([(500, 2_100)])
+    {
+        let keys: Vec<_> = (0..count).map(|number| pair(random, number, value_bytes)).collect();
+        let file = write(&keys, &BTreeMap::new(), scratch(usize::MAX)).unwrap();
+
+        assert!(read(&file).unwrap().1 == keys, "{count} keys");
+        assert!(file.len() < count * value_bytes * 5 / 4, "{count} keys take {} bytes", file.len());
+    }
+}
+
+#[test]
+fn a_history_is_reduced_to_its_last_revision() {
+    for seed in 0..8 {
+        let run = |meta| {
+            let random = &mut ChaCha8Rng::seed_from_u64(seed);
+            let (mut writer, mut model) = (Writer::new(meta), BTreeMap::new());
+            for main in REVISION..=4 * REVISION {
+                let (number, is_deletion) = (random.random_range(0..300), random.random_bool(0.3));
+                let pair = KeyValue { mod_revision: main, ..pair(random, number, 9) };
+                writer.put(Revision { main, sub: 0, is_deletion }.encode(), pair.encode_to_vec());
+                model.insert(number, (!is_deletion).then_some(pair));
+            }
+            writer.close_bucket(schema::KEYS);
+            (writer.finish(), writer.take_output(), model)
+        };
+        let (_, database, model) = run(run(Meta::default()).0);
+
+        let (revision, keys, _) = read(&with_checksum(&database)).unwrap();
+        assert_eq!(revision, 4 * REVISION);
+        assert!(keys.into_iter().eq(model.into_values().flatten()), "seed {seed}");
+    }
+}
+
+#[test]
+fn damage_is_found_when_the_file_is_opened() {
+    let random = &mut ChaCha8Rng::seed_from_u64(0);
+    let keys: Vec<_> = (0..40).map(|number| pair(random, number, 500)).collect();
+    let file = write(&keys, &BTreeMap::new(), scratch(usize::MAX)).unwrap();
+    let database = &file[..file.len() - 32];
+
+    for length in (0..database.len()).step_by(4_096) {
+        for cut in
+            [&file[..length], &file[..length + 32], &with_checksum(&file[..length]), database]
+        {
+            assert!(read(cut).is_err(), "{} bytes", cut.len());
+        }
+    }
+
+    // etcd computes the checksum while it sends, so a database that was damaged on its disk has a valid one.
+    let mut refused = 0;
+    for _ in 0..400 {
+        let mut damaged = file.clone();
+        let position =
+            random.random_range(0..database.len() / 4_096) * 4_096 + random.random_range(0..128);
+        damaged[position] ^= 1 << random.random_range(0..8);
+
+        assert!(read(&damaged).unwrap_err().to_string().contains("checksum"));
+        refused += usize::from(read(&with_checksum(&damaged[..database.len()])).is_err());
+    }
+    assert!(refused > 100, "only {refused} files were refused");
+}
+
+#[test]
+fn only_data_beyond_the_memory_needs_the_directory() {
+    let random = &mut ChaCha8Rng::seed_from_u64(0);
+    let keys: Vec<_> = (0..20).map(|number| pair(random, number, 1_000)).collect();
+    let scratch = Scratch { directory: "/dev/null/missing".into(), memory_bytes: 10_000 };
+
+    assert!(write(&keys[..5], &BTreeMap::new(), scratch.clone()).is_ok());
+    let error = write(&keys, &BTreeMap::new(), scratch).unwrap_err();
+    assert!(error.to_string().contains("temporary file in /dev/null/missing"), "{error}");
+}
