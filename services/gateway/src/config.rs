@@ -1,6 +1,7 @@
 //! What a gateway is told, and its limits.
 
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -67,6 +68,8 @@ pub struct Config {
     pub coordinators: KnownCoordinators,
     /// The node's foreman, to announce itself to.
     pub foreman: Option<Target>,
+    /// A directory on the disk that takes the temporary file of a snapshot. If it is empty, the system's is used.
+    pub directory: PathBuf,
     /// Where people look at traces, as far as that is known: the cluster's page links there.
     pub traces: Option<String>,
     /// Downloads the keys of identity providers. The default always fails.
@@ -106,6 +109,7 @@ impl Config {
         Config {
             coordinators: coordinators.into(),
             foreman,
+            directory: PathBuf::new(),
             traces: None,
             download_jwks: |_| {
                 Box::pin(async { Err("this gateway has no HTTP client".to_owned()) })

@@ -237,6 +237,7 @@ async fn serve(world: World, launch: Launch, host: Host) -> Exit {
             let config = plinth_gateway::Config::new(coordinators, foreman)
                 .with_budgets(tuning.gateway_budget);
             let config = plinth_gateway::Config {
+                directory,
                 traces,
                 download_jwks: super::jwks::download,
                 destinations: tuning.destinations,

@@ -122,6 +122,15 @@ impl Principal {
         }
     }
 
+    /// Requires access to all keys and to everybody's leases. In a cluster with users, only administrators have it.
+    pub(crate) fn may_copy_everything(&self) -> Result<(), Failure> {
+        if let Some(known) = self.restricted() {
+            let detail = format!("{} is not an administrator", known.name);
+            return Err(Failure::new(ErrorCode::Forbidden, detail));
+        }
+        self.may(Permission::Read, &KeyRange::user_keys())
+    }
+
     /// Requires write grants for all ranges.
     pub(crate) fn may_write(
         &self,

@@ -19,10 +19,14 @@ pub(crate) fn lease_hash(id: LeaseId) -> u64 {
     digest.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }
 
+/// Returns true if the lease was granted through etcd's API, or imported from etcd.
+pub(crate) fn is_etcd_lease(id: LeaseId) -> bool {
+    (id.0 >> 64) as u16 == LEASE_MARKER
+}
+
 /// Returns the id that etcd's clients see. A lease of the HTTP API appears as its hash, which cannot be used to renew it.
 pub(crate) fn etcd_lease_id(id: LeaseId) -> i64 {
-    let is_from_etcd = (id.0 >> 64) as u16 == LEASE_MARKER;
-    if is_from_etcd { id.0 as i64 } else { lease_hash(id) as i64 }
+    if is_etcd_lease(id) { id.0 as i64 } else { lease_hash(id) as i64 }
 }
 
 /// Returns the id under which an owner's lease is stored.

@@ -7,7 +7,7 @@ use super::call::Call;
 use super::error::Error;
 use super::input::Input;
 use super::output::Output;
-use super::{auth, cluster, election, kv, lease, lock, probes, watch};
+use super::{auth, cluster, election, kv, lease, lock, probes, snapshot, watch};
 
 /// A method of the API.
 pub(super) struct Method {
@@ -87,7 +87,7 @@ macro_rules! method {
 
 /// The most frequent methods come first.
 #[rustfmt::skip]
-pub(super) static METHODS: [Method; 27] = [
+pub(super) static METHODS: [Method; 28] = [
     method!(encoding "/etcdserverpb.KV/Range", "/v3/kv/range", kv::range_output::range),
     method!(unary "/etcdserverpb.KV/Put", "/v3/kv/put", kv::put),
     method!(unary "/etcdserverpb.KV/Txn", "/v3/kv/txn", kv::txn),
@@ -113,6 +113,7 @@ pub(super) static METHODS: [Method; 27] = [
     method!(unary "/etcdserverpb.Auth/Authenticate", "/v3/auth/authenticate", auth::authenticate),
     method!(unary "/etcdserverpb.Auth/AuthStatus", "/v3/auth/status", auth::status),
     method!(unary "/etcdserverpb.Maintenance/Defragment", "/v3/maintenance/defragment", cluster::defragment),
+    method!(server_stream "/etcdserverpb.Maintenance/Snapshot", "/v3/maintenance/snapshot", snapshot::snapshot),
     method!(unary "/grpc.health.v1.Health/Check", "/v3/health/check", probes::check),
     method!(server_stream "/grpc.health.v1.Health/Watch", "/v3/health/watch", probes::watch),
 ];
@@ -120,10 +121,9 @@ pub(super) static METHODS: [Method; 27] = [
 /// Unsupported methods: a prefix of the gRPC path, a prefix of the JSON path without its version, and the advice. The
 /// first match applies.
 #[rustfmt::skip]
-const ALTERNATIVES: [(&str, &str, &str); 6] = [
+const ALTERNATIVES: [(&str, &str, &str); 5] = [
     ("/etcdserverpb.Auth/", "auth/", "manage users and their grants with `plinth users`"),
     ("/etcdserverpb.Cluster/", "cluster/", "change the cluster with `plinth nodes` and `plinth members`"),
-    ("/etcdserverpb.Maintenance/Snapshot", "maintenance/snapshot", "use `plinth backup` or `plinth export`"),
     ("/etcdserverpb.Maintenance/Hash", "maintenance/hash", "compare replicas with `plinth check`"),
     ("/etcdserverpb.Maintenance/MoveLeader", "maintenance/transfer-leadership", "every gateway accepts writes; empty a node with `plinth nodes drain`"),
     ("/etcdserverpb.Maintenance/Downgrade", "maintenance/downgrade", "the format level never goes down; `plinth config` shows it"),

@@ -6,7 +6,7 @@
 //! | `dispatch` | finds a request's method, and runs it with its limits, metrics and trace |
 //! | `methods` | the table of methods |
 //! | `input`, `output` | turn bodies into messages and back; nothing else depends on gRPC or JSON |
-//! | `kv`, `lease`, `watch`, `lock`, `election`, `cluster`, `auth`, `probes` | the handlers |
+//! | `kv`, `lease`, `watch`, `lock`, `election`, `cluster`, `snapshot`, `auth`, `probes` | the handlers |
 //! | `call` | a handler's view of its call; the only way to data |
 //! | `server` | the state that all calls share |
 //! | `convert`, `error`, `patience`, `turns` | map rows and errors, retry during recoveries, and queue contended Txns |
@@ -29,6 +29,7 @@ mod patience;
 mod port;
 mod probes;
 mod server;
+mod snapshot;
 mod turns;
 mod watch;
 

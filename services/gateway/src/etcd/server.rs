@@ -9,7 +9,7 @@ use plinth_service::SharedShell;
 use plinth_system_config::Feature;
 use plinth_types::ServiceRef;
 use sha2::{Digest as _, Sha256};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
@@ -41,6 +41,8 @@ pub(super) struct Server {
     /// Memory for messages that no read has reserved, above all watch events. One commit can make thousands of streams
     /// wait here, and reads must not queue behind them.
     pub(super) events: ResponseBudget,
+    /// Held while a snapshot is made and sent, which bounds the memory and disk space of snapshots.
+    pub(super) snapshot_turn: Arc<Mutex<()>>,
     pub(super) stopping: CancellationToken,
     is_cut_off: watch::Sender<bool>,
 }
@@ -63,6 +65,7 @@ impl Server {
             calls: Arc::new(Semaphore::new(2 * config.requests)),
             streams: Arc::new(Semaphore::new(config.etcd.streams)),
             events: ResponseBudget::new(config.answer_bytes),
+            snapshot_turn: Arc::default(),
             stopping: CancellationToken::new(),
             is_cut_off: watch::Sender::new(false),
             gateway,

@@ -192,8 +192,8 @@ async fn one_port_serves_grpc_and_json_and_counts_both() {
 
     let health = gateway.exchange("GET /health HTTP/1.0\r\n\r\n").await;
     assert!(health.contains(" 503 ") && health.contains(r#""health":"false""#), "{health}");
-    let (code, message) = client.call("/etcdserverpb.Maintenance/Snapshot").await;
-    assert!(code == Code::Unimplemented && message.contains("plinth backup"), "{message}");
+    let (code, message) = client.call("/etcdserverpb.Maintenance/Hash").await;
+    assert!(code == Code::Unimplemented && message.contains("plinth check"), "{message}");
 }
 
 #[tokio::test(start_paused = true)]

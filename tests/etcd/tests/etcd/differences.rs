@@ -11,7 +11,6 @@ pub(crate) async fn administration_is_unimplemented(session: Session) -> Outcome
     for ((code, message), advice) in [
         (refusal(client.user_add("ann", "secret", None).await), "plinth users"),
         (refusal(client.auth_enable().await), "plinth users"),
-        (refusal(client.snapshot().await.map(drop)), "plinth backup"),
         (refusal(client.member_remove(1).await), "plinth "),
         (refusal(client.hash_kv(0).await), "plinth check"),
     ] {

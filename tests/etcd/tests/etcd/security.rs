@@ -86,6 +86,7 @@ async fn keys_of_others_are_refused(ann: Session) -> Outcome {
         refusal(client.txn(Txn::new().when(is_guessed)).await),
         refusal(client.txn(hidden).await),
         refusal(client.compact(written, None).await),
+        refusal(client.snapshot().await.map(drop)),
     ] {
         assert_eq!(refusal, (Code::PermissionDenied, format!("etcdserver: {DENIED}")));
     }

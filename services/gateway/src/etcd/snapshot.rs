@@ -1,0 +1,258 @@
+//! Snapshot, which sends the keys and leases of one version as a file that etcd restores.
+//!
+//! The gateway first reads everything into a sorted temporary file, and only then sends. The version must therefore stay
+//! in the history for one scan, however slow the client is. Dropping the call removes the file.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use plinth_api::ErrorCode;
+use plinth_api::common::DiskSpace;
+use plinth_client::{Lease, LeaseId, RowPage, StoredClock};
+use plinth_etcd::{Code, KeyValue, SnapshotRequest, SnapshotResponse, Status};
+use plinth_etcd_snapshot::{Builder, Encoder, Scratch};
+use plinth_runtime::Runtime;
+use plinth_types::{KeyRange, KeyRow, Version};
+
+use super::call::{Call, Effect, Responses};
+use super::convert::{etcd_key_range, etcd_key_value, etcd_revision};
+use super::error::Error;
+use super::patience::patiently;
+use crate::core::engine::Scoped;
+use crate::core::lease_ids::{etcd_lease_id, is_etcd_lease};
+use crate::core::reader::{At, PAGE_ROWS, Reader};
+
+/// The memory for sorting. A gateway makes one snapshot at a time, so no budget counts it.
+const SORT_BYTES: usize = 16 << 20;
+
+const EXPIRED: &str = "plinth: the snapshot's revision left the history before all keys were read; retry, or raise \
+    history_ms and history_bytes with `plinth config set`";
+
+pub(super) async fn snapshot(
+    call: Call,
+    _: SnapshotRequest,
+) -> Result<Responses<SnapshotResponse>, Error> {
+    call.admit(Effect::Read).await?.principal().may_copy_everything()?;
+    let turn = Arc::clone(&call.server().snapshot_turn).lock_owned().await;
+
+    let version = patiently(|| async { Ok(authorize(&call).await?.read_version().await?) }).await?;
+    // etcd lets a watch start at its compacted revision, and the file lacks the deletions of `version`.
+    let revision = etcd_revision(version) + 1;
+
+    // Leases have no history, so they come first.
+    let spool = Spool::new(&call, revision);
+    let spool = Box::pin(copy_leases(&call, version, spool)).await?;
+    let spool = Box::pin(copy_keys(&call, version, spool)).await?;
+    let mut encoder = spool.finish().await?;
+
+    Ok(Box::pin(async_stream::try_stream! {
+        let _turn = turn;
+        while encoder.remaining_bytes() != Some(0) {
+            patiently(|| authorize(&call)).await?;
+            let step = call.context().runtime().unblock(move || encoder.next_chunk().map(|chunk| (encoder, chunk)));
+            let (advanced, chunk) = step.await.map_err(|error| disk_error(&error))?;
+            encoder = advanced;
+
+            if let Some(remaining_bytes) = encoder.remaining_bytes().filter(|_| !chunk.is_empty()) {
+                yield SnapshotResponse { header: call.header(revision), remaining_bytes, blob: chunk.into() };
+            }
+        }
+    }))
+}
+
+/// A snapshot may take minutes, so each step checks the caller again.
+async fn authorize(call: &Call) -> Result<Scoped<'_>, Error> {
+    let principal = call.authenticate().await?;
+    principal.may_copy_everything()?;
+    Ok(call.server().gateway.engine().scoped(principal))
+}
+
+async fn copy_keys(call: &Call, version: Version, mut spool: Spool) -> Result<Spool, Error> {
+    // etcd cannot name the empty key.
+    let mut page = RowPage { rows: Vec::new(), rest: Some(etcd_key_range(b"\0", b"\0")) };
+    loop {
+        let RowPage { rows, rest } = page;
+        let adding = spool.add(move |builder| {
+            rows.into_iter().try_for_each(|row| builder.add_key(&key_value(row)))
+        });
+        let Some(range) = rest else { return adding.await };
+
+        (spool, page) = futures::try_join!(adding, patiently(|| read_keys(call, &range, version)))?;
+    }
+}
+
+/// Reads a page. Compact only hides revisions from clients, so it has no effect here.
+async fn read_keys(call: &Call, range: &KeyRange, version: Version) -> Result<RowPage, Error> {
+    let scoped = authorize(call).await?;
+    let mut reader = Reader::new(&scoped).await?;
+
+    let page = reader.page(range, At::Past(version), PAGE_ROWS, false, true, 0).await;
+    page.map_err(|failure| match failure.0.code {
+        ErrorCode::HistoryGone => Error::caused(Status::new(Code::Aborted, EXPIRED), failure),
+        _ => failure.into(),
+    })
+}
+
+fn key_value(KeyRow { key, row }: KeyRow) -> KeyValue {
+    KeyValue { lease: row.lease.map_or(0, lease_id), ..etcd_key_value(key, row) }
+}
+
+/// etcd 3.4 does not load leases with negative ids, and half of the HTTP API's would have one.
+fn lease_id(id: LeaseId) -> i64 {
+    if is_etcd_lease(id) { etcd_lease_id(id) } else { (etcd_lease_id(id) & i64::MAX).max(1) }
+}
+
+/// Copies the leases at `version`. If that becomes unreadable, after 5 s or a recovery, it continues at a later one. A
+/// lease that has ended in between is then missing, and the builder lets its keys expire.
+async fn copy_leases(call: &Call, version: Version, mut spool: Spool) -> Result<Spool, Error> {
+    let [records, _] = Lease::rows_of(&[]);
+    let (mut rest, mut view) = (Some(records), LeaseView::at(call, version).await.ok());
+
+    while let Some(range) = rest {
+        let mut page = None;
+        if let Some(view) = &view {
+            page = view.read(call, &range).await.ok();
+        }
+
+        // A lasting error shows again here.
+        let LeasePage { ttls, unread } = if let Some(page) = page {
+            page
+        } else {
+            let (later, page) = patiently(|| async {
+                let later =
+                    LeaseView::at(call, authorize(call).await?.read_version().await?).await?;
+                let page = later.read(call, &range).await?;
+                Ok((later, page))
+            })
+            .await?;
+            view = Some(later);
+            page
+        };
+
+        spool = spool
+            .add(move |builder| {
+                ttls.into_iter().try_for_each(|(id, ttl)| builder.add_lease(id, ttl))
+            })
+            .await?;
+        rest = unread;
+    }
+    Ok(spool)
+}
+
+/// The leases at a recent version.
+struct LeaseView {
+    version: Version,
+    clock: StoredClock,
+}
+
+struct LeasePage {
+    /// Each lease's id and TTL in etcd.
+    ttls: Vec<(i64, i64)>,
+    unread: Option<KeyRange>,
+}
+
+impl LeaseView {
+    async fn at(call: &Call, version: Version) -> Result<LeaseView, Error> {
+        let (mut rows, mut rest) = (Vec::new(), Some(StoredClock::rows()));
+        while let Some(range) = rest {
+            let page = read_system_rows(call, &range, version).await?;
+            rows.extend(page.rows.into_iter().map(|it| (it.key, it.row.value)));
+            rest = page.rest;
+        }
+        Ok(LeaseView { version, clock: StoredClock::from_rows(&rows) })
+    }
+
+    async fn read(&self, call: &Call, records: &KeyRange) -> Result<LeasePage, Error> {
+        let page = read_system_rows(call, records, self.version).await?;
+        let ttls = page.rows.iter().map(|KeyRow { key, row }| {
+            let id = Lease::id_in(key.as_bytes())?;
+            // Nobody can renew a lease of the HTTP API in etcd, so the time that it has left becomes its TTL.
+            let ttl = if is_etcd_lease(id) {
+                Lease::full_ttl(&row.value)?
+            } else {
+                self.clock.time_left(&row.value)
+            };
+            Some((lease_id(id), ttl.seconds().cast_signed()))
+        });
+        Ok(LeasePage {
+            ttls: ttls.collect::<Option<_>>().ok_or(Status::CORRUPT)?,
+            unread: page.rest,
+        })
+    }
+}
+
+async fn read_system_rows(
+    call: &Call,
+    range: &KeyRange,
+    version: Version,
+) -> Result<RowPage, Error> {
+    let scoped = authorize(call).await?;
+    Ok(scoped.database().scan_rows(range, version, PAGE_ROWS, scoped.deadline()).await?)
+}
+
+/// A builder that works on other threads, and leaves the disk's reserve to the node's log and storages.
+struct Spool {
+    builder: Builder,
+    runtime: Runtime,
+    directory: PathBuf,
+}
+
+impl Spool {
+    fn new(call: &Call, revision: i64) -> Spool {
+        let directory = scratch_directory(&call.server().gateway.config().directory);
+        let scratch = Scratch { directory: directory.clone(), memory_bytes: SORT_BYTES };
+        Spool {
+            builder: Builder::new(revision, scratch),
+            runtime: call.context().runtime().clone(),
+            directory,
+        }
+    }
+
+    async fn add(
+        mut self,
+        fill: impl FnOnce(&mut Builder) -> io::Result<()> + Send + 'static,
+    ) -> Result<Spool, Error> {
+        let runtime = self.runtime.clone();
+        let added = runtime.unblock(move || {
+            fill(&mut self.builder)?;
+            self.check_free_space().map(|()| self)
+        });
+        added.await.map_err(|error| disk_error(&error))
+    }
+
+    async fn finish(self) -> Result<Encoder, Error> {
+        let Spool { builder, runtime, .. } = self;
+        runtime.unblock(move || builder.finish()).await.map_err(|error| disk_error(&error))
+    }
+
+    fn check_free_space(&self) -> io::Result<()> {
+        let Some(space) = self.runtime.disk_space(&self.directory) else { return Ok(()) };
+
+        // Stop well before the reserve, at which the node's shards would move away.
+        let least =
+            DiskSpace { free_bytes: space.free, total_bytes: space.total }.reserve() * 3 / 2;
+        if !self.builder.uses_disk() || space.free >= least {
+            return Ok(());
+        }
+        let (directory, mib) = (self.directory.display(), least >> 20);
+        Err(io::Error::other(format!(
+            "its temporary file leaves less than {mib} MiB free in {directory}"
+        )))
+    }
+}
+
+/// A gateway stores nothing, so its own directory may not exist. A file without a name can just as well be in the node's.
+fn scratch_directory(own: &Path) -> PathBuf {
+    if own.as_os_str().is_empty() {
+        return std::env::temp_dir();
+    }
+    own.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new(".")).to_owned()
+}
+
+fn disk_error(error: &io::Error) -> Error {
+    let message = format!(
+        "plinth: cannot make the snapshot: {error}; use a gateway whose --data-dir has space for all keys and values"
+    );
+    Status::new(Code::FailedPrecondition, message).into()
+}
