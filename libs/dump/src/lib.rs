@@ -73,7 +73,9 @@ impl Record {
         let ttl = match ttl.trim() {
             "" => None,
             text => {
-                let seconds = text.parse().ok().and_then(Ttl::new);
+                // pandas and spreadsheets write whole numbers as `3600.0` if their column has gaps.
+                let whole = text.trim_end_matches('0').strip_suffix('.').unwrap_or(text);
+                let seconds = whole.parse().ok().and_then(Ttl::new);
                 let ttl = seconds.map_or_else(|| text.to_ascii_lowercase().parse(), Ok);
                 Some(ttl.map_err(|error| format!("invalid ttl: {error}"))?)
             }

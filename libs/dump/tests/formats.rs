@@ -165,6 +165,12 @@ fn tables_from_spreadsheets_and_editors_are_read() {
     let expected = [record("a", b"1,5;\"\n"), Record { ttl: Ttl::new(60), ..record("b", b" 2") }];
     for file in [
         "key,value,ttl\na,\"1,5;\"\"\n\"\nb, 2,1m",
+        "key,value,ttl\na,\"1,5;\"\"\n\",\nb, 2,60.0",
+        concat!(
+            r#"{"key":"a","value":"1,5;\"\n"}"#,
+            "\n",
+            r#"{"key":"b","value":" 2","ttl":60.0}"#
+        ),
         "sep=;\r\nKey;Value;TTL;;\r\n;;;;\r\na;\"1,5;\"\"\n\";;;\r\nb; 2;60;;\r\n",
         "Settings\t\t\n\n\"ttl\"\t\"value\"\t\"key\"\n\t\"1,5;\"\"\n\"\ta\n60s\t 2\tb\n",
         "key, value, ttl\na, \"1,5;\"\"\n\", \nb,  2, 60s\n",
@@ -200,6 +206,7 @@ fn a_bad_record_has_its_line_and_reading_continues() {
         (json(r#"{"key":"a"}"#), "missing field `value`"),
         (json(r#"{"key":"a","value":"","tll":"1s"}"#), "unknown field `tll`"),
         (json(r#"{"key":"a","value":5}"#), "expected text"),
+        (json(r#"{"key":"a","value":"","ttl":1.50}"#), "invalid ttl"),
         (json(r#"{"key":"a","value":"","ttl":0}"#), "invalid ttl"),
         (json(r#"{"key":"a","value":"","lease":"x"}"#), "no ttl"),
         (json(r#"{"key":"a","#), "invalid JSON"),

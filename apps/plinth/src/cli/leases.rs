@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use plinth_api::leases::{LeaseId, Ttl};
+use plinth_types::ParseError;
 
 use super::connection::AskArgs;
 use super::keys::KeyArgs;
@@ -25,7 +26,8 @@ pub struct LeaseArgs {
 pub enum LeaseAction {
     /// Grants a lease and prints its id, for put --lease
     Grant {
-        /// How long the lease lasts after its grant or a renewal, such as 30s or 5m
+        /// How long the lease lasts after its grant or a renewal, such as 30s or 5m; a bare number is in seconds
+        #[arg(value_parser = ttl)]
         ttl: Ttl,
     },
     /// Restarts the TTL of a lease; exits with 1 if it has ended
@@ -64,7 +66,7 @@ pub struct LockArgs {
     #[arg(required = true, trailing_var_arg = true)]
     pub command: Vec<OsString>,
     /// How long the lock outlasts a holder that has died or lost contact
-    #[arg(long, value_name = "TIME", default_value = "10s")]
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = ttl)]
     pub ttl: Ttl,
     /// How long to wait for the lock, such as 30s; 0 tries once. By default there is no limit
     #[arg(long, value_name = "TIME", value_parser = timeout)]
@@ -72,6 +74,11 @@ pub struct LockArgs {
     /// Internal: become the command, and die with the process that has this id and holds the lock
     #[arg(long, hide = true, value_name = "PID")]
     pub child_of: Option<i32>,
+}
+
+/// Parses a TTL. A bare number is in seconds, as for etcdctl.
+pub(super) fn ttl(text: &str) -> Result<Ttl, ParseError> {
+    text.parse().ok().and_then(Ttl::new).map_or_else(|| text.parse(), Ok)
 }
 
 fn timeout(text: &str) -> Result<Duration, String> {
