@@ -46,7 +46,8 @@ def serve() -> Iterator[Serve]:
     [
         httpx.Response(200, html="<h1>Welcome</h1>"),
         httpx.Response(200, html="<h1>Welcome</h1>", headers={"Served-By": "web-1"}),
-        httpx.Response(200, json={"version": "1"}),
+        httpx.Response(200, json={"status": "ok"}),
+        httpx.Response(200, text="OK"),
         httpx.Response(302, headers={"Location": "/login"}),
         httpx.Response(404, json={"code": 404, "detail": "Not Found"}),
     ],
@@ -76,16 +77,17 @@ def test_another_program_among_the_gateways_is_skipped(
 
 
 @pytest.mark.usefixtures("database")
-def test_a_proxy_may_replace_served_by(serve: Serve, cluster: Cluster) -> None:
+def test_a_proxy_may_strip_plinths_headers(serve: Serve, cluster: Cluster) -> None:
     def forward(method: str, path: str, headers: dict[str, str], body: bytes) -> httpx.Response:
         response = upstream.request(method, cluster.url + path, headers=headers, content=body)
-        response.headers["Served-By"] = "proxy-1"
-        return response
+        kept = {name: value for name, value in response.headers.items() if name in {"content-type", "etag"}}
+        return httpx.Response(response.status_code, headers=kept, content=response.content)
 
     with httpx.Client(timeout=PATIENCE) as upstream, plinth.Database(serve(forward), timeout=PATIENCE) as db:
         with db.lease(60) as lease:
             db.put("page", "<h1>Welcome</h1>", lease=lease)
             assert db.get("page") == db.run(lambda tx: tx.get("page")) == b"<h1>Welcome</h1>"
+            assert len(list(db.list("page"))) == 1
         assert db.get("page") is None
 
 
@@ -94,7 +96,7 @@ def test_a_proxy_may_replace_served_by(serve: Serve, cluster: Cluster) -> None:
 def test_a_watch_is_not_silent_during_a_long_outage(
     connect: Callable[..., Any], serve: Serve, gateways: int, data: str
 ) -> None:
-    headers = {"Content-Type": "text/event-stream", "Served-By": "gateway-1@node-1"}
+    headers = {"Content-Type": "text/event-stream; charset=utf-8"}
     response = httpx.Response(200, headers=headers, content=f"event: unavailable\n{data}\n\n")
     db = connect(*(serve(lambda *_: response) for _ in range(gateways)), timeout=0.3)
 

@@ -14,6 +14,8 @@ _ABORTED = frozenset({"conflict", "transaction_too_old", "transaction_ended", "h
 _CHECKS = frozenset({"check_failed", "precondition_failed"})
 # What a proxy between client and gateway answers where the gateway does not.
 _PROXY_STATUSES = frozenset({502, 503, 504})
+# Every JSON response that the client reads has one of these fields.
+_RESPONSE_FIELDS = frozenset({"version", "lease", "transaction", "reads"})
 # The start of the body with which a TLS port responds to plain HTTP; `PLAINTEXT_REFUSAL` in the server.
 _PLAINTEXT_REFUSAL = b"this port takes TLS"
 _CA_ADVICE = "pass the cluster's ca.pem as ca= or PLINTH_CA"
@@ -114,14 +116,27 @@ def from_transport(error: httpx.TransportError | ssl.SSLError) -> PlinthError:
 
 
 def is_gateway_success(response: httpx.Response) -> bool:
-    """Returns whether a response is a success that a gateway sent, and not the page of another program.
+    """Returns whether a response is a success, and not evidently that of another program.
 
-    Gateways of every release add `Served-By` to all responses, and `Plinth-Version` to those with data. A proxy may
-    replace the former, so its value proves nothing, and a web server may send it too.
+    A proxy may strip or replace Plinth's headers, so without them the content decides.
     """
-    headers = response.headers
-    is_page = headers.get("Content-Type", "").startswith("text/html")
-    return response.is_success and ("Plinth-Version" in headers or ("Served-By" in headers and not is_page))
+    if not response.is_success:
+        return False
+    if "Plinth-Version" in response.headers:
+        return True
+
+    # A gateway responds with the requested type. A proxy may add a charset.
+    requested = response.request.headers["Accept"]
+    if response.headers.get("Content-Type", requested).partition(";")[0].strip().lower() != requested:
+        return False
+    if requested != "application/json":
+        return True
+
+    try:
+        body = response.json()
+    except ValueError:
+        return False
+    return isinstance(body, dict) and (response.request.method == "DELETE" or not _RESPONSE_FIELDS.isdisjoint(body))
 
 
 def _not_a_gateway(response: httpx.Response, retry_after: float) -> PlinthError:
@@ -129,7 +144,7 @@ def _not_a_gateway(response: httpx.Response, retry_after: float) -> PlinthError:
     content = response.headers.get("Content-Type", "no content type")
     detail = (
         f"the response of {response.url.netloc.decode()} ({response.status_code}, {content}) is not from a Plinth "
-        "gateway; check the URL, and that any proxy reaches the gateway and passes on its response headers"
+        "gateway; check the URL, and that any proxy reaches the gateway"
     )
     # A proxy may have forwarded the request.
     return kind("not_a_gateway", detail, outcome="unknown", retry_after=retry_after)
