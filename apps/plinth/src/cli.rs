@@ -155,7 +155,7 @@ pub enum Command {
     Lock(LockArgs),
     /// Writes the keys with a prefix to a file, all at one version
     Export(ExportArgs),
-    /// Reads keys from an export of Plinth, etcd or Consul
+    /// Reads keys from an export of Plinth, etcd or Consul, or from a snapshot of etcd
     Import(ImportArgs),
     /// Opens an interactive shell with transactions
     Shell(ShellArgs),

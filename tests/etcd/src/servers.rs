@@ -85,7 +85,27 @@ impl Etcd {
     /// # Errors
     /// It is not installed, or does not start.
     pub fn start(flags: &[&str]) -> anyhow::Result<Etcd> {
+        Etcd::run(tempfile::tempdir()?, flags)
+    }
+
+    /// Restores a snapshot, and starts etcd from it.
+    ///
+    /// # Errors
+    /// etcd refuses the file, or does not start.
+    pub fn restore(snapshot: &str) -> anyhow::Result<Etcd> {
         let directory = tempfile::tempdir()?;
+        let data = directory.path().join("data").display().to_string();
+        Program::new(tool("etcdctl")?).run(&[
+            "snapshot",
+            "restore",
+            snapshot,
+            "--data-dir",
+            &data,
+        ])?;
+        Etcd::run(directory, &[])
+    }
+
+    fn run(directory: TempDir, flags: &[&str]) -> anyhow::Result<Etcd> {
         let port = coordinator_ports(1)?[0];
         let scheme = if flags.contains(&"--cert-file") { "https" } else { "http" };
         let (url, log) = (format!("{scheme}://127.0.0.1:{port}"), directory.path().join("log"));

@@ -51,13 +51,13 @@ pub enum ExportFormat {
 #[derive(Args, Clone, Debug)]
 #[command(
     mut_arg("escaped", |flag| flag.help(ESCAPED_HELP)),
-    after_help = "A file overwrites existing keys, and keeps the others. --from-etcd needs an empty cluster; see docs/etcd.md."
+    after_help = "An export overwrites existing keys, and keeps the others. A snapshot of etcd and --from-etcd keep revisions and leases, and need an empty cluster; see docs/etcd.md."
 )]
 pub struct ImportArgs {
     /// The cluster and credentials
     #[command(flatten)]
     pub common: KeyArgs,
-    /// The file, which may be compressed with gzip; - reads standard input
+    /// An export, or a file of `etcdctl snapshot save`. It may be compressed with gzip; - reads standard input
     #[arg(required_unless_present = "from_etcd")]
     pub file: Option<PathBuf>,
     /// The format; by default it is detected from the contents
@@ -73,9 +73,9 @@ pub struct ImportArgs {
     #[arg(long, value_name = "RECORDS", default_value_t = 0)]
     pub skip: u64,
     /// The TTL for keys that had a lease in etcd, whose export has no TTLs; by default they never expire
-    #[arg(long, value_name = "TIME")]
+    #[arg(long, value_name = "TIME", value_parser = super::leases::ttl)]
     pub etcd_ttl: Option<Ttl>,
-    /// Only check and count the keys. For a file, the cluster is not contacted
+    /// Only check and count the keys. For an export, the cluster is not contacted
     #[arg(long)]
     pub dry_run: bool,
     /// A running etcd to import instead of a file

@@ -5,13 +5,12 @@
 
 mod batch;
 mod etcd;
+mod file;
 mod leases;
 mod pipeline;
 
 use std::cell::Cell;
-use std::fs::File;
 use std::io::{self, Read};
-use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,6 +20,7 @@ use plinth_dump::{Format, ReadError, Reader, Record};
 use plinth_types::{KEY_LIMIT, Key, LARGE_VALUE_LIMIT};
 use serde_json::json;
 
+use self::file::InputFile;
 use self::leases::SharedLeases;
 use self::pipeline::{BatchFailure, Pipeline};
 use super::keys::{Stop, bytes_of};
@@ -33,7 +33,12 @@ use crate::output::{FAILURE, USAGE, note, say};
 const LISTED_ERRORS: u64 = 20;
 
 pub(crate) fn import(args: &ImportArgs) -> Result<(), Stop> {
-    let Some(file) = &args.file else { return etcd::import(args) };
+    let Some(path) = &args.file else { return etcd::import_live(args) };
+    let file = InputFile::open(path)?;
+    if file.is_snapshot() {
+        return etcd::import_snapshot(args, file);
+    }
+
     let mut input = Input::open(args, file)?;
     let totals = if args.dry_run { check(&mut input)? } else { write(&mut input)? };
     if input.position < args.skip {
@@ -162,19 +167,12 @@ struct Input<'a> {
 }
 
 impl<'a> Input<'a> {
-    fn open(args: &'a ImportArgs, path: &Path) -> Result<Input<'a>, Stop> {
+    fn open(args: &'a ImportArgs, file: InputFile) -> Result<Input<'a>, Stop> {
         let bytes = |flag: &Option<std::ffi::OsString>| {
             flag.as_ref().map(|prefix| bytes_of(prefix, &args.common)).transpose()
         };
         let (prefix, new_prefix) = (bytes(&args.prefix)?.unwrap_or_default(), bytes(&args.into)?);
-        let (name, size, inner): (_, _, Box<dyn Read>) = if path == Path::new("-") {
-            ("standard input".to_owned(), 0, Box::new(io::stdin()))
-        } else {
-            let name = path.display().to_string();
-            let file = File::open(path)
-                .map_err(|error| Refused::new(USAGE, format!("cannot read {name}: {error}")))?;
-            (name, file.metadata().map_or(0, |metadata| metadata.len()), Box::new(file))
-        };
+        let (name, size, inner) = (file.name.clone(), file.size, file.into_reader());
         let format = args.format.map(|format| match format {
             ImportFormat::Jsonl => Format::JsonLines,
             ImportFormat::Csv => Format::Csv,

@@ -18,6 +18,7 @@ mod kv;
 mod large_ranges;
 mod leases;
 mod security;
+mod snapshots;
 mod watches;
 
 use plinth_test_etcd::{Etcd, Plinth};

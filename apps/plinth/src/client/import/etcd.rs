@@ -1,32 +1,38 @@
-//! `plinth import --from-etcd`: copies a running etcd into an empty cluster.
+//! Copies a running etcd, or a snapshot of one, into an empty cluster.
 //!
 //! etcd is read twice at one revision: first to find what Plinth cannot hold, then to copy. Keys keep their revisions,
 //! so a client that has cached them still compares the right numbers. Leases come last, because one that expired during
 //! the copy would leave its later keys behind.
 
 mod channel;
+mod client;
+mod live;
+mod snapshot;
 mod source;
-
-use std::collections::{BTreeMap, BTreeSet};
+mod users;
 
 use plinth_api::ErrorCode;
 use plinth_api::import::{
     BATCH_LIMIT, BeginImport, FinishImport, ImportBatch, ImportStep, ImportedKey, ImportedLease,
 };
 use plinth_api::leases::Ttl;
+use plinth_api::users::Users;
 use plinth_client::LEASED_KEY_LIMIT;
 use plinth_etcd::KeyValue;
 use plinth_types::{KEY_LIMIT, Key, LARGE_VALUE_LIMIT, Value, Version};
 use serde::Serialize;
 use serde_json::json;
 
-use self::source::Source;
+use self::live::LiveEtcd;
+use self::snapshot::SnapshotFile;
+use self::source::{Source, SourceLease};
+use super::file::InputFile;
 use crate::cli::ImportArgs;
 use crate::client::keys::{Stop, bytes_of};
 use crate::client::progress::{Progress, Totals, counted, on_interrupt};
 use crate::client::transaction::new_name;
 use crate::connection::request::{GatewayPool, Refused, Sent};
-use crate::output::{FAILURE, note, say};
+use crate::output::{FAILURE, USAGE, note, say};
 
 const BATCH_BYTES: usize = 1 << 20;
 /// Leases are asked for one by one, and the first one's remaining time grows stale until the batch is committed.
@@ -40,35 +46,81 @@ const NOTHING_IMPORTED: &str = "nothing was imported";
 const INCOMPLETE: &str = "the cluster may have some of the keys, so do not start etcd's clients on it; etcd is unchanged\n\
     hint: remove them with `plinth delete --prefix ''`, and run the import again";
 
-pub(super) fn import(args: &ImportArgs) -> Result<(), Stop> {
-    let prefix = args.prefix.as_ref().map(|prefix| bytes_of(prefix, &args.common)).transpose()?;
-    let mut source = Source::new(&args.etcd, &prefix.unwrap_or_default())?;
-    let target = Target { pool: GatewayPool::new(&args.common.ask)?, id: new_name() };
-    let revision = source.revision()?;
-    if args.dry_run {
-        return Ok(dry_run(args, &mut source, &target, revision)
-            .map_err(|error| with_advice(error, NOTHING_IMPORTED))?);
+pub(super) fn import_live(args: &ImportArgs) -> Result<(), Stop> {
+    Ok(import(args, &mut LiveEtcd::connect(&args.etcd, &prefix(args)?)?)?)
+}
+
+pub(super) fn import_snapshot(args: &ImportArgs, file: InputFile) -> Result<(), Stop> {
+    if args.format.is_some() || args.into.is_some() || args.skip > 0 || args.etcd_ttl.is_some() {
+        let message = format!(
+            "{} is a snapshot of etcd, so --format, --into, --skip and --etcd-ttl do not apply",
+            file.name
+        );
+        return Err(Refused::new(USAGE, message).into());
     }
+
+    let source = SnapshotFile::open(file, prefix(args)?);
+    Ok(import(args, &mut source.map_err(|error| with_advice(error, NOTHING_IMPORTED))?)?)
+}
+
+fn prefix(args: &ImportArgs) -> Result<Vec<u8>, Stop> {
+    Ok(args
+        .prefix
+        .as_ref()
+        .map(|prefix| bytes_of(prefix, &args.common))
+        .transpose()?
+        .unwrap_or_default())
+}
+
+fn import(args: &ImportArgs, source: &mut dyn Source) -> Result<(), Refused> {
+    let target = Target { pool: GatewayPool::new(&args.common.ask)?, id: new_name() };
+    let revision = source.revision();
+    warn_if_unprotected(source, &target).map_err(|error| with_advice(error, NOTHING_IMPORTED))?;
+    if args.dry_run {
+        return dry_run(args, source, &target)
+            .map_err(|error| with_advice(error, NOTHING_IMPORTED));
+    }
+
     let survey = target
         .begin(revision, true)
-        .and_then(|()| Survey::take(&mut source, revision))
+        .and_then(|()| Survey::take(source))
         .and_then(|survey| target.begin(revision, false).map(|()| survey))
         .map_err(|error| with_advice(error, NOTHING_IMPORTED))?;
+
     on_interrupt(|| format!("the import was interrupted\n{INCOMPLETE}"));
-    let outcome =
-        copy(&mut source, &target, &survey).map_err(|error| with_advice(error, INCOMPLETE))?;
+    let outcome = copy(source, &target).map_err(|error| with_advice(error, INCOMPLETE))?;
     report(args, &survey, Some(outcome));
     Ok(())
 }
 
+/// Clients with their old passwords keep working in a cluster without users, so nobody would notice that it is open.
+fn warn_if_unprotected(source: &mut dyn Source, target: &Target<'_>) -> Result<(), Refused> {
+    if !source.is_protected() || target.has_users()? {
+        return Ok(());
+    }
+    note!(
+        "plinth: warning: etcd requires credentials, but this cluster has no users: the keys will be open to anyone \
+         who reaches a gateway that runs without --etcd-client-ca"
+    );
+
+    match source.accounts().map(|accounts| users::commands(&accounts)) {
+        Ok(commands) if commands.is_empty() => {
+            note!("hint: run `plinth users add` for the common name of each client's certificate");
+        }
+        Ok(commands) => note!(
+            "hint: these commands match etcd's roles; each prints a token, which replaces the user's password\n  {}",
+            commands.join("\n  ")
+        ),
+        Err(error) => {
+            note!("hint: add users with `plinth users add`; etcd's are unknown: {}", error.message)
+        }
+    }
+    Ok(())
+}
+
 /// Checks etcd's data even if the cluster is not ready for it, and then fails with the obstacles of both.
-fn dry_run(
-    args: &ImportArgs,
-    source: &mut Source,
-    target: &Target<'_>,
-    revision: i64,
-) -> Result<(), Refused> {
-    let obstacles = match target.begin(revision, true) {
+fn dry_run(args: &ImportArgs, source: &mut dyn Source, target: &Target<'_>) -> Result<(), Refused> {
+    let obstacles = match target.begin(source.revision(), true) {
         Ok(()) => None,
         // The gateway gives one line for each obstacle.
         Err(error) if error.is(ErrorCode::Unsatisfiable) => {
@@ -76,7 +128,7 @@ fn dry_run(
         }
         Err(error) => return Err(error),
     };
-    let surveyed = Survey::take(source, revision).map(|survey| report(args, &survey, None));
+    let surveyed = Survey::take(source).map(|survey| report(args, &survey, None));
     let Some(obstacles) = obstacles else { return surveyed };
     let message = match surveyed {
         Ok(()) => format!("{obstacles}\netcd's data fits, but the cluster is not ready for it"),
@@ -93,17 +145,13 @@ fn with_advice(error: Refused, advice: &str) -> Refused {
 struct Survey {
     revision: i64,
     totals: Totals,
-    /// The number of keys by lease id, which is 0 for keys without a lease.
-    keys_by_lease: BTreeMap<i64, u64>,
-    /// The leases of the keys, and those without keys.
-    leases: BTreeSet<i64>,
+    leases: u64,
 }
 
 impl Survey {
     /// Reads everything, and fails if Plinth cannot hold some of it.
-    fn take(source: &mut Source, revision: i64) -> Result<Survey, Refused> {
-        let mut leases: BTreeSet<i64> = source.lease_ids()?.into_iter().collect();
-        let (mut totals, mut keys_by_lease) = (Totals::default(), BTreeMap::new());
+    fn take(source: &mut dyn Source) -> Result<Survey, Refused> {
+        let (mut totals, mut leases) = (Totals::default(), 0);
         let (mut listed, mut obstacles) = (Vec::new(), 0);
         let mut note = |obstacle: String| {
             obstacles += 1;
@@ -111,23 +159,27 @@ impl Survey {
                 listed.push(obstacle);
             }
         };
+
         let mut progress = Progress::new(true);
-        source.scan(revision, true, |pair, percent| {
+        source.keys(&mut |(pair, percent)| {
             count(&mut totals, &pair);
-            *keys_by_lease.entry(pair.lease).or_default() += 1;
             check_key(&pair).unwrap_or_else(&mut note);
             progress.show(Some(percent), || format!("checked {totals}"));
             Ok(())
         })?;
-        leases.extend(keys_by_lease.keys().filter(|id| **id != 0));
-        for id in &leases {
-            let (ttl, limit) = (source.lease(*id)?.granted_ttl, Ttl::LONGEST);
-            if ttl.unsigned_abs() > limit {
-                note(format!("lease {id:016x} has a TTL of {ttl} s, but the limit is {limit}"));
+        source.leases(&mut |SourceLease { id, ttl, .. }| {
+            leases += 1;
+            if ttl.unsigned_abs() > Ttl::LONGEST {
+                note(format!(
+                    "lease {id:016x} has a TTL of {ttl} s, but the limit is {}",
+                    Ttl::LONGEST
+                ));
             }
-        }
+            Ok(())
+        })?;
+
         if obstacles == 0 {
-            return Ok(Survey { revision, totals, keys_by_lease, leases });
+            return Ok(Survey { revision: source.revision(), totals, leases });
         }
         let (listed, number) = (listed.join("\nerror: "), counted(obstacles, "item"));
         let advice = "change or delete them in etcd, or select other keys with --prefix";
@@ -164,10 +216,10 @@ struct Outcome {
     is_outdated: bool,
 }
 
-fn copy(source: &mut Source, target: &Target<'_>, survey: &Survey) -> Result<Outcome, Refused> {
+fn copy(source: &mut dyn Source, target: &Target<'_>) -> Result<Outcome, Refused> {
     let mut progress = Progress::new(true);
     let (mut keys, mut bytes, mut totals) = (Vec::new(), 0, Totals::default());
-    source.scan(survey.revision, true, |pair, percent| {
+    source.keys(&mut |(pair, percent)| {
         count(&mut totals, &pair);
         bytes += pair.key.len() + pair.value.len();
         keys.push(ImportedKey {
@@ -186,51 +238,31 @@ fn copy(source: &mut Source, target: &Target<'_>, survey: &Survey) -> Result<Out
         Ok(())
     })?;
     target.write(keys, Vec::new())?;
+
     // This may take long, so it precedes the leases, whose time runs from their commit on.
-    let is_outdated = has_changed(source, survey)?;
-    for ids in Vec::from_iter(survey.leases.iter().copied()).chunks(BATCH_LEASES) {
-        let leases = ids.iter().map(|id| read_lease(source, *id));
-        target.write(Vec::new(), leases.collect::<Result<_, _>>()?)?;
-    }
-    Ok(Outcome { version: target.finish(source.revision()?)?, is_outdated })
+    let is_outdated = source.has_changed()?;
+
+    let mut leases = Vec::new();
+    source.leases(&mut |lease| {
+        leases.push(imported_lease(lease));
+        if leases.len() == BATCH_LEASES {
+            target.write(Vec::new(), std::mem::take(&mut leases))?;
+        }
+        Ok(())
+    })?;
+    target.write(Vec::new(), leases)?;
+
+    Ok(Outcome { version: target.finish(source.latest_revision()?)?, is_outdated })
 }
 
 /// A lease that has ended since the imported revision gets the shortest TTL, so that its keys go as they did in etcd.
-fn read_lease(source: &mut Source, id: i64) -> Result<ImportedLease, Refused> {
-    let lease = source.lease(id)?;
+fn imported_lease(SourceLease { id, ttl, remaining }: SourceLease) -> ImportedLease {
     let seconds = |number| u64::try_from(number).ok().and_then(Ttl::new).unwrap_or(Ttl::SHORTEST);
-    // etcd rounds the remaining time down, and a lease must not expire early.
-    let remaining = lease.ttl.saturating_add(1).min(lease.granted_ttl);
-    Ok(ImportedLease { id, ttl: seconds(lease.granted_ttl), remaining: seconds(remaining) })
-}
-
-/// Returns true if a key has been written since the survey, or deleted other than with its lease. etcd's revision
-/// alone does not show that, because expiry raises it too.
-fn has_changed(source: &mut Source, survey: &Survey) -> Result<bool, Refused> {
-    let latest = source.revision()?;
-    if latest == survey.revision {
-        return Ok(false);
-    }
-    let (mut is_written, mut keys_by_lease) = (false, BTreeMap::<i64, u64>::new());
-    source.scan(latest, false, |pair, _| {
-        is_written |= pair.mod_revision > survey.revision;
-        *keys_by_lease.entry(pair.lease).or_default() += 1;
-        Ok(())
-    })?;
-    if is_written {
-        return Ok(true);
-    }
-    for (id, keys) in &survey.keys_by_lease {
-        // The keys of a lease that has ended expire in the cluster too.
-        if keys_by_lease.get(id) != Some(keys) && (*id == 0 || source.lease(*id)?.granted_ttl > 0) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+    ImportedLease { id, ttl: seconds(ttl), remaining: seconds(remaining.min(ttl)) }
 }
 
 fn report(args: &ImportArgs, survey: &Survey, outcome: Option<Outcome>) {
-    let (Survey { revision, totals, .. }, leases) = (survey, survey.leases.len() as u64);
+    let Survey { revision, totals, leases } = *survey;
     let is_outdated = outcome.is_some_and(|it| it.is_outdated);
     if is_outdated {
         note!(
@@ -243,7 +275,7 @@ fn report(args: &ImportArgs, survey: &Survey, outcome: Option<Outcome>) {
             "keys": totals.keys,
             "bytes": totals.bytes,
             "leases": leases,
-            "revision": version(*revision),
+            "revision": version(revision),
             "version": outcome.map(|it| it.version),
             "outdated": is_outdated,
             "dry_run": args.dry_run,
@@ -267,6 +299,10 @@ struct Target<'a> {
 }
 
 impl Target<'_> {
+    fn has_users(&self) -> Result<bool, Refused> {
+        Ok(!self.pool.send("/v1/users", &Sent::Nothing)?.read::<Users>()?.users.is_empty())
+    }
+
     fn begin(&self, revision: i64, dry_run: bool) -> Result<(), Refused> {
         let request = BeginImport { id: self.id.clone(), revision: version(revision), dry_run };
         self.send("/v1/import", &request).map(drop)

@@ -1,13 +1,15 @@
-//! Reads the keys and leases of a running etcd.
+//! Reads the keys, leases and users of a running etcd.
 
 use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
 use plinth_etcd::{
-    AuthenticateRequest, AuthenticateResponse, KeyValue, LeaseLeasesRequest, LeaseLeasesResponse,
+    AuthNameRequest, AuthNamesResponse, AuthRoleGetResponse, AuthenticateRequest,
+    AuthenticateResponse, KeyValue, LeaseLeasesRequest, LeaseLeasesResponse,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, RangeResponse,
 };
+use plinth_etcd_snapshot::{Accounts, RoleRecord, UserRecord};
 use plinth_grpc::CallError;
 use prost::Message;
 
@@ -28,7 +30,7 @@ const UNAVAILABLE: u32 = 14;
 const UNAUTHENTICATED: u32 = 16;
 
 /// The keys with a prefix in an etcd, and all its leases.
-pub(super) struct Source {
+pub(super) struct Client {
     channel: Channel,
     url: String,
     login: Option<AuthenticateRequest>,
@@ -38,13 +40,13 @@ pub(super) struct Source {
     keys: RangeRequest,
 }
 
-impl Source {
-    pub(super) fn new(args: &EtcdSourceArgs, prefix: &[u8]) -> Result<Source, Refused> {
+impl Client {
+    pub(super) fn new(args: &EtcdSourceArgs, prefix: &[u8]) -> Result<Client, Refused> {
         let url = args.from_etcd.clone().unwrap_or_default();
         let usage = |error: anyhow::Error| Refused::new(USAGE, format!("{error:#}"));
         let channel = Channel::new(&url, args).map_err(usage)?;
         let login = login(args).map_err(usage)?;
-        Ok(Source { channel, url, login, token: None, has_connected: false, keys: range(prefix) })
+        Ok(Client { channel, url, login, token: None, has_connected: false, keys: range(prefix) })
     }
 
     /// Returns etcd's latest revision.
@@ -92,6 +94,26 @@ impl Source {
             "/etcdserverpb.Lease/LeaseTimeToLive",
             &LeaseTimeToLiveRequest { id, keys: false },
         )
+    }
+
+    /// Returns the users and roles, which needs the role `root`.
+    pub(super) fn accounts(&mut self) -> Result<Accounts, Refused> {
+        let mut accounts = Accounts::default();
+
+        for name in self.call::<AuthNamesResponse>("/etcdserverpb.Auth/UserList", &())?.names {
+            let request = AuthNameRequest { name };
+            let AuthNamesResponse { names } = self.call("/etcdserverpb.Auth/UserGet", &request)?;
+            let roles = names.into_iter().map(Vec::from).collect();
+            accounts.users.push(UserRecord { name: request.name.into(), roles });
+        }
+
+        for name in self.call::<AuthNamesResponse>("/etcdserverpb.Auth/RoleList", &())?.names {
+            let request = AuthNameRequest { name };
+            let AuthRoleGetResponse { permissions } =
+                self.call("/etcdserverpb.Auth/RoleGet", &request)?;
+            accounts.roles.push(RoleRecord { name: request.name.into(), permissions });
+        }
+        Ok(accounts)
     }
 
     /// Sends a read, which is safe to repeat.

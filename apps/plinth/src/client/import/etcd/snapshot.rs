@@ -1,0 +1,83 @@
+//! A file of `etcdctl snapshot save` as the source of an import.
+
+use std::io;
+
+use plinth_etcd::KeyValue;
+use plinth_etcd_snapshot::{Accounts, LeaseRecord, Scratch, Snapshot};
+
+use super::source::{Source, SourceLease, Visitor};
+use crate::client::import::file::InputFile;
+use crate::connection::request::Refused;
+use crate::output::FAILURE;
+
+const SORT_BYTES: usize = 16 << 20;
+
+pub(super) struct SnapshotFile {
+    snapshot: Snapshot,
+    name: String,
+    prefix: Vec<u8>,
+}
+
+impl SnapshotFile {
+    /// Checks the whole file.
+    pub(super) fn open(file: InputFile, prefix: Vec<u8>) -> Result<SnapshotFile, Refused> {
+        let name = file.name.clone();
+        let scratch = Scratch { directory: std::env::temp_dir(), memory_bytes: SORT_BYTES };
+
+        let snapshot = file.into_seekable().and_then(|file| Snapshot::open(file, &scratch));
+        Ok(SnapshotFile {
+            snapshot: snapshot.map_err(|error| unreadable(&name, &error))?,
+            name,
+            prefix,
+        })
+    }
+}
+
+fn unreadable(name: &str, error: &io::Error) -> Refused {
+    Refused::new(FAILURE, format!("cannot import {name}: {error}"))
+}
+
+impl Source for SnapshotFile {
+    fn revision(&self) -> i64 {
+        self.snapshot.revision()
+    }
+
+    fn keys(&mut self, visit: Visitor<'_, (KeyValue, u64)>) -> Result<(), Refused> {
+        let failed = |error: io::Error| unreadable(&self.name, &error);
+        for (pair, index) in self.snapshot.keys().map_err(failed)?.zip(0_u64..) {
+            let pair = pair.map_err(failed)?;
+            if pair.key.starts_with(&self.prefix) {
+                visit((pair, index * 100 / self.snapshot.key_count()))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn leases(&mut self, visit: Visitor<'_, SourceLease>) -> Result<(), Refused> {
+        let failed = |error: io::Error| unreadable(&self.name, &error);
+        self.snapshot.leases().map_err(failed)?.try_for_each(|lease| {
+            let LeaseRecord { id, ttl, remaining_ttl } = lease.map_err(failed)?;
+            visit(SourceLease {
+                id,
+                ttl,
+                remaining: if remaining_ttl > 0 { remaining_ttl } else { ttl },
+            })
+        })
+    }
+
+    fn has_changed(&mut self) -> Result<bool, Refused> {
+        Ok(false)
+    }
+
+    fn latest_revision(&mut self) -> Result<i64, Refused> {
+        Ok(self.revision())
+    }
+
+    fn is_protected(&self) -> bool {
+        self.snapshot.accounts().is_some()
+    }
+
+    fn accounts(&mut self) -> Result<Accounts, Refused> {
+        Ok(self.snapshot.accounts().cloned().unwrap_or_default())
+    }
+}

@@ -1,0 +1,40 @@
+//! The interface that a running etcd and a snapshot share.
+
+use plinth_etcd::KeyValue;
+use plinth_etcd_snapshot::Accounts;
+
+use crate::connection::request::Refused;
+
+/// Receives each item of a source, and may end the pass with an error.
+pub(super) type Visitor<'a, T> = &'a mut dyn FnMut(T) -> Result<(), Refused>;
+
+/// A lease with its times in seconds. They are not positive if it has ended.
+#[derive(Clone, Copy)]
+pub(super) struct SourceLease {
+    pub(super) id: i64,
+    pub(super) ttl: i64,
+    pub(super) remaining: i64,
+}
+
+/// The selected keys of an etcd at one revision, and all its leases. Both can be read repeatedly.
+pub(super) trait Source {
+    /// Returns the revision that is imported.
+    fn revision(&self) -> i64;
+
+    /// Visits the keys in order, each with the percentage of the pass that is done.
+    fn keys(&mut self, visit: Visitor<'_, (KeyValue, u64)>) -> Result<(), Refused>;
+
+    /// Visits the leases, including every one that a key names. The keys must have been read.
+    fn leases(&mut self, visit: Visitor<'_, SourceLease>) -> Result<(), Refused>;
+
+    /// Returns true if clients have written since the imported revision. The keys must have been read.
+    fn has_changed(&mut self) -> Result<bool, Refused>;
+
+    /// Returns the highest revision that etcd is known to have reached.
+    fn latest_revision(&mut self) -> Result<i64, Refused>;
+
+    /// Returns true if etcd's clients need credentials.
+    fn is_protected(&self) -> bool;
+
+    fn accounts(&mut self) -> Result<Accounts, Refused>;
+}

@@ -1,0 +1,196 @@
+//! Snapshots take a cluster to a real etcd, and back.
+
+use std::process::Command;
+
+use anyhow::ensure;
+use etcd_client::{GetOptions, Txn, TxnOp};
+use plinth_test_etcd::{Etcd, Plinth, etcdctl};
+use plinth_test_processes::eventually;
+use serde_json::Value;
+use tonic::Code;
+
+use crate::Outcome;
+use crate::cases::{Session, assert_refused, block_on, fields};
+use crate::kv::COMPACTED;
+
+type Rows = Vec<(Vec<u8>, Vec<u8>, [i64; 4])>;
+
+#[test]
+fn a_snapshot_goes_to_etcd_and_back() -> Outcome {
+    let (plinth, directory) = (Plinth::dev()?, tempfile::tempdir()?);
+    let file = directory.path().join("snapshot.db").display().to_string();
+    plinth.cli.run(&["put", "ttl", "1", "--ttl", "900"])?;
+    plinth.cli.run(&["lease", "grant", "900"])?;
+    let lease = block_on(fill(&plinth.url()))?;
+    let saved = block_on(rows(&plinth.url()))?;
+    let revision = block_on(save_beside_a_writer(&plinth.url(), &file))?;
+
+    // This command also checks the structure of the database.
+    let status = etcdctl(&plinth.url())?.run(&["snapshot", "status", &file, "-w", "json"])?;
+    assert_eq!(serde_json::from_str::<Value>(&status)?["revision"], revision);
+    let etcd = Etcd::restore(&file)?;
+    assert!(block_on(rows(&etcd.url))? == saved, "the restored rows differ");
+    block_on(etcd_continues(&etcd.url, revision, lease))?;
+
+    // Give etcd's own snapshot free pages, a history with deletions, and users.
+    let source = etcdctl(&etcd.url)?;
+    let run = |commands: &[&str]| {
+        commands.iter().try_for_each(|it| source.run(&Vec::from_iter(it.split(' '))).map(drop))
+    };
+    let compact = format!("compact --physical {}", revision + 2);
+    run(&[
+        "del --prefix k/large/",
+        &compact,
+        "del --prefix k/1",
+        "put k/10 again",
+        "put k/20 new",
+    ])?;
+    let changed = block_on(rows(&etcd.url))?;
+    run(&[
+        "user add root:secret",
+        "user grant-role root root",
+        "user add ann:secret",
+        "role add reader",
+    ])?;
+    run(&[
+        "role grant-permission reader --prefix read k/",
+        "user grant-role ann reader",
+        "auth enable",
+    ])?;
+    source.run(&["--user=root:secret", "snapshot", "save", &file])?;
+
+    plinth.cli.run(&["delete", "--prefix", ""])?;
+    damaged_files_store_nothing(&plinth, &file)?;
+    imports_warn_of_open_keys(&plinth, &etcd, &file)?;
+    assert!(block_on(rows(&plinth.url()))? == changed, "the imported rows differ");
+    let lease =
+        etcdctl(&plinth.url())?.run(&["lease", "timetolive", "--keys", &format!("{lease:x}")])?;
+    assert!(lease.contains("TTL(600s)") && lease.contains("k/leased"), "{lease}");
+
+    plinth.cli.run(&["users", "add", "ann"])?;
+    eventually("a cluster with users gets no warning", || {
+        let message = plinth.cli.fails(&["import", &file], "already has keys")?;
+        ensure!(!message.contains("warning"), "{message}");
+        Ok(())
+    })
+}
+
+/// Writes more than a gateway sorts in memory, not in the order of the keys. Returns a lease.
+async fn fill(url: &str) -> anyhow::Result<i64> {
+    let mut session = Session::connect(url, "").await?;
+    for round in 0..12 {
+        let puts =
+            (0..100).map(|n| TxnOp::put(format!("k/{}", n * 11 + round), "v".repeat(n * 20), None));
+        session.client.txn(Txn::new().and_then(Vec::from_iter(puts))).await?;
+        session.put(&format!("k/large/{round}"), &"v".repeat(1_500_000)).await?;
+    }
+    session.client.put(b"k/\0\xff", b"\xff\0", None).await?;
+
+    let lease = session.grant(600).await?;
+    session.put_leased("k/leased", "1", lease).await?;
+    Ok(lease)
+}
+
+/// Saves a snapshot while the first and the last key change together and the history is compacted. Returns its revision.
+async fn save_beside_a_writer(url: &str, file: &str) -> anyhow::Result<i64> {
+    let mut client = Session::connect(url, "").await?.client;
+    let mut writer = client.clone();
+    let mut write = async || {
+        let written = writer
+            .txn(Txn::new().and_then(["a", "z"].map(|key| TxnOp::put(key, "", None))))
+            .await?;
+        writer.compact(written.header().unwrap().revision(), None).await
+    };
+    write().await?;
+
+    // A client that leaves must not keep the gateway's turn.
+    drop(client.snapshot().await?);
+    let saving = async {
+        let (mut stream, mut bytes, mut revision) = (client.snapshot().await?, Vec::new(), 0);
+        while let Some(part) = stream.message().await? {
+            bytes.extend_from_slice(part.blob());
+            revision = part.header().unwrap().revision();
+        }
+        std::fs::write(file, bytes)?;
+        Ok(revision)
+    };
+    tokio::select! {
+        revision = saving => revision,
+        error = async { loop { if let Err(error) = write().await { break error } } } => Err(error.into()),
+    }
+}
+
+async fn rows(url: &str) -> anyhow::Result<Rows> {
+    let mut keys =
+        Session::connect(url, "").await?.client.kv_client().max_decoding_message_size(64 << 20);
+    let all = keys.get("k/", Some(GetOptions::new().with_prefix())).await?;
+    assert!(all.kvs().len() > 500);
+    Ok(all
+        .kvs()
+        .iter()
+        .map(|it| (it.key().to_vec(), it.value().to_vec(), fields(Some(it)).into()))
+        .collect())
+}
+
+async fn etcd_continues(url: &str, revision: i64, lease: i64) -> Outcome {
+    let mut etcd = Session::connect(url, "").await?;
+    let (created, changed, count, _) = fields(etcd.get("a").await?.as_ref());
+    assert_eq!(fields(etcd.get("z").await?.as_ref()), (created, changed, count, 0));
+
+    let older = Some(GetOptions::new().with_revision(revision - 1));
+    assert_refused(etcd.client.get("a", older).await, Code::OutOfRange, COMPACTED);
+    etcd.put("a", "1").await?;
+    assert_eq!(fields(etcd.get("a").await?.as_ref()), (created, revision + 1, count + 1, 0));
+
+    assert_eq!(etcd.client.leases().await?.leases().len(), 3);
+    assert_eq!(etcd.client.lease_time_to_live(lease, None).await?.granted_ttl(), 600);
+    let (.., of_http) = fields(etcd.get("ttl").await?.as_ref());
+    let ttl = etcd.client.lease_time_to_live(of_http, None).await?.granted_ttl();
+    assert!(of_http > 0 && (600..=901).contains(&ttl), "lease {of_http} has {ttl} s");
+    Ok(())
+}
+
+fn damaged_files_store_nothing(plinth: &Plinth, file: &str) -> Outcome {
+    let (mut bytes, copy) = (std::fs::read(file)?, format!("{file}.damaged"));
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+
+    for (contents, reason) in
+        [(&bytes[..middle], "cut off"), (&bytes[..], "checksum does not match")]
+    {
+        std::fs::write(&copy, contents)?;
+        assert!(plinth.cli.fails(&["import", &copy], reason)?.contains("nothing was imported"));
+    }
+    plinth.cli.fails(&["import", file, "--into", "copy/"], "do not apply")?;
+    assert_eq!(plinth.cli.run(&["list"])?, "");
+    Ok(())
+}
+
+fn imports_warn_of_open_keys(plinth: &Plinth, etcd: &Etcd, file: &str) -> Outcome {
+    let (password, compressed) = (format!("{file}.password"), format!("{file}.gz"));
+    std::fs::write(&password, "secret")?;
+    ensure!(Command::new("gzip").args(["-1", "--keep", file]).status()?.success());
+
+    let live = [
+        "import",
+        "--dry-run",
+        "--from-etcd",
+        &etcd.url,
+        "--etcd-user=root",
+        "--etcd-password-file",
+        &password,
+    ];
+    for import in [&live[..], &["import", "--dry-run", &compressed], &["import", file]] {
+        let output = plinth.cli.command(import).output()?;
+        let warning = String::from_utf8(output.stderr)?;
+        assert!(output.status.success(), "{warning}");
+        for part in [
+            "open to anyone",
+            "users add ann --read=k/ --watch=k/\n",
+            "users add root --administer\n",
+        ] {
+            assert!(warning.contains(part), "{import:?}: {warning}");
+        }
+    }
+    Ok(())
+}
