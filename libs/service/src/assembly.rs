@@ -22,8 +22,9 @@ impl<S> Routes<S> {
 
     /// The parts of the document: it is whole once it is finished.
     fn parts(&self) -> Vec<Arc<OpenApi>> {
-        let mut parts = vec![Arc::clone(&self.document), Arc::clone(&health::ROUTES.document)];
-        parts.extend(self.browsable.then(|| Arc::clone(&docs::ROUTES.document)));
+        let mut parts =
+            vec![Arc::clone(&self.document), Arc::clone(&health::shared_routes().document)];
+        parts.extend(self.browsable.then(|| Arc::clone(&docs::shared_routes().document)));
         parts
     }
 }
@@ -50,9 +51,9 @@ impl Routes<()> {
         let common =
             health::Common::new(context.clone(), LazyDocument::new(parts), Arc::clone(&links));
         let mut handlers = self.handlers;
-        handlers.extend(health::ROUTES.clone().with_state(common).handlers);
+        handlers.extend(health::shared_routes().clone().with_state(common).handlers);
         if self.browsable {
-            handlers.extend_from_slice(&docs::ROUTES.handlers);
+            handlers.extend_from_slice(&docs::shared_routes().handlers);
         }
         let shell = Arc::new(Shell::new(context, metrics, options));
         Ok((shell.around(router::by_path(handlers)?), links, shell))

@@ -22,7 +22,10 @@ static PAGE: LazyLock<Arc<Config<'static>>> = LazyLock::new(|| {
 });
 
 /// The routes of the page. Its files lie below `/docs/`.
-pub(crate) static ROUTES: SharedRoutes<()> = SharedRoutes::new(routes);
+pub(crate) fn shared_routes() -> &'static Routes<()> {
+    static ROUTES: SharedRoutes<()> = SharedRoutes::new();
+    ROUTES.get_or_init(routes)
+}
 
 fn routes() -> Routes {
     Routes::new().anyone(routes!(docs)).anyone(routes!(file).fails(&[ErrorCode::NotFound]))

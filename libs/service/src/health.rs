@@ -63,7 +63,10 @@ impl FromRef<Common> for Context {
 }
 
 /// The routes that the shell adds to every service's.
-pub(crate) static ROUTES: SharedRoutes<Common> = SharedRoutes::new(routes);
+pub(crate) fn shared_routes() -> &'static Routes<Common> {
+    static ROUTES: SharedRoutes<Common> = SharedRoutes::new();
+    ROUTES.get_or_init(routes)
+}
 
 fn routes() -> Routes<Common> {
     Routes::new()

@@ -1,6 +1,6 @@
 //! A service's routes. None can be added without saying who may call it.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, OnceLock};
 
 use plinth_api::Endpoint;
 use serde::Serialize;
@@ -16,7 +16,10 @@ use crate::router::Handler;
 
 /// Routes that are made once a process, without their state. To declare them takes longer than all else
 /// that a service does at its start, and in a process of many services each starts again and again.
-pub type SharedRoutes<S> = LazyLock<Routes<S>>;
+///
+/// This is not a `LazyLock`, because the compiler generates code for everything that a static refers to. The unit tests of
+/// each service would then compile all its handlers.
+pub type SharedRoutes<S> = OnceLock<Routes<S>>;
 
 /// Routes with their document. `S` is the state that their handlers still lack.
 #[derive(Clone)]

@@ -55,7 +55,10 @@ impl FromRef<Shared> for Handle {
 
 /// The endpoints and who may call them. Commits come through gateways, which know their users; so
 /// only services may call here, and only they can mark a transaction as the system's.
-pub(crate) static ROUTES: SharedRoutes<Shared> = SharedRoutes::new(routes);
+pub(crate) fn shared_routes() -> &'static Routes<Shared> {
+    static ROUTES: SharedRoutes<Shared> = SharedRoutes::new();
+    ROUTES.get_or_init(routes)
+}
 
 fn routes() -> Routes<Shared> {
     Routes::new()

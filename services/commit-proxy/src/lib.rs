@@ -55,7 +55,7 @@ use crate::meters::Meters;
 /// What the endpoints look like.
 #[must_use]
 pub fn openapi() -> utoipa::openapi::OpenApi {
-    http::ROUTES.openapi()
+    http::shared_routes().openapi()
 }
 
 /// Serves until a peer of its epoch fails or it is asked to stop.
@@ -71,7 +71,7 @@ async fn run(host: Host, config: Config) -> Exit {
         Err(error) => return Exit::failure(format!("metrics: {error}")),
     };
     let (handle, events) = Mailbox::new("the commit proxy", QUEUE);
-    let routes = http::ROUTES.clone().with_state(http::Shared::new(handle));
+    let routes = http::shared_routes().clone().with_state(http::Shared::new(handle));
     let work = drive(context, config.limits, meters, events);
     host.run_component(routes, config.foreman, work).await
 }

@@ -45,7 +45,10 @@ pub(crate) type Shared = Arc<Node>;
 pub(crate) type Served<T> = Result<(HeaderMap, Json<T>), Failure>;
 
 /// Every route, still without its state.
-pub(crate) static ROUTES: SharedRoutes<Shared> = SharedRoutes::new(routes);
+pub(crate) fn shared_routes() -> &'static Routes<Shared> {
+    static ROUTES: SharedRoutes<Shared> = SharedRoutes::new();
+    ROUTES.get_or_init(routes)
+}
 
 fn routes() -> Routes<Shared> {
     Routes::new()

@@ -87,7 +87,7 @@ const EVENTS: usize = 64;
 /// The document of the coordinator's API.
 #[must_use]
 pub fn openapi() -> utoipa::openapi::OpenApi {
-    http::ROUTES.openapi()
+    http::shared_routes().openapi()
 }
 
 /// Runs a coordinator until it is asked to stop or something ends it.
@@ -127,7 +127,7 @@ async fn start(host: Host, config: Config, disk: Arc<dyn Disk>) -> Exit {
     context.set_check("bootstrap", Err("not decided".to_owned()));
     let (events, received) = mpsc::channel(EVENTS);
     let node = Node::new(context.clone(), cluster, foreman, identity, events);
-    let routes = http::ROUTES.clone().with_state(Arc::clone(&node));
+    let routes = http::shared_routes().clone().with_state(Arc::clone(&node));
 
     // The routes are served during the bootstrap, because the peers' bootstraps depend on them.
     let main = async move {

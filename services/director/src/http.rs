@@ -66,7 +66,10 @@ const MEMBERS_REFUSALS: &[ErrorCode] = &[
     ErrorCode::CommitUnknownResult,
 ];
 
-pub(crate) static ROUTES: SharedRoutes<DirectorHandle> = SharedRoutes::new(routes);
+pub(crate) fn shared_routes() -> &'static Routes<DirectorHandle> {
+    static ROUTES: SharedRoutes<DirectorHandle> = SharedRoutes::new();
+    ROUTES.get_or_init(routes)
+}
 
 fn routes() -> Routes<DirectorHandle> {
     Routes::new()

@@ -73,7 +73,7 @@ use crate::epoch::handle::DirectorHandle;
 /// The director's OpenAPI document.
 #[must_use]
 pub fn openapi() -> utoipa::openapi::OpenApi {
-    http::ROUTES.openapi()
+    http::shared_routes().openapi()
 }
 
 /// Stands by, and then serves one epoch. The exit says why it ended.
@@ -85,7 +85,7 @@ pub fn serve(host: Host, config: Config) -> Serving {
 async fn run(host: Host, config: Config) -> Exit {
     let context = host.context();
     let handle = DirectorHandle::new(context.clone());
-    let routes = http::ROUTES.clone().with_state(handle.clone());
+    let routes = http::shared_routes().clone().with_state(handle.clone());
     host.run(routes, direct(context, config, handle)).await
 }
 

@@ -94,7 +94,10 @@ const FAILS_AFTER: u32 = 2;
 /// How an order or an announcement may be refused.
 const WORKER: &[ErrorCode] = &[ErrorCode::DuplicateName, ErrorCode::NotReady, ErrorCode::Forbidden];
 
-static ROUTES: SharedRoutes<Handle> = SharedRoutes::new(routes_of);
+fn shared_routes() -> &'static Routes<Handle> {
+    static ROUTES: SharedRoutes<Handle> = SharedRoutes::new();
+    ROUTES.get_or_init(routes_of)
+}
 
 fn routes_of() -> Routes<Handle> {
     Routes::new()
@@ -111,13 +114,13 @@ fn routes_of() -> Routes<Handle> {
 }
 
 pub(crate) fn routes(handle: Handle) -> Routes {
-    ROUTES.clone().with_state(handle)
+    shared_routes().clone().with_state(handle)
 }
 
 /// The foreman's OpenAPI document.
 #[must_use]
 pub fn openapi() -> utoipa::openapi::OpenApi {
-    ROUTES.openapi()
+    shared_routes().openapi()
 }
 
 /// The node's workers.

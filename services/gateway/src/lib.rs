@@ -76,8 +76,9 @@ async fn run(host: Host, mut config: Config, etcd: Option<EtcdPort>) -> Exit {
         Ok(gateway) => gateway,
         Err(error) => return Exit::failure(format!("cannot register metrics: {error}")),
     };
-    let routes =
-        http::routes::ROUTES.clone().with_state(http::state::HttpGateway::start(gateway.clone()));
+    let routes = http::routes::shared_routes()
+        .clone()
+        .with_state(http::state::HttpGateway::start(gateway.clone()));
     let main = |shell| async move {
         let etcd = etcd.map(|port| etcd::serve(&gateway, shell, port));
         context.stopping().await;

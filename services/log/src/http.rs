@@ -23,7 +23,10 @@ const PULL: &[ErrorCode] =
     &[ErrorCode::NotFound, ErrorCode::TransactionTooOld, ErrorCode::Overloaded, ErrorCode::Damaged];
 
 /// The endpoints and who may call them.
-pub(crate) static ROUTES: SharedRoutes<Handle> = SharedRoutes::new(routes);
+pub(crate) fn shared_routes() -> &'static Routes<Handle> {
+    static ROUTES: SharedRoutes<Handle> = SharedRoutes::new();
+    ROUTES.get_or_init(routes)
+}
 
 fn routes() -> Routes<Handle> {
     Routes::new()

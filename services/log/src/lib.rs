@@ -53,7 +53,7 @@ pub use refusal::Refusal;
 /// What the endpoints look like.
 #[must_use]
 pub fn openapi() -> utoipa::openapi::OpenApi {
-    http::ROUTES.openapi()
+    http::shared_routes().openapi()
 }
 
 /// Serves until it is asked to stop or the disk fails.
@@ -66,7 +66,7 @@ async fn start(host: Host, config: Config, disk: Arc<dyn Disk>) -> Exit {
     let context = host.context();
     context.set_directory(&config.directory);
     let (handle, mut commands) = Mailbox::new("the log", config.limits.commands);
-    let routes = http::ROUTES.clone().with_state(handle);
+    let routes = http::shared_routes().clone().with_state(handle);
     let main = async move {
         tokio::select! {
             biased;

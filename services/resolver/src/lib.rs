@@ -29,7 +29,7 @@ use crate::driver::{QUEUE, drive};
 /// What the endpoints look like.
 #[must_use]
 pub fn openapi() -> utoipa::openapi::OpenApi {
-    http::ROUTES.openapi()
+    http::shared_routes().openapi()
 }
 
 /// Serves until it is asked to stop.
@@ -41,7 +41,7 @@ pub fn serve(host: Host, config: Config) -> Serving {
 async fn run(host: Host, config: Config) -> Exit {
     let context = host.context();
     let (handle, events) = Mailbox::new("the resolver", QUEUE);
-    let routes = http::ROUTES.clone().with_state(handle);
+    let routes = http::shared_routes().clone().with_state(handle);
     let work = async move {
         drive(context, config.limits, events).await;
         Exit::clean()

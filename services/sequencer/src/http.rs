@@ -14,7 +14,10 @@ use utoipa_axum::routes;
 use crate::driver::{Event, Handle};
 
 /// The endpoints and who may call them.
-pub(crate) static ROUTES: SharedRoutes<Handle> = SharedRoutes::new(routes);
+pub(crate) fn shared_routes() -> &'static Routes<Handle> {
+    static ROUTES: SharedRoutes<Handle> = SharedRoutes::new();
+    ROUTES.get_or_init(routes)
+}
 
 fn routes() -> Routes<Handle> {
     Routes::new()

@@ -110,7 +110,7 @@ pub use refusal::{Breach, Refusal};
 /// What the endpoints look like.
 #[must_use]
 pub fn openapi() -> utoipa::openapi::OpenApi {
-    routes::ROUTES.openapi()
+    routes::shared_routes().openapi()
 }
 
 /// Serves until it is asked to stop, or until its disk fails.
@@ -124,7 +124,7 @@ async fn start(host: Host, config: Config, disk: Arc<dyn Disk>) -> Exit {
     context.set_directory(&config.directory);
     let (handle, mut commands) = Mailbox::new("the storage", config.limits.commands);
     let sender = handle.sender();
-    let routes = routes::ROUTES.clone().with_state(handle);
+    let routes = routes::shared_routes().clone().with_state(handle);
     let main = async move {
         let work = startup::run(context.clone(), config, disk, sender, &mut commands);
         tokio::select! {

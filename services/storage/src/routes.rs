@@ -39,7 +39,10 @@ fn reading<T: Fails>(routes: T) -> T {
 }
 
 /// The endpoints and who may call them.
-pub(crate) static ROUTES: SharedRoutes<Handle> = SharedRoutes::new(routes);
+pub(crate) fn shared_routes() -> &'static Routes<Handle> {
+    static ROUTES: SharedRoutes<Handle> = SharedRoutes::new();
+    ROUTES.get_or_init(routes)
+}
 
 fn routes() -> Routes<Handle> {
     Routes::new()

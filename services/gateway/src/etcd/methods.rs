@@ -85,9 +85,9 @@ macro_rules! method {
     };
 }
 
-/// The most frequent methods come first.
+/// The most frequent methods come first. A static would make the unit tests compile every handler.
 #[rustfmt::skip]
-pub(super) static METHODS: [Method; 28] = [
+pub(super) const METHODS: &[Method] = &[
     method!(encoding "/etcdserverpb.KV/Range", "/v3/kv/range", kv::range_output::range),
     method!(unary "/etcdserverpb.KV/Put", "/v3/kv/put", kv::put),
     method!(unary "/etcdserverpb.KV/Txn", "/v3/kv/txn", kv::txn),
