@@ -252,8 +252,8 @@ fn of_newcomer(view: &View<'_>, store: StoreId, service: &ServiceRef) -> Vec<Cha
 
 /// Why a newcomer is not wanted any more.
 fn unwanted(view: &View<'_>, store: StoreId, service: &ServiceRef) -> Option<String> {
-    if view.gone(store) >= view.patience() {
-        return Some(format!("it has been gone for {} s", view.gone(store).as_secs()));
+    if let Some(why) = view.should_leave(store) {
+        return Some(format!("it {why}"));
     }
     if view.is_stalled(store) {
         return Some(format!(

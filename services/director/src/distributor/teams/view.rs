@@ -226,16 +226,14 @@ impl View<'_> {
         self.gone(store) >= self.patience() || self.is_wiped(store)
     }
 
-    /// Returns true if a member is silent, its foreman reports that its directory is gone, and its node can take a new copy.
-    ///
-    /// Newcomers are not included. Their copy then stalls, which keeps further ones away from a node that loses its data.
+    /// Returns true if a storage is silent, its foreman reports that its directory is gone, and its node can take a new copy.
     fn is_wiped(&self, store: StoreId) -> bool {
         if !self.gone.contains_key(&store) || self.statuses.contains_key(&store) {
             return false;
         }
-        let mut members = self.teams().flat_map(|team| &team.members);
-        let Some(member) = members.find(|member| member.store == store) else { return false };
-        let ServiceRef { name, node } = &member.service;
+        let mut storages = self.teams().flat_map(StorageTeam::everybody);
+        let Some((_, service)) = storages.find(|(it, _)| *it == store) else { return false };
+        let ServiceRef { name, node } = service;
 
         // A storage in a container of its own is unknown to the foreman until it has started.
         let report = self.nodes.node(node);
