@@ -483,6 +483,15 @@ pub struct Members {
     pub stamp: Stamp,
 }
 
+/// A coordinator's confirmation that it votes and is in contact with the leader.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Voter {
+    /// The id of the Raft group.
+    pub group: GroupId,
+    /// The newest configuration that it has applied.
+    pub stamp: Stamp,
+}
+
 /// The address of a coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CoordinatorContact {
@@ -540,6 +549,8 @@ pub const ACCEPT: Endpoint<AcceptRequest, Accepted> = Endpoint::post("/v1/ballot
 pub const CHOSEN: Endpoint<AcceptRequest, Accepted> = Endpoint::post("/v1/ballots/chosen");
 /// `GET /v1/cluster/health`.
 pub const HEALTH: Endpoint<Nothing, ClusterHealth> = Endpoint::get("/v1/cluster/health");
+/// `GET /v1/voter`. Release 0.2.0 does not have it.
+pub const VOTER: Endpoint<Nothing, Voter> = Endpoint::get("/v1/voter");
 /// `GET /v1/config`.
 pub const CONFIG: Endpoint<Nothing, SystemConfig<ServiceRef>> = Endpoint::get("/v1/config");
 /// `GET /v1/members`.

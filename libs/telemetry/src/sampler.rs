@@ -24,8 +24,16 @@ pub(crate) const BACKUP: &str = "backup.";
 
 /// Routes that many callers ask all the time and that say nothing about a user's request. A trace
 /// that begins at one of them, or below it, is never sampled.
-pub const QUIET_ROUTES: [&str; 7] =
-    ["/livez", "/readyz", "/version", "/metrics", "/openapi.json", "/v1/info", "/v1/monitor"];
+pub const QUIET_ROUTES: [&str; 8] = [
+    "/livez",
+    "/readyz",
+    "/rejoined",
+    "/version",
+    "/metrics",
+    "/openapi.json",
+    "/v1/info",
+    "/v1/monitor",
+];
 
 /// How a trace begins, as far as sampling cares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -14,6 +14,7 @@ mod nodes;
 mod raft;
 mod status;
 mod users;
+mod voter;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -84,6 +85,7 @@ fn routes() -> Routes<Shared> {
         .administrator(routes!(members::remove).fails(LED).fails(members::REFUSALS))
         .administrator(routes!(members::order).fails(LED).fails(members::REFUSALS))
         .observer(routes!(health::health))
+        .service(routes!(voter::voter).fails(&[ErrorCode::NotReady]))
         .service(
             routes!(members::join)
                 .fails(LED)

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::access::Gatekeeper;
 use crate::cluster::{
-    Coordinators, Observer, Readiness, ReleaseCache, export_diagnosis, start_backups,
+    Coordinators, Observer, Readiness, RejoinProbe, ReleaseCache, export_diagnosis, start_backups,
 };
 use crate::config::{Config, EtcdPort};
 use crate::core::admission::WriteGate;
@@ -34,6 +34,7 @@ struct Inner {
     gatekeeper: Arc<Gatekeeper>,
     engine: Engine,
     observer: Arc<Observer>,
+    rejoin: Arc<RejoinProbe>,
     requests: Arc<Semaphore>,
     write_gate: WriteGate,
 }
@@ -68,6 +69,7 @@ impl Gateway {
         export_diagnosis(&observer);
         Ok(Gateway(Arc::new(Inner {
             engine,
+            rejoin: RejoinProbe::new(Arc::clone(&observer), config.foreman.is_some()),
             observer,
             requests: Arc::new(Semaphore::new(config.requests)),
             write_gate: WriteGate::default(),
@@ -108,6 +110,10 @@ impl Gateway {
 
     pub(crate) fn readiness(&self) -> &Readiness {
         &self.0.observer.readiness
+    }
+
+    pub(crate) fn rejoin(&self) -> &Arc<RejoinProbe> {
+        &self.0.rejoin
     }
 
     pub(crate) fn observer(&self) -> &Observer {

@@ -68,6 +68,9 @@ pub(super) fn own_status(node: &Node, group: Option<&Group>) -> Status {
         .filter(|_| !is_ready && state.failed_epochs() > 1)
         .map(|cause| format!("the previous epoch failed: {cause}"));
     let no_leader = leader.is_none().then(|| "the coordinators have no leader".to_owned());
+    let no_quorum = group
+        .has_lost_quorum()
+        .then(|| "no majority of the coordinators responds to the leader".to_owned());
     Status {
         service,
         cluster: node.env.cluster.cluster_id,
@@ -85,7 +88,7 @@ pub(super) fn own_status(node: &Node, group: Option<&Group>) -> Status {
         // A leader vouches for the director that it sees; a follower only passes on what is agreed.
         ready: is_ready && leader.is_some() && (is_watched || !is_leader),
         config_version: state.config_version(),
-        problem: view.problem.or(waiting).or(no_leader).or(failing),
+        problem: view.problem.or(waiting).or(no_leader).or(no_quorum).or(failing),
         director: state.appointed.clone(),
         leader,
         warnings,

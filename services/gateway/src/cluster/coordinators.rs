@@ -12,6 +12,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::interval;
 
+use super::wording::RECOVER;
+
 /// The time limit for a query to a coordinator or director.
 pub(crate) const ASK: Duration = Duration::from_millis(700);
 /// The time limit for a configuration change.
@@ -43,6 +45,17 @@ impl Coordinators {
     /// stalled still responds, but with the epoch and the director of the moment it stalled.
     pub(crate) async fn status(&self, epoch: Epoch) -> Result<coordinator::Status, Failure> {
         Ok(self.ask_until(&coordinator::STATUS, |status| status.body.epoch >= epoch).await?.body)
+    }
+
+    /// Returns the report of any coordinator that cannot start without a manual recovery.
+    ///
+    /// Only a coordinator that is starting examines the disks. One that has kept running knows only that it has no majority.
+    pub(super) async fn request_for_operator(&self) -> Option<String> {
+        let request = |status: &Answered<coordinator::Status>| {
+            let what = status.body.bootstrap.waiting_for.as_ref()?;
+            what.contains(RECOVER).then(|| format!("{} is waiting for {what}", status.body.service))
+        };
+        request(&self.ask_until(&coordinator::STATUS, |it| request(it).is_some()).await.ok()?)
     }
 
     async fn ask_until<T: DeserializeOwned>(

@@ -16,12 +16,14 @@ use plinth_system_config::{NodeState, RecoveryPhase};
 use plinth_types::{Epoch, NodeId, ServiceRef};
 
 use super::remedies::{Inventory, in_order};
-use super::wording::{CRITICAL, INFO, WARNING, are, list};
+use super::wording::{CRITICAL, INFO, RECOVER, WARNING, are, list};
 
 /// A recovery is routine for this many milliseconds. After that, status reports what it is waiting for.
 const ROUTINE_MS: u64 = 5_000;
 
 const STOPPED: &str = "commits are not accepted";
+/// Identifies the sentence about a team that lacks a copy.
+const AVAILABLE: &str = " are available";
 
 /// Everything that a gateway has found out about the cluster.
 #[derive(Clone, Debug)]
@@ -37,6 +39,12 @@ pub(crate) struct Observation {
     pub(crate) director: Option<director::Status>,
     /// The result of the gateway's own read; none if it was not worth trying.
     pub(crate) probe: Option<Result<(), String>>,
+    /// The shortcomings of the copies that the gateway has found, and that the director does not report yet.
+    pub(crate) surveyed: Vec<String>,
+    /// The reason why the state of the copies is unknown.
+    pub(crate) unverified: Option<String>,
+    /// The report of a coordinator that waits for a manual recovery.
+    pub(crate) request_for_operator: Option<String>,
     /// Problems with identity providers.
     pub(crate) issuers: Vec<String>,
     /// Findings about the backup and the restore in progress.
@@ -51,7 +59,7 @@ pub(crate) struct Observation {
 
 /// How the director describes a shortcoming of a running epoch.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Shortcoming {
+enum Shortcoming {
     Unavailable,
     Redundancy,
     Disk,
@@ -61,7 +69,7 @@ pub(super) enum Shortcoming {
 
 impl Shortcoming {
     /// Directors of all releases report these as sentences. Any other sentence is about a slow or partly connected node.
-    pub(super) fn of(sentence: &str) -> Shortcoming {
+    fn of(sentence: &str) -> Shortcoming {
         let has = |phrases: &[&str]| phrases.iter().any(|phrase| sentence.contains(phrase));
         if sentence.starts_with("shard ") {
             Shortcoming::Unavailable
@@ -117,12 +125,44 @@ impl Observation {
         self.probe == Some(Ok(()))
     }
 
+    pub(super) fn lacks_copy(&self) -> bool {
+        self.sentences().any(|it| it.contains(AVAILABLE))
+    }
+
+    /// Returns true if the coordinator reports an obstacle to the recovery, and no finding would suggest a manual one.
+    pub(super) fn is_stalled_without_advice(&self) -> bool {
+        let problem = self.coordinator.as_ref().and_then(|it| it.problem.as_ref());
+        !self.is_epoch_ready()
+            && !self.has_lost_quorum()
+            && !self.is_recovery_routine()
+            && problem.is_some_and(|it| !it.contains(RECOVER))
+    }
+
+    fn is_recovery_routine(&self) -> bool {
+        self.census().and_then(|it| it.recovering_ms).is_some_and(|ms| ms < ROUTINE_MS)
+    }
+
+    /// Adds the faults that the coordinators cannot see, because the services still run or their last reports have not expired.
+    pub(crate) fn amend(&self, health: &mut ClusterHealth) {
+        let mut reasons = self.shortcomings(Shortcoming::Disk);
+        reasons.extend(self.shortcomings(Shortcoming::Damage));
+        if health.healthy {
+            reasons.extend(self.sentences().filter(|it| it.contains(AVAILABLE)));
+            reasons.extend(self.unverified.as_deref());
+            reasons.extend((!self.serves()).then_some("the copies cannot be verified now"));
+        }
+
+        health.reasons.extend(reasons.into_iter().map(str::to_owned));
+        health.healthy &= health.reasons.is_empty();
+    }
+
     /// Returns the status without the releases and the notice about the format level.
     pub(crate) fn into_status(self) -> ClusterStatus {
         let findings = self.findings();
         let ready = self.is_epoch_ready() && self.serves();
         let notices = self.notices();
-        let is_degraded = self.director.as_ref().is_some_and(|it| !it.degraded.is_empty())
+        let is_degraded = self.sentences().next().is_some()
+            || self.unverified.is_some()
             || self.lacks_coordinator();
         let health = if self.serves() {
             if is_degraded || self.has_lost_quorum() { "degraded" } else { "ready" }
@@ -167,6 +207,7 @@ impl Observation {
             .extend(self.nodes.iter().flat_map(|it| &it.nodes).flat_map(|it| self.restarts(it)));
         findings.extend(self.unavailable_shards());
         findings.extend(self.last_copies());
+        findings.extend(self.config_majority());
         findings.extend(self.recovery());
         findings.extend(self.cut_off().filter(|_| !self.has_lost_quorum()));
         findings.extend(self.damage());
@@ -177,6 +218,9 @@ impl Observation {
         }
         findings.extend(self.overload());
         findings.extend(self.redundancy().filter(|_| !is_explained));
+        findings.extend(self.unverified.iter().map(|reason| {
+            self.finding("waiting", INFO, format!("the copies are not verified yet: {reason}"))
+        }));
         if self.is_epoch_ready() {
             let stalled = self.director.iter().flat_map(|director| &director.stalled);
             let problem = self.coordinator.iter().flat_map(|status| &status.problem);
@@ -216,9 +260,13 @@ impl Observation {
         Finding { kind, severity, nodes, cause, effect: None, action: None }
     }
 
+    fn sentences(&self) -> impl Iterator<Item = &str> {
+        let reported = self.director.iter().flat_map(|director| &director.degraded);
+        reported.chain(&self.surveyed).map(String::as_str)
+    }
+
     fn shortcomings(&self, wanted: Shortcoming) -> Vec<&str> {
-        let all = self.director.iter().flat_map(|director| &director.degraded);
-        all.map(String::as_str).filter(|sentence| Shortcoming::of(sentence) == wanted).collect()
+        self.sentences().filter(|sentence| Shortcoming::of(sentence) == wanted).collect()
     }
 
     fn unreachable(&self) -> Option<Finding> {
@@ -318,16 +366,18 @@ impl Observation {
         if self.is_epoch_ready() || self.has_lost_quorum() {
             return None;
         }
-        let is_recent = |census: &Census| census.recovering_ms.is_some_and(|ms| ms < ROUTINE_MS);
-        let is_routine = self.census().is_some_and(is_recent);
         let stalled = self.director.iter().flat_map(|director| &director.stalled);
-        let obstacles: Vec<&str> =
-            stalled.chain(&coordinator.problem).map(String::as_str).collect();
-        if !is_routine && !obstacles.is_empty() {
-            let finding = self.finding("recovery_stalled", CRITICAL, obstacles.join("; "));
-            let action = "start or repair what the recovery waits for";
+        let obstacles = stalled.chain(&coordinator.problem).chain(&self.request_for_operator);
+        let obstacles = obstacles.map(String::as_str).collect::<Vec<_>>().join("; ");
+        if !self.is_recovery_routine() && !obstacles.is_empty() {
+            let mut action = "start or repair what the recovery waits for".to_owned();
+            if obstacles.contains(RECOVER) {
+                action += "; if that is impossible, run `plinth recover`";
+            }
+            let finding = self.finding("recovery_stalled", CRITICAL, obstacles);
             return Some(finding.effect(STOPPED).action(action));
         }
+
         let mut action = None;
         let cause = match &coordinator.director {
             Some(director) if coordinator.ready_epoch == coordinator.epoch => {
@@ -375,7 +425,7 @@ self.finding("shard_unavailable", CRITICAL, shards.join("; "))
         }
         // Every log and storage keeps the configuration, so its team never has the last copy.
         let is_last = |it: &&str| {
-            it.starts_with("1 of ") && it.contains(" are available") && !it.contains(" tag 0 ")
+            it.starts_with("1 of ") && it.contains(AVAILABLE) && !it.contains(" tag 0 ")
         };
         let shards: Vec<&str> =
             self.shortcomings(Shortcoming::Redundancy).into_iter().filter(is_last).collect();
@@ -392,6 +442,19 @@ self.finding("shard_unavailable", CRITICAL, shards.join("; "))
         Some(finding.effect("one more failure can lose these keys").action(action))
     }
 
+    /// Reports a config team that has lost its majority while the epoch continues. Only a recovery would stall on that.
+    fn config_majority(&self) -> Option<Finding> {
+        let sentence = self.sentences().find(|it| it.contains(" copies of tag 0 are available"))?;
+        let present: usize = sentence.split(' ').next()?.parse().ok()?;
+        let absent = sentence.matches(" is not)").count();
+        (absent >= present && !self.has_lost_quorum()).then(|| {
+            let cause = format!("the config team has no majority: {sentence}");
+            self.finding("config_team_unavailable", CRITICAL, cause)
+                .effect("no copy can be rebuilt, and the next recovery will stop commits")
+                .action("start the missing storages; if they are lost for good, end the epoch with `POST /v1/recoveries`, then run `plinth recover`")
+        })
+    }
+
     /// Returns the advice for missing copies if a repair is in progress or cannot begin.
     fn repair_advice(&self) -> Option<&'static str> {
         let lacking = self.shortcomings(Shortcoming::Redundancy);
@@ -406,10 +469,19 @@ self.finding("shard_unavailable", CRITICAL, shards.join("; "))
 
     fn damage(&self) -> Option<Finding> {
         let damaged = self.shortcomings(Shortcoming::Damage);
+
+        // With several shards these may be of different teams, but the precaution does no harm.
+        let may_be_all = self.census().is_some_and(|it| damaged.len() >= it.replication as usize)
+            || damaged.iter().any(|it| it.ends_with("with no majority"));
+        let action = if may_be_all {
+            "every copy may be damaged: first take a backup, or stop the nodes and copy their data directories; then check the hardware and run `plinth check`; if no copy passes, restore from a backup"
+        } else {
+            "check the node's hardware, then run `plinth check`; if no other copy is left, copy the data directories, and then restore from a backup"
+        };
         (!damaged.is_empty()).then(|| {
             self.finding("replica_damaged", CRITICAL, damaged.join("; "))
                 .effect("the replica is rebuilt if a verified copy exists")
-                .action("check the node's hardware, then run `plinth check`; if no other copy is left, restore from a backup")
+                .action(action)
         })
     }
 

@@ -84,7 +84,7 @@ pub(crate) fn export_diagnosis(observer: &Arc<Observer>) {
                 observer.readiness.topology().map(|it| it.live.recorded.config.format_level);
             gauges.format_level.set(level.map_or(0, i64::from));
             let scope = observer.context.scope().clone();
-            let update = async move { gauges.show(observer.observe_with_nodes().await) };
+            let update = async move { gauges.show(observer.observe().await) };
             let _ = timeout(WAIT, scope.spawn("diagnosis", update)).await;
         }
         .boxed()

@@ -2,12 +2,14 @@
 
 mod backups;
 mod coordinators;
+mod copies;
 mod diagnosis;
 mod etcd_members;
 mod format_level;
 mod metrics;
 mod observer;
 mod readiness;
+mod rejoin;
 mod releases;
 mod remedies;
 mod traffic;
@@ -20,5 +22,6 @@ pub(crate) use etcd_members::{EtcdEndpoint, EtcdMembers, EtcdSurvey};
 pub(crate) use metrics::export_diagnosis;
 pub(crate) use observer::Observer;
 pub(crate) use readiness::Readiness;
+pub(crate) use rejoin::RejoinProbe;
 pub(crate) use releases::ReleaseCache;
 pub(crate) use traffic::TrafficHistory;

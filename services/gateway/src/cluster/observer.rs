@@ -2,13 +2,17 @@
 
 use std::sync::Arc;
 
+use futures::future::join;
+use plinth_api::coordinator::Nodes;
 use plinth_api::gateway::ClusterStatus;
 use plinth_api::{Nothing, Target, coordinator, director};
 use plinth_backup::Agent;
 use plinth_service::Context;
+use plinth_system_config::Stamp;
 
 use super::coordinators::{ASK, Coordinators};
-use super::diagnosis::{Observation, Shortcoming};
+use super::copies::CopySurvey;
+use super::diagnosis::Observation;
 use super::readiness::Readiness;
 use super::releases::ReleaseCache;
 use super::{backups, format_level, version_digits};
@@ -26,36 +30,40 @@ pub(crate) struct Observer {
 impl Observer {
     /// Returns the response of `/v1/status`.
     pub(crate) async fn status(&self) -> ClusterStatus {
-        let inventory = async {
-            let nodes = self.coordinators.ask(&coordinator::NODES).await.ok()?.body;
-            let releases = self.releases.resolve(self.context.peers(), &nodes.nodes).await;
-            Some((nodes, releases))
+        let mut releases = Vec::new();
+        let nodes = async {
+            let nodes = self.nodes().await?;
+            releases = self.releases.resolve(self.context.peers(), &nodes.nodes).await;
+            Some(nodes)
         };
-        let (seen, inventory) = futures::future::join(self.observe(), inventory).await;
-        let (nodes, releases) = inventory.unzip();
+        let (seen, nodes) = join(self.ask_services(), nodes).await;
+        let seen = combine(seen, nodes);
+
         let topology = self.readiness.topology();
-        let reports = nodes.as_ref().map(|it| it.nodes.as_slice());
+        let reports = seen.nodes.as_ref().map(|it| it.nodes.as_slice());
         let notice =
             topology.as_ref().and_then(|it| format_level::notice(&it.live.recorded, reports));
-        let mut status = Observation { nodes, topology, ..seen }.into_status();
+        let mut status = Observation { topology, ..seen }.into_status();
         status.notices.extend(notice);
         status.notices.extend(version_digits::notice(self.readiness.probed_version()));
-        status.releases = releases.unwrap_or_default();
+        status.releases = releases;
         status
     }
 
     /// Returns an observation with all that the findings depend on.
-    pub(crate) async fn observe_with_nodes(&self) -> Observation {
-        let (seen, nodes) =
-            futures::future::join(self.observe(), self.coordinators.ask(&coordinator::NODES)).await;
-        Observation { nodes: nodes.ok().map(|response| response.body), ..seen }
+    pub(crate) async fn observe(&self) -> Observation {
+        let (seen, nodes) = join(self.ask_services(), self.nodes()).await;
+        combine(seen, nodes)
     }
 
-    /// Queries the coordinators and the director, and tries a read. Every step has a time limit.
-    pub(crate) async fn observe(&self) -> Observation {
+    async fn nodes(&self) -> Option<Nodes> {
+        Some(self.coordinators.ask(&coordinator::NODES).await.ok()?.body)
+    }
+
+    /// Queries the coordinators, the director and the storages, and tries a read. Every step has a time limit.
+    async fn ask_services(&self) -> (Observation, Option<CopySurvey>) {
         let ((coordinator, director), health) =
-            futures::future::join(self.statuses(), self.coordinators.ask(&coordinator::HEALTH))
-                .await;
+            join(self.statuses(), self.coordinators.ask(&coordinator::HEALTH)).await;
         let backups = self.backups.last_status().unwrap_or_default();
         let mut seen = Observation {
             node: self.context.service().node.clone(),
@@ -64,6 +72,9 @@ impl Observer {
             health: health.ok().map(|response| response.body),
             director,
             probe: None,
+            surveyed: Vec::new(),
+            unverified: None,
+            request_for_operator: None,
             issuers: (self.issuers)(),
             backups: backups::findings(&backups, self.context.runtime().unix_ms()),
             is_restoring: self
@@ -73,19 +84,40 @@ impl Observer {
             nodes: None,
             topology: None,
         };
+
         // An open epoch goes on serving without the coordinators.
         if !seen.is_restoring && (seen.is_epoch_ready() || seen.is_open() && seen.has_lost_quorum())
         {
-            seen.probe = Some(self.readiness.serves().await);
+            let (probe, copies) = join(self.readiness.serves(), self.survey(&seen)).await;
+
+            // A gateway that is cut off cannot judge the copies.
+            let copies = if probe.is_ok() { copies } else { Ok(None) };
+            seen.probe = Some(probe);
+            seen.unverified = copies.as_ref().err().cloned();
+            return (seen, copies.ok().flatten());
         }
-        seen
+
+        if seen.is_stalled_without_advice() {
+            seen.request_for_operator = self.coordinators.request_for_operator().await;
+        }
+        (seen, None)
     }
 
-    /// Describes each node whose disk is below its reserve. The coordinators cannot see this, because its services still run.
-    pub(crate) async fn full_disks(&self) -> Vec<String> {
-        let (_, director) = self.statuses().await;
-        let degraded = director.into_iter().flat_map(|director| director.degraded);
-        degraded.filter(|sentence| Shortcoming::of(sentence) == Shortcoming::Disk).collect()
+    /// Asks the storages for their copies, unless the director already reports one as missing.
+    async fn survey(&self, seen: &Observation) -> Result<Option<CopySurvey>, String> {
+        let Some(status) = seen.coordinator.as_ref().filter(|_| !seen.lacks_copy()) else {
+            return Ok(None);
+        };
+        let stamp = Stamp { epoch: status.epoch, config_version: status.config_version };
+        let topology = self.readiness.topology_since(stamp).await?;
+        let (peers, index) = (self.context.peers(), topology.live.index);
+        let copies = CopySurvey::take(peers, topology).await?;
+
+        // A member that has just handed its copy on would look as if it had lost it.
+        match self.readiness.topology().filter(|it| it.live.index != index) {
+            Some(newer) => CopySurvey::take(peers, newer).await.map(Some),
+            None => Ok(Some(copies)),
+        }
     }
 
     async fn statuses(&self) -> (Option<coordinator::Status>, Option<director::Status>) {
@@ -97,4 +129,12 @@ impl Observer {
         let director = peers.call(&target, &director::STATUS, &Nothing {}, None, ASK).await;
         (coordinator, director.ok())
     }
+}
+
+/// Adds the nodes' reports to an observation, and the shortcomings that the director has not reported yet.
+fn combine((seen, copies): (Observation, Option<CopySurvey>), nodes: Option<Nodes>) -> Observation {
+    let reports = nodes.as_ref().map_or(&[][..], |it| &it.nodes);
+    let mut surveyed = copies.map(|it| it.shortcomings(reports)).unwrap_or_default();
+    surveyed.retain(|sentence| seen.director.iter().all(|it| !it.degraded.contains(sentence)));
+    Observation { surveyed, nodes, ..seen }
 }

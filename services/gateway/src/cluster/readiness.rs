@@ -12,7 +12,9 @@ use futures::FutureExt as _;
 use futures::future::{select_ok, try_join};
 use plinth_client::{ClientError, Database, Feature, Topology};
 use plinth_service::Context;
+use plinth_system_config::Stamp;
 use plinth_types::{Key, KeyRange, Tag, Version};
+use tokio::time::timeout;
 
 /// The name of the check in `/readyz`.
 const CHECK: &str = "cluster";
@@ -61,6 +63,15 @@ impl Readiness {
     /// Returns the newest topology that the gateway has received.
     pub(crate) fn topology(&self) -> Option<Arc<Topology>> {
         self.database.topology()
+    }
+
+    /// Returns a topology whose configuration is at least `stamp`, waiting briefly for it to arrive.
+    pub(super) async fn topology_since(&self, stamp: Stamp) -> Result<Arc<Topology>, String> {
+        let mut layouts = self.database.layouts();
+        let arrival =
+            layouts.wait_for(|it| it.as_ref().is_some_and(|it| it.live.recorded.stamp() >= stamp));
+        let topology = timeout(WITHIN, arrival).await.ok().and_then(|it| it.ok()?.clone());
+        topology.ok_or_else(|| "the gateway has not received the latest layout".to_owned())
     }
 
     /// Waits until the layout shows every feature of a format level in effect.

@@ -9,7 +9,7 @@ use plinth_api::nodes::ListedNode;
 use plinth_system_config::{Coordinator, NodeState, NodeStateError};
 use plinth_types::{NodeId, ServiceKind, ServiceRef};
 
-use super::wording::{INFO, are};
+use super::wording::{INFO, WARNING, are};
 
 /// The smallest group of coordinators that survives a failure.
 const TOLERANT_GROUP: usize = 3;
@@ -57,11 +57,25 @@ impl Inventory<'_> {
         Some((node, steps))
     }
 
-    /// Returns the notices about drains and about a group of coordinators that is too small.
+    /// Returns the notices about drains, removed nodes that run, and a group of coordinators that is too small.
     pub(super) fn notices(&self, down: &[NodeId]) -> Vec<Finding> {
         let draining = self.nodes.ordered.iter().filter(|it| it.standing == NodeState::Draining);
         let drains = draining.map(|order| self.drain(order, down.contains(&order.node)));
-        drains.chain(self.few_coordinators()).collect()
+        let removed = self.nodes.nodes.iter().filter_map(|it| self.removed_but_running(&it.node));
+        drains.chain(removed).chain(self.few_coordinators()).collect()
+    }
+
+    fn removed_but_running(&self, node: &NodeId) -> Option<Finding> {
+        (self.order(node)?.standing == NodeState::Removed).then(|| Finding {
+            kind: "removed_node_running".to_owned(),
+            severity: WARNING.to_owned(),
+            nodes: vec![node.clone()],
+            cause: format!("{node} is running, although it was removed"),
+            effect: Some("it gets no copies or roles, even with a new disk".to_owned()),
+            action: Some(format!(
+                "stop {node}; to use it again instead, run `plinth nodes undrain {node}`"
+            )),
+        })
     }
 
     fn drain(&self, order: &ListedNode, is_down: bool) -> Finding {

@@ -4,6 +4,9 @@ pub(super) const CRITICAL: &str = "critical";
 pub(super) const WARNING: &str = "warning";
 pub(super) const INFO: &str = "info";
 
+/// Coordinators and directors of all releases name this command when they may need an operator.
+pub(super) const RECOVER: &str = "`plinth recover`";
+
 /// Formats names as `a, b and c`.
 pub(super) fn list(names: &[impl ToString]) -> String {
     let names: Vec<String> = names.iter().map(ToString::to_string).collect();

@@ -99,7 +99,10 @@ fn remains(
                 if recorded.config.sharding.unfinished_parents(tag).next().is_some() {
                     continue;
                 }
-                return Err(format!("{} has not reported its data for tag {tag}", member.service));
+                return Err(format!(
+                    "{} has not reported its data for tag {tag}; if it never returns, run `plinth recover` again",
+                    member.service
+                ));
             };
             if status.durable < status.version.min(status.known_committed) {
                 return Err(format!("{} is still flushing tag {tag}", member.service));

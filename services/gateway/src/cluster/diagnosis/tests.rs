@@ -44,6 +44,9 @@ fn healthy() -> Observation {
         }),
         director: Some(serde_json::from_value(director).unwrap()),
         probe: Some(Ok(())),
+        surveyed: Vec::new(),
+        unverified: None,
+        request_for_operator: None,
         issuers: Vec::new(),
         backups: Vec::new(),
         is_restoring: false,
@@ -224,6 +227,30 @@ const SITUATIONS: &[Situation] = &[
         "plinth check",
     ),
     (
+        "every replica damaged, which only the gateway knows so far",
+        |seen| {
+            let damage = |node| format!("storage-1@node-{node} cannot read part of its store");
+            seen.surveyed = [1, 2, 3].map(damage).into();
+        },
+        "degraded",
+        &["critical replica_damaged node-1 node-2 node-3"],
+        "first take a backup, or stop the nodes and copy their data directories",
+    ),
+    (
+        "copies unknown",
+        |seen| seen.unverified = Some("no layout".to_owned()),
+        "degraded",
+        &["info waiting"],
+        "the copies are not verified yet",
+    ),
+    (
+        "config team lost",
+        |seen| degrade(seen, "1 of 3 copies of tag 0 are available (a is not) (b is not)"),
+        "degraded",
+        &["critical config_team_unavailable", "warning under_replicated"],
+        "the next recovery will stop commits",
+    ),
+    (
         "copies in one zone",
         |seen| degrade(seen, "2 copies of tag 1 are in zone rack-1"),
         "degraded",
@@ -326,8 +353,8 @@ fn each_situation_is_reported_by_its_root_cause() {
         assert_eq!(status.ready, matches!(*health, "ready" | "degraded"), "{name}");
         let first = status.problems.first().map_or("", String::as_str);
         assert!(first.contains(phrase), "{name}: {first}");
-        let may_need_operator =
-            *name == "stalled recovery" || found.iter().any(|it| it.contains("no_quorum"));
+        let may_need_operator = matches!(*name, "stalled recovery" | "config team lost")
+            || found.iter().any(|it| it.contains("no_quorum"));
         assert_eq!(first.contains("plinth recover"), may_need_operator, "{name}");
         assert!(*name != "majority down" || status.phase == "unknown", "{}", status.phase);
     }

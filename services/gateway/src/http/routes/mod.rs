@@ -10,6 +10,7 @@ mod interactive;
 mod keys;
 mod leases;
 mod page;
+mod rejoined;
 mod transactions;
 mod watches;
 
@@ -34,6 +35,7 @@ fn routes() -> Routes<HttpGateway> {
         .merge(leases::routes())
         .merge(admin::routes())
         .merge(etcd_endpoint::routes())
+        .merge(rejoined::routes())
         .merge(page::routes())
         .document(document::with_suffixes)
         .document(document::with_optional_commit_body)

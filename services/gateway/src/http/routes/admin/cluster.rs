@@ -246,8 +246,7 @@ async fn health(State(gateway): State<HttpGateway>) -> Response {
                 health.reasons.insert(0, format!("this gateway can't serve: {why}"));
             }
             if health.may_lose_for_availability.is_some() {
-                health.reasons.extend(gateway.observer().full_disks().await);
-                health.healthy &= health.reasons.is_empty();
+                gateway.observer().observe().await.amend(health);
             }
             served(answer)
         }

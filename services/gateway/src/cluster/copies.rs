@@ -1,0 +1,210 @@
+//! Asks the storages whether the copies that the layout names exist now.
+//!
+//! The director looks once a second, reports a missing copy only when it sees that twice, and begins each epoch knowing
+//! nothing. Its silence therefore does not show that the copies are complete. Every response here is newer than the request
+//! for it, and comes from the very process and directory that the layout names. All routes exist in release 0.2.0 or may be
+//! absent, so the survey also works during an upgrade.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{join, join_all};
+use plinth_api::check::{self, ReplicaDamage, SCRUB, ScrubRequest};
+use plinth_api::foreman::NodeReport;
+use plinth_api::storage::{self, TagStatus};
+use plinth_api::{ErrorCode, Nothing, Target};
+use plinth_client::Topology;
+use plinth_service::Peers;
+use plinth_system_config::{Recorded, Service, StorageMember, StorageTeam};
+use plinth_types::{NodeId, ServiceRef, StoreId, Tag, VERSIONS_PER_SECOND, Zone};
+use tokio::time::{sleep, timeout};
+
+/// The time limit for a storage's response, which is the director's too.
+const LIMIT: Duration = Duration::from_millis(500);
+/// The pause before a director that has just recovered is asked again.
+const RETRY: Duration = Duration::from_millis(20);
+/// A copy has caught up if it is within this many versions of its team's newest.
+const MAX_LAG: u64 = 2 * VERSIONS_PER_SECOND;
+
+pub(super) type Team = StorageTeam<ServiceRef>;
+
+/// The state of one member's copy of one tag.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum CopyState {
+    /// The storage does not respond, has not joined the epoch, or has lost the data.
+    Missing,
+    Damaged,
+    /// The copy is intact, but is still fetching commits or history.
+    Behind,
+    Current,
+}
+
+/// The responses of the members of one layout.
+pub(super) struct CopySurvey {
+    topology: Arc<Topology>,
+    statuses: BTreeMap<StoreId, storage::Status>,
+    damaged: BTreeMap<StoreId, ReplicaDamage>,
+}
+
+impl CopySurvey {
+    /// Asks every member and the director, within half a second.
+    ///
+    /// # Errors
+    /// The director does not report the results of the replica check.
+    pub(super) async fn take(peers: &Peers, topology: Arc<Topology>) -> Result<CopySurvey, String> {
+        let mut members = BTreeMap::new();
+        for team in topology.live.recorded.current_teams() {
+            members.extend(team.members.iter().map(|it| (it.store, (it, team.tag))));
+        }
+        let mut calls = Vec::new();
+        for (member, tag) in members.into_values() {
+            calls.push(ask_member(peers, &topology, member, tag));
+        }
+        let checked = timeout(LIMIT, checked_damage(peers, &topology));
+        let (responses, checked) = join(join_all(calls), checked).await;
+
+        let checked = checked.ok().flatten();
+        let checked = checked.ok_or("the director does not report the replica check's results")?;
+        let (mut statuses, mut damaged) = (BTreeMap::new(), BTreeMap::new());
+        for (status, damage) in responses.into_iter().flatten() {
+            damaged.extend(damage.map(|it| (it.store, it)));
+            statuses.insert(status.store, status);
+        }
+        damaged.extend(checked.into_iter().map(|it| (it.store, it)));
+        Ok(CopySurvey { topology, statuses, damaged })
+    }
+
+    pub(super) fn recorded(&self) -> &Recorded {
+        &self.topology.live.recorded
+    }
+
+    pub(super) fn state(&self, team: &Team, store: StoreId) -> CopyState {
+        let tag = team.tag;
+        if self.damaged.contains_key(&store) {
+            return CopyState::Damaged;
+        }
+        let Some(status) = self.statuses.get(&store) else { return CopyState::Missing };
+        if status.lacks.contains(&tag) || status.released.contains(&tag) {
+            return CopyState::Missing;
+        }
+
+        // After a split or a merge, the data stays under the parents' tags until the storage has applied all of those.
+        let Some(own) = self.tag_status(store, tag) else {
+            let mut parents = self.recorded().config.sharding.unfinished_parents(tag);
+            return if parents.next().is_some() { CopyState::Behind } else { CopyState::Missing };
+        };
+        if own.copying.is_some() {
+            return CopyState::Missing;
+        }
+
+        let mut all = team.members.iter().filter_map(|it| self.tag_status(it.store, tag));
+        let lags = !own.is_idle && all.any(|other| other.version > own.version.plus(MAX_LAG));
+        if lags || own.is_copying_history { CopyState::Behind } else { CopyState::Current }
+    }
+
+    fn tag_status(&self, store: StoreId, tag: Tag) -> Option<&TagStatus> {
+        self.statuses.get(&store)?.tags.iter().find(|it| it.tag == tag)
+    }
+
+    /// Returns the number of copies that a team should have.
+    pub(super) fn wanted(&self, team: &Team) -> usize {
+        let recorded = self.recorded();
+        recorded.shards.copies(team.tag, &recorded.config.parameters) as usize
+    }
+
+    /// Returns a node's zone. Its report is newer than the configuration.
+    pub(super) fn zone(&self, reports: &[NodeReport], node: &NodeId) -> Zone {
+        let reported = reports.iter().find(|it| it.node == *node).map(|it| &it.zone);
+        let recorded = self.recorded().config.nodes.get(node).map(|it| &it.zone);
+        reported.or(recorded).cloned().unwrap_or_else(|| Zone::of_node(node))
+    }
+
+    /// Counts services by zone.
+    pub(super) fn zones<'s>(
+        &self,
+        reports: &[NodeReport],
+        services: impl Iterator<Item = &'s ServiceRef>,
+    ) -> BTreeMap<Zone, usize> {
+        let mut zones = BTreeMap::new();
+        for service in services {
+            *zones.entry(self.zone(reports, &service.node)).or_default() += 1;
+        }
+        zones
+    }
+
+    /// Describes the copies that are damaged, missing or in one zone, in the words that the director will use for them.
+    pub(super) fn shortcomings(&self, reports: &[NodeReport]) -> Vec<String> {
+        let mut sentences: Vec<String> = self.damaged.values().map(ToString::to_string).collect();
+        for team in self.recorded().current_teams() {
+            let (tag, wanted) = (team.tag, self.wanted(team));
+            let absent: Vec<String> = (team.members.iter())
+                .filter(|it| self.state(team, it.store) == CopyState::Missing)
+                .map(|it| format!(" ({} is not)", it.service))
+                .collect();
+            let (present, absent) = (team.members.len() - absent.len(), absent.concat());
+            if present < wanted {
+                sentences.push(format!(
+                    "{present} of {wanted} copies of tag {tag} are available{absent}"
+                ));
+            }
+
+            // Five members of the config team in three zones keep their majority if any one zone fails.
+            let harmless = if tag == Tag::SYSTEM && team.members.len() >= 5 { 2 } else { 1 };
+            let copies = self.zones(reports, team.members.iter().map(|it| &it.service));
+            let logs = self.recorded().config.layout.logs_of(tag).map(|it| &it.service);
+            let logs = self.zones(reports, logs);
+            for (noun, zones, limit) in [("copies", copies, harmless), ("logs", logs, 1)] {
+                for (zone, count) in zones.into_iter().filter(|(_, count)| *count > limit) {
+                    sentences.push(format!("{count} {noun} of tag {tag} are in zone {zone}"));
+                }
+            }
+        }
+        sentences
+    }
+}
+
+/// Returns a member's status and the damage that it knows of, or `None` unless it responds in the layout's epoch.
+async fn ask_member(
+    peers: &Peers,
+    topology: &Topology,
+    member: &StorageMember<ServiceRef>,
+    tag: Tag,
+) -> Option<(storage::Status, Option<ReplicaDamage>)> {
+    let (epoch, store) = (topology.epoch(), member.store);
+    let placed = topology.live.directory.iter().find(|it| it.service == member.service)?;
+    let target = Target::from(&placed.pid);
+
+    // Without a pass, a scrub reads nothing.
+    let request = ScrubRequest { epoch, store, pass: None };
+    let (status, scrub) = join(
+        peers.call(&target, &storage::STATUS, &Nothing {}, None, LIMIT),
+        peers.call(&target, &SCRUB, &request, Some(epoch), LIMIT),
+    )
+    .await;
+
+    let status = status.ok().filter(|it| it.store == store && it.epoch == epoch)?;
+    match scrub.map_err(|error| error.code()) {
+        // Release 0.2.0 has no scrubs.
+        Ok(_) | Err(Some(ErrorCode::NotFound)) => Some((status, None)),
+        Err(Some(ErrorCode::Damaged)) => {
+            Some((status, Some(ReplicaDamage::of_store(member.service.clone(), store, tag))))
+        }
+        Err(_) => None,
+    }
+}
+
+/// Returns the damage that the replica check has found. Waits while a new director fetches its predecessor's results.
+async fn checked_damage(peers: &Peers, topology: &Topology) -> Option<Vec<ReplicaDamage>> {
+    let Service::Up(director) = &topology.live.config.layout.director else { return None };
+    let target = Target::from(director);
+    loop {
+        let response = peers.call(&target, &check::STATUS, &Nothing {}, None, LIMIT).await;
+        match response.map_err(|error| error.code()) {
+            Ok(status) => return Some(status.damaged),
+            Err(Some(ErrorCode::NotFound)) => return Some(Vec::new()),
+            Err(Some(ErrorCode::NotReady)) => sleep(RETRY).await,
+            Err(_) => return None,
+        }
+    }
+}

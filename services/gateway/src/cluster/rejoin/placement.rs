@@ -1,0 +1,128 @@
+//! Decides whether a node has its share of the copies and logs. No I/O.
+//!
+//! A node waits only for its own copies, and for those that the director can place on it. It never waits for another node, or
+//! a cluster that restarts without one would stay out of service. The rules for spreading must be no stricter than those of
+//! the director's distributor, or the wait would never end; every seed of the simulation checks that.
+
+use plinth_api::foreman::NodeReport;
+use plinth_system_config::Feature;
+use plinth_types::{NodeId, ServiceKind, ServiceRef, StoreId};
+
+use crate::cluster::copies::{CopyState, CopySurvey, Team};
+
+/// One node's part in a layout.
+pub(super) struct Placement<'a> {
+    node: &'a NodeId,
+    copies: &'a CopySurvey,
+    reports: &'a [NodeReport],
+}
+
+impl<'a> Placement<'a> {
+    pub(super) fn new(node: &'a NodeId, copies: &'a CopySurvey, reports: &'a [NodeReport]) -> Self {
+        Placement { node, copies, reports }
+    }
+
+    /// Returns the first thing that the node waits for.
+    pub(super) fn check(&self) -> Result<(), String> {
+        let recorded = self.copies.recorded();
+        recorded.current_teams().try_for_each(|team| self.check_own_copies(team))?;
+
+        if self.can_receive(ServiceKind::Storage)
+            && recorded.config.supports(Feature::StorageReplacement)
+        {
+            recorded.current_teams().try_for_each(|team| self.check_team(team))?;
+        }
+
+        let logs = || recorded.config.layout.logs.iter().map(|it| &it.service);
+        if self.can_receive(ServiceKind::Log)
+            && let Some(log) = logs().find(|log| self.spreads_better(logs(), log))
+        {
+            return Err(format!("waiting for the logs to spread: {log} shares its zone"));
+        }
+        Ok(())
+    }
+
+    /// Returns false for a node that is drained or removed. It must pass before a hook can return it to service.
+    fn can_receive(&self, kind: ServiceKind) -> bool {
+        self.copies.recorded().config.node_state(self.node).is_in_use()
+            && self.reports.iter().any(|it| it.node == *self.node && it.kinds.contains(&kind))
+    }
+
+    /// A copy that was lost with the disk stays in the layout until its replacement is complete, wherever that is.
+    fn check_own_copies(&self, team: &Team) -> Result<(), String> {
+        for member in team.members.iter().filter(|it| it.service.node == *self.node) {
+            let event = match self.copies.state(team, member.store) {
+                CopyState::Behind => "to catch up",
+                CopyState::Missing if is_being_replaced(team, member.store) => "to be rebuilt",
+                CopyState::Missing => "to return or be rebuilt",
+                CopyState::Damaged if self.has_source(team) => "to be repaired",
+                // If every copy is damaged, the operator needs the gateways to save the rest.
+                CopyState::Damaged | CopyState::Current => continue,
+            };
+            let (tag, service) = (team.tag, &member.service);
+            return Err(format!("waiting for the copy of tag {tag} at {service} {event}"));
+        }
+        Ok(())
+    }
+
+    /// Checks for a copy that was dropped, or rebuilt beside another one, while the node was away.
+    fn check_team(&self, team: &Team) -> Result<(), String> {
+        let tag = team.tag;
+        if let Some(own) = team.members.iter().find(|it| it.service.node == *self.node) {
+            // If such a copy completes before the director cancels it, the node loses its own.
+            let mut successors = team.joining.iter().filter(|it| it.replaces == Some(own.store));
+            let has_member = |node: &NodeId| team.members.iter().any(|it| it.service.node == *node);
+            return successors.find(|it| has_member(&it.service.node)).map_or(Ok(()), |it| {
+                Err(format!("waiting for {} to stop copying tag {tag}", it.service))
+            });
+        }
+        if !self.has_source(team) {
+            return Ok(());
+        }
+
+        let (count, wanted) = (team.members.len(), self.copies.wanted(team));
+        if count < wanted {
+            return Err(format!(
+                "waiting for a new copy of tag {tag}, which has {count} of {wanted}"
+            ));
+        }
+        let mut members = team.members.iter().map(|it| &it.service);
+        members.find(|it| self.should_move(team, it)).map_or(Ok(()), |it| {
+            Err(format!("waiting for the copies of tag {tag} to spread: {it} shares its zone"))
+        })
+    }
+
+    fn has_source(&self, team: &Team) -> bool {
+        let mut states = team.members.iter().map(|it| self.copies.state(team, it.store));
+        states.any(|it| matches!(it, CopyState::Behind | CopyState::Current))
+    }
+
+    /// Returns true if the director will move a member's copy, given that this node can take it.
+    fn should_move(&self, team: &Team, member: &ServiceRef) -> bool {
+        let gains =
+            |team: &Team| self.spreads_better(team.members.iter().map(|it| &it.service), member);
+        let recorded = self.copies.recorded();
+        if recorded.shards.is_split() {
+            return gains(team);
+        }
+
+        // With one shard, a storage moves with all its tags or not at all.
+        let has_member = |team: &&Team| team.members.iter().any(|it| it.service == *member);
+        recorded.current_teams().filter(has_member).all(gains)
+    }
+
+    /// Returns true if the zones of `all` would be more even with `one` of them on this node.
+    fn spreads_better<'s>(
+        &self,
+        all: impl Iterator<Item = &'s ServiceRef>,
+        one: &ServiceRef,
+    ) -> bool {
+        let zones = self.copies.zones(self.reports, all);
+        let count = |node| zones.get(&self.copies.zone(self.reports, node)).copied().unwrap_or(0);
+        count(&one.node) >= count(self.node) + 2
+    }
+}
+
+fn is_being_replaced(team: &Team, member: StoreId) -> bool {
+    team.joining.iter().any(|it| it.replaces == Some(member))
+}
