@@ -7,7 +7,7 @@ use anyhow::{Context as _, ensure};
 use plinth_api::coordinator::RECOVERIES;
 use plinth_api::director::{self, LiveLayout};
 use plinth_api::storage::{KeyValue, READ, RangeRead, ReadRequest, SHARD_CONFIG, ShardConfigQuery};
-use plinth_api::{CallError, Client, Nothing, Target};
+use plinth_api::{CallError, Client, Endpoint, Nothing, Target};
 use plinth_service::Transport;
 use plinth_system_config::Service;
 use plinth_test_histories::model::{Model, Refusal};
@@ -32,6 +32,8 @@ const LONGEST_HISTORY_WAIT: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(300);
 /// How long one question may take.
 const ASK: Duration = Duration::from_secs(5);
+
+const REJOINED: Endpoint<Nothing, Nothing> = Endpoint::get("/rejoined");
 
 /// Inspects the cluster, as users and as a service of it would.
 pub(crate) async fn inspect(
@@ -129,6 +131,12 @@ async fn inspect_inside(scene: &Scene, peers: &Client<Transport>) {
     }
     if let Err(error) = eventually(async || unhindered(scene, peers).await).await {
         scene.findings.report("convergence", format!("{error:#}"));
+    }
+    // A probe that never passes would stop a rollout for ever.
+    for (node, gateway) in scene.gateways.iter().filter(|(it, _)| !scene.weather.is_damaged(it)) {
+        if let Err(error) = eventually(async || gateway.ask(&REJOINED).await).await {
+            scene.findings.report("convergence", format!("{node} has not rejoined: {error:#}"));
+        }
     }
     if let Err(error) = eventually(async || replicas(scene, peers).await).await {
         scene.findings.report(replicas_are_identical::NAME, format!("{error:#}"));

@@ -15,6 +15,7 @@ mod ownership;
 mod recover;
 mod remedies;
 mod restores;
+mod rollouts;
 mod shapes;
 mod skewed_txns;
 mod versionstamps;

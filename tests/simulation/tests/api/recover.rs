@@ -40,7 +40,7 @@ fn with_shards(
 }
 
 /// Applies the first plan that stays the same for long enough, and returns its losses.
-async fn recover(admin: &Client, without: Option<&str>) -> Value {
+pub(crate) async fn recover(admin: &Client, without: Option<&str>) -> Value {
     let query = without.map(|nodes| format!("?without={nodes}")).unwrap_or_default();
     for _ in 0..20 {
         let plan = admin.until(200, &format!("GET /v1/recovery_plan{query}")).await.json();

@@ -1,0 +1,263 @@
+//! An orchestrator restarts or empties each node in turn, and waits only for a probe. Status is truthful meanwhile.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{bail, ensure};
+use futures::future::join_all;
+use plinth_simulation::When;
+use plinth_storage::records::USER;
+use plinth_system_config::{Parameters, ShardMap};
+use plinth_test_simulation::Shape;
+use plinth_types::Tag;
+use tokio::time::{Instant, sleep};
+
+use crate::harness::{Client, Testbed, simulate, simulate_on};
+
+const REJOINED: &str = "GET /rejoined";
+const POLL: Duration = Duration::from_millis(50);
+/// Less than the default of `storage_lost_ms`, which an emptied node must not have to wait for.
+const REJOIN_LIMIT: Duration = Duration::from_secs(25);
+const NEEDS_OPERATOR: &str = "plinth recover";
+
+fn seeds(default: u64) -> std::ops::RangeInclusive<u64> {
+    1..=std::env::var("PLINTH_ROLLOUT_SEEDS").map_or(default, |it| it.parse().expect("a number"))
+}
+
+async fn empty(bed: &Testbed, node: usize) {
+    bed.power_off(node).await;
+    bed.wipe(&format!("node-{}", node + 1), "");
+}
+
+async fn await_probe(bed: &Testbed, node: usize, probe: &str) -> anyhow::Result<()> {
+    let deadline = Instant::now() + REJOIN_LIMIT;
+    loop {
+        let reply = bed.anonymous.at(node).send(probe).await;
+        if reply.status == 200 {
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            let status = bed.service.at(node).send("GET /v1/status").await.json();
+            bail!("node-{}: {}; {}", node + 1, reply.body, status["problems"]);
+        }
+        sleep(POLL).await;
+    }
+}
+
+async fn await_nodes(bed: &Testbed, nodes: usize) -> anyhow::Result<()> {
+    join_all((0..nodes).map(|node| await_probe(bed, node, REJOINED))).await.into_iter().collect()
+}
+
+/// Writes to both halves of the key space until it is dropped, and records the keys that were acknowledged.
+async fn write(bed: &Testbed, nodes: usize, ledger: &RefCell<Vec<String>>) {
+    let writer = async |node| {
+        let client = bed.anonymous.at(node);
+        for (number, half) in ["a", "z"].into_iter().cycle().enumerate() {
+            let key = format!("{half}/{node}/{number}");
+            if client.send(&format!("PUT /v1/keys/{key} {key}")).await.status == 200 {
+                ledger.borrow_mut().push(key);
+            }
+            sleep(Duration::from_millis(300)).await;
+        }
+    };
+    join_all((0..nodes).map(writer)).await;
+}
+
+/// Takes each node away in turn, under load. Then every acknowledged write must be there.
+async fn roll(bed: &Testbed, nodes: usize, probe: &str, empties: bool) -> anyhow::Result<()> {
+    let ledger = RefCell::default();
+    let orchestrator = async {
+        await_nodes(bed, nodes).await?;
+        for node in (0..nodes).rev() {
+            if empties {
+                empty(bed, node).await
+            } else {
+                bed.power_off(node).await
+            }
+
+            // The node returns before its last report expires, after that, or after its copies were replaced.
+            sleep(Duration::from_millis([0, 500, 4_000, 12_000][bed.below(4)])).await;
+            bed.power(nodes).await;
+            await_probe(bed, node, probe).await?;
+
+            if probe == REJOINED {
+                let health = bed.service.at(node).send("GET /v1/cluster/health").await.json();
+                ensure!(health["may_lose_for_data"] == 2, "node-{}: {health}", node + 1);
+            }
+        }
+        Ok(())
+    };
+    tokio::select! {
+        biased;
+        result = orchestrator => result?,
+        () = write(bed, nodes, &ledger) => unreachable!("the writers never end"),
+    }
+
+    let ledger = ledger.into_inner();
+    ensure!(ledger.len() >= 10, "only {} writes were acknowledged", ledger.len());
+    for key in ledger {
+        ensure!(bed.anonymous.until(200, &format!("GET /v1/keys/{key}")).await.body == key);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_rollout_that_waits_for_rejoined_loses_nothing() {
+    for seed in seeds(4) {
+        let nodes = if seed % 4 == 0 { 5 } else { 3 };
+        let parameters =
+            Parameters { storage_lost_ms: 8_000, history_ms: 10_000, ..Parameters::default() };
+        let mut shape = Shape { nodes, parameters, ..Shape::default() };
+        if seed % 2 == 0 {
+            let shards = vec![("".into(), Tag(1)), ("m".into(), Tag(2))];
+            shape.tuning.first_shards = ShardMap::of_users(shards);
+        }
+
+        let test = async move |bed: &Testbed| {
+            bed.service.until(200, "PUT /v1/shards/pause").await;
+            roll(bed, nodes as usize, REJOINED, seed % 3 != 0).await
+        };
+        simulate_on(&shape, seed, None, test).expect("a rollout");
+    }
+}
+
+/// The negative control.
+#[test]
+fn a_rollout_that_waits_only_for_readyz_needs_an_operator() {
+    for seed in seeds(1) {
+        let result = simulate(seed, None, async |bed| roll(bed, 3, "GET /readyz", true).await);
+        let error = result.expect_err("an outage");
+        assert!(error.contains(NEEDS_OPERATOR), "{error}");
+    }
+}
+
+/// Returns the stores that are members of a team, or that are `joining` one.
+async fn stores(client: &Client, role: &str) -> BTreeSet<String> {
+    let config = client.until(200, "GET /v1/config").await.json();
+    let teams = config["layout"]["storage_teams"].as_array().expect("teams").iter();
+    teams.filter_map(|it| it[role].as_array()).flatten().map(|it| it["store"].to_string()).collect()
+}
+
+/// Polls until anything calls the cluster healthy. By then, one of the stores must have been replaced.
+async fn expect_no_health_before_repair(client: &Client, before: &BTreeSet<String>) {
+    let deadline = Instant::now() + REJOIN_LIMIT;
+    loop {
+        let status = client.send("GET /v1/status").await.json();
+        let health = client.send("GET /v1/cluster/health").await.json();
+        if status["health"] == "ready" || health["healthy"] == true {
+            let now = stores(client, "members").await;
+            return assert!(now.len() == 3 && now != *before, "{status} {health}");
+        }
+        assert!(Instant::now() < deadline, "{status}");
+        sleep(POLL).await;
+    }
+}
+
+#[test]
+fn a_lost_or_damaged_copy_is_rebuilt_at_once_and_the_cluster_is_not_ready_before() {
+    let result = simulate(1, None, async |bed| {
+        let client = &bed.service;
+        client.until(200, "PUT /v1/keys/a kept").await;
+        await_nodes(bed, 3).await?;
+
+        // The disk is lost again while its copy is being rebuilt.
+        let before = stores(client, "members").await;
+        bed.world.faults().switch_on("director.late_join", When::Always);
+        empty(bed, 2).await;
+        let lose_again = async {
+            bed.power(3).await;
+            while stores(client, "joining").await.is_empty() {
+                sleep(POLL).await;
+            }
+            let reply = client.at(2).send(REJOINED).await;
+            assert!(reply.status == 503 && reply.body.contains("waiting for"), "{reply:?}");
+            empty(bed, 2).await;
+            bed.power(3).await;
+        };
+        futures::join!(lose_again, expect_no_health_before_repair(client, &before));
+        await_nodes(bed, 3).await?;
+
+        // The storage meets the damage when it applies the next change of that row.
+        let before = stores(client, "members").await;
+        let store = Path::new("/data/node-2/storage-1/store");
+        assert!(bed.disk("node-2").corrupt_row(store, USER, b"a"));
+        client.until(200, r#"POST /v1/keys/a/atomic {"op":"add","operand":1}"#).await;
+        sleep(Duration::from_millis(500)).await;
+        expect_no_health_before_repair(client, &before).await;
+        Ok(())
+    });
+    result.expect("the test's own checks");
+}
+
+#[test]
+fn the_probe_passes_without_a_role_and_without_another_node() {
+    let shape = Shape { nodes: 4, joining: 1, ..Shape::default() };
+    let result = simulate_on(&shape, 1, None, async |bed| {
+        bed.power(4).await;
+        await_nodes(bed, 4).await?;
+
+        // A hook undrains a node only after its probe has passed.
+        for order in ["POST /v1/nodes/node-4/drain", "DELETE /v1/nodes/node-4"] {
+            bed.service.until(200, order).await;
+            empty(bed, 3).await;
+            bed.power(4).await;
+            await_probe(bed, 3, REJOINED).await?;
+        }
+        let notices = bed.service.send("GET /v1/status").await.json()["notices"].to_string();
+        ensure!(notices.contains("removed_node_running") && notices.contains("undrain node-4"));
+
+        // The survivors of a failure pass, and so they do after a restart. Without a majority, the probe fails.
+        bed.power(2).await;
+        await_nodes(bed, 2).await?;
+        bed.power(1).await;
+        bed.anonymous.until(503, REJOINED).await;
+        bed.power(0).await;
+        bed.switch(0b1011).await;
+        await_nodes(bed, 2).await?;
+
+        // Two logs now share a node, but none will move to one that is removed.
+        await_probe(bed, 3, REJOINED).await
+    });
+    result.expect("four nodes");
+
+    let shape = Shape { nodes: 1, coordinators: 1, ..Shape::default() };
+    simulate_on(&shape, 1, None, async |bed| await_nodes(bed, 1).await).expect("one node");
+}
+
+#[test]
+fn every_gateway_asks_for_a_manual_recovery_after_two_disks_are_emptied() {
+    for seed in seeds(3) {
+        let result = simulate(seed, None, async move |bed| {
+            bed.anonymous.until(200, "PUT /v1/keys/a kept").await;
+            await_nodes(bed, 3).await?;
+
+            // The survivor may or may not lead, and a recovery may or may not run between the two losses.
+            for node in (0..3).filter(|node| *node != seed % 3) {
+                empty(bed, node as usize).await;
+                sleep(Duration::from_millis([0, 100, 2_000][bed.below(3)])).await;
+            }
+            bed.power(3).await;
+
+            // The coordinators and the config team may each need a plan.
+            for _ in 0..3 {
+                sleep(Duration::from_secs(12)).await;
+                if bed.service.send("GET /v1/status").await.json()["ready"] == true {
+                    break;
+                }
+                for node in 0..3 {
+                    let status = bed.service.at(node).send("GET /v1/status").await.json();
+                    ensure!(status["problems"].to_string().contains(NEEDS_OPERATOR), "{status}");
+                }
+                crate::recover::recover(&bed.service, None).await;
+            }
+
+            // Most storages are gone, which must not delay their replacement.
+            await_nodes(bed, 3).await?;
+            ensure!(bed.anonymous.until(200, "GET /v1/keys/a").await.body == "kept");
+            Ok(())
+        });
+        result.expect("the test's own checks");
+    }
+}
