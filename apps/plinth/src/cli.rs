@@ -19,6 +19,7 @@ mod shards;
 mod size;
 mod users;
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
@@ -44,11 +45,13 @@ pub use keys::{
     AddArgs, ConditionArgs, DeleteArgs, GetArgs, KeyArgs, ListArgs, PutArgs, TransactionArgs,
     WatchArgs,
 };
-pub(crate) use launch::ANYWHERE;
+pub(crate) use launch::{
+    ANYWHERE, COORDINATOR_PORT, DISCOVERY_PORT, FOREMAN_PORT, GATEWAY_PORT, WORKER_PORTS,
+};
 pub use launch::{
-    ClusterArgs, DevArgs, DownArgs, EtcdArgs, ForemanArgs, GatewayArgs, JaegerArgs, LogFormat,
-    NodeArgs, PlaintextArg, ResourceArgs, ServiceArgs, StartArgs, StateReadsArg, TelemetryArgs,
-    UpArgs,
+    ClusterArgs, DevArgs, DownArgs, EtcdArgs, ForemanArgs, GatewayArgs, JaegerArgs, JoinArgs,
+    LogFormat, NodeArgs, PlaintextArg, ResourceArgs, ServiceArgs, StartArgs, StateReadsArg,
+    TelemetryArgs, UpArgs,
 };
 pub use leases::{LeaseAction, LeaseArgs, LockArgs};
 pub use shards::{BoundaryArgs, ShardsAction, ShardsArgs};
@@ -70,8 +73,15 @@ pub(crate) fn parse() -> Cli {
     for warning in environment::misspelt(&command, variables) {
         note!("plinth: warning: {warning}");
     }
+    let command = environment::without_unset(command, &|name| std::env::var_os(name));
     let words = leading_flags::move_behind_command(&command, std::env::args_os().collect());
     Cli::from_arg_matches(&command.get_matches_from(words)).unwrap_or_else(|error| error.exit())
+}
+
+/// Parses the command line of a worker that runs in its foreman's process.
+pub(crate) fn parse_worker(words: impl Iterator<Item = OsString>) -> Result<Cli, clap::Error> {
+    let command = environment::without_unset(Cli::command(), &|name| std::env::var_os(name));
+    Cli::from_arg_matches(&command.try_get_matches_from(words)?)
 }
 
 /// What to do.
@@ -175,8 +185,9 @@ pub struct InitArgs {
     /// Directory in which to create cluster.json, secret and admin-token
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
-    /// The coordinators, separated by commas, each as coordinator-1@node-1=http://host:port
-    #[arg(long, required = true, value_delimiter = ',', value_name = "COORDINATORS")]
+    /// The coordinators, separated by commas, each as coordinator-1@node-1=http://host:port. Without them no cluster.json
+    /// is created, for nodes that start with --join
+    #[arg(long, value_delimiter = ',', value_name = "COORDINATORS")]
     pub coordinators: Vec<CoordinatorEntry>,
     /// The initial nodes, separated by commas. A new cluster starts only when all of them are running
     #[arg(long, required = true, value_delimiter = ',', value_name = "NODES")]

@@ -4,7 +4,7 @@
 use std::any::Any;
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -32,6 +32,7 @@ pub struct Scope(Arc<Shared>);
 /// Behind one pointer, because every task clones its scope, and cloning a token takes a lock.
 #[derive(Debug)]
 struct Shared {
+    name: OnceLock<String>,
     end: CancellationToken,
     failure: watch::Sender<Option<TaskFailure>>,
 }
@@ -44,7 +45,11 @@ impl Scope {
     /// A new scope and what ends it.
     #[must_use]
     pub fn new() -> (Scope, ScopeGuard) {
-        let shared = Shared { end: CancellationToken::new(), failure: watch::Sender::new(None) };
+        let shared = Shared {
+            name: OnceLock::new(),
+            end: CancellationToken::new(),
+            failure: watch::Sender::new(None),
+        };
         let scope = Scope(Arc::new(shared));
         (scope.clone(), ScopeGuard(scope))
     }
@@ -53,6 +58,17 @@ impl Scope {
     #[must_use]
     pub fn current() -> Option<Scope> {
         CURRENT.try_with(Clone::clone).ok()
+    }
+
+    /// Names the scope after its service, for the log. Only the first name is kept.
+    pub fn set_name(&self, name: String) {
+        self.0.name.get_or_init(|| name);
+    }
+
+    /// Returns the name of the calling task's scope, if it has one.
+    #[must_use]
+    pub fn current_name() -> Option<String> {
+        CURRENT.try_with(|scope| scope.0.name.get().cloned()).ok()?
     }
 
     /// Starts a task. It is dropped, wherever it stands, when the scope ends.

@@ -18,6 +18,7 @@
 mod exporter;
 mod log_file;
 mod log_format;
+mod log_queue;
 mod metrics;
 mod passthrough;
 mod propagation;
@@ -28,6 +29,7 @@ mod spans;
 mod system_traces;
 
 pub use log_file::LOG_FILE;
+pub use log_queue::CurrentService;
 pub use metrics::{
     Counter, CounterVec, Gauge, GaugeVec, Histogram, HistogramVec, LATENCY_SECONDS, MetricError,
     Metrics, Series,

@@ -13,10 +13,14 @@ use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields, FormattedFields};
 use tracing_subscriber::registry::LookupSpan;
 
+use crate::log_queue::CurrentService;
+
 /// Formats events as JSON lines.
 pub(crate) struct JsonLines {
     /// The logging service's instance name.
     pub(crate) instance: String,
+    /// Overrides `instance` in a process with several services.
+    pub(crate) current_service: Option<CurrentService>,
 }
 
 #[derive(Serialize)]
@@ -74,11 +78,12 @@ where
             .collect();
         let trace = opentelemetry::Context::current();
         let trace = trace.span().span_context().clone();
+        let service = self.current_service.and_then(|current| current());
         let line = Line {
             timestamp,
             level: event.metadata().level().as_str(),
             target: event.metadata().target(),
-            service: &self.instance,
+            service: service.as_deref().unwrap_or(&self.instance),
             trace_id: trace.is_valid().then(|| trace.trace_id().to_string()),
             span_id: trace.is_valid().then(|| trace.span_id().to_string()),
             message: fields.0.remove("message"),
@@ -158,7 +163,7 @@ mod tests {
         let logs = tracing_subscriber::fmt::layer()
             .with_writer(move || writer.clone())
             .fmt_fields(JsonFields::new())
-            .event_format(JsonLines { instance: "log-1@node-1".to_owned() });
+            .event_format(JsonLines { instance: "log-1@node-1".to_owned(), current_service: None });
         let traces = tracing_opentelemetry::layer().with_tracer(provider.tracer("test"));
         let subscriber =
             tracing_subscriber::Registry::default().with(vec![traces.boxed(), logs.boxed()]);

@@ -14,12 +14,14 @@ use tracing::level_filters::LevelFilter;
 use tracing::{Dispatch, Metadata};
 use tracing_subscriber::filter::{EnvFilter, FilterExt as _, FilterFn};
 use tracing_subscriber::fmt::format::JsonFields;
+use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::{Layer, Registry};
 
 use crate::exporter::{self, Health};
 use crate::log_file::Output;
 use crate::log_format::JsonLines;
+use crate::log_queue::{CurrentService, LogQueue};
 use crate::passthrough::PassThrough;
 use crate::sampler::{RootSampler, set_request_ratio};
 use crate::seldom::Seldom;
@@ -64,6 +66,9 @@ pub struct Options {
     pub log_filter: String,
     /// How it is logged.
     pub log_format: LogFormat,
+    /// Set if standard error carries a whole node's log. Each line then names its service, and logging never blocks. Call
+    /// [`Telemetry::drain_log`] before exiting.
+    pub node_log: Option<CurrentService>,
 }
 
 impl Options {
@@ -92,6 +97,7 @@ impl Options {
             request_ratio: Self::REQUEST_RATIO,
             log_filter: "info".to_owned(),
             log_format: LogFormat::Text,
+            node_log: None,
         }
     }
 
@@ -137,6 +143,9 @@ pub enum InitError {
         /// What was given.
         endpoint: String,
     },
+    /// The thread that writes the log could not be started.
+    #[error("cannot start the thread that writes the log")]
+    LogThread(#[source] std::io::Error),
     /// The exporter could not be built.
     #[error("the trace exporter can't be started")]
     Exporter(#[source] Box<dyn std::error::Error + Send + Sync>),
@@ -160,6 +169,7 @@ pub enum FlushError {
 #[derive(Clone, Debug)]
 pub struct Telemetry {
     exporting: Option<Exporting>,
+    log_queue: Option<LogQueue>,
 }
 
 #[derive(Clone, Debug)]
@@ -169,6 +179,13 @@ struct Exporting {
 }
 
 impl Telemetry {
+    /// Waits until the log is written, for at most `timeout`.
+    pub fn drain_log(&self, timeout: Duration) {
+        if let Some(queue) = &self.log_queue {
+            queue.drain(timeout);
+        }
+    }
+
     /// Sends the spans that ended so far. Blocks for at most `timeout`.
     ///
     /// # Errors
@@ -246,7 +263,12 @@ pub fn build(options: Options) -> Result<(Dispatch, Telemetry), InitError> {
     }
     let is_exported = options.otlp_endpoint.is_some();
     set_request_ratio(if is_exported { options.request_ratio } else { 0.0 });
-    let logs = log_layer(&options)?;
+    let log_queue = options.node_log.map(|current| {
+        let is_text = options.log_format == LogFormat::Text;
+        LogQueue::start(is_text.then(|| (current, options.instance.as_str().into())))
+    });
+    let log_queue = log_queue.transpose().map_err(InitError::LogThread)?;
+    let logs = log_layer(&options, log_queue.clone())?;
     let (traces, exporting) = match &options.otlp_endpoint {
         Some(endpoint) => {
             let (traces, exporting) = export_layer(&options, endpoint)?;
@@ -256,19 +278,22 @@ pub fn build(options: Options) -> Result<(Dispatch, Telemetry), InitError> {
     };
     // Traces come first: a log line's trace is the one that the traces' layer has entered.
     let subscriber = Registry::default().with(vec![traces, logs]);
-    Ok((Dispatch::new(subscriber), Telemetry { exporting }))
+    Ok((Dispatch::new(subscriber), Telemetry { exporting, log_queue }))
 }
 
 type BoxedLayer = Box<dyn Layer<Registry> + Send + Sync>;
 
-fn log_layer(options: &Options) -> Result<BoxedLayer, InitError> {
+fn log_layer(options: &Options, queue: Option<LogQueue>) -> Result<BoxedLayer, InitError> {
     let filter = EnvFilter::builder()
         .parse(format!("{CALM},{}", options.log_filter))
         .map_err(|source| InitError::Filter { filter: options.log_filter.clone(), source })?;
     let filter = filter.and(Seldom::new(&options.log_filter));
+    let writer = match queue {
+        Some(queue) => BoxMakeWriter::new(move || queue.clone()),
+        None => BoxMakeWriter::new(Output::new()),
+    };
     // A closed standard error must not take the service down, and reporting on it would panic.
-    let layer =
-        tracing_subscriber::fmt::layer().with_writer(Output::new()).log_internal_errors(false);
+    let layer = tracing_subscriber::fmt::layer().with_writer(writer).log_internal_errors(false);
     Ok(match options.log_format {
         LogFormat::Text => {
             layer.with_ansi(std::io::stderr().is_terminal()).with_filter(filter).boxed()
@@ -276,7 +301,10 @@ fn log_layer(options: &Options) -> Result<BoxedLayer, InitError> {
         LogFormat::Json => layer
             .with_ansi(false)
             .fmt_fields(JsonFields::new())
-            .event_format(JsonLines { instance: options.instance.clone() })
+            .event_format(JsonLines {
+                instance: options.instance.clone(),
+                current_service: options.node_log,
+            })
             .with_filter(filter)
             .boxed(),
     })

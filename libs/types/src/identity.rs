@@ -58,7 +58,24 @@ fn is_name(text: &str) -> bool {
 #[serde(try_from = "String", into = "String")]
 pub struct NodeId(String);
 
+/// The domain of virtual host names. `.alt` is reserved for names outside DNS.
+const VIRTUAL_DOMAIN: &str = ".plinth.alt";
+
 impl NodeId {
+    /// Returns the host name that follows this node from address to address. Only the services of nodes with `--join`
+    /// resolve it.
+    #[must_use]
+    pub fn virtual_host(&self) -> String {
+        format!("{self}{VIRTUAL_DOMAIN}")
+    }
+
+    /// Splits `host:port` if the host is a [virtual one](NodeId::virtual_host).
+    #[must_use]
+    pub fn of_virtual_address(address: &str) -> Option<(NodeId, u16)> {
+        let (host, port) = address.rsplit_once(':')?;
+        Some((host.strip_suffix(VIRTUAL_DOMAIN)?.parse().ok()?, port.parse().ok()?))
+    }
+
     /// The name as text.
     #[must_use]
     pub fn as_str(&self) -> &str {
@@ -144,10 +161,10 @@ impl Zone {
 impl FromStr for Zone {
     type Err = ParseError;
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        if is_name(text) {
+        if is_name(&text.replace('.', "-")) {
             Ok(Zone(text.to_owned()))
         } else {
-            Err(ParseError::new(text, "a zone name (1 to 63 of a-z, 0-9 and -)"))
+            Err(ParseError::new(text, "a zone name (1 to 63 of a-z, 0-9, . and -)"))
         }
     }
 }
@@ -157,7 +174,7 @@ impl fmt::Display for Zone {
         f.write_str(&self.0)
     }
 }
-string_form!(Zone, "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$");
+string_form!(Zone, "^[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?$");
 
 /// The kinds of service.
 #[derive(

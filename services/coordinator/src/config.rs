@@ -121,6 +121,12 @@ impl ClusterFile {
         found.map(|coordinator| coordinator.address.as_str())
     }
 
+    /// Returns a coordinator's permanent address in a cluster that was founded with `--join`, and otherwise `None`.
+    pub(crate) fn virtual_address(&self, service: &ServiceRef) -> Option<String> {
+        let (_, port) = NodeId::of_virtual_address(&self.coordinators.first()?.address)?;
+        Some(format!("{}:{port}", service.node.virtual_host()))
+    }
+
     /// A coordinator of the file answers elsewhere.
     pub fn move_to(&mut self, service: &ServiceRef, address: &str) {
         for coordinator in &mut self.coordinators {

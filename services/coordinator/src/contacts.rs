@@ -4,8 +4,10 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use plinth_api::foreman::AnnounceResponse;
 use plinth_system_config::Recorded;
 use plinth_types::ServiceRef;
+use tokio::sync::watch;
 
 use crate::config::ClusterFile;
 
@@ -45,6 +47,15 @@ impl Contacts {
     pub(crate) fn learn_all(&self, recorded: &Recorded) {
         for (service, address) in recorded.config.coordinator_addresses() {
             self.learn(&service, &address);
+        }
+    }
+
+    /// Learns the coordinators that the foreman names in its responses to announcements.
+    pub(crate) async fn follow(self, mut responses: watch::Receiver<Option<AnnounceResponse>>) {
+        while responses.changed().await.is_ok() {
+            for contact in responses.borrow().iter().flat_map(|response| &response.coordinators) {
+                self.learn(&contact.service, &contact.address);
+            }
         }
     }
 

@@ -92,6 +92,7 @@ impl Env {
     pub(crate) fn as_member(&self, raft_id: u64) -> FoundingMember {
         let service = self.context.service().clone();
         let address = self.cluster.address(&service).unwrap_or(&self.context.pid().address);
-        FoundingMember { raft_id, address: address.to_owned(), service }
+        let address = self.cluster.virtual_address(&service).unwrap_or_else(|| address.to_owned());
+        FoundingMember { raft_id, address, service }
     }
 }

@@ -120,14 +120,20 @@ async fn start(host: Host, config: Config, disk: Arc<dyn Disk>) -> Exit {
         Ok(identity) => identity,
         Err(exit) => return exit,
     };
-    if let Some(foreman) = foreman.clone() {
-        drop(announce(&context, foreman, Some(directory.manifest().store)));
-    }
+    let store = Some(directory.manifest().store);
+    let responses = foreman.clone().map(|foreman| announce(&context, foreman, store));
 
     context.set_check("bootstrap", Err("not decided".to_owned()));
     let (events, received) = mpsc::channel(EVENTS);
     let node = Node::new(context.clone(), cluster, foreman, identity, events);
     let routes = http::shared_routes().clone().with_state(Arc::clone(&node));
+
+    // Nobody edits the cluster file of `--join`, so all coordinators in it may be gone. The foreman knows the current ones.
+    if let Some(responses) = responses
+        && node.env.cluster.virtual_address(context.service()).is_some()
+    {
+        drop(context.scope().spawn("contacts", node.env.contacts.clone().follow(responses)));
+    }
 
     // The routes are served during the bootstrap, because the peers' bootstraps depend on them.
     let main = async move {

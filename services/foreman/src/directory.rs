@@ -6,6 +6,7 @@
 //! | `cluster` | the cluster's id, once it is founded; written before any durable worker is made |
 //! | `workers.json` | the workers that outlive the foreman |
 //! | `coordinators.json` | where the coordinators answer, as it was heard last |
+//! | `join/` | the files of [discovery](crate::discovery) |
 //! | `<worker>/` | a durable worker's own directory |
 //! | `<worker>.log` | a worker's output |
 
@@ -19,6 +20,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::coordinators::Heard;
 use crate::workers::WorkerRecord;
+
+pub(crate) const CLUSTER: &str = "cluster";
+pub(crate) const COORDINATORS: &str = "coordinators.json";
 
 /// How often a directory that another process still has is tried again.
 const TRY_AGAIN: Duration = Duration::from_millis(20);
@@ -44,6 +48,14 @@ pub enum DirectoryError {
         /// Whose it should be.
         expected: ClusterId,
     },
+    /// It was not created with `--join`.
+    #[error(
+        "{path} belongs to a cluster with a cluster file; pass --cluster-file instead of --join"
+    )]
+    NeedsClusterFile {
+        /// The directory.
+        path: PathBuf,
+    },
     /// A file in it can't be understood.
     #[error(
         "{path} is damaged ({detail}); restore it from a copy, or move the directory away if it holds nothing you need"
@@ -63,7 +75,12 @@ impl DirectoryError {
     /// Whether the operator named a directory that can't serve, rather than that a good one failed.
     #[must_use]
     pub fn is_usage(&self) -> bool {
-        matches!(self, DirectoryError::InUse { .. } | DirectoryError::ForeignCluster { .. })
+        matches!(
+            self,
+            DirectoryError::InUse { .. }
+                | DirectoryError::ForeignCluster { .. }
+                | DirectoryError::NeedsClusterFile { .. }
+        )
     }
 }
 
@@ -83,21 +100,8 @@ impl NodeDirectory {
         expected: Option<ClusterId>,
         patience: Duration,
     ) -> Result<NodeDirectory, DirectoryError> {
-        disk.create_directory(path)?;
-        let deadline = Instant::now() + patience;
-        let lock = loop {
-            match disk.lock(path) {
-                Ok(lock) => break lock,
-                Err(StoreError::Locked { .. }) if Instant::now() < deadline => {
-                    sleep(TRY_AGAIN).await;
-                }
-                Err(StoreError::Locked { .. }) => {
-                    return Err(DirectoryError::InUse { path: path.to_owned() });
-                }
-                Err(error) => return Err(error.into()),
-            }
-        };
-        let cluster = read_cluster(disk, &path.join("cluster"))?;
+        let lock = lock(disk, path, patience).await?;
+        let cluster = read_cluster(disk, &path.join(CLUSTER))?;
         if let (Some(found), Some(expected)) = (cluster, expected)
             && found != expected
         {
@@ -127,7 +131,7 @@ impl NodeDirectory {
         if self.cluster.is_some() {
             return Ok(false);
         }
-        disk.write_file(&self.path.join("cluster"), format!("{cluster}\n").as_bytes())?;
+        write_cluster(disk, &self.path, cluster)?;
         self.cluster = Some(cluster);
         Ok(true)
     }
@@ -211,7 +215,7 @@ impl NodeDirectory {
     }
 
     fn coordinators_path(&self) -> PathBuf {
-        self.path.join("coordinators.json")
+        self.path.join(COORDINATORS)
     }
 
     fn records_path(&self) -> PathBuf {
@@ -219,7 +223,40 @@ impl NodeDirectory {
     }
 }
 
-fn read_cluster(disk: &dyn Disk, path: &Path) -> Result<Option<ClusterId>, DirectoryError> {
+/// Creates and locks a directory, waiting up to `patience` for another process to release it.
+pub(crate) async fn lock(
+    disk: &dyn Disk,
+    path: &Path,
+    patience: Duration,
+) -> Result<Box<dyn DirectoryLock>, DirectoryError> {
+    disk.create_directory(path)?;
+    let deadline = Instant::now() + patience;
+    loop {
+        match disk.lock(path) {
+            Ok(lock) => return Ok(lock),
+            Err(StoreError::Locked { .. }) if Instant::now() < deadline => {
+                sleep(TRY_AGAIN).await;
+            }
+            Err(StoreError::Locked { .. }) => {
+                return Err(DirectoryError::InUse { path: path.to_owned() });
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+}
+
+pub(crate) fn write_cluster(
+    disk: &dyn Disk,
+    directory: &Path,
+    cluster: ClusterId,
+) -> Result<(), StoreError> {
+    disk.write_file(&directory.join(CLUSTER), format!("{cluster}\n").as_bytes())
+}
+
+pub(crate) fn read_cluster(
+    disk: &dyn Disk,
+    path: &Path,
+) -> Result<Option<ClusterId>, DirectoryError> {
     let Some(bytes) = disk.read_file(path)? else { return Ok(None) };
     let text = String::from_utf8_lossy(&bytes);
     let id = text.trim().parse::<ClusterId>().map_err(|error| DirectoryError::Damaged {

@@ -16,6 +16,7 @@
 mod config;
 mod coordinators;
 mod directory;
+pub mod discovery;
 mod driver;
 mod http;
 mod planned_stop;

@@ -156,7 +156,7 @@ pub enum MembersAction {
 }
 
 /// A parameter and its value.
-fn assignment(text: &str) -> Result<(String, u64), String> {
+pub(super) fn assignment(text: &str) -> Result<(String, u64), String> {
     let parsed = text.split_once('=').and_then(|(name, value)| {
         let name = name.trim();
         (!name.is_empty()).then_some(())?;

@@ -1,11 +1,29 @@
-//! Detects misspelt environment variables, as in `/etc/plinth/node.env`.
+//! Detects environment variables that are misspelt, empty or not meant for Plinth.
 
 use std::collections::BTreeSet;
+use std::ffi::{OsStr, OsString};
 
 use clap::Command;
 
 /// Variables that only clients, scripts or parent processes use.
 const OTHERS: [&str; 3] = ["PLINTH_OPTIONS", "PLINTH_TOKEN", plinth_telemetry::LOG_FILE];
+
+/// Makes all commands ignore the variables that are empty, and those that Kubernetes injects: a Service named
+/// `plinth-etcd` yields `PLINTH_ETCD_PORT=tcp://…`.
+pub(super) fn without_unset(
+    command: Command,
+    read: &dyn Fn(&OsStr) -> Option<OsString>,
+) -> Command {
+    let is_unset = |name: &OsStr| {
+        read(name).is_some_and(|value| {
+            let is_port = name.as_encoded_bytes().ends_with(b"_PORT");
+            value.is_empty() || (is_port && value.as_encoded_bytes().starts_with(b"tcp://"))
+        })
+    };
+    command
+        .mut_args(|flag| if flag.get_env().is_some_and(is_unset) { flag.env(None) } else { flag })
+        .mut_subcommands(|subcommand| without_unset(subcommand, read))
+}
 
 /// Returns a warning for each of `names` that no command reads, but that resembles a variable that one does.
 pub(super) fn misspelt(command: &Command, names: impl Iterator<Item = String>) -> Vec<String> {

@@ -1,8 +1,10 @@
 //! The flags of the commands that start clusters, nodes and services.
 
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
+use plinth_foreman::discovery::Seed;
 use plinth_service::StateReads;
 use plinth_tls::Plaintext;
 use plinth_types::{NodeId, ServiceKind, ServiceName, Zone};
@@ -11,6 +13,17 @@ use super::gateway_limits::GatewayLimitArgs;
 
 /// Where a service listens that is not told where: at any port, on loopback.
 pub(crate) const ANYWHERE: &str = "127.0.0.1:0";
+
+/// The gateway's port with `--join`. It opens once the node knows its cluster.
+pub(crate) const GATEWAY_PORT: u16 = 4000;
+/// The coordinator's port with `--join`.
+pub(crate) const COORDINATOR_PORT: u16 = 4400;
+/// The port at which nodes with `--join` find each other. No other is open while a node waits for the founding.
+pub(crate) const DISCOVERY_PORT: u16 = 4401;
+/// The foreman's port with `--join`.
+pub(crate) const FOREMAN_PORT: u16 = 4500;
+/// The other services' ports with `--join`.
+pub(crate) const WORKER_PORTS: RangeInclusive<u16> = 4501..=4599;
 
 /// How logs are written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -49,8 +62,8 @@ pub struct TelemetryArgs {
 /// The memory and processors that a node uses.
 #[derive(Args, Clone, Copy, Debug)]
 pub struct ResourceArgs {
-    /// Memory for each node's caches, queues and buffers, such as 4GiB; defaults to half of the machine's memory or the
-    /// cgroup's limit, whichever is less, divided among the nodes that this command starts
+    /// Memory for each node's caches, queues and buffers, such as 4GiB; defaults to half of the machine's memory or three
+    /// quarters of the cgroup's limit, whichever is less, divided among the nodes that this command starts
     #[arg(long, value_name = "SIZE", env = "PLINTH_MEMORY", value_parser = super::size::memory)]
     pub memory: Option<u64>,
     /// Threads that serve requests in each gateway and storage process; defaults to half of a node's share of the
@@ -63,8 +76,8 @@ pub struct ResourceArgs {
 #[derive(Args, Clone, Debug)]
 pub struct ClusterArgs {
     /// Cluster file, which contains the cluster's id, coordinators and initial nodes
-    #[arg(long, value_name = "FILE", env = "PLINTH_CLUSTER_FILE")]
-    pub cluster_file: PathBuf,
+    #[arg(long, value_name = "FILE", env = "PLINTH_CLUSTER_FILE", required = true)]
+    pub cluster_file: Option<PathBuf>,
     /// File with the cluster secret, which services use to authenticate each other
     #[arg(long, value_name = "FILE", env = "PLINTH_SECRET_FILE")]
     pub secret_file: Option<PathBuf>,
@@ -136,9 +149,9 @@ impl From<StateReadsArg> for StateReads {
 /// The flags of every service.
 #[derive(Args, Clone, Debug)]
 pub struct ServiceArgs {
-    /// Name of the node
-    #[arg(long, env = "PLINTH_NODE")]
-    pub node: NodeId,
+    /// Name of the node; with --join, it defaults to the first label of the host name
+    #[arg(long, env = "PLINTH_NODE", required = true)]
+    pub node: Option<NodeId>,
     /// Failure zone of the node, such as its rack; defaults to the node's name
     #[arg(long, env = "PLINTH_ZONE")]
     pub zone: Option<Zone>,
@@ -148,10 +161,15 @@ pub struct ServiceArgs {
     /// Number that distinguishes services of the same kind on this node
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub number: u32,
-    /// Address to listen on, as host:port; port 0 selects a free port
+    /// Address to listen on, as host:port; port 0 selects a free port. With --join, a host is enough, and the default is
+    /// 0.0.0.0:4500
     #[arg(long, value_name = "ADDRESS", default_value = ANYWHERE, env = "PLINTH_BIND")]
     pub bind: String,
-    /// Address that other services connect to, as host or host:port; defaults to --bind
+    /// Ports from which to select a free one, such as 4501-4599, which is the default with --join; otherwise any port
+    #[arg(long, value_name = "FIRST-LAST", env = "PLINTH_WORKER_PORTS", value_parser = port_range)]
+    pub worker_ports: Option<RangeInclusive<u16>>,
+    /// Address that other services connect to, as host or host:port; defaults to --bind, or with --join to the machine's
+    /// IP address
     #[arg(long, value_name = "ADDRESS", env = "PLINTH_ADVERTISE")]
     pub advertise: Option<String>,
     /// Data directory, for a service that stores data
@@ -177,6 +195,14 @@ pub struct ServiceArgs {
     pub telemetry: TelemetryArgs,
 }
 
+fn port_range(text: &str) -> Result<RangeInclusive<u16>, &'static str> {
+    let bounds = text.split_once('-').map(|(first, last)| (first.parse(), last.parse()));
+    match bounds {
+        Some((Ok(first), Ok(last))) if 0 < first && first <= last => Ok(first..=last),
+        _ => Err("expected a range of ports such as 4501-4599"),
+    }
+}
+
 /// The flags of a gateway's port for etcd's API.
 #[derive(Args, Clone, Debug, Default)]
 pub struct EtcdArgs {
@@ -194,7 +220,7 @@ pub struct EtcdArgs {
 }
 
 impl EtcdArgs {
-    /// Returns the address to listen on. An empty one leaves the port off, since Compose cannot omit a variable.
+    /// Returns the address to listen on. An empty one leaves the port off.
     pub(crate) fn bind(&self) -> Option<&str> {
         self.etcd_bind.as_deref().filter(|bind| !bind.is_empty())
     }
@@ -235,21 +261,53 @@ fn made_kind(text: &str) -> Result<ServiceKind, String> {
     })
 }
 
+/// The flags with which a node founds or joins a cluster without a cluster file.
+#[derive(Args, Clone, Debug, Default)]
+pub struct JoinArgs {
+    /// Join the cluster of these nodes, or found one if all of them are empty. Separate them by commas. Each is an IP
+    /// address, a host name whose first label is the node's name, or NODE=HOST
+    #[arg(
+        long,
+        value_delimiter = ',',
+        value_name = "HOSTS",
+        env = "PLINTH_JOIN",
+        conflicts_with_all = ["cluster_file", "coordinator"]
+    )]
+    pub join: Vec<Seed>,
+    /// Parameter of a new cluster, such as logs=5; may be repeated. Like --from, it is ignored once the cluster exists
+    #[arg(long, value_name = "NAME=VALUE", requires = "join", value_parser = super::configuration::assignment)]
+    pub set: Vec<(String, u64)>,
+    /// Seconds for which the nodes of --join must all be empty before they found a cluster. Members that are not listed
+    /// have this long to object
+    #[arg(long, value_name = "SECONDS", default_value_t = 3, requires = "join", value_parser = clap::value_parser!(u64).range(3..=86_400))]
+    pub founding_wait: u64,
+    /// The backup that a new cluster restores.
+    #[command(flatten)]
+    pub from: super::FromArgs,
+}
+
 /// The flags of `plinth node`.
 #[derive(Args, Clone, Debug)]
+#[command(
+    mut_arg("node", |flag| flag.required(false).required_unless_present("join")),
+    mut_arg("cluster_file", |flag| flag.required(false).required_unless_present("join"))
+)]
 pub struct NodeArgs {
+    /// The alternative to a cluster file.
+    #[command(flatten)]
+    pub join: JoinArgs,
     /// As for the foreman.
     #[command(flatten)]
     pub foreman: ForemanArgs,
     /// Workers that always run on this node, separated by commas; defaults to a director, a gateway, and a coordinator if
-    /// the cluster file lists one
+    /// the cluster file lists one or --join is given
     #[arg(long, value_delimiter = ',', value_name = "NAMES")]
     pub statics: Option<Vec<ServiceName>>,
     /// Run a coordinator at this host:port, if the cluster file does not list it or lists another address. A new
     /// coordinator waits for `plinth members add`
     #[arg(long, value_name = "ADDRESS", env = "PLINTH_COORDINATOR")]
     pub coordinator: Option<String>,
-    /// Address for the node's gateway to listen on
+    /// Address for the node's gateway to listen on; with --join, it defaults to port 4000 of --bind
     #[arg(long, value_name = "ADDRESS", env = "PLINTH_GATEWAY_BIND", default_value = ANYWHERE)]
     pub gateway_bind: String,
     /// etcd's API at the node's gateway.

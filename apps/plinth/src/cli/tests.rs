@@ -28,6 +28,28 @@ fn a_misspelt_variable_is_named() {
     );
 }
 
+#[test]
+fn empty_and_injected_variables_are_ignored() {
+    let is_read = |value: &str, variable: &str| {
+        let command = environment::without_unset(Cli::command(), &|_| Some(value.into()));
+        let mut flags = command.get_subcommands().flat_map(clap::Command::get_arguments);
+        flags.any(|flag| flag.get_env().is_some_and(|name| name == variable))
+    };
+    assert!(!is_read("", "PLINTH_ZONE") && !is_read("tcp://10.0.0.1:2379", "PLINTH_ETCD_PORT"));
+    assert!(is_read("2379", "PLINTH_ETCD_PORT") && is_read("tcp://10.0.0.1:4000", "PLINTH_URL"));
+}
+
+#[test]
+fn only_join_replaces_the_name_and_the_cluster_file() {
+    let parses = |flags: &str| Cli::try_parse_from(format!("plinth {flags}").split(' ')).is_ok();
+    assert!(parses("node --join a,b --set logs=5") && parses("node --node a --cluster-file f"));
+    for wrong in
+        ["node --node a", "node --cluster-file f", "node --join a --cluster-file f", "log --node a"]
+    {
+        assert!(!parses(wrong), "{wrong}");
+    }
+}
+
 /// Covers the commands that need other machines too, which the tests of real processes cannot run.
 #[test]
 fn every_command_in_the_manual_parses() {

@@ -51,7 +51,7 @@ pub(crate) fn admin_token(base: &str, client: &Client) -> Option<String> {
     if !endpoints::is_loopback(base) {
         return None;
     }
-    let named = std::env::var_os("PLINTH_DATA_DIR").map(PathBuf::from);
+    let named = std::env::var_os("PLINTH_DATA_DIR").filter(|it| !it.is_empty()).map(PathBuf::from);
     let directories = named.into_iter().chain(DEFAULTS.map(PathBuf::from));
     directories.filter(|data_dir| has_cluster(data_dir)).find_map(|data_dir| {
         let file = ClusterFile::read(&file_path(&data_dir)).ok()?;

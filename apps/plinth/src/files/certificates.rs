@@ -17,7 +17,7 @@ use plinth_tls::{
     Authority, CA_FILE, CERTIFICATE_FILE, Issued, KEY_FILE, MAX_DAYS, PemFiles, Role,
     has_certificate, is_host, validate,
 };
-use plinth_types::NodeId;
+use plinth_types::{ClusterId, NodeId};
 
 use super::cluster_file::ClusterFile;
 use super::data_dir::make_directory;
@@ -29,20 +29,22 @@ const LOCAL_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 /// Creates the authority and the nodes' certificates, unless they exist.
 pub(crate) fn make(
     directory: &Path,
-    cluster: &ClusterFile,
+    cluster: Option<&ClusterFile>,
     nodes: &[NodeId],
     names: &[String],
     runtime: &Runtime,
 ) -> anyhow::Result<()> {
     make_directory(directory)?;
     if !directory.join(CA_FILE).exists() {
-        let authority = Authority::new(&cluster.cluster.to_string(), runtime)?;
+        // The id only makes the name of the authority unique.
+        let id = cluster.map_or_else(|| ClusterId(runtime.random_u128()), |file| file.cluster);
+        let authority = Authority::new(&id.to_string(), runtime)?;
         let Issued { certificate, key } = authority.certificate()?;
         write(&directory.join(CA_KEY_FILE), &key)?;
         write(&directory.join(CA_FILE), &certificate)?;
     }
     for node in nodes.iter().filter(|node| !has_certificate(&directory.join(node.as_str()))) {
-        let signer = Signer::open(directory, None, Some(cluster.clone()), runtime)?;
+        let signer = Signer::open(directory, None, cluster.cloned(), runtime)?;
         signer.sign(node, Role::Node, names, MAX_DAYS)?.install()?;
     }
     Ok(())

@@ -123,6 +123,11 @@ impl ClusterFile {
         self.coordinators.iter().map(|entry| Target::address(&entry.url)).collect()
     }
 
+    /// Returns true if `--join` created the file, which then names the coordinators by virtual hosts.
+    pub(crate) fn has_virtual_hosts(&self) -> bool {
+        self.coordinators.iter().any(|entry| NodeId::of_virtual_address(&entry.address()).is_some())
+    }
+
     /// Where a coordinator answers, `host:port`.
     #[must_use]
     pub fn address_of(&self, service: &ServiceRef) -> Option<String> {

@@ -145,6 +145,7 @@ impl InProcess {
             zone: zone.unwrap_or_else(|| Zone::of_node(&service.node)),
             bind: named.unwrap_or_else(|| self.bind.clone()),
             service: service.clone(),
+            ports: None,
             advertise: None,
             directory,
             foreman,

@@ -10,22 +10,28 @@ use std::time::Duration;
 use clap::ValueEnum as _;
 use plinth_foreman::spawner::Arguments;
 use plinth_foreman::{ChildProcesses, Spawner, WorkerOrder};
+use plinth_runtime::Scope;
 use plinth_service::{Exit, Host};
 use plinth_store::StoreError;
 use plinth_types::{ServiceKind, ServiceName};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::unix::pipe;
+use tokio::sync::watch;
 
 use super::addresses::{check_bind, host_of};
 use super::certificate_handover::share_with_workers;
+use super::join::JoiningNode;
 use super::one_process::NodeTasks;
 use super::process::{self, MakeDisk, Threads};
 use super::resources::Resources;
 use super::roster::{self, ForemanLaunch, World, default_statics};
 use super::settings::Launch;
 use super::temporary::refuse_start;
-use crate::cli::{ANYWHERE, EtcdArgs, ForemanArgs, GatewayLimitArgs, LogFormat, NodeArgs};
+use crate::cli::{
+    ANYWHERE, ClusterArgs, EtcdArgs, ForemanArgs, GatewayLimitArgs, JoinArgs, LogFormat, NodeArgs,
+};
 use crate::files::cluster_file::ClusterFile;
+use crate::output::note;
 
 /// The file in the node's directory with the foreman's last address.
 const ADDRESS: &str = "address";
@@ -47,29 +53,77 @@ pub(crate) fn node(disk: MakeDisk, args: &NodeArgs) -> ExitCode {
     }
     let threads = if args.one_process { Threads::Many } else { Threads::One };
     let service = &args.foreman.service;
+    if !args.join.join.is_empty() {
+        return join(disk, args, threads);
+    }
+    if args.join.from.from.is_some() || !args.join.set.is_empty() {
+        note!(
+            "plinth: warning: --from and --set are ignored without --join; the cluster file has these settings"
+        );
+    }
+
     // The foreman only checks the flags for etcd's API, and leaves the port to its gateway.
-    process::run_with(
-        disk,
-        ServiceKind::Foreman,
-        service,
-        &args.etcd,
-        threads,
-        |mut world, launch| {
-            // With --one-process, the gateway runs in this world.
-            world.tuning.gateway.flags = args.limits.clone();
-            world.tuning.gateway.share_process_with_stores();
-            let statics = args.statics.clone().unwrap_or_else(|| {
-                let is_told = args.coordinator.is_some();
-                default_statics(&launch.cluster, &launch.service, is_told)
-            });
-            run(world, launch, args.clone(), statics)
-        },
-    )
+    process::run_with(disk, ServiceKind::Foreman, service, &args.etcd, threads, |world, launch| {
+        run_node(world, launch, args.clone())
+    })
+}
+
+/// Runs a node that obtains its cluster file by discovery.
+fn join(disk: MakeDisk, args: &NodeArgs, threads: Threads) -> ExitCode {
+    let node = match JoiningNode::from_args(args) {
+        Ok(node) => node,
+        Err(error) => return refuse_start(ServiceKind::Foreman, &error),
+    };
+
+    let (stop, stopped) = watch::channel(false);
+    let (service, flags) = (node.service.clone(), node.args.foreman.service.clone());
+    process::run_service(disk, &service, None, &flags, threads, stop.clone(), |world| async move {
+        // The foreman watches the pipe only once the node has a cluster.
+        let (scope, waiting) = Scope::new();
+        if args.parent_pipe
+            && let Err(exit) = stop_with_parent(&scope, move || _ = stop.send_replace(true))
+        {
+            return exit;
+        }
+
+        node.run(world.clone(), stopped.clone(), |args| {
+            Box::pin(async move {
+                drop(waiting);
+                match Launch::from_args(
+                    ServiceKind::Foreman,
+                    &args.foreman.service,
+                    &args.etcd,
+                    stopped,
+                ) {
+                    Ok(launch) => run_node(world, launch, args).await,
+                    Err(error) => Exit::usage(format!("{error:#}")),
+                }
+            })
+        })
+        .await
+    })
+}
+
+async fn run_node(mut world: World, launch: Launch, args: NodeArgs) -> Exit {
+    if launch.cluster.has_virtual_hosts() && args.join.join.is_empty() {
+        return Exit::usage(
+            "this cluster was founded with --join; pass that instead of --cluster-file",
+        );
+    }
+
+    // With --one-process, the gateway runs in this world.
+    world.tuning.gateway.flags = args.limits.clone();
+    world.tuning.gateway.share_process_with_stores();
+    let statics = args.statics.clone().unwrap_or_else(|| {
+        default_statics(&launch.cluster, &launch.service, args.coordinator.is_some())
+    });
+    run(world, launch, args, statics).await
 }
 
 /// Runs a foreman that starts only what directors ask for.
 pub(crate) fn foreman(disk: MakeDisk, args: &ForemanArgs) -> ExitCode {
     let node = NodeArgs {
+        join: JoinArgs::default(),
         foreman: args.clone(),
         statics: None,
         coordinator: None,
@@ -99,10 +153,11 @@ async fn run(world: World, launch: Launch, args: NodeArgs, statics: Vec<ServiceN
         Ok(host) => host,
         Err(exit) => return exit,
     };
+    let context = host.context();
     if args.parent_pipe
-        && let Err(error) = stop_with_parent(&host)
+        && let Err(exit) = stop_with_parent(host.context().scope(), move || context.request_stop())
     {
-        return Exit::usage(format!("--parent-pipe needs a pipe as standard input: {error}"));
+        return exit;
     }
     let cluster = Arc::clone(&launch.cluster);
     let (is_one_process, patience) = (args.one_process, args.lock_patience);
@@ -163,17 +218,19 @@ async fn bind_where_it_was(world: &World, launch: &Launch) -> Result<Host, Exit>
     Ok(host)
 }
 
-/// Asks the host to stop when the other end of standard input, a pipe, is gone.
-fn stop_with_parent(host: &Host) -> std::io::Result<()> {
-    let pipe = std::io::stdin().as_fd().try_clone_to_owned()?;
-    let mut pipe = pipe::Receiver::from_owned_fd(pipe)?;
-    let context = host.context();
-    host.context().scope().spawn("parent", async move {
+/// Calls `stop` when the other end of standard input, a pipe, is gone.
+fn stop_with_parent(scope: &Scope, stop: impl FnOnce() + Send + 'static) -> Result<(), Exit> {
+    let pipe =
+        std::io::stdin().as_fd().try_clone_to_owned().and_then(pipe::Receiver::from_owned_fd);
+    let mut pipe = pipe.map_err(|error| {
+        Exit::usage(format!("--parent-pipe needs a pipe as standard input: {error}"))
+    })?;
+    scope.spawn("parent", async move {
         let mut byte = [0; 64];
         // Nothing is ever written: an end or an error means that the parent is gone.
         while matches!(pipe.read(&mut byte).await, Ok(1..)) {}
         tracing::info!("the parent process is gone");
-        context.request_stop();
+        stop();
     });
     Ok(())
 }
@@ -192,12 +249,9 @@ fn worker_arguments(args: &NodeArgs, cluster: &ClusterFile, order: &WorkerOrder)
     flag("--name", order.service.name.to_string().into());
     flag("--foreman", order.foreman.clone().into());
     flag("--data-dir", path(&order.directory));
-    flag("--cluster-file", path(&service.cluster.cluster_file));
-    if let Some(secret) = &service.cluster.secret_file {
-        flag("--secret-file", path(secret));
-    }
-    if let Some(token) = &service.cluster.admin_token_file {
-        flag("--admin-token-file", path(token));
+    file_flags(&service.cluster).for_each(|(name, file)| flag(name, path(file)));
+    if let Some(ports) = &service.worker_ports {
+        flag("--worker-ports", format!("{}-{}", ports.start(), ports.end()).into());
     }
     if let Some(zone) = &service.zone {
         flag("--zone", zone.to_string().into());
@@ -223,22 +277,19 @@ fn worker_arguments(args: &NodeArgs, cluster: &ClusterFile, order: &WorkerOrder)
             let told = args.coordinator.clone();
             flag("--bind", told.clone().unwrap_or_else(|| ANYWHERE.to_owned()).into());
             let named = || service.advertise.as_ref().and(cluster.address_of(&order.service));
-            if let Some(address) = told.or_else(named) {
+            if let Some(address) = told.or_else(named).filter(|_| !cluster.has_virtual_hosts()) {
                 flag("--advertise", address.into());
             }
         }
         _ => flag("--bind", any_port(&service.bind).into()),
     }
     if let Some(advertise) = &service.advertise
-        && kind != ServiceKind::Coordinator
+        && (kind != ServiceKind::Coordinator || cluster.has_virtual_hosts())
     {
         flag("--advertise", host_of(advertise).into());
     }
     if let Some(reads) = service.cluster.state_reads.to_possible_value() {
         flag("--state-reads", reads.get_name().into());
-    }
-    if let Some(directory) = &service.cluster.tls_dir {
-        flag("--tls-dir", path(directory));
     }
     if let Some(plaintext) = service.cluster.plaintext.to_possible_value() {
         flag("--plaintext", plaintext.get_name().into());
@@ -254,6 +305,16 @@ fn worker_arguments(args: &NodeArgs, cluster: &ClusterFile, order: &WorkerOrder)
         line.push("--insecure".into());
     }
     line
+}
+
+fn file_flags(args: &ClusterArgs) -> impl Iterator<Item = (&'static str, &Path)> {
+    let flags = [
+        ("--cluster-file", &args.cluster_file),
+        ("--secret-file", &args.secret_file),
+        ("--admin-token-file", &args.admin_token_file),
+        ("--tls-dir", &args.tls_dir),
+    ];
+    flags.into_iter().filter_map(|(name, path)| Some((name, path.as_deref()?)))
 }
 
 fn etcd_flags(args: &EtcdArgs) -> impl Iterator<Item = (&'static str, OsString)> {

@@ -11,7 +11,6 @@ use std::path::Path;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use clap::Parser as _;
 use plinth_foreman::spawner::Arguments;
 use plinth_foreman::{Process, ProcessId, Spawner, WorkerOrder};
 use plinth_types::ServiceKind;
@@ -22,7 +21,7 @@ use super::in_process::Task;
 use super::process::STACK;
 use super::roster::{self, World};
 use super::settings::Launch;
-use crate::cli::{Cli, Command, EtcdArgs, ServiceArgs};
+use crate::cli::{Command, EtcdArgs, ServiceArgs, parse_worker};
 
 /// Starts workers by the command lines that they would have as processes of their own.
 pub(crate) struct NodeTasks {
@@ -34,7 +33,7 @@ impl Spawner for NodeTasks {
     fn start(&self, order: &WorkerOrder) -> io::Result<Box<dyn Process>> {
         let refused = |error: String| io::Error::new(io::ErrorKind::InvalidInput, error);
         let line = std::iter::once("plinth".into()).chain((self.arguments)(order));
-        let cli = Cli::try_parse_from(line).map_err(|error| refused(error.to_string()))?;
+        let cli = parse_worker(line).map_err(|error| refused(error.to_string()))?;
         let (kind, args, etcd) = service(cli.command)
             .ok_or_else(|| refused(format!("{} is not a worker", order.service)))?;
         let (stop, stopped) = watch::channel(false);

@@ -5,11 +5,11 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_runtime::Runtime;
+use plinth_runtime::{Runtime, Scope};
 use plinth_service::Exit;
 use plinth_store::Disk;
 use plinth_telemetry::Telemetry;
-use plinth_types::{ServiceKind, ServiceRef};
+use plinth_types::{ClusterId, ServiceKind, ServiceRef};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::watch;
 
@@ -17,6 +17,7 @@ use super::resources::Resources;
 use super::roster::{self, World};
 use super::settings::Launch;
 use super::temporary::refuse_start;
+use super::worker_logs::Forwarding;
 use crate::cli::{EtcdArgs, GatewayArgs, LogFormat, ServiceArgs, TelemetryArgs};
 use crate::output::{failure, usage, with_sources};
 use crate::signals::stop_on_signals;
@@ -26,6 +27,9 @@ pub type MakeDisk = fn(usize) -> Arc<dyn Disk>;
 
 /// How long an ending process tries to send the spans it still has.
 const FLUSH: Duration = Duration::from_millis(300);
+
+/// How long an ending node waits for standard error to take its last lines.
+const DRAIN_LOG: Duration = Duration::from_secs(1);
 
 /// How long an ending process waits for its threads to close their stores.
 pub(super) const CLOSE_STORES: Duration = Duration::from_secs(1);
@@ -130,8 +134,22 @@ where
         Ok(launch) => launch,
         Err(error) => return refuse_start(kind, &error),
     };
-    let telemetry = match start_telemetry(&launch.service, &args.telemetry, &launch) {
-        Ok(telemetry) => telemetry,
+    let (service, cluster) = (launch.service.clone(), Some(launch.cluster.cluster));
+    run_service(disk, &service, cluster, args, threads, stop, |world| run(world, launch))
+}
+
+/// Runs a service whose flags have been checked as this process. A termination signal sets `stop`.
+pub(super) fn run_service<F: Future<Output = Exit>>(
+    disk: MakeDisk,
+    service: &ServiceRef,
+    cluster: Option<ClusterId>,
+    args: &ServiceArgs,
+    threads: Threads,
+    stop: watch::Sender<bool>,
+    run: impl FnOnce(World) -> F,
+) -> ExitCode {
+    let (telemetry, forwarding) = match start_telemetry(service, cluster, args) {
+        Ok(started) => started,
         Err(error) => return usage(&error),
     };
     let runtime = match threads.runtime() {
@@ -142,12 +160,14 @@ where
         if let Err(error) = stop_on_signals(stop) {
             return Exit::failure(format!("cannot install signal handlers: {error}"));
         }
-        run(real_world(disk, Resources::of(args.resources, 1)), launch).await
+        run(real_world(disk, Resources::of(args.resources, 1))).await
     });
     // Blocking work, such as a flush to disk, must not delay the exit for long. A foreman may run storages as tasks.
-    let may_have_stores = matches!(kind, ServiceKind::Storage | ServiceKind::Foreman);
+    let may_have_stores = matches!(service.kind(), ServiceKind::Storage | ServiceKind::Foreman);
     runtime.shutdown_timeout(if may_have_stores { CLOSE_STORES } else { Duration::ZERO });
+    drop(forwarding);
     end(&exit, &telemetry);
+    telemetry.drain_log(DRAIN_LOG);
     if may_have_stores {
         exit_with_open_stores(exit.status);
     }
@@ -166,14 +186,23 @@ fn end(exit: &Exit, telemetry: &Telemetry) {
     }
 }
 
+/// Starts traces and logs. A foreman's log includes its workers', unless `plinth up` has directed it to a file beside theirs.
 fn start_telemetry(
     service: &ServiceRef,
-    args: &TelemetryArgs,
-    launch: &Launch,
-) -> anyhow::Result<Telemetry> {
+    cluster: Option<ClusterId>,
+    args: &ServiceArgs,
+) -> anyhow::Result<(Telemetry, Option<Forwarding>)> {
+    let is_node_log = service.kind() == ServiceKind::Foreman
+        && std::env::var_os(plinth_telemetry::LOG_FILE).is_none_or(|path| path.is_empty());
     let mut options = plinth_telemetry::Options::for_service(service, std::process::id());
-    options.cluster = Some(launch.cluster.cluster);
-    init_telemetry(options, args)
+    options.cluster = cluster;
+    options.node_log = is_node_log.then_some(Scope::current_name);
+    let telemetry = init_telemetry(options, &args.telemetry)?;
+
+    let forwarding = args.data_dir.as_deref().filter(|_| is_node_log).map(|directory| {
+        Forwarding::start(directory, service.node.clone(), args.telemetry.log_format)
+    });
+    Ok((telemetry, forwarding.transpose()?))
 }
 
 /// Sets telemetry up as flags say.

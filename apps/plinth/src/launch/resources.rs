@@ -23,15 +23,14 @@ impl Resources {
     pub(crate) fn of(args: ResourceArgs, nodes: usize) -> Resources {
         let nodes = nodes.max(1);
         let size = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
-        let default_memory = || {
-            let limit = plinth_os::memory_limit_bytes();
-            // The other half is left to the page cache and to other programs.
-            let machine = plinth_os::machine_memory_bytes().map_or(1 << 30, |total| total / 2);
-            (size(limit.map_or(machine, |limit| limit.min(machine))) / nodes).max(512 * MIB)
+        let default = || {
+            let (machine, limit) =
+                (plinth_os::machine_memory_bytes(), plinth_os::memory_limit_bytes());
+            default_memory(machine.map(size), limit.map(size), nodes)
         };
         let processors = std::thread::available_parallelism().map_or(1, NonZero::get);
         Resources {
-            memory: args.memory.map_or_else(default_memory, size),
+            memory: args.memory.map_or_else(default, size),
             threads: args.threads.map_or((processors / nodes / 2).clamp(1, 8), usize::from),
         }
     }
@@ -64,9 +63,24 @@ impl Resources {
     }
 }
 
+/// Returns each node's bytes, given those of the machine and the cgroup's limit.
+fn default_memory(machine: Option<usize>, limit: Option<usize>, nodes: usize) -> usize {
+    // The other half is left to the page cache and to other programs.
+    let machine = machine.map_or(1 << 30, |total| total / 2);
+    // `--memory` is not a hard limit, whereas the cgroup's is.
+    let usable = limit.map_or(machine, |limit| machine.min(limit / 4 * 3));
+    (usable / nodes).max(512 * MIB)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_default_leaves_headroom_below_a_limit() {
+        let default = |limit: usize| default_memory(Some(8_192 * MIB), Some(limit * MIB), 1) / MIB;
+        assert_eq!([512, 1_024, 4_096, 8_192].map(default), [512, 768, 3_072, 4_096]);
+    }
 
     #[test]
     fn the_engine_gets_what_the_queues_leave() {

@@ -1,12 +1,14 @@
 //! The roster: how a service of each kind is made from what it is told.
 
+use std::io::ErrorKind;
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, OptionFuture};
-use plinth_foreman::Spawner;
+use plinth_foreman::{Spawner, discovery};
 use plinth_runtime::Runtime;
 use plinth_service::{Exit, Host, HostError, HostOptions};
 use plinth_store::Disk;
@@ -105,6 +107,13 @@ pub(crate) async fn bind(world: &World, launch: &Launch) -> Result<Host, Exit> {
         secrets: launch.secrets.clone(),
     };
     let mut runtime = world.runtime.clone();
+    if launch.cluster.has_virtual_hosts() {
+        let mut node_directory = launch.directory.clone();
+        if launch.service.kind() != ServiceKind::Foreman {
+            node_directory.pop();
+        }
+        runtime = discovery::with_virtual_hosts(runtime, Arc::clone(&world.disk), node_directory);
+    }
     match &launch.tls {
         Some(tls) => runtime = tls.encrypt(runtime),
         None if launch.insecure => {}
@@ -113,10 +122,14 @@ pub(crate) async fn bind(world: &World, launch: &Launch) -> Result<Host, Exit> {
             launch.etcd.iter().for_each(|etcd| warn_of_plaintext(&etcd.bind));
         }
     }
-    let host =
-        Host::bind(runtime, options).await.map_err(|error| cannot_bind(&launch.service, &error))?;
+    let host = match launch.ports.clone().filter(|_| launch.bind.ends_with(":0")) {
+        Some(ports) => bind_in_range(runtime, options, ports).await,
+        None => Host::bind(runtime, options).await,
+    };
+    let host = host.map_err(|error| cannot_bind(&launch.service, &error))?;
     let host = host.with_state_reads(launch.state_reads);
     let context = host.context();
+    context.scope().set_name(launch.service.to_string());
     if launch.no_links {
         context.transport().disable_links();
     }
@@ -139,13 +152,34 @@ pub(crate) async fn bind(world: &World, launch: &Launch) -> Result<Host, Exit> {
     Ok(host)
 }
 
+/// Binds a free port of a range. The search begins at random, so that calls to a worker that has just ended seldom reach
+/// its successor.
+async fn bind_in_range(
+    runtime: Runtime,
+    options: HostOptions,
+    range: RangeInclusive<u16>,
+) -> Result<Host, HostError> {
+    let host = host_of(&options.bind);
+    let skipped = usize::try_from(runtime.random_u64() % range.len() as u64).unwrap_or_default();
+    for port in range.clone().cycle().skip(skipped).take(range.len()) {
+        let options = HostOptions { bind: format!("{host}:{port}"), ..options.clone() };
+        match Host::bind(runtime.clone(), options).await {
+            Err(HostError::Bind { source, .. }) if source.kind() == ErrorKind::AddrInUse => {}
+            result => return result,
+        }
+    }
+
+    let address = format!("{host}, on any of --worker-ports {}-{}", range.start(), range.end());
+    Err(HostError::Bind { address, source: ErrorKind::AddrInUse.into() })
+}
+
 fn refused(service: &ServiceRef, error: &dyn std::error::Error) -> Exit {
     let reason = crate::output::with_sources(error);
     tracing::error!(%service, reason, "can't be started");
     Exit::usage(reason)
 }
 
-fn cannot_bind(service: &ServiceRef, error: &HostError) -> Exit {
+pub(super) fn cannot_bind(service: &ServiceRef, error: &HostError) -> Exit {
     let exit = refused(service, error);
     let may_pass = matches!(error, HostError::Bind { source, .. } if is_temporary(source));
     if may_pass && asks_for_restart(service.kind()) { Exit::failure(exit.reason) } else { exit }
@@ -188,8 +222,9 @@ async fn serve(world: World, launch: Launch, host: Host) -> Exit {
     let Launch { service, directory, foreman, cluster, advertise, traces, etcd, .. } = launch;
     match service.kind() {
         ServiceKind::Coordinator => {
+            let has_moved = advertise.is_some() && !cluster.has_virtual_hosts();
             let mut cluster = cluster.for_coordinator();
-            if advertise.is_some() {
+            if has_moved {
                 // With the port, which the flag need not say.
                 cluster.move_to(&service, &host.context().pid().address);
             }

@@ -1,6 +1,7 @@
 //! What a service is started with, however it is started: as a process from flags, or as a task of
 //! a cluster in one process.
 
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -28,6 +29,8 @@ pub struct Launch {
     pub zone: Zone,
     /// Where it listens.
     pub bind: String,
+    /// The ports from which to select one if `bind` has port 0.
+    pub ports: Option<RangeInclusive<u16>>,
     /// Where others reach it, if not there.
     pub advertise: Option<String>,
     /// Its directory; the node's for a foreman.
@@ -65,20 +68,15 @@ impl Launch {
         etcd: &EtcdArgs,
         stop: watch::Receiver<bool>,
     ) -> anyhow::Result<Launch> {
-        let name = args.name.unwrap_or(ServiceName::new(kind, args.number));
-        ensure!(
-            name.kind == kind,
-            "--name {name} is not the name of a {kind}: call it {kind}-{}",
-            name.number
-        );
-        let service = ServiceRef::new(name, args.node.clone());
-        let cluster = ClusterFile::read(&args.cluster.cluster_file)?;
+        let service = service_of(kind, args)?;
+        let path = args.cluster.cluster_file.as_deref().context("--cluster-file is required")?;
+        let cluster = ClusterFile::read(path)?;
         let is_told = args.bind != ANYWHERE;
         let is_named = kind != ServiceKind::Coordinator || cluster.address_of(&service).is_some();
         ensure!(
             is_named || is_told,
             "the cluster file {} does not name {service} among its coordinators: set its address with --bind and --advertise and add it with `plinth members add`, or start one that the file lists",
-            args.cluster.cluster_file.display()
+            path.display()
         );
         let secrets = read_secrets(&args.cluster)?;
         let bind = match (kind, cluster.address_of(&service)) {
@@ -87,18 +85,7 @@ impl Launch {
             _ => args.bind.clone(),
         };
         check_bind("--bind", &bind, secrets.cluster.is_some(), args.cluster.insecure)?;
-        let tls = args.cluster.tls_dir.as_deref().map(|directory| {
-            let directory = certificates::of_node(directory, Some(&args.node));
-            // Users and operators reach gateways and coordinators, and authenticate with tokens.
-            let callers = match kind {
-                ServiceKind::Gateway | ServiceKind::Coordinator => Callers::Anyone,
-                _ => Callers::Services,
-            };
-            let inherited = args.cluster.tls_inherited.as_deref();
-            let credentials = certificate_handover::load(&directory, inherited, callers)?;
-            anyhow::Ok(Tls { credentials, plaintext: args.cluster.plaintext.into() })
-        });
-        let tls = tls.transpose()?;
+        let tls = read_tls(&service, &args.cluster)?;
         let directory = match &args.data_dir {
             Some(directory) => {
                 check_directory(directory)?;
@@ -110,9 +97,10 @@ impl Launch {
             None => PathBuf::new(),
         };
         Ok(Launch {
-            zone: args.zone.clone().unwrap_or_else(|| Zone::of_node(&args.node)),
+            zone: args.zone.clone().unwrap_or_else(|| Zone::of_node(&service.node)),
             service,
             bind,
+            ports: args.worker_ports.clone(),
             advertise: args.advertise.clone(),
             directory,
             foreman: args.foreman.as_deref().map(Target::address),
@@ -136,14 +124,41 @@ fn shows_traces(otlp: &str) -> bool {
     !otlp.trim_end_matches('/').ends_with(":4318")
 }
 
+/// Returns the service that flags name.
+pub(super) fn service_of(kind: ServiceKind, args: &ServiceArgs) -> anyhow::Result<ServiceRef> {
+    let name = args.name.unwrap_or(ServiceName::new(kind, args.number));
+    ensure!(
+        name.kind == kind,
+        "--name {name} is not the name of a {kind}: call it {kind}-{}",
+        name.number
+    );
+    Ok(ServiceRef::new(name, args.node.clone().context("--node is required")?))
+}
+
+/// Reads the certificate that flags name.
+pub(super) fn read_tls(service: &ServiceRef, args: &ClusterArgs) -> anyhow::Result<Option<Tls>> {
+    let tls = args.tls_dir.as_deref().map(|directory| {
+        let directory = certificates::of_node(directory, Some(&service.node));
+        // Users and operators reach gateways and coordinators, and authenticate with tokens.
+        let callers = match service.kind() {
+            ServiceKind::Gateway | ServiceKind::Coordinator => Callers::Anyone,
+            _ => Callers::Services,
+        };
+        let inherited = args.tls_inherited.as_deref();
+        let credentials = certificate_handover::load(&directory, inherited, callers)?;
+        anyhow::Ok(Tls { credentials, plaintext: args.plaintext.into() })
+    });
+    tls.transpose()
+}
+
 /// Reads the secrets that flags name.
-fn read_secrets(args: &ClusterArgs) -> anyhow::Result<Secrets> {
+pub(super) fn read_secrets(args: &ClusterArgs) -> anyhow::Result<Secrets> {
     let read = |path: &Option<PathBuf>| path.as_deref().map(Secret::from_file).transpose();
     Ok(Secrets { cluster: read(&args.secret_file)?, administrator: read(&args.admin_token_file)? })
 }
 
 /// Refuses a directory that is none, or that can't be written or made.
-fn check_directory(directory: &Path) -> anyhow::Result<()> {
+pub(super) fn check_directory(directory: &Path) -> anyhow::Result<()> {
     let existing = directory.ancestors().find(|path| path.exists());
     // A relative path whose first part is missing would be made here.
     let existing = existing.filter(|path| !path.as_os_str().is_empty()).unwrap_or(Path::new("."));

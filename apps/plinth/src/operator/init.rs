@@ -17,6 +17,11 @@ use crate::output::{self, note};
 
 /// Makes the files that are missing. What is there is kept: it is the cluster's identity.
 pub(crate) fn init(args: &InitArgs) -> ExitCode {
+    if args.coordinators.is_empty() && !args.from.dry_run {
+        return init_for_join(args)
+            .map_or_else(|error| output::usage(&error), |()| ExitCode::SUCCESS);
+    }
+
     let source = match Source::find(&args.from, &data_dir::file_path(&args.dir)) {
         Ok(source) if args.from.dry_run => return show_plan(source.as_ref()),
         Ok(source) => source,
@@ -35,6 +40,19 @@ pub(crate) fn init(args: &InitArgs) -> ExitCode {
         }
         Err(error) => output::usage(&error),
     }
+}
+
+/// Makes only the secrets and certificates. Nodes with `--join` create the cluster file themselves.
+fn init_for_join(args: &InitArgs) -> anyhow::Result<()> {
+    ensure!(
+        args.from.from.is_none(),
+        "--from needs --coordinators; with --join, pass it to `plinth node`"
+    );
+
+    make_directory(&args.dir)?;
+    make_credentials(args, None, &Runtime::real())?;
+    note!("plinth: {} contains the credentials for `plinth node --join`", args.dir.display());
+    Ok(())
 }
 
 fn make(
@@ -68,14 +86,23 @@ fn make(
         file.write(&path)?;
         file
     };
+    make_credentials(args, Some(&file), runtime)?;
+    Ok(file)
+}
+
+fn make_credentials(
+    args: &InitArgs,
+    file: Option<&ClusterFile>,
+    runtime: &Runtime,
+) -> anyhow::Result<()> {
     for name in ["secret", "admin-token"] {
         secret(&args.dir.join(name), runtime)?;
     }
     if args.tls {
         let tls = data_dir::tls_path(&args.dir);
-        certificates::make(&tls, &file, &args.nodes, &args.tls_names, runtime)?;
+        certificates::make(&tls, file, &args.nodes, &args.tls_names, runtime)?;
     }
-    Ok(file)
+    Ok(())
 }
 
 #[cfg(test)]

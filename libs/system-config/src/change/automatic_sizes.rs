@@ -149,6 +149,21 @@ impl Parameters {
         self.cover_replication();
     }
 
+    /// Sets parameters of a new cluster by name. A size that is named is no longer automatic.
+    ///
+    /// # Errors
+    /// A name is unknown, or the resulting values are invalid.
+    pub fn set_initial(&mut self, values: &[(String, u64)]) -> Result<(), crate::ParameterError> {
+        let before = self.clone();
+        for (name, value) in values {
+            self.set(name, *value)?;
+        }
+
+        self.fix_named_sizes(&before, &values.iter().cloned().collect());
+        self.cover_replication();
+        self.problems().into_iter().next().map_or(Ok(()), Err)
+    }
+
     /// Fixes each size that a change has set. `self` already has the change's values.
     pub(crate) fn fix_named_sizes(&mut self, before: &Parameters, named: &BTreeMap<String, u64>) {
         let mut before = before.clone();

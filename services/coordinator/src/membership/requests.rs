@@ -54,8 +54,12 @@ impl MemberRequests {
     pub(crate) async fn execute(
         self: Arc<Self>,
         group: Group,
-        request: OrderMember,
+        mut request: OrderMember,
     ) -> Result<MemberOrdered, Failure> {
+        // With `--join`, the group records only addresses that stay valid when a node moves.
+        let permanent = self.env.cluster.virtual_address(&request.service);
+        request.address = request.address.map(|given| permanent.unwrap_or(given));
+
         let _turn = self.wait_for_turn(&request).await?;
         let mut may_have_begun = false;
         let result = self.begin_and_wait(&group, &request, &mut may_have_begun).await;

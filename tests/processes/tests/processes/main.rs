@@ -26,6 +26,7 @@ mod histories;
 mod http2;
 mod interactive;
 mod issuers;
+mod join;
 mod keys;
 mod lifecycle;
 mod links;

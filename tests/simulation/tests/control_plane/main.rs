@@ -4,6 +4,8 @@
 
 mod deltas;
 mod elections;
+mod joining;
+mod machines;
 mod restarts;
 mod scaling;
 mod sizes;

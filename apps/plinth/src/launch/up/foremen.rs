@@ -176,15 +176,20 @@ impl Foreman {
 
 /// What `plinth node` and the services take from the environment. In the shell of `plinth up` it was meant for a
 /// node that is started by hand.
-const NODE_VARIABLES: [&str; 9] = [
+const NODE_VARIABLES: [&str; 14] = [
     "PLINTH_ADVERTISE",
     "PLINTH_BIND",
     "PLINTH_COORDINATOR",
     "PLINTH_FOREMAN",
+    "PLINTH_FROM",
+    "PLINTH_FROM_AT",
+    "PLINTH_FROM_TIMELINE",
+    "PLINTH_JOIN",
     "PLINTH_ONE_PROCESS",
     "PLINTH_PLAINTEXT",
     "PLINTH_STATE_READS",
     "PLINTH_TLS_DIR",
+    "PLINTH_WORKER_PORTS",
     "PLINTH_ZONE",
 ];
 

@@ -86,7 +86,7 @@ pub(crate) fn for_up(
     if has_tls {
         let tls = data_dir::tls_path(&cluster.data_dir);
         let file = &cluster.file;
-        certificates::make(&tls, file, &file.initial_nodes, &[], runtime)?;
+        certificates::make(&tls, Some(file), &file.initial_nodes, &[], runtime)?;
         cluster.tls = Some(tls);
     }
     Ok(prepared)

@@ -1,0 +1,213 @@
+//! `plinth node --join`: fills in the default flags, and runs [discovery](plinth_foreman::discovery) around the node.
+
+use std::net::Ipv6Addr;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use futures::FutureExt as _;
+use plinth_foreman::discovery::{self, NewCluster};
+use plinth_runtime::Runtime;
+use plinth_service::{Exit, Host, HostOptions, Secrets, Serving};
+use plinth_system_config::Parameters;
+use plinth_types::{ClusterId, NodeId, ServiceKind, ServiceName, ServiceRef};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::addresses::{check_bind, host_of};
+use super::own_address;
+use super::roster::{World, cannot_bind};
+use super::settings::{self, EtcdLaunch, Tls};
+use crate::cli::{
+    ANYWHERE, COORDINATOR_PORT, DISCOVERY_PORT, FOREMAN_PORT, GATEWAY_PORT, JoinArgs, NodeArgs,
+    WORKER_PORTS,
+};
+use crate::connection::bucket::{Source, describe};
+use crate::files::cluster_file::{ClusterFile, CoordinatorEntry};
+
+/// A node with `--join` whose flags are complete and valid.
+pub(super) struct JoiningNode {
+    pub(super) args: NodeArgs,
+    pub(super) service: ServiceRef,
+    secrets: Secrets,
+    tls: Option<Tls>,
+}
+
+impl JoiningNode {
+    /// Checks the flags now, because the wait for the other nodes may be long.
+    pub(super) fn from_args(args: &NodeArgs) -> anyhow::Result<JoiningNode> {
+        let args = with_defaults(args.clone())?;
+        let flags = &args.foreman.service;
+        let service = settings::service_of(ServiceKind::Foreman, flags)?;
+        let secrets = settings::read_secrets(&flags.cluster)?;
+        let tls = settings::read_tls(&service, &flags.cluster)?;
+
+        check_bind("--bind", &flags.bind, secrets.cluster.is_some(), flags.cluster.insecure)?;
+        EtcdLaunch::from_args(&args.etcd, &flags.cluster, tls.as_ref())?;
+        if let Some(tls) = &tls {
+            let usable = tls.credentials.require_address(&coordinator_on(&service.node).address());
+            usable.context("--join needs a certificate for plinth.internal")?;
+        }
+
+        ensure!(
+            !args.join.from.dry_run,
+            "--dry-run is not supported here; use it with `plinth init`"
+        );
+        Parameters::of_new_cluster().set_initial(&args.join.set).context("--set")?;
+        Ok(JoiningNode { args, service, secrets, tls })
+    }
+
+    /// Obtains the cluster file, and then runs `node` with the final flags.
+    pub(super) async fn run(
+        self,
+        world: World,
+        stop: watch::Receiver<bool>,
+        node: impl FnOnce(NodeArgs) -> Serving,
+    ) -> Exit {
+        let JoiningNode { mut args, service, secrets, tls } = self;
+        let mut stopped = stop.clone();
+        let advertise = tokio::select! {
+            biased;
+            _ = stopped.wait_for(|stop| *stop) => return Exit::clean(),
+            advertise = advertised(&world.runtime, &args) => advertise,
+        };
+
+        let flags = &mut args.foreman.service;
+        let options = HostOptions {
+            service: service.clone(),
+            bind: format!("{}:{DISCOVERY_PORT}", host_of(&flags.bind)),
+            advertise: Some(host_of(&advertise).to_owned()),
+            cluster: None,
+            secrets: secrets.clone(),
+        };
+        flags.advertise = Some(advertise);
+        let runtime = tls.iter().fold(world.runtime.clone(), |runtime, tls| tls.encrypt(runtime));
+        let host = match Host::bind(runtime, options).await {
+            Ok(host) => host,
+            Err(error) => return cannot_bind(&service, &error),
+        };
+
+        let config = discovery::Config {
+            directory: flags.data_dir.clone().unwrap_or_default(),
+            lock_patience: Duration::from_secs(args.lock_patience),
+            seeds: args.join.join.clone(),
+            founding_wait: Duration::from_secs(args.join.founding_wait),
+            new_cluster: new_cluster(world.runtime, args.join.clone()),
+            secrets,
+            stop,
+        };
+        discovery::serve(host, config, world.disk, node(args)).await
+    }
+}
+
+fn with_defaults(mut args: NodeArgs) -> anyhow::Result<NodeArgs> {
+    let flags = &mut args.foreman.service;
+    if flags.node.is_none() {
+        let name = own_address::host_name();
+        let label = name.split('.').next().unwrap_or_default().parse();
+        flags.node =
+            Some(label.context("the host name cannot serve as the node's name; set --node")?);
+    }
+
+    let directory = flags.data_dir.as_deref().context("--join needs --data-dir")?;
+    settings::check_directory(directory)?;
+    flags.cluster.cluster_file = Some(discovery::cluster_file_path(directory));
+
+    // Kubernetes supplies a pod's IPv6 address without brackets.
+    for host in flags.advertise.iter_mut().chain([&mut flags.bind]) {
+        if host.parse::<Ipv6Addr>().is_ok() {
+            *host = format!("[{host}]");
+        }
+    }
+    if flags.bind == ANYWHERE {
+        let mut hosts = flags.advertise.iter().chain(args.join.join.iter().map(|seed| &seed.host));
+        let any = if hosts.any(|host| host.starts_with('[')) { "[::]" } else { "0.0.0.0" };
+        any.clone_into(&mut flags.bind);
+    }
+
+    let host = host_of(&flags.bind).to_owned();
+    if flags.bind == host {
+        flags.bind = format!("{host}:{FOREMAN_PORT}");
+    }
+    if args.gateway_bind == ANYWHERE {
+        args.gateway_bind = format!("{host}:{GATEWAY_PORT}");
+    }
+    flags.worker_ports.get_or_insert(WORKER_PORTS);
+    // Every node runs a coordinator, so that any can become a member without a restart.
+    args.coordinator = Some(format!("{host}:{COORDINATOR_PORT}"));
+    Ok(args)
+}
+
+/// Returns the value of `--advertise`, and waits for DNS if it has to be detected.
+async fn advertised(runtime: &Runtime, args: &NodeArgs) -> String {
+    let flags = &args.foreman.service;
+    let allows_ipv6 = match (&flags.advertise, host_of(&flags.bind)) {
+        (Some(address), _) => return address.clone(),
+        (None, "0.0.0.0") => false,
+        (None, "[::]") => true,
+        (None, host) => return host.to_owned(),
+    };
+
+    let mut has_warned = false;
+    loop {
+        let seeds = args.join.join.clone();
+        if let Some(host) = runtime.unblock(move || own_address::detect(&seeds, allows_ipv6)).await
+        {
+            return host;
+        }
+        if !std::mem::replace(&mut has_warned, true) {
+            tracing::warn!(
+                "this machine's address is unknown until a host of --join resolves and has a route; waiting for that, unless you set --advertise"
+            );
+        }
+        sleep(Duration::from_millis(500)).await;
+    }
+}
+
+/// Returns the function with which the founder creates the cluster file. No other node reads the backup of `--from`.
+#[must_use]
+pub fn new_cluster(runtime: Runtime, args: JoinArgs) -> NewCluster {
+    Box::new(move |nodes| {
+        let (runtime, args) = (runtime.clone(), args.clone());
+        async move {
+            let cluster = ClusterId(runtime.random_u128());
+            let file = runtime.unblock(move || cluster_file(cluster, nodes, &args)).await;
+            file.map_err(|error| format!("cannot found the cluster: {error:#}"))
+        }
+        .boxed()
+    })
+}
+
+fn cluster_file(
+    cluster: ClusterId,
+    nodes: Vec<NodeId>,
+    args: &JoinArgs,
+) -> anyhow::Result<serde_json::Value> {
+    let coordinators = match nodes.len() {
+        ..3 => 1,
+        3 | 4 => 3,
+        _ => 5,
+    };
+    let mut file = ClusterFile {
+        cluster,
+        coordinators: nodes.iter().take(coordinators).map(coordinator_on).collect(),
+        initial_nodes: nodes,
+        parameters: Parameters::of_new_cluster(),
+        from: None,
+    };
+
+    // The founder has no earlier cluster file to compare the backup with.
+    if let Some(source) = Source::find(&args.from, Path::new(""))? {
+        tracing::info!("the new cluster restores {}", describe(&source.plan));
+        source.apply(&mut file);
+    }
+    file.parameters.set_initial(&args.set).context("--set")?;
+    Ok(serde_json::to_value(file)?)
+}
+
+fn coordinator_on(node: &NodeId) -> CoordinatorEntry {
+    CoordinatorEntry {
+        service: ServiceRef::new(ServiceName::new(ServiceKind::Coordinator, 1), node.clone()),
+        url: format!("http://{}:{COORDINATOR_PORT}", node.virtual_host()),
+    }
+}

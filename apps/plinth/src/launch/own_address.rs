@@ -1,0 +1,48 @@
+//! Finds the IP address at which other nodes reach this machine.
+
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _, UdpSocket};
+
+use plinth_foreman::discovery::Seed;
+
+use crate::cli::DISCOVERY_PORT;
+
+/// Returns the host to advertise, or `None` if the names do not resolve yet. Blocks on DNS.
+pub(super) fn detect(seeds: &[Seed], allows_ipv6: bool) -> Option<String> {
+    let resolve = |host: &str| {
+        let addresses = format!("{host}:{DISCOVERY_PORT}").to_socket_addrs();
+        addresses
+            .into_iter()
+            .flatten()
+            .filter(|address| allows_ipv6 || address.is_ipv4())
+            .collect::<Vec<_>>()
+    };
+
+    // The route to a listed node selects the right interface, even if DNS has an old address for that node.
+    let mut is_all_local = true;
+    for seed in seeds {
+        let addresses = resolve(&seed.host);
+        if let Some(host) = addresses.iter().find_map(source_towards) {
+            return Some(host);
+        }
+        is_all_local &= addresses.first().is_some_and(|address| address.ip().is_loopback());
+    }
+
+    // A container's own name is in /etc/hosts before DNS knows it.
+    let own = resolve(&host_name()).iter().find_map(source_towards);
+    own.or_else(|| is_all_local.then(|| "127.0.0.1".to_owned()))
+}
+
+pub(super) fn host_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().to_ascii_lowercase()
+}
+
+/// Returns the local address of the route to `peer`, unless that is loopback. Connecting a UDP socket sends nothing.
+fn source_towards(peer: &SocketAddr) -> Option<String> {
+    let socket = UdpSocket::bind(if peer.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
+    socket.connect(peer).ok()?;
+    match socket.local_addr().ok()?.ip() {
+        ip if ip.is_loopback() => None,
+        IpAddr::V4(ip) => Some(ip.to_string()),
+        IpAddr::V6(ip) => Some(format!("[{ip}]")),
+    }
+}

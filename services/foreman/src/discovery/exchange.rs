@@ -1,0 +1,374 @@
+//! Sends and receives greetings, and records what they say.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use axum::extract::State;
+use plinth_api::common::INFO;
+use plinth_api::{CallError, Endpoint, ErrorCode, Nothing, Target};
+use plinth_service::{
+    Answer, Context, Fails as _, Failure, Json, Peers, Routes, Secrets, Sender, Transport,
+};
+use plinth_types::NodeId;
+use tokio::time::{Instant, sleep};
+use utoipa_axum::routes;
+
+use super::files::JoinFiles;
+use super::founding::{Direction, Survey, may_adopt};
+use super::greeting::{ClusterDocument, Greeting, Seed};
+use crate::config::ALIVE_LIMIT;
+use crate::directory::DirectoryError;
+
+const GREET: Endpoint<Greeting, Greeting> = Endpoint::post("/v1/greeting");
+
+/// The timeout of a greeting, including the DNS lookup.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause after a failed greeting, and between all greetings of a node without a cluster file.
+const RETRY_INTERVAL: Duration = Duration::from_millis(400);
+/// The pause between greetings of a listed host.
+const SEED_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause between greetings of another host. A node that has moved does not wait for it, but sends its own.
+const PEER_INTERVAL: Duration = Duration::from_secs(5);
+/// The silence after which an unlisted host is no longer greeted, because its address may be given to a stranger.
+const FORGET_AFTER: Duration = Duration::from_secs(20);
+/// How long a starting node waits for a peer to confirm that no running node has its name.
+const NAME_CHECK: Duration = Duration::from_secs(1);
+
+/// How far a starting node has come.
+pub(super) enum Progress {
+    Waiting(String),
+    /// This node creates the cluster file, with these initial nodes.
+    Founder(Vec<NodeId>),
+    /// Another running node has this node's name.
+    Duplicate(String),
+    Joined,
+}
+
+/// Owns all that this node knows about the others.
+pub(super) struct Exchange {
+    context: Context,
+    sender: Sender,
+    seeds: BTreeSet<String>,
+    host: String,
+    port: String,
+    started_at: Instant,
+    knowledge: Mutex<Knowledge>,
+}
+
+struct Knowledge {
+    files: JoinFiles,
+    survey: Survey,
+    /// The advertised hosts that a task is greeting, each with the time of its last greeting.
+    greeted: BTreeMap<String, Option<Instant>>,
+    /// The peers' verdict on this node's name. A refusal prevails.
+    name_check: Option<Result<(), String>>,
+}
+
+impl Exchange {
+    /// Begins to greet the listed hosts, and the hosts that were known before the restart.
+    pub(super) fn start(
+        context: Context,
+        secrets: Secrets,
+        files: JoinFiles,
+        seeds: Vec<Seed>,
+        founding_wait: Duration,
+    ) -> Arc<Exchange> {
+        assert!(founding_wait > TIMEOUT, "a response must not outlast the founder's wait");
+
+        let started_at = Instant::now();
+        let known: Vec<String> = files.hosts().values().cloned().collect();
+        let survey = Survey::new(context.service().node.clone(), &seeds, founding_wait, started_at);
+        let (host, port) = context.pid().address.rsplit_once(':').unwrap_or_default();
+        let exchange = Arc::new(Exchange {
+            sender: Sender { service: Some(context.service().clone()), secrets },
+            seeds: seeds.iter().map(|seed| seed.host.clone()).collect(),
+            host: host.to_owned(),
+            port: port.to_owned(),
+            started_at,
+            knowledge: Mutex::new(Knowledge {
+                files,
+                survey,
+                greeted: BTreeMap::new(),
+                name_check: None,
+            }),
+            context,
+        });
+
+        for seed in seeds {
+            drop(exchange.context.scope().spawn("seed", Arc::clone(&exchange).follow_seed(seed)));
+        }
+        known.iter().for_each(|host| exchange.add_peer(host));
+        exchange
+    }
+
+    pub(super) fn routes(self: &Arc<Self>) -> Routes {
+        let refusals = &[ErrorCode::DuplicateName, ErrorCode::NotReady];
+        Routes::new()
+            .describe("Plinth discovery", "Exchanges the addresses of nodes and the cluster file.")
+            .service(routes!(greeting).fails(refusals))
+            .with_state(Arc::clone(self))
+    }
+
+    /// Records this node's own address, and returns what its start depends on.
+    pub(super) fn progress(&self) -> Result<Progress, DirectoryError> {
+        let mut knowledge = self.lock();
+        knowledge.files.set_host(self.node(), &self.host)?;
+        if let Some(Err(reason)) = &knowledge.name_check {
+            return Ok(Progress::Duplicate(reason.clone()));
+        }
+
+        if knowledge.files.cluster_file().is_some() {
+            let is_checked =
+                knowledge.name_check.is_some() || self.started_at.elapsed() >= NAME_CHECK;
+            return Ok(if is_checked {
+                Progress::Joined
+            } else {
+                Progress::Waiting("no peer has responded".to_owned())
+            });
+        }
+        Ok(self.decide(&knowledge)?.map_or_else(Progress::Waiting, Progress::Founder))
+    }
+
+    /// Stores a new cluster's file, unless the decision has changed while the file was prepared.
+    pub(super) fn found(&self, file: ClusterDocument) -> Result<(), DirectoryError> {
+        let mut knowledge = self.lock();
+        if knowledge.files.cluster_file().is_none()
+            && self.decide(&knowledge)?.is_ok_and(|nodes| nodes == file.initial_nodes)
+        {
+            tracing::info!(cluster = %file.cluster, "all listed nodes are empty: founding a new cluster");
+            knowledge.files.set_cluster_file(file)?;
+        }
+        Ok(())
+    }
+
+    fn decide(&self, knowledge: &Knowledge) -> Result<Result<Vec<NodeId>, String>, DirectoryError> {
+        if let (Some(cluster), _) = knowledge.files.membership()? {
+            return Ok(Err(format!(
+                "join/cluster.json is missing, and no member of cluster {cluster} has responded"
+            )));
+        }
+        Ok(knowledge.survey.decide(self.context.runtime().fault("discovery.ignores_silence")))
+    }
+
+    /// Greets a listed host for as long as the node runs.
+    async fn follow_seed(self: Arc<Self>, seed: Seed) {
+        let mut client = self.new_client();
+        let (mut responded_at, mut has_warned) = (Instant::now(), false);
+        loop {
+            let response =
+                self.greet(&client, &seed.host).await.and_then(|peer| match &seed.node {
+                    Some(node) if *node != peer.node => Err(format!(
+                        "is node {0}, not {node}; unless DNS is out of date, list it as {0}={1}",
+                        peer.node, seed.host
+                    )),
+                    _ => Ok(peer),
+                });
+            self.lock().survey.note(
+                &seed,
+                response.as_ref().map_err(String::clone),
+                Instant::now(),
+            );
+
+            match &response {
+                Ok(_) => (responded_at, has_warned) = (Instant::now(), false),
+                Err(reason) => {
+                    // Only a new connection resolves the name again.
+                    client = self.new_client();
+                    if !has_warned && responded_at.elapsed() >= FORGET_AFTER {
+                        tracing::warn!("--join: {} {reason}", seed.host);
+                        has_warned = true;
+                    }
+                }
+            }
+            sleep(self.pause(response.is_ok(), SEED_INTERVAL)).await;
+        }
+    }
+
+    /// Begins to greet a host, unless a task already does.
+    fn add_peer(self: &Arc<Self>, host: &str) {
+        let mut knowledge = self.lock();
+        if host != self.host && !knowledge.greeted.contains_key(host) {
+            knowledge.greeted.insert(host.to_owned(), None);
+            drop(self.context.scope().spawn("peer", Arc::clone(self).follow_peer(host.to_owned())));
+        }
+    }
+
+    async fn follow_peer(self: Arc<Self>, host: String) {
+        let mut responded_at = Instant::now();
+        while responded_at.elapsed() < FORGET_AFTER {
+            let has_responded = self.greet(self.context.peers(), &host).await.is_ok();
+            if has_responded {
+                responded_at = Instant::now();
+            }
+            sleep(self.pause(has_responded, PEER_INTERVAL)).await;
+        }
+        self.lock().greeted.remove(&host);
+    }
+
+    fn pause(&self, has_responded: bool, usual: Duration) -> Duration {
+        if has_responded && self.lock().files.cluster_file().is_some() {
+            usual
+        } else {
+            RETRY_INTERVAL
+        }
+    }
+
+    /// Exchanges greetings with a host. An error completes a sentence that begins with the host.
+    async fn greet(self: &Arc<Self>, client: &Peers, host: &str) -> Result<Greeting, String> {
+        let own = self.describe(&self.lock()).map_err(|error| format!("was not asked: {error}"))?;
+        let peer = match client.call(&self.target(host), &GREET, &own, None, TIMEOUT).await {
+            Ok(peer) => peer,
+            Err(CallError::Problem(problem)) => {
+                if problem.code == ErrorCode::DuplicateName {
+                    self.lock().name_check = Some(Err(problem.detail.clone()));
+                }
+                return Err(format!("refuses this node ({})", problem.detail));
+            }
+            Err(error) => return Err(format!("does not respond ({error})")),
+        };
+
+        let received = self.receive(&peer, Direction::Response).await;
+        received.map_err(|failure| format!("is ignored ({})", failure.0.detail))?;
+        if peer.node != own.node {
+            self.lock().name_check.get_or_insert(Ok(()));
+        }
+        Ok(peer)
+    }
+
+    /// Takes the sender's address and cluster file from a greeting, and greets the hosts in it.
+    async fn receive(
+        self: &Arc<Self>,
+        peer: &Greeting,
+        direction: Direction,
+    ) -> Result<(), Failure> {
+        if peer.incarnation == self.context.pid().incarnation {
+            return Ok(());
+        }
+        let rival = self.find_rival(peer).await;
+        self.record(peer, direction, rival)?;
+
+        std::iter::once(&peer.host).chain(&peer.peers).for_each(|host| self.add_peer(host));
+        // Of two nodes that start together, the later one thus hears of the earlier one in its first response.
+        if let Some(seen_at) = self.lock().greeted.get_mut(&peer.host) {
+            *seen_at = Some(Instant::now());
+        }
+        Ok(())
+    }
+
+    /// Returns the host of another running node with the sender's name. The sender is then a misconfigured machine, or a
+    /// dead process whose greeting was delayed, and must not divert that node's traffic.
+    async fn find_rival(&self, peer: &Greeting) -> Option<String> {
+        if peer.node == *self.node() {
+            return Some(self.host.clone());
+        }
+
+        let known = self.lock().files.hosts().get(&peer.node).cloned();
+        let known = known.filter(|known| *known != peer.host)?;
+        let (peers, target) = (self.context.peers(), self.target(&known));
+        let info = peers.call(&target, &INFO, &Nothing {}, None, ALIVE_LIMIT).await.ok()?;
+        (info.service.node == peer.node && info.pid.incarnation != peer.incarnation)
+            .then_some(known)
+    }
+
+    fn record(
+        &self,
+        peer: &Greeting,
+        direction: Direction,
+        rival: Option<String>,
+    ) -> Result<(), Failure> {
+        let mut knowledge = self.lock();
+        let own = self.describe(&knowledge)?;
+        if peer.cluster().is_some() {
+            knowledge.survey.note_cluster(Instant::now());
+        }
+
+        if let Some((ours, theirs)) = own.cluster().zip(peer.cluster())
+            && ours != theirs
+        {
+            let detail = format!(
+                "node {} belongs to cluster {ours}, and node {} to cluster {theirs}",
+                own.node, peer.node
+            );
+            return Err(Failure::new(ErrorCode::WrongCluster, detail));
+        }
+        if let Some(host) = rival {
+            let detail = format!(
+                "node {} is already running at {host}; stop it, or choose another name with --node",
+                peer.node
+            );
+            return Err(Failure::new(ErrorCode::DuplicateName, detail));
+        }
+        if peer.host == self.host {
+            let detail = format!(
+                "nodes {} and {} both advertise {}; set --advertise",
+                own.node, peer.node, self.host
+            );
+            return Err(Failure::new(ErrorCode::InvalidRequest, detail));
+        }
+
+        knowledge.files.set_host(&peer.node, &peer.host)?;
+        if own.cluster_file.is_none() && may_adopt(&own.node, peer, direction) {
+            knowledge.files.adopt(peer)?;
+            tracing::info!(from = %peer.node, "received the cluster file");
+        }
+        Ok(())
+    }
+
+    fn describe(&self, knowledge: &Knowledge) -> Result<Greeting, DirectoryError> {
+        let (member_of, coordinators) = knowledge.files.membership()?;
+        let is_recent =
+            |at: &Option<Instant>| at.is_some_and(|at| at.elapsed() < 2 * PEER_INTERVAL);
+        let recent = knowledge.greeted.iter().filter(|(_, at)| is_recent(at));
+        Ok(Greeting {
+            node: self.node().clone(),
+            incarnation: self.context.pid().incarnation,
+            host: self.host.clone(),
+            seeds: self.seeds.clone(),
+            cluster_file: knowledge.files.cluster_file().cloned(),
+            member_of,
+            coordinators,
+            peers: recent.map(|(host, _)| host.clone()).collect(),
+        })
+    }
+
+    fn new_client(&self) -> Peers {
+        let (runtime, scope) = (self.context.runtime().clone(), self.context.scope().clone());
+        Peers::new(Transport::new(runtime, scope, &self.sender))
+    }
+
+    fn target(&self, host: &str) -> Target {
+        Target::address(&format!("{host}:{}", self.port))
+    }
+
+    fn node(&self) -> &NodeId {
+        &self.context.service().node
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Knowledge> {
+        self.knowledge.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl From<DirectoryError> for Failure {
+    fn from(error: DirectoryError) -> Failure {
+        Failure::new(ErrorCode::NotReady, error.to_string())
+    }
+}
+
+#[utoipa::path(
+    post,
+    path = "/v1/greeting",
+    tag = "discovery",
+    summary = "Exchanges addresses and the cluster file with another node",
+    request_body = Object,
+    responses((status = 200, body = Object))
+)]
+async fn greeting(
+    State(exchange): State<Arc<Exchange>>,
+    Json(peer): Json<Greeting>,
+) -> Answer<Greeting> {
+    exchange.receive(&peer, Direction::Request).await?;
+    let own = exchange.describe(&exchange.lock())?;
+    Ok(Json(own))
+}

@@ -1,0 +1,126 @@
+//! The files of discovery in the node's directory.
+//!
+//! | path | contents |
+//! |---|---|
+//! | `join/cluster.json` | the cluster file, which is written once |
+//! | `join/hosts.json` | each node's last known host, which all of this node's services read |
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use plinth_store::{DirectoryLock, Disk};
+use plinth_types::{ClusterId, NodeId};
+use serde::Serialize;
+
+use super::greeting::{ClusterDocument, Greeting};
+use crate::coordinators::Heard;
+use crate::directory::{self, CLUSTER, COORDINATORS, DirectoryError};
+
+const HOSTS: &str = "join/hosts.json";
+
+pub(super) type Hosts = BTreeMap<NodeId, String>;
+
+/// Returns where a node with `--join` keeps its cluster file.
+#[must_use]
+pub fn cluster_file_path(directory: &Path) -> PathBuf {
+    directory.join("join/cluster.json")
+}
+
+/// Returns `None` if the file is missing or unreadable.
+pub(super) fn read_hosts(disk: &dyn Disk, directory: &Path) -> Option<Hosts> {
+    serde_json::from_slice(&disk.read_file(&directory.join(HOSTS)).ok()??).ok()
+}
+
+/// The only writer of the `join` directory.
+pub(super) struct JoinFiles {
+    disk: Arc<dyn Disk>,
+    directory: PathBuf,
+    cluster_file: Option<ClusterDocument>,
+    hosts: Hosts,
+    _lock: Box<dyn DirectoryLock>,
+}
+
+impl JoinFiles {
+    pub(super) async fn open(
+        disk: Arc<dyn Disk>,
+        directory: PathBuf,
+        lock_patience: Duration,
+    ) -> Result<JoinFiles, DirectoryError> {
+        let entries = disk.list(&directory)?;
+        let has = |name: &str| entries.iter().any(|entry| entry == name);
+        if has(CLUSTER) && !has("join") {
+            return Err(DirectoryError::NeedsClusterFile { path: directory });
+        }
+        let lock = directory::lock(&*disk, &directory.join("join"), lock_patience).await?;
+
+        // A damaged cluster file must not make the node look empty. The hosts can be learned again.
+        let path = cluster_file_path(&directory);
+        let cluster_file = disk.read_file(&path)?.map(|bytes| serde_json::from_slice(&bytes));
+        let cluster_file = cluster_file
+            .transpose()
+            .map_err(|error| DirectoryError::Damaged { path, detail: error.to_string() })?;
+        let hosts = read_hosts(&*disk, &directory).unwrap_or_default();
+        Ok(JoinFiles { disk, directory, cluster_file, hosts, _lock: lock })
+    }
+
+    pub(super) const fn cluster_file(&self) -> Option<&ClusterDocument> {
+        self.cluster_file.as_ref()
+    }
+
+    pub(super) const fn hosts(&self) -> &Hosts {
+        &self.hosts
+    }
+
+    /// Reads the cluster to which the directory is bound, and the coordinators. The foreman updates both.
+    pub(super) fn membership(&self) -> Result<(Option<ClusterId>, Heard), DirectoryError> {
+        let cluster = directory::read_cluster(&*self.disk, &self.directory.join(CLUSTER))?;
+        let heard = self.disk.read_file(&self.directory.join(COORDINATORS))?;
+        Ok((
+            cluster,
+            heard.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default(),
+        ))
+    }
+
+    /// Records a node's host. Any other node that had this host has left it.
+    pub(super) fn set_host(&mut self, node: &NodeId, host: &str) -> Result<(), DirectoryError> {
+        if self.hosts.get(node).is_some_and(|known| known == host) {
+            return Ok(());
+        }
+
+        let mut hosts = self.hosts.clone();
+        hosts.retain(|_, known| known != host);
+        hosts.insert(node.clone(), host.to_owned());
+        self.write(self.directory.join(HOSTS), &hosts)?;
+        self.hosts = hosts;
+        tracing::info!(%node, host, "recorded a node's address");
+        Ok(())
+    }
+
+    /// Takes a peer's cluster file.
+    pub(super) fn adopt(&mut self, peer: &Greeting) -> Result<(), DirectoryError> {
+        // Invariant 11: bind the directory first, which vetoes a cold start. Otherwise emptied initial nodes would start
+        // from defaults under the old id, while the data is on nodes that joined later.
+        if let Some(cluster) = peer.member_of {
+            directory::write_cluster(&*self.disk, &self.directory, cluster)?;
+            self.write(self.directory.join(COORDINATORS), &peer.coordinators)?;
+        }
+        peer.cluster_file.clone().map_or(Ok(()), |file| self.set_cluster_file(file))
+    }
+
+    pub(super) fn set_cluster_file(&mut self, file: ClusterDocument) -> Result<(), DirectoryError> {
+        assert!(self.cluster_file.is_none(), "invariant 11: a node never changes its cluster");
+
+        self.write(cluster_file_path(&self.directory), &file)?;
+        self.cluster_file = Some(file);
+        Ok(())
+    }
+
+    fn write(&self, path: PathBuf, value: &impl Serialize) -> Result<(), DirectoryError> {
+        match serde_json::to_vec_pretty(value) {
+            Ok(bytes) => Ok(self.disk.write_file(&path, &bytes)?),
+            Err(error) => Err(DirectoryError::Damaged { path, detail: error.to_string() }),
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! `--join`: there is never a second cluster, and nodes that move do not wait for DNS.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use plinth_api::coordinator::STATUS;
+use plinth_api::members::{ORDER_MEMBER, OrderMember};
+use plinth_api::{Nothing, Target};
+use plinth_simulation::{DROP_REPLY, When};
+use plinth_test_simulation::Fate;
+use tokio::time::{Instant, sleep};
+
+use crate::machines::Machines;
+use crate::testbed::PATIENCE;
+
+/// Restarts, moves, empties and isolates nodes around the time of the founding, with stale DNS and lost responses. Three
+/// of the five are listed. Returns false if two clusters ever exist together.
+fn founds_one_cluster(seed: u64, ignores_silence: bool) -> bool {
+    let mut machines = Machines::new(seed, false);
+    let random = machines.world.random("faults of the founding");
+    let below = |bound: usize| usize::try_from(random.next_u64() % bound as u64).expect("small");
+    let is_single = |machines: &Machines| {
+        machines.clusters().iter().flatten().collect::<BTreeSet<_>>().len() <= 1
+    };
+    machines.world.faults().switch_on(DROP_REPLY, When::OneIn(200));
+    if ignores_silence {
+        machines.world.faults().switch_on("discovery.ignores_silence", When::Always);
+    }
+
+    (0..5).for_each(|node| machines.start(node, node, 3));
+    machines.pass(500);
+    machines.update_dns();
+    for _ in 0..10 {
+        // Strike as soon as a node stores the cluster file, when the others may not have it yet.
+        let before = machines.clusters();
+        for _ in 0..below(400) {
+            machines.pass(20);
+            if machines.clusters() != before {
+                break;
+            }
+        }
+        if !is_single(&machines) {
+            return false;
+        }
+
+        // The founder, n0, is hit most often.
+        for node in [0, below(5), below(5)] {
+            match below(4) {
+                0 => machines.wipe(node),
+                1 => machines.crash(node),
+                _ => {}
+            }
+        }
+        for node in 0..5 {
+            if machines.machine_of(node).is_none() && below(4) > 0 {
+                let free = machines.free_machines();
+                machines.start(node, free[below(free.len())], 3);
+            }
+        }
+        let isolated = below(16);
+        isolate(&mut machines, Some(isolated));
+        if below(3) > 0 {
+            machines.update_dns();
+        }
+    }
+
+    // Without faults, the listed nodes come to agree.
+    machines.world.faults().switch_off(DROP_REPLY);
+    isolate(&mut machines, None);
+    (0..5).for_each(|node| machines.crash(node));
+    (0..5).for_each(|node| machines.start(node, node, 3));
+    machines.update_dns();
+    machines.pass(8_000);
+    assert!(ignores_silence || machines.clusters()[..3].iter().all(Option::is_some), "seed {seed}");
+    is_single(&machines)
+}
+
+/// Cuts off one machine, if there is one of that number, and reconnects the others.
+fn isolate(machines: &mut Machines, isolated: Option<usize>) {
+    for (a, b) in (0..8).flat_map(|a| (0..a).map(move |b| (a, b))) {
+        if isolated == Some(a) || isolated == Some(b) {
+            machines.sim.partition(format!("m{a}"), format!("m{b}"));
+        } else {
+            machines.sim.repair(format!("m{a}"), format!("m{b}"));
+        }
+    }
+}
+
+#[test]
+fn faults_during_the_founding_never_leave_two_clusters() {
+    for seed in 0..30 {
+        assert!(founds_one_cluster(seed, false), "seed {seed}");
+    }
+    assert!((0..30).any(|seed| !founds_one_cluster(seed, true)), "the control went unnoticed");
+}
+
+#[test]
+fn neither_different_lists_nor_a_stale_name_found_a_cluster() {
+    let mut machines = Machines::new(1, false);
+    [3, 3, 5].into_iter().enumerate().for_each(|(node, listed)| machines.start(node, node, listed));
+    machines.update_dns();
+    machines.pass(10_000);
+    assert_eq!(machines.clusters(), [None; 5]);
+
+    // The name of n2, which may have data, now leads to the empty n3.
+    machines.crash(2);
+    machines.start(3, 2, 3);
+    machines.pass(10_000);
+    assert_eq!(machines.clusters(), [None; 5]);
+
+    machines.start(2, 3, 3);
+    machines.update_dns();
+    machines.pass(5_000);
+    assert!(machines.clusters()[2].is_some());
+}
+
+/// Writes a key through a node, and checks that the cluster's first key is still there. Returns the time to the commit.
+fn commit(machines: &mut Machines, node: usize, key: &'static str) -> Duration {
+    machines.as_user(node, async move |gateway, _| {
+        let began = Instant::now();
+        while !matches!(gateway.put(key, "value").await, Fate::Committed(_)) {
+            assert!(began.elapsed() < PATIENCE, "nothing commits: {:?}", gateway.status().await);
+            sleep(Duration::from_millis(50)).await;
+        }
+
+        let elapsed = began.elapsed();
+        assert!(gateway.get("first").await.expect("a read").1.is_some(), "the first key is lost");
+        elapsed
+    })
+}
+
+#[test]
+fn a_cluster_survives_changing_lists_and_moves_without_dns() {
+    let mut machines = Machines::new(2, true);
+    machines.start(0, 0, 1);
+    machines.update_dns();
+    commit(&mut machines, 0, "first");
+
+    // Two nodes join, one of them with the old list, and become coordinators under their present addresses.
+    machines.start(1, 1, 3);
+    machines.start(2, 2, 1);
+    machines.update_dns();
+    machines.pass(20_000);
+    for node in [1, 2] {
+        let service = format!("coordinator-1@n{node}").parse().expect("a service");
+        let request =
+            OrderMember { service, address: Some(format!("m{node}:4400")), dry_run: false };
+        machines.as_user(0, async move |_, peers| {
+            peers
+                .call(&Target::address("m0:4400"), &ORDER_MEMBER, &request, None, PATIENCE)
+                .await
+                .expect("added");
+        });
+    }
+
+    // DNS is never updated again. Each node takes the address of the one before, and each stop leaves a majority only if
+    // the previous node has been found.
+    for (listed, targets) in [(5, [5, 0, 1]), (3, [6, 7, 3])] {
+        for (node, machine) in targets.into_iter().enumerate() {
+            machines.crash(node);
+            let pause = commit(&mut machines, (node + 2) % 3, "key");
+            assert!(pause < Duration::from_secs(10), "{pause:?} without n{node}");
+            machines.start(node, machine, listed);
+            machines.pass(4_000);
+        }
+    }
+
+    // The only initial node returns empty, and lists only itself.
+    let clusters = machines.clusters();
+    machines.wipe(0);
+    machines.start(0, 0, 1);
+    commit(&mut machines, 0, "key");
+    assert_eq!(machines.clusters(), clusters);
+}
+
+#[test]
+fn an_unlisted_member_prevents_a_second_founding_and_a_second_cold_start() {
+    let mut machines = Machines::new(3, true);
+    (0..2).for_each(|node| machines.start(node, node, 1));
+    machines.update_dns();
+    commit(&mut machines, 1, "first");
+
+    // n1 disappears as soon as the emptied n0 has heard from it, before n0's coordinator can.
+    machines.wipe(0);
+    machines.start(0, 0, 1);
+    while machines.clusters()[0].is_none() {
+        machines.pass(1);
+    }
+    machines.crash(1);
+    machines.pass(10_000);
+
+    assert_eq!(machines.clusters()[0], machines.clusters()[1]);
+    let status = machines.as_user(0, async |_, peers| {
+        peers
+            .call(&Target::address("m0:4400"), &STATUS, &Nothing {}, None, PATIENCE)
+            .await
+            .expect("a status")
+    });
+    assert_eq!(status.bootstrap.source, "deciding");
+}
