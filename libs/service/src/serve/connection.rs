@@ -115,7 +115,7 @@ impl<H: Handler> Protocols<H> {
         peer: Arc<Peer>,
         connections: &Connections,
     ) -> Result<(), BoxError> {
-        let socket = Cork::new(WriteTimeout::new(stream, STALL_LIMIT));
+        let socket = Cork::new(WriteTimeout::new(stream, peer.address, STALL_LIMIT));
         let activity = Arc::new(Activity::default());
         let protocol = OnceLock::new();
         let service = service_fn(|request: Request<Incoming>| {

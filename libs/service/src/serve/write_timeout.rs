@@ -1,6 +1,7 @@
 //! A stream that gives up on a reader that does not read, or hardly.
 
 use std::io;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -18,6 +19,8 @@ const PACE: usize = 256 << 10;
 pub(super) struct WriteTimeout {
     stream: Stream,
     limit: Duration,
+    /// The reader, until its timeout has been logged.
+    client: Option<SocketAddr>,
     /// Runs while the reader is behind.
     behind: Option<Pin<Box<Sleep>>>,
     /// Bytes that it has taken since.
@@ -26,8 +29,8 @@ pub(super) struct WriteTimeout {
 
 impl WriteTimeout {
     /// Wraps a connection.
-    pub(super) fn new(stream: Stream, limit: Duration) -> Self {
-        WriteTimeout { stream, limit, behind: None, taken: 0 }
+    pub(super) fn new(stream: Stream, client: SocketAddr, limit: Duration) -> Self {
+        WriteTimeout { stream, limit, client: Some(client), behind: None, taken: 0 }
     }
 
     /// Of `offered` bytes some were written, or none can be now.
@@ -62,6 +65,12 @@ impl WriteTimeout {
             }
         };
         ready!(behind.as_mut().poll(task));
+
+        // The error is logged here because hyper may replace it, and a link outlives the connection's task.
+        if let Some(client) = self.client.take() {
+            let seconds = self.limit.as_secs();
+            tracing::warn!(%client, seconds, "closing the connection of a client that does not read from its socket");
+        }
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 }
@@ -124,7 +133,7 @@ mod tests {
     async fn a_slow_reader_is_waited_for_and_a_halted_one_is_not() {
         let limit = Duration::from_secs(30);
         let (near, mut far) = duplex(8);
-        let mut stream = WriteTimeout::new(Box::new(near), limit);
+        let mut stream = WriteTimeout::new(Box::new(near), ([127, 0, 0, 1], 1).into(), limit);
         stream.write_all(b"12345678").await.unwrap();
         for _ in 0..3 {
             let slow = async {
@@ -145,7 +154,7 @@ mod tests {
     async fn a_peer_that_reads_a_byte_now_and_then_times_out_too() {
         let limit = Duration::from_secs(30);
         let (near, mut far) = duplex(8);
-        let mut stream = WriteTimeout::new(Box::new(near), limit);
+        let mut stream = WriteTimeout::new(Box::new(near), ([127, 0, 0, 1], 1).into(), limit);
         let trickle = async {
             loop {
                 sleep(limit / 4).await;

@@ -25,10 +25,15 @@ use tokio::time::{Instant, timeout};
 /// A response up to this size is not counted, so that small reads never wait for large ones. The number of requests
 /// bounds such responses.
 pub(crate) const UNCOUNTED_BYTES: usize = 16 << 10;
+/// The same for the messages of etcd's streams, of which tens of thousands may stay unread.
+pub(crate) const UNCOUNTED_STREAM_BYTES: usize = 1 << 10;
 
 /// Bytes of keys and values that responses may hold at a time. A clone is the same budget.
 #[derive(Clone, Debug)]
-pub(crate) struct ResponseBudget(Arc<Mutex<Ledger>>);
+pub(crate) struct ResponseBudget {
+    ledger: Arc<Mutex<Ledger>>,
+    is_for_small_messages: bool,
+}
 
 #[derive(Debug, Default)]
 struct Ledger {
@@ -82,7 +87,18 @@ impl Ledger {
 
 impl ResponseBudget {
     pub(crate) fn new(bytes: usize) -> ResponseBudget {
-        ResponseBudget(Arc::new(Mutex::new(Ledger { limit: bytes, ..Ledger::default() })))
+        let ledger = Arc::new(Mutex::new(Ledger { limit: bytes, ..Ledger::default() }));
+        ResponseBudget { ledger, is_for_small_messages: false }
+    }
+
+    /// Returns a budget for the streamed messages that other budgets do not count. A [pausable](Outgoing::pausable) stream
+    /// may keep this memory until another needs it.
+    pub(crate) fn for_small_messages(bytes: usize) -> ResponseBudget {
+        ResponseBudget { is_for_small_messages: true, ..ResponseBudget::new(bytes) }
+    }
+
+    fn uncounted(&self) -> usize {
+        if self.is_for_small_messages { UNCOUNTED_STREAM_BYTES } else { UNCOUNTED_BYTES }
     }
 
     /// Returns the size of the largest reservation.
@@ -91,7 +107,7 @@ impl ResponseBudget {
     }
 
     fn ledger(&self) -> MutexGuard<'_, Ledger> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Reserves `bytes`, which may be 0. This and each later growth wait for at most `within`.
@@ -144,7 +160,7 @@ impl Reservation {
     /// # Errors
     /// `limit_exceeded` if `bytes` is more than the whole budget, and `overloaded` if the wait times out.
     pub(crate) async fn grow_to(&mut self, bytes: usize) -> Result<(), Failure> {
-        if bytes <= self.bytes.max(UNCOUNTED_BYTES) {
+        if bytes <= self.bytes.max(self.budget.uncounted()) {
             return Ok(());
         }
         let (more, is_growing) = (bytes - self.bytes, self.bytes > 0);
@@ -204,7 +220,7 @@ impl Reservation {
     /// exceed the budget, later requests wait instead.
     fn settle(&mut self, bytes: usize) {
         self.shrink_to(bytes);
-        if bytes > self.bytes.max(UNCOUNTED_BYTES) {
+        if bytes > self.bytes.max(self.budget.uncounted()) {
             self.budget.ledger().used += bytes - self.bytes;
             self.bytes = bytes;
         }
@@ -212,7 +228,7 @@ impl Reservation {
 
     /// Gives back what a response of `bytes` does not need.
     pub(crate) fn shrink_to(&mut self, bytes: usize) {
-        let kept = if bytes <= UNCOUNTED_BYTES { 0 } else { bytes.min(self.bytes) };
+        let kept = if bytes <= self.budget.uncounted() { 0 } else { bytes.min(self.bytes) };
         if kept < self.bytes {
             let mut ledger = self.budget.ledger();
             if kept == 0 && ledger.overdrawn == Some(self.number) {
@@ -233,7 +249,7 @@ impl Drop for Reservation {
 pub(crate) struct Outgoing {
     /// The budget of each such message.
     budgets: Mutex<Vec<ResponseBudget>>,
-    /// The urgency while there is none.
+    /// The urgency while all of them are small, and no other response waits for their memory.
     at_rest: Urgency,
 }
 
@@ -242,7 +258,7 @@ impl Outgoing {
         Arc::new(Outgoing { budgets: Mutex::default(), at_rest: Urgency::Normal })
     }
 
-    /// As [`Outgoing::new`], for a stream that may stay unread for as long as it holds no counted memory.
+    /// As [`Outgoing::new`], for a stream that may stay unread for as long as it holds only small messages.
     pub(crate) fn pausable() -> Arc<Outgoing> {
         Arc::new(Outgoing { budgets: Mutex::default(), at_rest: Urgency::None })
     }
@@ -272,9 +288,9 @@ impl Outgoing {
 impl StallPolicy for Outgoing {
     fn urgency(&self) -> Urgency {
         match self.budgets().as_slice() {
-            [] => self.at_rest,
-            all if all.iter().all(|budget| budget.ledger().waiting.is_empty()) => Urgency::Normal,
-            _ => Urgency::High,
+            all if all.iter().any(|budget| !budget.ledger().waiting.is_empty()) => Urgency::High,
+            all if all.iter().all(|budget| budget.is_for_small_messages) => self.at_rest,
+            _ => Urgency::Normal,
         }
     }
 }
@@ -295,7 +311,7 @@ impl AsRef<[u8]> for Unsent {
 impl Drop for Unsent {
     fn drop(&mut self) {
         let (mut budgets, own) = (self.outgoing.budgets(), &self.reservation.budget);
-        if let Some(index) = budgets.iter().position(|budget| Arc::ptr_eq(&budget.0, &own.0)) {
+        if let Some(index) = budgets.iter().position(|budget| Arc::ptr_eq(&budget.ledger, &own.ledger)) {
             budgets.swap_remove(index);
         }
     }
@@ -407,6 +423,21 @@ mod tests {
             waiting.now_or_never().unwrap().unwrap();
             assert_eq!(outgoing.urgency(), Urgency::None);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn small_messages_may_stay_unread_until_their_memory_is_needed() {
+        let (size, outgoing) = (UNCOUNTED_BYTES / 2, Outgoing::pausable());
+        let budget = ResponseBudget::for_small_messages(size);
+        let unread = outgoing.attach(vec![0; size].into(), budget.take(size, WAIT).await.unwrap());
+        assert_eq!(outgoing.urgency(), Urgency::None);
+
+        let mut waiting = pin!(budget.take(size, WAIT));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        assert_eq!(outgoing.urgency(), Urgency::High);
+
+        drop(unread);
+        assert!(!waiting.now_or_never().unwrap().unwrap().is_empty());
     }
 
     #[tokio::test(start_paused = true)]

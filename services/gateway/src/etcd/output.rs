@@ -15,7 +15,7 @@ use serde_json::json;
 
 use super::call::{Call, Responses};
 use super::error::Error;
-use crate::core::memory::{Reservation, UNCOUNTED_BYTES};
+use crate::core::memory::{Reservation, UNCOUNTED_BYTES, UNCOUNTED_STREAM_BYTES};
 
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 /// Carries Plinth's explanation of an error whose text etcd has fixed.
@@ -86,16 +86,19 @@ pub(super) struct Room {
 }
 
 impl Room {
-    /// Waits for room for at least `bytes`. Small messages never wait.
+    /// Waits for room for at least `bytes`. Small messages never wait for large ones.
     pub(super) async fn reserve(
         call: &Call,
         encoding: Encoding,
         bytes: usize,
     ) -> Result<Room, Error> {
-        let uncounted = UNCOUNTED_BYTES / expansion(encoding);
+        let uncounted = UNCOUNTED_STREAM_BYTES / expansion(encoding);
         if bytes <= uncounted {
             return Ok(Room { bytes: uncounted, encoding, memory: None });
         }
+
+        // Further events may arrive during the wait.
+        let bytes = bytes.max(UNCOUNTED_BYTES / expansion(encoding));
         Ok(Room { bytes, encoding, memory: Some(reserve(call, encoding, bytes).await?) })
     }
 
@@ -103,7 +106,7 @@ impl Room {
     pub(super) fn fill(self, call: &Call, messages: &[impl Message]) -> Vec<Bytes> {
         let parts: Vec<_> = messages.iter().map(|it| self.encoding.encode_streamed(it)).collect();
         let size: usize = parts.iter().map(Vec::len).sum();
-        let Some(memory) = self.memory.filter(|_| size > UNCOUNTED_BYTES) else {
+        let Some(memory) = self.memory.filter(|_| size > UNCOUNTED_STREAM_BYTES) else {
             return parts.into_iter().map(Bytes::from).collect();
         };
         let mut all = call.outgoing().attach(parts.concat().into(), memory);
@@ -119,9 +122,10 @@ fn expansion(encoding: Encoding) -> usize {
 
 /// Waits for the memory of messages of `bytes` that no read has reserved.
 async fn reserve(call: &Call, encoding: Encoding, bytes: usize) -> Result<Reservation, Status> {
-    let budget = &call.server().events;
+    let (server, bytes) = (call.server(), bytes * expansion(encoding));
+    let budget = if bytes <= UNCOUNTED_BYTES { &server.small_events } else { &server.events };
     // A revision cannot be divided, so one that exceeds the budget takes all of it.
-    let reserving = budget.take((bytes * expansion(encoding)).min(budget.limit()), MEMORY_WAIT);
+    let reserving = budget.take(bytes.min(budget.limit()), MEMORY_WAIT);
     // Boxed to keep the future of every call small. The call may have committed, so the error must not suggest otherwise.
     Box::pin(reserving).await.map_err(|_| Status::TIMEOUT)
 }
@@ -141,7 +145,8 @@ async fn encode(
     let size = message.encoded_len();
     let encode =
         || if is_streamed { encoding.encode_streamed(&message) } else { encoding.encode(&message) };
-    if size <= UNCOUNTED_BYTES {
+    let uncounted = if is_streamed { UNCOUNTED_STREAM_BYTES } else { UNCOUNTED_BYTES };
+    if size <= uncounted {
         return Ok(encode().into());
     }
 

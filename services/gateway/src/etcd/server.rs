@@ -41,6 +41,8 @@ pub(super) struct Server {
     /// Memory for messages that no read has reserved, above all watch events. One commit can make thousands of streams
     /// wait here, and reads must not queue behind them.
     pub(super) events: ResponseBudget,
+    /// The same for small messages of streams, which must not queue behind large ones.
+    pub(super) small_events: ResponseBudget,
     /// Held while a snapshot is made and sent, which bounds the memory and disk space of snapshots.
     pub(super) snapshot_turn: Arc<Mutex<()>>,
     pub(super) stopping: CancellationToken,
@@ -65,6 +67,7 @@ impl Server {
             calls: Arc::new(Semaphore::new(2 * config.requests)),
             streams: Arc::new(Semaphore::new(config.etcd.streams)),
             events: ResponseBudget::new(config.answer_bytes),
+            small_events: ResponseBudget::for_small_messages(config.answer_bytes / 2),
             snapshot_turn: Arc::default(),
             stopping: CancellationToken::new(),
             is_cut_off: watch::Sender::new(false),

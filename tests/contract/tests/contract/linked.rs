@@ -66,6 +66,7 @@ fn a_change_of_what_travels_on_links_raises_their_level() {
     let all: Vec<BTreeSet<String>> = vec![
         types(&proxy, &commit_proxy::COMMIT),
         types(&proxy, &commit_proxy::READ_VERSION),
+        types(&proxy, &commit_proxy::AWAIT_COMMIT),
         types(&sequencer, &sequencer::COMMIT_VERSION),
         types(&sequencer, &sequencer::COMMITTED),
         types(&sequencer, &sequencer::READ_VERSION),
@@ -82,6 +83,7 @@ fn a_change_of_what_travels_on_links_raises_their_level() {
         types(&storage, &storage::READ_KEY_ROWS),
         types(&storage, &storage::READ_RANGE_ROWS),
         types(&storage, &storage::ROW_CHANGES),
+        types(&storage, &storage::APPLIED_CHANGES),
         types(&storage, &storage::PACKED_PAGE),
         types(&storage, &storage::HISTORY_PAGE),
     ];
