@@ -45,8 +45,14 @@ pub fn reservation_id(key: &Key) -> Option<u64> {
 pub struct ReserveRequest {
     /// A random number that names the reservation.
     pub id: u64,
-    /// The keys, in at most 1,024 ranges.
+    /// The keys that the owner reads, in at most 1,024 ranges. Their writers are delayed.
     pub ranges: Vec<KeyRange>,
+    /// The keys that the owner may write, in at most 1,024 ranges. It waits for earlier reservations of these.
+    #[serde(default)]
+    pub writes: Vec<KeyRange>,
+    /// True if the owner may not write all of `ranges`. Such reservations exist for at most a fifth of the time.
+    #[serde(default)]
+    pub is_paced: bool,
 }
 
 /// Ends a reservation.

@@ -120,7 +120,9 @@ impl Transaction {
     pub fn set(&self, key: &Key, value: &Value) -> Result<(), ClientError> {
         self.state(|state| {
             state.may_write(key, value, self.database.value_limit())?;
-            state.overlay.set(key, Some(value.clone()));
+            if !state.ignores_own {
+                state.overlay.set(key, Some(value.clone()));
+            }
             state.mutate(Mutation::Set { key: key.clone(), value: value.clone() })
         })
     }
@@ -132,7 +134,9 @@ impl Transaction {
     pub fn clear(&self, key: &Key) -> Result<(), ClientError> {
         self.state(|state| {
             state.may_write(key, &Value::default(), VALUE_LIMIT)?;
-            state.overlay.set(key, None);
+            if !state.ignores_own {
+                state.overlay.set(key, None);
+            }
             state.mutate(Mutation::Clear { key: key.clone() })
         })
     }

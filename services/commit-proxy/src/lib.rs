@@ -22,7 +22,7 @@
 //! While the storages are too far behind, commits wait for admission (`throttle`), and one that waits too long is
 //! refused as `overloaded`. Read versions and the system transaction never wait.
 //!
-//! `removals` and `reservations` let transactions on a hot key commit.
+//! `removals`, `reservations` and `pacing` let transactions on a hot key commit.
 
 mod by_tag;
 mod calls;
@@ -36,6 +36,7 @@ mod leases;
 mod machine;
 mod meters;
 mod numbering;
+mod pacing;
 mod refusal;
 mod removals;
 mod reservations;

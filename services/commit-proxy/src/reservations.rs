@@ -5,7 +5,8 @@
 //! | arrival | waits for |
 //! |---|---|
 //! | a commit | the reservations of keys that it writes, unless it owns a reservation |
-//! | a reservation | reservations and delayed or large commits that overlap it, and all other commits in flight |
+//! | a reservation | delayed or large commits that write its keys, and all other commits in flight |
+//! | | reservations whose owners may write its keys, or whose keys its owner may write |
 //!
 //! A read version that is requested after the grant therefore shows the keys as the owner's commit will find them.
 //!
@@ -21,8 +22,9 @@ use plinth_api::contention::{RESERVED_RANGES, ReserveRequest, reservation_id};
 use plinth_service::Failure;
 use plinth_types::{KeyRange, RangeSet};
 use tokio::sync::Notify;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
+use crate::pacing::Pacer;
 use crate::removals::span;
 use crate::transaction::Transaction;
 
@@ -30,6 +32,8 @@ use crate::transaction::Transaction;
 const LIFETIME: Duration = Duration::from_secs(1);
 /// The maximum number of reservations. Each commit is checked against all of them.
 const MAX_RESERVATIONS: usize = 128;
+/// The maximum number of paced reservations, which leaves room for those of writers.
+const MAX_PACED: usize = MAX_RESERVATIONS / 2;
 /// The maximum size of the delayed commits. Further ones proceed at once, so that the machine's limits apply to them.
 const MAX_DELAYED_BYTES: usize = 16 << 20;
 /// A commit with more write ranges is checked by their span.
@@ -51,11 +55,15 @@ struct Queue {
     /// The other unanswered commits, with their write ranges and size.
     delayed: BTreeMap<u64, (Vec<KeyRange>, usize)>,
     delayed_bytes: usize,
+    pacer: Pacer,
 }
 
 struct Reservation {
     id: u64,
     keys: RangeSet,
+    /// The keys that the owner may write.
+    writes: RangeSet,
+    is_paced: bool,
     expires: Instant,
 }
 
@@ -70,7 +78,7 @@ impl Reservations {
         let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
         if !queue.reservations.is_empty() {
             let now = Instant::now();
-            queue.reservations.retain(|_, reservation| now < reservation.expires);
+            queue.end_reservations(now, |reservation| reservation.expires <= now);
         }
         queue
     }
@@ -98,8 +106,19 @@ impl Reservations {
 
     /// Returns once no other commit of the keys is in flight.
     pub(crate) async fn reserve(&self, request: &ReserveRequest) -> Result<(), Failure> {
-        let deadline = Instant::now() + LIFETIME;
-        let (number, mut blockers) = self.lock().add_reservation(request, deadline)?;
+        let arrived = Instant::now();
+        let deadline = arrived + LIFETIME;
+        let (number, mut blockers) = loop {
+            let next_round = {
+                let (mut queue, now) = (self.lock(), Instant::now());
+                match queue.pacer.wait_until(arrived, now).filter(|_| request.is_paced) {
+                    _ if now >= deadline => return Err(not_free()),
+                    Some(next_round) => next_round,
+                    None => break queue.add_reservation(request, now, deadline)?,
+                }
+            };
+            sleep_until(next_round.min(deadline)).await;
+        };
 
         let wait = async {
             while let Some(reservation) = blockers.reservations.pop() {
@@ -117,17 +136,19 @@ impl Reservations {
         let _ = timeout_at(deadline, wait).await;
 
         let mut queue = self.lock();
-        let reservation = queue.reservations.get_mut(&number).ok_or_else(|| {
-            Failure::new(ErrorCode::Overloaded, "the keys did not become free in time; try again")
-        })?;
+        let reservation = queue.reservations.get_mut(&number).ok_or_else(not_free)?;
         reservation.expires = Instant::now() + LIFETIME;
         Ok(())
     }
 
     pub(crate) fn release(&self, id: u64) {
-        self.lock().reservations.retain(|_, reservation| reservation.id != id);
+        self.lock().end_reservations(Instant::now(), |reservation| reservation.id == id);
         self.reservation_ended.notify_waiters();
     }
+}
+
+fn not_free() -> Failure {
+    Failure::new(ErrorCode::Overloaded, "the keys did not become free in time; try again")
 }
 
 /// The numbers of the reservations and delayed commits that overlap a new reservation.
@@ -149,7 +170,7 @@ impl Queue {
             } else {
                 span(writes).into_iter().collect()
             };
-            let blockers = self.reservations_of(&writes);
+            let blockers = self.conflicting_reservations(&[], &writes);
             if !blockers.is_empty() {
                 self.delayed.insert(number, (writes, transaction.bytes));
                 self.delayed_bytes += transaction.bytes;
@@ -178,31 +199,57 @@ impl Queue {
 
     fn add_reservation(
         &mut self,
-        ReserveRequest { id, ranges }: &ReserveRequest,
+        request: &ReserveRequest,
+        now: Instant,
         expires: Instant,
     ) -> Result<(u64, Blockers), Failure> {
-        if ranges.len() > RESERVED_RANGES || ranges.iter().any(KeyRange::is_empty) {
-            let detail = format!("ranges must have at most {RESERVED_RANGES} items, none empty");
-            return Err(Failure::new(ErrorCode::InvalidRequest, detail));
+        let &ReserveRequest { id, ref ranges, ref writes, is_paced } = request;
+        for (name, list) in [("ranges", ranges), ("writes", writes)] {
+            if list.len() > RESERVED_RANGES || list.iter().any(KeyRange::is_empty) {
+                let detail =
+                    format!("{name} must have at most {RESERVED_RANGES} items, none empty");
+                return Err(Failure::new(ErrorCode::InvalidRequest, detail));
+            }
         }
-        if self.reservations.len() >= MAX_RESERVATIONS {
-            let detail = format!("there are {MAX_RESERVATIONS} reservations already; try again");
+        let count = self.reservations.len();
+        if count >= MAX_RESERVATIONS || (is_paced && self.pacer.members() >= MAX_PACED) {
+            let detail = format!("there are {count} reservations already; try again");
             return Err(Failure::new(ErrorCode::Overloaded, detail));
         }
 
         let keys: RangeSet = ranges.iter().collect();
         let commits = self.delayed.iter().filter(|(_, (writes, _))| overlaps(&keys, writes));
         let commits = commits.map(|(number, _)| *number).collect();
-        let blockers = Blockers { reservations: self.reservations_of(ranges), commits };
+        let blockers =
+            Blockers { reservations: self.conflicting_reservations(ranges, writes), commits };
 
+        if is_paced {
+            self.pacer.join(now);
+        }
         self.last_number += 1;
-        self.reservations.insert(self.last_number, Reservation { id: *id, keys, expires });
+        let reservation =
+            Reservation { id, keys, writes: writes.iter().collect(), is_paced, expires };
+        self.reservations.insert(self.last_number, reservation);
         Ok((self.last_number, blockers))
     }
 
-    fn reservations_of(&self, ranges: &[KeyRange]) -> Vec<u64> {
-        let overlapping = self.reservations.iter().filter(|(_, it)| overlaps(&it.keys, ranges));
-        overlapping.map(|(number, _)| *number).collect()
+    fn end_reservations(&mut self, now: Instant, has_ended: impl Fn(&Reservation) -> bool) {
+        for (_, ended) in self.reservations.extract_if(.., |_, it| has_ended(it)) {
+            if ended.is_paced {
+                self.pacer.leave(now.min(ended.expires));
+            }
+        }
+    }
+
+    /// Returns the reservations whose owners may write `reads`, or read `writes`.
+    fn conflicting_reservations(&self, reads: &[KeyRange], writes: &[KeyRange]) -> Vec<u64> {
+        let conflicts =
+            |it: &Reservation| overlaps(&it.writes, reads) || overlaps(&it.keys, writes);
+        self.reservations
+            .iter()
+            .filter(|(_, it)| conflicts(it))
+            .map(|(number, _)| *number)
+            .collect()
     }
 
     /// Returns true once the `delayed` commits, and all undelayed ones below `number`, are answered.

@@ -183,6 +183,7 @@ fn switch_on_at_random(world: &Simulation, setup: &Setup) {
     if world.random("history").next_u64().is_multiple_of(2) {
         world.faults().switch_on("storage.short_history", When::Always);
         world.faults().switch_on("gateway.small_parts", When::Always);
+        world.faults().switch_on("gateway.txn_in_pieces", When::OneIn(4));
     }
     // The users' writes seldom meet an expiry, so few leases would be closed before their keys are removed.
     if world.random("leases").next_u64().is_multiple_of(2) {

@@ -29,6 +29,9 @@ impl Transaction {
     /// Delays other commits that write users' keys in the first 1,024 of `ranges`, so that they do not make this
     /// transaction conflict. Call it before the first read, and keep the result until the commit has returned.
     ///
+    /// `writes` are the keys that this transaction may write, because its commit does not wait for other reservations. Set
+    /// `is_paced` for a caller that may only read some of `ranges`, which limits the delays to a fifth of the time.
+    ///
     /// This is no lock. The proxies may refuse or forget a reservation, and the commit is checked for conflicts as usual.
     ///
     /// # Errors
@@ -37,13 +40,17 @@ impl Transaction {
         &self,
         scope: &Scope,
         mut ranges: Vec<KeyRange>,
+        mut writes: Vec<KeyRange>,
+        is_paced: bool,
     ) -> Result<KeyReservation, ClientError> {
         let database = &self.database;
         let (id, peers) = (database.shared.runtime.random_u64(), database.shared.peers.clone());
         self.add_read_conflict(&KeyRange::single(&reservation_key(id)))?;
 
-        ranges.retain(|range| !range.is_empty());
-        ranges.truncate(RESERVED_RANGES);
+        for list in [&mut ranges, &mut writes] {
+            list.retain(|range| !range.is_empty());
+            list.truncate(RESERVED_RANGES);
+        }
         let topology = database.topology();
         let proxies: Vec<Target> =
             topology.iter().flat_map(|it| it.commit_proxies()).map(Target::from).collect();
@@ -52,10 +59,12 @@ impl Transaction {
         let ((grant, granted), (release, released)) = (oneshot::channel(), oneshot::channel());
         drop(scope.spawn("reserving keys", async move {
             let Some((first, others)) = proxies.split_first() else { return };
-            let (request, end) = (ReserveRequest { id, ranges }, ReleaseRequest { id });
+            let (request, end) =
+                (ReserveRequest { id, ranges, writes, is_paced }, ReleaseRequest { id });
 
-            // The first proxy orders the contenders. Otherwise two of them could each hold a proxy that the other needs.
+            // The first proxy orders and paces the contenders. Otherwise two of them could each hold a proxy that the other needs.
             if peers.call(first, &RESERVE, &request, None, TIMEOUT).await.is_ok() {
+                let request = ReserveRequest { is_paced: false, ..request };
                 join_all(
                     others.iter().map(|it| async {
                         peers.call(it, &RESERVE, &request, None, TIMEOUT).await

@@ -200,7 +200,8 @@ mod tests {
     const LIMIT: Duration = Duration::from_secs(30);
 
     fn corked(stream: DuplexStream) -> Cork {
-        let cork = Cork::new(WriteTimeout::new(Box::new(stream), ([127, 0, 0, 1], 1).into(), LIMIT));
+        let cork =
+            Cork::new(WriteTimeout::new(Box::new(stream), ([127, 0, 0, 1], 1).into(), LIMIT));
         cork.defer_flushes();
         cork
     }

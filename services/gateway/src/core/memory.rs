@@ -144,6 +144,11 @@ impl Reservation {
         self.bytes == 0
     }
 
+    /// Returns the size to which it can grow.
+    pub(super) fn limit(&self) -> usize {
+        self.budget.limit()
+    }
+
     /// Makes all steps from now on share one time limit.
     pub(crate) fn start_deadline(&mut self) {
         self.deadline = Some(Instant::now() + self.within);
@@ -311,7 +316,9 @@ impl AsRef<[u8]> for Unsent {
 impl Drop for Unsent {
     fn drop(&mut self) {
         let (mut budgets, own) = (self.outgoing.budgets(), &self.reservation.budget);
-        if let Some(index) = budgets.iter().position(|budget| Arc::ptr_eq(&budget.ledger, &own.ledger)) {
+        if let Some(index) =
+            budgets.iter().position(|budget| Arc::ptr_eq(&budget.ledger, &own.ledger))
+        {
             budgets.swap_remove(index);
         }
     }
@@ -340,7 +347,7 @@ fn overloaded(limit: usize) -> Failure {
     Failure::new(ErrorCode::Overloaded, detail)
 }
 
-fn too_large(bytes: usize, limit: usize) -> Failure {
+pub(super) fn too_large(bytes: usize, limit: usize) -> Failure {
     let detail = format!(
         "the response needs {bytes} bytes, but the response buffer of this gateway has {limit}; read less at a time"
     );

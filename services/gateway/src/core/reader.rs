@@ -10,7 +10,7 @@ use plinth_service::Failure;
 use plinth_types::{KEY_LIMIT, Key, KeyRange, KeyRow, LARGE_VALUE_LIMIT, Row, Version};
 
 use super::engine::Scoped;
-use super::memory::{Reservation, UNCOUNTED_BYTES};
+use super::memory::{Reservation, UNCOUNTED_BYTES, too_large};
 use crate::errors::failed;
 
 /// The memory that a row takes in a response beside its key and value.
@@ -62,12 +62,38 @@ pub(crate) struct Reader<'a> {
     known: BTreeMap<Key, Option<Row>>,
     /// The part of `kept` that prefetched values take.
     prefetched: usize,
+    /// A limit on the memory, in addition to that of the budget.
+    limit: usize,
 }
 
 impl<'a> Reader<'a> {
     pub(crate) async fn new(scoped: &'a Scoped<'a>) -> Result<Reader<'a>, Failure> {
         let memory = scoped.reserve(0).await?;
-        Ok(Reader { scoped, memory, kept: 0, known: BTreeMap::new(), prefetched: 0 })
+        Ok(Reader {
+            scoped,
+            memory,
+            kept: 0,
+            known: BTreeMap::new(),
+            prefetched: 0,
+            limit: usize::MAX,
+        })
+    }
+
+    /// Returns the most memory that the response may take.
+    pub(crate) fn limit(&self) -> usize {
+        self.limit.min(self.memory.limit())
+    }
+
+    /// Lowers that limit, for a response that has another way to be sent.
+    pub(crate) fn set_limit(&mut self, bytes: usize) {
+        self.limit = bytes;
+    }
+
+    async fn grow_to(&mut self, bytes: usize) -> Result<(), Failure> {
+        if bytes > self.limit {
+            return Err(too_large(bytes, self.limit));
+        }
+        self.memory.grow_to(bytes).await
     }
 
     /// Returns the reservation for the results.
@@ -85,7 +111,7 @@ impl<'a> Reader<'a> {
     /// Counts memory that the response takes.
     pub(crate) async fn keep(&mut self, bytes: usize) -> Result<(), Failure> {
         self.kept += bytes;
-        self.memory.grow_to(self.kept).await
+        self.grow_to(self.kept).await
     }
 
     /// Returns the longest value that the next read of one key may return. Most values need no memory, so this does not
@@ -134,7 +160,7 @@ impl<'a> Reader<'a> {
             count => count * UNCOUNTED_BYTES,
         };
         let budget = budget.min(PREFETCHED_BYTES.saturating_sub(self.prefetched));
-        self.memory.grow_to(self.kept + budget).await?;
+        self.grow_to(self.kept + budget).await?;
 
         let (database, value_limit) = (self.scoped.database(), (budget / keys.len()) as u32);
         let rows = database.rows_at(&keys, version, value_limit, self.scoped.deadline()).await;
@@ -211,7 +237,7 @@ impl<'a> Reader<'a> {
         let limit = if key.is_some() { 1 } else { rows.min(PAGE_ROWS) };
         let value_limit = if with_values { LARGE_VALUE_LIMIT } else { 0 };
         let most = (limit * (KEY_LIMIT + value_limit)).min(PAGE_BYTES + KEY_LIMIT + value_limit);
-        self.memory.grow_to(self.kept + pending + most + limit * ROW_OVERHEAD).await?;
+        self.grow_to(self.kept + pending + most + limit * ROW_OVERHEAD).await?;
 
         let value_limit = value_limit as u32;
         let options = RowOptions {

@@ -183,6 +183,12 @@ impl Call {
         self.0.outgoing.get_or_init(Outgoing::pausable)
     }
 
+    /// Limits the time for which the response may stay unread, because it holds memory beside its messages.
+    pub(super) fn forbid_pauses(&self) {
+        debug_assert!(!self.has_outgoing(), "the response has begun");
+        self.0.outgoing.get_or_init(Outgoing::new);
+    }
+
     pub(super) fn has_outgoing(&self) -> bool {
         self.0.outgoing.get().is_some()
     }

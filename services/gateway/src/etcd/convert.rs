@@ -10,9 +10,15 @@ const EARLIEST_REVISION: i64 = 1;
 
 /// Returns the users' keys that `key` and `range_end` select. The result may be empty, but is never inverted.
 pub(crate) fn etcd_key_range(key: &[u8], range_end: &[u8]) -> KeyRange {
+    // Most ranges are a single key, whose bounds can share their memory.
+    if range_end.is_empty() && key.len() <= KEY_LIMIT && key < SYSTEM_KEYSPACE {
+        let to = Key::from([key, &[0]].concat());
+        return KeyRange::new(Key(to.0.slice(..key.len())), to);
+    }
+
     let from = bound(key);
     let to = match range_end {
-        [] => bound(&[key, &[0]].concat()),
+        [] => from.clone(),
         [0] => Key::from_static(SYSTEM_KEYSPACE),
         end => bound(end),
     };

@@ -155,9 +155,7 @@ async fn run(method: &Method, call: &Call, head: &Parts, input: Input) -> Result
         }
         // A stopping gateway finishes this response or closes the connection. Clients retry after that, but not after an error
         // inside a message.
-        Output::Pieces(pieces) => Output::Pieces(Box::pin(pieces.inspect(move |_| {
-            let _held = &permit;
-        }))),
+        pieces @ Output::Pieces(_) => pieces.holding(permit),
         single @ Output::Single(_) => single,
     })
 }

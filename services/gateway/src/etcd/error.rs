@@ -41,6 +41,27 @@ impl Error {
     pub(crate) fn has_cause(&self, code: ErrorCode) -> bool {
         self.cause().is_some_and(|cause| cause.0.code == code)
     }
+
+    /// Returns true if a response does not fit in memory.
+    pub(crate) fn is_response_too_large(&self) -> bool {
+        self.cause().is_some_and(is_response_too_large)
+    }
+
+    /// Reports an unknown outcome if a write has committed. Clients take any other error to mean that nothing was written.
+    pub(crate) fn after_commit(self, has_committed: bool) -> Error {
+        if !has_committed {
+            return self;
+        }
+        let why = self.cause().map_or(&*self.status.message, |cause| &cause.0.detail);
+        let detail =
+            format!("the transaction was committed, but its results could not be read: {why}");
+        Failure::new(ErrorCode::CommitUnknownResult, detail).into()
+    }
+}
+
+fn is_response_too_large(Failure(problem): &Failure) -> bool {
+    problem.code == ErrorCode::LimitExceeded
+        && problem.facts.get("field").is_some_and(|it| it == "response")
 }
 
 impl From<ClientError> for Error {
@@ -69,9 +90,7 @@ impl From<Failure> for Error {
             ErrorCode::HistoryGone => Status::COMPACTED,
             ErrorCode::FutureVersion => Status::FUTURE_REVISION,
             ErrorCode::LimitExceeded if failure.0.facts.contains_key("quota") => Status::NO_SPACE,
-            ErrorCode::LimitExceeded
-                if failure.0.facts.get("field").is_some_and(|it| it == "response") =>
-            {
+            ErrorCode::LimitExceeded if is_response_too_large(&failure) => {
                 with_detail(Code::ResourceExhausted)
             }
             ErrorCode::LimitExceeded => Status::REQUEST_TOO_LARGE,

@@ -49,8 +49,8 @@ macro_rules! method {
             run: |call, input| {
                 Box::pin(async move {
                     let encoding = input.encoding;
-                    let (request, _memory) = input.single(&call).await?;
-                    $handler(&call, encoding, request).await
+                    let (request, memory) = input.single(&call).await?;
+                    Ok($handler(&call, encoding, request).await?.holding(memory))
                 })
             },
         }
@@ -90,8 +90,8 @@ macro_rules! method {
 pub(super) const METHODS: &[Method] = &[
     method!(encoding "/etcdserverpb.KV/Range", "/v3/kv/range", kv::range_output::range),
     method!(unary "/etcdserverpb.KV/Put", "/v3/kv/put", kv::put),
-    method!(unary "/etcdserverpb.KV/Txn", "/v3/kv/txn", kv::txn),
-    method!(unary "/etcdserverpb.KV/DeleteRange", "/v3/kv/deleterange", kv::delete_range),
+    method!(encoding "/etcdserverpb.KV/Txn", "/v3/kv/txn", kv::txn),
+    method!(encoding "/etcdserverpb.KV/DeleteRange", "/v3/kv/deleterange", kv::delete_range),
     method!(unary "/etcdserverpb.KV/Compact", "/v3/kv/compaction", kv::compact),
     method!(server_stream "/etcdserverpb.KV/RangeStream", "/v3/kv/rangestream", kv::range_output::range_stream),
     method!(bidirectional "/etcdserverpb.Watch/Watch", "/v3/watch", watch::watch),

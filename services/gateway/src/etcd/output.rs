@@ -44,6 +44,14 @@ impl Output {
         Output::Stream(messages.encoded(call, encoding))
     }
 
+    /// Keeps a permit or a share of memory while the rest of a large message is produced.
+    pub(super) fn holding(self, resource: impl Send + 'static) -> Output {
+        let Output::Pieces(pieces) = self else { return self };
+        Output::Pieces(Box::pin(pieces.inspect(move |_| {
+            let _held = &resource;
+        })))
+    }
+
     pub(super) fn into_response(self, call: &Call, encoding: Encoding) -> Response<Body> {
         let may_hold_memory = !matches!(self, Output::Single(_)) || call.has_outgoing();
         let body = match self {

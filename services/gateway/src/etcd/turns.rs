@@ -12,11 +12,23 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use plinth_types::Key;
 use tokio::sync::OwnedMutexGuard;
 
-type Queue = Arc<tokio::sync::Mutex<()>>;
+/// After a Txn has conflicted in its turn, so many following ones reserve their keys without trying first.
+const RESERVING_TURNS: u8 = 32;
 
-/// The queue of each key for which a transaction has or awaits a turn, and the number of these transactions.
+/// The queue of each key for which a transaction has or awaits a turn.
 #[derive(Debug, Default)]
-pub(crate) struct Turns(Mutex<BTreeMap<Key, (Queue, usize)>>);
+pub(crate) struct Turns(Mutex<BTreeMap<Key, Queue>>);
+
+#[derive(Debug, Default)]
+struct Queue {
+    lock: Arc<tokio::sync::Mutex<()>>,
+    /// The transactions that have or await a turn.
+    members: usize,
+    /// True if the last turn ended with a commit.
+    is_committing: bool,
+    /// The remainder of [`RESERVING_TURNS`].
+    reserving_turns: u8,
+}
 
 /// A turn on some keys, until it is dropped.
 pub(super) struct Turn<'a> {
@@ -26,7 +38,7 @@ pub(super) struct Turn<'a> {
 }
 
 impl Turns {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, (Queue, usize)>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, Queue>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -37,14 +49,20 @@ impl Turns {
             debug_assert!(turn.keys.last().is_none_or(|last| last < key), "keys out of order");
             let queue = {
                 let mut queues = self.lock();
-                let (queue, members) = queues.entry(key.clone()).or_default();
-                *members += 1;
-                Arc::clone(queue)
+                let queue = queues.entry(key.clone()).or_default();
+                queue.members += 1;
+                Arc::clone(&queue.lock)
             };
             turn.keys.push(key.clone());
             turn.guards.push(queue.lock_owned().await);
         }
         turn
+    }
+
+    /// Returns true if transactions are committing in turns on one of `keys`, so that an attempt out of turn would conflict.
+    pub(super) fn are_committing<'k>(&self, mut keys: impl Iterator<Item = &'k Key>) -> bool {
+        let queues = self.lock();
+        !queues.is_empty() && keys.any(|key| queues.get(key).is_some_and(|it| it.is_committing))
     }
 
     /// Returns a future that waits for the present turns on `keys`, or `None` if there are none.
@@ -53,8 +71,7 @@ impl Turns {
         keys: impl Iterator<Item = &'k Key>,
     ) -> Option<impl Future<Output = ()>> {
         let all = self.lock();
-        let queues: Vec<Queue> =
-            keys.filter_map(|key| Some(Arc::clone(&all.get(key)?.0))).collect();
+        let queues: Vec<_> = keys.filter_map(|key| Some(Arc::clone(&all.get(key)?.lock))).collect();
         (!queues.is_empty()).then_some(async move {
             for queue in queues {
                 drop(queue.lock().await);
@@ -63,13 +80,44 @@ impl Turns {
     }
 }
 
+impl Turn<'_> {
+    /// Returns true if a recent turn has met writers that do not wait for turns.
+    pub(super) fn needs_reservation(&self) -> bool {
+        let queues = self.turns.lock();
+        self.keys.iter().any(|key| queues.get(key).is_some_and(|it| it.reserving_turns > 0))
+    }
+
+    /// Records a conflict in this turn.
+    pub(super) fn record_conflict(&self) {
+        self.update(|queue| queue.reserving_turns = RESERVING_TURNS);
+    }
+
+    pub(super) fn finish(self, has_committed: bool) {
+        self.update(|queue| {
+            queue.is_committing = has_committed;
+            // Txns whose compares fail need no reservation.
+            queue.reserving_turns =
+                if has_committed { queue.reserving_turns.saturating_sub(1) } else { 0 };
+        });
+    }
+
+    fn update(&self, change: impl Fn(&mut Queue)) {
+        let mut queues = self.turns.lock();
+        for key in &self.keys {
+            if let Some(queue) = queues.get_mut(key) {
+                change(queue);
+            }
+        }
+    }
+}
+
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
         let mut queues = self.turns.lock();
         for key in &self.keys {
-            if let Some((_, members)) = queues.get_mut(key) {
-                *members -= 1;
-                if *members == 0 {
+            if let Some(queue) = queues.get_mut(key) {
+                queue.members -= 1;
+                if queue.members == 0 {
                     queues.remove(key);
                 }
             }

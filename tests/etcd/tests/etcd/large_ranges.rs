@@ -1,8 +1,10 @@
-//! Responses to Range that exceed the gateway's memory for responses.
+//! Responses that exceed the gateway's memory for responses.
 
 use std::time::Duration;
 
-use etcd_client::{GetOptions, KeyValue, SortOrder, SortTarget};
+use etcd_client::{
+    DeleteOptions, GetOptions, KeyValue, KvClient, SortOrder, SortTarget, Txn, TxnOp, TxnOpResponse,
+};
 use plinth_test_etcd::Plinth;
 use plinth_test_processes::PATIENCE;
 use tokio::time::{sleep, timeout};
@@ -23,6 +25,51 @@ fn numbers(kvs: &[KeyValue]) -> Vec<u8> {
         number
     };
     kvs.iter().map(number).collect()
+}
+
+/// Reads and deletes all objects, and then writes them again.
+async fn check_txns(client: &mut KvClient) -> anyhow::Result<()> {
+    let everything = Vec::from_iter(0..OBJECTS);
+    let get = |revision| {
+        TxnOp::get("large/", Some(GetOptions::new().with_prefix().with_revision(revision)))
+    };
+    let listed = |response: &TxnOpResponse| match response {
+        TxnOpResponse::Get(range) => numbers(range.kvs()),
+        _ => Vec::new(),
+    };
+
+    let read = client.txn(Txn::new().and_then([get(0)])).await?;
+    assert_eq!(listed(&read.op_responses()[0]), everything);
+
+    // A response of more than 2 GiB is refused, but not in a way that denies a commit.
+    for (last, code) in
+        [(get(0), Code::ResourceExhausted), (TxnOp::put("other", "", None), Code::Unavailable)]
+    {
+        let result = client.txn(Txn::new().and_then([vec![get(0); 47], vec![last]].concat())).await;
+        let error = result.map(drop).unwrap_err();
+        assert!(
+            matches!(&error, etcd_client::Error::GRpcStatus(it) if it.code() == code),
+            "{error}"
+        );
+    }
+    assert_eq!(client.get("other", None).await?.count(), 1);
+
+    let past = get(read.header().unwrap().revision());
+    let written =
+        client.txn(Txn::new().and_then([TxnOp::delete("large/00", None), get(0), past])).await?;
+    assert_eq!(
+        Vec::from_iter(written.op_responses().iter().map(listed)),
+        [&[][..], &everything[1..], &everything[..]]
+    );
+
+    let options = DeleteOptions::new().with_prefix().with_prev_key();
+    let deleted = client.delete("large/", Some(options)).await?;
+    assert_eq!((deleted.deleted(), &numbers(deleted.prev_kvs())[..]), (45, &everything[1..]));
+
+    for number in everything {
+        client.put(format!("large/{number:02}"), vec![number; OBJECT_BYTES], None).await?;
+    }
+    Ok(())
 }
 
 #[test]
@@ -56,10 +103,17 @@ fn a_range_may_be_larger_than_the_gateways_memory() -> Outcome {
                 written[..45].to_vec(),
                 true,
             ),
+            (
+                all().with_sort(SortTarget::Value, SortOrder::Descend),
+                (0..46).rev().collect(),
+                false,
+            ),
         ] {
             let page = client.get("large/", Some(options)).await?;
             assert_eq!((numbers(page.kvs()), page.more(), page.count()), (expected, more, 46));
         }
+
+        check_txns(&mut client).await?;
 
         // A stream suits a client with gRPC's default limit, and does not see later writes.
         let mut stream = session.client.kv_client().get_stream("large/", Some(all())).await?;

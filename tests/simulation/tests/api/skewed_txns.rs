@@ -10,7 +10,7 @@ use anyhow::ensure;
 use futures::future::{join_all, try_join_all};
 use plinth_client::{ClientError, Feature, Lease};
 use plinth_runtime::Scope;
-use plinth_simulation::Options;
+use plinth_simulation::{Options, When};
 use plinth_system_config::FORMAT_LEVEL;
 use plinth_test_simulation::Shape;
 use plinth_test_simulation::campaign::control_seeds;
@@ -18,7 +18,7 @@ use plinth_types::{KeyRange, Mutation};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::harness::{Testbed, simulate_with};
+use crate::harness::{Client, Testbed, simulate_with};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// The key `hot`.
@@ -101,7 +101,7 @@ fn put_hot_if_it_exists() -> Value {
 
 /// Runs `test` while clients at all gateways repeat requests of the HTTP API, none of which may fail.
 async fn beside<T>(
-    bed: &Testbed,
+    writer: &Client,
     clients: usize,
     requests: &[&str],
     test: impl Future<Output = anyhow::Result<T>>,
@@ -109,7 +109,7 @@ async fn beside<T>(
     let is_done = Cell::new(false);
     let write = async |client: usize| {
         for request in requests.iter().cycle().take_while(|_| !is_done.get()) {
-            let reply = bed.anonymous.at(client % 3).send(request).await;
+            let reply = writer.at(client % 3).send(request).await;
             ensure!(reply.status == 200, "{request}: {reply:?}");
         }
         Ok(())
@@ -173,7 +173,8 @@ async fn put_beside_removals(bed: &Testbed) -> anyhow::Result<()> {
     let clear_range =
         r#"POST /v1/transactions {"mutations": [{"clear_range": {"from": "h", "to": "i"}}]}"#;
     for removal in ["DELETE /v1/keys/hot", clear_range] {
-        beside(bed, 1, &[set, set, set, removal], try_join_all((0..4).map(&put))).await?;
+        beside(&bed.anonymous, 1, &[set, set, set, removal], try_join_all((0..4).map(&put)))
+            .await?;
         ensure!(successes.take() > 0, "no compare held");
     }
     Ok(())
@@ -228,10 +229,133 @@ fn compares_of_values_and_ranges_do_not_starve() {
             json!({"target": "LEASE", "lease": 0, "range_end": "aG91"}),
         ];
         let txns = (0..12).map(|it| call(bed, it, "kv/txn", put_hot_if(compares[it % 2].clone())));
-        let responses = beside(bed, 12, &["PUT /v1/keys/hot v"], try_join_all(txns)).await?;
+        let responses =
+            beside(&bed.anonymous, 12, &["PUT /v1/keys/hot v"], try_join_all(txns)).await?;
         ensure!(responses.iter().all(|it| it["succeeded"] == true), "{responses:?}");
         Ok(())
     });
+}
+
+#[test]
+fn queued_compares_of_a_value_need_about_one_commit_each() {
+    check(None, async |bed| {
+        call(bed, 0, "kv/put", json!({"key": HOT})).await?;
+        let txn = put_hot_if(json!({"target": "VALUE", "result": "NOT_EQUAL", "value": "none"}));
+        let repeat = async |client| {
+            for _ in 0..10 {
+                call(bed, client, "kv/txn", txn.clone()).await?;
+            }
+            anyhow::Ok(())
+        };
+        bounded(bed, [(READS, 200), (COMMITS, 200)], try_join_all((0..12).map(repeat))).await?;
+        Ok(())
+    });
+}
+
+#[test]
+fn a_compare_of_a_key_that_the_user_may_only_read_does_not_starve() {
+    check(Some(("gateway.etcd_never_reserve", "timed out")), async |bed| {
+        let writer = bed.add_user("writer", "hot", &["read", "write"]).await;
+        let grants =
+            json!([{"permission": "read", "prefix": ""}, {"permission": "write", "prefix": "own"}]);
+        let user = format!("POST /v1/users {}", json!({"name": "reader", "grants": grants}));
+        let token = bed.service.until(200, &user).await.field("token");
+        let reader = bed.anonymous.with("authorization", &format!("Bearer {token}"));
+        reader.until_served().await;
+
+        let txn = json!({
+            "compare": [{"key": HOT, "target": "VALUE", "result": "NOT_EQUAL", "value": "none"}],
+            "success": [{"request_put": {"key": "b3du"}}],
+        });
+        let put_own = async |client: usize| {
+            let reply = reader.etcd().at(client % 3).send(&format!("POST /v3/kv/txn {txn}")).await;
+            ensure!(reply.status == 200 && reply.json()["succeeded"] == true, "{reply:?}");
+            Ok(())
+        };
+        beside(&writer, 12, &["PUT /v1/keys/hot v"], try_join_all((0..30).map(put_own))).await?;
+        Ok(())
+    });
+}
+
+#[test]
+fn readers_that_keep_reserving_a_key_leave_its_writer_most_of_the_time() {
+    check(None, async |bed| {
+        let (database, (scope, _guard)) = (bed.database(), Scope::new());
+        database.read_version(5 * SECOND).await?;
+        let end = Instant::now() + 10 * SECOND;
+
+        // Their reservations overlap in time, so without pacing there would always be one.
+        let reserve = async |reader: u32| {
+            sleep(reader * SECOND / 8).await;
+            while Instant::now() < end {
+                let (owner, hot) = (database.begin(5 * SECOND), KeyRange::single(&"hot".into()));
+                let _reservation = owner.reserve(&scope, vec![hot], Vec::new(), true).await?;
+                sleep(SECOND / 2).await;
+            }
+            anyhow::Ok(())
+        };
+        let write = async |key: &str| {
+            let mut puts = 0;
+            while Instant::now() < end {
+                bed.anonymous.send(&format!("PUT /v1/keys/{key} v")).await.json();
+                puts += 1;
+            }
+            puts
+        };
+
+        let (reserved, hot, cold) =
+            futures::join!(try_join_all((0..4).map(reserve)), write("hot"), write("cold"));
+        reserved?;
+        ensure!((70..95).contains(&(100 * hot / cold)), "{hot} puts, and {cold} of another key");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_txn_in_pieces_has_the_same_response() {
+    check(None, async |bed| {
+        let whole = mixed_response(bed).await?;
+        for fault in ["gateway.txn_in_pieces", "gateway.small_parts"] {
+            bed.world.faults().switch_on(fault, When::Always);
+        }
+        let pieces = mixed_response(bed).await?;
+        ensure!(pieces == whole, "{pieces}\n{whole}");
+        Ok(())
+    });
+}
+
+/// Runs a Txn with Ranges of every kind among its writes. Returns the response, with names in place of the revisions.
+async fn mixed_response(bed: &Testbed) -> anyhow::Result<String> {
+    let put = |key: usize, value: usize| json!({"request_put": {"key": format!("key{key}"), "value": format!("val{value}"), "prev_kv": true}});
+    let delete = |from: &str, to: &str| json!({"request_delete_range": {"key": from, "range_end": to, "prev_kv": true}});
+    let fill = json!({"success": Vec::from_iter((0..8).map(|key| put(key, key % 3)))});
+    let filled = revision(&call(bed, 0, "kv/txn", fill).await?);
+
+    let ranges = [
+        json!({}),
+        json!({"count_only": true}),
+        json!({"revision": filled, "limit": 7}),
+        json!({"max_mod_revision": 1}),
+        json!({"sort_order": "DESCEND", "limit": 3, "keys_only": true}),
+        json!({"sort_target": "VALUE", "sort_order": "DESCEND", "keys_only": true}),
+        json!({"sort_target": "VALUE", "limit": 5}),
+        json!({"sort_target": "MOD", "sort_order": "DESCEND", "limit": 7}),
+    ];
+    let ranges = ranges.map(|mut range| {
+        (range["key"], range["range_end"]) = ("key0".into(), "key9".into());
+        json!({"request_range": range})
+    });
+    let reads = json!({"request_txn": {"success": ranges}});
+    let operations =
+        json!([reads, put(1, 9), put(8, 0), delete("key3", "key5"), reads, delete("key2", "key6")]);
+    let response = call(bed, 0, "kv/txn", json!({"success": operations})).await?;
+    call(bed, 0, "kv/txn", json!({"success": [delete("key0", "key9")]})).await?;
+
+    let after = revision(&response);
+    let names = [(filled, "filled"), (after - 1, "before"), (after, "after")];
+    Ok(names
+        .iter()
+        .fold(response.to_string(), |text, (it, name)| text.replace(&it.to_string(), name)))
 }
 
 #[test]
@@ -240,7 +364,8 @@ fn an_abandoned_reservation_delays_only_its_keys_and_only_briefly() {
         let (database, (scope, _guard)) = (bed.database(), Scope::new());
         database.read_version(5 * SECOND).await?;
         let (owner, hot) = (database.begin(5 * SECOND), "hot".into());
-        let _reservation = owner.reserve(&scope, vec![KeyRange::single(&hot)]).await?;
+        let _reservation =
+            owner.reserve(&scope, vec![KeyRange::single(&hot)], Vec::new(), false).await?;
         owner.get(&hot).await?;
 
         let began = Instant::now();

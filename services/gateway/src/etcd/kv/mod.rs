@@ -8,29 +8,41 @@
 //! | `selection` | filters, sorts and limits the rows of a Range | no |
 //! | `overlay` | shows a Txn's earlier writes to its later reads | no |
 //! | `scan` | runs compares and selections over a range | yes |
-//! | `range`, `txn`, `compaction` | authorize and run the requests; `plan` is one attempt at a Txn | yes |
-//! | `range_parts`, `range_output` | read and send a large Range in parts | yes |
+//! | `range`, `txn`, `compaction` | authorize and run the requests | yes |
+//! | `contention` | takes turns and reserves keys for a Txn that keeps conflicting | yes |
+//! | `plan`, `results` | make one attempt at a Txn, and read its response; `steps` is what they share | yes |
+//! | `range_cursor`, `range_sort`, `range_parts` | read the rows of a large response in parts | yes |
+//! | `pieces`, `range_output` | send them | yes |
 
 pub(super) mod compaction;
 mod compare;
+mod contention;
 mod lookahead;
 mod overlay;
+mod pieces;
 mod plan;
 pub(super) mod range;
+mod range_cursor;
 pub(super) mod range_output;
 mod range_parts;
+mod range_sort;
+mod results;
 mod scan;
 mod selection;
+mod steps;
 pub(super) mod txn;
 mod validate;
 
 use plinth_etcd::{
-    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
-    PutResponse, TxnRequest, TxnResponse,
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, Encoding, PutRequest, PutResponse,
+    Request, Response, TxnRequest, TxnResponse,
 };
 
 use super::call::{Call, Effect};
 use super::error::Error;
+use super::output::Output;
+use results::Rows;
+use steps::Delivery;
 use validate::etcd_may_write;
 
 pub(super) async fn put(call: &Call, request: PutRequest) -> Result<PutResponse, Error> {
@@ -42,21 +54,49 @@ pub(super) async fn put(call: &Call, request: PutRequest) -> Result<PutResponse,
 
 pub(super) async fn delete_range(
     call: &Call,
+    encoding: Encoding,
     request: DeleteRangeRequest,
-) -> Result<DeleteRangeResponse, Error> {
-    let scoped = call.admit(Effect::Write).await?;
-    let (response, memory) = txn::delete_range(&scoped, &call.server().turns, request).await?;
-    call.keep(memory);
-    Ok(DeleteRangeResponse { header: call.complete(response.header), ..response })
+) -> Result<Output, Error> {
+    let (response, rows) = execute(call, txn::with_only(Request::DeleteRange(request))).await?;
+    let Some(Response::DeleteRange(mut response)) = txn::only_result(response) else {
+        return Err(txn::mismatch());
+    };
+
+    response.header = call.complete(response.header);
+    match rows {
+        Rows::Included(memory) => {
+            call.keep(memory);
+            Output::single(call, encoding, response).await
+        }
+        Rows::Deferred(rows) => rows.send(call, encoding, Response::DeleteRange(response)),
+    }
 }
 
-pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse, Error> {
+pub(super) async fn txn(
+    call: &Call,
+    encoding: Encoding,
+    request: TxnRequest,
+) -> Result<Output, Error> {
     validate::check_size(&request, call.server().config().txn_operations)?;
+    let (mut response, rows) = execute(call, request).await?;
+
+    response.header = call.complete(response.header);
+    match rows {
+        Rows::Included(memory) => {
+            call.keep(memory);
+            Output::single(call, encoding, response).await
+        }
+        Rows::Deferred(rows) => rows.send(call, encoding, Response::Txn(response)),
+    }
+}
+
+async fn execute(call: &Call, request: TxnRequest) -> Result<(TxnResponse, Rows), Error> {
     let effect = if etcd_may_write(&request) { Effect::Write } else { Effect::Read };
     let scoped = call.admit(effect).await?;
-    let (response, memory) = txn::run(&scoped, &call.server().turns, request).await?;
-    call.keep(memory);
-    Ok(TxnResponse { header: call.complete(response.header), ..response })
+
+    let is_forced = call.context().runtime().fault("gateway.txn_in_pieces");
+    let delivery = if is_forced { Delivery::InPieces } else { Delivery::Whole };
+    txn::execute(&scoped, &call.server().turns, &request, delivery).await
 }
 
 pub(super) async fn compact(

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use plinth_api::leases::LeaseId;
+use plinth_client::RowPage;
 use plinth_types::{Key, KeyRange, KeyRow, RangeSet, Row, Value, Version};
 
 /// The writes of a Txn so far. Validation ensures that no key is both put and deleted.
@@ -33,13 +34,19 @@ impl Overlay {
                 || self.deletes.within(range).next().is_some())
     }
 
-    /// Returns the rows of `range` after the writes, given all of its `stored` rows from before them.
-    pub(super) fn apply(
+    /// Applies the writes to a page that was read from one end of `range`.
+    pub(super) fn apply_to_page(
         &self,
-        range: &KeyRange,
-        stored: Vec<KeyRow>,
+        range: KeyRange,
+        page: RowPage,
         is_reverse: bool,
-    ) -> Vec<KeyRow> {
+    ) -> RowPage {
+        let part = read_part(range, page.rest.as_ref(), is_reverse);
+        RowPage { rows: self.apply(&part, page.rows, is_reverse), rest: page.rest }
+    }
+
+    /// Returns the rows of `range` after the writes, given all of its `stored` rows from before them.
+    fn apply(&self, range: &KeyRange, stored: Vec<KeyRow>, is_reverse: bool) -> Vec<KeyRow> {
         if !self.touches(range) {
             return stored;
         }
@@ -51,6 +58,15 @@ impl Overlay {
         }
         let rows = rows.into_iter().map(|(key, row)| KeyRow { key, row });
         if is_reverse { rows.rev().collect() } else { rows.collect() }
+    }
+}
+
+/// Returns the part of `range` that a page has covered if it leaves `rest`.
+fn read_part(range: KeyRange, rest: Option<&KeyRange>, is_reverse: bool) -> KeyRange {
+    match rest {
+        None => range,
+        Some(rest) if is_reverse => KeyRange { from: rest.to.clone().unwrap_or_default(), ..range },
+        Some(rest) => KeyRange { to: Some(rest.from.clone()), ..range },
     }
 }
 

@@ -1,4 +1,4 @@
-//! One attempt at a Txn: takes its branches, buffers its writes, and builds its response after the commit.
+//! One attempt at a Txn: takes its branches and buffers its writes.
 //!
 //! Only what decides the writes is read before the commit at version V: compares, the keys of deletes, leases, and the
 //! keys of puts with `ignore_value` or `ignore_lease`. These are the conflict ranges. Ranges and a put's `prev_kv` are
@@ -7,98 +7,49 @@
 //!
 //! Single keys are read together: once for the compares, once for the branch that they select, and once for the response.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use plinth_api::ErrorCode;
 use plinth_api::leases::LeaseId;
 use plinth_client::{ClientError, Feature, Lease, Transaction};
 use plinth_etcd::{
-    Compare, CompareTarget, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-    RangeRequest, RangeResponse, Request, RequestOp, Response, ResponseOp, Status, TxnRequest,
-    TxnResponse,
+    Code, CompareTarget, PutRequest, RangeRequest, RangeResponse, Request, RequestOp, Status,
+    TxnRequest, TxnResponse,
 };
 use plinth_system_config::Permission;
-use plinth_types::{Key, KeyRange, Value, Version};
+use plinth_types::{Key, KeyRange, RangeSet, Value};
 use tokio::time::Instant;
 
-use super::compare::survives_overwrites;
+use super::compare::{holds, survives_overwrites};
+use super::contention::Stage;
 use super::lookahead::{KeyBatch, named_leases, range_of, reads_values, requests};
 use super::overlay::Overlay;
 use super::range::past_range;
+use super::results::{Results, Rows};
 use super::scan;
-use super::selection::{Selection, size};
+use super::selection::Selection;
+use super::steps::{Deletion, Delivery, Step};
 use crate::core::engine::Scoped;
 use crate::core::lease_ids::stored_lease_id;
-use crate::core::memory::Reservation;
-use crate::core::reader::{At, Reader};
-use crate::etcd::convert::{etcd_key_range, etcd_key_value, header, requested_version};
+use crate::core::reader::{At, PAGE_ROWS, Reader};
+use crate::etcd::convert::{etcd_key_range, etcd_key_value, requested_version};
 use crate::etcd::error::Error;
 use crate::etcd::lease::requests::find_lease;
 
-/// The memory of the keys that one Txn clears one by one, as [`size`] counts it. That is about 50,000 short keys, and
+/// The memory of the keys that one Txn clears one by one, as a response counts it. That is about 50,000 short keys, and
 /// keeps the commit within the limits on its bytes and parts.
 const CLEARED_BYTES: usize = 7 << 20;
 /// A delete of more keys is committed as a range, which the storages expand, and its keys are counted instead of read.
 const LISTED_KEYS: i64 = 256;
 /// A commit is refused 5 s after its read version, so a delete that took longer than this to read is not checked.
 const CHECKED_TIME: Duration = Duration::from_secs(3);
-
-/// How an attempt treats concurrent writers. A Txn moves to the next stage after each conflict.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Stage {
-    /// Reads at a cached version, so the attempt counts only if it commits.
-    Cached,
-    /// Reads at the latest version.
-    Latest,
-    /// Conflicts with the keys themselves, because a large deletion has removal conflicts with keys that it leaves alone.
-    Exact,
-    /// Also leaves deletes unchecked, so that they finish while others keep writing their keys.
-    Contended,
-}
-
-/// An element of the path that a Txn takes, in the order of execution.
-enum Step<'r> {
-    /// The Txn itself or a nested one. The next `operations` elements at its level belong to it.
-    Branch {
-        succeeded: bool,
-        operations: usize,
-    },
-    /// A Range at a named revision is read before the commit, because its errors must prevent that.
-    Range {
-        request: &'r RangeRequest,
-        past: Option<RangeResponse>,
-    },
-    Put {
-        request: &'r PutRequest,
-        value: Value,
-        lease: Option<LeaseId>,
-    },
-    Delete(Deletion<'r>),
-}
-
-struct Deletion<'r> {
-    request: &'r DeleteRangeRequest,
-    range: KeyRange,
-    /// The keys of the range at the read version.
-    found: RangeResponse,
-    /// True if the commit conflicts with any change to the range since then.
-    is_checked: bool,
-    /// True if each key is cleared by itself. Storages then report every key, whatever their limits on range deletions.
-    is_by_key: bool,
-    /// True if the keys of the Txn's deletes, up to this one, exceed [`CLEARED_BYTES`].
-    is_large: bool,
-}
-
-impl Deletion<'_> {
-    /// Estimates the memory of all the keys from those that were read.
-    fn key_bytes(&self) -> usize {
-        let RangeResponse { kvs, count, .. } = &self.found;
-        let read: usize = kvs.iter().map(|kv| size(kv) - kv.value.len()).sum();
-        read.saturating_mul(*count as usize) / kvs.len().max(1)
-    }
-}
+/// Every storage keeps the history of a transaction that deletes at most so many keys, with so many bytes of keys and
+/// copied values. See "Large deletions" in `docs/history.md`.
+const KEPT_KEYS: usize = 128_000;
+const KEPT_BYTES: usize = 30 << 20;
+/// The history refers to longer values instead of copying them.
+const COPIED_VALUE_BYTES: usize = 2 << 10;
 
 pub(super) struct Plan<'a, 'r> {
     scoped: &'a Scoped<'a>,
@@ -106,8 +57,9 @@ pub(super) struct Plan<'a, 'r> {
     reader: Reader<'a>,
     steps: Vec<Step<'r>>,
     stage: Stage,
+    delivery: Delivery,
     /// The single keys whose rows the commit proves to be unchanged at V − 1.
-    checked: BTreeSet<Key>,
+    checked: Vec<Key>,
     /// The stored ids of the leases that puts have named.
     leases: BTreeMap<i64, LeaseId>,
 }
@@ -119,11 +71,13 @@ impl<'a, 'r> Plan<'a, 'r> {
         transaction: Transaction,
         request: &'r TxnRequest,
         stage: Stage,
+        delivery: Delivery,
     ) -> Result<Plan<'a, 'r>, Error> {
         let began = Instant::now();
         let reader = Reader::new(scoped).await?;
         let (steps, checked, leases) = Default::default();
-        let mut plan = Plan { scoped, transaction, reader, steps, stage, checked, leases };
+        let mut plan =
+            Plan { scoped, transaction, reader, steps, stage, delivery, checked, leases };
         plan.take_branch(request).await?;
 
         // As in etcd, all compares and checks see the state before the Txn's first write.
@@ -149,6 +103,9 @@ impl<'a, 'r> Plan<'a, 'r> {
             }
         }
         plan.steps = steps;
+        if delivery == Delivery::InPieces {
+            Box::pin(plan.check_deleted_rows_are_kept()).await?;
+        }
         plan.buffer_writes()?;
 
         // The commit may take long, and other requests may be waiting for memory.
@@ -237,8 +194,21 @@ impl<'a, 'r> Plan<'a, 'r> {
 
         let at = self.recent().await?;
         for (compare, range) in txn.compare.iter().zip(ranges) {
-            self.guard_compare(compare, &range)?;
-            if !scan::compare(&mut self.reader, compare, range, at).await? {
+            // A single key has just been fetched, though without its value if that is large.
+            let known = range.as_single().and_then(|key| self.reader.known_row(key));
+            let known = known
+                .filter(|row| compare.target() != CompareTarget::Value || !row.is_value_omitted());
+            let known = known.map(|row| etcd_key_value(Key::default(), row.clone()));
+
+            self.guard_compare(
+                &range,
+                known.as_ref().is_some_and(|kv| survives_overwrites(compare, kv)),
+            )?;
+            let is_true = match known {
+                Some(kv) => holds(compare, &kv),
+                None => scan::compare(&mut self.reader, compare, range, at).await?,
+            };
+            if !is_true {
                 return Ok(false);
             }
         }
@@ -246,21 +216,21 @@ impl<'a, 'r> Plan<'a, 'r> {
     }
 
     /// Makes the commit conflict with the writes that could change a compare's result.
-    fn guard_compare(&mut self, compare: &Compare, range: &KeyRange) -> Result<(), ClientError> {
+    fn guard_compare(
+        &mut self,
+        range: &KeyRange,
+        survives_overwrites: bool,
+    ) -> Result<(), ClientError> {
         if self.scoped.context().runtime().fault("gateway.etcd_compare_without_conflict") {
             return Ok(());
         }
-        if let Some(key) = range.as_single()
-            && let Some(row) = self.reader.known_row(key)
-            && survives_overwrites(compare, &etcd_key_value(key.clone(), row.clone()))
-            && (self.stage < Stage::Exact || self.lacks_reservation(range))
-        {
-            return self.transaction.add_removal_conflict(key);
+        if survives_overwrites && (self.stage < Stage::Exact || self.lacks_reservation(range)) {
+            return self.transaction.add_removal_conflict(&range.from);
         }
         self.guard(range)
     }
 
-    /// Returns true if overwrites could starve this attempt, because its caller may not reserve the keys.
+    /// Returns true if this attempt protects other keys against overwrites, but not these.
     fn lacks_reservation(&self, range: &KeyRange) -> bool {
         self.stage == Stage::Contended
             && self.scoped.principal().may(Permission::Write, range).is_err()
@@ -301,7 +271,8 @@ impl<'a, 'r> Plan<'a, 'r> {
             etcd_key_range(&request.key, &request.range_end),
             self.transaction.read_version().await?,
         );
-        Box::pin(past_range(self.scoped, &mut self.reader, request, &range, version, latest))
+        let request = self.delivery.first_read(request);
+        Box::pin(past_range(self.scoped, &mut self.reader, &request, &range, version, latest))
             .await
             .map(Some)
     }
@@ -349,8 +320,14 @@ impl<'a, 'r> Plan<'a, 'r> {
         earlier: &Overlay,
         room: &mut usize,
     ) -> Result<(), Error> {
-        let at = self.recent().await?;
-        deletion.found = self.read_deleted(deletion, at, earlier, *room).await?;
+        // Unless the response needs the rows, keys are read only while they can be cleared one by one, and then counted.
+        let keys_only = !deletion.keeps_rows(self.delivery);
+        let (limit, bytes) = if keys_only { (self.listed_keys(), *room) } else { (0, usize::MAX) };
+        let request = RangeRequest { keys_only, limit, ..RangeRequest::default() };
+        let (selection, at) =
+            (Selection::new(&request).with_byte_limit(bytes), self.recent().await?);
+        deletion.found =
+            scan::select(&mut self.reader, selection, &deletion.range, at, earlier).await?;
 
         let (found, bytes) = (&deletion.found, deletion.key_bytes());
         deletion.is_large = bytes > *room;
@@ -369,26 +346,47 @@ impl<'a, 'r> Plan<'a, 'r> {
         }
     }
 
-    /// Counts the keys of a delete. Returns all their rows for `prev_kv`, and otherwise up to about `bytes` of the keys.
-    async fn read_deleted(
-        &mut self,
-        deletion: &Deletion<'_>,
-        at: At,
-        earlier: &Overlay,
-        bytes: usize,
-    ) -> Result<RangeResponse, Error> {
-        let keys_only = !deletion.request.prev_kv;
-        let (limit, bytes) = if keys_only { (self.listed_keys(), bytes) } else { (0, usize::MAX) };
-        let request = RangeRequest { keys_only, limit, ..RangeRequest::default() };
-        let selection = Selection::new(&request).with_byte_limit(bytes);
-        scan::select(&mut self.reader, selection, &deletion.range, at, earlier).await
+    /// Refuses deletes whose rows must be read from the history, if the storages might not keep them there.
+    async fn check_deleted_rows_are_kept(&mut self) -> Result<(), Error> {
+        let deletions = || {
+            self.steps.iter().filter_map(|step| match step {
+                Step::Delete(deletion) => Some(deletion),
+                _ => None,
+            })
+        };
+        if !deletions().any(|it| it.request.prev_kv) {
+            return Ok(());
+        }
+        let ranges: RangeSet = deletions().map(|it| &it.range).collect();
+
+        let stores_once = self.scoped.database().supports(Feature::VersionedValues);
+        let (at, mut keys, mut bytes) = (self.recent().await?, 0, 0);
+        let mut unread = Vec::from_iter(ranges);
+        while let Some(range) = unread.pop() {
+            let page = self.reader.page(&range, at, PAGE_ROWS, false, false, 0).await?;
+            unread.extend(page.rest);
+            keys += page.rows.len();
+            for it in page.rows {
+                let is_copied = !stores_once || it.row.value_bytes() <= COPIED_VALUE_BYTES;
+                bytes += it.key.0.len() + if is_copied { it.row.value_bytes() } else { 0 };
+            }
+
+            if keys > KEPT_KEYS || bytes > KEPT_BYTES {
+                let message = "plinth: the deleted keys are too many to return; delete them in parts, or without prev_kv";
+                return Err(Status::new(Code::ResourceExhausted, message).into());
+            }
+        }
+        Ok(())
     }
 
     fn buffer_writes(&self) -> Result<(), ClientError> {
         if !self.writes() {
             return Ok(());
         }
+
+        // Nothing reads through the transaction from here on, so it need not index its writes.
         let transaction = &self.transaction;
+        transaction.ignore_own_writes();
         self.steps.iter().try_for_each(|step| match step {
             Step::Put { request, value, lease: None } => {
                 transaction.set(&Key(request.key.clone()), value)
@@ -413,7 +411,7 @@ impl<'a, 'r> Plan<'a, 'r> {
     }
 
     /// Builds the response. Call this after the commit if the Txn [writes](Plan::writes).
-    pub(super) async fn respond(mut self) -> Result<(TxnResponse, Reservation), Error> {
+    pub(super) async fn respond(mut self) -> Result<(TxnResponse, Rows), Error> {
         let committed = self.transaction.versionstamp().map(|stamp| stamp.version);
         debug_assert_eq!(committed.is_some(), self.writes(), "responding before the commit");
         let (before, after) = match committed {
@@ -421,147 +419,12 @@ impl<'a, 'r> Plan<'a, 'r> {
             None => self.transaction.read_version().await.map(|version| (version, version))?,
         };
 
-        if committed.is_some() {
-            self.reader.retain_known(|key| self.checked.contains(key));
+        if committed.is_some() && self.steps.iter().any(Step::reads_result) {
+            self.checked.sort_unstable();
+            self.reader.retain_known(|key| self.checked.binary_search(key).is_ok());
         }
-        // The outermost Txn is a step too, and a single operation gains nothing.
-        if self.steps.len() > 2 {
-            Box::pin(self.prefetch_results(before)).await?;
-        }
-
-        let (at, mut overlay, mut responses) = (At::Recent(before), Overlay::at(after), Vec::new());
-        // The version whose state an operation's response shows.
-        let mut current = before;
-        for step in std::mem::take(&mut self.steps) {
-            responses.push(match step {
-                Step::Branch { succeeded, operations } => {
-                    let responses = vec![ResponseOp::default(); operations];
-                    Response::Txn(TxnResponse { header: header(after), succeeded, responses })
-                }
-                Step::Range { past: Some(past), .. } => {
-                    Response::Range(RangeResponse { header: header(current), ..past })
-                }
-                Step::Range { request, past: None } => {
-                    let range = etcd_key_range(&request.key, &request.range_end);
-                    let read = Box::pin(scan::select(
-                        &mut self.reader,
-                        Selection::new(request),
-                        &range,
-                        at,
-                        &overlay,
-                    ))
-                    .await?;
-                    Response::Range(RangeResponse { header: header(current), ..read })
-                }
-                Step::Put { request, value, lease } => {
-                    let key = Key(request.key.clone());
-                    let previous = if request.prev_kv {
-                        Box::pin(self.reader.row(&key, at, true)).await?
-                    } else {
-                        None
-                    };
-                    let prev_kv = previous.map(|row| etcd_key_value(key.clone(), row));
-                    self.reader.keep(prev_kv.as_ref().map_or(0, size)).await?;
-                    overlay.put(key, value, lease);
-                    current = after;
-                    Response::Put(PutResponse { header: header(after), prev_kv })
-                }
-                Step::Delete(mut deletion) => {
-                    if committed.is_some() && !deletion.is_checked {
-                        Box::pin(self.read_again(&mut deletion, before, &overlay)).await?;
-                    }
-                    overlay.delete(&deletion.range);
-                    let RangeResponse { count: deleted, kvs, .. } = deletion.found;
-                    current = if deleted > 0 { after } else { current };
-                    let prev_kvs = if deletion.request.prev_kv { kvs } else { Vec::new() };
-                    Response::DeleteRange(DeleteRangeResponse {
-                        header: header(current),
-                        deleted,
-                        prev_kvs,
-                    })
-                }
-            });
-        }
-        Ok((assemble(responses), self.reader.finish()))
-    }
-
-    /// Reads the single keys that the response shows.
-    async fn prefetch_results(&mut self, version: Version) -> Result<(), Error> {
-        let mut batch = KeyBatch::default();
-        for step in &self.steps {
-            match step {
-                Step::Range { request, past: None } => {
-                    let range = etcd_key_range(&request.key, &request.range_end);
-                    batch.add(&range, !request.keys_only && !request.count_only);
-                }
-                Step::Put { request, .. } if request.prev_kv => {
-                    batch.add(&etcd_key_range(&request.key, &[]), true);
-                }
-                Step::Delete(it) if !it.is_checked => batch.add(&it.range, it.request.prev_kv),
-                _ => {}
-            }
-        }
-
-        match self.reader.prefetch(batch.keys, version, batch.with_values).await {
-            // After a recovery, each key is read from the history.
-            Err(failure) if failure.0.code == ErrorCode::TransactionTooOld => Ok(()),
-            result => Ok(result?),
-        }
-    }
-
-    /// Finds the keys that an unchecked delete has really removed.
-    async fn read_again(
-        &mut self,
-        deletion: &mut Deletion<'_>,
-        before: Version,
-        earlier: &Overlay,
-    ) -> Result<(), Error> {
-        match self.read_deleted(deletion, At::Recent(before), earlier, 0).await {
-            Ok(found) => deletion.found = found,
-            // Storages forget a cleared range of this size before it can be counted. The earlier count is the best there is.
-            Err(error)
-                if deletion.is_large
-                    && deletion.found.more
-                    && error.has_cause(ErrorCode::TransactionTooOld) => {}
-            Err(error) => return Err(error),
-        }
-        Ok(())
-    }
-}
-
-/// Nests the responses of a path. Each Txn among them has an empty element for each of its operations.
-fn assemble(responses: Vec<Response>) -> TxnResponse {
-    let mut following = Vec::new();
-    // From the end, so that each Txn finds its operations complete on top of the stack.
-    for mut response in responses.into_iter().rev() {
-        if let Response::Txn(txn) = &mut response {
-            txn.responses.iter_mut().for_each(|operation| operation.response = following.pop());
-        }
-        following.push(response);
-    }
-    debug_assert_eq!(following.len(), 1, "a path has one outermost Txn");
-    match following.pop() {
-        Some(Response::Txn(txn)) => txn,
-        _ => TxnResponse::default(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn responses_are_nested_in_the_order_of_the_path() {
-        let leaf = |count| Response::Range(RangeResponse { count, ..RangeResponse::default() });
-        let txn = |responses: Vec<Option<Response>>| TxnResponse {
-            responses: responses.into_iter().map(|response| ResponseOp { response }).collect(),
-            ..TxnResponse::default()
-        };
-        let open = |operations| Response::Txn(txn(vec![None; operations]));
-        let nested = Response::Txn(txn(vec![Some(open(0)), Some(leaf(2))]));
-        assert_eq!(
-            assemble(vec![open(3), leaf(1), open(2), open(0), leaf(2), leaf(3)]),
-            txn(vec![Some(leaf(1)), Some(nested), Some(leaf(3))])
-        );
+        Results::new(self.scoped, self.reader, self.delivery, before, after)
+            .respond(self.steps)
+            .await
     }
 }

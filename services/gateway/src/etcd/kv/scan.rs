@@ -38,16 +38,19 @@ pub(super) async fn select(
     at: At,
     overlay: &Overlay,
 ) -> Result<RangeResponse, Error> {
+    let is_changed = overlay.touches(range);
     // Storages count only what they store, and a single key is cheaper to read than to count.
-    let is_counted_here = overlay.touches(range) || range.as_single().is_some();
+    let is_counted_here = is_changed || range.as_single().is_some();
     let (is_reverse, is_page) = (selection.is_reverse(), selection.is_page());
     let mut rest = Some(range.clone()).filter(|range| !range.is_empty());
     while let Some(unread) = rest.take_if(|_| is_counted_here || !selection.is_complete()) {
         let (rows, with_values) = (selection.wanted_rows(), selection.needs_values());
-        let page =
+        let mut page =
             reader.page(&unread, at, rows, is_reverse, with_values, selection.bytes()).await?;
-        let part = read_part(unread, page.rest.as_ref(), is_reverse);
-        for KeyRow { key, row } in overlay.apply(&part, page.rows, is_reverse) {
+        if is_changed {
+            page = overlay.apply_to_page(unread, page, is_reverse);
+        }
+        for KeyRow { key, row } in page.rows {
             selection.push(etcd_key_value(key, row));
         }
         rest = page.rest;
@@ -64,13 +67,4 @@ pub(super) async fn select(
     }
     reader.keep(response.kvs.iter().map(size).sum()).await?;
     Ok(response)
-}
-
-/// Returns the part of `range` that a page has covered if it leaves `rest`.
-fn read_part(range: KeyRange, rest: Option<&KeyRange>, is_reverse: bool) -> KeyRange {
-    match rest {
-        None => range,
-        Some(rest) if is_reverse => KeyRange { from: rest.to.clone().unwrap_or_default(), ..range },
-        Some(rest) => KeyRange { to: Some(rest.from.clone()), ..range },
-    }
 }

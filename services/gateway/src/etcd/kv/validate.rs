@@ -3,11 +3,13 @@
 use std::collections::BTreeSet;
 
 use plinth_etcd::{
-    PutRequest, RangeRequest, Request, RequestOp, SortOrder, SortTarget, Status, TxnRequest,
+    CompareTarget, PutRequest, RangeRequest, Request, RequestOp, SortOrder, SortTarget, Status,
+    TxnRequest,
 };
 use plinth_system_config::Permission;
 use plinth_types::{Key, KeyRange, RangeSet};
 
+use super::lookahead::requests;
 use crate::etcd::convert::{etcd_key_range, requested_version};
 
 /// The limit on the compares and operations of all levels together, unless three full lists exceed it.
@@ -43,6 +45,8 @@ pub(super) struct Footprint {
     pub(super) accesses: Vec<(Permission, KeyRange)>,
     /// The keys that decide what is written. A range counts as its first key.
     pub(super) guards: BTreeSet<Key>,
+    /// True if a guard's value or lease matters, so that the Txn conflicts with every write of it.
+    pub(super) depends_on_contents: bool,
     /// True if something is read before the commit.
     reads_first: bool,
     /// True if that includes a range, which would be costly to read twice, or the compaction floor, which the commit
@@ -56,10 +60,13 @@ impl Footprint {
         let mut footprint = Footprint::default();
         footprint.add_txn(txn)?;
         for branch in [&txn.success, &txn.failure] {
-            // Nearly every branch has a single plain operation.
-            if branch.len() > 1
-                || branch.iter().any(|op| matches!(op.request, Some(Request::Txn(_))))
-            {
+            // Only a put can collide with another write, and nearly every branch has a single plain operation.
+            let may_collide = |request: &Request| match request {
+                Request::Put(_) => branch.len() > 1,
+                Request::Txn(_) => true,
+                Request::Range(_) | Request::DeleteRange(_) => false,
+            };
+            if requests(branch).any(may_collide) {
                 written_by(branch)?;
             }
         }
@@ -68,9 +75,13 @@ impl Footprint {
 
     /// Returns the first key of each range that may be written.
     pub(super) fn written_keys(&self) -> impl Iterator<Item = &Key> {
+        self.written_ranges().map(|range| &range.from)
+    }
+
+    pub(super) fn written_ranges(&self) -> impl Iterator<Item = &KeyRange> {
         let writes =
             self.accesses.iter().filter(|(permission, _)| *permission == Permission::Write);
-        writes.map(|(_, range)| &range.from)
+        writes.map(|(_, range)| range)
     }
 
     /// Returns true if the first attempt should read at a cached version, and let its commit check what it read.
@@ -82,6 +93,8 @@ impl Footprint {
         for compare in &txn.compare {
             let range = self.add_early_read(&compare.key, &compare.range_end)?;
             self.guards.insert(range.from.clone());
+            self.depends_on_contents |=
+                matches!(compare.target(), CompareTarget::Value | CompareTarget::Lease);
             self.accesses.push((Permission::Read, range));
         }
         for operation in txn.success.iter().chain(&txn.failure) {
@@ -114,6 +127,7 @@ impl Footprint {
         self.add_write(KeyRange::single(&key), put.prev_kv);
         if put.ignore_value || put.ignore_lease {
             self.guards.insert(key);
+            self.depends_on_contents = true;
         }
         self.reads_first |= put.ignore_value || put.ignore_lease || put.lease != 0;
         Ok(())
@@ -166,17 +180,27 @@ struct WrittenKeys {
 }
 
 impl WrittenKeys {
-    fn overlaps(&self, other: &WrittenKeys) -> bool {
-        other.puts.iter().any(|key| self.puts.contains(key) || self.deletes.contains(key))
-            || other
-                .deletes
-                .within(&KeyRange::all())
-                .any(|range| self.puts.range::<Key, _>(range.bounds()).next().is_some())
+    fn put(&mut self, key: Key) -> Result<(), Status> {
+        let is_new = !self.deletes.contains(&key) && self.puts.insert(key);
+        if is_new { Ok(()) } else { Err(Status::DUPLICATE_KEY) }
     }
 
-    fn extend(&mut self, other: WrittenKeys) {
-        self.puts.extend(other.puts);
-        other.deletes.into_iter().for_each(|range| self.deletes.insert(&range));
+    fn check_delete(&self, range: &KeyRange) -> Result<(), Status> {
+        match self.puts.range::<Key, _>(range.bounds()).next() {
+            Some(_) => Err(Status::DUPLICATE_KEY),
+            None => Ok(()),
+        }
+    }
+
+    /// Adds the branches of a nested Txn. Only one of them runs, so they may write the same keys.
+    fn add_either(&mut self, mut one: WrittenKeys, other: WrittenKeys) -> Result<(), Status> {
+        let deletes: Vec<KeyRange> = one.deletes.into_iter().chain(other.deletes).collect();
+        one.puts.extend(other.puts);
+
+        deletes.iter().try_for_each(|range| self.check_delete(range))?;
+        one.puts.into_iter().try_for_each(|key| self.put(key))?;
+        deletes.iter().for_each(|range| self.deletes.insert(range));
+        Ok(())
     }
 }
 
@@ -184,24 +208,19 @@ impl WrittenKeys {
 /// has at most one event for each key. Deletes may overlap each other.
 fn written_by(branch: &[RequestOp]) -> Result<WrittenKeys, Status> {
     let mut all = WrittenKeys::default();
-    for operation in branch {
-        let mut own = WrittenKeys::default();
-        match &operation.request {
-            Some(Request::Put(put)) => own.puts = [Key(put.key.clone())].into(),
-            Some(Request::DeleteRange(delete)) => {
-                own.deletes.insert(&etcd_key_range(&delete.key, &delete.range_end));
+    for request in requests(branch) {
+        match request {
+            Request::Put(put) => all.put(Key(put.key.clone()))?,
+            Request::DeleteRange(delete) => {
+                let range = etcd_key_range(&delete.key, &delete.range_end);
+                all.check_delete(&range)?;
+                all.deletes.insert(&range);
             }
-            // Only one of the two branches runs, so they may write the same keys.
-            Some(Request::Txn(nested)) => {
-                own = written_by(&nested.success)?;
-                own.extend(written_by(&nested.failure)?);
+            Request::Txn(nested) => {
+                all.add_either(written_by(&nested.success)?, written_by(&nested.failure)?)?
             }
-            Some(Request::Range(_)) | None => {}
+            Request::Range(_) => {}
         }
-        if all.overlaps(&own) {
-            return Err(Status::DUPLICATE_KEY);
-        }
-        all.extend(own);
     }
     Ok(all)
 }

@@ -5,12 +5,12 @@ pub(super) mod queue;
 
 use bytes::Bytes;
 use plinth_etcd::{
-    DeleteRangeRequest, LockRequest, LockResponse, Status, UnlockRequest, UnlockResponse,
+    DeleteRangeRequest, LockRequest, LockResponse, Request, Status, UnlockRequest, UnlockResponse,
 };
 
-use super::call::Call;
+use super::call::{Call, Effect};
 use super::error::Error;
-use super::kv;
+use super::kv::txn;
 use queue::Queue;
 
 pub(super) async fn lock(call: &Call, request: LockRequest) -> Result<LockResponse, Error> {
@@ -21,5 +21,8 @@ pub(super) async fn lock(call: &Call, request: LockRequest) -> Result<LockRespon
 
 pub(super) async fn unlock(call: &Call, request: UnlockRequest) -> Result<UnlockResponse, Error> {
     let request = DeleteRangeRequest { key: request.key, ..DeleteRangeRequest::default() };
-    Ok(UnlockResponse { header: kv::delete_range(call, request).await?.header })
+    let request = txn::with_only(Request::DeleteRange(request));
+    let scoped = call.admit(Effect::Write).await?;
+    let (response, _) = txn::run(&scoped, &call.server().turns, request).await?;
+    Ok(UnlockResponse { header: call.complete(response.header) })
 }

@@ -1,0 +1,170 @@
+//! Protects each attempt at a Txn better against concurrent writers than the one before (ADR 32).
+
+use plinth_client::{KeyReservation, Transaction};
+use plinth_etcd::{Status, TxnRequest};
+use plinth_system_config::Permission;
+use plinth_types::{Key, KeyRange, RangeSet};
+use tokio::time::{Instant, timeout_at};
+
+use super::lookahead::compared_ranges;
+use super::validate::Footprint;
+use crate::core::engine::Scoped;
+use crate::etcd::error::Error;
+use crate::etcd::turns::{Turn, Turns};
+
+/// How an attempt treats concurrent writers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Stage {
+    /// Reads at a cached version, so the attempt counts only if it commits.
+    Cached,
+    /// Reads at the latest version.
+    Latest,
+    /// Conflicts with the keys themselves, because a large deletion has removal conflicts with keys that it leaves alone.
+    Exact,
+    /// Has a turn on the keys that the caller may write, and reserves them if that is not enough. Leaves deletes
+    /// unchecked, so that they finish while others keep writing their keys.
+    Contended,
+    /// Also reserves the keys that the caller may only read. This comes last, because the proxy paces such reservations.
+    Starved,
+}
+
+/// The stage and the turn of one Txn.
+pub(super) struct Contender<'a> {
+    scoped: &'a Scoped<'a>,
+    turns: &'a Turns,
+    footprint: &'a Footprint,
+    stage: Stage,
+    turn: Option<Turn<'a>>,
+    /// True if the next attempt reserves its keys.
+    reserves: bool,
+    /// True once an attempt at the latest version has been repeated because that version was too old.
+    has_repeated: bool,
+}
+
+impl<'a> Contender<'a> {
+    pub(super) fn new(
+        scoped: &'a Scoped<'a>,
+        turns: &'a Turns,
+        footprint: &'a Footprint,
+    ) -> Contender<'a> {
+        let stage = if footprint.suits_cached_version() { Stage::Cached } else { Stage::Latest };
+        Contender {
+            scoped,
+            turns,
+            footprint,
+            stage,
+            turn: None,
+            reserves: false,
+            has_repeated: false,
+        }
+    }
+
+    pub(super) fn stage(&self) -> Stage {
+        self.stage
+    }
+
+    /// Waits for the Txns that are already queued for the keys.
+    pub(super) async fn wait_for_others(&mut self, deadline: Instant) -> Result<(), Status> {
+        let footprint = self.footprint;
+        let Some(others) = self.turns.ahead_of(footprint.written_keys()) else { return Ok(()) };
+
+        // Optimistic attempts of such a Txn would fail, or make the one whose turn it is fail.
+        let contested = footprint.written_keys().filter(|key| footprint.guards.contains(*key));
+        if footprint.depends_on_contents && self.turns.are_committing(contested) {
+            return Box::pin(self.take_turn(deadline)).await;
+        }
+        Box::pin(timeout_at(deadline, others)).await.map_err(|_| Status::TIMEOUT)
+    }
+
+    /// Begins the transaction of the next attempt.
+    pub(super) fn begin(&mut self, deadline: Instant) -> Transaction {
+        let database = self.scoped.database();
+        let left = deadline.saturating_duration_since(Instant::now());
+        if self.stage == Stage::Cached {
+            match database.begin_cached(left) {
+                Some(transaction) => return transaction,
+                None => self.stage = Stage::Latest,
+            }
+        }
+        database.begin(left)
+    }
+
+    /// If necessary, keeps the writers at other gateways and of other APIs from making `transaction` conflict.
+    pub(super) async fn reserve(
+        &self,
+        transaction: &Transaction,
+        request: &TxnRequest,
+    ) -> Result<Option<KeyReservation>, Error> {
+        let context = self.scoped.context();
+        if !self.reserves
+            || self.footprint.guards.is_empty()
+            || context.runtime().fault("gateway.etcd_never_reserve")
+        {
+            return Ok(None);
+        }
+
+        let mut reads = compared_ranges(request);
+        reads.retain(|range| self.stage == Stage::Starved || self.may_write(range));
+        let is_paced = !reads.iter().all(|range| self.may_write(range));
+        reads.extend(self.writable_guards().into_iter().map(KeyRange::single));
+        let reads = reads.iter().collect::<RangeSet>().into_iter().collect();
+
+        let writes = self.footprint.written_ranges().cloned().collect();
+        Ok(Some(Box::pin(transaction.reserve(context.scope(), reads, writes, is_paced)).await?))
+    }
+
+    /// Prepares another attempt. `has_lost` is false if the last one ended before its commit, for which other writers are
+    /// not to blame.
+    pub(super) async fn escalate(
+        &mut self,
+        has_lost: bool,
+        is_too_old: bool,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        match self.stage {
+            Stage::Cached => self.stage = Stage::Latest,
+            // A recovery fails all Txns in flight. They are not contended, and must not all queue for reservations.
+            Stage::Latest if is_too_old && !self.has_repeated => self.has_repeated = true,
+            // One conflict at the latest version is normal: a lost compare-and-swap then fails its compare.
+            Stage::Latest => self.stage = Stage::Exact,
+            Stage::Exact => Box::pin(self.take_turn(deadline)).await?,
+            Stage::Contended | Stage::Starved => {
+                if has_lost && (self.reserves || self.writable_guards().is_empty()) {
+                    self.stage = Stage::Starved;
+                }
+                if has_lost && let Some(turn) = &self.turn {
+                    turn.record_conflict();
+                }
+                self.reserves = has_lost;
+            }
+        }
+        Ok(())
+    }
+
+    /// Passes the turn on.
+    pub(super) fn finish(self, has_committed: bool) {
+        if let Some(turn) = self.turn {
+            turn.finish(has_committed);
+        }
+    }
+
+    async fn take_turn(&mut self, deadline: Instant) -> Result<(), Status> {
+        self.scoped.context().runtime().mark("gateway.etcd_contended");
+        let turn = timeout_at(deadline, self.turns.take(self.writable_guards())).await;
+        let turn = turn.map_err(|_| Status::TIMEOUT)?;
+
+        // The turn suffices if all writers use this gateway, and a reservation would halve their rate.
+        self.reserves = turn.needs_reservation();
+        (self.stage, self.turn) = (Stage::Contended, Some(turn));
+        Ok(())
+    }
+
+    /// Returns the guards whose writers the caller may delay without limit, in ascending order.
+    fn writable_guards(&self) -> Vec<&'a Key> {
+        self.footprint.guards.iter().filter(|key| self.may_write(&KeyRange::single(key))).collect()
+    }
+
+    fn may_write(&self, range: &KeyRange) -> bool {
+        self.scoped.principal().may(Permission::Write, range).is_ok()
+    }
+}
