@@ -46,6 +46,8 @@ tls:
 # Users by name, each with: read, write and watch (lists of prefixes), administer, requestsPerSecond, storageBytes,
 # and existingSecret (with the key `token`). Without users, anyone who reaches the Service may read and write all keys.
 users: {}
+# Remove all other users, unless `users` is empty.
+pruneUsers: true
 
 # The cluster's parameters, such as {history_ms: 3600000}. One that is removed here keeps its value.
 parameters: {}

@@ -12,6 +12,7 @@ users:
   anonymous: {}
   billing: {read: [""], write: [invoices/], watch: [invoices/], requestsPerSecond: 500, storageBytes: 10000000000}
   root: {administer: true, existingSecret: own-token}
+pruneUsers: false
 parameters: {history_bytes: 4294967296}
 bucket: {endpoint: "https://{bucket}.s3.example.com", region: north, credentialsSecret: own-s3, encryptionSecret: own-key}
 backup: {url: s3://bucket/new, retention: 30d}

@@ -47,6 +47,10 @@ labels: {{- include "plinth.labels" (first .) | nindent 2 }}
 {{ if .Values.tls.issuerRef }}{{ include "plinth.name" . }}-tls{{ else }}{{ .Values.tls.existingSecret }}{{ end }}
 {{- end }}
 
+{{- define "plinth.secretNames" -}}
+{{ include "plinth.secret" . }},{{ include "plinth.tlsSecret" . }}
+{{- end }}
+
 {{- define "plinth.scheme" -}}
 http{{ if include "plinth.tlsSecret" . }}s{{ end }}
 {{- end }}

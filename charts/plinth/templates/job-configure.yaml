@@ -8,30 +8,29 @@ metadata:
     helm.sh/hook: post-install,post-upgrade,post-rollback
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
+  {{- if .Values.restore.url }}
+  # Reads fail until the restore is complete, which can take hours.
+  backoffLimit: 1000
+  {{- end }}
   template:
     metadata:
       labels: {{- include "plinth.labels" . | nindent 8 }}
     spec:
       {{- include "plinth.pod" . | nindent 6 }}
       restartPolicy: OnFailure
+      terminationGracePeriodSeconds: 1
       initContainers:
-        # This step also waits for a new cluster to start.
-        - name: nodes
-          args: [nodes, keep, {{ include "plinth.nodes" . | quote }}, --wait]
+        - name: await-cluster
+          args: [nodes, keep, {{ include "plinth.nodes" . | quote }}, --prepare, --wait]
           {{- include "plinth.client" . | nindent 10 }}
-        {{- if .Values.users }}
-        - name: users
-          args: [users, apply, /secrets/users.json, --prune]
+        {{- if .Values.restore.url }}
+        - name: await-restore
+          args: [list, plinth-helm-test, --count]
           {{- include "plinth.client" . | nindent 10 }}
         {{- end }}
-        {{- if .Values.parameters }}
-        - name: parameters
-          args:
-            - config
-            - set
-            {{- range $parameter, $value := .Values.parameters }}
-            - {{ printf "%s=%d" $parameter (int64 $value) | quote }}
-            {{- end }}
+        {{- if .Values.users }}
+        - name: users
+          args: [users, apply, /secrets/users.json{{ if .Values.pruneUsers }}, --prune{{ end }}]
           {{- include "plinth.client" . | nindent 10 }}
         {{- end }}
         {{- if .Values.backup.url }}
@@ -42,6 +41,20 @@ spec:
             - {{ quote .Values.backup.url }}
             - --retention={{ .Values.backup.retention }}
             {{- include "plinth.bucketFlags" . | trim | nindent 12 }}
+          {{- include "plinth.client" . | nindent 10 }}
+        {{- end }}
+        # This step waits for every pod, so it must not precede the revocation of a token.
+        - name: nodes
+          args: [nodes, keep, {{ include "plinth.nodes" . | quote }}, --wait]
+          {{- include "plinth.client" . | nindent 10 }}
+        {{- if .Values.parameters }}
+        - name: parameters
+          args:
+            - config
+            - set
+            {{- range $parameter, $value := .Values.parameters }}
+            - {{ printf "%s=%d" $parameter (int64 $value) | quote }}
+            {{- end }}
           {{- include "plinth.client" . | nindent 10 }}
         {{- end }}
       containers:

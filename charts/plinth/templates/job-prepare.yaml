@@ -3,17 +3,24 @@ Moves data and coordinators off the pods that are about to go, and readmits thos
 An upgrade that keeps the number of pods skips this hook, because it may be the repair of a cluster that is down.
 Both hooks have one name, so that each deletes a Job that an abandoned upgrade has left with another list of nodes.
 */}}
-{{- $current := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "plinth.name" .) | dig "spec" "replicas" 0 | int }}
-{{- $wanted := int .Values.replicas }}
-{{- if and (ge $current 3) (lt $wanted 3) }}
+{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "plinth.name" .) }}
+{{- $current := dig "spec" "replicas" 0 $running | int }}
+{{- $isScaling := and $current (ne $current (int .Values.replicas)) }}
+{{- if and (ge $current 3) (lt (int .Values.replicas) 3) }}
 {{- fail "a cluster of three or more nodes cannot shrink below three replicas" }}
+{{- end }}
+
+{{- /* The hook has the new credentials, while the pods still have the old ones. */}}
+{{- if and $isScaling (ne (dig "metadata" "annotations" "plinth/secrets" "" $running) (include "plinth.secretNames" .)) }}
+{{- fail "change replicas in one upgrade, and tls or existingSecret in another" }}
 {{- end -}}
+
 apiVersion: batch/v1
 kind: Job
 metadata:
   {{- include "plinth.metadata" (list . "-configure") | nindent 2 }}
   annotations:
-    helm.sh/hook: pre-rollback{{ if and $current (ne $current $wanted) }},pre-upgrade{{ end }}
+    helm.sh/hook: pre-rollback{{ if $isScaling }},pre-upgrade{{ end }}
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   template:
@@ -22,6 +29,7 @@ spec:
     spec:
       {{- include "plinth.pod" . | nindent 6 }}
       restartPolicy: OnFailure
+      terminationGracePeriodSeconds: 1
       containers:
         - name: nodes
           args: [nodes, keep, {{ include "plinth.nodes" . | quote }}, --prepare, --wait]

@@ -3,7 +3,10 @@
 {{- $selector := dict "matchLabels" (include "plinth.nodeLabels" . | fromYaml) | toJson -}}
 apiVersion: apps/v1
 kind: StatefulSet
-metadata: {{- include "plinth.metadata" (list . "") | nindent 2 }}
+metadata:
+  {{- include "plinth.metadata" (list . "") | nindent 2 }}
+  annotations:
+    plinth/secrets: {{ include "plinth.secretNames" . | quote }}
 spec:
   replicas: {{ .Values.replicas }}
   serviceName: {{ $name }}-peers
