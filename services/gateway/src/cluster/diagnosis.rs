@@ -260,9 +260,13 @@ impl Observation {
         Finding { kind, severity, nodes, cause, effect: None, action: None }
     }
 
+    /// Returns the director's shortcomings. Only these make missing copies critical, since the survey is a single sample.
+    fn confirmed(&self) -> impl Iterator<Item = &str> {
+        self.director.iter().flat_map(|director| &director.degraded).map(String::as_str)
+    }
+
     fn sentences(&self) -> impl Iterator<Item = &str> {
-        let reported = self.director.iter().flat_map(|director| &director.degraded);
-        reported.chain(&self.surveyed).map(String::as_str)
+        self.confirmed().chain(self.surveyed.iter().map(String::as_str))
     }
 
     fn shortcomings(&self, wanted: Shortcoming) -> Vec<&str> {
@@ -427,8 +431,7 @@ self.finding("shard_unavailable", CRITICAL, shards.join("; "))
         let is_last = |it: &&str| {
             it.starts_with("1 of ") && it.contains(AVAILABLE) && !it.contains(" tag 0 ")
         };
-        let shards: Vec<&str> =
-            self.shortcomings(Shortcoming::Redundancy).into_iter().filter(is_last).collect();
+        let shards: Vec<&str> = self.confirmed().filter(is_last).collect();
         let mut cause = format!("data is at risk: only {}", shards.first()?);
         if shards.len() > 1 {
             cause += &format!(", and {} shards in all have one copy left", shards.len());
@@ -444,7 +447,7 @@ self.finding("shard_unavailable", CRITICAL, shards.join("; "))
 
     /// Reports a config team that has lost its majority while the epoch continues. Only a recovery would stall on that.
     fn config_majority(&self) -> Option<Finding> {
-        let sentence = self.sentences().find(|it| it.contains(" copies of tag 0 are available"))?;
+        let sentence = self.confirmed().find(|it| it.contains(" copies of tag 0 are available"))?;
         let present: usize = sentence.split(' ').next()?.parse().ok()?;
         let absent = sentence.matches(" is not)").count();
         (absent >= present && !self.has_lost_quorum()).then(|| {

@@ -14,8 +14,8 @@
 
 mod placement;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use plinth_api::coordinator::{COORDINATED_STATE, CoordinatedState, NODES, VOTER};
@@ -33,6 +33,8 @@ use super::observer::Observer;
 
 /// Probes within this time share one failed check, since anyone may probe.
 const FRESH: Duration = Duration::from_millis(200);
+/// The longest wait for the logs to spread, if they would survive the loss of the next node as they are.
+const SPREAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The state behind `/rejoined`.
 pub(crate) struct RejoinProbe {
@@ -40,14 +42,21 @@ pub(crate) struct RejoinProbe {
     /// False for a gateway that runs by itself, which no node reports.
     has_foreman: bool,
     has_rejoined: AtomicBool,
+    /// The first time at which only the logs were left to wait for.
+    awaits_logs_since: OnceLock<Instant>,
     /// The last obstacle, and when it was found. Locked during a check.
     obstacle: Arc<Mutex<Option<(Instant, String)>>>,
 }
 
 impl RejoinProbe {
     pub(crate) fn new(observer: Arc<Observer>, has_foreman: bool) -> Arc<RejoinProbe> {
-        let (has_rejoined, obstacle) = (AtomicBool::new(false), Arc::default());
-        Arc::new(RejoinProbe { observer, has_foreman, has_rejoined, obstacle })
+        Arc::new(RejoinProbe {
+            observer,
+            has_foreman,
+            has_rejoined: AtomicBool::new(false),
+            awaits_logs_since: OnceLock::new(),
+            obstacle: Arc::default(),
+        })
     }
 
     /// Runs the probe, and returns the obstacle if it fails.
@@ -107,7 +116,9 @@ impl RejoinProbe {
             return Err(UNSTORED.to_owned());
         }
         let copies = CopySurvey::take(context.peers(), topology).await?;
-        Placement::new(&context.service().node, &copies, &reports).check()?;
+        let placement = Placement::new(&context.service().node, &copies, &reports);
+        placement.check_copies()?;
+        self.check_logs(&placement)?;
 
         // If the epoch has ended meanwhile, the next one may have its logs elsewhere.
         readiness.serves().await?;
@@ -115,6 +126,19 @@ impl RejoinProbe {
             return Err(RECOVERING.to_owned());
         }
         Ok(())
+    }
+
+    /// The director may postpone spreading the logs indefinitely, for example under heavy writes. That must not stop a rollout
+    /// unless data is at risk.
+    fn check_logs(&self, placement: &Placement<'_>) -> Result<(), String> {
+        let Some(log) = placement.crowded_log() else { return Ok(()) };
+        let waited = self.awaits_logs_since.get_or_init(Instant::now).elapsed();
+        if waited >= SPREAD_TIMEOUT && placement.logs_survive_a_loss() {
+            return Ok(());
+        }
+        Err(format!(
+            "waiting for the logs to spread: {log} shares its zone. Logs do not move during a copy, with a large backlog, or to an impaired node"
+        ))
     }
 
     fn check_report(&self, report: Option<&NodeReport>) -> Result<(), String> {

@@ -9,6 +9,7 @@ use anyhow::{bail, ensure};
 use futures::future::join_all;
 use plinth_simulation::When;
 use plinth_storage::records::USER;
+use plinth_store::DiskDelays;
 use plinth_system_config::{Parameters, ShardMap};
 use plinth_test_simulation::Shape;
 use plinth_types::Tag;
@@ -220,10 +221,45 @@ fn the_probe_passes_without_a_role_and_without_another_node() {
         // Two logs now share a node, but none will move to one that is removed.
         await_probe(bed, 3, REJOINED).await
     });
-    result.expect("four nodes");
+    result.expect("the test's own checks");
+}
 
-    let shape = Shape { nodes: 1, coordinators: 1, ..Shape::default() };
-    simulate_on(&shape, 1, None, async |bed| await_nodes(bed, 1).await).expect("one node");
+#[test]
+fn one_node_passes_alone_and_new_ones_pass_once_they_have_its_data() {
+    let parameters = Parameters::of_new_cluster().founded_on(1);
+    let shape = Shape { coordinators: 1, joining: 2, parameters, ..Shape::default() };
+    let result = simulate_on(&shape, 1, None, async |bed| {
+        await_nodes(bed, 1).await?;
+        bed.power(3).await;
+        await_nodes(bed, 3).await?;
+
+        let health = bed.service.send("GET /v1/cluster/health").await.json();
+        ensure!(health["may_lose_for_data"] == 2, "{health}");
+        Ok(())
+    });
+    result.expect("the test's own checks");
+}
+
+#[test]
+fn logs_that_cannot_spread_delay_the_probe_only_for_a_minute() {
+    let result = simulate(1, None, async |bed| {
+        let sync = Duration::from_millis(1_500);
+        bed.disk("node-3").set_delays(DiskDelays { sync: sync..=sync, ..DiskDelays::default() });
+        let is_crowded =
+            async || bed.service.send("GET /v1/status").await.body.contains("2 logs of tag");
+        while !is_crowded().await {
+            bed.anonymous.send("PUT /v1/keys/a v").await;
+        }
+
+        let client = bed.anonymous.at(2);
+        client.until_json(REJOINED, |it| it.to_string().contains("logs to spread")).await;
+        sleep(Duration::from_secs(50)).await;
+        ensure!(client.send(REJOINED).await.status == 503);
+        await_probe(bed, 2, REJOINED).await?;
+        ensure!(is_crowded().await);
+        Ok(())
+    });
+    result.expect("the test's own checks");
 }
 
 #[test]

@@ -237,6 +237,17 @@ const SITUATIONS: &[Situation] = &[
         "first take a backup, or stop the nodes and copy their data directories",
     ),
     (
+        "two storages late for the gateway",
+        |seen| {
+            let late =
+                |tag| format!("1 of 3 copies of tag {tag} are available (a is not) (b is not)");
+            seen.surveyed = [0, 1].map(late).into();
+        },
+        "degraded",
+        &["warning under_replicated"],
+        "1 of 3 copies",
+    ),
+    (
         "copies unknown",
         |seen| seen.unverified = Some("no layout".to_owned()),
         "degraded",

@@ -5,10 +5,13 @@
 //! the director's distributor, or the wait would never end; every seed of the simulation checks that.
 
 use plinth_api::foreman::NodeReport;
-use plinth_system_config::Feature;
+use plinth_system_config::{Feature, Parameters, Supply};
 use plinth_types::{NodeId, ServiceKind, ServiceRef, StoreId};
 
 use crate::cluster::copies::{CopyState, CopySurvey, Team};
+
+/// The size from which a team keeps a majority without any one member.
+const TOLERANT_TEAM: u32 = 3;
 
 /// One node's part in a layout.
 pub(super) struct Placement<'a> {
@@ -22,24 +25,35 @@ impl<'a> Placement<'a> {
         Placement { node, copies, reports }
     }
 
-    /// Returns the first thing that the node waits for.
-    pub(super) fn check(&self) -> Result<(), String> {
+    /// Returns the first copy that the node waits for.
+    pub(super) fn check_copies(&self) -> Result<(), String> {
         let recorded = self.copies.recorded();
         recorded.current_teams().try_for_each(|team| self.check_own_copies(team))?;
 
         if self.can_receive(ServiceKind::Storage)
             && recorded.config.supports(Feature::StorageReplacement)
         {
-            recorded.current_teams().try_for_each(|team| self.check_team(team))?;
-        }
-
-        let logs = || recorded.config.layout.logs.iter().map(|it| &it.service);
-        if self.can_receive(ServiceKind::Log)
-            && let Some(log) = logs().find(|log| self.spreads_better(logs(), log))
-        {
-            return Err(format!("waiting for the logs to spread: {log} shares its zone"));
+            let due =
+                recorded.resized(&Supply(self.reports.iter().map(NodeReport::supply).collect()));
+            recorded.current_teams().try_for_each(|team| self.check_team(team, &due))?;
         }
         Ok(())
+    }
+
+    /// Returns a log that should move to this node.
+    pub(super) fn crowded_log(&self) -> Option<&'a ServiceRef> {
+        let logs = self.copies.recorded().config.layout.logs.iter().map(|it| &it.service);
+        let crowded = logs.clone().find(|log| self.spreads_better(logs.clone(), log));
+        crowded.filter(|_| self.can_receive(ServiceKind::Log))
+    }
+
+    /// Returns true if every tag keeps a log when any one zone is lost.
+    pub(super) fn logs_survive_a_loss(&self) -> bool {
+        let recorded = self.copies.recorded();
+        recorded.current_teams().all(|team| {
+            let logs = recorded.config.layout.logs_of(team.tag).map(|it| &it.service);
+            self.copies.zones(self.reports, logs).len() > 1
+        })
     }
 
     /// Returns false for a node that is drained or removed. It must pass before a hook can return it to service.
@@ -53,6 +67,10 @@ impl<'a> Placement<'a> {
         for member in team.members.iter().filter(|it| it.service.node == *self.node) {
             let event = match self.copies.state(team, member.store) {
                 CopyState::Behind => "to catch up",
+                // A rollout must not continue past a loss of data.
+                CopyState::Missing if !self.has_source(team) => {
+                    "to return, as no intact copy responds; if all are lost, `plinth status` has the remedy"
+                }
                 CopyState::Missing if is_being_replaced(team, member.store) => "to be rebuilt",
                 CopyState::Missing => "to return or be rebuilt",
                 CopyState::Damaged if self.has_source(team) => "to be repaired",
@@ -65,8 +83,9 @@ impl<'a> Placement<'a> {
         Ok(())
     }
 
-    /// Checks for a copy that was dropped, or rebuilt beside another one, while the node was away.
-    fn check_team(&self, team: &Team) -> Result<(), String> {
+    /// Checks for a copy that was dropped, or rebuilt beside another one, while the node was away. `due` has the automatic
+    /// sizes that the director is about to apply.
+    fn check_team(&self, team: &Team, due: &Parameters) -> Result<(), String> {
         let tag = team.tag;
         if let Some(own) = team.members.iter().find(|it| it.service.node == *self.node) {
             // If such a copy completes before the director cancels it, the node loses its own.
@@ -80,7 +99,9 @@ impl<'a> Placement<'a> {
             return Ok(());
         }
 
-        let (count, wanted) = (team.members.len(), self.copies.wanted(team));
+        // While a cluster grows from one or two nodes, those must not be stopped before the new ones have their copies.
+        let growing = self.copies.recorded().shards.copies(tag, due).min(TOLERANT_TEAM) as usize;
+        let (count, wanted) = (team.members.len(), self.copies.wanted(team).max(growing));
         if count < wanted {
             return Err(format!(
                 "waiting for a new copy of tag {tag}, which has {count} of {wanted}"
