@@ -26,6 +26,9 @@ pub struct Appointment {
     /// The address of the appointing coordinator. The director calls it first, because others may be down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<String>,
+    /// True if the last director ended its epoch by choice. That epoch commits until its logs are locked.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub planned: bool,
 }
 
 /// A node that has slowed down or ended an epoch although its services were running.

@@ -23,10 +23,8 @@ const ASK: Duration = Duration::from_millis(500);
 const PATIENCE: Duration = Duration::from_millis(400);
 /// Between two attempts, while nobody answers.
 const PAUSE: Duration = Duration::from_millis(10);
-/// The time after the loss of a director in which pauses are at most [`EAGER_PAUSE`]. Most recoveries take
-/// less, and requests wait for whatever is left of the last pause.
-const EAGER: Duration = Duration::from_secs(1);
-const EAGER_PAUSE: Duration = Duration::from_millis(30);
+/// How long a recovering director may hold a request for its first layout. Less than [`ASK`], which means silence.
+const FIRST_LAYOUT: Duration = Duration::from_millis(250);
 /// How long a coordinator may take before another one is asked as well.
 const HEDGE: Duration = Duration::from_millis(50);
 /// The longest pause.
@@ -172,7 +170,6 @@ pub fn follow(scope: &Scope, peers: Peers, coordinators: KnownCoordinators) -> F
     let followed = Followed { newest, doubt: Arc::clone(&doubt), is_restorer: false };
     drop(scope.spawn("following the layout", async move {
         let mut pause = PAUSE;
-        let mut eager_until = Instant::now();
         // A timeout suggests that a node is cut off, and that a recovery is about to end. Until this time, a coordinator
         // that responds is asked again: the next one may be on that node, and cost another timeout.
         let mut patience = Instant::now();
@@ -195,7 +192,7 @@ pub fn follow(scope: &Scope, peers: Peers, coordinators: KnownCoordinators) -> F
                     };
                     let asked = Instant::now();
                     if follow_director(&peers, &director, &sender, &doubt).await {
-(pause, eager_until) = (PAUSE, Instant::now() + EAGER);
+pause = PAUSE;
                     } else if asked.elapsed() >= ASK {
                         (silent, patience) = (Some(director), Instant::now() + ASK);
                         continue;
@@ -207,7 +204,7 @@ pub fn follow(scope: &Scope, peers: Peers, coordinators: KnownCoordinators) -> F
                 }
             }
             sleep(pause).await;
-            pause = (pause * 2).min(if Instant::now() < eager_until { EAGER_PAUSE } else { MAX_PAUSE });
+            pause = (pause * 2).min(MAX_PAUSE);
         }
     }));
     followed
@@ -263,9 +260,10 @@ async fn follow_director(
     // The layout that this director has sent last, or at first the one that is known from before.
     let mut known = sender.borrow().clone();
     let mut sends_updates = true;
+    let mut first_wait = Duration::ZERO;
     loop {
         // The first question is answered at once, and what is doubted then is older.
-        let wait = if told { POLL } else { Duration::ZERO };
+        let wait = if told { POLL } else { first_wait };
         let live = known.as_ref().map(|topology| &topology.live);
         let call = poll(peers, director, live, wait, &mut sends_updates);
         let answer = tokio::select! {
@@ -275,7 +273,12 @@ async fn follow_director(
         };
         let live = match answer {
             Ok(live) => live,
-            // A director that has no layout yet says so; the coordinator may know a newer one.
+            // The director is recovering. Waiting there is quicker than asking again after a pause, and cheaper.
+            Err(error) if error.code() == Some(ErrorCode::NotReady) && wait.is_zero() => {
+                first_wait = FIRST_LAYOUT;
+                continue;
+            }
+            // The coordinator may know a newer director.
             Err(CallError::Problem(_) | CallError::Transport(_)) => return told,
             Err(error @ (CallError::Answer { .. } | CallError::Request(_))) => {
                 tracing::warn!(%error, "the director's layout can't be read");

@@ -323,6 +323,7 @@ impl Term<'_> {
             faulty_nodes: self.faulty_nodes.clone(),
             group_age_ms: u64::try_from(age).unwrap_or(u64::MAX),
             leader: Some(self.env.context.pid().address.clone()),
+            planned: self.ended_by_plan.is_some_and(|ended| ended.0 + 1 == appointed.epoch.0),
         };
         let epoch = Some(state.epoch);
         let call = async { peers.call(&target, &APPOINT, &appointment, epoch, ASK_LIMIT).await };

@@ -35,11 +35,15 @@ pub(crate) fn progress(node: &Node, report: &NodeReport) -> Option<Handover> {
     let group = node.consensus.active()?;
     let is_leader = group.is_leading() && !group.has_lost_quorum();
 
-    // Followers decline too, because the leader may be the first to exit when all nodes stop. One that has just started
-    // does not know the other nodes yet.
+    // Followers decline too, because the leader may be the first to exit when all nodes stop. Otherwise they leave it to
+    // the leader: one that has just started or is partly cut off does not know all nodes.
     if let Err(reason) = vacated(node, &group) {
         let is_informed = group.state().recorded.is_some() && node.registry.has_listened();
-        return (is_leader || is_informed).then_some(Handover::Declined(reason));
+        let others_stop =
+            node.registry.nodes().iter().any(|it| it.stopping && it.node != report.node);
+        let may_lack_leader = others_stop || group.leader().is_none() || group.has_lost_quorum();
+        return (is_leader || (is_informed && may_lack_leader))
+            .then_some(Handover::Declined(reason));
     }
     if !is_leader {
         return None;

@@ -310,6 +310,7 @@ async fn every_director_that_is_not_appointed_again_is_dismissed() {
             cause: "a test".to_owned(),
             suspects: vec![],
             group_age_ms: 0,
+            planned: false,
             leader: None,
         };
         let (peers, target) = (second.context.peers(), Target::from(&second.pid()));

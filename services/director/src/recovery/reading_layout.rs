@@ -5,13 +5,15 @@
 //! can be recorded by them any more. **Keeps: a configuration is never replaced by an older one**
 //! (invariant 11), **epochs strictly increase** (invariant 1).
 
+use futures::future::join_all;
+use plinth_api::common::INFO;
 use plinth_api::coordinator::{COORDINATED_STATE, CoordinatedState, STATUS};
-use plinth_api::{CallError, ErrorCode, Nothing};
+use plinth_api::{CallError, ErrorCode, Nothing, Target};
 use plinth_system_config::{BootstrapSource, Recorded};
-use plinth_types::ConfigVersion;
-use tokio::time::sleep;
+use plinth_types::{ConfigVersion, ServiceKind};
+use tokio::time::{sleep, timeout};
 
-use crate::config::{COORDINATOR_LIMIT, RETRY};
+use crate::config::{COORDINATOR_LIMIT, PROBE_LIMIT, RETRY};
 use crate::epoch::context::EpochContext;
 use crate::epoch::coordinators::is_refusal;
 use crate::epoch::fatal::{Fatal, RedactedError};
@@ -65,7 +67,30 @@ pub(crate) async fn run(ctx: &EpochContext) -> Result<Read, Fatal> {
         ctx.service.set_cluster(coordinated.cluster);
     }
     let source = source(ctx, &coordinated).await;
+
+    if ctx.accepted.appointment.planned {
+        // A worker that is slow here is left to the later phases.
+        let _ = timeout(PROBE_LIMIT, connect_to_workers(ctx)).await;
+    }
     Ok(Read { coordinated, source })
+}
+
+/// Opens the connections that the recovery needs while the last epoch still commits, which keeps their handshakes out of
+/// the pause.
+async fn connect_to_workers(ctx: &EpochContext) {
+    drop(ctx.registry().wait_for(|nodes| nodes.nodes().next().is_some()).await);
+
+    let nodes = ctx.nodes();
+    let workers = nodes.nodes().flat_map(|report| &report.workers).filter(|worker| {
+        !matches!(
+            worker.name.kind,
+            ServiceKind::Coordinator | ServiceKind::Director | ServiceKind::Gateway
+        )
+    });
+    let targets: Vec<Target> = workers.filter_map(|it| it.pid.as_ref()).map(Target::from).collect();
+
+    let (peers, info) = (ctx.service.peers(), INFO);
+    join_all(targets.iter().map(|it| peers.call(it, &info, &Nothing {}, None, PROBE_LIMIT))).await;
 }
 
 /// A coordinator that answers for a group that it has not joined yet knows no coordinated state.

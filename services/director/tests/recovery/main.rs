@@ -80,6 +80,7 @@ impl Director {
             cause: "a test".to_owned(),
             suspects: suspects.iter().map(|suspect| service(suspect)).collect(),
             group_age_ms: 60_000,
+            planned: false,
             leader: None,
         };
         let target = Target::from(context.pid());

@@ -18,10 +18,10 @@ use plinth_api::log::{LOCK, LockAnswer, LockRequest};
 use plinth_api::{CallError, ErrorCode, Target};
 use plinth_system_config::Recorded;
 use plinth_types::{Incarnation, Pid, ServiceRef, StoreId, Tag, Version};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use self::machine::{LockSet, Miscount, Patience, Verdict};
-use crate::config::{LOCK_LIMIT, RETRY};
+use crate::config::{LOCK_LIMIT, PROBE_LIMIT, RETRY};
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::{Fatal, RedactedError, is_superseded};
 use crate::epoch::plan::LockedLog;
@@ -136,6 +136,7 @@ async fn lock(ctx: &EpochContext, recorded: &Recorded) -> Result<Outcome, Fatal>
     let mut registry = ctx.registry();
     let mut attempts = FuturesUnordered::new();
     let mut under_way = BTreeSet::new();
+    let began = Instant::now();
     // The processes that have said so.
     let mut damaged: BTreeMap<StoreId, Incarnation> = BTreeMap::new();
     loop {
@@ -169,6 +170,8 @@ async fn lock(ctx: &EpochContext, recorded: &Recorded) -> Result<Outcome, Fatal>
                 return Ok(Outcome::Locked(Box::new(locked)));
             }
             Verdict::Grace { until } => until.saturating_sub(ctx.elapsed()),
+            // Every recovery begins without locks, which is no reason to suggest a manual one.
+            Verdict::NotEnough { .. } if began.elapsed() < PROBE_LIMIT => RETRY,
             Verdict::NotEnough { lacking } => {
                 let way_out = "if none of them can be brought back, decide with `plinth recover`";
                 ctx.stalled(Some(format!("{lacking}; {way_out}")));

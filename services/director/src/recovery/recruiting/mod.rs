@@ -26,7 +26,7 @@ use plinth_system_config::{
 use plinth_types::{Epoch, Incarnation, NodeId, ServiceKind, ServiceRef, StoreId, Tag, Version};
 use tokio::time::{Instant, sleep};
 
-use self::placement::{Candidate, Placement, Site, Wanted, place};
+use self::placement::{Candidate, Placement, Site, Wanted, place_without};
 use super::locking::Locked;
 use crate::config::{
     HEAVY_BACKLOG_BYTES, MAKE_LIMIT, MAKE_PAUSE, OPENING_LOOK, OPENING_PATIENCE, OPENING_SPEED,
@@ -69,7 +69,8 @@ pub(crate) async fn run(
         let wanted = wanted(ctx, &parameters, locked);
         let candidates = candidates(ctx, &nodes, locked, wanted, &mut probes).await;
         let sites = sites(ctx, &nodes, locked, &probes);
-        match place(wanted, &sites, &candidates) {
+        let vacated = locked.recorded.as_ref().map(|it| nodes.vacated(it)).unwrap_or_default();
+        match place_without(&vacated, wanted, &sites, &candidates) {
             Ok(placement) if placement.to_make().next().is_none() => {
                 ctx.stalled(None);
                 // Storages are found by the registry from here on.
@@ -154,7 +155,8 @@ pub(super) async fn start_standbys(
             }
         }
 
-        let placed = place(wanted, &sites(ctx, &nodes, &unlocked, &probes), &candidates);
+        let placed =
+            place_without(vacated, wanted, &sites(ctx, &nodes, &unlocked, &probes), &candidates);
         if lacks_a_log(&placed) && probes.opening.is_some() {
             sleep(RETRY).await;
             continue;
@@ -274,8 +276,7 @@ fn sites(
     };
     let suspects: BTreeSet<&NodeId> =
         ctx.accepted.appointment.suspects.iter().map(|suspect| &suspect.node).collect();
-    let (now, mut avoided) = (Instant::now(), ctx.avoided_nodes());
-    avoided.extend(locked.recorded.iter().flat_map(|recorded| nodes.vacated(recorded)));
+    let (now, avoided) = (Instant::now(), ctx.avoided_nodes());
     let site = |report: &NodeReport| {
         let made = probes.made.keys().filter(|made| made.node == report.node);
         // A storage that does not run may be one whose directory is damaged.

@@ -104,15 +104,33 @@ impl Placement {
     }
 }
 
-/// Places everything that the epoch wants.
+/// Places everything, if possible without the `vacated` nodes. They are used after all if the logs would otherwise end up
+/// on one node, as when another node fails during a handover.
 ///
 /// # Errors
-/// What is lacking, in words: nobody stands by and no foreman can make it.
-pub(crate) fn place(
+/// As [`place`].
+pub(crate) fn place_without(
+    vacated: &BTreeSet<NodeId>,
     wanted: Wanted,
     sites: &[Site],
     candidates: &[Candidate],
 ) -> Result<Placement, String> {
+    let mut preferred = sites.to_vec();
+    for site in &mut preferred {
+        site.avoided |= vacated.contains(&site.node);
+    }
+    let placement = place(wanted, &preferred, candidates)?;
+
+    let logs = placement.seats.get(&ServiceKind::Log).into_iter().flatten();
+    let nodes: BTreeSet<&NodeId> = logs.map(|seat| &seat.service().node).collect();
+    if nodes.len() < wanted.logs.min(2) { place(wanted, sites, candidates) } else { Ok(placement) }
+}
+
+/// Places everything that the epoch wants.
+///
+/// # Errors
+/// What is lacking, in words: nobody stands by and no foreman can make it.
+fn place(wanted: Wanted, sites: &[Site], candidates: &[Candidate]) -> Result<Placement, String> {
     let mut placement = Placement::default();
     // Every commit passes through a proxy and all logs, so a node with both limits a large cluster. A small one keeps them
     // together, and then fewer nodes can cause a recovery.
@@ -369,6 +387,20 @@ mod tests {
         let logs = ["log-1@node-1", "log-1@node-2", "make log-2@node-1"];
         assert_eq!(names(&placement, ServiceKind::Log), logs);
         assert_eq!(names(&placement, ServiceKind::Resolver), ["make resolver-1@node-1"]);
+    }
+
+    #[test]
+    fn a_stopping_node_keeps_its_log_if_only_one_other_node_can_have_any() {
+        let (mut sites, (_, candidates)) = (sites(), draining());
+        let vacated = BTreeSet::from([sites[0].node.clone()]);
+        let keeps_log = |sites: &[Site], candidates: &[Candidate]| {
+            let placement = place_without(&vacated, WANTED, sites, candidates).unwrap();
+            names(&placement, ServiceKind::Log).contains(&"log-1@node-1".to_owned())
+        };
+        assert!(!keeps_log(&sites, &candidates));
+
+        sites[2].makes.clear();
+        assert!(keeps_log(&sites, &candidates[..2]));
     }
 
     #[test]
