@@ -48,6 +48,14 @@ pub enum DirectoryError {
         /// Whose it should be.
         expected: ClusterId,
     },
+    /// It belongs to a node with another name.
+    #[error("{path} belongs to node {found}; pass --node {found}, or another --data-dir")]
+    ForeignNode {
+        /// The directory.
+        path: PathBuf,
+        /// The stored name.
+        found: String,
+    },
     /// It was not created with `--join`.
     #[error(
         "{path} belongs to a cluster with a cluster file; pass --cluster-file instead of --join"
@@ -79,6 +87,7 @@ impl DirectoryError {
             self,
             DirectoryError::InUse { .. }
                 | DirectoryError::ForeignCluster { .. }
+                | DirectoryError::ForeignNode { .. }
                 | DirectoryError::NeedsClusterFile { .. }
         )
     }

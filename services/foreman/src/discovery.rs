@@ -32,7 +32,7 @@ use tokio::time::{Instant, sleep};
 
 use exchange::{Exchange, Progress};
 use files::JoinFiles;
-pub use files::cluster_file_path;
+pub use files::{cluster_file_path, node_name_path};
 pub use greeting::Seed;
 pub use network::with_virtual_hosts;
 
@@ -76,7 +76,8 @@ pub fn serve(host: Host, config: Config, disk: Arc<dyn Disk>, node: Serving) -> 
             secrets,
             mut stop,
         } = config;
-        let files = match JoinFiles::open(disk, directory, lock_patience).await {
+        let name = host.context().service().node.clone();
+        let files = match JoinFiles::open(disk, directory, name, lock_patience).await {
             Ok(files) => files,
             Err(error) => return crate::exit(&error),
         };
@@ -105,7 +106,7 @@ async fn join(exchange: &Exchange, new_cluster: &NewCluster) -> Result<(), Exit>
     loop {
         match exchange.progress().map_err(|error| crate::exit(&error))? {
             Progress::Joined => return Ok(()),
-            Progress::Duplicate(reason) => return Err(Exit::usage(reason)),
+            Progress::Duplicate(exit) => return Err(exit),
             Progress::Founder(nodes) => {
                 let file = new_cluster(nodes).await.map_err(Exit::failure)?;
                 let file = serde_json::from_value(file)

@@ -8,6 +8,15 @@ use clap::Command;
 /// Variables that only clients, scripts or parent processes use.
 const OTHERS: [&str; 3] = ["PLINTH_OPTIONS", "PLINTH_TOKEN", plinth_telemetry::LOG_FILE];
 
+/// An empty value of these is an error, or a mistake in a template would turn off authentication or encryption.
+const NEVER_EMPTY: [&str; 5] = [
+    "PLINTH_ADMIN_TOKEN_FILE",
+    "PLINTH_BACKUP_KEY_FILE",
+    "PLINTH_ETCD_CLIENT_CA",
+    "PLINTH_SECRET_FILE",
+    "PLINTH_TLS_DIR",
+];
+
 /// Makes all commands ignore the variables that are empty, and those that Kubernetes injects: a Service named
 /// `plinth-etcd` yields `PLINTH_ETCD_PORT=tcp://…`.
 pub(super) fn without_unset(
@@ -17,7 +26,8 @@ pub(super) fn without_unset(
     let is_unset = |name: &OsStr| {
         read(name).is_some_and(|value| {
             let is_port = name.as_encoded_bytes().ends_with(b"_PORT");
-            value.is_empty() || (is_port && value.as_encoded_bytes().starts_with(b"tcp://"))
+            let is_empty = value.is_empty() && !NEVER_EMPTY.iter().any(|strict| name == *strict);
+            is_empty || (is_port && value.as_encoded_bytes().starts_with(b"tcp://"))
         })
     };
     command

@@ -36,6 +36,7 @@ fn empty_and_injected_variables_are_ignored() {
         flags.any(|flag| flag.get_env().is_some_and(|name| name == variable))
     };
     assert!(!is_read("", "PLINTH_ZONE") && !is_read("tcp://10.0.0.1:2379", "PLINTH_ETCD_PORT"));
+    assert!(is_read("", "PLINTH_TLS_DIR"));
     assert!(is_read("2379", "PLINTH_ETCD_PORT") && is_read("tcp://10.0.0.1:4000", "PLINTH_URL"));
 }
 

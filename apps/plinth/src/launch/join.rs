@@ -102,16 +102,18 @@ impl JoiningNode {
 
 fn with_defaults(mut args: NodeArgs) -> anyhow::Result<NodeArgs> {
     let flags = &mut args.foreman.service;
-    if flags.node.is_none() {
-        let name = own_address::host_name();
-        let label = name.split('.').next().unwrap_or_default().parse();
-        flags.node =
-            Some(label.context("the host name cannot serve as the node's name; set --node")?);
-    }
-
     let directory = flags.data_dir.as_deref().context("--join needs --data-dir")?;
     settings::check_directory(directory)?;
     flags.cluster.cluster_file = Some(discovery::cluster_file_path(directory));
+
+    // A container may get another host name at each start, but the data belongs to the first one.
+    if flags.node.is_none() {
+        let stored = std::fs::read_to_string(discovery::node_name_path(directory));
+        let name = stored.unwrap_or_else(|_| own_address::host_name());
+        let label = name.trim().split('.').next().unwrap_or_default().parse();
+        flags.node =
+            Some(label.context("the host name cannot serve as the node's name; set --node")?);
+    }
 
     // Kubernetes supplies a pod's IPv6 address without brackets.
     for host in flags.advertise.iter_mut().chain([&mut flags.bind]) {

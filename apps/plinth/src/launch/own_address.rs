@@ -6,6 +6,9 @@ use plinth_foreman::discovery::Seed;
 
 use crate::cli::DISCOVERY_PORT;
 
+/// An address that is reserved for documentation, so that only the default route matches it.
+const DEFAULT_ROUTE: ([u8; 4], u16) = ([192, 0, 2, 1], DISCOVERY_PORT);
+
 /// Returns the host to advertise, or `None` if the names do not resolve yet. Blocks on DNS.
 pub(super) fn detect(seeds: &[Seed], allows_ipv6: bool) -> Option<String> {
     let resolve = |host: &str| {
@@ -29,7 +32,12 @@ pub(super) fn detect(seeds: &[Seed], allows_ipv6: bool) -> Option<String> {
 
     // A container's own name is in /etc/hosts before DNS knows it.
     let own = resolve(&host_name()).iter().find_map(source_towards);
-    own.or_else(|| is_all_local.then(|| "127.0.0.1".to_owned()))
+    if own.is_some() || !is_all_local {
+        return own;
+    }
+
+    // Debian maps a machine's own name to loopback, where nodes that join later could not reach it.
+    Some(source_towards(&DEFAULT_ROUTE.into()).unwrap_or_else(|| "127.0.0.1".to_owned()))
 }
 
 pub(super) fn host_name() -> String {

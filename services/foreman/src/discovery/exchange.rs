@@ -1,6 +1,7 @@
 //! Sends and receives greetings, and records what they say.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use axum::extract::State;
 use plinth_api::common::INFO;
 use plinth_api::{CallError, Endpoint, ErrorCode, Nothing, Target};
 use plinth_service::{
-    Answer, Context, Fails as _, Failure, Json, Peers, Routes, Secrets, Sender, Transport,
+    Answer, Context, Exit, Fails as _, Failure, Json, Peers, Routes, Secrets, Sender, Transport,
 };
 use plinth_types::NodeId;
 use tokio::time::{Instant, sleep};
@@ -41,7 +42,7 @@ pub(super) enum Progress {
     /// This node creates the cluster file, with these initial nodes.
     Founder(Vec<NodeId>),
     /// Another running node has this node's name.
-    Duplicate(String),
+    Duplicate(Exit),
     Joined,
 }
 
@@ -63,6 +64,23 @@ struct Knowledge {
     greeted: BTreeMap<String, Option<Instant>>,
     /// The peers' verdict on this node's name. A refusal prevails.
     name_check: Option<Result<(), String>>,
+    /// The errors that have been logged. Each greeting would repeat them.
+    logged: BTreeSet<String>,
+}
+
+impl Knowledge {
+    /// Records an address. A failure does not stop the node, and the next greeting tries again.
+    fn set_host(&mut self, node: &NodeId, host: &str) {
+        if let Err(error) = self.files.set_host(node, host) {
+            self.log_once(&format!("cannot record that node {node} is at {host}: {error}"));
+        }
+    }
+
+    fn log_once(&mut self, error: &str) {
+        if self.logged.insert(error.to_owned()) {
+            tracing::error!("{error}");
+        }
+    }
 }
 
 impl Exchange {
@@ -91,9 +109,20 @@ impl Exchange {
                 survey,
                 greeted: BTreeMap::new(),
                 name_check: None,
+                logged: BTreeSet::new(),
             }),
             context,
         });
+
+        let is_own = |seed: &Seed| {
+            seed.node.as_ref() == Some(exchange.node())
+                || [&*exchange.host, "localhost", "127.0.0.1"].contains(&&*seed.host)
+        };
+        if !seeds.iter().any(is_own) {
+            tracing::warn!(
+                "this node is not in --join; add it on all nodes, or the listed ones may found a second cluster if they lose their disks while it is unreachable"
+            );
+        }
 
         for seed in seeds {
             drop(exchange.context.scope().spawn("seed", Arc::clone(&exchange).follow_seed(seed)));
@@ -113,9 +142,15 @@ impl Exchange {
     /// Records this node's own address, and returns what its start depends on.
     pub(super) fn progress(&self) -> Result<Progress, DirectoryError> {
         let mut knowledge = self.lock();
-        knowledge.files.set_host(self.node(), &self.host)?;
+        knowledge.set_host(self.node(), &self.host);
         if let Some(Err(reason)) = &knowledge.name_check {
-            return Ok(Progress::Duplicate(reason.clone()));
+            // The other node may be the impostor, so a supervisor must keep restarting one that may have data.
+            let is_empty = knowledge.files.cluster_file().is_none();
+            return Ok(Progress::Duplicate(if is_empty {
+                Exit::usage(reason)
+            } else {
+                Exit::failure(reason)
+            }));
         }
 
         if knowledge.files.cluster_file().is_some() {
@@ -156,6 +191,7 @@ impl Exchange {
         let mut client = self.new_client();
         let (mut responded_at, mut has_warned) = (Instant::now(), false);
         loop {
+            self.lock().set_host(self.node(), &self.host);
             let response =
                 self.greet(&client, &seed.host).await.and_then(|peer| match &seed.node {
                     Some(node) if *node != peer.node => Err(format!(
@@ -221,7 +257,9 @@ impl Exchange {
             Ok(peer) => peer,
             Err(CallError::Problem(problem)) => {
                 if problem.code == ErrorCode::DuplicateName {
-                    self.lock().name_check = Some(Err(problem.detail.clone()));
+                    let mut knowledge = self.lock();
+                    knowledge.log_once(&problem.detail);
+                    knowledge.name_check = Some(Err(problem.detail.clone()));
                 }
                 return Err(format!("refuses this node ({})", problem.detail));
             }
@@ -290,6 +328,7 @@ impl Exchange {
                 "node {} belongs to cluster {ours}, and node {} to cluster {theirs}",
                 own.node, peer.node
             );
+            knowledge.log_once(&format!("two clusters with the same secret have met: {detail}; if one was founded by mistake, stop its nodes and move their data directories away"));
             return Err(Failure::new(ErrorCode::WrongCluster, detail));
         }
         if let Some(host) = rival {
@@ -299,15 +338,21 @@ impl Exchange {
             );
             return Err(Failure::new(ErrorCode::DuplicateName, detail));
         }
-        if peer.host == self.host {
+        let is_loopback = |host: &str| {
+            host.trim_matches(['[', ']']).parse().ok().map(|ip: IpAddr| ip.is_loopback())
+        };
+        let is_one_way = is_loopback(&self.host)
+            .zip(is_loopback(&peer.host))
+            .is_some_and(|(ours, theirs)| ours != theirs);
+        if peer.host == self.host || is_one_way {
             let detail = format!(
-                "nodes {} and {} both advertise {}; set --advertise",
-                own.node, peer.node, self.host
+                "node {} at {} and node {} at {} cannot reach each other; set --advertise",
+                own.node, self.host, peer.node, peer.host
             );
             return Err(Failure::new(ErrorCode::InvalidRequest, detail));
         }
 
-        knowledge.files.set_host(&peer.node, &peer.host)?;
+        knowledge.set_host(&peer.node, &peer.host);
         if own.cluster_file.is_none() && may_adopt(&own.node, peer, direction) {
             knowledge.files.adopt(peer)?;
             tracing::info!(from = %peer.node, "received the cluster file");

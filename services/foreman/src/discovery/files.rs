@@ -4,13 +4,15 @@
 //! |---|---|
 //! | `join/cluster.json` | the cluster file, which is written once |
 //! | `join/hosts.json` | each node's last known host, which all of this node's services read |
+//! | `join/node` | the name under which the node joined |
+//! | `join/spare` | space for replacing `hosts.json` on a full disk |
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_store::{DirectoryLock, Disk};
+use plinth_store::{DirectoryLock, Disk, StoreError};
 use plinth_types::{ClusterId, NodeId};
 use serde::Serialize;
 
@@ -19,6 +21,8 @@ use crate::coordinators::Heard;
 use crate::directory::{self, CLUSTER, COORDINATORS, DirectoryError};
 
 const HOSTS: &str = "join/hosts.json";
+const SPARE: &str = "join/spare";
+const SPARE_BYTES: usize = 16 << 10;
 
 pub(super) type Hosts = BTreeMap<NodeId, String>;
 
@@ -26,6 +30,12 @@ pub(super) type Hosts = BTreeMap<NodeId, String>;
 #[must_use]
 pub fn cluster_file_path(directory: &Path) -> PathBuf {
     directory.join("join/cluster.json")
+}
+
+/// Returns where a node with `--join` keeps its name.
+#[must_use]
+pub fn node_name_path(directory: &Path) -> PathBuf {
+    directory.join("join/node")
 }
 
 /// Returns `None` if the file is missing or unreadable.
@@ -37,6 +47,7 @@ pub(super) fn read_hosts(disk: &dyn Disk, directory: &Path) -> Option<Hosts> {
 pub(super) struct JoinFiles {
     disk: Arc<dyn Disk>,
     directory: PathBuf,
+    node: NodeId,
     cluster_file: Option<ClusterDocument>,
     hosts: Hosts,
     _lock: Box<dyn DirectoryLock>,
@@ -46,6 +57,7 @@ impl JoinFiles {
     pub(super) async fn open(
         disk: Arc<dyn Disk>,
         directory: PathBuf,
+        node: NodeId,
         lock_patience: Duration,
     ) -> Result<JoinFiles, DirectoryError> {
         let entries = disk.list(&directory)?;
@@ -55,6 +67,13 @@ impl JoinFiles {
         }
         let lock = directory::lock(&*disk, &directory.join("join"), lock_patience).await?;
 
+        if let Some(stored) = disk.read_file(&node_name_path(&directory))? {
+            let found = String::from_utf8_lossy(&stored).trim().to_owned();
+            if found != node.as_str() {
+                return Err(DirectoryError::ForeignNode { path: directory, found });
+            }
+        }
+
         // A damaged cluster file must not make the node look empty. The hosts can be learned again.
         let path = cluster_file_path(&directory);
         let cluster_file = disk.read_file(&path)?.map(|bytes| serde_json::from_slice(&bytes));
@@ -62,7 +81,7 @@ impl JoinFiles {
             .transpose()
             .map_err(|error| DirectoryError::Damaged { path, detail: error.to_string() })?;
         let hosts = read_hosts(&*disk, &directory).unwrap_or_default();
-        Ok(JoinFiles { disk, directory, cluster_file, hosts, _lock: lock })
+        Ok(JoinFiles { disk, directory, node, cluster_file, hosts, _lock: lock })
     }
 
     pub(super) const fn cluster_file(&self) -> Option<&ClusterDocument> {
@@ -92,10 +111,27 @@ impl JoinFiles {
         let mut hosts = self.hosts.clone();
         hosts.retain(|_, known| known != host);
         hosts.insert(node.clone(), host.to_owned());
-        self.write(self.directory.join(HOSTS), &hosts)?;
+        self.write_hosts(&hosts)?;
         self.hosts = hosts;
         tracing::info!(%node, host, "recorded a node's address");
         Ok(())
+    }
+
+    /// Writes the hosts even to a full disk, because freeing space needs a node that reaches the coordinators.
+    fn write_hosts(&self, hosts: &Hosts) -> Result<(), DirectoryError> {
+        let (path, spare) = (self.directory.join(HOSTS), self.directory.join(SPARE));
+        let mut written = self.write(path.clone(), hosts);
+        if matches!(written, Err(DirectoryError::Disk(StoreError::Full { .. })))
+            && self.disk.remove(&spare).is_ok()
+        {
+            written = self.write(path, hosts);
+        }
+
+        if matches!(self.disk.read_file(&spare), Ok(None)) {
+            // If this fails, the next change of an address tries again.
+            let _ = self.disk.write_file(&spare, &vec![1; SPARE_BYTES]);
+        }
+        written
     }
 
     /// Takes a peer's cluster file.
@@ -112,6 +148,7 @@ impl JoinFiles {
     pub(super) fn set_cluster_file(&mut self, file: ClusterDocument) -> Result<(), DirectoryError> {
         assert!(self.cluster_file.is_none(), "invariant 11: a node never changes its cluster");
 
+        self.disk.write_file(&node_name_path(&self.directory), self.node.as_str().as_bytes())?;
         self.write(cluster_file_path(&self.directory), &file)?;
         self.cluster_file = Some(file);
         Ok(())

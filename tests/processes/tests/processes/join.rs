@@ -20,18 +20,7 @@ fn a_node_founds_a_cluster_on_fixed_ports_and_logs_without_blocking() -> Outcome
     std::fs::write(&secret, "the-secret-of-this-test")?;
     let node = |host: &str| {
         let mut command = Command::new(executable()?);
-        command.args([
-            "node",
-            "--parent-pipe",
-            "--node",
-            "a",
-            "--zone",
-            "eu.1",
-            "--join",
-            host,
-            "--bind",
-            host,
-        ]);
+        command.args(["node", "--parent-pipe", "--zone", "eu.1", "--join", host, "--bind", host]);
         command.args(["--set", "failure_timeout_ms=4321", "--secret-file"]).arg(&secret);
         command.arg("--data-dir").arg(directory.path().join("data"));
         command.env("PLINTH_MEMORY", "").env("PLINTH_CLUSTER_FILE", "").stdin(Stdio::piped());
@@ -44,13 +33,16 @@ fn a_node_founds_a_cluster_on_fixed_ports_and_logs_without_blocking() -> Outcome
     blocked.set_nonblocking(true)?;
     while blocked.write(&[0; 1024]).is_ok() {}
     blocked.set_nonblocking(false)?;
-    let mut first = Process::spawn(node("127.0.0.71")?.stderr(OwnedFd::from(blocked)))?;
+    let mut first =
+        Process::spawn(node("127.0.0.71")?.args(["--node", "a"]).stderr(OwnedFd::from(blocked)))?;
     eventually("a write", || {
         Ok(http.put("http://127.0.0.71:4000/v1/keys/a").body("1").send()?.error_for_status()?)
     })?;
     ensure!(first.stop_with(Signal::TERM)?.success());
 
-    // The node returns at another address.
+    // The node returns at another address, and keeps its name.
+    let renamed = node("127.0.0.72")?.args(["--node", "b"]).output()?;
+    ensure!(String::from_utf8_lossy(&renamed.stderr).contains("belongs to node a"), "{renamed:?}");
     let _second = Process::spawn(node("127.0.0.72")?.stderr(std::fs::File::create(&log)?))?;
     let get = |path: &str| http.get(format!("http://127.0.0.72:4000/v1/{path}"));
     ensure!(eventually("a read", || Ok(get("keys/a").send()?.error_for_status()?.text()?))? == "1");
