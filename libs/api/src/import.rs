@@ -10,8 +10,9 @@ use crate::Endpoint;
 use crate::coordinator::Begun;
 use crate::leases::Ttl;
 
-/// The highest revision that can be imported. It lies well within the first [era](Version::era_start).
-pub const REVISION_LIMIT: Version = Version(100_000_000_000_000);
+/// The highest revision that can be imported. It allows for a hundred [eras](Version::era_start), because the
+/// source may be a snapshot of Plinth.
+pub const REVISION_LIMIT: Version = Version(100_000_000_000_000_000);
 /// The most keys and leases in one batch.
 pub const BATCH_LIMIT: usize = 1_000;
 

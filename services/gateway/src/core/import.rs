@@ -74,9 +74,16 @@ pub(crate) async fn check_import(scoped: &Scoped<'_>, id: &str) -> Result<Versio
 
 /// Returns true if the latest import is known to be unfinished at `version`. A failed read counts as false.
 pub(crate) async fn has_unfinished_import(scoped: &Scoped<'_>, version: Version) -> bool {
-    let importer = Importer { scoped, id: "" };
-    let state = timeout(STATE_PATIENCE, importer.state(version)).await;
-    matches!(state, Ok(Ok(Some(State { is_finished: false, .. }))))
+    matches!(timeout(STATE_PATIENCE, unfinished_import(scoped, version)).await, Ok(Ok(Some(_))))
+}
+
+/// Returns the id of the latest import if it is unfinished at a recent version.
+pub(crate) async fn unfinished_import(
+    scoped: &Scoped<'_>,
+    version: Version,
+) -> Result<Option<String>, Failure> {
+    let state = Importer { scoped, id: "" }.state(version).await?;
+    Ok(state.filter(|state| !state.is_finished).map(|state| state.id))
 }
 
 async fn unchecked_importer<'a>(

@@ -20,6 +20,7 @@ use super::convert::{etcd_key_range, etcd_key_value, etcd_revision};
 use super::error::Error;
 use super::patience::patiently;
 use crate::core::engine::Scoped;
+use crate::core::import::unfinished_import;
 use crate::core::lease_ids::{etcd_lease_id, is_etcd_lease};
 use crate::core::reader::{At, PAGE_ROWS, Reader};
 
@@ -36,7 +37,7 @@ pub(super) async fn snapshot(
     call.admit(Effect::Read).await?.principal().may_copy_everything()?;
     let turn = Arc::clone(&call.server().snapshot_turn).lock_owned().await;
 
-    let version = patiently(|| async { Ok(authorize(&call).await?.read_version().await?) }).await?;
+    let version = patiently(|| choose_version(&call)).await?;
     // etcd lets a watch start at its compacted revision, and the file lacks the deletions of `version`.
     let revision = etcd_revision(version) + 1;
 
@@ -44,14 +45,13 @@ pub(super) async fn snapshot(
     let spool = Spool::new(&call, revision);
     let spool = Box::pin(copy_leases(&call, version, spool)).await?;
     let spool = Box::pin(copy_keys(&call, version, spool)).await?;
-    let mut encoder = spool.finish().await?;
+    let (mut encoder, disk) = spool.finish().await?;
 
     Ok(Box::pin(async_stream::try_stream! {
         let _turn = turn;
         while encoder.remaining_bytes() != Some(0) {
             patiently(|| authorize(&call)).await?;
-            let step = call.context().runtime().unblock(move || encoder.next_chunk().map(|chunk| (encoder, chunk)));
-            let (advanced, chunk) = step.await.map_err(|error| disk_error(&error))?;
+            let (advanced, chunk) = disk.run(move || encoder.next_chunk().map(|chunk| (encoder, chunk))).await?;
             encoder = advanced;
 
             if let Some(remaining_bytes) = encoder.remaining_bytes().filter(|_| !chunk.is_empty()) {
@@ -66,6 +66,20 @@ async fn authorize(call: &Call) -> Result<Scoped<'_>, Error> {
     let principal = call.authenticate().await?;
     principal.may_copy_everything()?;
     Ok(call.server().gateway.engine().scoped(principal))
+}
+
+async fn choose_version(call: &Call) -> Result<Version, Error> {
+    let scoped = authorize(call).await?;
+    let version = scoped.read_version().await?;
+
+    // Such a file would look valid, but lack keys and leases.
+    if let Some(id) = unfinished_import(&scoped, version).await? {
+        let message = format!(
+            "plinth: the import {id:?} has not finished; see `What a snapshot needs` in docs/export.md"
+        );
+        return Err(Status::new(Code::FailedPrecondition, message).into());
+    }
+    Ok(version)
 }
 
 async fn copy_keys(call: &Call, version: Version, mut spool: Spool) -> Result<Spool, Error> {
@@ -191,39 +205,53 @@ async fn read_system_rows(
     Ok(scoped.database().scan_rows(range, version, PAGE_ROWS, scoped.deadline()).await?)
 }
 
-/// A builder that works on other threads, and leaves the disk's reserve to the node's log and storages.
+/// A builder with its disk.
 struct Spool {
     builder: Builder,
-    runtime: Runtime,
-    directory: PathBuf,
+    disk: ScratchDisk,
 }
 
 impl Spool {
     fn new(call: &Call, revision: i64) -> Spool {
         let directory = scratch_directory(&call.server().gateway.config().directory);
         let scratch = Scratch { directory: directory.clone(), memory_bytes: SORT_BYTES };
-        Spool {
-            builder: Builder::new(revision, scratch),
-            runtime: call.context().runtime().clone(),
-            directory,
-        }
+        let disk =
+            ScratchDisk { runtime: call.context().runtime().clone(), directory, is_used: false };
+        Spool { builder: Builder::new(revision, scratch), disk }
     }
 
     async fn add(
-        mut self,
+        self,
         fill: impl FnOnce(&mut Builder) -> io::Result<()> + Send + 'static,
     ) -> Result<Spool, Error> {
-        let runtime = self.runtime.clone();
-        let added = runtime.unblock(move || {
-            fill(&mut self.builder)?;
-            self.check_free_space().map(|()| self)
-        });
-        added.await.map_err(|error| disk_error(&error))
+        let Spool { mut builder, disk } = self;
+        let builder = disk.run(move || fill(&mut builder).map(|()| builder)).await?;
+        Ok(Spool { disk: ScratchDisk { is_used: builder.uses_disk(), ..disk }, builder })
     }
 
-    async fn finish(self) -> Result<Encoder, Error> {
-        let Spool { builder, runtime, .. } = self;
-        runtime.unblock(move || builder.finish()).await.map_err(|error| disk_error(&error))
+    async fn finish(self) -> Result<(Encoder, ScratchDisk), Error> {
+        let Spool { builder, disk } = self;
+        Ok((disk.run(move || builder.finish()).await?, disk))
+    }
+}
+
+/// The disk of the temporary file, which the node's log and storages may share.
+#[derive(Clone)]
+struct ScratchDisk {
+    runtime: Runtime,
+    directory: PathBuf,
+    is_used: bool,
+}
+
+impl ScratchDisk {
+    /// Runs a step on another thread. Even one that only reads fails if space is short, so that the file is given up.
+    async fn run<T: Send + 'static>(
+        &self,
+        step: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> Result<T, Error> {
+        let disk = self.clone();
+        let result = self.runtime.unblock(move || disk.check_free_space().and_then(|()| step()));
+        result.await.map_err(|error| disk_error(&error))
     }
 
     fn check_free_space(&self) -> io::Result<()> {
@@ -232,7 +260,7 @@ impl Spool {
         // Stop well before the reserve, at which the node's shards would move away.
         let least =
             DiskSpace { free_bytes: space.free, total_bytes: space.total }.reserve() * 3 / 2;
-        if !self.builder.uses_disk() || space.free >= least {
+        if !self.is_used || space.free >= least {
             return Ok(());
         }
         let (directory, mib) = (self.directory.display(), least >> 20);

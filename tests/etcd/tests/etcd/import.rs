@@ -112,9 +112,9 @@ fn refuses_what_plinth_cannot_hold(plinth: &Plinth, etcd: &Etcd, import: &[&str]
     etcdctl.run(&["del", "--prefix", ""]).map(drop)
 }
 
-/// Also covers an etcd whose revision is far above a new cluster's version, which a real one needs years to reach.
+/// Also covers a revision in a later era, as in the snapshot of a cluster that has lost commits.
 fn an_abandoned_import_is_superseded(plinth: &Plinth, import: &[&str]) -> Outcome {
-    const REVISION: u64 = 70_000_000_000;
+    const REVISION: u64 = 2_000_070_000_000_000;
     let cluster = &plinth.cluster;
     let token = std::fs::read_to_string(cluster.directory().join("admin-token"))?;
     let post = |path: &str, body: &Value| {
@@ -139,6 +139,9 @@ fn an_abandoned_import_is_superseded(plinth: &Plinth, import: &[&str]) -> Outcom
 
     let etcdctl = etcdctl(&plinth.url())?;
     assert!(etcdctl.run(&["endpoint", "status"])?.contains("has not finished"));
+    let snapshot = cluster.directory().join("snapshot.db").display().to_string();
+    etcdctl
+        .fails(&["snapshot", "save", &snapshot], r#"the import "abandoned" has not finished"#)?;
     plinth.cli.fails(import, "plinth delete --prefix ''")?;
     plinth.cli.run(&["delete", "--prefix", ""])?;
     assert!(etcdctl.run(&["lease", "list"])?.starts_with("found 1 leases"));

@@ -57,7 +57,12 @@ fn a_snapshot_goes_to_etcd_and_back() -> Outcome {
         "user grant-role ann reader",
         "auth enable",
     ])?;
-    source.run(&["--user=root:secret", "snapshot", "save", &file])?;
+
+    // Only the file has this lease, which is too long for Plinth.
+    let root = source.with(&["--user=root:secret"]);
+    let granted = root.run(&["lease", "grant", "40000000"])?;
+    root.run(&["snapshot", "save", &file])?;
+    root.run(&["lease", "revoke", granted.split(' ').nth(1).unwrap()])?;
 
     plinth.cli.run(&["delete", "--prefix", ""])?;
     damaged_files_store_nothing(&plinth, &file)?;
@@ -70,7 +75,10 @@ fn a_snapshot_goes_to_etcd_and_back() -> Outcome {
     plinth.cli.run(&["users", "add", "ann"])?;
     eventually("a cluster with users gets no warning", || {
         let message = plinth.cli.fails(&["import", &file], "already has keys")?;
-        ensure!(!message.contains("warning"), "{message}");
+        ensure!(
+            !message.contains("open to anyone") && message.contains("leaving out 1 lease"),
+            "{message}"
+        );
         Ok(())
     })
 }

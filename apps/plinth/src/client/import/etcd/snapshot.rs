@@ -1,14 +1,17 @@
 //! A file of `etcdctl snapshot save` as the source of an import.
 
+use std::collections::BTreeSet;
 use std::io;
 
+use plinth_api::leases::Ttl;
 use plinth_etcd::KeyValue;
 use plinth_etcd_snapshot::{Accounts, LeaseRecord, Scratch, Snapshot};
 
 use super::source::{Source, SourceLease, Visitor};
 use crate::client::import::file::InputFile;
+use crate::client::progress::counted;
 use crate::connection::request::Refused;
-use crate::output::FAILURE;
+use crate::output::{FAILURE, note};
 
 const SORT_BYTES: usize = 16 << 20;
 
@@ -16,6 +19,7 @@ pub(super) struct SnapshotFile {
     snapshot: Snapshot,
     name: String,
     prefix: Vec<u8>,
+    omitted_leases: BTreeSet<i64>,
 }
 
 impl SnapshotFile {
@@ -25,11 +29,36 @@ impl SnapshotFile {
         let scratch = Scratch { directory: std::env::temp_dir(), memory_bytes: SORT_BYTES };
 
         let snapshot = file.into_seekable().and_then(|file| Snapshot::open(file, &scratch));
-        Ok(SnapshotFile {
-            snapshot: snapshot.map_err(|error| unreadable(&name, &error))?,
-            name,
-            prefix,
-        })
+        let snapshot = snapshot.map_err(|error| unreadable(&name, &error))?;
+
+        let mut source = SnapshotFile { snapshot, name, prefix, omitted_leases: BTreeSet::new() };
+        source.omit_unused_long_leases()?;
+        Ok(source)
+    }
+
+    /// Nobody can revoke a lease in a file, so one that Plinth cannot hold is an obstacle only if a selected key has it.
+    fn omit_unused_long_leases(&mut self) -> Result<(), Refused> {
+        let mut ids = BTreeSet::new();
+        self.leases(&mut |lease| {
+            ids.extend((lease.ttl.unsigned_abs() > Ttl::LONGEST).then_some(lease.id));
+            Ok(())
+        })?;
+        if ids.is_empty() {
+            return Ok(());
+        }
+
+        self.keys(&mut |(pair, _)| {
+            ids.remove(&pair.lease);
+            Ok(())
+        })?;
+        if !ids.is_empty() {
+            let (leases, limit) = (counted(ids.len() as u64, "lease"), Ttl::LONGEST);
+            note!(
+                "plinth: warning: leaving out {leases} with a TTL above {limit} s and no imported key"
+            );
+        }
+        self.omitted_leases = ids;
+        Ok(())
     }
 }
 
@@ -57,6 +86,9 @@ impl Source for SnapshotFile {
         let failed = |error: io::Error| unreadable(&self.name, &error);
         self.snapshot.leases().map_err(failed)?.try_for_each(|lease| {
             let LeaseRecord { id, ttl, remaining_ttl } = lease.map_err(failed)?;
+            if self.omitted_leases.contains(&id) {
+                return Ok(());
+            }
             visit(SourceLease {
                 id,
                 ttl,
