@@ -23,6 +23,15 @@ const TIMEOUT: Duration = Duration::from_millis(1_500);
 #[derive(Debug)]
 pub struct KeyReservation {
     _release: oneshot::Sender<()>,
+    is_granted: bool,
+}
+
+impl KeyReservation {
+    /// Returns true if every proxy has granted the reservation. It may have expired since.
+    #[must_use]
+    pub fn is_granted(&self) -> bool {
+        self.is_granted
+    }
 }
 
 impl Transaction {
@@ -63,18 +72,19 @@ impl Transaction {
                 (ReserveRequest { id, ranges, writes, is_paced }, ReleaseRequest { id });
 
             // The first proxy orders and paces the contenders. Otherwise two of them could each hold a proxy that the other needs.
-            if peers.call(first, &RESERVE, &request, None, TIMEOUT).await.is_ok() {
+            let mut is_granted = peers.call(first, &RESERVE, &request, None, TIMEOUT).await.is_ok();
+            if is_granted {
                 let request = ReserveRequest { is_paced: false, ..request };
-                join_all(
-                    others.iter().map(|it| async {
+                let replies =
+                    join_all(others.iter().map(|it| async {
                         peers.call(it, &RESERVE, &request, None, TIMEOUT).await
-                    }),
-                )
-                .await;
+                    }))
+                    .await;
+                is_granted = replies.iter().all(Result::is_ok);
             }
 
             // A request that has failed may still have been granted, so the keys are released in any case.
-            let _ = grant.send(());
+            let _ = grant.send(is_granted);
             let _ = released.await;
             join_all(
                 proxies
@@ -84,8 +94,9 @@ impl Transaction {
             .await;
         }));
 
-        let _ = tokio::time::timeout_at(self.deadline.at, granted).await;
-        Ok(KeyReservation { _release: release })
+        let is_granted =
+            matches!(tokio::time::timeout_at(self.deadline.at, granted).await, Ok(Ok(true)));
+        Ok(KeyReservation { _release: release, is_granted })
     }
 
     /// Makes the transaction conflict with the removal of a key that exists at its read version, but not with overwrites.

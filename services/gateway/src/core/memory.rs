@@ -221,9 +221,9 @@ impl Reservation {
         std::mem::replace(self, empty)
     }
 
-    /// Covers exactly the `bytes` of an encoded message. They are allocated already, so waiting would save nothing. If they
+    /// Covers exactly the `bytes` of a message. They are allocated already, so waiting would save nothing. If they
     /// exceed the budget, later requests wait instead.
-    fn settle(&mut self, bytes: usize) {
+    pub(crate) fn settle(&mut self, bytes: usize) {
         self.shrink_to(bytes);
         if bytes > self.bytes.max(self.budget.uncounted()) {
             self.budget.ledger().used += bytes - self.bytes;

@@ -149,6 +149,12 @@ fn a_range_may_be_larger_than_the_gateways_memory() -> Outcome {
             }
         };
         assert_refused(end, Code::OutOfRange, "mvcc: required revision has been compacted");
+
+        // Without a history, a delete could not return these values, so it must leave them.
+        let options = DeleteOptions::new().with_prefix().with_prev_key();
+        let refused = client.delete("large/", Some(options)).await.map(drop).unwrap_err();
+        assert!(refused.to_string().contains("too large to return"), "{refused}");
+        assert_eq!(client.get("large/", Some(all().with_count_only())).await?.count(), 46);
         Ok(())
     })
 }

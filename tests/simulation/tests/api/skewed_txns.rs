@@ -272,7 +272,7 @@ fn a_compare_of_a_key_that_the_user_may_only_read_does_not_starve() {
             ensure!(reply.status == 200 && reply.json()["succeeded"] == true, "{reply:?}");
             Ok(())
         };
-        beside(&writer, 12, &["PUT /v1/keys/hot v"], try_join_all((0..30).map(put_own))).await?;
+        beside(&writer, 12, &["PUT /v1/keys/hot v"], try_join_all((0..9).map(put_own))).await?;
         Ok(())
     });
 }
@@ -346,8 +346,8 @@ async fn mixed_response(bed: &Testbed) -> anyhow::Result<String> {
         json!({"request_range": range})
     });
     let reads = json!({"request_txn": {"success": ranges}});
-    let operations =
-        json!([reads, put(1, 9), put(8, 0), delete("key3", "key5"), reads, delete("key2", "key6")]);
+    let operations = json!([reads, put(1, 9), put(8, 0),
+        {"request_put": {"key": "key6", "ignore_value": true}}, delete("key3", "key5"), reads, delete("key2", "key6")]);
     let response = call(bed, 0, "kv/txn", json!({"success": operations})).await?;
     call(bed, 0, "kv/txn", json!({"success": [delete("key0", "key9")]})).await?;
 

@@ -59,8 +59,14 @@ impl<'a> Contender<'a> {
         }
     }
 
-    pub(super) fn stage(&self) -> Stage {
-        self.stage
+    /// Returns the stage of an attempt with this reservation.
+    pub(super) fn stage(&self, reservation: Option<&KeyReservation>) -> Stage {
+        // Without one, it must not conflict with more writes of the keys that it may only read than it has to.
+        if reservation.is_some_and(KeyReservation::is_granted) {
+            self.stage
+        } else {
+            self.stage.min(Stage::Contended)
+        }
     }
 
     /// Waits for the Txns that are already queued for the keys.

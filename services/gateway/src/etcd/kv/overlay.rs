@@ -11,7 +11,8 @@ use plinth_types::{Key, KeyRange, KeyRow, RangeSet, Row, Value, Version};
 pub(super) struct Overlay {
     /// The version of the commit. It matters only to puts.
     version: Version,
-    puts: BTreeMap<Key, (Value, Option<LeaseId>)>,
+    /// A put without a value keeps the stored one.
+    puts: BTreeMap<Key, (Option<Value>, Option<LeaseId>)>,
     deletes: RangeSet,
 }
 
@@ -20,7 +21,7 @@ impl Overlay {
         Overlay { version, ..Overlay::default() }
     }
 
-    pub(super) fn put(&mut self, key: Key, value: Value, lease: Option<LeaseId>) {
+    pub(super) fn put(&mut self, key: Key, value: Option<Value>, lease: Option<LeaseId>) {
         self.puts.insert(key, (value, lease));
     }
 
@@ -53,7 +54,12 @@ impl Overlay {
         let kept = stored.into_iter().filter(|it| !self.deletes.contains(&it.key));
         let mut rows: BTreeMap<Key, Row> = kept.map(|it| (it.key, it.row)).collect();
         for (key, (value, lease)) in self.puts.range::<Key, _>(range.bounds()) {
-            let row = Row::replacing(rows.get(key), value.clone(), self.version, *lease);
+            let previous = rows.get(key);
+            let mut row =
+                Row::replacing(previous, value.clone().unwrap_or_default(), self.version, *lease);
+            if let (None, Some(previous)) = (value, previous) {
+                (row.value, row.omitted_bytes) = (previous.value.clone(), previous.omitted_bytes);
+            }
             rows.insert(key.clone(), row);
         }
         let rows = rows.into_iter().map(|(key, row)| KeyRow { key, row });
@@ -79,7 +85,7 @@ mod tests {
         let mut overlay = Overlay::at(Version(9));
         overlay.delete(&KeyRange::new("b".into(), "c".into()));
         for key in ["c", "d", "z"] {
-            overlay.put(key.into(), "new".into(), Some(LeaseId(1)));
+            overlay.put(key.into(), Some("new".into()), Some(LeaseId(1)));
         }
         let stored =
             |key: &str| KeyRow { key: key.into(), row: Row::new("old".into(), Some(Version(5))) };

@@ -28,7 +28,7 @@ pub(super) struct DeferredRows {
 
 enum Action {
     Send(Box<Query>),
-    Put(Key, Value, Option<LeaseId>),
+    Put(Key, Option<Value>, Option<LeaseId>),
     Delete(KeyRange),
 }
 
@@ -55,8 +55,8 @@ impl DeferredRows {
         Ok(more)
     }
 
-    /// Shows a put to the later operations.
-    pub(super) fn put(&mut self, key: Key, value: Value, lease: Option<LeaseId>) {
+    /// Shows a put to the later operations. Without a value, it keeps the stored one.
+    pub(super) fn put(&mut self, key: Key, value: Option<Value>, lease: Option<LeaseId>) {
         self.overlay.put(key.clone(), value.clone(), lease);
         self.actions.push(Action::Put(key, value, lease));
     }

@@ -32,7 +32,7 @@ use super::selection::Selection;
 use super::steps::{Deletion, Delivery, Step};
 use crate::core::engine::Scoped;
 use crate::core::lease_ids::stored_lease_id;
-use crate::core::reader::{At, PAGE_ROWS, Reader};
+use crate::core::reader::{At, PAGE_ROWS, ROW_OVERHEAD, Reader};
 use crate::etcd::convert::{etcd_key_range, etcd_key_value, requested_version};
 use crate::etcd::error::Error;
 use crate::etcd::lease::requests::find_lease;
@@ -50,6 +50,10 @@ const KEPT_KEYS: usize = 128_000;
 const KEPT_BYTES: usize = 30 << 20;
 /// The history refers to longer values instead of copying them.
 const COPIED_VALUE_BYTES: usize = 2 << 10;
+/// A shorter history may expire while a large response is sent, in milliseconds.
+const SENDING_MS: u64 = 30_000;
+/// gRPC's limit on a message.
+const RESPONSE_BYTES: u64 = i32::MAX as u64;
 
 pub(super) struct Plan<'a, 'r> {
     scoped: &'a Scoped<'a>,
@@ -360,7 +364,13 @@ impl<'a, 'r> Plan<'a, 'r> {
         let ranges: RangeSet = deletions().map(|it| &it.range).collect();
 
         let stores_once = self.scoped.database().supports(Feature::VersionedValues);
-        let (at, mut keys, mut bytes) = (self.recent().await?, 0, 0);
+        let topology = self.scoped.topology().await?;
+        let parameters = &topology.live.config.parameters;
+        // The other half is left for concurrent changes.
+        let history_bytes =
+            if parameters.history_ms < SENDING_MS { 0 } else { parameters.history_bytes / 2 };
+
+        let (at, mut keys, mut bytes, mut all_bytes) = (self.recent().await?, 0, 0, 0);
         let mut unread = Vec::from_iter(ranges);
         while let Some(range) = unread.pop() {
             let page = self.reader.page(&range, at, PAGE_ROWS, false, false, 0).await?;
@@ -369,10 +379,14 @@ impl<'a, 'r> Plan<'a, 'r> {
             for it in page.rows {
                 let is_copied = !stores_once || it.row.value_bytes() <= COPIED_VALUE_BYTES;
                 bytes += it.key.0.len() + if is_copied { it.row.value_bytes() } else { 0 };
+                all_bytes += (ROW_OVERHEAD + it.key.0.len() + it.row.value_bytes()) as u64;
             }
 
-            if keys > KEPT_KEYS || bytes > KEPT_BYTES {
-                let message = "plinth: the deleted keys are too many to return; delete them in parts, or without prev_kv";
+            if keys > KEPT_KEYS
+                || bytes > KEPT_BYTES
+                || all_bytes > history_bytes.min(RESPONSE_BYTES)
+            {
+                let message = "plinth: the previous values are too large to return; delete the keys in parts, or without prev_kv";
                 return Err(Status::new(Code::ResourceExhausted, message).into());
             }
         }

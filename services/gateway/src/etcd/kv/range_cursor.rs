@@ -87,7 +87,7 @@ impl Cursor {
             let is_omitted = row.is_value_omitted() && !request.keys_only;
             let omitted_bytes = if is_omitted { row.value_bytes() } else { 0 };
             let mut kv = etcd_key_value(key, row);
-            // The overlay's rows always come with their values.
+            // The overlay's rows come with their values.
             if request.keys_only && !with_values {
                 kv.value = Bytes::new();
             }

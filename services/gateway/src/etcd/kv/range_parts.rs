@@ -84,7 +84,12 @@ impl Remainder {
                     Ok((page, memory))
                 }
                 Remainder::Sorted(sorter) => {
-                    Ok((sorter.next(scoped, source, with_values).await?, scoped.reserve(0).await?))
+                    let part = sorter.next(scoped, source, with_values).await?;
+
+                    // The part counts against the sorter's budget, so that a client that stalls is noticed when others wait for that.
+                    let mut memory = scoped.reserve(0).await?;
+                    memory.settle(part.iter().map(|it| size(&it.kv)).sum());
+                    Ok((part, memory))
                 }
             }
         })

@@ -17,7 +17,6 @@ use super::selection::{Selection, size};
 use crate::core::engine::Scoped;
 use crate::core::memory::Reservation;
 use crate::core::reader::{At, ROW_OVERHEAD, Reader};
-use crate::etcd::convert::etcd_key_value;
 use crate::etcd::error::Error;
 use crate::etcd::patience::patiently;
 
@@ -176,11 +175,13 @@ async fn with_value(scoped: &Scoped<'_>, entry: Entry, at: At) -> Result<Entry, 
         return Ok(entry);
     }
 
-    let range = KeyRange::single(&Key(entry.kv.key));
+    let range = KeyRange::single(&Key(entry.kv.key.clone()));
     let options = RowOptions { limit: 1, ..RowOptions::default() };
     let read = || async {
         Ok(scoped.database().rows_as_of(&range, at.version(), options, scoped.deadline()).await?)
     };
-    let KeyRow { key, row } = patiently(read).await?.rows.pop().ok_or(Status::CORRUPT)?;
-    Ok(Entry { kv: etcd_key_value(key, row), omitted_bytes: 0 })
+    let KeyRow { row, .. } = patiently(read).await?.rows.pop().ok_or(Status::CORRUPT)?;
+
+    // The Txn's own put may have changed the header.
+    Ok(Entry { kv: KeyValue { value: row.value.0, ..entry.kv }, omitted_bytes: 0 })
 }

@@ -8,7 +8,7 @@ use plinth_etcd::{
     DeleteRangeResponse, KeyValue, PutResponse, RangeRequest, RangeResponse, Response, ResponseOp,
     SortTarget, TxnResponse,
 };
-use plinth_types::{Key, KeyRange, Version};
+use plinth_types::{Key, KeyRange, Value, Version};
 
 use super::lookahead::KeyBatch;
 use super::overlay::Overlay;
@@ -79,10 +79,14 @@ impl<'a> Results<'a> {
     ) -> Result<(TxnResponse, Rows), Error> {
         // No rows stay in memory, because responses that hold some while they wait for more could block each other.
         for step in &mut steps {
-            if let Step::Range { past: Some(found), .. } | Step::Delete(Deletion { found, .. }) =
-                step
-            {
-                found.kvs = Vec::new();
+            match step {
+                Step::Range { past: Some(found), .. } | Step::Delete(Deletion { found, .. }) => {
+                    found.kvs = Vec::new()
+                }
+                Step::Put { request, value, .. } if request.ignore_value => {
+                    *value = Value::default()
+                }
+                _ => {}
             }
         }
         (self.delivery, self.reader) = (Delivery::InPieces, Reader::new(self.scoped).await?);
@@ -108,7 +112,7 @@ impl<'a> Results<'a> {
                     let key = Key(request.key.clone());
                     let query = request.prev_kv.then(|| previous(KeyRange::single(&key)));
                     rows.add_operation(scoped, query).await?;
-                    rows.put(key, value, lease);
+                    rows.put(key, (!request.ignore_value).then_some(value), lease);
                 }
                 (Step::Delete(Deletion { request, range, .. }), _) => {
                     let query = request.prev_kv.then(|| previous(range.clone()));
@@ -160,7 +164,7 @@ impl<'a> Results<'a> {
                         prev_kv = Box::pin(self.read_previous(key())).await?;
                     }
                     if index < last_reader {
-                        overlay.put(key(), value.clone(), *lease);
+                        overlay.put(key(), (!request.ignore_value).then(|| value.clone()), *lease);
                     }
                     current = after;
                     Response::Put(PutResponse { header: header(after), prev_kv })

@@ -88,7 +88,7 @@ async fn decide<'a, 'r>(
         let transaction = contender.begin(deadline);
         let reservation = contender.reserve(&transaction, request).await?;
 
-        let (stage, mut has_lost) = (contender.stage(), false);
+        let (stage, mut has_lost) = (contender.stage(reservation.as_ref()), false);
         let mut result = Plan::new(scoped, transaction.clone(), request, stage, delivery).await;
         // The commit has time of its own, since one that is cut short has an unknown outcome.
         if result.as_ref().is_ok_and(Plan::writes)
