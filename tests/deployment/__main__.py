@@ -25,8 +25,7 @@ def run_trials(deployment: Processes | Release, names: list[str]) -> None:
         print(f"started in {time.monotonic() - began:.0f} s")
         try:
             trials = ChartTrials(deployment) if isinstance(deployment, Release) else Trials(deployment, False)
-            for name in names:
-                trials.run(name)
+            trials.run(names)
         except Exception:
             with contextlib.suppress(CheckError):
                 print(deployment.plinth("status"))

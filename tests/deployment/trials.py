@@ -49,21 +49,32 @@ class Trials:
 
     def __init__(self, deployment: Deployment, checks_speed: bool) -> None:
         self._deployment, self._checks_speed = deployment, checks_speed
+        self._restart_pause = 0.0
         self._ledger = Ledger()
         asyncio.run(self._ledger.fill(deployment.endpoints()))
 
-    def run(self, name: str) -> None:
+    def run(self, names: list[str]) -> None:
+        for name in names:
+            self._run_one(name)
+
+        # This comes last, so that a busy machine still gets the other results.
+        if self._checks_speed:
+            require(
+                self._restart_pause <= MAX_PAUSE_SECONDS, f"a restart paused commits for {self._restart_pause:.2f} s"
+            )
+
+    def _run_one(self, name: str) -> None:
         began = time.monotonic()
         print(name)
         getattr(self, name)()
 
         asyncio.run(self._ledger.verify(self._deployment.endpoints()))
         self._await_health()
-        print(f"  passed in {time.monotonic() - began:.0f} s, with all {len(self._ledger)} acknowledged writes")
+        print(f"  ended after {time.monotonic() - began:.0f} s, with all {len(self._ledger)} acknowledged writes")
 
     def restart(self) -> None:
-        pause = self._under_load(self._deployment.restart_in_turn).longest_pause
-        require(pause <= MAX_PAUSE_SECONDS or not self._checks_speed, f"commits paused for {pause:.2f} s")
+        load = self._under_load(self._deployment.restart_in_turn)
+        self._restart_pause = max(self._restart_pause, load.longest_pause)
 
     def volumes(self) -> None:
         def replace_all() -> None:
