@@ -142,9 +142,13 @@ class ChartTrials(Trials):
 
     def scale(self) -> None:
         def resize() -> None:
-            # The second time, the removed nodes return with their old volumes.
-            for replicas in (5, 3, 5):
-                self._resize(replicas)
+            self._resize(5)
+            self._occupy_last_nodes()
+            self._resize(3)
+
+            # The removed nodes return with their old volumes.
+            self._resize(5)
+            self._occupy_last_nodes()
             self._release.roll_back()
             self._require_nodes(previous_replicas=5)
 
@@ -196,6 +200,12 @@ class ChartTrials(Trials):
 
         require(self._release.container_ids(staying) == before, "scaling has restarted a pod")
         self._require_nodes(previous)
+
+    def _occupy_last_nodes(self) -> None:
+        """Moves all copies and coordinators to the last three nodes. So little data would not move by itself."""
+        names = [f"{NAME}-{node}" for node in range(self._release.replicas)]
+        for kept in (names[-3:], names):
+            self._release.plinth("nodes", "keep", ",".join(kept), "--wait", "--timeout=200")
 
     def _require_nodes(self, previous_replicas: int) -> None:
         nodes = json.loads(self._release.plinth("nodes", "--json"))
