@@ -8,6 +8,11 @@ use plinth_service::{Context, KnownCoordinators};
 use plinth_types::Epoch;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::time::Instant;
+
+/// How long the appointing leader is called first. It may be removed from the group later, and would then go on responding
+/// with a list of nodes that no foreman updates.
+const LEADER_PREFERENCE: Duration = Duration::from_secs(3);
 
 /// The coordinators. Any of them answers for the group, or says that it can't.
 pub(crate) struct Coordinators {
@@ -15,6 +20,7 @@ pub(crate) struct Coordinators {
     known: KnownCoordinators,
     /// The leader that made the appointment. It comes first, since any other may be down and cost a timeout.
     leader: Option<Target>,
+    appointed_at: Instant,
     /// The one that answered last.
     favourite: AtomicUsize,
 }
@@ -25,7 +31,13 @@ impl Coordinators {
         known: KnownCoordinators,
         leader: Option<Target>,
     ) -> Coordinators {
-        Coordinators { context, known, leader, favourite: AtomicUsize::new(0) }
+        Coordinators {
+            context,
+            known,
+            leader,
+            appointed_at: Instant::now(),
+            favourite: AtomicUsize::new(0),
+        }
     }
 
     /// Asks one coordinator after the other, beginning with the one that answered last, each within
@@ -43,10 +55,18 @@ impl Coordinators {
     ) -> Result<Resp, CallError> {
         let first = self.favourite.load(Ordering::Relaxed);
         let mut last = CallError::Request("no coordinator is known".to_owned());
-        let targets = self.known.targets_after(self.leader.clone());
+
+        // Positions stay the same when the preference ends, because `favourite` is one of them.
+        let leader =
+            self.leader.clone().filter(|_| self.appointed_at.elapsed() < LEADER_PREFERENCE);
+        let mut targets = vec![leader.clone()];
+        targets.extend(
+            self.known.targets().into_iter().map(|it| (leader.as_ref() != Some(&it)).then_some(it)),
+        );
+
         for offset in 0..targets.len() {
             let index = (first + offset) % targets.len();
-            let Some(target) = targets.get(index) else { continue };
+            let Some(Some(target)) = targets.get(index) else { continue };
             let answer =
                 self.context.peers().call(target, &endpoint, request, Some(epoch), limit).await;
             match answer {
