@@ -217,7 +217,8 @@ impl Rounds<'_> {
             Err(failure) => return self.waiting_for(&failure.0.detail, &[]),
         };
 
-        // Try each peer in turn.
+        // Try each peer in turn. Only the leader can admit, so the others' errors matter only if all fail.
+        let mut obstacle = None;
         let request = JoinRequest { group, member: founder.env().as_member(raft_id) };
         for (service, addresses) in founder.env().contacts.everybody() {
             if service == *founder.env().context.service() {
@@ -237,9 +238,13 @@ impl Rounds<'_> {
                         );
                         return sleep(JOIN_PAUSE).await;
                     }
-                    Err(error) => self.waiting_for(&format!("{service} to admit it: {error}"), &[]),
+                    Err(error) => obstacle = Some(format!("{service} to admit it: {error}")),
                 }
             }
+        }
+
+        if let Some(obstacle) = obstacle {
+            self.waiting_for(&obstacle, &[]);
         }
     }
 
