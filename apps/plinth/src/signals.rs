@@ -1,10 +1,14 @@
 //! Termination signals.
 
+use std::io::{self, IsTerminal as _, Write as _};
+
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
+use crate::output::FAILURE;
+
 /// Asks for a stop at SIGINT, SIGTERM and SIGHUP.
-pub(crate) fn stop_on_signals(stop: watch::Sender<bool>) -> std::io::Result<()> {
+pub(crate) fn stop_on_signals(stop: watch::Sender<bool>) -> io::Result<()> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut hangup = signal(SignalKind::hangup())?;
@@ -23,4 +27,30 @@ pub(crate) fn stop_on_signals(stop: watch::Sender<bool>) -> std::io::Result<()> 
         }
     });
     Ok(())
+}
+
+/// At SIGINT or SIGTERM, prints the error that `clean_up` returns and exits, even if the main thread is blocked. SIGHUP
+/// is left alone, so that `nohup` works.
+pub(crate) fn on_interrupt(clean_up: impl FnOnce() -> String + Send + 'static) {
+    let wait = || -> io::Result<()> {
+        tokio::runtime::Builder::new_current_thread().enable_io().build()?.block_on(async {
+            let mut interrupt = signal(SignalKind::interrupt())?;
+            let mut terminate = signal(SignalKind::terminate())?;
+            tokio::select! {
+                biased;
+                _ = interrupt.recv() => Ok(()),
+                _ = terminate.recv() => Ok(()),
+            }
+        })
+    };
+    std::thread::spawn(move || {
+        if wait().is_ok() {
+            let message = clean_up();
+            // Keep the lock, or the main thread could draw over the message.
+            let mut stderr = io::stderr().lock();
+            let erase = if stderr.is_terminal() { "\r\x1b[K" } else { "" };
+            let _ = writeln!(stderr, "{erase}error: {message}");
+            std::process::exit(FAILURE.into());
+        }
+    });
 }

@@ -24,10 +24,11 @@ use self::file::InputFile;
 use self::leases::SharedLeases;
 use self::pipeline::{BatchFailure, Pipeline};
 use super::keys::{Stop, bytes_of};
-use super::progress::{Progress, Totals, counted, on_interrupt};
+use super::progress::{Progress, Totals, counted};
 use crate::cli::{ImportArgs, ImportFormat};
 use crate::connection::request::{GatewayPool, Refused};
 use crate::output::{FAILURE, USAGE, note, say};
+use crate::signals::on_interrupt;
 
 /// The most invalid records that a dry run lists.
 const LISTED_ERRORS: u64 = 20;

@@ -1,13 +1,12 @@
-//! Progress, summaries and interruption of exports and imports.
+//! Progress and summaries of exports and imports.
 
-use std::io::{self, IsTerminal as _, Write as _};
+use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use plinth_dump::Record;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
-use crate::output::{FAILURE, progress_line, redraw, size};
+use crate::output::{progress_line, redraw, size};
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -67,30 +66,4 @@ impl Drop for Progress {
             redraw("");
         }
     }
-}
-
-/// At SIGINT or SIGTERM, prints the error that `clean_up` returns and exits, even if the main thread is blocked. SIGHUP
-/// is left alone, so that `nohup` works.
-pub(super) fn on_interrupt(clean_up: impl FnOnce() -> String + Send + 'static) {
-    let wait = || -> io::Result<()> {
-        tokio::runtime::Builder::new_current_thread().enable_io().build()?.block_on(async {
-            let mut interrupt = signal(SignalKind::interrupt())?;
-            let mut terminate = signal(SignalKind::terminate())?;
-            tokio::select! {
-                biased;
-                _ = interrupt.recv() => Ok(()),
-                _ = terminate.recv() => Ok(()),
-            }
-        })
-    };
-    std::thread::spawn(move || {
-        if wait().is_ok() {
-            let message = clean_up();
-            // Keep the lock, or the main thread could draw over the message.
-            let mut stderr = io::stderr().lock();
-            let erase = if stderr.is_terminal() { "\r\x1b[K" } else { "" };
-            let _ = writeln!(stderr, "{erase}error: {message}");
-            std::process::exit(FAILURE.into());
-        }
-    });
 }

@@ -25,6 +25,7 @@ use super::change::CHANGE;
 use crate::cli::{AskArgs, KeepArgs};
 use crate::connection::request::{ANSWER, Failed, Refused, Sent, exchange, failed};
 use crate::output::{FAILURE, USAGE, note, say};
+use crate::signals::on_interrupt;
 
 /// The pause between two surveys while the command waits.
 const POLL: Duration = Duration::from_millis(500);
@@ -53,6 +54,9 @@ pub(crate) fn keep(args: &AskArgs, flags: &KeepArgs) -> ExitCode {
         Ok(goal) => goal,
         Err(reason) => return failed((USAGE, reason)),
     };
+
+    // A container's first process ignores SIGTERM by default. A cancelled job would then work against its successor.
+    on_interrupt(|| "interrupted; repeat the command to continue".to_owned());
 
     let mut report = Report::default();
     let result = converge(args, flags, &goal, &mut report);

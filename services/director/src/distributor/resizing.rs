@@ -14,7 +14,8 @@ pub(super) struct Resizing {
 
 impl Resizing {
     /// Returns the next configuration and its description, once the same sizes have been due for [`RESIZE_AFTER`]. Nodes
-    /// that are added together then cause one recovery. Without `may_end_epoch`, only the config team changes.
+    /// that are added together then cause one recovery. Without `may_end_epoch`, only the config team changes, unless
+    /// the data is due more copies: those are worth a slow recovery.
     pub(super) fn next(
         &mut self,
         recorded: &Recorded,
@@ -26,7 +27,7 @@ impl Resizing {
         let mut due = recorded.resized(&nodes.supply);
         self.pending.take_if(|(pending, _)| *pending != due);
         let (_, since) = self.pending.get_or_insert_with(|| (due.clone(), now));
-        if !may_end_epoch {
+        if !may_end_epoch && due.replication == current.replication {
             due = Parameters { config_team: due.config_team, ..current.clone() };
         }
         if due == *current || now - *since < RESIZE_AFTER {
@@ -54,6 +55,15 @@ mod tests {
         let report = |name: String| node(&name, &name, &kinds);
         let reports: Vec<NodeReport> = (1..=count).map(|n| report(format!("node-{n}"))).collect();
         reports.iter().collect()
+    }
+
+    #[test]
+    fn full_logs_do_not_delay_more_copies() {
+        let recorded = recorded().with_parameters(Parameters::of_new_cluster().founded_on(1));
+        let (mut resizing, began) = (Resizing::default(), Instant::now());
+        let mut next = |now| resizing.next(&recorded, &reporting(3), false, now);
+        assert!(next(began).is_none());
+        assert_eq!(next(began + RESIZE_AFTER).unwrap().1.parameters, Parameters::of_new_cluster());
     }
 
     #[test]

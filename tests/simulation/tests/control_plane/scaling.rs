@@ -236,7 +236,7 @@ fn cluster_grows_one_node_at_a_time() {
         });
         assert!(status.health == "ready" && status.notices.is_empty(), "{status:?}");
         assert!(health.healthy, "{health:?}");
-        assert_eq!(health.may_lose_for_data, Some(kept.len() as u32 - 1));
+        assert_eq!(health.census.expect("a census").write_nodes as usize, kept.len());
     }
     trial.assert_copies_on(&[1, 2, 3]);
     trial.assert_ledger_without_founder();

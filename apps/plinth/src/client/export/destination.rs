@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use tempfile::NamedTempFile;
 
-use crate::client::progress::on_interrupt;
+use crate::signals::on_interrupt;
 
 pub(super) enum Destination {
     /// Standard output, a pipe or a device.

@@ -29,10 +29,11 @@ use self::source::{Source, SourceLease};
 use super::file::InputFile;
 use crate::cli::ImportArgs;
 use crate::client::keys::{Stop, bytes_of};
-use crate::client::progress::{Progress, Totals, counted, on_interrupt};
+use crate::client::progress::{Progress, Totals, counted};
 use crate::client::transaction::new_name;
 use crate::connection::request::{GatewayPool, Refused, Sent};
 use crate::output::{FAILURE, USAGE, note, say};
+use crate::signals::on_interrupt;
 
 const BATCH_BYTES: usize = 1 << 20;
 /// Leases are asked for one by one, and the first one's remaining time grows stale until the batch is committed.

@@ -154,7 +154,7 @@ impl Goal {
         } else if count < parameters.replication as usize {
             let copies = parameters.replication;
             format!(
-                "replication is {copies}; keep more nodes, or run `plinth config set replication={count}`"
+                "replication is {copies}; keep more nodes, or run `plinth config set replication={count}`, which stays until you set automatic_replication=1"
             )
         } else if is_team_fixed
             && (count < team || team < TOLERANT_GROUP && self.moves_config_team(survey))
