@@ -12,7 +12,7 @@
 //! | it is removed | 11 | 11 | 4 |
 //! | another one joins | 12 | 12 | 6 |
 //!
-//! Only a cluster that is [founded on](Parameters::founded_on) one or two nodes has fewer than three copies, logs and members
+//! Only a cluster that is [founded on](Parameters::founded_on) one node has fewer than three copies, logs and members
 //! of the config team. They never shrink below three again, and `replication` does not shrink at all.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,23 +53,19 @@ fn team<'a>(zones: impl Iterator<Item = &'a Zone>, spare: u32) -> u32 {
 /// Values of `replication`, `logs`, `commit_proxies` and `config_team`.
 type Sizes = [u32; 4];
 
-/// Returns the sizes for up to [`FULL_SIZE`] nodes.
-fn small(nodes: u64) -> Sizes {
-    match nodes {
-        0 | 1 => [1, 1, 1, 1],
-        // A config team of two would need both of its members.
-        2 => [2, 2, 1, 1],
-        _ => [FULL_SIZE, FULL_SIZE, 1, SMALL_TEAM],
-    }
-}
+/// The sizes of a cluster that is founded on one node.
+const SINGLE: Sizes = [1; 4];
 
 /// Returns the smallest sizes for the nodes that report.
 fn least(supply: &Supply) -> Sizes {
-    let hosts = [ServiceKind::Storage, ServiceKind::Log].map(|kind| supply.nodes(kind));
-    let sizes @ [replication, ..] = small(hosts[0].min(hosts[1]));
-    if hosts.iter().all(|count| *count < u64::from(FULL_SIZE)) {
-        return sizes;
-    }
+    // A second node changes nothing. A config team of two needs both members and cannot shrink again, and with a team of one,
+    // a second copy of the data would not save the last commits.
+    let has_hosts = |kind| supply.nodes(kind) >= u64::from(FULL_SIZE);
+    let replication = match (has_hosts(ServiceKind::Storage), has_hosts(ServiceKind::Log)) {
+        (true, true) => FULL_SIZE,
+        (false, false) => return SINGLE,
+        _ => 1,
+    };
 
     // Workers that were started by hand do not count: after a failure, a foreman must be able to make up the number.
     let makers = |kind| supply.0.iter().filter(|node| node.makes.contains(&kind)).count();
@@ -96,16 +92,15 @@ impl Parameters {
         }
     }
 
-    /// Adapts the automatic sizes to the number of a new cluster's initial nodes, so that one or two nodes keep one copy
-    /// each. Reports cannot decide this, because a node of a larger cluster may be late.
+    /// Adapts the automatic sizes to the number of a new cluster's initial nodes, so that a single node keeps one copy.
+    /// Reports cannot decide this, because a node of a larger cluster may be late.
     #[must_use]
     pub fn founded_on(&self, nodes: usize) -> Parameters {
-        let sizes = small(nodes as u64);
         let asks_for_copies = self.automatic_replication == 0 && self.replication >= FULL_SIZE;
-        if nodes >= FULL_SIZE as usize || asks_for_copies {
-            return self.bounded(sizes, [u32::MAX; 4]);
+        if nodes > 1 || asks_for_copies {
+            return self.bounded([FULL_SIZE, FULL_SIZE, 1, SMALL_TEAM], [u32::MAX; 4]);
         }
-        self.bounded(sizes, sizes)
+        self.bounded(SINGLE, SINGLE)
     }
 
     /// Returns these parameters with the automatic sizes that suit a cluster of exactly these nodes.

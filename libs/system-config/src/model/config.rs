@@ -188,7 +188,7 @@ pub struct Parameters {
     /// 1 if `config_team` follows the number of nodes, as in a new cluster. Setting `config_team` makes this 0. Left out if 0.
     #[serde(skip_serializing_if = "is_zero")]
     pub automatic_config_team: u32,
-    /// 1 if `replication` grows with the number of nodes up to 3, as in a new cluster. It never shrinks. Setting
+    /// 1 if `replication` grows to 3 once three nodes run, as in a new cluster. It never shrinks. Setting
     /// `replication` makes this 0. Left out if 0.
     #[serde(skip_serializing_if = "is_zero")]
     pub automatic_replication: u32,

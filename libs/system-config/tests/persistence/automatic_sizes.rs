@@ -122,29 +122,26 @@ fn existing_cluster_keeps_its_sizes_and_needs_level_12_to_change_that() {
 }
 
 #[test]
-fn small_cluster_keeps_one_copy_per_node_and_only_grows() {
+fn single_node_keeps_one_copy_until_there_are_three() {
     let copies = |it: &Parameters| [it.replication, it.logs, it.config_team];
     let new = Parameters::of_new_cluster;
     let fixed = |replication| Parameters { replication, automatic_replication: 0, ..new() };
     let one_log = Parameters { automatic_logs: 0, ..new().founded_on(1) };
 
-    // The sizes with one, two and three nodes, whether the cluster is founded on them or grows to them.
-    for (settings, expected) in [
-        (new(), [[1, 1, 1], [2, 2, 1], [3, 3, 3]]),
-        (new().founded_on(1), [[1, 1, 1], [2, 2, 1], [3, 3, 3]]),
-        (fixed(1), [[1, 1, 1], [1, 2, 1], [1, 3, 3]]),
-        (fixed(3), [[3, 3, 3]; 3]),
-        (one_log, [[1, 1, 1], [1, 1, 1], [1, 1, 3]]),
-        (Parameters::default(), [[3, 3, 3]; 3]),
+    for (settings, alone, grown) in [
+        (new(), [1, 1, 1], [3, 3, 3]),
+        (new().founded_on(1), [1, 1, 1], [3, 3, 3]),
+        (fixed(1), [1, 1, 1], [1, 3, 3]),
+        (fixed(3), [3, 3, 3], [3, 3, 3]),
+        (one_log, [1, 1, 1], [1, 1, 3]),
+        (Parameters::default(), [3, 3, 3], [3, 3, 3]),
     ] {
-        let mut recorded = cluster(1).with_parameters(settings.founded_on(1));
-        for (count, expected) in (1..).zip(expected) {
-            let founded = settings.founded_on(count as usize).sized_for(&nodes(1));
-            assert_eq!(copies(&founded), expected, "{settings:?} founded on {count}");
+        let mut recorded = cluster(1).with_parameters(settings.founded_on(1).sized_for(&nodes(1)));
+        for (count, expected) in [(1, alone), (2, alone), (3, grown), (1, grown)] {
             recorded.config.parameters = recorded.resized(&nodes(count));
-            assert_eq!(recorded.config.parameters, founded, "grown to {count}");
-            assert_eq!(recorded.resized(&nodes(1)), founded, "failures among {count}");
+            assert_eq!(copies(&recorded.config.parameters), expected, "{count} of {settings:?}");
         }
+        assert_eq!(copies(&settings.founded_on(2).sized_for(&nodes(1))), grown, "{settings:?}");
     }
 }
 

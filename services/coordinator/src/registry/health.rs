@@ -220,13 +220,6 @@ pub(crate) fn assess(inputs: &HealthInputs<'_>) -> ClusterHealth {
     let data = inputs.data(&config.layout, &mut reasons);
     for group in &data {
         let living: usize = group.living.values().sum();
-        // Two nodes keep two copies of the data, but have a config team of one.
-        let is_config_team = group.name == "storages of tag 0";
-        let copies = if is_config_team {
-            copies.min(config.parameters.config_team as usize)
-        } else {
-            copies
-        };
         if living < copies {
             reasons.push(format!("only {living} of {copies} {} are running", group.name));
         }

@@ -359,16 +359,6 @@ fn wanted(view: &View<'_>) -> Option<Step> {
     };
     let (places, why) = lost.or_else(short).or_else(to_go).or_else(crowded)?;
     let site = view.best_site(&places)?;
-
-    // The teams of a small cluster grow at different times, which must not leave a node with a storage for each.
-    if let [(tag, None)] = places[..]
-        && view.recorded.config.parameters.automatic_replication != 0
-        && !view.has_copy(&site, &places)
-        && members.iter().any(|(store, it)| it.node == site && view.damage(*store).is_none())
-    {
-        return placement::extend_team(view, tag, &site);
-    }
-
     match view.blank_storage(&site) {
         Some((store, service)) => {
             let change = Change::Join { store, service, places, why };

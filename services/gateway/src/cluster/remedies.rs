@@ -103,10 +103,13 @@ impl Inventory<'_> {
         let nodes = self.usable().filter(|it| it.kinds.contains(&ServiceKind::Storage)).count();
         (replication == 1 && nodes > 1).then(|| {
             let cause = format!("the cluster has {nodes} nodes but keeps one copy of its data");
-            let copies = nodes.min(TOLERANT_GROUP);
-            let action = format!("if this persists, run `plinth config set replication={copies}`");
+            let action = if nodes < TOLERANT_GROUP {
+                "start a third node"
+            } else {
+                "if this persists, run `plinth config set replication=3`"
+            };
             let effect = Some("the loss of one disk loses data".to_owned());
-            Finding { effect, ..notice("single_copy", cause, Some(action)) }
+            Finding { effect, ..notice("single_copy", cause, Some(action.to_owned())) }
         })
     }
 

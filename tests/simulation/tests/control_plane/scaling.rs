@@ -234,9 +234,10 @@ fn cluster_grows_one_node_at_a_time() {
         let (status, health) = trial.testbed.as_user(&node(1), async |gateway| {
             (gateway.status().await.expect("a status"), gateway.ask(&HEALTH).await.expect("health"))
         });
-        assert!(status.health == "ready" && status.notices.is_empty(), "{status:?}");
+        let is_noticed = status.notices.iter().any(|notice| notice.kind == "single_copy");
+        assert!(status.health == "ready" && is_noticed == (kept.len() == 2), "{status:?}");
         assert!(health.healthy, "{health:?}");
-        assert_eq!(health.census.expect("a census").write_nodes as usize, kept.len());
+        assert_eq!(health.may_lose_for_data, Some(if kept.len() == 3 { 2 } else { 0 }));
     }
     trial.assert_copies_on(&[1, 2, 3]);
     trial.assert_ledger_without_founder();

@@ -202,12 +202,6 @@ pub(super) fn repair(view: &View<'_>) -> Option<Step> {
     })
 }
 
-/// Returns the step that gives a team's missing copy to the storage that a node already has.
-pub(super) fn extend_team(view: &View<'_>, tag: Tag, node: &NodeId) -> Option<Step> {
-    let team = view.teams().find(|team| team.tag == tag)?;
-    view.join(view.missing(team)?, node)
-}
-
 /// Starts an ordered move, or withdraws one whose destination is gone.
 pub(super) fn start_move(view: &View<'_>) -> Option<Step> {
     let sharding = &view.recorded.config.sharding;

@@ -123,7 +123,7 @@ fn unsafe_goals_are_refused_before_any_change() {
         ("nodes=abcd members=abc", "abcx", "cannot remove d: the cluster does not know x"),
         ("nodes=abc members=abc", "a", "cannot remove b, c: the configuration cannot move"),
         ("nodes=ab members=a", "b", "cannot remove a: the configuration cannot move"),
-        ("nodes=ab members=a data=ab", "a", "cannot remove b: replication is 2"),
+        ("nodes=ab members=a data=ab", "a", "cannot remove b: replication is 3"),
         ("nodes=abcd members=a fixed", "bcd", "cannot remove a: config_team is fixed at 1"),
         ("nodes=abcd members=abc bare=d", "abd", "cannot place 3 coordinators: restart 1 of d"),
     ] {
