@@ -35,6 +35,8 @@ impl<'a> Placement<'a> {
         {
             let due =
                 recorded.resized(&Supply(self.reports.iter().map(NodeReport::supply).collect()));
+            // A second node gets its copy only once a third runs, and must not pass before that.
+            let due = due.founded_on(TOLERANT_TEAM as usize);
             recorded.current_teams().try_for_each(|team| self.check_team(team, &due))?;
         }
         Ok(())
