@@ -30,15 +30,13 @@ use foldhash::quality::RandomState;
 use plinth_store::{Batch, Change, Direction, ScanLimit, Scanned, StoreError, Table};
 
 pub(crate) use self::pages::Bounds;
-use self::pages::{Overlap, Pages, is_cacheable};
+use self::pages::{Edit, Overlap, Pages, is_cacheable};
 use crate::memory::{FileSizes, Share};
 
 /// A full cache admits one scan in this many.
 const SCAN_ADMISSION: u64 = 8;
 /// One miss is remembered for this many bytes of capacity.
 const BYTES_PER_MISS: usize = 2 << 10;
-/// A write evicts pages after this many changes.
-const CHANGES_PER_TRIM: usize = 64;
 /// The pages of a range that are removed at a time.
 const PAGES_PER_LOCK: usize = 64;
 
@@ -47,8 +45,10 @@ const BULK_BYTES: usize = 256 << 10;
 /// A bulk load overlaps at most this many pages: one at each end, and one for the absence of its keys.
 const BULK_PAGES: usize = 3;
 
-/// This many ascending puts into an empty range are packed into pages at once.
-const PACKED_PUTS: usize = 512;
+/// The number of ascending changes of one page from which it is cheaper to rebuild the page than to shift its rows for each.
+const MIN_MERGED_CHANGES: usize = 24;
+/// The maximum changes of one such merge, for which readers wait.
+const MAX_MERGED_CHANGES: usize = 512;
 
 /// The number of writes that had ended when a read of the store began.
 #[derive(Clone, Copy)]
@@ -94,6 +94,15 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// Returns the first key after a key.
 pub(crate) fn successor(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
+}
+
+/// Returns the key and new value of a change, unless it is that of a range or of a large row.
+fn cacheable_edit(change: &Change) -> Option<Edit<'_>> {
+    match change {
+        Change::Put(_, key, value) if is_cacheable(key, value) => Some((key, Some(value))),
+        Change::Delete(_, key) => Some((key, None)),
+        Change::Put(..) | Change::DeleteRange(..) => None,
+    }
 }
 
 impl RangeCache {
@@ -267,16 +276,11 @@ impl RangeCache {
         // A run ends where the first byte changes. The system's rows come last in most writes, and would otherwise extend
         // a bulk load over all the keys that it has yet to write.
         let runs = changes.chunk_by(|a, b| match (a, b) {
-            (Change::Put(_, a, _), Change::Put(_, b, _)) => a < b && a.first() == b.first(),
+            (Change::Put(_, a, _), Change::Put(_, b, _))
+            | (Change::Delete(_, a), Change::Delete(_, b)) => a < b && a.first() == b.first(),
             _ => false,
         });
-        let parts = runs.filter(|run| !self.bypass(run)).flat_map(|run| run.chunks(PACKED_PUTS));
-        for (index, change) in parts.filter(|part| !self.pack(part, number)).flatten().enumerate() {
-            self.apply(change, number);
-            if (index + 1).is_multiple_of(CHANGES_PER_TRIM) {
-                self.trim();
-            }
-        }
+        runs.filter(|run| !self.bypass(run)).for_each(|run| self.apply_run(run, number));
         self.trim();
 
         let outcome = write();
@@ -302,26 +306,32 @@ impl RangeCache {
         self.pages_mut().remove_if_few((first, &successor(last)), BULK_PAGES)
     }
 
-    /// Makes pages of ascending puts, if the cache knows that there is no other key among them. Returns true if so.
-    fn pack(&self, puts: &[&Change], number: u64) -> bool {
-        let [Change::Put(_, first, _), .., Change::Put(_, last, _)] = puts else { return false };
-        if puts.len() < PACKED_PUTS {
-            return false;
+    /// Applies ascending changes: together where many fall into one page, and otherwise one by one.
+    fn apply_run(&self, mut run: &[&Change], number: u64) {
+        while !run.is_empty() {
+            let applied = self.merge(run, number).unwrap_or_else(|| {
+                let sparse = &run[..run.len().min(MIN_MERGED_CHANGES)];
+                sparse.iter().for_each(|change| self.apply(change, number));
+                sparse.len()
+            });
+            run = &run[applied..];
+
+            if self.pages().bytes() > self.capacity() {
+                self.trim();
+            }
         }
-        let end = successor(last);
-        let range = (&first[..], Some(&end[..]));
-        if !self.pages().is_known_empty(range) {
-            return false;
+    }
+
+    /// Merges the first changes of a run into their page, if they are enough. Returns their number.
+    fn merge(&self, run: &[&Change], number: u64) -> Option<usize> {
+        let (first, _) = cacheable_edit(run.first()?)?;
+        let (last, _) = cacheable_edit(run.get(MIN_MERGED_CHANGES - 1)?)?;
+        if !self.pages().is_one_page(first, last) {
+            return None;
         }
 
-        let rows = puts.iter().map(|change| match change {
-            Change::Put(_, key, value) if is_cacheable(key, value) => Some((&key[..], &value[..])),
-            _ => None,
-        });
-        let Some(rows) = rows.collect::<Option<Vec<_>>>() else { return false };
-        self.pages_mut().replace(range, &rows, number);
-        self.trim();
-        true
+        let edits = run.iter().take(MAX_MERGED_CHANGES).map_while(|change| cacheable_edit(change));
+        self.pages_mut().merge(first, edits, number)
     }
 
     /// Removes the pages that show a change.

@@ -30,6 +30,8 @@ const SPARED_PAGES: usize = 256;
 /// The first key of a range, and the first key after it.
 pub(crate) type Bounds<'a> = (&'a [u8], Option<&'a [u8]>);
 type Row<'a> = (&'a [u8], &'a [u8]);
+/// A key with its new value, or with `None` if it is removed.
+pub(super) type Edit<'a> = (&'a [u8], Option<&'a [u8]>);
 
 /// All rows of a range of keys. Its start is its key in the map.
 struct Page {
@@ -151,11 +153,9 @@ impl Pages {
         self.ascending(from).any(|(_, page)| page.reaches(to))
     }
 
-    /// Returns true if a range lies within one page, and has no row. The changes of a write in flight count.
-    pub(super) fn is_known_empty(&self, (from, to): Bounds<'_>) -> bool {
-        self.at_or_before(from).is_some_and(|(start, page)| {
-            page.reaches(to) && page.rows().indexes(start, from, to).is_empty()
-        })
+    /// Returns true if two ascending keys lie in the same page.
+    pub(super) fn is_one_page(&self, first: &[u8], last: &[u8]) -> bool {
+        self.at_or_before(first).is_some_and(|(_, page)| page.ends_after(last))
     }
 
     /// Scans a range that is not empty. Returns `None` if the scan comes to a gap.
@@ -211,15 +211,54 @@ impl Pages {
     }
 
     pub(super) fn repair(&mut self, repair: &Repair) {
-        let (Repair::Repack(start) | Repair::Remove(start)) = repair;
-        if let (Some(page), Repair::Repack(_)) = (self.remove(start), repair) {
-            let packed = page.rows();
-            let rows = packed.unpack(start, start, None);
-            let rows: Vec<_> = borrow(&rows).collect();
-            let (range, is_referenced) = ((&**start, page.end()), page.is_referenced.load(Relaxed));
-            let old = self.take_around(range, room(packed.size()));
-            self.pack(old, range, &rows, packed.written, is_referenced);
+        match repair {
+            Repair::Repack(start) => drop(self.rebuild(start, std::iter::empty(), 0)),
+            Repair::Remove(start) => drop(self.remove(start)),
         }
+    }
+
+    /// Applies ascending edits from the key `first` to the end of its page. Returns their number, or `None` in a gap.
+    pub(super) fn merge<'a>(
+        &mut self,
+        first: &[u8],
+        edits: impl Iterator<Item = Edit<'a>>,
+        written: u64,
+    ) -> Option<usize> {
+        let (start, _) = self.at_or_before(first).filter(|(_, page)| page.ends_after(first))?;
+        self.rebuild(&Start::from(start), edits, written)
+    }
+
+    /// Packs a page again with the edits that fall into it, and returns their number. The page is split or joined with its
+    /// neighbours as its new size requires.
+    fn rebuild<'a>(
+        &mut self,
+        start: &[u8],
+        edits: impl Iterator<Item = Edit<'a>>,
+        written: u64,
+    ) -> Option<usize> {
+        let page = self.remove(start)?;
+        let packed = page.rows();
+        let unpacked = packed.unpack(start, start, None);
+
+        let (mut old_rows, mut rows, mut applied) = (borrow(&unpacked).peekable(), Vec::new(), 0);
+        for (key, value) in edits.take_while(|(key, _)| page.ends_after(key)) {
+            rows.extend(std::iter::from_fn(|| old_rows.next_if(|(old, _)| *old < key)));
+            old_rows.next_if(|(old, _)| *old == key);
+            rows.extend(value.map(|value| (key, value)));
+            applied += 1;
+        }
+        rows.extend(old_rows);
+
+        let prefix = packed.prefix(start).len();
+        let size = rows.iter().map(|(key, value)| row_size(&key[prefix..], value)).sum();
+        let range = (start, page.end());
+        // An empty page joins only small neighbours during a merge, which may be about to empty the next one too.
+        let room = if size == 0 && applied > 0 { MERGE_BYTES } else { room(size) };
+        let neighbours = self.take_around(range, room);
+
+        let is_referenced = page.is_referenced.load(Relaxed);
+        self.pack(neighbours, range, &rows, written.max(packed.written), is_referenced);
+        Some(applied)
     }
 
     /// Makes `rows` the content of a range that is not empty. They must ascend and be cacheable.

@@ -139,6 +139,30 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
+    fn dense_runs_of_puts_and_deletes_agree_with_the_store(
+        memory in prop_oneof![Just(32 << 10), Just(1 << 20)],
+        runs in vec((0..1_500_u32, 1..900_u32, 1..4_usize, prop::option::of(0..120_usize), prop::bool::weighted(0.9)), 8),
+    ) {
+        let mut cached = Cached::complete(memory);
+        for (first, count, step, length, succeeds) in runs {
+            let change = |number| match length {
+                Some(_) if number == 1_000 => Change::Put(TABLE, key(number), vec![0; 5_000].into()),
+                Some(length) => Change::Put(TABLE, key(number), vec![first as u8; length].into()),
+                None => Change::Delete(TABLE, key(number)),
+            };
+            let check = |cached: &Cached| {
+                for from in (0..2_400).step_by(50) {
+                    cached.scan((&key(from), Some(&key(from + 50))), Direction::Forward, ALL);
+                }
+            };
+
+            cached.write((first..first + count).step_by(step).map(change).collect(), succeeds, check);
+            check(&cached);
+            cached.pages();
+        }
+    }
+
+    #[test]
     fn reads_agree_with_the_store_before_during_and_after_writes(
         memory in prop_oneof![Just(16 << 10), Just(1 << 20)],
         steps in vec((vec(changes(), 0..12), prop::bool::weighted(0.9), vec(reads(), 0..8)), 30),
