@@ -82,7 +82,7 @@ pub(crate) fn applied<'a>(
         return Cow::Borrowed(mutations);
     }
     let mut applied = Vec::with_capacity(mutations.len());
-    for mut mutation in mutations.iter().cloned() {
+    for (index, mut mutation) in mutations.iter().cloned().enumerate() {
         if let Mutation::Set { key, .. }
         | Mutation::Restore { key, .. }
         | Mutation::RestoreRow { key, .. } = &mutation
@@ -101,6 +101,7 @@ pub(crate) fn applied<'a>(
             *value = version.to_value();
         }
         let released = if rows.leases { released(&mutation) } else { None };
+        let released = released.filter(|it| !is_overwritten(it, &mutations[index + 1..]));
         for mutation in [mutation].into_iter().chain(released) {
             push_within(scope, mutation, &mut applied);
         }
@@ -124,6 +125,13 @@ fn released(mutation: &Mutation) -> Option<Mutation> {
         Mutation::ClearRange(range) => range.rows(Key::lease_row).map(Mutation::ClearRange),
         Mutation::Atomic { .. } | Mutation::Restore { .. } | Mutation::RestoreRow { .. } => None,
     }
+}
+
+/// Returns true if a leased write goes on to set the lease row that it has just released. The entry in the lease's key list
+/// may come between them.
+fn is_overwritten(release: &Mutation, following: &[Mutation]) -> bool {
+    let Mutation::Clear { key: released } = release else { return false };
+    following.iter().take(2).any(|it| matches!(it, Mutation::Set { key, .. } if key == released))
 }
 
 /// Appends a mutation as far as it is in the scope.

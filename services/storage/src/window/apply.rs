@@ -5,7 +5,9 @@
 
 use plinth_api::storage::RowChange;
 use plinth_store::{Direction, StoreError};
-use plinth_types::{Epoch, Key, KeyRange, LeaseId, Mutation, Row, VALUE_LIMIT, Value, Version};
+use plinth_types::{
+    Epoch, Key, KeyRange, LEASE_KEYS, LeaseId, Mutation, Row, VALUE_LIMIT, Value, Version,
+};
 
 use super::budget::{ClearedRows, RowBudget};
 use super::item::{Content, Item};
@@ -210,19 +212,26 @@ impl Applier<'_> {
 
     fn set(&mut self, key: &Key, value: &Value, lease: Option<LeaseId>) -> Result<(), StoreError> {
         let previous = self.previous(key, self.need_for_header(key, Need::Header))?;
-        let row = self.row(key, previous.row.as_ref(), value.clone(), lease);
-        self.write(key, previous, Some(row));
+        let row = Some(self.row(key, previous.row.as_ref(), value.clone(), lease));
+
+        // A key that is written again with the same lease leaves that lease's rows as they are.
+        if !(key.0.starts_with(LEASE_KEYS) && row == previous.row) {
+            self.write(key, previous, row);
+        }
         Ok(())
     }
 
     fn clear(&mut self, key: &Key) -> Result<(), StoreError> {
+        // The removal of an absent key is no change, and etcd's clients must not get an event for it.
+        let need = if key.is_system() {
+            Need::Existence
+        } else {
+            self.need_for_header(key, Need::Existence)
+        };
+        let previous = self.previous(key, need)?;
+
         // Once any key has a lease, every write clears its key's lease row. Nearly all of these are absent.
-        let is_absent = key.is_system()
-            && self.window.chains.get(key).is_none()
-            && self.base.get(key.as_bytes()) == Ok(None);
-        if !is_absent {
-            // The removal of an absent key is no change, and etcd's clients must not get an event for it.
-            let previous = self.previous(key, self.need_for_header(key, Need::Existence))?;
+        if !(key.is_system() && previous.stored == Some(Content::Row(None))) {
             self.write(key, previous, None);
         }
         Ok(())
