@@ -86,8 +86,11 @@ pub(super) struct Keeper<C> {
     unsaved: Vec<Mark>,
     /// Marks that were thinned out and are still stored.
     obsolete: Vec<Mark>,
-    is_idle: bool,
+    /// The stored bound on all TTLs at the last probe, or `None` if there were no leases.
+    least_ttl: Option<Ttl>,
     next_recount: Instant,
+    /// The pause after the next recount. It doubles up to [`RECOUNT`].
+    recount_pause: Duration,
 }
 
 impl<C: Cluster> Keeper<C> {
@@ -106,7 +109,8 @@ impl<C: Cluster> Keeper<C> {
             now_ms: 0,
             unsaved: Vec::new(),
             obsolete: Vec::new(),
-            is_idle: true,
+            least_ttl: None,
+            recount_pause: RECOUNT,
             next_recount: Instant::now(),
         }
     }
@@ -122,14 +126,18 @@ impl<C: Cluster> Keeper<C> {
                     self.uptime.has_failed = true;
                 }
             }
-            let is_responsible = !self.uptime.has_failed && (self.is_idle || self.is_leader());
+
+            let is_idle = self.least_ttl.is_none();
+            let is_responsible = !self.uptime.has_failed && (is_idle || self.is_leader());
             if is_responsible && self.next_recount <= began {
-                self.next_recount = began + RECOUNT;
+                self.next_recount = began + self.recount_pause;
+                self.recount_pause = (2 * self.recount_pause).min(RECOUNT);
                 if let Err(error) = self.recount().await {
                     tracing::debug!(%error, "cannot determine the shortest TTL");
                 }
             }
-            if self.is_idle {
+
+            if is_idle {
                 let _ = timeout_at(began + IDLE_PROBE, self.shared.granted.notified()).await;
             } else {
                 sleep_until(began + PROBE).await;
@@ -150,7 +158,13 @@ impl<C: Cluster> Keeper<C> {
         let least_ttl = values.next().flatten().as_ref().and_then(rows::least_ttl);
         self.observe(record.unwrap_or_default());
 
-        self.is_idle = least_ttl.is_none();
+        // A large lease has the shortest TTL for the moment that its revocation takes. Unless that is corrected soon,
+        // the clock is saved five times a second until the next regular recount.
+        let previous_ttl = std::mem::replace(&mut self.least_ttl, least_ttl);
+        if least_ttl == Some(Ttl::SHORTEST) && least_ttl < previous_ttl {
+            (self.next_recount, self.recount_pause) = (Instant::now(), PROBE / 2);
+        }
+
         let Some(least_ttl) = least_ttl else {
             // No holder needs time to reconnect, and no lease needs a mark.
             self.uptime.grace = Duration::ZERO;
