@@ -10,6 +10,7 @@ use plinth_types::{
 };
 
 use super::budget::{ClearedRows, RowBudget};
+use super::chains::merge;
 use super::item::{Content, Item};
 use super::{Step, Window, range_bytes};
 use crate::tables::Base;
@@ -359,7 +360,7 @@ impl Applier<'_> {
             if range.from.is_system() { &mut self.system_budget } else { &mut *self.budget };
         let visible = self.window.cleared.uncleared(range, self.commit.version);
         let stored = budget.read_cleared(self.base, &visible, self.commit.keeps_references)?;
-        let mut keys: Vec<Key> = self.window.chains.present(range).cloned().collect();
+        let keys: Vec<Key> = self.window.chains.present(range).cloned().collect();
 
         let (is_hidden, lacks_values) =
             (matches!(stored, ClearedRows::TooMany), matches!(stored, ClearedRows::Keys(_)));
@@ -380,18 +381,27 @@ impl Applier<'_> {
             self.step().unread.push(range.clone());
         }
 
-        // The disk's row is out of date if the key has a chain.
-        for (key, content) in contents {
-            if self.window.chains.get(&key).is_none() {
-                let key = Key::from(key.as_bytes());
-                self.window.begin_chain(&key, content);
-                keys.push(key);
-            }
+        let count = keys.len() + contents.len();
+        self.window.chains.reserve(contents.len());
+        self.step().keys.reserve(count);
+        if !range.from.is_system() {
+            self.step().changes.reserve(count);
         }
 
-        // Watchers get the deletions in key order, whichever keys this replica happens to have in memory.
-        keys.sort_unstable();
-        for key in keys {
+        // Watchers get the deletions in key order, whichever keys this replica happens to have in memory. Each key is
+        // finished before the next, while its chain is in the processor's cache.
+        let in_memory = keys.into_iter().map(|key| (key, None));
+        let stored = contents.into_iter().map(|(key, content)| (key, Some(content)));
+        for (mut key, content) in merge(in_memory, stored, Direction::Forward, |(key, _)| key) {
+            if let Some(content) = content {
+                // The window has removed this key already.
+                if self.window.chains.get(&key).is_some() {
+                    continue;
+                }
+                key = Key::from(key.as_bytes());
+                self.window.begin_chain(&key, content);
+            }
+
             let old = self.previous(&key, Need::Nothing)?.row;
             let is_kept = old.is_some();
             self.replace(&key, old, is_kept, None);

@@ -45,8 +45,17 @@ pub(super) fn merge<T>(
 #[derive(Clone, Debug)]
 struct Chain {
     items: Vec<Item>,
+    /// The number of items at the front that are evicted and empty. A hot key has thousands of items, and to move them
+    /// all at each eviction would cost more than its writes.
+    evicted: usize,
     /// `None` until the first change, which follows in the transaction that begins the chain.
     slot: Option<Slot>,
+}
+
+impl Chain {
+    fn live(&self) -> &[Item] {
+        &self.items[self.evicted..]
+    }
 }
 
 /// The chains by key. Each method that changes one returns the memory of the items that it has dropped.
@@ -59,6 +68,8 @@ pub(super) struct Chains {
     pub(super) loads: Loads,
 }
 
+/// A chain is compacted once one in this many of its items is evicted.
+const EVICTED_SHARE: usize = 4;
 /// A map with room for fewer keys is not worth shrinking.
 const SMALL: usize = 1 << 12;
 
@@ -73,7 +84,7 @@ fn bytes(items: impl Iterator<Item = Item>) -> usize {
 
 impl Chains {
     pub(super) fn get(&self, key: &Key) -> Option<&[Item]> {
-        self.by_key.get(key).map(|chain| chain.items.as_slice()).or_else(|| self.loads.chain(key))
+        self.by_key.get(key).map(Chain::live).or_else(|| self.loads.chain(key))
     }
 
     /// Gives a chain to a key that has none.
@@ -81,12 +92,12 @@ impl Chains {
         // The first change follows at once.
         let mut items = Vec::with_capacity(2);
         items.push(Item { version: Version::ZERO, content: first });
-        self.by_key.insert(key.clone(), Chain { items, slot: None });
+        self.by_key.insert(key.clone(), Chain { items, evicted: 0, slot: None });
     }
 
     /// Appends an item to a key's chain, in place of one with the same version. Returns `None` if there was none.
     pub(super) fn push(&mut self, key: &Key, item: Item) -> Option<usize> {
-        let Some(Chain { items, slot }) = self.by_key.get_mut(key) else {
+        let Some(Chain { items, slot, .. }) = self.by_key.get_mut(key) else {
             unreachable!("a changed key has no chain");
         };
         *slot = Some(self.runs.record(key.as_bytes(), *slot, item.row().is_some(), item.version));
@@ -97,9 +108,10 @@ impl Chains {
 
     /// Drops a key's items above a version.
     pub(super) fn drop_above(&mut self, key: &Key, version: Version) -> usize {
-        let Some(Chain { items, slot }) = self.by_key.get_mut(key) else { return 0 };
-        let freed = bytes(items.drain(items.partition_point(|item| item.version <= version)..));
-        if let [_, .., last] = items.as_slice() {
+        let Some(Chain { items, evicted, slot }) = self.by_key.get_mut(key) else { return 0 };
+        let kept = items.partition_point(|item| item.version <= version).max(*evicted);
+        let freed = bytes(items.drain(kept..));
+        if let [_, .., last] = &items[*evicted..] {
             let is_present = last.row().is_some();
             *slot = Some(self.runs.record(key.as_bytes(), *slot, is_present, last.version));
             return freed;
@@ -110,14 +122,33 @@ impl Chains {
 
     /// Drops a key's items that no read at `oldest` or later needs.
     pub(super) fn evict(&mut self, key: &Key, oldest: Version) -> usize {
-        let Some(Chain { items, .. }) = self.by_key.get_mut(key) else { return 0 };
-        let replaced = items.partition_point(|item| item.version <= oldest).saturating_sub(1);
+        let Some(Chain { items, evicted, .. }) = self.by_key.get_mut(key) else { return 0 };
         // The disk has the only row that would be left.
-        if replaced + 1 == items.len() { self.remove(key) } else { bytes(items.drain(..replaced)) }
+        if items.last().is_none_or(|last| last.version <= oldest) {
+            return self.remove(key);
+        }
+
+        let mut freed = 0;
+        while let [replaced, next, ..] = &mut items[*evicted..]
+            && next.version <= oldest
+        {
+            freed += std::mem::replace(&mut replaced.content, Content::OnDisk).bytes();
+            *evicted += 1;
+        }
+        if *evicted * EVICTED_SHARE >= items.len() {
+            items.drain(..std::mem::take(evicted));
+        }
+        freed
+    }
+
+    /// Makes room for further chains.
+    pub(super) fn reserve(&mut self, keys: usize) {
+        self.by_key.reserve(keys);
     }
 
     fn remove(&mut self, key: &Key) -> usize {
-        let items = self.by_key.remove(key).into_iter().flat_map(|chain| chain.items);
+        let chain = self.by_key.remove(key).into_iter();
+        let items = chain.flat_map(|chain| chain.items.into_iter().skip(chain.evicted));
         let freed = bytes(items) + key_bytes(key);
         if self.by_key.capacity() > SMALL.max(8 * self.by_key.len()) {
             self.by_key.shrink_to(2 * self.by_key.len());
@@ -161,6 +192,33 @@ impl Chains {
     /// Returns the chain of a listed key, unless the listing is left over from an evicted one.
     fn resolve(&self, (key, slot): (&[u8], Slot)) -> Option<(&Key, &[Item])> {
         let (key, chain) = self.by_key.get_key_value(key)?;
-        (chain.slot == Some(slot)).then_some((key, chain.items.as_slice()))
+        (chain.slot == Some(slot)).then_some((key, chain.live()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn evicting_from_a_hot_key_rarely_moves_its_items_and_frees_each_once() {
+        let (mut chains, key) = (Chains::default(), Key::from("hot"));
+        let content = || Content::Row(Some(Row::new("value".into(), None)));
+        chains.begin(&key, content());
+        for version in (1..=1_000).map(Version) {
+            chains.push(&key, Item { version, content: content() });
+        }
+
+        let mut compactions = 0;
+        for oldest in (1..=600).map(Version) {
+            assert_eq!(chains.evict(&key, oldest), content().bytes());
+            assert_eq!(chains.get(&key).unwrap()[0].version, oldest);
+            compactions += usize::from(chains.by_key[&key].evicted == 0);
+        }
+        assert_eq!(compactions, 3);
+
+        let rest = 401 * content().bytes() + key_bytes(&key);
+        assert_eq!(chains.drop_above(&key, Version(600)), rest);
+        assert!(chains.get(&key).is_none());
     }
 }
