@@ -4,6 +4,7 @@
 //! director hears of it (invariant 1). A director that has exited or was presumed dead is never appointed again.
 
 mod backoff;
+mod silences;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{Instrument as _, Span};
 
+use self::silences::Silences;
 use crate::config::{ASK_LIMIT, LEADER_POLL};
 use crate::consensus::Group;
 use crate::env::Env;
@@ -61,6 +63,7 @@ pub(crate) struct PastDirectors {
     spent: BTreeSet<Incarnation>,
     /// The last appointment that ended. If it was voided, the replicated state no longer names it.
     last_ended: Option<Appointed>,
+    silences: Silences,
 }
 
 /// Owns the appointment of directors, and the requests that end an epoch.
@@ -347,12 +350,13 @@ impl Term<'_> {
         let director = appointed.pid.incarnation;
 
         // Read the timeout for each line of the monitor stream, so that a changed parameter applies at once.
-        let known = self.group.states.clone();
+        let (known, silences) = (self.group.states.clone(), self.past.silences);
         let failure_timeout = || {
             let state = known.borrow();
             let recorded = state.recorded.as_ref();
             let now = recorded.map(|recorded| recorded.config.parameters.failure_timeout_ms);
-            Duration::from_millis(now.unwrap_or_else(|| Parameters::default().failure_timeout_ms))
+            let configured = now.unwrap_or_else(|| Parameters::default().failure_timeout_ms);
+            silences.timeout(Duration::from_millis(configured), Instant::now())
         };
 
         // Follow the director's phase.
@@ -403,7 +407,12 @@ impl Term<'_> {
                     Some(Event::Begin { .. } | Event::EpochEnded(_)) => {}
                     None => return,
                 },
-                end = &mut watching => break (describe(&appointed.service, end), Vec::new()),
+                end = &mut watching => {
+                    if matches!(end, MonitorEnd::Silent { .. }) {
+                        self.past.silences.record(Instant::now());
+                    }
+                    break (describe(&appointed.service, end), Vec::new());
+                }
                 changed = states.changed() => if changed.is_err() { return },
             }
         };
