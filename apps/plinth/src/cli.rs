@@ -94,7 +94,7 @@ pub enum Command {
     /// Runs a whole cluster in one process
     Dev(DevArgs),
     /// Runs one node of a cluster
-    Node(NodeArgs),
+    Node(Box<NodeArgs>),
     /// Runs a coordinator
     Coordinator(ServiceArgs),
     /// Runs a director

@@ -178,7 +178,7 @@ impl Consensus {
             raft_id,
             raft,
             states,
-            network: network.clone(),
+            network: Arc::new(network.clone()),
             founding,
             since: Instant::now(),
             progress,

@@ -329,33 +329,7 @@ impl Driver {
                 let _ = answer.send(Ok(()));
             }
             Message::Refused { reason, is_final } => self.note_refusal(reason, is_final),
-            Message::Orders(orders) => {
-                if let (Some(stop), Some(progress)) = (&mut self.planned_stop, orders.handover) {
-                    stop.record(Instant::now(), progress);
-                }
-                self.note_acceptance(orders.epoch);
-                self.machine.set_epoch(orders.epoch);
-                self.heed(orders.stamp, orders.standing);
-                if self.heard.hear(orders.stamp, &orders.coordinators) {
-                    self.is_heard_kept = false;
-                    let names = self.heard.coordinators.iter().map(|one| one.service.to_string());
-                    let names: Vec<String> = names.collect();
-                    tracing::info!(coordinators = names.join(", "), "these are the coordinators");
-                    self.targets.send_replace(self.heard.targets(&self.config.coordinators));
-                }
-                if !self.is_heard_kept {
-                    // Where there is no room, the next orders bring it here again.
-                    self.is_heard_kept =
-                        unless_full(self.directory.keep_coordinators(disk, &self.heard))?;
-                }
-                if let Some(cluster) = orders.cluster
-                    && self.bind_to(disk, cluster)?
-                {
-                    tracing::info!(%cluster, "this node now belongs to the cluster");
-                    self.machine.set_cluster(cluster);
-                    self.context.set_cluster(cluster);
-                }
-            }
+            Message::Orders(orders) => self.apply_orders(disk, orders)?,
             Message::Ended { name, number, last_words } => {
                 tracing::info!(worker = %name, %last_words, "a worker has ended");
                 if self.processes.get(&name).is_some_and(|(current, _)| *current == number) {
@@ -363,6 +337,38 @@ impl Driver {
                 }
                 self.machine.ended(now, name, number, last_words);
             }
+        }
+        Ok(())
+    }
+
+    /// Applies a coordinator's response to this node's report.
+    fn apply_orders(&mut self, disk: &dyn Disk, orders: NodeOrders) -> Result<(), DirectoryError> {
+        if let (Some(stop), Some(progress)) = (&mut self.planned_stop, orders.handover) {
+            stop.record(Instant::now(), progress);
+        }
+
+        self.note_acceptance(orders.epoch);
+        self.machine.set_epoch(orders.epoch);
+        self.heed(orders.stamp, orders.standing);
+
+        if self.heard.hear(orders.stamp, &orders.coordinators) {
+            self.is_heard_kept = false;
+            let names = self.heard.coordinators.iter().map(|one| one.service.to_string());
+            let names: Vec<String> = names.collect();
+            tracing::info!(coordinators = names.join(", "), "these are the coordinators");
+            self.targets.send_replace(self.heard.targets(&self.config.coordinators));
+        }
+        if !self.is_heard_kept {
+            // Where there is no room, the next orders bring it here again.
+            self.is_heard_kept = unless_full(self.directory.keep_coordinators(disk, &self.heard))?;
+        }
+
+        if let Some(cluster) = orders.cluster
+            && self.bind_to(disk, cluster)?
+        {
+            tracing::info!(%cluster, "this node now belongs to the cluster");
+            self.machine.set_cluster(cluster);
+            self.context.set_cluster(cluster);
         }
         Ok(())
     }

@@ -26,7 +26,7 @@ pub(crate) struct Group {
     /// This coordinator's id in Raft.
     pub(crate) raft_id: u64,
     pub(crate) raft: Raft,
-    pub(crate) network: Network,
+    pub(crate) network: Arc<Network>,
     /// The replicated state, as applied locally.
     pub(crate) states: watch::Receiver<Arc<ClusterState>>,
     /// `None` if this coordinator joined after the founding.

@@ -220,7 +220,7 @@ fn grow_shrink_and_readmit(seed: u64, shards: ShardMap) {
 fn removed_nodes_return_without_stale_data() {
     let seed = std::env::var("PLINTH_SCALING_SEED").map_or(1, |it| it.parse().expect("a number"));
     let split = ShardMap::of_users(vec![("".into(), Tag(1)), ("m".into(), Tag(2))]);
-    grow_shrink_and_readmit(seed, if seed % 2 == 0 { split } else { ShardMap::initial() });
+    grow_shrink_and_readmit(seed, if seed.is_multiple_of(2) { split } else { ShardMap::initial() });
 }
 
 #[test]
