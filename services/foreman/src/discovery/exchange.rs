@@ -76,6 +76,31 @@ impl Knowledge {
         }
     }
 
+    /// Takes a cluster file if this node has none, and the survey selects one.
+    fn try_adopt(&mut self, fresh: Option<&Greeting>) -> Result<(), DirectoryError> {
+        if self.files.cluster_file().is_some() {
+            return Ok(());
+        }
+        let Some(peer) = self.survey.select_offer(fresh) else { return Ok(()) };
+
+        // An earlier attempt may have bound the directory before it failed.
+        if self.files.membership()?.0.is_none_or(|bound| peer.cluster() == Some(bound)) {
+            self.files.adopt(&peer)?;
+            tracing::info!(from = %peer.node, "received the cluster file");
+        }
+        Ok(())
+    }
+
+    /// Records the outcome of greeting a listed host, which may settle the choice of a cluster.
+    fn note_seed(&mut self, own: &NodeId, seed: &Seed, response: Result<&Greeting, &String>) {
+        self.survey.note(seed, response.map_err(String::clone), Instant::now());
+
+        let fresh = response.ok().filter(|peer| may_adopt(own, peer, Direction::Response));
+        if let Err(error) = self.try_adopt(fresh) {
+            self.log_once(&format!("cannot store the cluster file: {error}"));
+        }
+    }
+
     fn log_once(&mut self, error: &str) {
         if self.logged.insert(error.to_owned()) {
             tracing::error!("{error}");
@@ -200,11 +225,7 @@ impl Exchange {
                     )),
                     _ => Ok(peer),
                 });
-            self.lock().survey.note(
-                &seed,
-                response.as_ref().map_err(String::clone),
-                Instant::now(),
-            );
+            self.lock().note_seed(self.node(), &seed, response.as_ref());
 
             match &response {
                 Ok(_) => (responded_at, has_warned) = (Instant::now(), false),
@@ -328,7 +349,7 @@ impl Exchange {
                 "node {} belongs to cluster {ours}, and node {} to cluster {theirs}",
                 own.node, peer.node
             );
-            knowledge.log_once(&format!("two clusters with the same secret have met: {detail}; if one was founded by mistake, stop its nodes and move their data directories away"));
+            knowledge.log_once(&format!("two clusters with the same secret have met: {detail}; if one is obsolete or was founded by mistake, stop its nodes and move their data directories away"));
             return Err(Failure::new(ErrorCode::WrongCluster, detail));
         }
         if let Some(host) = rival {
@@ -353,9 +374,8 @@ impl Exchange {
         }
 
         knowledge.set_host(&peer.node, &peer.host);
-        if own.cluster_file.is_none() && may_adopt(&own.node, peer, direction) {
-            knowledge.files.adopt(peer)?;
-            tracing::info!(from = %peer.node, "received the cluster file");
+        if may_adopt(&own.node, peer, direction) {
+            knowledge.try_adopt(Some(peer))?;
         }
         Ok(())
     }

@@ -8,11 +8,12 @@
 //! | The founder crashes. | The file is durable before it is sent. |
 //! | The founder loses its disk while the file is in flight. | Before the cold start, the file is taken only from responses, which time out within the founder's wait. |
 //! | The founder loses its disk after an unlisted node took the file. | Before the cold start, only initial nodes take it. |
+//! | A node has a disk left over from another cluster. | A majority of the list decides. Without one, every listed host is tried, and all that have a cluster must agree. |
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use plinth_types::{Incarnation, NodeId};
+use plinth_types::{ClusterId, Incarnation, NodeId};
 use tokio::time::Instant;
 
 use super::greeting::{Greeting, Seed};
@@ -24,12 +25,48 @@ pub(super) enum Direction {
     Response,
 }
 
-/// Returns true if a node without a cluster file takes the one in `peer`.
+/// Returns true if a node without a cluster file may take the one in `peer`.
 pub(super) fn may_adopt(own: &NodeId, peer: &Greeting, direction: Direction) -> bool {
     peer.cluster_file.as_ref().is_some_and(|file| {
         peer.member_of.is_some()
             || (direction == Direction::Response && file.initial_nodes.contains(own))
     })
+}
+
+/// What a listed host has said about its cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Vote {
+    /// The first greeting is still in progress.
+    Pending,
+    /// The host is empty, or has never responded.
+    Abstains,
+    For(ClusterId),
+}
+
+/// Returns the only cluster that an empty node may join, `None` if no listed host has one, or else the reason to wait.
+fn choose_cluster(votes: &BTreeMap<String, Vote>) -> Result<Option<ClusterId>, String> {
+    let mut clusters: BTreeMap<ClusterId, Vec<&str>> = BTreeMap::new();
+    for (host, vote) in votes {
+        if let Vote::For(cluster) = vote {
+            clusters.entry(*cluster).or_default().push(host);
+        }
+    }
+
+    if let Some((cluster, _)) = clusters.iter().find(|(_, hosts)| 2 * hosts.len() > votes.len()) {
+        return Ok(Some(*cluster));
+    }
+    if let Some((host, _)) = votes.iter().find(|(_, vote)| **vote == Vote::Pending) {
+        return Err(format!("{host} has not responded"));
+    }
+    if clusters.len() <= 1 {
+        return Ok(clusters.into_keys().next());
+    }
+
+    let sides = clusters.iter().map(|(id, hosts)| format!("{id} at {}", hosts.join(", ")));
+    Err(format!(
+        "the listed hosts belong to different clusters, and none has a majority ({}); restart the nodes of the obsolete cluster with empty data directories",
+        sides.collect::<Vec<_>>().join("; ")
+    ))
 }
 
 /// An unbroken series of responses in which one process was empty.
@@ -40,7 +77,7 @@ struct EmptyPeriod {
     last: Instant,
 }
 
-/// The evidence that no cluster exists yet.
+/// The evidence on which cluster exists, if any.
 pub(super) struct Survey {
     own: NodeId,
     wait: Duration,
@@ -48,12 +85,38 @@ pub(super) struct Survey {
     seeds: BTreeMap<Seed, Result<EmptyPeriod, String>>,
     /// The last greeting of a node with a cluster, or else the start.
     quiet_since: Instant,
+    /// The vote of each listed host.
+    votes: BTreeMap<String, Vote>,
+    /// The last greeting from a member of each cluster. It counts even if the member is gone once the list has been tried.
+    offers: BTreeMap<ClusterId, Greeting>,
 }
 
 impl Survey {
     pub(super) fn new(own: NodeId, seeds: &[Seed], wait: Duration, now: Instant) -> Survey {
+        let votes = seeds.iter().map(|seed| (seed.host.clone(), Vote::Pending)).collect();
         let seeds = seeds.iter().map(|seed| (seed.clone(), Err("has not responded".to_owned())));
-        Survey { own, wait, seeds: seeds.collect(), quiet_since: now }
+        Survey {
+            own,
+            wait,
+            seeds: seeds.collect(),
+            quiet_since: now,
+            votes,
+            offers: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the greeting whose cluster file this node takes now. `fresh` has just arrived, and satisfies [`may_adopt`].
+    pub(super) fn select_offer(&mut self, fresh: Option<&Greeting>) -> Option<Greeting> {
+        // A file from before the cold start is not kept, because it must not outlast the founder's wait.
+        if let Some(peer) = fresh
+            && let Some(cluster) = peer.member_of
+        {
+            self.offers.insert(cluster, peer.clone());
+        }
+
+        let chosen = choose_cluster(&self.votes).ok()?;
+        let mut offers = self.offers.values().chain(fresh);
+        offers.find(|peer| chosen.is_none() || peer.cluster() == chosen).cloned()
     }
 
     /// Restarts the wait, because some node has a cluster.
@@ -63,6 +126,14 @@ impl Survey {
 
     /// Records the outcome of greeting a listed host.
     pub(super) fn note(&mut self, seed: &Seed, response: Result<&Greeting, String>, now: Instant) {
+        let vote = self.votes.entry(seed.host.clone()).or_insert(Vote::Pending);
+        *vote = match (&response, *vote) {
+            (Ok(peer), _) => peer.cluster().map_or(Vote::Abstains, Vote::For),
+            (Err(_), Vote::Pending) => Vote::Abstains,
+            // A restart of the live cluster's nodes must not settle a conflict in favour of the other cluster.
+            (Err(_), last) => last,
+        };
+
         let period = response.and_then(|peer| {
             if peer.cluster().is_some() {
                 return Err("is founding a cluster".to_owned());
@@ -88,6 +159,10 @@ impl Survey {
     /// Returns the initial nodes if this node founds the cluster now, or else the reason to wait. `ignores_silence` is a
     /// deliberate fault for the simulation.
     pub(super) fn decide(&self, ignores_silence: bool) -> Result<Vec<NodeId>, String> {
+        if self.votes.values().any(|vote| matches!(vote, Vote::For(_))) {
+            choose_cluster(&self.votes)?;
+        }
+
         let obstacles = self.seeds.iter().filter_map(|(seed, period)| {
             period.as_ref().err().map(|reason| format!("{} {reason}", seed.host))
         });
@@ -111,5 +186,38 @@ impl Survey {
         }
         Err("all listed nodes are empty, and the first founds a cluster unless a member appears"
             .to_owned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_empty_node_follows_a_majority_or_an_undisputed_cluster() {
+        // Each character is a listed host: its cluster, `-` if it is empty or down, or `?` if it is still being greeted.
+        let vote = |symbol: char| match symbol {
+            '?' => Vote::Pending,
+            '-' => Vote::Abstains,
+            digit => Vote::For(ClusterId(digit.to_digit(10).unwrap().into())),
+        };
+        for (hosts, expected) in [
+            ("---", Ok(None)),
+            ("1--", Ok(Some(1))),
+            ("11?", Ok(Some(1))),
+            ("2221-", Ok(Some(2))),
+            ("--?", Err("h2 has not responded")),
+            ("???1-", Err("h0 has not responded")),
+            ("11?-", Err("h2 has not responded")),
+            ("12-", Err("different clusters")),
+            ("22-1-", Err("2 at h0, h1)")),
+        ] {
+            let votes = hosts.char_indices().map(|(at, symbol)| (format!("h{at}"), vote(symbol)));
+            let chosen = choose_cluster(&votes.collect());
+            match expected {
+                Ok(cluster) => assert_eq!(chosen, Ok(cluster.map(ClusterId)), "{hosts}"),
+                Err(reason) => assert!(chosen.unwrap_err().contains(reason), "{hosts}"),
+            }
+        }
     }
 }

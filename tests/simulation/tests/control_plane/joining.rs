@@ -198,3 +198,44 @@ fn an_unlisted_member_prevents_a_second_founding_and_a_second_cold_start() {
     });
     assert_eq!(status.bootstrap.source, "deciding");
 }
+
+#[test]
+fn a_leftover_disk_does_not_pull_an_empty_node_into_its_cluster() {
+    // n3 keeps the disk of an earlier cluster.
+    let mut machines = Machines::new(4, true);
+    machines.start(0, 0, 1);
+    machines.start(3, 3, 1);
+    machines.update_dns();
+    commit(&mut machines, 3, "first");
+    machines.crash(3);
+    machines.wipe(0);
+
+    (0..3).for_each(|node| machines.start(node, node, 3));
+    machines.update_dns();
+    commit(&mut machines, 0, "first");
+    machines.pass(2_000);
+    let [live, _, _, dead, _] = machines.clusters();
+    assert!(live.is_some() && dead.is_some() && live != dead);
+
+    // With one node of each cluster, the empty n4 waits, even after the live one has stopped.
+    (0..3).for_each(|node| machines.crash(node));
+    machines.runs_services = false;
+    machines.start(0, 0, 5);
+    machines.start(3, 3, 5);
+    machines.pass(500);
+    machines.start(4, 4, 5);
+    machines.update_dns();
+    machines.pass(3_000);
+    machines.crash(0);
+    machines.pass(3_000);
+    assert_eq!(machines.clusters()[4], None);
+
+    (0..3).for_each(|node| machines.start(node, node, 5));
+    machines.pass(4_000);
+    assert_eq!(machines.clusters(), [live, live, live, dead, live]);
+
+    machines.wipe(3);
+    machines.start(3, 3, 5);
+    machines.pass(2_000);
+    assert_eq!(machines.clusters(), [live; 5]);
+}

@@ -55,8 +55,8 @@ impl Network for DnsNetwork {
 pub(crate) struct Machines {
     pub(crate) world: Simulation,
     pub(crate) sim: turmoil::Sim<'static>,
-    /// If false, nodes run only discovery, which is much cheaper.
-    runs_services: bool,
+    /// If false, nodes run only discovery, which is much cheaper. A change applies from a node's next start.
+    pub(crate) runs_services: bool,
     disks: Vec<SimulatedDisk>,
     /// What each machine runs.
     assigned: Rc<RefCell<BTreeMap<usize, NodeRun>>>,
