@@ -13,7 +13,8 @@ use tokio::time::Instant;
 
 use crate::access::Gatekeeper;
 use crate::cluster::{
-    Coordinators, Observer, Readiness, RejoinProbe, ReleaseCache, export_diagnosis, start_backups,
+    Coordinators, ForemanContact, Observer, Readiness, RejoinProbe, ReleaseCache, export_diagnosis,
+    start_backups,
 };
 use crate::config::{Config, EtcdPort};
 use crate::core::admission::WriteGate;
@@ -44,6 +45,7 @@ impl Gateway {
         context: Context,
         database: Database,
         config: Config,
+        foreman: Option<ForemanContact>,
         etcd: Option<&EtcdPort>,
     ) -> Result<Gateway, MetricError> {
         let etcd_url = etcd.map(|port| port.url.clone());
@@ -69,7 +71,7 @@ impl Gateway {
         export_diagnosis(&observer);
         Ok(Gateway(Arc::new(Inner {
             engine,
-            rejoin: RejoinProbe::new(Arc::clone(&observer), config.foreman.is_some()),
+            rejoin: RejoinProbe::new(Arc::clone(&observer), foreman),
             observer,
             requests: Arc::new(Semaphore::new(config.requests)),
             write_gate: WriteGate::default(),

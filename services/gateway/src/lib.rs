@@ -63,19 +63,22 @@ async fn run(host: Host, mut config: Config, etcd: Option<EtcdPort>) -> Exit {
     if let Some(traces) = &config.traces {
         context.set_trace_ui(traces);
     }
-    if let Some(foreman) = config.foreman.clone() {
-        config.coordinators = config.coordinators.with_news(announce(&context, foreman, None));
+    let responses = config.foreman.clone().map(|foreman| announce(&context, foreman, None));
+    if let Some(responses) = &responses {
+        config.coordinators = config.coordinators.with_news(responses.clone());
     }
+    let foreman = responses.map(|it| cluster::ForemanContact::start(&context, it));
     let database = Database::new(
         context.runtime(),
         context.scope(),
         context.peers().clone(),
         config.coordinators.clone(),
     );
-    let gateway = match gateway::Gateway::start(context.clone(), database, config, etcd.as_ref()) {
-        Ok(gateway) => gateway,
-        Err(error) => return Exit::failure(format!("cannot register metrics: {error}")),
-    };
+    let gateway =
+        match gateway::Gateway::start(context.clone(), database, config, foreman, etcd.as_ref()) {
+            Ok(gateway) => gateway,
+            Err(error) => return Exit::failure(format!("cannot register metrics: {error}")),
+        };
     let routes = http::routes::shared_routes()
         .clone()
         .with_state(http::state::HttpGateway::start(gateway.clone()));

@@ -345,7 +345,13 @@ impl Observation {
             recorded.ordered(node, NodeState::Draining, None, &supply).err()
         };
         let (node, steps) = inventory.replace_one(down, drain_refusal)?;
-        (!steps.is_empty()).then(|| format!("; if {node} is lost for good, {}", in_order(&steps)))
+        let shortcut = if inventory.can_rejoin_empty(node) {
+            "start a node with the same name, `--join` and an empty disk; to use another name, "
+        } else {
+            ""
+        };
+        (!steps.is_empty())
+            .then(|| format!("; if {node} is lost for good, {shortcut}{}", in_order(&steps)))
     }
 
     fn remaining_safety(&self, census: &Census) -> String {

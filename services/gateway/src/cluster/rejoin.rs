@@ -11,6 +11,7 @@
 //! | its logs work | a read version of the layout's epoch, which every log confirms |
 //!
 //! The result is then kept until the gateway exits. Otherwise one failure would take the survivors out of service.
+//! Only `/readyz` and the node's own foreman are checked on every probe.
 
 mod placement;
 
@@ -29,6 +30,7 @@ use tokio::time::Instant;
 use self::placement::Placement;
 use super::coordinators::ASK;
 use super::copies::CopySurvey;
+use super::foreman_contact::ForemanContact;
 use super::observer::Observer;
 
 /// Probes within this time share one failed check, since anyone may probe.
@@ -39,8 +41,8 @@ const SPREAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// The state behind `/rejoined`.
 pub(crate) struct RejoinProbe {
     observer: Arc<Observer>,
-    /// False for a gateway that runs by itself, which no node reports.
-    has_foreman: bool,
+    /// `None` for a gateway that runs by itself, which no node reports.
+    foreman: Option<ForemanContact>,
     has_rejoined: AtomicBool,
     /// The first time at which only the logs were left to wait for.
     awaits_logs_since: OnceLock<Instant>,
@@ -49,10 +51,13 @@ pub(crate) struct RejoinProbe {
 }
 
 impl RejoinProbe {
-    pub(crate) fn new(observer: Arc<Observer>, has_foreman: bool) -> Arc<RejoinProbe> {
+    pub(crate) fn new(
+        observer: Arc<Observer>,
+        foreman: Option<ForemanContact>,
+    ) -> Arc<RejoinProbe> {
         Arc::new(RejoinProbe {
             observer,
-            has_foreman,
+            foreman,
             has_rejoined: AtomicBool::new(false),
             awaits_logs_since: OnceLock::new(),
             obstacle: Arc::default(),
@@ -61,6 +66,8 @@ impl RejoinProbe {
 
     /// Runs the probe, and returns the obstacle if it fails.
     pub(crate) async fn probe(self: &Arc<Self>) -> Result<(), String> {
+        self.foreman.as_ref().map_or(Ok(()), ForemanContact::check)?;
+
         if self.has_rejoined.load(Ordering::Relaxed) {
             self.observer.readiness.serves().await?;
         } else {
@@ -105,7 +112,7 @@ impl RejoinProbe {
         let reports = coordinators.ask(&NODES).await.map_err(unreachable)?.body.nodes;
 
         let own = reports.iter().find(|it| it.node == context.service().node);
-        if self.has_foreman {
+        if self.foreman.is_some() {
             self.check_report(own)?;
         }
         self.check_coordinator(&state, own, stamp).await?;

@@ -57,6 +57,12 @@ impl Inventory<'_> {
         Some((node, steps))
     }
 
+    /// Returns true if a node can be replaced by starting it empty with `--join`, which gives coordinators virtual addresses.
+    pub(super) fn can_rejoin_empty(&self, node: &NodeId) -> bool {
+        let mut addresses = self.recorded.iter().filter_map(|it| it.address.as_deref());
+        self.order(node).is_none() && addresses.any(|it| NodeId::of_virtual_address(it).is_some())
+    }
+
     /// Returns the notices about drains, removed nodes that run, and a group of coordinators that is too small.
     pub(super) fn notices(&self, down: &[NodeId]) -> Vec<Finding> {
         let draining = self.nodes.ordered.iter().filter(|it| it.standing == NodeState::Draining);

@@ -105,6 +105,12 @@ impl<'a> Placement<'a> {
         let growing = self.copies.recorded().shards.copies(tag, due).min(TOLERANT_TEAM) as usize;
         let (count, wanted) = (team.members.len(), self.copies.wanted(team).max(growing));
         if count < wanted {
+            let replication = self.copies.recorded().config.parameters.replication;
+            if replication < due.replication && self.reports.len() < TOLERANT_TEAM as usize {
+                return Err(
+                    "waiting for a third node; until then the cluster keeps one copy".to_owned()
+                );
+            }
             return Err(format!(
                 "waiting for a new copy of tag {tag}, which has {count} of {wanted}"
             ));
