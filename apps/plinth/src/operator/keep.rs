@@ -105,6 +105,9 @@ fn converge(
                 continue;
             }
             Ok(step @ Step::Wait(_)) => step.to_string(),
+            Ok(Step::Impossible(reason)) => {
+                return Err((FAILURE, report.pending.insert(reason).clone()));
+            }
             Ok(Step::Refuse(reason)) => {
                 let since = *refused_since.get_or_insert_with(Instant::now);
                 if !flags.wait || since.elapsed() >= REFUSAL_GRACE {

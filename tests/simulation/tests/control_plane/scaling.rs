@@ -156,7 +156,9 @@ async fn take_steps(
         let survey = Survey::new(&config, &nodes, &gateway.ask(&HEALTH).await?);
         let (service, address) = match goal.next_step(&survey) {
             Step::Done => return Ok(()),
-            step @ (Step::Wait(_) | Step::Refuse(_)) => anyhow::bail!("{step}"),
+            step @ (Step::Wait(_) | Step::Refuse(_) | Step::Impossible(_)) => {
+                anyhow::bail!("{step}")
+            }
             Step::Act(Action::SetState(node, standing)) => {
                 let order = OrderNode { node, standing, dry_run: false };
                 peers.call(coordinator, &ORDER_NODE, &order, None, REQUEST_LIMIT).await?;

@@ -40,8 +40,10 @@ pub enum Step {
     Act(Action),
     /// Wait for the event that is described.
     Wait(String),
-    /// The goal is unsafe or needs the operator, for this reason.
+    /// The goal is unsafe or needs the operator, for a reason that may be due to a restarting node.
     Refuse(String),
+    /// The cluster's configuration rules the goal out, so waiting cannot help.
+    Impossible(String),
 }
 
 impl fmt::Display for Step {
@@ -54,7 +56,7 @@ impl fmt::Display for Step {
             Step::Act(Action::AddMember(service, _)) => write!(f, "add {service}"),
             Step::Act(Action::RemoveMember(service)) => write!(f, "remove {service}"),
             Step::Wait(event) => write!(f, "wait for {event}"),
-            Step::Refuse(reason) => f.write_str(reason),
+            Step::Refuse(reason) | Step::Impossible(reason) => f.write_str(reason),
         }
     }
 }
@@ -77,8 +79,8 @@ impl Goal {
     pub fn next_step(&self, survey: &Survey) -> Step {
         let set_state = |name: &NodeId, state| Step::Act(Action::SetState(name.clone(), state));
         let is_shrinking = self.leavers(survey).next().is_some();
-        if is_shrinking && let Some(reason) = self.objection(survey) {
-            return Step::Refuse(reason);
+        if is_shrinking && let Some(refusal) = self.objection(survey) {
+            return refusal;
         }
 
         // Readmit a node even if it is not running: it might not become ready while it counts as removed.
@@ -93,7 +95,9 @@ impl Goal {
         let is_absent = |name: &&NodeId| survey.nodes.get(*name).is_none_or(|it| !it.is_running);
         let absent = list(self.kept.iter().filter(is_absent));
         if !absent.is_empty() {
-            return Step::Wait(format!("{absent} to start"));
+            return Step::Wait(format!(
+                "{absent} to join; if a node is already running, see its log"
+            ));
         }
         if !survey.is_ready {
             return Step::Wait("the cluster to become ready".to_owned());
@@ -138,8 +142,8 @@ impl Goal {
         self.kept.iter().filter_map(|name| survey.nodes.get_key_value(name))
     }
 
-    /// Returns the reason why the other nodes must not be removed, if there is one.
-    fn objection(&self, survey: &Survey) -> Option<String> {
+    /// Returns a refusal if the other nodes must not be removed.
+    fn objection(&self, survey: &Survey) -> Option<Step> {
         let (parameters, count) = (&survey.parameters, self.kept.len());
         let unknown = list(self.kept.iter().filter(|name| !survey.nodes.contains_key(*name)));
         let is_team_fixed = parameters.automatic_config_team == 0;
@@ -164,7 +168,8 @@ impl Goal {
             return None;
         };
         let leavers = list(self.leavers(survey).map(|(name, _)| name));
-        Some(format!("cannot remove {leavers}: {reason}"))
+        let reason = format!("cannot remove {leavers}: {reason}");
+        Some(if unknown.is_empty() { Step::Impossible(reason) } else { Step::Refuse(reason) })
     }
 
     fn moves_config_team(&self, survey: &Survey) -> bool {

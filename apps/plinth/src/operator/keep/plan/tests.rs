@@ -61,7 +61,7 @@ fn steps(facts: &str, kept: &str, only_prepare: bool) -> String {
                 survey.members.retain(|member| *member != service);
                 survey.next_members.clear();
             }
-            Step::Done | Step::Wait(_) | Step::Refuse(_) => break,
+            Step::Done | Step::Wait(_) | Step::Refuse(_) | Step::Impossible(_) => break,
         }
     }
     steps.join(", ")
@@ -73,7 +73,11 @@ fn steps_lead_to_the_kept_nodes() {
         // Growing.
         ("nodes=a members=a", "a", "done"),
         ("nodes=ab members=a", "ab", "done"),
-        ("nodes=ab members=a", "abc", "wait for c to start"),
+        (
+            "nodes=ab members=a",
+            "abc",
+            "wait for c to join; if a node is already running, see its log",
+        ),
         ("nodes=abc members=a short", "abc", "add @b, add @c, wait for copies"),
         ("nodes=abc members=a starting=c", "abc", "add @b, wait for @c to start"),
         ("nodes=abcde members=a rack=ab", "abcde", "add @c, add @d, done"),
@@ -96,7 +100,11 @@ fn steps_lead_to_the_kept_nodes() {
         ),
         ("nodes=abcd members=a", "bcd", "wait for three copies of the configuration"),
         // Restarts and interrupted runs.
-        ("nodes=abcd members=abc down=b", "abc", "wait for b to start"),
+        (
+            "nodes=abcd members=abc down=b",
+            "abc",
+            "wait for b to join; if a node is already running, see its log",
+        ),
         ("nodes=abcd members=abc recovering", "abc", "wait for the cluster to become ready"),
         ("nodes=abc members=a next=ab", "abc", "wait for the change of coordinators"),
         ("nodes=abcd members=abc next=abcd down=d", "abc", "drain d, remove @d, remove d, done"),
@@ -133,4 +141,12 @@ fn unsafe_goals_are_refused_before_any_change() {
         }
     }
     assert!(Goal::new(names("abb"), false).is_err());
+}
+
+#[test]
+fn a_refusal_is_final_unless_a_node_may_be_restarting() {
+    let cluster = survey("nodes=abc members=abc");
+    let step = |kept: &str| Goal::new(names(kept), true).unwrap().next_step(&cluster);
+    assert!(matches!(step("a"), Step::Impossible(_)));
+    assert!(matches!(step("abx"), Step::Refuse(_)));
 }
