@@ -191,7 +191,7 @@ fn imports_warn_of_open_keys(plinth: &Plinth, etcd: &Etcd, file: &str) -> Outcom
     for import in [&live[..], &["import", "--dry-run", &compressed], &["import", file]] {
         let output = plinth.cli.command(import).output()?;
         let warning = String::from_utf8(output.stderr)?;
-        assert!(output.status.success(), "{warning}");
+        assert!(output.status.success(), "{warning}{:?}", plinth.cli.run(&["status", "--json"]));
         for part in [
             "open to anyone",
             "users add ann --read=k/ --watch=k/\n",
