@@ -16,7 +16,7 @@ WATCHED_PREFIX = b"orders/"
 CLIENTS = 6
 WRITE_INTERVAL_SECONDS = 0.1
 # Longer than any outage of a trial.
-CALL_SECONDS = 600
+CALL_SECONDS = 180
 PAGE_KEYS = 500
 
 
