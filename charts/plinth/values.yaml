@@ -98,6 +98,9 @@ serviceAccountName: ""
 priorityClassName: ""
 nodeSelector: {}
 tolerations: []
+# A `podAntiAffinity` here replaces that of `zones`.
+affinity: {}
+podLabels: {}
 podAnnotations: {}
 podSecurityContext:
   runAsNonRoot: true

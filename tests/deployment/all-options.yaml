@@ -26,6 +26,9 @@ serviceAccountName: database
 priorityClassName: critical
 nodeSelector: {disk: nvme}
 tolerations: [{key: database, operator: Exists}]
+affinity:
+  podAntiAffinity: {requiredDuringSchedulingIgnoredDuringExecution: [{topologyKey: example.com/rack, labelSelector: {}}]}
+podLabels: {tier: persistence}
 podAnnotations: {example.com/team: storage}
 podSecurityContext: {runAsUser: 1000660000}
 extraArgs: [--log-format=json]

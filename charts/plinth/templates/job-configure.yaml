@@ -1,4 +1,7 @@
-{{- /* Applies the values that are stored in the cluster. The containers run in order, and each can be repeated. */}}
+{{- /* Applies the values that are stored in the cluster. Each container can be repeated. */}}
+{{- if and .Values.backup.url (eq (trimSuffix "/" (toString .Values.backup.url)) (trimSuffix "/" (toString .Values.restore.url))) }}
+{{- fail "backup.url must differ from restore.url; give each cluster its own prefix" }}
+{{- end }}
 {{- $name := include "plinth.name" . -}}
 apiVersion: batch/v1
 kind: Job
@@ -28,6 +31,8 @@ spec:
           args: [list, plinth-helm-test, --count]
           {{- include "plinth.client" . | nindent 10 }}
         {{- end }}
+      # These run side by side: a missing pod must not delay a revocation, nor a wrong bucket the new coordinators.
+      containers:
         {{- if .Values.users }}
         - name: users
           args: [users, apply, /secrets/users.json{{ if .Values.pruneUsers }}, --prune{{ end }}]
@@ -43,7 +48,6 @@ spec:
             {{- include "plinth.bucketFlags" . | trim | nindent 12 }}
           {{- include "plinth.client" . | nindent 10 }}
         {{- end }}
-        # This step waits for every pod, so it must not precede the revocation of a token.
         - name: nodes
           args: [nodes, keep, {{ include "plinth.nodes" . | quote }}, --wait]
           {{- include "plinth.client" . | nindent 10 }}
@@ -57,10 +61,6 @@ spec:
             {{- end }}
           {{- include "plinth.client" . | nindent 10 }}
         {{- end }}
-      containers:
-        - name: status
-          args: [status]
-          {{- include "plinth.client" . | nindent 10 }}
       volumes:
         - name: secrets
           projected:

@@ -23,13 +23,17 @@ spec:
         {{- end }}
   template:
     metadata:
-      labels: {{- include "plinth.nodeLabels" . | nindent 8 }}
+      labels: {{ merge (include "plinth.nodeLabels" . | fromYaml) .Values.podLabels | toJson }}
       {{- with .Values.podAnnotations }}
       annotations: {{ toJson . }}
       {{- end }}
     spec:
       {{- include "plinth.pod" . | nindent 6 }}
       affinity:
+        {{- range $kind, $rules := .Values.affinity }}
+        {{ $kind }}: {{ toJson $rules }}
+        {{- end }}
+        {{- if not (hasKey .Values.affinity "podAntiAffinity") }}
         podAntiAffinity:
           {{- if eq .Values.zones "pod" }}
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -39,6 +43,7 @@ spec:
           requiredDuringSchedulingIgnoredDuringExecution:
             - {topologyKey: kubernetes.io/hostname, labelSelector: {{ $selector }}}
           {{- end }}
+        {{- end }}
       {{- if eq .Values.zones "topology" }}
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
