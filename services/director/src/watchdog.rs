@@ -97,10 +97,18 @@ async fn inspect(ctx: &EpochContext, plan: &Plan) -> Result<(), Fatal> {
     Ok(())
 }
 
-/// Tests a node's disk and connections through one of its logs.
+/// Tests a node's disk and connections through its logs. A node that is down or has no log passes, because it harms nothing
+/// until it is recruited.
 async fn test(ctx: &EpochContext, plan: &Plan, node: &NodeId, syncs: &Syncs) -> Result<(), String> {
-    // A node that is down or has no log cannot be tested, and harms nothing until it is recruited.
-    let Some(log) = running_logs(ctx).find(|log| log.service.node == *node) else { return Ok(()) };
+    // A recovery excludes the node again if the last sync of any of its logs was slow, so each one needs a new sync.
+    for log in running_logs(ctx).filter(|log| log.service.node == *node) {
+        test_log(ctx, plan, log, syncs).await?;
+    }
+    Ok(())
+}
+
+async fn test_log(ctx: &EpochContext, plan: &Plan, log: Peer, syncs: &Syncs) -> Result<(), String> {
+    let node = &log.service.node;
     let request = ProbeRequest { peers: plan.components().map(|peer| peer.pid.clone()).collect() };
     match ctx.call(&log, log::PROBE, &request, LOCK_LIMIT).await {
         Ok(answer) if syncs.is_slow(node, answer.sync_ms) => Err(slow_disk(answer.sync_ms)),

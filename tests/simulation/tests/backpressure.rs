@@ -6,8 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use plinth_api::Target;
+use plinth_api::coordinator::NODES;
 use plinth_api::director::{RateStatus, Status};
+use plinth_api::foreman::{CREATE, CreateWorker};
+use plinth_api::log::{PROBE, ProbeRequest};
 use plinth_runtime::Scope;
+use plinth_service::{Peers, Sender, Transport};
 use plinth_simulation::{NO_OUTGOING, Options, Simulation, When, child};
 use plinth_store::DiskDelays;
 use plinth_test_simulation::{Cluster, Fate, Gateway, Shape, User, log_if_asked};
@@ -209,6 +214,26 @@ async fn expect_normal_latency(gateway: &Gateway, length: u64) {
     }
 }
 
+/// Gives a node with a slow disk a second idle log, which keeps reporting a slow sync as its last.
+async fn add_slow_log(gateway: &Gateway, peers: &Peers, node: &str) -> turmoil::Result {
+    let reports = gateway.ask(&NODES).await?.nodes;
+    let report = reports.iter().find(|it| it.node.as_str() == node).ok_or("no report")?;
+    let (foreman, epoch) = (Target::from(&report.foreman), director(gateway).await.epoch);
+    let create = CreateWorker { name: "log-9".parse()?, epoch, wait_ms: 1_000 };
+    let probe = ProbeRequest { peers: Vec::new() };
+
+    for _ in 0..30 {
+        if let Ok(worker) = peers.call(&foreman, &CREATE, &create, Some(epoch), seconds(10)).await
+            && let Some(log) = worker.pid.as_ref().map(Target::from)
+            && peers.call(&log, &PROBE, &probe, Some(epoch), seconds(10)).await.is_ok()
+        {
+            return Ok(());
+        }
+        sleep(seconds(1)).await;
+    }
+    Err("the second log has not started".into())
+}
+
 /// The seed chooses the node, so that the coordinators' leader and the director have their turn.
 fn survive(seed: u64, fault: Fault) {
     let world = world(seed);
@@ -218,8 +243,11 @@ fn survive(seed: u64, fault: Fault) {
     let (node, next) = (cluster.nodes()[node].id.clone(), cluster.nodes()[next].id.clone());
     let (faulty, is_faulty) = watch::channel(false);
     let (runtime, name) = (world.runtime("user"), node.to_string());
+    let secrets = cluster.secrets().clone();
     sim.client("user", async move {
         let (scope, _guard) = Scope::new();
+        let sender = Sender { service: Some("director-9@user".parse()?), secrets };
+        let peers = Peers::new(Transport::new(runtime.clone(), scope.clone(), &sender));
         let gateway = User::new(runtime, scope).gateway(&gateways[third]);
         gateway.ready(seconds(30)).await?;
         // A cluster that has just started waits longer for its logs.
@@ -242,6 +270,10 @@ fn survive(seed: u64, fault: Fault) {
                 "{degraded:?}"
             );
         }
+        if matches!(fault, Fault::Disk(1_500)) {
+            add_slow_log(&gateway, &peers, &name).await?;
+        }
+
         faulty.send_replace(false);
         let deadline = Instant::now() + seconds(90);
         sleep(seconds(3)).await;
