@@ -368,6 +368,12 @@ impl Archive {
         self.backfill.end();
     }
 
+    /// Returns the floor after the next flush. The stored summary already reaches it, and can refuse a watch for any change
+    /// up to there.
+    pub(crate) fn next_floor(&self) -> Version {
+        self.floor().max(self.summarized)
+    }
+
     /// Returns true if a version is known to have expired here. Other replicas are then unlikely to have it.
     pub(crate) fn has_expired(&self, version: Version) -> bool {
         version < self.summarized

@@ -119,7 +119,7 @@ impl Stream {
     pub(crate) fn history_gone(&self, asked: Version) -> Refusal {
         Refusal::HistoryGone {
             asked,
-            oldest: self.archive.floor(),
+            oldest: self.archive.next_floor(),
             has_expired: self.archive.has_expired(asked),
         }
     }

@@ -285,6 +285,13 @@ impl Replica {
                 .put(&mut batch, TAG)
                 .unwrap();
             self.stream.expire(&plan);
+
+            // The summary refuses watches before the flush has raised the floor.
+            if let Err(Refusal::HistoryGone { oldest, .. }) =
+                self.stream.archived_changes(Version::ZERO)
+            {
+                assert!(oldest > self.stream.archive().floor(), "a refusal names the old floor");
+            }
         }
         if let Some(flush) =
             self.stream.flush(limit, self.store.format(INLINE_BYTES), &retention).unwrap()
