@@ -21,7 +21,8 @@ pub(super) async fn raise(shift: &Shift<'_>, first: u32) -> anyhow::Result<()> {
     let scene = shift.scene;
     let founded = persist("read the layout", async || shift.layout().await).await?.recorded.config;
     ensure!(founded.format_level == first, "founded at level {}", founded.format_level);
-    if founded.has_legacy_versionstamps() {
+    let was_legacy = founded.has_legacy_versionstamps();
+    if was_legacy {
         // The first step turns the old level's behaviour into a parameter.
         let parameters = Parameters { legacy_versionstamps: 1, ..founded.parameters };
         let fate = ChangeFate::Unknown(Stamp::default(), parameters);
@@ -40,6 +41,10 @@ pub(super) async fn raise(shift: &Shift<'_>, first: u32) -> anyhow::Result<()> {
         }
         if level < UNIQUE_VERSIONS_LEVEL && next >= UNIQUE_VERSIONS_LEVEL {
             prepare_model(shift, &raised).await?;
+            if was_legacy {
+                until_gateways_append(shift).await?;
+            }
+            shift.release();
         }
         level = next;
     }
@@ -67,7 +72,7 @@ async fn raise_to(shift: &Shift<'_>, level: u32) -> anyhow::Result<LevelRaised> 
     Ok(raised)
 }
 
-/// Starts the model once each commit has its own version, and versionstamps have today's meaning.
+/// Waits until each commit has its own version, and gives versionstamps today's meaning. The model needs both.
 async fn prepare_model(shift: &Shift<'_>, raised: &LevelRaised) -> anyhow::Result<()> {
     let begins_epoch = raised.state == PatchState::Durable;
     if !begins_epoch {
@@ -84,7 +89,22 @@ async fn prepare_model(shift: &Shift<'_>, raised: &LevelRaised) -> anyhow::Resul
         }
         Ok(())
     })
-    .await?;
-    shift.release();
+    .await
+}
+
+/// Waits until every gateway has heard that `legacy_versionstamps` is cleared. One that is cut off keeps the old meaning, in
+/// which an empty value is too short.
+async fn until_gateways_append(shift: &Shift<'_>) -> anyhow::Result<()> {
+    const PROBE: &str =
+        r#"{"mutations": [{"set_versionstamped_value": {"key": "appended", "value": ""}}]}"#;
+
+    for (_, gateway) in &shift.scene.gateways {
+        persist("append a versionstamp", async || {
+            let status = gateway.post("/v1/transactions", PROBE.into()).await?.status();
+            ensure!(status.is_success(), "{} responds with {status}", gateway.address());
+            Ok(())
+        })
+        .await?;
+    }
     Ok(())
 }
