@@ -1,4 +1,4 @@
-//! `plinth node --join`: fills in the default flags, and runs [discovery](plinth_foreman::discovery) around the node.
+//! `plinth node --join`: fills in the default flags, and runs [discovery] around the node.
 
 use std::net::Ipv6Addr;
 use std::path::Path;
