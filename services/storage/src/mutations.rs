@@ -127,7 +127,7 @@ fn released(mutation: &Mutation) -> Option<Mutation> {
     }
 }
 
-/// Returns true if a leased write goes on to set the lease row that it has just released. The entry in the lease's key list
+/// Returns true if one of the next two mutations sets the released lease row again. The entry in the lease's key list
 /// may come between them.
 fn is_overwritten(release: &Mutation, following: &[Mutation]) -> bool {
     let Mutation::Clear { key: released } = release else { return false };

@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
-/// How long the appointing leader is called first. It may be removed from the group later, and would then go on responding
+/// The time for which calls prefer the appointing leader. If it is later removed from the group, it keeps responding
 /// with a list of nodes that no foreman updates.
 const LEADER_PREFERENCE: Duration = Duration::from_secs(3);
 

@@ -33,7 +33,7 @@ pub(super) fn may_adopt(own: &NodeId, peer: &Greeting, direction: Direction) -> 
     })
 }
 
-/// What a listed host has said about its cluster.
+/// The cluster that a listed host has reported.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Vote {
     /// The first greeting is still in progress.

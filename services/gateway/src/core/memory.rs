@@ -25,7 +25,7 @@ use tokio::time::{Instant, timeout};
 /// A response up to this size is not counted, so that small reads never wait for large ones. The number of requests
 /// bounds such responses.
 pub(crate) const UNCOUNTED_BYTES: usize = 16 << 10;
-/// The same for the messages of etcd's streams, of which tens of thousands may stay unread.
+/// Messages of etcd's streams up to this size need no reservation. Tens of thousands of them may stay unread.
 pub(crate) const UNCOUNTED_STREAM_BYTES: usize = 1 << 10;
 
 /// Bytes of keys and values that responses may hold at a time. A clone is the same budget.

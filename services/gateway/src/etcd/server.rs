@@ -41,7 +41,7 @@ pub(super) struct Server {
     /// Memory for messages that no read has reserved, above all watch events. One commit can make thousands of streams
     /// wait here, and reads must not queue behind them.
     pub(super) events: ResponseBudget,
-    /// The same for small messages of streams, which must not queue behind large ones.
+    /// The budget for small messages of streams, which must not queue behind large ones.
     pub(super) small_events: ResponseBudget,
     /// Held while a snapshot is made and sent, which bounds the memory and disk space of snapshots.
     pub(super) snapshot_turn: Arc<Mutex<()>>,

@@ -58,7 +58,7 @@ pub(crate) struct Machines {
     /// If false, nodes run only discovery, which is much cheaper. A change applies from a node's next start.
     pub(crate) runs_services: bool,
     disks: Vec<SimulatedDisk>,
-    /// What each machine runs.
+    /// The node that each machine runs.
     assigned: Rc<RefCell<BTreeMap<usize, NodeRun>>>,
     dns: Dns,
     secrets: Secrets,

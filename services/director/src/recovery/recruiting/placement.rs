@@ -129,7 +129,7 @@ pub(crate) fn place_without(
 /// Places everything that the epoch wants.
 ///
 /// # Errors
-/// What is lacking, in words: nobody stands by and no foreman can make it.
+/// Names a role that has no standby worker, and that no foreman can start.
 fn place(wanted: Wanted, sites: &[Site], candidates: &[Candidate]) -> Result<Placement, String> {
     let mut placement = Placement::default();
     // Every commit passes through a proxy and all logs, so a node with both limits a large cluster. A small one keeps them
