@@ -56,6 +56,7 @@ check: setup-test ## check formatting, lints, types, docs, the chart and house r
 	target/debug/xtask openapi --check
 	target/debug/xtask docs --check
 	target/debug/xtask tidy
+	tools/conda-programs helm
 	PYTHONPATH=tests .venv/bin/python -B -m deployment.lint target/debug/plinth
 
 fix: setup-test ## format, and apply the lints' suggestions
