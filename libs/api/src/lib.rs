@@ -6,6 +6,7 @@ mod epoch_fence;
 mod error;
 mod link;
 
+pub mod activity;
 pub mod backup;
 pub mod check;
 pub mod commit_proxy;
@@ -16,6 +17,7 @@ pub mod contention;
 pub mod coordinator;
 pub mod diagnosis;
 pub mod director;
+pub mod events;
 pub mod foreman;
 pub mod gateway;
 pub mod handover;
@@ -29,6 +31,7 @@ pub mod nodes;
 pub mod resolver;
 pub mod sequencer;
 pub mod shards;
+pub mod space;
 pub mod storage;
 pub mod users;
 

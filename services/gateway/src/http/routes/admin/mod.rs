@@ -1,13 +1,16 @@
 //! Routes that show or change the cluster. The service shell checks the caller's role before a handler runs.
 
+mod activity;
 mod backup;
 mod check;
 mod cluster;
+mod events;
 mod import;
 mod issuers;
 mod members;
 mod nodes;
 mod shards;
+mod space;
 mod users;
 
 use plinth_service::Routes;
@@ -25,4 +28,7 @@ pub(super) fn routes() -> Routes<HttpGateway> {
         .merge(members::routes())
         .merge(users::routes())
         .merge(issuers::routes())
+        .merge(space::routes())
+        .merge(events::routes())
+        .merge(activity::routes())
 }

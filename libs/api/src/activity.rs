@@ -1,0 +1,1 @@
+//! Slow requests, and the busiest keys and users.

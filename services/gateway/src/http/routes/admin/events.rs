@@ -1,0 +1,9 @@
+//! The cluster's history of events.
+
+use plinth_service::Routes;
+
+use crate::http::state::HttpGateway;
+
+pub(crate) fn routes() -> Routes<HttpGateway> {
+    Routes::new()
+}
